@@ -82,5 +82,5 @@ def runs_stay_alive(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def patient_loops(monkeypatch: pytest.MonkeyPatch) -> None:
     """A loop waits for its node's thread to count steps, answer and end, also where the machine stalls."""
-    for name in ("member.LAST_COUNT_S", "member.ANSWER_S", "node.CLOSE_S"):
+    for name in ("member.LAST_COUNT_S", "node.CLOSE_S"):
         monkeypatch.setattr(f"gossip.loop.{name}", 30.0)

@@ -45,7 +45,7 @@ class DeviceSync(LoopSteps):
 
     @property
     def is_finite(self) -> bool:
-        return self._is_finite
+        return self._is_finite and not self._store.has_invalid_blocks
 
     def on_step(self) -> None:
         self.wait_while_paused(math.inf)

@@ -81,12 +81,13 @@ class _Source:
 
 
 class Download:
-    """Asks each member for the same fragments. requests: by index, from 0. clock: monotonic seconds."""
+    """Asks each member for the same fragments. clock: monotonic seconds."""
 
     def __init__(
         self, routes: Routes, requests: Sequence[FragmentRequest], take: Take, clock: Callable[[], float]
     ) -> None:
-        self._routes, self._requests, self._take, self._clock = routes, requests, take, clock
+        self._routes, self._take, self._clock = routes, take, clock
+        self._requests = {request.index: request for request in requests}
         self._window_max = DIFFERENCES_MAX if requests[0].start else FOR_ONE_MAX
         self._sources: dict[bytes, _Source] = {}
 
@@ -96,7 +97,7 @@ class Download:
         Yields whenever it has nothing to do until more has arrived.
         """
         for number, (addresses, key) in enumerate(peers):
-            self._sources[key] = source = _Source(addresses, deque(range(len(self._requests))))
+            self._sources[key] = source = _Source(addresses, deque(self._requests))
             source.missing.rotate(number * len(self._requests) // len(peers))  # if time is short, each part has some
         while self._sources and goes_on():
             for key, source in self._sources.items():
@@ -136,6 +137,9 @@ class Download:
         now, source.lost_at = self._clock(), math.inf
         is_quick = reply.refusal is None and now < asked_at + QUEUE_S
         source.window = min(self._window_max, source.window + 1) if is_quick else max(2, source.window - 1)
+        if reply.refusal == "NO_SUCH_FRAGMENT":
+            del self._sources[reply.peer]
+            return
         if reply.refusal is not None:
             source.missing.appendleft(reply.number)
             if now >= source.ask_at:  # else it belongs to the same window as the last one

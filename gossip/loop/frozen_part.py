@@ -16,8 +16,6 @@ from gossip.loop.sketches import are_near
 from gossip.protocol.interface.messages import Status
 
 DIGEST = "frozen parameters "  # begins the last line of a model's description, if it has any
-HASH_BYTES, SKETCH_BYTES = 4, 8  # for each tensor in `digests`
-NAMED_MAX = 8  # tensors in a message
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,7 +24,7 @@ class FrozenPart:
 
     unfrozen: those that are exchanged. possible: those that can be. thawed: returns the others that are trained now.
     sketch: of all that are not exchanged. has_float16: among these; no digest survives rounding to that type.
-    names: of these. digests: returns a hash and a sketch of each, for a member that is refused.
+    names: of these.
     """
 
     unfrozen: int = 0
@@ -35,7 +33,6 @@ class FrozenPart:
     sketch: bytes = b""
     has_float16: bool = False
     names: Sequence[str] = ()
-    digests: Callable[[], bytes] = bytes
 
     @property
     def layout(self) -> int:
@@ -63,19 +60,6 @@ class FrozenPart:
         sketches = [other.frozen_sketch for other in others if self.has_layout_of(other)]
         has_reason = bool(self.unfrozen) or self.has_float16 or any(each.startswith(b"\1") for each in sketches)
         return has_reason and (not sketches or any(are_near(self.sketch, each[1:]) for each in sketches))
-
-    def difference(self, theirs: bytes) -> str:
-        """Names the tensors that differ from another member's `digests`; "" if these are not of the same tensors."""
-        ours, size = self.digests(), HASH_BYTES + SKETCH_BYTES
-        if len(ours) != len(theirs):
-            return ""
-        pairs = {
-            name: [each[n * size : (n + 1) * size] for each in (ours, theirs)] for n, name in enumerate(self.names)
-        }
-        names = [name for name, (a, b) in pairs.items() if not are_near(a[HASH_BYTES:], b[HASH_BYTES:])]
-        names = names or [name for name, (a, b) in pairs.items() if a[:HASH_BYTES] != b[:HASH_BYTES]]
-        listed = ", ".join(names[:NAMED_MAX]) + f" and {len(names) - NAMED_MAX} more" * (len(names) > NAMED_MAX)
-        return listed and f"ours has frozen parameters with other values: {listed}. Load the same weights as the others"
 
 
 def mask_bytes(mask: int) -> bytes:

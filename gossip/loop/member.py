@@ -14,27 +14,29 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.loop.downloads import Progress
+from gossip.loop.fingerprint import Fingerprint
 from gossip.loop.means import ASKED_MAX as MODELS_ASKED_MAX
 from gossip.loop.means import Waits, wait_for
-from gossip.loop.node import ANSWER_S, BackgroundNode, LoopOptions, OtherModelError
+from gossip.loop.node import BackgroundNode, LoopOptions, OtherModelError
 from gossip.loop.resuming import member_before
 from gossip.loop.saved_member import SavedMember
 from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel, without_outside
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.warmup import warm_up
-from gossip.protocol.interface.messages import FragmentRequest, Purpose
+from gossip.protocol.interface.messages import FINGERPRINT, FragmentRequest, Purpose
 from gossip.runs import RunLock
 from gossip.spec.experiment import Experiment, from_canonical, from_table
 
 STATE_WITHIN_S = 600.0  # for the next fragment of the swarm's model
 MEAN_WITHIN_S = 30.0  # for others' models to arrive
+FINGERPRINT_S, FINGERPRINTS_ASKED = 60.0, 3  # for a fingerprint, which may wait behind fragments; of so many members
 LAST_COUNT_S = 1.0  # for the last steps to be counted
 COUNT_SHARE = 0.04  # of a long step, that the loop may wait until it is counted
 LOSS_EVERY_S = 1.0  # reading a loss may wait for a GPU
@@ -102,6 +104,7 @@ class LoopMember:
         self._next_loss_at = 0.0
         self._process, self._thread = os.getpid(), threading.get_ident()
         self._asked, self._is_alone = 0, False
+        self._has_compared = False
         self._join(model, options, lock)
         try:
             self._check_frozen(model.names)
@@ -117,10 +120,11 @@ class LoopMember:
         self._trainer.close()
 
     def _check_frozen(self, names: tuple[str, ...]) -> None:
-        """Raises OtherModelError unless the frozen parameters are the swarm's. names: the model's own description."""
+        """Raises OtherModelError unless settings and frozen values are the swarm's. names: the model's description."""
+        self._compare_fingerprints(names)
         is_same = self._model.names in (names, without_outside(names))
         if not is_same and not self._model.frozen.matches_by_sketch(self._node.others):
-            raise OtherModelError(names, self._model.names, self._frozen_difference())
+            raise OtherModelError(names, self._model.names)
 
     def _may_change_model(self, names: tuple[str, ...]) -> bool:
         """Whether the node's jobs may be done while it joins. Raises as `_check_frozen` does.
@@ -128,24 +132,38 @@ class LoopMember:
         Jobs write to a streamed model's tensors, and a model that is refused must stay as it was.
         """
         frozen, others = self._model.frozen, self._node.others
-        if self._model.names == names or not (others or self._trainer.transfer.is_loading):
+        if not (others or self._trainer.transfer.is_loading):
             return True
         if frozen.wanted(others) != frozen.unfrozen:  # sketches can be compared once the node has started again
             return False
         self._check_frozen(names)
         return True
 
-    def _frozen_difference(self) -> str:
-        """Which frozen parameters differ from another member's, in words; "" if it does not tell."""
-        found, deadline = [""], time.perf_counter() + ANSWER_S
+    def _compare_fingerprints(self, names: tuple[str, ...]) -> None:
+        """Once a member with our layout is known, raise OtherModelError if its model means something else."""
+        ours = self._options.fingerprint
+        if self._has_compared or not (members := list(self._node.statuses())):
+            return
+        self._has_compared = True
+        if (theirs := self._fingerprint_of(members[:FINGERPRINTS_ASKED])) is None:
+            self._node.notify("no member has sent its model's settings, so they were not compared; 0.5.0 sends none")
+        elif difference := ours.difference(theirs):
+            raise OtherModelError(names, names, difference)
+        elif uncompared := ours.uncompared(theirs):
+            self._node.notify(f"not compared, because only some members pass it to join: {uncompared}")
+
+    def _fingerprint_of(self, members: list[bytes]) -> Fingerprint | None:
+        """That of the first one that sends it."""
+        bodies: list[bytes] = []
+        request, deadline = FragmentRequest(FINGERPRINT, purpose=Purpose.FROZEN), time.perf_counter() + FINGERPRINT_S
         download = self._node.download(
-            list(self._node.statuses())[:1],
-            [FragmentRequest(0, purpose=Purpose.FROZEN)],
-            lambda member, index, body: found.append(self._model.frozen.difference(body)),
-            lambda: time.perf_counter() < deadline,
+            members,
+            [request],
+            lambda member, index, body: bodies.append(body),
+            lambda: not bodies and time.perf_counter() < deadline and not self._node.has_ended.is_set(),
         )
         wait_for(download)
-        return found[-1]
+        return Fingerprint.decode(bodies[0]) if bodies else None
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Enter the swarm. Where it describes other parameters as frozen than the model has, go by its description."""
@@ -430,6 +448,8 @@ class LoopMember:
         with closing(self._trainer):  # last: the model may still have to get a download that was accepted
             try:
                 if kind is None and is_over and self._node.failure is None:
+                    if self._node.ends_by_download and (tensor := self._model.first_invalid()):
+                        self._leave_as_invalid(tensor)  # the others would wait in vain for this model
                     wait_for(self._trainer.finish(self._node))
             finally:
                 self._node.stop("the loop has ended")
@@ -483,11 +503,7 @@ class LoopMember:
             self._node.wait_until_counted(COUNT_SHARE * self._sync.step_s)
             self._sync.do_jobs()  # the offer that this count has begun need not wait for another step
         if not self._sync.is_finite:
-            self._node.fail(self._trainer.steps, self._trainer.loss)
-            raise GossipError(
-                f"the model holds invalid numbers after {self._trainer.steps:,} steps, so it has left the swarm; "
-                "a smaller learning rate may help"
-            )
+            self._leave_as_invalid(self._model.first_invalid())
         was_alone, self._is_alone = self._is_alone, self._node.is_left_alone
         if self._is_alone and not was_alone and not self._node.is_over:
             self._node.notify(
@@ -495,6 +511,14 @@ class LoopMember:
                 "forgets them: save it now, or stop while swarm.members is 1"
             )
         self._follow_unfreezing()
+
+    def _leave_as_invalid(self, tensor: str) -> NoReturn:
+        self._node.fail(self._trainer.steps, self._trainer.loss)
+        where = f", first in {tensor}" if tensor else ""
+        raise GossipError(
+            f"the model holds invalid numbers after {self._trainer.steps:,} steps{where}, so it has left the swarm; "
+            "a smaller learning rate may help"
+        )
 
     def _raise_failure(self) -> None:
         failure = self._node.failure

@@ -23,6 +23,7 @@ from gossip.live.main_loop import MainLoop
 from gossip.live.node_folder import Past, keep_keys
 from gossip.live.node_start import Entry, LiveNode, NodeOptions, open_transport
 from gossip.loop.downloads import Download, Progress, Take
+from gossip.loop.fingerprint import Fingerprint
 from gossip.loop.means import Waits, statuses_of
 from gossip.loop.member_links import LiveRoutes, MemberLinks
 from gossip.loop.notices import Notices
@@ -65,6 +66,7 @@ class LoopOptions(NodeOptions):
     past: SavedMember | None = None  # be this member again
     progress: SavedProgress | None = None  # of the checkpoint that the model was loaded from
     rule: Rule = field(default_factory=Rule)
+    fingerprint: Fingerprint = field(default_factory=Fingerprint)
 
 
 Wishes = LoopOptions  # its name up to version 0.3.0
@@ -259,7 +261,7 @@ class BackgroundNode:
             if not self._open_trainer(live.folder.path):
                 return
             stages = EffectStages(self._trainer, live.ledger.record_gain)
-            stages.frozen_digests = self._frozen.digests
+            stages.fingerprint = self._options.fingerprint.encode(self._frozen.names)
             own = self._trainer.settings | self._resumed(live.ledger)
             main = MainLoop(live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **own)
             stack.callback(main.workers.close, CLOSE_S)

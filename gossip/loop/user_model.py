@@ -37,6 +37,7 @@ class UserModel:
     frozen: FrozenPart = field(default_factory=FrozenPart)
     # This model for a swarm with these names and this mask of `frozen`; None if it differs in more than what is frozen.
     remade: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
+    first_invalid: Callable[[], str] = str  # reads all tensors, and names one that is not finite; "" if all are
     buffers_start: int | None = None  # where `tensors` has its buffers, in a block of their own; None without any
     is_bfloat16: bool = False  # all of `tensors`
     device: DeviceModel | None = None  # of a streamed model: exchanges work on that, and not on a copy

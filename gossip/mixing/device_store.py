@@ -61,6 +61,7 @@ class DeviceStore(ParameterStore):
         stride = model.trained_blocks // MOMENTS_SAMPLE | 1
         self._moments_blocks = np.arange(0, model.trained_blocks, stride, dtype=np.int32)
         self.layout = Layout(self._rule_blocks.size, is_adam=model.has_second_moments)
+        self.has_invalid_blocks = False  # a survey has found one that is not finite
         self.reads = 0  # how often the rule's sample has been fetched
         self.read_sample()
 
@@ -85,6 +86,7 @@ class DeviceStore(ParameterStore):
             moved = np.square(sums[:, :SKETCH] - self._sketches[span]).sum(1)
             moved[moved < SKETCH_ROUNDING * np.square(self._sketches[span]).sum(1)] = 0.0
         drift[span] = np.where(np.isfinite(moved), moved, -1.0)
+        self.has_invalid_blocks |= not np.isfinite(sums[:, :SKETCH]).all()
         return self._regions.draw(span, drift, self.gradient_squares)
 
     @contextmanager

@@ -199,7 +199,8 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms
         for key, values in samples.items()
     }
     norm = rms(samples[min(distances, key=distances.__getitem__)])
-    limit = max(config.unrelated_ratio * median_low(distances.values()), norms * norm)
+    # Twice the usual limit: this is a single measurement, and two of three members may just have exchanged.
+    limit = max(2 * config.unrelated_ratio * median_low(distances.values()), norms * norm)
     return [key for key, distance in distances.items() if distance > limit]
 
 

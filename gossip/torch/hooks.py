@@ -22,6 +22,7 @@ from gossip.errors import MissingExtraError, SpecError
 from gossip.torch.joining import AmongRanks, join
 from gossip.torch.loop_watch import LoopWatch, caller_outside
 from gossip.torch.membership import Membership, follow
+from gossip.torch.settings import WithPreprocessor
 from gossip.torch.swarm import Swarm
 from gossip.torch.trainer_epochs import extend_trainer
 
@@ -61,7 +62,9 @@ def trainer_callback(
             model = given["model"]  # the user's own, even where DistributedDataParallel trains it
             if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
                 model = AmongRanks(model, distributed.group.WORLD)
-            swarm = join(model, given["optimizer"], ticket, **steps, **wishes)
+            same = WithPreprocessor(wishes.get("same"), given.get("processing_class") or given.get("tokenizer"))
+            options: dict[str, Any] = {**steps, **wishes, "same": same}
+            swarm = join(model, given["optimizer"], ticket, **options)
             loop = caller_outside("transformers.trainer_callback")
             self._watch = LoopWatch(loop, lambda: self._membership.leave(KeyboardInterrupt))
             self._membership.begin(swarm, [] if has_own_data else [given["train_dataloader"]])

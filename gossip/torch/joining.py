@@ -18,6 +18,7 @@ from gossip.rule import Rule
 from gossip.torch.optimizers import OneOrMore, listed
 from gossip.torch.ranks import Ranks
 from gossip.torch.rendezvous import process_group_of
+from gossip.torch.settings import Same
 from gossip.torch.swarm import CountedByCaller, Swarm
 from gossip.torch.trained_values import TrainedValues
 
@@ -50,6 +51,7 @@ def join(
     shared_buffers: Sequence[str] = (),
     rule: Rule | None = None,
     private_steps: int | None = None,
+    same: Same = None,
 ) -> Swarm:
     """Join the swarm of a ticket, and give the model its parameters; or begin one, whose `ticket` others join with.
 
@@ -73,6 +75,9 @@ def join(
     rule: the update rule and its codec (docs/algorithm.md). All members need the same names of both.
 
     private_steps: with Opacus, the most steps that this member makes in the run, restarts included.
+
+    same: a dict of whatever else gives the weights their meaning, such as `{"classes": dataset.classes}`. A member
+    whose values differ from the swarm's is refused. Other members can read them.
 
     A model in DistributedDataParallel joins with all its ranks together: each of them calls `join`.
     """
@@ -98,7 +103,14 @@ def join(
 
     def member(is_rank: bool = False) -> Swarm:
         given = own, stepping, options, steps or 0, name, loss, counts, scaling, renormalise
-        return Swarm(*given, shared_buffers=shared_buffers, is_rank=is_rank, private_steps=private_steps, values=values)
+        return Swarm(
+            *given,
+            shared_buffers=shared_buffers,
+            is_rank=is_rank,
+            private_steps=private_steps,
+            values=values,
+            same=same,
+        )
 
     group = model.process_group if isinstance(model, AmongRanks) else process_group_of(model)
     if group is not None and distributed.get_world_size(group) > 1:

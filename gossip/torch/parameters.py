@@ -16,7 +16,7 @@ from torch.optim import SGD, Optimizer
 
 from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
-from gossip.loop.frozen_part import DIGEST, HASH_BYTES, SKETCH_BYTES, FrozenPart
+from gossip.loop.frozen_part import DIGEST, FrozenPart
 from gossip.loop.limits import is_streamed
 from gossip.loop.mirror import Vector
 from gossip.loop.sketches import sketch
@@ -25,6 +25,7 @@ from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN
 from gossip.rule import Rule
 from gossip.torch.adam import Moments, adams_among, moments_of
 from gossip.torch.device import TorchModel
+from gossip.torch.frozen_values import stored_tensors
 from gossip.torch.optimizers import OneOrMore, holders, listed
 from gossip.torch.side_effects import evaluate
 from gossip.torch.tensors import Rows, Tensors
@@ -141,7 +142,6 @@ class _Parts:
         placed = zip(tensors.starts, tensors.all(), strict=True)
         adams, norms = adams_among(self.optimizers), _running_variances(spans)
         streams = is_streamed(tensors.size, self.rule)
-        samples = [_Sample.of(each) for each in rest]
         return UserModel(
             names=self.names,
             tensors=tensors,
@@ -156,16 +156,24 @@ class _Parts:
                 unfrozen=unfrozen,
                 possible=(1 << count) - 1,
                 thawed=lambda: sum({bit for each, bit in rest.items() if each.requires_grad or each in changed}),
-                sketch=sketch([each.values for each in samples], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
+                sketch=sketch([sampled(each) for each in rest], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
                 has_float16=any(each.dtype == torch.float16 for each in rest),
                 names=[name for name, each in self.parameters.items() if each in rest],
-                digests=functools.cache(lambda: b"".join(each.digest_and_sketch() for each in samples)),
             ),
             buffers_start=tensors.starts[len(trained)] if statistics else None,
             is_bfloat16=all(each.dtype == torch.bfloat16 for each in tensors.all()),
             device=TorchModel(tensors, len(trained), adams, norms) if streams else None,
             remade=self.remade,
+            first_invalid=lambda: self._first_invalid(tensors.all()),
         )
+
+    def _first_invalid(self, exchanged: Sequence[torch.Tensor]) -> str:
+        """See `UserModel.first_invalid`. The extremes show any NaN or infinity, and take no memory."""
+        names = {each: name for name, each in (*self.parameters.items(), *self.model.named_buffers())}
+        for each in exchanged:
+            if each.numel() and not (each.detach().min().isfinite() & each.detach().max().isfinite()):
+                return names.get(each, "a buffer")
+        return ""
 
     def _checked_buffers(self) -> list[torch.Tensor]:
         """A model that moves to another device keeps its parameters, and gets new buffers."""
@@ -246,11 +254,11 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
 
 def sampled(tensor: torch.Tensor) -> Vector:
     """Up to SAMPLED of its numbers, evenly spread, as float32; of complex numbers the real parts."""
-    return _some_of(tensor if tensor.layout == torch.strided else tensor.to_dense()).real.float().numpy()
+    return _some_of(tensor).real.float().numpy()
 
 
 def _some_of(tensor: torch.Tensor) -> torch.Tensor:
-    numbers = tensor.detach().reshape(-1)
+    numbers = stored_tensors(tensor)[0].reshape(-1)
     return numbers[:: max(1, numbers.numel() // SAMPLED)][:SAMPLED].cpu()
 
 
@@ -268,22 +276,6 @@ def _digest(frozen: Sequence[nn.Parameter]) -> str:
 def _hashed(tensor: torch.Tensor, some: torch.Tensor) -> bytes:
     kept = some.to(torch.bfloat16).view(torch.int16) if some.is_floating_point() else some
     return f"{_shape(tensor)} ".encode() + kept.numpy().tobytes()
-
-
-@dataclass(frozen=True, slots=True)
-class _Sample:
-    """What the node's threads need of a frozen tensor, which they must not touch."""
-
-    digest: bytes
-    values: Vector
-
-    @classmethod
-    def of(cls, tensor: nn.Parameter) -> _Sample:
-        some = _some_of(tensor)
-        return cls(hashlib.sha256(_hashed(tensor, some)).digest()[:HASH_BYTES], sampled(some).copy())
-
-    def digest_and_sketch(self) -> bytes:
-        return self.digest + sketch([self.values], SKETCH_BYTES)
 
 
 def _shortened(names: Sequence[str]) -> Sequence[str]:

@@ -13,15 +13,17 @@ from types import TracebackType
 from typing import Any, cast
 
 import msgspec
-from torch import nn
+from torch import jit, nn
 from torch.optim import Optimizer
 
 from gossip.errors import SpecError
+from gossip.loop.fingerprint import Fingerprint
 from gossip.loop.means import wait_for
 from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.buffers import Buffers
+from gossip.torch.frozen_values import frozen_tensor
 from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, that_steps
 from gossip.torch.overwrites import DownloadGuard
 from gossip.torch.parameters import user_model
@@ -31,13 +33,15 @@ from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.saved_progress import keep_progress, loaded_progress, save_progress
 from gossip.torch.scaled_rate import ScaledRate, require_rates
+from gossip.torch.scales import scales_of, watch_inputs
+from gossip.torch.settings import Same, settings_of
 from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
 
 BUFFERS_EVERY_S = 2.0  # between two comparisons with other members' buffers, which may wait for a graphics card
 
 _left: weakref.WeakKeyDictionary[nn.Module, SavedMember] = weakref.WeakKeyDictionary()  # unfinished swarms, as whom
-_joined: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # models that are in a swarm
+_joined: weakref.WeakKeyDictionary[nn.Module, weakref.ref[Swarm]] = weakref.WeakKeyDictionary()  # models in a swarm
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +81,16 @@ def hook_steps(
         return hooks.pop_all()
 
 
+def _warn_of_loading(model: nn.Module, incompatible_keys: Any) -> None:
+    swarm = _joined[model]() if model in _joined else None  # a copy of the model has this hook too
+    if swarm is not None and len(swarm.keys) > 1:
+        warnings.warn(
+            "load_state_dict inside a swarm counts as a step: the other members move towards these weights, or ignore "
+            "this member. Load checkpoints before join, or after the with block",
+            stacklevel=4,
+        )
+
+
 class Swarm(LoopMember):
     """A PyTorch model among its peers. Each step of its optimizer counts by itself; of several, those of the last.
 
@@ -99,6 +113,7 @@ class Swarm(LoopMember):
         is_rank: bool = False,
         private_steps: int | None = None,
         values: TrainedValues | None = None,
+        same: Same = None,
     ) -> None:
         """counts_steps: False where the caller does. is_rank: the caller hooks the steps."""
         if model in _joined:
@@ -108,7 +123,7 @@ class Swarm(LoopMember):
         self.model, self.optimizer = model, optimizer
         for each in optimizers if scaling == "members" else ():
             require_rates(that_steps(each))
-        self._buffers, self._buffers_at = Buffers(model, shared_buffers), 0.0
+        self._buffers, self._compare_at = Buffers(model, shared_buffers), 0.0
         if is_rank and private_steps is not None:
             raise SpecError("private_steps: expected a member of one process; end the ranks' loops yourself")
         privacy = Privacy(model, optimizers, shared_buffers, private_steps)
@@ -119,6 +134,8 @@ class Swarm(LoopMember):
         self._guard, self._has_stepped = DownloadGuard(model.parameters()), False
         self._local = 0  # trained tensors that are not exchanged, as of the last warning
         self._optimizers, options = optimizers, replace(options, progress=loaded_progress(optimizers[0]))
+        frozen = {name: frozen_tensor(each) for name, each in model.named_parameters() if not each.requires_grad}
+        options = replace(options, fingerprint=Fingerprint(settings_of(model, same), frozen))
         super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
         with ExitStack() as on_failure:
             on_failure.callback(self._abort_join)
@@ -127,15 +144,19 @@ class Swarm(LoopMember):
             watching = privacy.begin(self.folder, self._trainer.steps, self._node.notify, self._on_batch)
             on_failure.enter_context(watching)
             self._guard.on_joined()
-            self._compare_buffers()
+            self._scales = scales_of(that_steps(optimizers[0]), has_trained=self._trainer.steps > 0)
+            self._compare_with_others()
             if (outside := len(self._values.outside)) > self._local:
                 self._node.notify(f"exchanging {outside} of the optimizer's tensors too, which the model lacks")
             controls, on_step = lambda: self._trainer.step_controls(), self.step if counts_steps else None
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
             self._hooks.enter_context(watching)
             self._hooks.enter_context(save_progress(optimizers[0], self.saved))
+            if not isinstance(model, jit.ScriptModule):  # it takes no hooks
+                self._hooks.callback(watch_inputs(model, self._on_inputs))
+                self._hooks.enter_context(model.register_load_state_dict_post_hook(_warn_of_loading))
             on_failure.pop_all()
-        _joined.add(model)
+        _joined[model] = weakref.ref(self)
 
     @property
     def is_over(self) -> bool:
@@ -151,6 +172,11 @@ class Swarm(LoopMember):
         """Report how this member does, unless it trains with Opacus."""
         if not self._privacy.check():
             super().log(loss=loss, accuracy=accuracy)
+
+    def _on_inputs(self, size: float) -> None:
+        if not self._privacy.check():
+            self._scales.on_inputs(size)
+            self._compare_at = 0.0
 
     def _on_batch(self) -> None:
         self._asked = 0  # a step of Opacus may take thousands of batches
@@ -182,13 +208,16 @@ class Swarm(LoopMember):
         if not self.is_private:  # what a loop writes to frozen parameters has no noise
             self._values.frozen.on_step()
         super()._after_step()
-        self._compare_buffers()
+        self._compare_with_others()
 
-    def _compare_buffers(self) -> None:
-        if (now := time.perf_counter()) < self._buffers_at:
+    def _compare_with_others(self) -> None:
+        if (now := time.perf_counter()) < self._compare_at:
             return
-        self._buffers_at = now + BUFFERS_EVERY_S
+        self._compare_at = now + BUFFERS_EVERY_S
         self._check_what_is_exchanged()
+        self._node.set_status(scales=self._scales.encode())
+        for warning in self._scales.warnings(each.scales for each in self._node.others):
+            self._node.notify(warning)
         if ours := self._buffers.sketch():
             self._node.set_status(buffer_sketch=b"" if self._privacy.check() else ours)
             if news := self._buffers.news(ours, (each.buffer_sketch for each in self._node.others)):
@@ -219,7 +248,7 @@ class Swarm(LoopMember):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._hooks.close()
-        _joined.discard(self.model)
+        _joined.pop(self.model, None)
         privacy = self._privacy
         try:
             if kind is None and privacy.is_on and not self._is_rank and (privacy.is_spent or not privacy.planned):

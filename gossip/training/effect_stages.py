@@ -68,7 +68,7 @@ class EffectStages:
         """save: called on the saver's thread with a copy of the state, or the state itself above COPIED_BYTES_MAX."""
         self._trainer, self._on_part, self._save = trainer, on_part, save
         self._replica = replica = trainer.replica
-        self.frozen_digests: Callable[[], bytes] = bytes  # the answer to Purpose.FROZEN
+        self.fingerprint = b""  # the answer to Purpose.FROZEN
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
         is_copied = save is not keep_nothing and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
         self._copy = trainer.state() if is_copied else None
@@ -179,7 +179,7 @@ class EffectStages:
     def _read_fragment(self, effect: ev.ReadFragment) -> list[Stage]:
         def read(_: None) -> ev.FragmentReady:
             if effect.purpose == Purpose.FROZEN:
-                return ev.FragmentReady(effect.peer, effect.index, self.frozen_digests())
+                return ev.FragmentReady(effect.peer, effect.index, self.fingerprint)
             encoded = self._trainer.transfer.encode(FragmentRequest(effect.index, effect.start, effect.purpose))
             return ev.FragmentReady(effect.peer, effect.index, None if encoded is None else self._body(encoded))
 

@@ -192,3 +192,12 @@ def test_members_that_a_cut_off_node_remembers_are_not_counted(experiment: Exper
     assert "61616161 is cut off from 1 member: its model is not the swarm's" in headlines(report)
     members[B] = seen(B, told_by=B, phase=Phase.TRAINING)
     assert report_now(client, {})["swarm"]["members"] == 2, "it has answered us itself"
+
+
+def test_status_says_who_ignores_whom(experiment: Experiment) -> None:
+    members = {A: seen(phase=Phase.TRAINING, ignores=B[:4]), B: seen(B, phase=Phase.TRAINING, is_ignored=True)}
+    known = {"members": members, "living": members.values, "experiment": experiment, "names": MemberNames()}
+    client: Any = SimpleNamespace(banned=[], registers={}, **known)
+    report = report_now(client, {})
+    assert [(node["ignores"], node["is_ignored"]) for node in report["nodes"]] == [(["62626262"], False), ([], True)]
+    assert "62626262 is ignored by 61616161: its model is far from theirs" in headlines(report)

@@ -679,7 +679,7 @@ def test_the_mean_can_be_shown_while_a_piece_is_being_copied() -> None:
     loop.sync.sync_now(takes_x=True)
 
 
-def test_an_update_far_longer_than_those_of_other_peers_is_cut() -> None:
+def test_loop_ignores_a_peer_far_beyond_the_others() -> None:
     def moved_by(peer: bytes, away: float) -> float:
         theirs, before = Replica(ArrayStore(loop.sync.store.x + np.float32(away))), loop.sync.store.x.copy()
         theirs.coder.ranges[:] = loop.replica.coder.ranges[:] = 2 * away
@@ -688,4 +688,4 @@ def test_an_update_far_longer_than_those_of_other_peers_is_cut() -> None:
 
     loop = LoopTrainer(model(Weights(start=1.0)), seed=1)
     assert all(moved_by(bytes([peer]), 0.01) == pytest.approx(0.005, rel=0.3) for peer in range(4))
-    assert moved_by(b"bad", 0.2) < 0.03
+    assert moved_by(b"bad", 0.2) < 1e-6

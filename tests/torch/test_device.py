@@ -395,15 +395,6 @@ def test_hooks_do_nothing_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPa
         assert steps == [1] and bias == -2.0 and outputs.mean() > 1
 
 
-def test_digests_of_frozen_parameters_need_no_pytorch() -> None:
-    """The node's threads ask for them."""
-    model = network()
-    model[0].requires_grad_(False)
-    frozen = user_model(model, torch.optim.SGD(model.parameters())).frozen
-    with Calls() as calls:
-        assert len(frozen.digests()) == 24 and not calls.made
-
-
 @pytest.mark.usefixtures("patient_loops")
 @pytest.mark.parametrize("kind", ["cpu", *{"cuda"}.intersection(REAL)])  # on MPS, only one thread may train
 @pytest.mark.parametrize("size", ["small", "copied", "streamed"])

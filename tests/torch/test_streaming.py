@@ -219,6 +219,13 @@ def test_a_model_with_invalid_numbers_leaves(new: New) -> None:
         member.step(1000)
 
 
+def test_single_invalid_value_is_named_before_the_final_mean(new: New) -> None:
+    member = new("a").join(steps=3)
+    member.model.weight.data.view(-1)[300] = torch.nan  # in a block that the rule's sample lacks
+    with pytest.raises(GossipError, match=r"invalid numbers.*first in weight"), member.swarm:
+        member.step(3)
+
+
 def test_a_replaced_parameter_is_reported_when_the_member_leaves(new: New) -> None:
     member = new("a").join(steps=10**6)
     with pytest.raises(GossipError, match="other parameters than when it joined"), member.swarm:

@@ -1,0 +1,69 @@
+"""Warns a member whose learning rate or inputs are of another order of magnitude than most others'.
+
+Either may be harmless to the others, and then the defence says nothing: Adam's steps are the same for inputs from 0 to
+255. The common model still does not fit that member's data.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+import zlib
+from collections.abc import Iterable, Iterator
+from statistics import median_low
+
+# A checksum of the optimizer's name, then log2 of the learning rate and of the inputs' size; NaN where unknown.
+FORMAT = struct.Struct("<Hee")
+RATE_RATIO = 9.0  # a mistyped digit gives 10, and scaling with the batch size rarely more than 8
+INPUT_RATIO = 16.0  # unscaled pixels give 100 or more, and members' ordinary data a few times
+
+
+class Scales:
+    """One member's. Each warning is given once.
+
+    Args:
+        optimizer: Its name: rates are compared only among members with the same one.
+        rate: The peak learning rate; 0 if it is unknown.
+    """
+
+    def __init__(self, optimizer: str, rate: float) -> None:
+        self._optimizer, self._log_rate = zlib.crc32(optimizer.encode()) % 2**16, _log2(rate)
+        self._log_inputs = math.nan
+        self._has_warned_of_rate = self._has_warned_of_inputs = False
+
+    def on_inputs(self, size: float) -> None:
+        """Record the root mean square of a batch. Others learn only the nearest power of 2."""
+        self._log_inputs = round(_log2(size), 0)
+
+    def encode(self) -> bytes:
+        """For `Status.scales`."""
+        return FORMAT.pack(self._optimizer, self._log_rate, self._log_inputs)
+
+    def warnings(self, others: Iterable[bytes]) -> Iterator[str]:
+        """Compare with the other members' `Status.scales`, and yield what is new."""
+        theirs = [FORMAT.unpack_from(each) for each in others if len(each) >= FORMAT.size]
+        rates = [rate for optimizer, rate, _ in theirs if optimizer == self._optimizer]
+        if not self._has_warned_of_rate and (usual := _far_majority(self._log_rate, rates, RATE_RATIO)):
+            self._has_warned_of_rate = True
+            yield (
+                f"the learning rate is {2**self._log_rate:.2g} here, and {usual:.2g} on other members. Check both for "
+                "a typing error: too high a rate can spoil the model, and too low a rate adds nothing to it"
+            )
+        inputs = [size for _, _, size in theirs]
+        if not self._has_warned_of_inputs and (usual := _far_majority(self._log_inputs, inputs, INPUT_RATIO)):
+            self._has_warned_of_inputs = True
+            yield (
+                f"the model's inputs have a size of about {2**self._log_inputs:g} here, and {usual:g} on other "
+                "members. One model cannot fit both: normalise the inputs in the same way everywhere"
+            )
+
+
+def _far_majority(own: float, others: Iterable[float], ratio: float) -> float:
+    """The others' usual value if most of them differ from ours by this ratio, else 0. own, others: logarithms."""
+    known = [each for each in others if abs(each) < 128]
+    far = [each for each in known if abs(each - own) >= math.log2(ratio)]
+    return 2 ** median_low(far) if 2 * len(far) > len(known) else 0.0
+
+
+def _log2(value: float) -> float:
+    return math.log2(value) if 0.0 < value < math.inf else math.nan

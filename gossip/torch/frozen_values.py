@@ -1,0 +1,72 @@
+"""Sketches all values of a frozen tensor on its own device, for the comparison of loop/fingerprint.py."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from contextlib import nullcontext
+
+import numpy as np
+import torch
+
+from gossip.loop.fingerprint import FLOATS, PROJECTIONS, FrozenTensor
+from gossip.loop.sketches import LARGEST, SMALLEST
+
+SEGMENT_ROWS, SEGMENTS_MAX = 256, 128  # so one token's row stands out from the rounding of a whole embedding
+QUANTIZED_SEGMENTS = 8  # packed values may be a single column
+WIDTH = 1024  # values that share the first of their two random signs
+PIECE = 1 << 22  # values that are converted to float32 at a time
+PLAIN_TYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+
+
+def stored_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """The ordinary tensors that hold a tensor's data, the largest first: quantized ones allow few operations."""
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return [tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()]
+    parts = [getattr(tensor, name) for name in sorted(tensor.__tensor_flatten__()[0])]
+    inner = [each for part in parts if isinstance(part, torch.Tensor) for each in stored_tensors(part)]
+    return sorted(inner, key=lambda each: -each.numel())
+
+
+def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
+    """Describe how a tensor is stored, and sketch its values. Takes one pass over them."""
+    storage, device = _storage_of(tensor), tensor.device.type
+    segments_max = SEGMENTS_MAX if storage == FLOATS else QUANTIZED_SEGMENTS
+    with torch.autocast(device, enabled=False) if torch.amp.is_autocast_available(device) else nullcontext():
+        rows = [_sketch(segment) for part in stored_tensors(tensor) for segment in _segments(part, segments_max)]
+    return FrozenTensor(storage, b"".join(row.cpu().numpy().astype("<f4").tobytes() for row in rows))
+
+
+def _storage_of(tensor: torch.Tensor) -> str:
+    if tensor.dtype in PLAIN_TYPES and not hasattr(tensor, "__tensor_flatten__"):
+        return FLOATS
+    if type(tensor) in (torch.Tensor, torch.nn.Parameter):
+        return str(tensor.dtype).removeprefix("torch.")
+    return f"{type(tensor).__name__} {getattr(tensor, 'quant_type', '')}".strip()
+
+
+def _segments(tensor: torch.Tensor, most: int) -> tuple[torch.Tensor, ...]:
+    if not tensor.numel():
+        return ()
+    values = torch.atleast_1d(torch.view_as_real(tensor) if tensor.is_complex() else tensor)
+    return values.chunk(1 if values.dim() == 1 else min(most, math.ceil(len(values) / SEGMENT_ROWS)))
+
+
+def _sketch(segment: torch.Tensor) -> torch.Tensor:
+    """float32[1 + PROJECTIONS]. The norm is at least that at which float16 still keeps its digits."""
+    signs = _signs(WIDTH + math.ceil(segment.numel() / WIDTH)).to(segment.device)
+    sums, norms = [], []
+    for piece in segment.reshape(-1).split(PIECE):
+        values = piece.float().nan_to_num().clamp_(-LARGEST, LARGEST)
+        if padding := -len(values) % WIDTH:
+            values = torch.nn.functional.pad(values, (0, padding))
+        sums.append(values.view(-1, WIDTH) @ signs[:WIDTH])
+        norms.append(values.norm())
+    norm = torch.stack(norms).norm().clamp(min=SMALLEST * math.sqrt(segment.numel()))
+    return torch.cat([norm[None], (torch.cat(sums) * signs[WIDTH:]).sum(0)])
+
+
+def _signs(count: int) -> torch.Tensor:
+    """float32[count, PROJECTIONS], from a hash, which is the same in every version of PyTorch."""
+    bits = np.frombuffer(hashlib.shake_128(b"signs").digest(count * PROJECTIONS), np.uint8) & 1
+    return torch.from_numpy(bits.astype(np.float32).reshape(count, PROJECTIONS) * 2 - 1)

@@ -1,0 +1,187 @@
+"""Collects the settings that give a PyTorch model's weights their meaning, for loop/fingerprint.py.
+
+These are the configurations of Hugging Face models and PEFT adapters, the tokenizer, the hyperparameters of layers, and
+whatever the user passes as `same`. Settings that only affect loading, speed, regularisation or generation are left out.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import hashlib
+import json
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence, Set, ValuesView
+from contextlib import suppress
+from typing import Any
+
+from torch import nn
+
+from gossip.errors import SpecError
+from gossip.loop.fingerprint import USERS
+
+Settings = Iterator[tuple[str, Any]]
+
+# Keys of a configuration that members may choose for themselves, as regular expressions.
+IRRELEVANT = re.compile(
+    "|".join((
+        # Where a model came from, and how it is loaded and computed. Frozen values show their quantization themselves.
+        "_.*", ".*(version|path|dir|dtype|implementation)", "revision", "architectures", "auto_map.*", ".*cache.*",
+        "quantization_config", "gradient_checkpointing", "output_(attentions|hidden_states|router_logits|scores|past)",
+        "return_dict.*", "torchscript", "chunk_size_feed_forward", "tokenizer_class", "unsloth.*", "reference_compile",
+        # Initialisation and regularisation. Trainers set the problem type and the special tokens while they run.
+        ".*drop.*", "init.*", ".*loss.*", "mask_(time|feature).*", "apply_spec_augment", "problem_type",
+        "finetuning_task", "(pad|bos|eos|sep)_token_id",
+        # Generation.
+        "(max|min)_length", "do_sample", "early_stopping", "num_(beam|return).*", "temperature", "top_[kp]",
+        ".*_penalty", ".*no_repeat.*", "forced_.*", ".*suppress_tokens", "task_specific_params",
+        # Of adapters. The names of trained tensors show which modules have one.
+        "inference_mode", "task_type", "(target|exclude)_(modules|parameters)", "modules_to_save", "layers_pattern",
+        "layers_to_transform", "(runtime|loftq|eva|corda|lora_ga|megatron)_config", "fan_in_fan_out",
+    ))
+)  # fmt: skip
+LAYER_ATTRIBUTES = (
+    "stride", "padding", "padding_mode", "dilation", "kernel_size", "num_groups", "eps", "negative_slope", "norm_first",
+    "num_heads", "n_heads", "n_head", "nhead", "heads", "scaling", "scale", "alpha", "lora_alpha",
+)  # fmt: skip
+TYPED_LAYERS = ("torch.nn.modules.activation", "torch.nn.modules.pooling")  # no tensor shows which of these a layer is
+INPUT_ATTRIBUTES = ("do_rescale", "rescale_factor", "do_normalize", "image_mean", "image_std", "sampling_rate")
+PROBE = "The Café sells 12 teas."  # shows how a tokenizer treats case, accents and digits
+VALUE_CHARS_MAX = 100_000  # of one setting as JSON; a longer one is compared by its digest
+
+
+@dataclasses.dataclass(frozen=True)
+class WithPreprocessor:
+    """A user's `same`, and the tokenizer or processor that a trainer has."""
+
+    same: Any
+    preprocessor: Any
+
+
+Same = Mapping[str, Any] | WithPreprocessor | None
+
+
+def settings_of(model: nn.Module, same: Same = None) -> dict[str, Any]:
+    """Collect what members must agree on, as plain JSON values by name.
+
+    Args:
+        model: Without what wraps it for compiling or for several cards.
+        same: See `join`.
+
+    Raises:
+        SpecError: If `same` is no dict, or holds something that cannot be compared between processes.
+    """
+    settings = dict(_of_preprocessor(getattr(model, "tokenizer", None)))
+    if isinstance(same, WithPreprocessor):
+        settings |= _of_preprocessor(same.preprocessor)
+        same = same.same
+    settings = dict(_of_user({} if same is None else same)) | dict(_of_module("", model)) | settings
+    return {name: _bounded(value) for name, value in settings.items()}
+
+
+def _of_user(same: Any) -> Settings:
+    if not isinstance(same, Mapping):
+        raise SpecError(f'same={same!r:.60}: expected a dict, such as same={{"classes": dataset.classes}}')
+    for key, value in same.items():
+        name = f'{USERS}["{key}"]'
+        try:
+            yield from list(_of_preprocessor(value, key)) or [(name, _plain(value))]
+        except TypeError as error:
+            raise SpecError(
+                f"{name} holds a {error}: expected numbers, strings, arrays, lists and dicts of these, or a tokenizer"
+            ) from error
+
+
+def _of_module(prefix: str, module: nn.Module) -> Settings:
+    """Layers are not compared below a Hugging Face configuration: they differ between versions of that library."""
+    if isinstance(adapters := getattr(module, "peft_config", None), dict):
+        for name, adapter in adapters.items():
+            yield from _of_config(f"{prefix}peft_config.{name}", vars(adapter))
+    config: Any = getattr(module, "config", None)
+    if hasattr(config, "model_type") and hasattr(config, "to_dict"):
+        yield from _of_config(f"{prefix}config", config.to_dict())
+        for name, layer in module.named_modules():
+            if hasattr(layer, "lora_A") and not adapters:  # added without PEFT
+                yield from _of_layer(f"{prefix}{name}.", layer)
+        return
+    yield from _of_layer(prefix, module)
+    for name, child in module.named_children():
+        yield from _of_module(f"{prefix}{name}.", child)
+
+
+def _of_layer(prefix: str, layer: nn.Module) -> Settings:
+    if type(layer).__module__ in TYPED_LAYERS:
+        yield f"the layer {prefix.removesuffix('.')}", type(layer).__name__
+    elif not prefix or next(layer.parameters(), None) is None:  # their `alpha` is more likely the weight of a loss
+        return
+    for name in LAYER_ATTRIBUTES:
+        if isinstance(value := vars(layer).get(name), int | float | str | tuple):
+            with suppress(TypeError):
+                is_square = isinstance(value, tuple) and len(set(value)) == 1
+                yield prefix + name, _plain(value[0] if is_square else value)  # type: ignore[index]
+
+
+def _of_config(name: str, config: Mapping[str, Any]) -> Settings:
+    for key, value in config.items():
+        if IRRELEVANT.fullmatch(str(key)) or _are_unnamed_labels(key, value):
+            continue
+        if isinstance(value, Mapping) and ("model_type" in value or str(key).endswith(("_config", "_parameters"))):
+            yield from _of_config(f"{name}.{key}", value)
+        else:
+            with suppress(TypeError):
+                yield f"{name}.{key}", _plain(value)
+
+
+def _are_unnamed_labels(key: str, value: Any) -> bool:
+    if key not in ("id2label", "label2id"):
+        return False
+    return not value or all(str(name).startswith("LABEL_") for name in (value.values() if key == "id2label" else value))
+
+
+def _of_preprocessor(preprocessor: Any, name: str = "tokenizer") -> Settings:
+    """Of a tokenizer, an image processor, a feature extractor, or a processor that holds these; else nothing."""
+    tokenizer = preprocessor if hasattr(preprocessor, "get_vocab") else getattr(preprocessor, "tokenizer", None)
+    if tokenizer is not None and hasattr(tokenizer, "get_vocab"):
+        vocabulary = tokenizer.get_vocab()
+        yield f"the {name}'s vocabulary", f"{len(vocabulary):,} tokens with {_digest(vocabulary)}"
+        with suppress(Exception):  # tokenizers raises no narrower one for a word that it does not know
+            yield f'the {name}\'s tokens for "{PROBE}"', _plain(tokenizer.tokenize(PROBE))
+    for part in preprocessor, *(getattr(preprocessor, each, None) for each in ("image_processor", "feature_extractor")):
+        for key in INPUT_ATTRIBUTES if hasattr(part, "save_pretrained") else ():
+            if (value := getattr(part, key, None)) is not None:
+                yield f"the processor's {key}", _plain(value)
+
+
+def _plain(value: Any) -> Any:
+    """As JSON that is the same in every process. Raises TypeError with the name of a type that has no such form."""
+    match value:
+        case enum.Enum():
+            return _plain(value.value)
+        case None | bool():
+            return value
+        case str():
+            return value.encode(errors="backslashreplace").decode()  # file names may hold surrogates
+        case int():
+            return value if abs(value) < 2**63 else str(value)
+        case float():
+            return float(f"{value:.6g}") if math.isfinite(value) else str(value)  # float32 and float64 agree so far
+        case Mapping():
+            return {str(_plain(key)): _plain(item) for key, item in value.items()}
+        case set() | frozenset():
+            return sorted(map(_plain, value), key=repr)
+        case Sequence() | Set() | ValuesView():  # the keys of a dict are a Set, and have an order
+            return [_plain(item) for item in value]
+    if hasattr(value, "tolist"):
+        return _plain(value.tolist())
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return _plain(dataclasses.asdict(value))
+    raise TypeError(type(value).__name__)
+
+
+def _bounded(value: Any) -> Any:
+    return value if len(json.dumps(value)) <= VALUE_CHARS_MAX else f"a long value with {_digest(value)}"
+
+
+def _digest(value: Any) -> str:
+    return f"the digest {hashlib.sha256(json.dumps(_plain(value), sort_keys=True).encode()).hexdigest()[:12]}"

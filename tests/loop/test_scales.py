@@ -1,0 +1,40 @@
+"""Who is warned of a learning rate or inputs that differ from the others'."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossip.loop.scales import Scales
+
+
+def warned(*members: Scales) -> list[bool]:
+    return [any(own.warnings(each.encode() for each in members if each is not own)) for own in members]
+
+
+@pytest.mark.parametrize(
+    ("rates", "expected"),
+    [
+        ((1e-3, 1e-3, 1e-2), [False, False, True]),
+        ((2e-5, 2e-6), [True, True]),
+        ((1e-3, 8e-3), [False, False]),
+        ((1e-3, 0.0), [False, False]),
+    ],
+)
+def test_rate_far_from_most_others_is_reported_once(rates: tuple[float, ...], expected: list[bool]) -> None:
+    members = [Scales("Adam", rate) for rate in rates]
+    assert warned(*members) == expected and not any(warned(*members))
+
+
+def test_rates_of_different_optimizers_are_not_compared() -> None:
+    assert not any(warned(Scales("Adam", 1e-3), Scales("SGD", 0.1)))
+
+
+def test_unscaled_pixels_are_reported_and_a_batch_of_zeros_is_not() -> None:
+    members = [Scales("SGD", 0.1) for _ in range(4)]
+    for member, size in zip(members, (0.3, 1.0, 0.0, 80.0), strict=True):
+        member.on_inputs(size)
+    assert warned(*members) == [False, False, False, True]
+
+
+def test_missing_and_infinite_scales_are_skipped() -> None:
+    assert not list(Scales("SGD", 0.1).warnings([b"", b"\1", Scales("SGD", 1).encode()[:2] + b"\0\x7c" * 2]))

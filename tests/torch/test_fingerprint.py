@@ -1,0 +1,152 @@
+"""Members whose equal weights would mean different things are refused, or warned."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="needs PyTorch: pip install 'gossip-sgd[torch]'")
+
+from torch.testing._internal.two_tensor import TwoTensor  # noqa: E402
+
+from gossip.errors import SpecError  # noqa: E402
+from gossip.loop.fingerprint import Fingerprint  # noqa: E402
+from gossip.torch.frozen_values import frozen_tensor  # noqa: E402
+from gossip.torch.settings import WithPreprocessor, settings_of  # noqa: E402
+from tests.torch.test_changing_models import X, join, pretrained, step_until  # noqa: E402
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
+nn = torch.nn
+
+
+def difference(ours: Any, theirs: Any, our_same: Any = None, their_same: Any = None) -> str:
+    """Of two models' settings, after those of the second have been sent."""
+    received = Fingerprint.decode(Fingerprint(settings_of(theirs, their_same)).encode(()))
+    return Fingerprint(settings_of(ours, our_same)).difference(received)
+
+
+def bert(labels: str = "ab", **config: Any) -> Any:
+    transformers = pytest.importorskip("transformers")
+    sizes = {"vocab_size": 9, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    names = {"id2label": dict(enumerate(labels))} if labels else {}
+    return transformers.BertForSequenceClassification(transformers.BertConfig(**sizes | names | config))
+
+
+def with_lora(**config: Any) -> Any:
+    peft = pytest.importorskip("peft")
+    return peft.get_peft_model(bert(), peft.LoraConfig(**{"r": 2, "target_modules": ["query", "value"]} | config))
+
+
+def tokenizer(words: str, lowercases: bool = False) -> Any:
+    tokenizers, transformers = pytest.importorskip("tokenizers"), pytest.importorskip("transformers")
+    inner = tokenizers.Tokenizer(tokenizers.models.WordLevel({w: n for n, w in enumerate(words.split())}, "?"))
+    inner.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    if lowercases:
+        inner.normalizer = tokenizers.normalizers.Lowercase()
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=inner)
+
+
+def test_join_refuses_other_classes_and_leaves_the_model_untouched(tmp_path: Path, capsys: Any) -> None:
+    with join(pretrained(), tmp_path / "a", same={"classes": ["owl", "wren"]}) as first:
+        model = pretrained()
+        nn.init.zeros_(model[4].weight)
+        with pytest.raises(SpecError, match=r'same\["classes"\]\[0\] is "wren" here, and "owl" in the swarm'):
+            join(model, tmp_path / "b", first.ticket, same={"classes": ["wren", "owl"]})
+        assert not model[4].weight.any()
+        with join(model, tmp_path / "b", first.ticket, same={"classes": np.array(["owl", "wren"]), "size": 32}):
+            assert model[4].weight.any() and 'same["size"]' in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("same", "message"), [(["owl"], "expected a dict"), ({"f": [print]}, r'same\["f"\] holds a')])
+def test_same_refuses_what_cannot_be_compared(same: Any, message: str) -> None:
+    with pytest.raises(SpecError, match=message):
+        settings_of(pretrained(), same)
+
+
+def test_same_compares_the_order_of_keys_only_where_they_are_passed_as_a_sequence() -> None:
+    model, ours, theirs = pretrained(), {"a": 0, "b": 1}, {"b": 1, "a": 0}
+    assert not difference(model, model, {"map": ours, "std": 0.1}, {"map": theirs, "std": torch.tensor(0.1)})
+    assert difference(model, model, {"map": ours.keys()}, {"map": theirs.keys()})
+    assert '["c"] is missing here' in difference(model, model, {"map": ours}, {"map": ours | {"c": 2}})
+
+
+@pytest.mark.parametrize(
+    ("config", "named"),
+    [({"labels": "ba"}, "id2label"), ({"hidden_act": "relu"}, "hidden_act"), ({"num_attention_heads": 4}, "heads")],
+)
+def test_configuration_that_changes_the_outputs_is_named(config: dict[str, Any], named: str) -> None:
+    assert named in difference(nn.ModuleList([bert(**config)]), nn.ModuleList([bert()]))
+
+
+def test_paths_versions_dropout_and_unnamed_labels_do_not_matter() -> None:
+    own = {"name_or_path": "/elsewhere", "hidden_dropout_prob": 0.3, "use_cache": False, "added_later": 1}
+    assert not difference(bert(labels="", problem_type="single_label_classification", **own).half(), bert())
+    assert not difference(with_lora(lora_dropout=0.2, target_modules=".*(query|value)"), with_lora())
+
+
+@pytest.mark.parametrize("config", [{"lora_alpha": 64}, {"use_rslora": True}, {"alpha_pattern": {"query": 1}}])
+def test_other_lora_scale_is_named(config: dict[str, Any]) -> None:
+    assert next(iter(config)) in difference(with_lora(**config), with_lora())
+
+
+def test_other_tokenizer_is_named() -> None:
+    model, theirs = pretrained(), WithPreprocessor(None, tokenizer("? the sells"))
+    assert not difference(model, model, {"tokenizer": tokenizer("? the sells")}, theirs)
+    assert "vocabulary" in difference(model, model, {"tokenizer": tokenizer("? sells the")}, theirs)
+    assert "tokens for" in difference(model, model, {"tokenizer": tokenizer("? the sells", True)}, theirs)
+
+
+def test_plain_layers_are_compared_by_activation_and_hyperparameters() -> None:
+    theirs = nn.Sequential(nn.Conv2d(1, 1, 3), nn.ReLU(), nn.Dropout(), nn.MaxPool2d(2))
+    alike = nn.Sequential(nn.Conv2d(1, 1, 3), nn.ReLU(inplace=True), nn.Identity(), nn.MaxPool2d((2, 2)))
+    assert not difference(alike, theirs)
+    other = difference(nn.Sequential(nn.Conv2d(1, 1, 3, stride=2), nn.Tanh()), theirs)
+    assert "0.stride is 2 here" in other and 'layer 1 is "Tanh" here' in other
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
+def test_one_other_frozen_row_is_found_despite_rounding(dtype: Any) -> None:
+    embedding = 0.02 * torch.randn(50_001, 16)
+    theirs = frozen_tensor(embedding.bfloat16())
+    assert frozen_tensor(embedding.to(dtype)).is_near(theirs)
+    embedding[-1] = embedding[0]
+    assert not frozen_tensor(embedding.to(dtype)).is_near(theirs)
+
+
+def test_tensor_subclass_joins_its_like_and_is_told_from_floats(tmp_path: Path) -> None:
+    """torchao keeps quantized weights in such subclasses."""
+
+    def wrapped() -> Any:
+        model = pretrained()
+        model[0].weight = nn.Parameter(TwoTensor(model[0].weight.data, model[0].weight.data), requires_grad=False)
+        return model
+
+    with join(wrapped(), tmp_path / "a") as first, join(wrapped(), tmp_path / "b", first.ticket) as second:
+        assert second.members == 2
+        with pytest.raises(SpecError, match="same quantization"):
+            join(pretrained(), tmp_path / "c", first.ticket)
+
+
+def test_both_members_are_warned_of_other_rates_and_inputs(tmp_path: Path, capsys: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("gossip.torch.swarm.BUFFERS_EVERY_S", 0.0)
+    model, printed = pretrained(), []
+
+    def are_warned() -> bool:
+        printed.append(capsys.readouterr().err)
+        return all("".join(printed).count(words) == 2 for words in ("the learning rate is", "inputs have a size"))
+
+    with (
+        join(pretrained(), tmp_path / "a") as first,
+        join(model, tmp_path / "b", first.ticket, torch.optim.Adam(model[4].parameters(), 0.0003)) as second,
+    ):
+        pickle.loads(pickle.dumps(copy.deepcopy(model)))(X)
+        model(255 * X)
+        step_until(are_warned, first, second)
+        with pytest.warns(match="load_state_dict inside a swarm"):
+            model.load_state_dict(model.state_dict())
+    assert "is 0.0003 here, and 0.003 on other members" in "".join(printed) and not model._forward_pre_hooks
