@@ -325,6 +325,8 @@ RENAMED = {
     "gossip.apps.volunteer.supervisor": {"Guest": "Supervisor"},
     "gossip.apps.volunteer.traffic": {"Book": "TrafficLog"},
 }
+# By a module's present name: what it held under its old name, and the module that has it now.
+SPLIT_OFF = {"gossip.mixing.replica": {"warm_up": "gossip.mixing.warmup"}}
 
 
 def _new_name(name: str) -> str:
@@ -359,6 +361,8 @@ class _OldNames:
         new = importlib.import_module(_new_name(module.__name__))
         for old_name, name in RENAMED.get(new.__name__, {}).items():
             setattr(new, old_name, getattr(new, name))
+        for name, place in SPLIT_OFF.get(new.__name__, {}).items():
+            setattr(new, name, getattr(importlib.import_module(place), name))
         sys.modules[module.__name__] = new
 
 

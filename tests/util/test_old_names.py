@@ -44,3 +44,9 @@ def test_old_imports_give_what_they_gave() -> None:
         importlib.import_module("gossip.never_was")
     with pytest.raises(ModuleNotFoundError, match=r"gossip\.web\.never_was"):
         importlib.import_module("gossip.web.never_was")
+
+
+def test_function_that_was_split_off_is_found_under_its_old_module() -> None:
+    from gossip.mixing.mixer import warm_up  # type: ignore[import-not-found]
+
+    assert warm_up.__module__ == "gossip.mixing.warmup"
