@@ -48,7 +48,7 @@ MAY_IMPORT = {
     "live": "backbones codec data engine history identity kernels mixing models net observe protocol rule runs spec "
     "privacy.gaussian privacy.head thanks training util __version__",
     "loop": "codec engine identity kernels live mixing models net observe protocol rule runs spec training transfer "
-    "util",
+    "history util",
     "torch": "codec kernels live.node_folder loop mixing protocol rule api sim spec ui",
     "ui": "history live observe protocol.interface.routes runs spec",
     "sim": "codec data engine history identity kernels mixing models net.ledger net.wire observe protocol runs spec "

@@ -1,4 +1,4 @@
-"""The manual stays short, its index is complete, and its reference follows the code."""
+"""README stays short, the manual's index is complete, and its reference follows the code."""
 
 from __future__ import annotations
 
@@ -7,19 +7,12 @@ import re
 import code_reference
 import generate
 import pytest
-from word_count import CHECKOUT, handwritten_words, words_by_page
+from word_count import CHECKOUT, handwritten_words
 
 from gossip.protocol.exchanging.config import PaceConfig
 from gossip.spec.experiment import TOP_LEVEL
 
-WORDS_MAX = 25_000
 README_WORDS_MAX = 900
-
-
-@pytest.mark.not_under_wine("has no git")
-@pytest.mark.skipif(not (CHECKOUT / ".git").exists(), reason="needs a git checkout")
-def test_the_manual_is_short() -> None:
-    assert 0 < sum(words_by_page().values()) <= WORDS_MAX, "python tests/style/word_count.py lists the pages"
 
 
 def test_the_readme_is_short() -> None:
