@@ -31,6 +31,7 @@ from gossip.mixing.config import PEERS_MAX, TrustConfig
 MAJORITY_FROM = 3  # members
 ROUNDING_SHARE = 0.01  # of the norm: a download in 8 bits leaves a newcomer almost that far away
 DRIFT_RATIO = 2  # of the distance between two equal members to their drift
+RELATED_COSINE = 0.25  # models that began alike and have exchanged stay above it
 USUAL_PERIOD = 25  # steps in which a fast link mixes the whole model
 RARITY_MAX = 4  # of exchanges, for the limits: a wrong learning rate must stand out on any link and any machine
 
@@ -198,10 +199,20 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms
         key: median_low(rms(values - samples[other]) for other in samples if other != key)
         for key, values in samples.items()
     }
-    norm = rms(samples[min(distances, key=distances.__getitem__)])
-    # Twice the usual limit: this is a single measurement, and two of three members may just have exchanged.
-    limit = max(2 * config.unrelated_ratio * median_low(distances.values()), norms * norm)
-    return [key for key, distance in distances.items() if distance > limit]
+    central, usual = samples[min(distances, key=distances.__getitem__)], median_low(distances.values())
+
+    def limit_for(values: Vector) -> float:
+        """This is a single measurement, so a model that still resembles the others gets the wider limit."""
+        ratio = config.outlier_ratio if cosine(values, central) > RELATED_COSINE else config.unrelated_ratio
+        return max(ratio * usual, norms * rms(central))
+
+    return [key for key, distance in distances.items() if distance > limit_for(samples[key])]
+
+
+def cosine(one: Vector, other: Vector) -> float:
+    """Of the angle between two arrays of the same shape; 0 if one of them is all zeros."""
+    norms = rms(one) * rms(other)
+    return float(np.multiply(one, other, dtype=np.float64).mean()) / norms if norms else 0.0
 
 
 def rms(values: Vector) -> float:

@@ -16,7 +16,7 @@ from gossip.codec.projections import RANK_MAX
 from gossip.errors import SpecError
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PolicyConfig
-from gossip.mixing.outliers import Distance, Outliers, rms
+from gossip.mixing.outliers import Distance, Outliers, cosine, rms
 from gossip.mixing.trust import Trust
 from gossip.mixing.update import Update, Vector
 from gossip.protocol.interface.events import NON_IID_FROM
@@ -100,7 +100,7 @@ class ExchangePolicy:
             return True
         is_near = self._low_rank_outliers.accepts(peer, Distance(distance), lambda: rms(ours), not self._is_paused)
         # Unusual data show most in these directions. So only projections that point against ours are ever dropped.
-        return is_near or float(np.mean(theirs * ours)) > OPPOSED_COSINE * rms(theirs) * rms(ours)
+        return is_near or cosine(theirs, ours) > OPPOSED_COSINE
 
     def on_peer_steps(self, peer: bytes, steps: int, own_steps: int) -> None:
         """See `Outliers.on_steps`."""
