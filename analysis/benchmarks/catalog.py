@@ -331,6 +331,48 @@ ATTACKED = Benchmark(
         "marked samples misread": Column(NON_IID | {"attack": "backdoor"}, "backdoor", ".0f"),
     },
 )
+LOOP_TASKS = {
+    f"{data_name}, {optimizer_name}": {"data": data, "optimizer": optimizer}
+    for data_name, data in (("MNIST", "mnist"), ("CIFAR-10", "cifar10-jpg"))
+    for optimizer_name, optimizer in (("SGD", "sgd"), ("AdamW", "adamw"))
+}
+FAULTS = Benchmark(
+    name="faults",
+    module="faults",
+    code=SWARM + TORCH + scripts("bench/faults"),
+    heading="the third member",
+    lines={
+        "is absent": {"fault": "absent"},
+        "has 100 times the learning rate": {"fault": "rate"},
+        "the same, streamed": {"fault": "rate", "streamed": True},
+        "has inputs from 0 to 255": {"fault": "raw"},
+        "loads random weights at 90 %": {"fault": "reset"},
+    },
+    columns={title: Column(task) for title, task in LOOP_TASKS.items()},
+)
+HEALTHY = Benchmark(
+    name="healthy",
+    module="faults",
+    code=FAULTS.code,
+    heading="the third member",
+    lines={
+        f"{label}; {task}": LOOP_TASKS[task] | case
+        for label, case in {
+            "is like the others": {},
+            "alone has two classes": {"split": "lone"},
+            "the same, and joins late": {"split": "lone", "condition": "late"},
+            "is ten times faster": {"condition": "fast"},
+            "is ten times slower": {"condition": "slow"},
+            "has a slow link, as all do": {"condition": "link"},
+        }.items()
+        for task in ("MNIST, SGD", "MNIST, AdamW", "CIFAR-10, AdamW")
+    },
+    columns={
+        "accuracy, %": Column({}),
+        "without the defence": Column({"undefended": True}),
+        "members warned": Column({}, "warned", ".0f"),
+    },
+)
 SCALE = Benchmark(
     name="scale",
     module="scale_law",
