@@ -96,6 +96,7 @@ def _node(node: NodeHistory, names: dict[str, str]) -> dict[str, Any]:
         "links": sorted({names.get(peer, peer[:8]) for peer in node.links}),
         "relayed": sorted({names.get(peer, peer[:8]) for peer in node.relayed}),
         "cut_off_from": node.figures.get("cut_off_from", 0),
+        "is_ignored": node.figures.get("is_ignored", False),
         "sent_to": {names.get(peer, peer): sent for peer, sent in _sent(result).items()},
         "by_kind": result.get("bytes_by_kind") or {},
         **(dict(_numbers(node.figures)) if node.figures.get("event") == "metrics" else {}),

@@ -1,7 +1,7 @@
 "use strict";
 // One run as it happens: its swarm, curves, findings, story, settings and logs.
 
-const STORY = {
+const STORY = {accepted_again: "accepted again", replacing_model: "ignored, so it takes the others' model",
   started: "started", training: "trains", paused: "paused", resumed: "trains again", settling: "final averaging",
   killed: "was killed", finished: "ended", failed: "failed", command: "owner's command", far_behind: "had fallen behind",
   restored: "came back", member_dead: "found a member dead", partition_suspected: "sees a part of the swarm only",
@@ -38,7 +38,7 @@ async function runView(view, given) {
       isOver ? "" : fact(`load of ${run.machine.cores} cores`, run.machine.load.toFixed(1), "of the machine where the board runs"),
       isOver ? "" : fact("memory free", show.bytes(run.machine.free), "on the machine where the board runs")),
     run.accuracy_note ? element(run.accuracy_note.includes("cut off") ? "p.bad" : "p.soft", {}, `Accuracy: ${run.accuracy_note}.`) : "");
-    const findings = run.moments.filter((event) => event.event === "finding"), earlier = findings.splice(0, findings.length - FINDINGS_SHOWN);
+    const findings = run.moments.filter((event) => event.event === "finding" && !isResolved(event)), earlier = findings.splice(0, findings.length - FINDINGS_SHOWN);
     refresh(places.findings, findings.map(finding),
       earlier.length ? element("details", {}, element("summary", {}, `${earlier.length} earlier finding${earlier.length === 1 ? "" : "s"}`), earlier.map(finding)) : "");
     refresh(places.swarm, run.nodes.length > 1 ? swarm(run.nodes) : "");
@@ -46,7 +46,7 @@ async function runView(view, given) {
     const story = run.moments.filter((event) => event.event !== "finding").slice(-60).reverse();
     refresh(places.story, element("div.tall", {}, element("table.left", {}, story.map((event) => element("tr", {},
       element("td", {}, moment(event.t)), element("td", {}, event.node),
-      element("td.name", {}, [STORY[event.event] || event.event, event.why || (event.name ? `${event.name} ${event.value || ""}` : "")].filter(Boolean).join(": ")))))));
+      element("td.name", {}, [STORY[event.event] || event.event, event.why || (event.event === "accepted_again" && event.peer) || (event.name ? `${event.name} ${event.value || ""}` : "")].filter(Boolean).join(": ")))))));
     drawCurves();
   }
 
@@ -56,6 +56,10 @@ async function runView(view, given) {
     drawCharts(plots, run.curves.map((curve) => ({label: curve.node, curve, start: run.first, number: names.indexOf(curve.node)})), axis, smoothing,
       {...FIGURES, samples_per_s: `${run.unit} per second`});
   }
+
+  /** Whether a finding says that a member is ignored, and its node has since reported that it is accepted again. */
+  const isResolved = (event) => run.moments.some((later) => later.event === "accepted_again" && later.node === event.node && later.t >= event.t
+    && (later.peer ? event.kind === "ignored member" && event.saw.includes(later.peer) : event.kind === "ignored by the others"));
 
   const finding = (event) => element("div.finding", {role: "alert"}, element("b", {}, `${event.node}: ${event.saw}`), element("p", {}, `${event.means}. Try: ${event.try}`));
 
@@ -157,7 +161,7 @@ function nodeTable(nodes, unit) {
   for (const node of nodes) for (const [kind, way] of Object.entries(node.by_kind)) kinds[kind] = (kinds[kind] || 0) + way.sent;
   return element("div.scroll", {}, element("table", {},
     element("tr", {}, element("th", {}, "node"), element("th", {}, "state"), columns.map(([, label]) => element("th", {}, label)), hasLinks ? element("th", {}, "links") : ""),
-    nodes.slice(0, 200).map((node) => element("tr", {}, element("td", {}, node.name), element("td", {}, state(node.state)), columns.map(([name, , text]) => element("td", {}, text(node[name]))), hasLinks ? linksCell(node) : ""))),
+    nodes.slice(0, 200).map((node) => element("tr", {}, element("td", {}, node.name), element("td", {}, state(node.is_ignored && node.state === "training" ? "ignored" : node.state)), columns.map(([name, , text]) => element("td", {}, text(node[name]))), hasLinks ? linksCell(node) : ""))),
   Object.keys(kinds).length ? element("p.soft", {}, "sent: ", Object.entries(kinds).map(([kind, sent]) => `${kind} ${show.bytes(sent)}`).join(", ")) : "");
 }
 
