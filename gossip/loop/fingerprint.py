@@ -75,9 +75,11 @@ class Fingerprint(msgspec.Struct, frozen=True):
                     "Load the model with the same quantization as the others"
                 )
         if names := [name for name, (own, other) in pairs.items() if not own.is_near(other)]:
+            is_quantized = self.frozen[names[0]].storage != FLOATS
+            advice = "quantize them from the same dtype" if is_quantized else "draw new ones with the same seed"
             return (
                 f"ours has frozen parameters with other values: {_listed(names, ', ')}. Load the same weights as the "
-                "others, and draw new ones with the same seed"
+                f"others, and {advice}"
             )
         return ""
 

@@ -23,7 +23,8 @@ class FrozenPart:
     """Masks have a bit for each of these tensors, or for each few of them where they are very many.
 
     unfrozen: those that are exchanged. possible: those that can be. thawed: returns the others that are trained now.
-    sketch: of all that are not exchanged. has_float16: among these; no digest survives rounding to that type.
+    sketch: of all that are not exchanged. has_unstable_digest: it may differ between equal models, as after rounding
+    to float16, or quantization.
     names: of these.
     """
 
@@ -31,7 +32,7 @@ class FrozenPart:
     possible: int = 0
     thawed: Callable[[], int] = lambda: 0
     sketch: bytes = b""
-    has_float16: bool = False
+    has_unstable_digest: bool = False
     names: Sequence[str] = ()
 
     @property
@@ -41,7 +42,7 @@ class FrozenPart:
 
     def status_fields(self) -> dict[str, bytes]:
         """Fields of this member's status."""
-        sketch = bytes([self.has_float16]) + self.sketch if self.sketch else b""
+        sketch = bytes([self.has_unstable_digest]) + self.sketch if self.sketch else b""
         return {"unfrozen": mask_bytes(self.unfrozen), "frozen_sketch": sketch}
 
     def has_layout_of(self, other: Status) -> bool:
@@ -58,7 +59,7 @@ class FrozenPart:
     def matches_by_sketch(self, others: Sequence[Status]) -> bool:
         """Whether these are the swarm's parameters, though they are not described as they were when it began."""
         sketches = [other.frozen_sketch for other in others if self.has_layout_of(other)]
-        has_reason = bool(self.unfrozen) or self.has_float16 or any(each.startswith(b"\1") for each in sketches)
+        has_reason = bool(self.unfrozen) or self.has_unstable_digest or any(each.startswith(b"\1") for each in sketches)
         return has_reason and (not sketches or any(are_near(self.sketch, each[1:]) for each in sketches))
 
 

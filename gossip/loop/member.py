@@ -145,25 +145,28 @@ class LoopMember:
         if self._has_compared or not (members := list(self._node.statuses())):
             return
         self._has_compared = True
-        if (theirs := self._fingerprint_of(members[:FINGERPRINTS_ASKED])) is None:
+        if not (others := self._fingerprints_of(members[:FINGERPRINTS_ASKED])):
             self._node.notify("no member has sent its model's settings, so they were not compared; 0.5.0 sends none")
-        elif difference := ours.difference(theirs):
+        elif difference := next(filter(None, map(ours.difference, others)), ""):
             raise OtherModelError(names, names, difference)
-        elif uncompared := ours.uncompared(theirs):
-            self._node.notify(f"not compared, because only some members pass it to join: {uncompared}")
+        elif uncompared := max(map(ours.uncompared, others)):
+            self._node.notify(f"not compared with all members, because only some pass it to join: {uncompared}")
 
-    def _fingerprint_of(self, members: list[bytes]) -> Fingerprint | None:
-        """That of the first one that sends it."""
-        bodies: list[bytes] = []
-        request, deadline = FragmentRequest(FINGERPRINT, purpose=Purpose.FROZEN), time.perf_counter() + FINGERPRINT_S
-        download = self._node.download(
-            members,
-            [request],
-            lambda member, index, body: bodies.append(body),
-            lambda: not bodies and time.perf_counter() < deadline and not self._node.has_ended.is_set(),
-        )
-        wait_for(download)
-        return Fingerprint.decode(bodies[0]) if bodies else None
+    def _fingerprints_of(self, members: list[bytes]) -> list[Fingerprint]:
+        """Those that arrive until one of them has all our keys of `same`."""
+        arrived: list[Fingerprint] = []
+        ours, deadline = self._options.fingerprint, time.perf_counter() + FINGERPRINT_S
+
+        def take(member: bytes, index: int, body: bytes) -> None:
+            if (theirs := Fingerprint.decode(body)) is not None:
+                arrived.append(theirs)
+
+        def goes_on() -> bool:
+            has_time = time.perf_counter() < deadline and not self._node.has_ended.is_set()
+            return has_time and all(map(ours.uncompared, arrived))
+
+        wait_for(self._node.download(members, [FragmentRequest(FINGERPRINT, purpose=Purpose.FROZEN)], take, goes_on))
+        return arrived
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Enter the swarm. Where it describes other parameters as frozen than the model has, go by its description."""

@@ -30,6 +30,7 @@ from gossip.loop.notices import Notices
 from gossip.loop.records import member_records
 from gossip.loop.resuming import member_in
 from gossip.loop.saved_member import SavedMember, SavedProgress
+from gossip.loop.scales import is_rate_too_high
 from gossip.loop.trainer import LoopTrainer
 from gossip.net.address_notes import ticket_note
 from gossip.net.ledger import Ledger
@@ -330,6 +331,12 @@ class BackgroundNode:
             self._ticket_at = time.perf_counter() + TICKET_EVERY_S
             self._renew_ticket(node)
         self._notify_if_cut_off(node.membership.cut_off_from)
+        self._trainer.policy.outliers.still_faulty = [
+            member.key
+            for member in alive
+            if member.key in node.life.ignored.keys
+            and is_rate_too_high(member.status.scales, node.membership.status.scales)
+        ]
         self._trainer.sync.is_alone = not node.links.up
         if node.life.done.steps != self._counted:
             with self._counting:

@@ -12,8 +12,8 @@ import zlib
 from collections.abc import Iterable, Iterator
 from statistics import median_low
 
-# A checksum of the optimizer's name, then log2 of the learning rate and of the inputs' size; NaN where unknown.
-FORMAT = struct.Struct("<Hee")
+# A checksum of the optimizer's name, then log2 of the peak rate, the inputs' size and the present rate; NaN if unknown.
+FORMAT = struct.Struct("<Heee")
 RATE_RATIO = 9.0  # a mistyped digit gives 10, and scaling with the batch size rarely more than 8
 INPUT_RATIO = 16.0  # unscaled pixels give 100 or more, and members' ordinary data a few times
 
@@ -35,27 +35,35 @@ class Scales:
         """Record the root mean square of a batch. Others learn only the nearest power of 2."""
         self._log_inputs = round(_log2(size), 0)
 
-    def encode(self) -> bytes:
-        """For `Status.scales`."""
-        return FORMAT.pack(self._optimizer, self._log_rate, self._log_inputs)
+    def encode(self, present_rate: float = 0.0) -> bytes:
+        """For `Status.scales`. present_rate: where the schedule is now; 0 if it is unknown."""
+        return FORMAT.pack(self._optimizer, self._log_rate, self._log_inputs, _log2(present_rate))
 
     def warnings(self, others: Iterable[bytes]) -> Iterator[str]:
         """Compare with the other members' `Status.scales`, and yield what is new."""
         theirs = [FORMAT.unpack_from(each) for each in others if len(each) >= FORMAT.size]
-        rates = [rate for optimizer, rate, _ in theirs if optimizer == self._optimizer]
+        rates = [rate for optimizer, rate, *_ in theirs if optimizer == self._optimizer]
         if not self._has_warned_of_rate and (usual := _far_majority(self._log_rate, rates, RATE_RATIO)):
             self._has_warned_of_rate = True
             yield (
                 f"the learning rate is {2**self._log_rate:.2g} here, and {usual:.2g} on other members. Check both for "
                 "a typing error: too high a rate can spoil the model, and too low a rate adds nothing to it"
             )
-        inputs = [size for _, _, size in theirs]
+        inputs = [size for _, _, size, _ in theirs]
         if not self._has_warned_of_inputs and (usual := _far_majority(self._log_inputs, inputs, INPUT_RATIO)):
             self._has_warned_of_inputs = True
             yield (
                 f"the model's inputs have a size of about {2**self._log_inputs:g} here, and {usual:g} on other "
                 "members. One model cannot fit both: normalise the inputs in the same way everywhere"
             )
+
+
+def is_rate_too_high(theirs: bytes, ours: bytes) -> bool:
+    """Whether a member's present learning rate is an order of magnitude above ours, by both `Status.scales`."""
+    if min(len(theirs), len(ours)) < FORMAT.size:
+        return False
+    (their_optimizer, *_, their_rate), (optimizer, *_, rate) = FORMAT.unpack_from(theirs), FORMAT.unpack_from(ours)
+    return bool(their_optimizer == optimizer and their_rate - rate >= math.log2(RATE_RATIO))
 
 
 def _far_majority(own: float, others: Iterable[float], ratio: float) -> float:

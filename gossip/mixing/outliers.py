@@ -17,7 +17,7 @@ each compares the distance with its own drift, reports an outlier, and follows i
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from statistics import median_low
 from typing import NamedTuple
@@ -30,6 +30,7 @@ from gossip.mixing.config import PEERS_MAX, TrustConfig
 
 MAJORITY_FROM = 3  # members
 ROUNDING_SHARE = 0.01  # of the norm: a download in 8 bits leaves a newcomer almost that far away
+DISPUTED_SHARE = 0.5  # of the norm: a member that has learnt its own data hardly drifts, so drift alone proves nothing
 DRIFT_RATIO = 2  # of the distance between two equal members to their drift
 RELATED_COSINE = 0.25  # models that began alike and have exchanged stay above it
 USUAL_PERIOD = 25  # steps in which a fast link mixes the whole model
@@ -89,6 +90,9 @@ class Outliers:
     def __init__(self, config: TrustConfig) -> None:
         self.ignored: tuple[bytes, ...] = ()  # peers that have been outliers for many updates
         self.disputed: tuple[bytes, ...] = ()  # the same of our only peer, which is followed
+        # Ignored peers that still state too high a rate; any thread may replace it. After a download, ten times the
+        # rate keeps a member no further away than the only holder of a class.
+        self.still_faulty: Collection[bytes] = ()
         self.peak = 0.0  # the largest usual distance so far
         self.own_drift = 0.0  # how far our own steps take a block between two exchanges
         self.period = 0.0  # our steps between those; the policy sets it
@@ -100,7 +104,7 @@ class Outliers:
     def on_own_drift(self, drift: float) -> None:
         """Record the root mean square of our own movement in some blocks, since they were last mixed."""
         if 0.0 < drift < math.inf:
-            self.own_drift = self._smoothed(self.own_drift, drift)
+            self.own_drift = max(drift, self._smoothed(self.own_drift, drift))  # first steps may be almost 0
 
     def on_steps(self, key: bytes, steps: int, own_steps: int) -> None:
         """Record how many steps a peer claims to have made by now, and how many we have."""
@@ -120,7 +124,7 @@ class Outliers:
         """
         config, peer = self._config, self._peer(key)
         if distance is None or (key in self.ignored and not is_training):
-            return not peer.strikes or key in self.disputed
+            return key not in self.ignored if peer.is_reported else not peer.strikes
         latest = distance.estimate(peer.mean)
         mean = self._smoothed(peer.mean, latest)
         current, others = max(latest, mean), self._baseline_peers(without=peer)
@@ -134,6 +138,7 @@ class Outliers:
         is_far = is_far and current > ROUNDING_SHARE * own_norm()
         if others and not is_far and (is_training or peer.strikes >= config.known_from):
             is_far = current > max(config.unrelated_ratio, allowance) * usual and latest > own_norm()
+        is_far = is_far or key in self.still_faulty
         if not is_training:
             return not (is_far and others)
 
@@ -141,8 +146,10 @@ class Outliers:
         self._followed = peer.seen_at = self._followed + (0 if is_far else 1)
         if is_far or distance.unread_share < 0.5:  # a lower bound clears nobody
             self._count_strike(key, is_far, has_majority=bool(others))
+        is_disputed = peer.is_reported and not others and (key in self.disputed or mean > DISPUTED_SHARE * own_norm())
+        self.disputed = (key,) if is_disputed else ()
         # A single peer is ignored only until it is reported: by then we would have heard from a third member.
-        return key in self.disputed if peer.is_reported else not is_far
+        return key not in self.ignored if peer.is_reported else not is_far
 
     def _allowance(self, peer: _Peer, others: list[_Peer]) -> float:
         """How many times further than others this peer may be without a fault; at least 1."""
@@ -173,7 +180,6 @@ class Outliers:
         forgiven = 2 if peer.is_reported else 1  # a member that is fixed should not wait long
         peer.strikes = min(strikes_max, peer.strikes + 1) if is_far else max(0, peer.strikes - forgiven)
         peer.is_reported = peer.strikes > 0 if peer.is_reported else peer.strikes == strikes_max
-        self.disputed = (key,) if peer.is_reported and not has_majority else ()
         if (peer.is_reported and has_majority) != (key in self.ignored):
             self.ignored = tuple(sorted({*self.ignored} ^ {key}))
 

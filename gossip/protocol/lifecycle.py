@@ -64,7 +64,7 @@ class Lifecycle:
         exchanges = exchanges_for(settings.parameters, settings.last_bits)
         self.settling = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)
-        self.ignored = IgnoredMembers(membership)
+        self.ignored = IgnoredMembers(membership, is_restarted=settings.resumed is not None)
         self.alone = BeingAlone(settings, membership)
         self.isolation = Isolation(membership, (settings.resumed and settings.resumed.notes) or {}, not settings.seeds)
         self._waits_alone_since: float | None = None  # after training with others

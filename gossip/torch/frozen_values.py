@@ -19,6 +19,11 @@ PIECE = 1 << 22  # values that are converted to float32 at a time
 PLAIN_TYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
+def is_unused(name: str) -> bool:
+    """Whether a frozen parameter is PEFT's original of a module that it trains a copy of, such as a random head."""
+    return ".original_module." in name
+
+
 def stored_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
     """The ordinary tensors that hold a tensor's data, the largest first: quantized ones allow few operations."""
     if not hasattr(tensor, "__tensor_flatten__"):
@@ -28,16 +33,23 @@ def stored_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
     return sorted(inner, key=lambda each: -each.numel())
 
 
+def frozen_tensors(model: torch.nn.Module) -> dict[str, FrozenTensor]:
+    """`frozen_tensor` of each frozen parameter that the model uses, by name."""
+    parameters = model.named_parameters()
+    return {name: frozen_tensor(each) for name, each in parameters if not (each.requires_grad or is_unused(name))}
+
+
 def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
     """Describe how a tensor is stored, and sketch its values. Takes one pass over them."""
-    storage, device = _storage_of(tensor), tensor.device.type
+    storage, device = storage_of(tensor), tensor.device.type
     segments_max = SEGMENTS_MAX if storage == FLOATS else QUANTIZED_SEGMENTS
     with torch.autocast(device, enabled=False) if torch.amp.is_autocast_available(device) else nullcontext():
         rows = [_sketch(segment) for part in stored_tensors(tensor) for segment in _segments(part, segments_max)]
     return FrozenTensor(storage, b"".join(row.cpu().numpy().astype("<f4").tobytes() for row in rows))
 
 
-def _storage_of(tensor: torch.Tensor) -> str:
+def storage_of(tensor: torch.Tensor) -> str:
+    """FLOATS, or the name of its quantization."""
     if tensor.dtype in PLAIN_TYPES and not hasattr(tensor, "__tensor_flatten__"):
         return FLOATS
     if type(tensor) in (torch.Tensor, torch.nn.Parameter):

@@ -16,6 +16,7 @@ from torch.optim import SGD, Optimizer
 
 from gossip.codec.projections import Tensor
 from gossip.errors import SpecError
+from gossip.loop.fingerprint import FLOATS
 from gossip.loop.frozen_part import DIGEST, FrozenPart
 from gossip.loop.limits import is_streamed
 from gossip.loop.mirror import Vector
@@ -25,7 +26,7 @@ from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN
 from gossip.rule import Rule
 from gossip.torch.adam import Moments, adams_among, moments_of
 from gossip.torch.device import TorchModel
-from gossip.torch.frozen_values import stored_tensors
+from gossip.torch.frozen_values import is_unused, storage_of, stored_tensors
 from gossip.torch.optimizers import OneOrMore, holders, listed
 from gossip.torch.side_effects import evaluate
 from gossip.torch.tensors import Rows, Tensors
@@ -142,6 +143,8 @@ class _Parts:
         placed = zip(tensors.starts, tensors.all(), strict=True)
         adams, norms = adams_among(self.optimizers), _running_variances(spans)
         streams = is_streamed(tensors.size, self.rule)
+        used = [each for name, each in self.parameters.items() if each in rest and not is_unused(name)]
+        is_rounded = any(each.dtype == torch.float16 or storage_of(each) != FLOATS for each in rest)
         return UserModel(
             names=self.names,
             tensors=tensors,
@@ -156,8 +159,8 @@ class _Parts:
                 unfrozen=unfrozen,
                 possible=(1 << count) - 1,
                 thawed=lambda: sum({bit for each, bit in rest.items() if each.requires_grad or each in changed}),
-                sketch=sketch([sampled(each) for each in rest], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
-                has_float16=any(each.dtype == torch.float16 for each in rest),
+                sketch=sketch([sampled(each) for each in used], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
+                has_unstable_digest=is_rounded or len(used) < len(rest),
                 names=[name for name, each in self.parameters.items() if each in rest],
             ),
             buffers_start=tensors.starts[len(trained)] if statistics else None,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -24,18 +25,32 @@ def scales_of(optimizer: Optimizer, has_trained: bool) -> Scales:
     return Scales("Adam" if "Adam" in name else name, max(rates, default=0.0))
 
 
-def watch_inputs(model: nn.Module, on_size: Callable[[float], None]) -> Callable[[], None]:
-    """Report the root mean square of the model's first input at its next call, if that holds floating-point numbers.
+def present_rate(optimizer: Optimizer) -> float:
+    """The highest learning rate of its groups now; 0 if it has none."""
+    return max((float(group.get("lr") or 0.0) for group in optimizer.param_groups), default=0.0)
 
-    Compiled models report nothing. Returns a function that removes the hook.
+
+def watch_inputs(model: nn.Module, on_size: Callable[[float], None]) -> Callable[[], None]:
+    """Report the root mean square of the model's next input; 0 unless that holds floating-point numbers.
+
+    Its children are watched too, since Lightning does not call the model itself. Compiled models report nothing.
+
+    Returns:
+        A function that removes the hooks, as the first call does.
     """
-    _watched[model] = on_size
-    handle = model.register_forward_pre_hook(_measure, with_kwargs=True)
+    modules = [each for each in (model, *model.children()) if not isinstance(each, torch.jit.ScriptModule)]
+    handles = [each.register_forward_pre_hook(_measure, with_kwargs=True) for each in modules]
 
     def remove() -> None:
-        handle.remove()
-        _watched.pop(model, None)
+        for module, handle in zip(modules, handles, strict=True):
+            handle.remove()
+            _watched.pop(module, None)
 
+    def report(size: float) -> None:
+        remove()
+        on_size(size)
+
+    _watched.update(dict.fromkeys(modules, report))
     return remove
 
 
@@ -44,9 +59,8 @@ def _measure(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) ->
         return
     first = args[0] if args else kwargs.get("pixel_values")
     is_capturing = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+    size = 0.0
     if isinstance(first, torch.Tensor) and first.is_floating_point() and not is_capturing:
-        try:
+        with suppress(RuntimeError):  # sparse and nested tensors, and those inside vmap
             size = float(first.detach().float().square().mean().sqrt())
-        except RuntimeError:  # sparse and nested tensors, and those inside vmap
-            return
-        on_size(size)
+    on_size(size)

@@ -98,6 +98,12 @@ def _of_module(prefix: str, module: nn.Module) -> Settings:
     if isinstance(adapters := getattr(module, "peft_config", None), dict):
         for name, adapter in adapters.items():
             yield from _of_config(f"{prefix}peft_config.{name}", vars(adapter))
+        scales = [vars(layer).get("scaling") for layer in module.modules() if hasattr(layer, "lora_A")]
+        for name in adapters:  # `set_scale` changes these, and not the configuration
+            yield (
+                f"{prefix}{name}.scaling",
+                _plain({each.get(name) for each in scales if isinstance(each, dict)} - {None}),
+            )
     config: Any = getattr(module, "config", None)
     if hasattr(config, "model_type") and hasattr(config, "to_dict"):
         yield from _of_config(f"{prefix}config", config.to_dict())
@@ -111,7 +117,7 @@ def _of_module(prefix: str, module: nn.Module) -> Settings:
 
 
 def _of_layer(prefix: str, layer: nn.Module) -> Settings:
-    if type(layer).__module__ in TYPED_LAYERS:
+    if type(layer).__module__ in TYPED_LAYERS or type(layer) is nn.Identity:
         yield f"the layer {prefix.removesuffix('.')}", type(layer).__name__
     elif not prefix or next(layer.parameters(), None) is None:  # their `alpha` is more likely the weight of a loss
         return

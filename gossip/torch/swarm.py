@@ -23,7 +23,7 @@ from gossip.loop.member import LoopMember
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.buffers import Buffers
-from gossip.torch.frozen_values import frozen_tensor
+from gossip.torch.frozen_values import frozen_tensors
 from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, that_steps
 from gossip.torch.overwrites import DownloadGuard
 from gossip.torch.parameters import user_model
@@ -33,7 +33,7 @@ from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.saved_progress import keep_progress, loaded_progress, save_progress
 from gossip.torch.scaled_rate import ScaledRate, require_rates
-from gossip.torch.scales import scales_of, watch_inputs
+from gossip.torch.scales import present_rate, scales_of, watch_inputs
 from gossip.torch.settings import Same, settings_of
 from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
@@ -134,8 +134,7 @@ class Swarm(LoopMember):
         self._guard, self._has_stepped = DownloadGuard(model.parameters()), False
         self._local = 0  # trained tensors that are not exchanged, as of the last warning
         self._optimizers, options = optimizers, replace(options, progress=loaded_progress(optimizers[0]))
-        frozen = {name: frozen_tensor(each) for name, each in model.named_parameters() if not each.requires_grad}
-        options = replace(options, fingerprint=Fingerprint(settings_of(model, same), frozen))
+        options = replace(options, fingerprint=Fingerprint(settings_of(model, same), frozen_tensors(model)))
         super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
         with ExitStack() as on_failure:
             on_failure.callback(self._abort_join)
@@ -215,7 +214,7 @@ class Swarm(LoopMember):
             return
         self._compare_at = now + BUFFERS_EVERY_S
         self._check_what_is_exchanged()
-        self._node.set_status(scales=self._scales.encode())
+        self._node.set_status(scales=self._scales.encode(present_rate(self._optimizers[0])))
         for warning in self._scales.warnings(each.scales for each in self._node.others):
             self._node.notify(warning)
         if ours := self._buffers.sketch():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossip.loop.scales import Scales
+from gossip.loop.scales import Scales, is_rate_too_high
 
 
 def warned(*members: Scales) -> list[bool]:
@@ -37,4 +37,10 @@ def test_unscaled_pixels_are_reported_and_a_batch_of_zeros_is_not() -> None:
 
 
 def test_missing_and_infinite_scales_are_skipped() -> None:
-    assert not list(Scales("SGD", 0.1).warnings([b"", b"\1", Scales("SGD", 1).encode()[:2] + b"\0\x7c" * 2]))
+    assert not list(Scales("SGD", 0.1).warnings([b"", b"\1", Scales("SGD", 1).encode()[:2] + b"\0\x7c" * 3]))
+
+
+def test_rate_is_too_high_only_until_it_is_corrected() -> None:
+    ours, mistyped = Scales("Adam", 0.01).encode(0.01), Scales("Adam", 0.1)
+    assert is_rate_too_high(mistyped.encode(0.1), ours) and not is_rate_too_high(ours, mistyped.encode(0.1))
+    assert not is_rate_too_high(mistyped.encode(0.01), ours) and not is_rate_too_high(b"", ours)

@@ -85,9 +85,23 @@ def test_member_that_is_far_from_all_follows_them(outliers: Outliers) -> None:
 
 def test_only_peer_is_disputed_and_then_followed(outliers: Outliers) -> None:
     outliers.on_own_drift(1)
-    verdicts = [accepts(outliers, OTHER, 100) for _ in range(30)]
+    verdicts = [accepts(outliers, OTHER, 100, norm=10) for _ in range(30)]
     assert not verdicts[0] and verdicts[-1]
     assert (outliers.disputed, outliers.ignored) == ((OTHER,), ())
+
+
+def test_member_that_hardly_drifts_does_not_dispute_a_near_peer(outliers: Outliers) -> None:
+    outliers.on_own_drift(1e-7)
+    verdicts = [accepts(outliers, OTHER, 0.02, norm=0.2) for _ in range(30)]
+    assert verdicts[-1] and not outliers.disputed
+
+
+def test_named_peer_stays_ignored_while_it_states_too_high_a_rate(outliers: Outliers) -> None:
+    rounds(outliers, 1, 50)
+    outliers.still_faulty = [OTHER]
+    assert not any(rounds(outliers, 1, 4))
+    outliers.still_faulty = []
+    assert rounds(outliers, 1, 4)[-1]
 
 
 def test_new_keys_neither_shift_the_median_nor_fill_the_memory(outliers: Outliers) -> None:

@@ -94,6 +94,16 @@ def test_other_lora_scale_is_named(config: dict[str, Any]) -> None:
     assert next(iter(config)) in difference(with_lora(**config), with_lora())
 
 
+def test_lora_classifiers_with_different_random_heads_train_together(tmp_path: Path) -> None:
+    models = [with_lora(task_type="SEQ_CLS")]
+    models.append(copy.deepcopy(models[0]))
+    nn.init.normal_(models[1].classifier.original_module.weight)
+    with join(models[0], tmp_path / "a") as first, join(models[1], tmp_path / "b", first.ticket) as second:
+        assert second.members == 2
+    models[1].bert.encoder.layer[0].attention.self.query.set_scale("default", 4)
+    assert "scaling" in difference(*models)
+
+
 def test_other_tokenizer_is_named() -> None:
     model, theirs = pretrained(), WithPreprocessor(None, tokenizer("? the sells"))
     assert not difference(model, model, {"tokenizer": tokenizer("? the sells")}, theirs)
@@ -145,7 +155,7 @@ def test_both_members_are_warned_of_other_rates_and_inputs(tmp_path: Path, capsy
         join(model, tmp_path / "b", first.ticket, torch.optim.Adam(model[4].parameters(), 0.0003)) as second,
     ):
         pickle.loads(pickle.dumps(copy.deepcopy(model)))(X)
-        model(255 * X)
+        model[0](255 * X)  # as under Lightning, which calls only its children
         step_until(are_warned, first, second)
         with pytest.warns(match="load_state_dict inside a swarm"):
             model.load_state_dict(model.state_dict())

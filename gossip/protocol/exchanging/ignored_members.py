@@ -21,7 +21,8 @@ DOWNLOAD_EVERY = 0.2  # of the run: each download takes some of the healthy memb
 class IgnoredMembers:
     """keys: of the peers that we ignore. is_ignored: most of our peers ignore us."""
 
-    def __init__(self, membership: Membership) -> None:
+    def __init__(self, membership: Membership, is_restarted: bool = False) -> None:
+        self._has_old_votes = is_restarted  # the others' verdicts may be about the model before the restart
         self.keys: tuple[bytes, ...] = ()
         self.is_ignored = False
         self._membership = membership
@@ -64,7 +65,9 @@ class IgnoredMembers:
         own = self._membership.key
         if not self.is_ignored and is_outvoted(own, peers):
             self.is_ignored = True
-            return [_ignored_by_others(own)]
+            return [_still_ignored() if self._has_old_votes else _ignored_by_others(own)]
+        if peers and not _votes_against(own, peers):
+            self._has_old_votes = False
         if self.is_ignored and peers and 2 * _votes_against(own, peers) < len(peers):
             self.is_ignored = False
             return [Emit("accepted_again", {})]
@@ -103,6 +106,15 @@ def _ignored_by_others(own: bytes) -> Emit:
         f"the other members ignore this one ({_name(own)}), because its model is far from theirs",
         "its data do not reach the common model, which replaces its own from time to time",
         f"check for {CAUSES}. Once that is fixed, it is accepted again",
+    )
+
+
+def _still_ignored() -> Emit:
+    return Emit.finding(
+        "ignored by the others",
+        "the other members still ignore this one, as before its restart",
+        "if its fault is fixed, they accept it after some exchanges, and it says so",
+        f"wait, and otherwise check for {CAUSES}",
     )
 
 
