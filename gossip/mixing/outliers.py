@@ -34,6 +34,7 @@ DISPUTED_SHARE = 0.5  # of the norm: a member that has learnt its own data hardl
 DRIFT_RATIO = 2  # of the distance between two equal members to their drift
 RELATED_COSINE = 0.25  # models that began alike and have exchanged stay above it
 USUAL_PERIOD = 25  # steps in which a fast link mixes the whole model
+MUCH_FASTER = 6  # times our speed; below it, a limit that wide would admit random weights
 RARITY_MAX = 4  # of exchanges, for the limits: a wrong learning rate must stand out on any link and any machine
 
 
@@ -157,7 +158,8 @@ class Outliers:
         rarity = min(RARITY_MAX, max(1 / speed, self.period / USUAL_PERIOD))
         if not others:  # the distance builds up over several exchanges, and our own drift covers only the last one
             return DRIFT_RATIO * max(speed, 1 / speed, rarity)
-        return math.sqrt(max(speed, rarity))
+        # Early in a run all steps point the same way, so a much faster member is ahead in proportion to its speed.
+        return max(math.sqrt(max(speed, rarity)), speed if speed > MUCH_FASTER else 1.0)
 
     def _peer(self, key: bytes) -> _Peer:
         if key not in self._peers:

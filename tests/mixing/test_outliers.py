@@ -59,7 +59,7 @@ def test_rounding_error_of_a_download_makes_no_outlier(outliers: Outliers) -> No
     assert all(rounds(outliers, 1e-4, 7e-3, norm=1))
 
 
-@pytest.mark.parametrize(("steps", "is_accepted"), [(10, False), (1000, True)])
+@pytest.mark.parametrize(("steps", "is_accepted"), [(10, False), (120, True)])
 def test_much_faster_peer_may_be_further(outliers: Outliers, steps: int, is_accepted: bool) -> None:
     outliers.on_steps(HEALTHY, 10, 10)
     outliers.on_steps(OTHER, steps, 10)
