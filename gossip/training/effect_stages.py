@@ -26,7 +26,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.mixing.replica import Incoming, Outgoing
 from gossip.mixing.statistics import MixStatistics
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import FragmentRequest, Purpose
+from gossip.protocol.interface.messages import FINGERPRINT, FragmentRequest, Purpose
 from gossip.training.interface import NodeTrainer, Retaining, TrainerState, Where
 
 # Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
@@ -68,7 +68,7 @@ class EffectStages:
         """save: called on the saver's thread with a copy of the state, or the state itself above COPIED_BYTES_MAX."""
         self._trainer, self._on_part, self._save = trainer, on_part, save
         self._replica = replica = trainer.replica
-        self.fingerprint = b""  # the answer to Purpose.FROZEN
+        self.fingerprint = b""  # of a user's model, encoded
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
         is_copied = save is not keep_nothing and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
         self._copy = trainer.state() if is_copied else None
@@ -178,7 +178,7 @@ class EffectStages:
 
     def _read_fragment(self, effect: ev.ReadFragment) -> list[Stage]:
         def read(_: None) -> ev.FragmentReady:
-            if effect.purpose == Purpose.FROZEN:
+            if effect.index == FINGERPRINT or effect.purpose == Purpose.FROZEN:
                 return ev.FragmentReady(effect.peer, effect.index, self.fingerprint)
             encoded = self._trainer.transfer.encode(FragmentRequest(effect.index, effect.start, effect.purpose))
             return ev.FragmentReady(effect.peer, effect.index, None if encoded is None else self._body(encoded))

@@ -46,7 +46,7 @@ RULE_NAME_CHARS_MAX = 24  # of a rule's or a codec's name: both must fit into a 
 RULE_NAME_FORM = f"1 to {RULE_NAME_CHARS_MAX} letters, digits and '._+-'"
 GREETINGS_MAX = 224  # in a Greetings message: at most 214 bytes each
 NEIGHBOURS_MAX = 32  # in each list of a Neighbours message
-FINGERPRINT = 2**20 - 1  # the index for Purpose.FROZEN: a newcomer's own requests have others, and 0.5.0 refuses it
+FINGERPRINT = 2**20 - 1  # as a fragment's index, asks for loop/fingerprint.py's; up to 0.5.0, members refuse it
 MANIFEST = 2**32 - 1  # stands for the data set's manifest where a chunk is asked for
 E = TypeVar("E", bound=enum.Enum)
 
@@ -88,7 +88,7 @@ class Purpose(enum.IntEnum):
     JOIN = 0
     MEAN = 1  # more precisely
     FINAL = 2  # the same, but only once the model no longer changes
-    FROZEN = 3  # in its place, the model's fingerprint (loop/fingerprint.py)
+    FROZEN = 3  # version 0.5.0 asks for digests of frozen tensors; it gets the fingerprint, and ignores that
 
 
 class Feature(enum.IntEnum):
