@@ -30,7 +30,7 @@ from gossip.loop.trainer import LoopTrainer
 from gossip.loop.user_model import UserModel, without_outside
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.warmup import warm_up
-from gossip.protocol.interface.messages import FINGERPRINT, FragmentRequest
+from gossip.protocol.interface.messages import FragmentRequest, fingerprint_index
 from gossip.runs import RunLock
 from gossip.spec.experiment import Experiment, from_canonical, from_table
 
@@ -165,7 +165,8 @@ class LoopMember:
             has_time = time.perf_counter() < deadline and not self._node.has_ended.is_set()
             return has_time and all(map(ours.uncompared, arrived))
 
-        wait_for(self._node.download(members, [FragmentRequest(FINGERPRINT)], take, goes_on))
+        request = FragmentRequest(fingerprint_index(self._trainer.replica.fragments))
+        wait_for(self._node.download(members, [request], take, goes_on))
         return arrived
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:

@@ -26,7 +26,7 @@ from gossip.kernels.blocks import BLOCK
 from gossip.mixing.replica import Incoming, Outgoing
 from gossip.mixing.statistics import MixStatistics
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.messages import FINGERPRINT, FragmentRequest, Purpose
+from gossip.protocol.interface.messages import FragmentRequest, Purpose, fingerprint_index
 from gossip.training.interface import NodeTrainer, Retaining, TrainerState, Where
 
 # Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
@@ -178,7 +178,7 @@ class EffectStages:
 
     def _read_fragment(self, effect: ev.ReadFragment) -> list[Stage]:
         def read(_: None) -> ev.FragmentReady:
-            if effect.index == FINGERPRINT or effect.purpose == Purpose.FROZEN:
+            if effect.index == fingerprint_index(self._replica.fragments) or effect.purpose == Purpose.FROZEN:
                 return ev.FragmentReady(effect.peer, effect.index, self.fingerprint)
             encoded = self._trainer.transfer.encode(FragmentRequest(effect.index, effect.start, effect.purpose))
             return ev.FragmentReady(effect.peer, effect.index, None if encoded is None else self._body(encoded))

@@ -46,9 +46,16 @@ RULE_NAME_CHARS_MAX = 24  # of a rule's or a codec's name: both must fit into a 
 RULE_NAME_FORM = f"1 to {RULE_NAME_CHARS_MAX} letters, digits and '._+-'"
 GREETINGS_MAX = 224  # in a Greetings message: at most 214 bytes each
 NEIGHBOURS_MAX = 32  # in each list of a Neighbours message
-FINGERPRINT = 2**20 - 1  # as a fragment's index, asks for loop/fingerprint.py's; up to 0.5.0, members refuse it
 MANIFEST = 2**32 - 1  # stands for the data set's manifest where a chunk is asked for
 E = TypeVar("E", bound=enum.Enum)
+
+
+def fingerprint_index(fragments: int) -> int:
+    """The fragment index that asks for the fingerprint (loop/fingerprint.py) of a model with so many fragments.
+
+    Members up to version 0.5.0 refuse it. Up to 0.4.0, they cannot read an index above 65,535.
+    """
+    return max(fragments, 2**16 - 1)
 
 
 def with_plain_members(kind: type[E]) -> type[E]:

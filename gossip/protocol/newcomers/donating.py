@@ -12,7 +12,7 @@ from collections import Counter
 from itertools import count
 
 from gossip.protocol.interface.events import Effect, Emit, ReadFragment, Send, SendPayload
-from gossip.protocol.interface.messages import FINGERPRINT, FragmentRequest, Header, PayloadKind, Refusal, Update
+from gossip.protocol.interface.messages import FragmentRequest, Header, PayloadKind, Refusal, Update, fingerprint_index
 from gossip.protocol.members.membership import Membership, is_trained
 
 JOINERS_MAX = 4  # newcomers served at once
@@ -49,7 +49,7 @@ class Donor:
     ) -> list[Effect]:
         """able: this node holds a state itself. in_debt: its upload cap is spent; another donor may have bytes left."""
         index, start = request.index, request.start
-        if not able or (index >= self._fragments and index != FINGERPRINT):
+        if not able or (index >= self._fragments and index != fingerprint_index(self._fragments)):
             return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if able else "NOT_READY")]
         self._free_slots(now)
         has_slot = peer in self._asked_at or len(self._asked_at) < JOINERS_MAX
