@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from gossip.data.sources.from_frame import has_named_columns
 from gossip.data.sources.opening import is_own_data
+from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.deploy.local import Launcher
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.live.find_swarm import find_swarm
@@ -131,7 +132,13 @@ class Run:
 
 
 def experiment(
-    source: Source, changes: Mapping[str, Any] | Images | None = None, *, nodes: int = 4, backbone: str = ""
+    source: Source,
+    changes: Mapping[str, Any] | Images | None = None,
+    *,
+    nodes: int = 4,
+    backbone: str = "",
+    schema: str | Path | None = None,
+    group: str = "",
 ) -> Experiment:
     """Check an experiment without training it. source: a shipped experiment's name, a file, or a dictionary of keys.
 
@@ -142,29 +149,35 @@ def experiment(
 
     changes: values to override, by key: `{"train.samples": 100_000}`. nodes: how many shards data of your own is
     split into. backbone: a frozen, pretrained network before the layers, by its name or a folder with its weights, or
-    "none"; unless given, photos of your own get one. Raises GossipError.
+    "none"; unless given, photos of your own get one. schema, group: as --schema and --group.
+    Raises GossipError.
 
     >>> experiment({"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}}, {"train.batch": 64}).train.batch
     64
     """
+    reading = ReadOptions.from_user(schema, group)
+    is_file = isinstance(source, str | Path) and (is_known(source) or not is_own_data(Path(source)))
+    is_keys = isinstance(source, Mapping) and isinstance(changes, Mapping | None)
+    if reading != INFER and (is_file or is_keys or isinstance(source, Experiment)):
+        raise SpecError("schema and group go with data of your own, not with an experiment")
     if isinstance(source, Experiment):
         if changes or backbone:
             raise SpecError("changes cannot be combined with an Experiment; give them when you create it")
         return with_current_data(source, _say)
     if changes is not None and not isinstance(changes, Mapping):  # they are labels, or the name of their column
         if isinstance(changes, str) and isinstance(source, str | Path) and is_own_data(Path(source)):
-            return experiment_for(Path(source), changes, nodes, None, backbone)
+            return experiment_for(Path(source), changes, nodes, None, backbone, reading)
         if isinstance(source, str | Path) or (isinstance(source, Mapping) and "data" in source):
             raise SpecError('changes: expected values by key, such as {"train.samples": 100_000}')
-        return experiment_for(source, changes, nodes, None, backbone)
+        return experiment_for(source, changes, nodes, None, backbone, reading)
     if not isinstance(source, str | Path | Mapping):
         if isinstance(source, Sequence) and len(source) == 2:
-            return experiment_for(source[0], source[1], nodes, changes, backbone)
+            return experiment_for(source[0], source[1], nodes, changes, backbone, reading)
         if not has_named_columns(source):  # a table holds its labels
             raise SpecError("images without labels; expected both, such as gossip.train(images, labels)")
-        return experiment_for(source, None, nodes, changes, backbone)
+        return experiment_for(source, None, nodes, changes, backbone, reading)
     if not isinstance(source, Mapping) and not is_known(source) and is_own_data(Path(source)):
-        return experiment_for(Path(source), None, nodes, changes, backbone)
+        return experiment_for(Path(source), None, nodes, changes, backbone, reading)
     changes = {**(changes or {}), "model.backbone": backbone} if backbone else changes
     found = from_table(source, changes) if isinstance(source, Mapping) else load(source, changes)
     return with_current_data(found, _say)
@@ -176,6 +189,8 @@ def train(
     *,
     nodes: int = 4,
     backbone: str = "",
+    schema: str | Path | None = None,
+    group: str = "",
     folder: str | Path | None = None,
     data_dir: str = "",
     alone_steps: int = 0,
@@ -188,7 +203,8 @@ def train(
     swarm. on_progress: called about once a second, and at the end. Raises GossipError: nodes could not start, or none
     finished.
     """
-    wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone).on_this_machine(data_dir=data_dir)
+    wanted = experiment(source, changes, nodes=_count(nodes), backbone=backbone, schema=schema, group=group)
+    wanted = wanted.on_this_machine(data_dir=data_dir)
     wanted = with_features(wanted, _say)
     run_dir = Path(folder) if folder is not None else None
     listener = Listener(wanted.name, on_progress)
@@ -206,6 +222,8 @@ def begin(
     classes: Sequence[str] = (),
     time: str = "",
     backbone: str = "",
+    schema: str | Path | None = None,
+    group: str = "",
     share: str = "",
     listen: str = "",
     meet: str | Sequence[str] = (),
@@ -225,7 +243,8 @@ def begin(
     """
     options = NodeOptions(share=share, listen=listen, **router_options(meet, open_port))
     options = replace(options, classes=tuple(classes), time=time, anew="call gossip.begin with another folder")
-    own = replace(_own(data, labels), backbone=backbone)
+    own = replace(_own(data, labels), backbone=backbone, reading=ReadOptions.from_user(schema, group))
+    options = replace(options, reading=own.reading)
     if folder is not None and read_swarm_file(Path(folder)) is not None:
         return _take_part(None, replace(options, own=own), folder, on_progress, on_ticket)
     wanted = begin_with(own, classes, time)
@@ -240,6 +259,8 @@ def join(
     *,
     same_as: Mapping[str, str] | None = None,
     backbone: str = "",
+    schema: str | Path | None = None,
+    group: str = "",
     share: str = "",
     listen: str = "",
     meet: str | Sequence[str] = (),
@@ -253,8 +274,12 @@ def join(
     backbone: a folder with the weights of the swarm's backbone. listen: at any free port unless given.
     Everything else: as for `begin`.
     """
-    own = replace(_own(data, labels), answers=same_as or {}, backbone=backbone)
-    options = NodeOptions(ticket=ticket, own=own, share=share, listen=listen, **router_options(meet, open_port))
+    own = replace(
+        _own(data, labels), answers=same_as or {}, backbone=backbone, reading=ReadOptions.from_user(schema, group)
+    )
+    options = NodeOptions(
+        ticket=ticket, own=own, reading=own.reading, share=share, listen=listen, **router_options(meet, open_port)
+    )
     return _take_part(None, options, folder, on_progress)
 
 

@@ -24,6 +24,7 @@ from gossip.platforms import shell
 
 DATA_TWICE = "--data-dir goes with SPEC; DATA names the data already. To train on that folder: gossip {} FOLDER"
 NO_DATA = "an experiment, whose data all members get"
+NEEDS_DATA = "--schema and --group go with DATA: gossip {} patients.csv --group patient_id"
 NODE_NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 
 
@@ -78,6 +79,8 @@ def cli() -> None:
 @own.share
 @own.privacy
 @data.label
+@data.schema
+@data.group
 @data.backbone
 @option(
     "--name",
@@ -106,6 +109,8 @@ def node(
     delta: float | None,
     total_epsilon: float | None,
     label: str,
+    schema: Path | None,
+    group: str,
     backbone: str,
     name: str | None,
     fresh: bool,
@@ -159,6 +164,9 @@ def node(
         raise click.UsageError("--as goes with data that you bring: gossip node --join TICKET DATA --as yours=theirs")
     if (label or share) and not brought:
         raise click.UsageError("--label and --share go with DATA: gossip node DATA --share 1%")
+    if (schema or group) and not brought:
+        raise click.UsageError(NEEDS_DATA.format("node"))
+    reading = data.read_options(schema, group)
     if spec and not (spec.exists() or spec.suffix or is_known(spec)) and len(spec.parts) > 1:
         raise SpecError(f"{spec}: no such file or folder; expected an experiment file, or your own pictures or table")
     budget = budget_of(epsilon, delta, total_epsilon, share)
@@ -178,9 +186,9 @@ def node(
 
     bring = None
     if brought and (ticket or goes_on):
-        bring = own.bring(brought, same_as, label, backbone, may_ask=not follow and detached is None)
+        bring = own.bring(brought, same_as, label, backbone, reading, may_ask=not follow and detached is None)
     elif brought:
-        experiment = own.begin(brought, classes, time, label, backbone, budget)
+        experiment = own.begin(brought, classes, time, label, backbone, budget, reading)
     console: Any = background.console(detached) if detached is not None else NodeConsole()
     console = FollowedConsole() if follow else console
     node_options = NodeOptions(
@@ -200,6 +208,7 @@ def node(
         classes=own.names_in(classes),
         time=time,
         label=label,
+        reading=reading,
         cleared=background.cleared(context),
         anew=background.command_for_new_run(context),
         **passed_on,
@@ -231,6 +240,8 @@ def node(
     type=click.IntRange(min=0),
 )
 @data.label
+@data.schema
+@data.group
 @data.backbone
 @text_option("--init RUN|MODEL", "With DATA: start from this trained model.")
 @own.privacy
@@ -242,6 +253,8 @@ def node(
 def train(
     spec: Path,
     label: str,
+    schema: Path | None,
+    group: str,
     backbone: str,
     init: str,
     epsilon: float | None,
@@ -278,9 +291,14 @@ def train(
     if is_data:
         if data_dir and not is_prepared(spec):
             raise click.UsageError(DATA_TWICE.format("train"))
+        reading = data.read_options(schema, group)
         if budget:
-            spec, label, backbone = own.synthetic(spec, label, backbone, budget), "", ""
-        experiment = data.suggest_experiment(spec, nodes, label, init, changes, backbone)
+            synthetic = own.synthetic(spec, label, backbone, budget, reading)
+            experiment = data.suggest_experiment(synthetic, nodes, "", init, changes)
+        else:
+            experiment = data.suggest_experiment(spec, nodes, label, init, changes, backbone, reading)
+    elif schema or group:
+        raise click.UsageError(NEEDS_DATA.format("train"))
     elif label or init:
         raise click.UsageError("--label and --init work only with DATA; in an experiment file, set model.init instead")
     else:

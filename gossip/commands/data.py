@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,7 @@ from gossip.ui.streams import printable
 if TYPE_CHECKING:
     from gossip.data.sources.account import Account
     from gossip.data.sources.preparing import ImageOptions
+    from gossip.data.sources.schema import ReadOptions
     from gossip.models.portable import PortableModel
     from gossip.spec import Experiment
     from gossip.spec.own_data import Prepared
@@ -43,6 +45,24 @@ label = text_option(
     "Column of the table that holds the classes. For pictures also a level of folders (folder:2), or filename.  "
     "[default: detected]",
 )
+schema = option(
+    "--schema FILE",
+    "How to read DATA: its classes, and each column's role, type and unit. gossip data look writes one.  "
+    "[default: detected]",
+    type=_Path(),
+)
+group = text_option(
+    "--group COLUMN",
+    'Column that identifies a patient or object, whose samples stay on one side of the split, or "none". With '
+    "--epsilon, each group is protected as a whole.  [default: detected]",
+)
+
+
+def read_options(schema: Path | None, group: str) -> ReadOptions:
+    """Combine the values of --schema and --group."""
+    from gossip.data.sources.schema import ReadOptions
+
+    return ReadOptions.from_user(schema, group)
 
 
 def _size(text: str) -> tuple[int, int]:
@@ -72,19 +92,21 @@ def data() -> None:
 @click.argument("source", type=_Path())
 @option("--sheet", "File for the picture.  [default: NAME-classes.png]", type=_Path())
 @label
+@schema
+@group
 @as_json
-def look(source: Path, sheet: Path | None, label: str) -> None:
+def look(source: Path, sheet: Path | None, label: str, schema: Path | None, group: str) -> None:
     """Show the classes and problems of a data set.
 
     Prints the number of samples in each class, the image size and anything unusual. Also draws a picture with the first
-    images of each class.
+    images of each class, and saves how the data were read as NAME.schema.toml, which you can edit and give to --schema.
     """
     from gossip.data.chunks import MANIFEST, chunk_name, parse_manifest, samples_in
     from gossip.data.sources.features import described
     from gossip.spec.experiment import name_of
     from gossip.ui.contact_sheet import contact_sheet, few_of_each, legible
 
-    found = prepared(source, label)
+    found = prepared(source, label, reading=read_options(schema, group))
     recipe = found.recipe
     manifest = parse_manifest((found.folder / MANIFEST).read_bytes(), found.folder)
     counts, held_out = (dict(zip(recipe.classes, manifest.counts[part], strict=True)) for part in ("train", "test"))
@@ -121,7 +143,31 @@ def look(source: Path, sheet: Path | None, label: str) -> None:
         if legend:
             say(f"  {legend}")
     result = {"classes": counts, "held_out": held_out, "shape": recipe.shape, "odd": found.odd, "picture": picture}
-    print_json(result | _account(found).as_json())
+    saved_schema = schema or _save_schema(found, source)
+    print_json(result | {"schema": str(saved_schema or "")} | _account(found).as_json())
+
+
+def _save_schema(data_set: Prepared, source: Path) -> Path | None:
+    """Print the inferred schema, and write it into the working folder without replacing an edited one."""
+    from gossip.spec.experiment import name_of
+    from gossip.spec.own_data import SCHEMA
+
+    if not (data_set.folder / SCHEMA).is_file():
+        return None
+    text = (data_set.folder / SCHEMA).read_text(encoding="utf-8")
+    lines = [line[:200] for line in text.split("\n") if line and not line.startswith("#")]
+    name = name_of(source.resolve())
+    paths = (Path(f"{name}.schema.toml" if copy == 1 else f"{name}-{copy}.schema.toml") for copy in itertools.count(1))
+    try:
+        path = next(path for path in paths if not path.exists() or path.read_bytes() == text.encode())
+        if not path.exists():
+            path.write_bytes(text.encode())
+    except OSError:  # the working folder is read-only
+        path = data_set.folder / SCHEMA
+    click.echo(f"schema   {path}")
+    say(*(f"  {line}" for line in lines[:COLUMNS_SHOWN]), "  ..." if len(lines) > COLUMNS_SHOWN else "")
+    click.echo(f"check or edit it, then\n  gossip train {shell.quote(source)} --schema {shell.quote(path)}")
+    return path
 
 
 @data.command()
@@ -152,8 +198,10 @@ def look(source: Path, sheet: Path | None, label: str) -> None:
     "--seed", "Random seed for the order and for the held-out samples.", default=1, type=click.IntRange(0, 2**32 - 1)
 )
 @label
+@schema
+@group
 @as_json
-def prepare(source: Path, out: Path, label: str, **given: Any) -> None:
+def prepare(source: Path, out: Path, label: str, schema: Path | None, group: str, **given: Any) -> None:
     """Prepare a data set for training.
 
     Writes SOURCE as small images in shuffled chunks. You can copy the resulting folder, or put it on any web server.
@@ -164,7 +212,7 @@ def prepare(source: Path, out: Path, label: str, **given: Any) -> None:
     from gossip.data.sources.preparing import ImageOptions
 
     options = ImageOptions(**{name: value for name, value in given.items() if value != ""})
-    found = prepared(source, label, options, out)
+    found = prepared(source, label, options, out, reading=read_options(schema, group))
     recipe = found.recipe
     say(*_account(found).lines(found.odd))
     what = "rows" if found.is_table else "images"
@@ -196,23 +244,30 @@ def verify(folder: Path) -> None:
 
 
 def prepared(
-    source: Path, label: str = "", wishes: ImageOptions | None = None, out: Path | None = None, backbone: str = "none"
+    source: Path,
+    label: str = "",
+    wishes: ImageOptions | None = None,
+    out: Path | None = None,
+    backbone: str = "none",
+    reading: ReadOptions | None = None,
 ) -> Prepared:
     """The prepared data set of a source, made where there is none yet, with progress on standard error.
 
     backbone: as the option has it.
     """
     from gossip.data.sources.preparing import ImageOptions
-    from gossip.spec.own_data import is_prepared, open_prepared, preparation_of
+    from gossip.spec.own_data import is_prepared, open_prepared, preparation_of, refuse_options_for_prepared
 
+    reading = reading or read_options(None, "")
     if is_prepared(source):
+        refuse_options_for_prepared(source, reading)
         if out or label not in ("", open_prepared(source).label):
             raise DataError(
                 f"{source}: prepared already, so these options cannot change it; give the original data: "
                 "gossip data prepare SOURCE --out FOLDER"
             )
         return open_prepared(source)
-    work = preparation_of(source, label, wishes or ImageOptions(), out, backbone)
+    work = preparation_of(source, label, wishes or ImageOptions(), out, backbone, reading)
     say(work.choice.note)
     if (found := work.finished()) is not None:
         return found
@@ -222,7 +277,13 @@ def prepared(
 
 
 def suggest_experiment(
-    source: Path, nodes: int, label: str, init: str, changes: Mapping[str, Any], backbone: str = ""
+    source: Path,
+    nodes: int,
+    label: str,
+    init: str,
+    changes: Mapping[str, Any],
+    backbone: str = "",
+    reading: ReadOptions | None = None,
 ) -> Experiment:
     """An experiment for a source, printed, and written into the working folder as a file to keep and change.
 
@@ -242,7 +303,7 @@ def suggest_experiment(
         options, backbone = like(trained), _backbone_of(trained, backbone, init)
     if backbone and is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
         changes = {**changes, "model.backbone": backbone}
-    found = prepared(source, label, options, backbone=backbone)
+    found = prepared(source, label, options, backbone=backbone, reading=reading)
     say(*_account(found).lines(found.odd))
     name = name_of(source.expanduser().resolve())
     table, path = suggested(found, name, nodes, model), Path(f"{name}.toml")

@@ -12,8 +12,10 @@ import numpy as np
 from gossip.commands.output import progress
 from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sources.recognising import is_table
+from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.data.store import Dataset, load_dataset
 from gossip.errors import DataError, SpecError
+from gossip.runs.folder import RunFolder
 from gossip.runs.held_out_photos import Previews, are_new_photos, held_out_photos, previews_of, with_features
 from gossip.runs.labelled_table import held_out_table
 from gossip.runs.trained_model import TrainedModel
@@ -67,7 +69,7 @@ def held_out_for(trained: TrainedModel, name: str, data_dir: str, recipe_name: s
 def _of_member(trained: TrainedModel, recipe: Recipe, given: Path) -> HeldOut:
     """Anybody's data, for the model of a swarm whose members each have their own."""
     with progress() as report:
-        prepared = in_form(Own(data=given, report=report), recipe)
+        prepared = in_form(Own(data=given, report=report, reading=_reading_of(trained, given)), recipe)
     folder = str(prepared.folder)
     dataset = load_dataset(recipe, folder, parts=("test",))
     notes = [f"{given.name} may be a member's data, so only the part that a member holds out counts"]
@@ -76,6 +78,15 @@ def _of_member(trained: TrainedModel, recipe: Recipe, given: Path) -> HeldOut:
             notes += held_out_table(given, trained, recipe)[1] if is_table(given) else []
         return HeldOut(dataset, notes)
     return HeldOut(dataset, [*notes, *prepared.odd], previews_of(recipe, folder, dataset))
+
+
+def _reading_of(trained: TrainedModel, data: Path) -> ReadOptions:
+    """Return the --schema and --group with which the run read these data. Others would give another split."""
+    notes = RunFolder(trained.path).notes() if trained.path.is_dir() else {}
+    if notes.get("node", {}).get("brought") != str(data.resolve()):
+        return INFER
+    remembered = notes.get("own", {})
+    return ReadOptions.from_user(remembered.get("schema"), remembered.get("group", ""))
 
 
 def _by_name(labels: np.ndarray, recipe: Recipe, trained: TrainedModel) -> np.ndarray:

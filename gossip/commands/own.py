@@ -17,6 +17,7 @@ from gossip.errors import GossipError
 from gossip.ui.streams import printable
 
 if TYPE_CHECKING:
+    from gossip.data.sources.schema import ReadOptions
     from gossip.privacy.gaussian import Budget
     from gossip.spec import Experiment
     from gossip.spec.members_data import Own
@@ -59,7 +60,7 @@ epsilon = option(
 delta = option("--delta D", "With --epsilon: its delta.  [default: 1e-6]", type=float)
 total_epsilon = option(
     "--total-epsilon E",
-    "With --epsilon: allow another release of the same data, if all releases together stay within this epsilon.",
+    "With --epsilon: make a new release of data that were released before, if all together stay within this epsilon.",
     type=float,
 )
 same_as = option(
@@ -87,36 +88,58 @@ def names_in(classes: str) -> tuple[str, ...]:
     return tuple(name.strip() for name in classes.split(",") if name.strip())
 
 
-def begin(data: Path, classes: str, time: str, column: str, wish: str = "", budget: Budget | None = None) -> Experiment:
+def begin(
+    data: Path,
+    classes: str,
+    time: str,
+    column: str,
+    wish: str = "",
+    budget: Budget | None = None,
+    reading: ReadOptions | None = None,
+) -> Experiment:
     """The experiment of a swarm that begins with these data. wish: of --backbone. Raises GossipError."""
+    from gossip.data.sources.schema import INFER
     from gossip.spec.members_data import Own, begin_with
 
     with progress() as report:
-        own = Own(data=data, label=column, report=report, backbone=wish, say=say, budget=budget)
+        own = Own(
+            data=data, label=column, report=report, backbone=wish, say=say, budget=budget, reading=reading or INFER
+        )
         return begin_with(own, names_in(classes), time)
 
 
-def synthetic(data: Path, column: str, wish: str, budget: Budget) -> Path:
+def synthetic(data: Path, column: str, wish: str, budget: Budget, reading: ReadOptions) -> Path:
     """Release the data for `gossip train`, and return the folder of their synthetic samples. Raises GossipError."""
     from gossip.data.sources.account import account_in
     from gossip.spec.members_data import Own, first_data
     from gossip.spec.private_data import guarantee_of
 
     with progress() as report:
-        prepared = first_data(Own(data=data, label=column, report=report, backbone=wish, say=say, budget=budget))
+        prepared = first_data(
+            Own(data=data, label=column, report=report, backbone=wish, say=say, budget=budget, reading=reading)
+        )
     guarantee = guarantee_of(prepared.recipe, prepared.folder)
     assert guarantee is not None
     say(*account_in(guarantee.prepared.folder).lines(guarantee.prepared.odd), *guarantee.lines())
     return prepared.folder
 
 
-def bring(data: Path, same_as: Sequence[str], column: str, wish: str = "", *, may_ask: bool) -> Own:
+def bring(data: Path, same_as: Sequence[str], column: str, wish: str, reading: ReadOptions, *, may_ask: bool) -> Own:
     """Data for a swarm that one joins. may_ask: where a class is not certain, if somebody sits at the terminal."""
     from gossip.spec.members_data import Own
 
     answers = dict(map(_sides, same_as))
     ask = _ask if may_ask and sys.stdin.isatty() else None
-    return Own(data=data, label=column, answers=answers, ask=ask, report=progress_lines(), backbone=wish, say=say)
+    return Own(
+        data=data,
+        label=column,
+        answers=answers,
+        ask=ask,
+        report=progress_lines(),
+        backbone=wish,
+        say=say,
+        reading=reading,
+    )
 
 
 def earlier(data: Path) -> Path | None:

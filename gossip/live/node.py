@@ -50,6 +50,7 @@ from gossip.runs.early_traffic import EarlyTraffic
 from gossip.runs.node_result import over_everybodys, with_own_data
 from gossip.runs.pidfile import PidFile
 from gossip.spec import Experiment, initial_model
+from gossip.spec.members_data import check_before_joining
 from gossip.training.building import model_of
 from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
@@ -72,6 +73,7 @@ def run_node(experiment: Experiment | None, options: NodeOptions, console: Conso
             listen="",  # at the same port as before: the others start again too, and know that one
             ticket=options.ticket if options.secret_file else "",
             fresh=False,
+            budget=None,  # as remembered: --total-epsilon would make another release
             waits_for_others=False,
             on_home=lambda run: None,
         )
@@ -102,6 +104,9 @@ def _run_once(experiment: Experiment | None, options: NodeOptions, console: Cons
         machine = machine_of(options, experiment, joins=past is None and ticket is not None)
         if home.running is not None and ticket is None:
             _warn_of_second_swarm(home.running, console, has_secret=secret is not None)
+
+        if options.own is not None:
+            check_before_joining(replace(options.own, budget=options.budget, say=notify))
 
         live = stack.enter_context(LiveNode(keys, options, machine, past))
         if past is not None:

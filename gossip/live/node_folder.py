@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from gossip import spec
+from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.errors import GossipError, NetworkError, RunIsFinishedError, SpecError, cause, writing_to
 from gossip.identity.key_files import create_secret
 from gossip.identity.person import NodeNumber, read_person
@@ -74,6 +75,7 @@ class NodeOptions:
     classes: tuple[str, ...] = ()
     time: str = ""
     label: str = ""
+    reading: ReadOptions = INFER
     cleared: tuple[str, ...] = ()  # options given as "": a restart does not keep their earlier values
     anew: str = ""  # the command that begins a new run with these options, for errors
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip.data.class_names import further_classes
+from gossip.data.sources.schema import ReadOptions
 from gossip.errors import NetworkError, SpecError
 from gossip.live.node_folder import NodeOptions, Past
 from gossip.live.node_start import as_before
@@ -38,6 +39,11 @@ def restarted(given: NodeOptions, past: Past, say: Callable[[str], object]) -> N
         return options
     before = past.run.notes().get("own", {})
     options = replace(options, classes=given.classes or tuple(before.get("classes", ())))
+    reading = ReadOptions.from_user(
+        given.reading.schema_file or before.get("schema"), given.reading.group or before.get("group", "")
+    )
+    options = replace(options, reading=reading)
+    given = replace(given, own=replace(given.own, reading=reading)) if given.own else given
     anew = _command_for_new_run(given, options, past)
     own = given.own or (Own(data=Path(given.data_dir)) if given.data_dir else _own_as_before(options, before, say))
     if own is not None and (past.run.owner_key.exists() or not past.swarm.seeds):
@@ -60,7 +66,8 @@ def with_brought(options: NodeOptions, data_dir: str) -> NodeOptions:
 def own_to_remember(options: NodeOptions, prepared: Prepared) -> dict[str, Any]:
     """What run.json keeps under "own", so that a restart without DATA reads the data in the same way."""
     label = options.own.label if options.own else options.label
-    return {"classes": options.classes, "label": label, "same_as": prepared.same_as}
+    reading = {"schema": options.reading.schema_file, "group": options.reading.group}
+    return {"classes": options.classes, "label": label, "same_as": prepared.same_as, **reading}
 
 
 def note_on_form(options: NodeOptions, prepared: Prepared) -> str:
@@ -91,6 +98,7 @@ def _command_for_new_run(given: NodeOptions, options: NodeOptions, past: Past) -
     train = past.experiment.train
     time = given.time or ("" if train.early_stop_after else train.time)
     kept = {"--classes": ",".join(options.classes), "--time": time}
+    kept |= {"--schema": options.reading.schema_file, "--group": options.reading.group}
     if options.budget and not given.budget and not given.share:
         kept |= {"--epsilon": f"{options.budget.epsilon:g}", "--delta": f"{options.budget.delta:g}"}
     words = [word for name, value in kept.items() if value and f" {name}" not in command for word in (name, value)]
@@ -102,7 +110,9 @@ def _own_as_before(options: NodeOptions, before: dict[str, Any], say: Callable[[
     if not options.brought:
         return None
     if before and Path(options.brought).exists():
-        return Own(data=Path(options.brought), label=before["label"], known=before["same_as"], say=say)
+        return Own(
+            data=Path(options.brought), label=before["label"], known=before["same_as"], say=say, reading=options.reading
+        )
     again = f"gossip node DATA --run-dir {shell.quote(options.run_dir or 'RUN')}"
     if not Path(options.data_dir).exists():
         raise SpecError(f"neither {options.brought} nor its prepared copy is on this machine; name the data: {again}")
@@ -116,6 +126,8 @@ def _conflicts(given: NodeOptions, past: Past, before: dict[str, Any]) -> list[s
         found.append("--epsilon is new, but this node has sent updates without it")
     if given.share and "budget" in past.options:
         found.append("--share would send real samples, but this node began with --epsilon")
+    if given.reading.group not in ("", before.get("group")):
+        found.append(f"--group {given.reading.group} is new, and would hold out samples that were trained on")
     if added := further_classes(given.classes, classes):
         found.append(f"--classes adds {', '.join(added)}")
     dropped = further_classes(before.get("classes", ()), given.classes) if given.classes else []

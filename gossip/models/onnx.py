@@ -21,6 +21,7 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 import numpy as np
 
 from gossip.backbones.catalog import find_backbone
@@ -48,6 +49,10 @@ def to_onnx(found: PortableModel, name: str = "gossip") -> ModelProto:
     told = {"classes": json.dumps(found.classes), "layers": json.dumps(layers)}
     if found.columns:
         told |= {"columns": json.dumps(found.columns), "label": found.label}
+    if found.formats:
+        told["formats"] = msgspec.json.encode(found.formats).decode()
+    if found.privacy:
+        told["privacy"] = msgspec.json.encode(found.privacy).decode()
     if found.backbone:
         told |= {
             "backbone": found.backbone,

@@ -27,14 +27,16 @@ from msgspec import Meta
 from gossip.errors import SpecError
 from gossip.models.layers import Layer, Shape, resolve_layers
 from gossip.models.layout import Slot, layout_of, named_parameters
+from gossip.util.number_format import NumberFormat, NumberFormats
 
 if TYPE_CHECKING:
     from gossip.models.model import Model
 
-FORMAT, FORMAT_NUMBER = "gossip-", 4
+FORMAT, FORMAT_NUMBER = "gossip-", 5
 # A file has the lowest format that describes it, so that an earlier version reads it or refuses it, and never misreads
 # it: it would clip features like pixels, and take a backbone's features for a table's.
 FORMAT_OF_PIXELS, FORMAT_OF_FEATURES, FORMAT_WITH_BACKBONE = 2, 3, 4
+FORMAT_WITH_NUMBER_FORMATS = 5  # an earlier version would read a code such as -999 as a number
 HEADER_BYTES_MAX = 2**20  # 256 layers and 2,000 classes take 100 kB
 FEATURES_MAX = 8192  # of a backbone; they lie in one row
 _LENGTH = struct.Struct("<Q")
@@ -44,6 +46,14 @@ Width = Annotated[int, Meta(ge=1, le=FEATURES_MAX)]
 Numbers = Annotated[tuple[float, ...], Meta(min_length=1, max_length=4)]
 Column = tuple[str, float, float]  # of a table: a number's name, and its usual range
 Dtype = Literal["uint8", "float32"]
+
+
+class Privacy(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The differential privacy of a model, for the data of the member who saved it."""
+
+    epsilon: float
+    delta: float
+    group: str = ""  # the column whose groups are protected as a whole; "" for single samples
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -64,6 +74,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     dtype: Dtype = "uint8"
     backbone: Annotated[str, Meta(pattern=r"^[\w.-]{0,64}\Z")] = ""
     backbone_sha256: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
+    formats: NumberFormats = ()
+    privacy: Privacy | None = None
 
     def __post_init__(self) -> None:
         """Check what the types cannot express. msgspec turns the ValueError into its ValidationError."""
@@ -96,6 +108,8 @@ class PortableModel:
     dtype: Dtype = "uint8"
     backbone: str = ""  # as in Description
     backbone_sha256: str = ""
+    formats: tuple[NumberFormat, ...] = ()
+    privacy: Privacy | None = None
 
     @property
     def shape(self) -> Shape:
@@ -126,6 +140,8 @@ def pack(
     dtype: Dtype = "uint8",
     backbone: str = "",
     backbone_sha256: str = "",
+    formats: Sequence[NumberFormat] = (),
+    privacy: Privacy | None = None,
 ) -> bytes:
     """The file's bytes. x: float32, at least as long as the layers need. From columns on: as in Description.
 
@@ -142,12 +158,19 @@ def pack(
         dtype=dtype,
         backbone=backbone,
         backbone_sha256=backbone_sha256,
+        formats=tuple(formats),
+        privacy=privacy,
     )
     layout = layout_of(layers)
     end = list(layout.values())[-1].end
     content = np.ascontiguousarray(x[:end], "<f4").tobytes()
     texts = {"model": msgspec.json.encode(described).decode(), "spec": spec.decode()}
-    number = FORMAT_WITH_BACKBONE if backbone else FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_OF_FEATURES
+    if formats:
+        number = FORMAT_WITH_NUMBER_FORMATS
+    elif backbone:
+        number = FORMAT_WITH_BACKBONE
+    else:
+        number = FORMAT_OF_PIXELS if dtype == "uint8" else FORMAT_OF_FEATURES
     metadata = {"format": f"{FORMAT}{number}", "digest": _digest(texts, named_parameters(x, layout)), **texts}
     table: dict[str, Any] = {"__metadata__": metadata}
     for name, slot in layout.items():
@@ -155,7 +178,7 @@ def pack(
     header = json.dumps(table, separators=(",", ":"), ensure_ascii=False).encode()
     header += b" " * (-len(header) % 8)
     if len(header) > HEADER_BYTES_MAX and columns:
-        return pack(layers, classes, mean, std, x, spec, label=label, dtype=dtype)
+        return pack(layers, classes, mean, std, x, spec, label=label, dtype=dtype, formats=formats, privacy=privacy)
     return _LENGTH.pack(len(header)) + header + content
 
 
@@ -238,6 +261,8 @@ def _model(header: dict[str, Any], path: Path, file: BinaryIO) -> PortableModel:
         described.dtype,
         described.backbone,
         described.backbone_sha256,
+        described.formats,
+        described.privacy,
     )
 
 

@@ -1,6 +1,6 @@
 """The ranges and words of a table's columns, from noised histograms, for the first member of a swarm.
 
-The names of the columns are public, and so is which of them hold numbers and dates. Words are not known in advance, so
+The schema, with the name, type and notation of each column, is public. Words are not known in advance, so
 only those whose noised count passes a threshold are kept (Wilkins et al., "Exact Privacy Analysis of the Gaussian
 Sparse Histogram Mechanism", arXiv:2202.01100).
 """
@@ -15,14 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.recipes import COLUMN_CHARS_MAX
-from gossip.data.sources.dates import dates_of
+from gossip.data.sources.column import TableColumn, plain_word
 from gossip.data.sources.features import (
     MISSING_SHARE,
     WORDS_MOST,
     date_names,
-    of_new_rows,
-    plain_word,
-    with_decimal_mark,
 )
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Source
@@ -33,33 +30,36 @@ EDGES = np.concatenate([-POWERS[::-1], POWERS])  # of the first histogram; its m
 MAGNITUDE_SHARE, NARROWINGS, BINS = 0.6, 2, 8
 FILLED_SHARE = 0.01  # of the rows, in a bin that belongs to the range
 KEPT_SHARE = 0.85  # of the rows must stay in a narrower range
+UNKNOWN_RANGE = 0.0, 1.0  # where the noise hides all values
 LONG_TAIL_FROM = 5  # bins on one side of 0
 
 
 def private_columns(source: Source, mechanism: Mechanism, delta: float) -> tuple[Column, ...]:
     """The features of a table with their ranges. delta: for all words together. Spends the whole mechanism."""
     assert source.cells is not None
-    cells, names = with_decimal_mark(source.columns, source.cells()), {name for name, _, _ in source.columns}
-    found: list[Column] = []
+    cells = {title: texts for title, texts in source.cells().items() if source.fields[title].role == "feature"}
+    features: list[Column] = []
     for title, texts in cells.items():
         part = mechanism.part(1 / len(cells))
-        if title in names:
-            found += _of_numbers(title, of_new_rows([title], cells, "the table")[:, 0], part)
-        elif dates := dates_of(texts):
-            days, month, weekday, hour = date_names(title, dates)
-            if of_days := _of_numbers(days, dates.days, part):
-                found += [of_days[0], (month, 1.0, 12.0), (weekday, 1.0, 7.0), (hour, 0.0, 24.0)]
+        field = source.fields[title]
+        column = TableColumn(texts)
+        if field.type == "number":
+            features += _of_numbers(title, column.numbers(field), part)
+        elif field.type == "date":
+            days, month, weekday, hour = date_names(title, field.order)
+            of_days = _of_numbers(days, column.dates(field).days, part)
+            if of_days and of_days[0][1:] != UNKNOWN_RANGE:
+                features += [of_days[0], (month, 1.0, 12.0), (weekday, 1.0, 7.0), (hour, 0.0, 24.0)]
         else:
-            found += _of_words(title, texts, part, delta / len(cells))
-    return tuple(each for each in found if len(each[0]) <= COLUMN_CHARS_MAX)
+            features += _of_words(title, column.words(field), part, delta / len(cells))
+    return tuple(feature for feature in features if len(feature[0]) <= COLUMN_CHARS_MAX)
 
 
 def _of_words(title: str, cells: Sequence[str], mechanism: Mechanism, delta: float) -> list[Column]:
-    """In lower case: a spelling may be a single row's."""
-    words, counts = zip(*Counter(plain_word(cell) or "nothing" for cell in cells).most_common(), strict=True)
-    frequent = sorted(zip(mechanism.noised(counts), words, strict=True), reverse=True)[:WORDS_MOST]
-    kept = sorted(word for count, word in frequent if count > mechanism.threshold(delta))
-    return [] if kept == ["nothing"] else [(f"{title} = {word}", 0.0, 1.0) for word in kept]
+    """Return features for the frequent words, in lower case because a spelling may be a single row's."""
+    counts = mechanism.frequent(Counter(plain_word(cell) or "nothing" for cell in cells), delta)
+    words = sorted(sorted(counts, key=lambda word: (-counts[word], word))[:WORDS_MOST])
+    return [] if words == ["nothing"] else [(f"{title} = {word}", 0.0, 1.0) for word in words]
 
 
 def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column]:
@@ -74,9 +74,9 @@ def _of_numbers(title: str, values: Floats, mechanism: Mechanism) -> list[Column
     has_zeros, is_filled[[zero, -1]] = bool(is_filled[zero]), False
     filled = _filled(counts[:-1], is_filled[:-1], deviation, rows)
     if not len(filled):
-        if has_gaps and not has_zeros:  # nearly empty: its type may be a single row's
+        if has_gaps and not has_zeros:  # nearly empty
             return []
-        return [(title, 0.0, 1.0), *missing]
+        return [(title, *UNKNOWN_RANGE), *missing]
     low, high = float(EDGES[filled[0]]), float(EDGES[filled[-1] + 1])
     for _ in range(NARROWINGS):
         low, high = _narrower(values[values != 0], low, high, mechanism.part((1 - MAGNITUDE_SHARE) / NARROWINGS))

@@ -7,7 +7,7 @@ mu**2 add up (Dong, Roth and Su, "Gaussian Differential Privacy", arXiv:1905.023
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from secrets import token_bytes
 from statistics import NormalDist
@@ -103,6 +103,12 @@ class Mechanism:
         """sensitivity: the largest L2 distance by which one sample can move all values together."""
         deviation, exact = self.part(share).deviation(sensitivity), np.asarray(values, np.float64)
         return np.rint((exact / deviation + standard_normal(exact.shape)) * GRID) * (deviation / GRID)
+
+    def frequent(self, counts: Mapping[str, int], delta: float) -> dict[str, float]:
+        """Return the noised counts that pass `threshold`. A sample adds 1 to one count. Spends the whole budget."""
+        threshold = self.threshold(delta)
+        noised = zip(counts, self.noised(list(counts.values())).tolist(), strict=True)
+        return {key: count for key, count in noised if count > threshold}
 
     def threshold(self, delta: float) -> float:
         """A count of 1 that is noised with the whole budget exceeds this with probability delta."""

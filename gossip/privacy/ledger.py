@@ -17,7 +17,7 @@ from typing import Literal
 
 import msgspec
 
-from gossip.data.sources.features import plain_word
+from gossip.data.sources.column import plain_word
 from gossip.data.sources.numerals import numbers_of
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Source
@@ -31,6 +31,7 @@ from gossip.util.atomic_files import write_atomically
 VARIED_FROM = 20  # different values, from which a column with its labels identifies a table
 KEY_COLUMNS, UNIQUE_SHARE = 5, 0.9
 BY_CHANCE = 4  # two tables may have so many equal rows, and as many again for each row that one of them repeats
+BY_CHANCE_SHARE_MAX = 0.1  # of the rows; where chance explains more, as in a yes/no survey, it could hide any overlap
 
 
 class Fingerprint(msgspec.Struct, frozen=True):
@@ -41,13 +42,31 @@ class Fingerprint(msgspec.Struct, frozen=True):
     samples: frozenset[bytes]
     by_chance: int  # how many of these other data may have too, without being about the same cases
     keys: list[frozenset[bytes]]  # for some pairs of columns that tell rows apart: their values
+    # Absent from the records of version 0.5.0:
+    rows: dict[bytes, int] = {}  # how often each row occurs, hashed with its column names
+    titles: frozenset[bytes] = frozenset()
+    groups: frozenset[bytes] = frozenset()  # the identifiers of patients or objects
+
+    def equal_samples(self, other: Fingerprint) -> int:
+        """Count the samples that both data sets have, with repeats."""
+        return max((Counter(self.rows) & Counter(other.rows)).total(), len(self.samples & other.samples))
 
     def overlaps(self, other: Fingerprint) -> bool:
-        if self.samples == other.samples or self.marks & other.marks:
+        """Return whether both data sets may describe the same cases. In doubt they do."""
+        if self.marks & other.marks:
             return True
-        if any(2 * len(a & b) > min(len(a), len(b)) for a, b in product(self.keys, other.keys)):
+        pairs = [(self.samples, other.samples), *product(self.keys, other.keys)]
+        if any(_mostly_shared(ours, theirs) for ours, theirs in pairs):
             return True
-        return len(self.samples & other.samples) > max(self.by_chance, other.by_chance)
+        # Rows without identifying values cannot be compared once a column is added or removed.
+        if not (self.keys and other.keys) and self.titles != other.titles and _mostly_shared(self.titles, other.titles):
+            return True
+        rows = min(sum(data.rows.values()) or len(data.samples) for data in (self, other))
+        return self.equal_samples(other) > min(max(self.by_chance, other.by_chance), BY_CHANCE_SHARE_MAX * rows)
+
+
+def _mostly_shared(ours: frozenset[bytes], theirs: frozenset[bytes]) -> bool:
+    return 2 * len(ours & theirs) > min(len(ours), len(theirs))
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,12 +78,18 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     columns: tuple[Column, ...]
     has_own_columns: bool  # they were released too, and are not another member's
     features: bytes
-    labels: list[str]
+    labels: list[str]  # empty if the release failed after it had drawn noise
+    # Absent from the records of version 0.5.0:
+    origin: bytes = b""  # hash of the data with all their classes, and of how they were read
+    same_as: dict[str, str] = {}  # the class that each of their labels became
+    group: str = ""  # the column whose groups are protected as a whole
 
 
 def fingerprint_of(source: Source, path: str) -> Fingerprint:
     """source: a table with its cells, or photos."""
     marks = {_hash(path)} if path else set()
+    named_rows: list[bytes] = []
+    titles: list[str] = []
     if source.cells is None:
         kind = [source.photos.backbone_sha256 if source.photos else ""]
         exact = samples = [_of_photo(source, number) for number in range(len(source.items))]
@@ -76,6 +101,8 @@ def fingerprint_of(source: Source, path: str) -> Fingerprint:
         labels = _plain([item.label for item in source.items])
         rows = zip(*cells.values(), labels, strict=True)
         samples = [_hash(sorted(row)) for row in rows]  # whichever column is the label
+        titles = [plain_word(title) for title in (*cells, source.label)]
+        named_rows = [_hash(sorted(zip(titles, row, strict=True))) for row in zip(*cells.values(), labels, strict=True)]
         varied = sorted((each for each in cells.values() if _variety(each) >= VARIED_FROM), key=_variety)
         marks |= {_hash(sorted(zip(each, labels, strict=True))) for each in varied}
         pairs = (zip(*two, strict=True) for two in combinations(varied[-KEY_COLUMNS:], 2))
@@ -85,7 +112,16 @@ def fingerprint_of(source: Source, path: str) -> Fingerprint:
     labelled = sorted(
         (each, item.label, bool(item.is_held_out)) for each, item in zip(exact, source.items, strict=True)
     )
-    return Fingerprint(_hash((kind, labelled)), frozenset(marks), frozenset(samples) - {b""}, by_chance, keys)
+    return Fingerprint(
+        _hash((kind, labelled)),
+        frozenset(marks),
+        frozenset(samples) - {b""},
+        by_chance,
+        keys,
+        dict(Counter(named_rows)),
+        frozenset(map(_hash, titles)),
+        frozenset(_hash(item.group) for item in source.items if item.group),
+    )
 
 
 def _variety(cells: Sequence[str]) -> int:
@@ -150,8 +186,8 @@ def locked() -> Iterator[None]:
 
 
 def releases() -> Iterator[Release]:
-    """All that were recorded. Raises DataError."""
-    for path in sorted(ledger_folder().glob("*.release")):
+    """Yield all recorded releases, the newest first. Raises DataError."""
+    for path in sorted(ledger_folder().glob("*.release"), key=lambda path: (-path.stat().st_mtime_ns, path)):
         try:
             yield msgspec.msgpack.decode(path.read_bytes(), type=Release)
         except msgspec.DecodeError as error:

@@ -10,15 +10,20 @@ import math
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import NamedTuple
 
+import msgspec
 import numpy as np
 
-from gossip.data.sources.features import of_new_rows, with_decimal_mark
+from gossip.data.sources.features import of_new_rows
+from gossip.data.sources.groups import is_held_out
 from gossip.data.sources.preparing import HELD_OUT
 from gossip.data.sources.scaling import Column, scaled
-from gossip.data.sources.source import Pixels, Source
+from gossip.data.sources.schema import ReadOptions
+from gossip.data.sources.source import Pixels, Selection, Source
 from gossip.errors import DataError
 from gossip.privacy import class_sums, ledger, rows
 from gossip.privacy.columns import private_columns
@@ -28,57 +33,189 @@ from gossip.privacy.ledger import Release
 COLUMNS_SHARE = 0.2
 WARNED_FROM, WARNING_S = 5.0, 10  # points of accuracy; the time to think again, at a terminal
 FEATURES_MAX, COVARIANCES_MAX = 1_024, 30_000_000  # of a table; the latter is classes times features squared
+REUSABLE = "To use that release again, leave out --total-epsilon"
+NOT_REUSABLE = (
+    "That release cannot be used again, since the samples, their classes, the schema, the swarm's columns, the "
+    "backbone or the budget differ"
+)
 
 
-def released(
-    source: Source, classes: Sequence[str], budget: Budget, path: str, say: Callable[[str], object], *, begins: bool
-) -> tuple[Release, tuple[float, float]]:
-    """The release, and (epsilon, delta) of all releases of these data together. Raises DataError.
+@dataclass(frozen=True, eq=False)
+class Request:
+    """The data that a member wants to release, and the options for it."""
 
-    source: photos with a backbone, or a table with its cells. path: its origin. say: gets warnings.
-    begins: a table's columns are released too; otherwise they are the swarm's already.
+    source: Source  # photos with a backbone, or a table with its cells; only samples of the swarm's classes
+    classes: Sequence[str]
+    budget: Budget
+    path: str  # "" for data in memory
+    options: ReadOptions
+    original: Source  # the data as they were opened, with all their labels
+    same_as: Mapping[str, str]  # the class for each of those labels, "" for none
+    begins: bool  # whether this member begins the swarm, and so releases a table's ranges and words too
+
+    @property
+    def group(self) -> str:
+        """The column whose groups are to be protected as a whole, or ""."""
+        return self.any_group if self.options.has_explicit_group else ""
+
+    @property
+    def any_group(self) -> str:
+        """The group column, also if it was only guessed."""
+        return self.source.schema.column_with("group") if self.source.schema else ""
+
+    @cached_property
+    def origin(self) -> bytes:
+        """A hash of the data and how they are read. The swarm's classes do not affect it, so they cannot probe it."""
+        fields = self.original.fields if self.original.schema else {}
+        features = sorted((title, repr(field)) for title, field in fields.items() if field.role == "feature")
+        groups = sorted((item.group, item.label) for item in self.original.items if item.group)
+        backbone = self.source.photos.backbone_sha256 if self.source.photos else ""
+        parts = ledger.fingerprint_of(self.original, "").whole, features, groups, self.group, backbone
+        return hashlib.sha256(ascii(parts).encode()).digest()
+
+
+class Total(NamedTuple):
+    """The guarantee of all releases of some data together. It is for each `group`, or with "" for each sample."""
+
+    epsilon: float
+    delta: float
+    group: str
+
+
+def released(request: Request, say: Callable[[str], object]) -> tuple[Release, Total]:
+    """Make and record a release, or find the one that was made of the same data.
+
+    With --total-epsilon the release is always new. Otherwise, comparing two models would show whether the data changed.
+
+    Args:
+        request: What to release.
+        say: Receives notes and warnings for the user.
+
+    Raises:
+        DataError: If the budget is spent or cannot be recorded, or the table cannot be released.
     """
-    data, begins = ledger.fingerprint_of(source, path), begins and not source.photos
+    budget = request.budget
+    data = ledger.fingerprint_of(request.source, request.path)
     with ledger.locked():
-        related = [each for each in ledger.releases() if data.overlaps(each.data) or data.samples & each.data.samples]
-        earlier = [each for each in related if data.overlaps(each.data)]
-        spent = [each.budget for each in earlier]
-        for each in earlier:
-            fits = each.has_own_columns if begins else each.columns == source.columns
-            if fits and each.data.whole == data.whole and each.budget == replace(budget, total=None):
-                say("these data were released before; that release is used again, which spends nothing")
-                return each, ledger.total_of(spent)
-        total = ledger.total_of([*spent, budget])
-        if earlier and total[0] > (budget.total or 0.0):
+        earlier: list[Release] = []
+        equal_by_chance = 0
+        for release in ledger.releases():
+            if data.overlaps(release.data) or (request.group and data.groups & release.data.groups):
+                earlier.append(release)
+            else:
+                equal_by_chance += data.equal_samples(release.data)
+        reusable = next((release for release in earlier if _is_reusable(release, request, data)), None)
+        if reusable and budget.total is None:
+            say("these data were released before; that release is used again, which spends nothing")
+            _warn_of_new_classes(reusable, request, say)
+            return reusable, _total(earlier)
+        total = _total([*earlier, request])
+        if earlier and total.epsilon > (budget.total or 0.0):
+            reason = REUSABLE if reusable else NOT_REUSABLE
             raise DataError(
-                f"{path or 'the data'}: epsilon {ledger.total_of(spent)[0]:g} is spent on these data, or on some of "
-                "them. That release cannot be used again, since the samples, their classes, the swarm's columns, the "
-                f"backbone or the budget differ. Another one would bring the total to {total[0]:g}; to allow it, add "
-                f"--epsilon {budget.epsilon:g} --total-epsilon {total[0]:g}"
+                f"{request.path or 'the data'}: epsilon {_total(earlier).epsilon:g} is spent on these data, or on some "
+                f"that cannot be told from them. {reason}. Another one would bring the total to {total.epsilon:g}; to "
+                f"allow it, add --epsilon {budget.epsilon:g} --total-epsilon {total.epsilon:g}"
             )
-        if equal := {row for each in related if each not in earlier for row in data.samples & each.data.samples}:
+        if equal_by_chance:
             say(
-                f"rows that equal one in another released table: {len(equal):,}. They count as other cases; if they "
-                f"are the same, their epsilon is up to {ledger.total_of([budget, *(e.budget for e in related)])[0]:g}"
+                f"rows that equal one in another released table: {equal_by_chance:,}. They count as other cases; if "
+                "they are the same, the epsilons of both releases add up for them"
             )
-        _warn(source, len(classes), budget, say)
-        columns, (features, labels) = synthesize(source, classes, Mechanism(budget.mu), budget.words_delta * begins)
-        release = Release(
-            data=data,
-            budget=replace(budget, total=None),
-            columns=columns,
-            has_own_columns=begins,
-            features=features.astype("<f4").tobytes(),
-            labels=[classes[label] for label in labels],
-        )
+        if request.any_group and not total.group:
+            advice = "an earlier release did not protect it" if request.group else f"add --group {request.any_group}"
+            say(f"warning: epsilon holds for each sample, not for each {request.any_group}; {advice}")
+        _warn(request, say)
+        return _make(request, data), total
+
+
+def _is_reusable(release: Release, request: Request, data: ledger.Fingerprint) -> bool:
+    source = request.source
+    has_columns = release.has_own_columns if request.begins and source.cells else release.columns == source.columns
+    if not has_columns or release.budget != replace(request.budget, total=None):
+        return False
+    if set(release.labels).isdisjoint(request.classes):
+        return False
+    if not release.origin:  # of version 0.5.0, which knew neither schemas, groups nor number formats
+        is_read_anew = request.options.schema or request.any_group or source.formats
+        return release.data.whole == data.whole and not is_read_anew
+    return release.origin == request.origin and all(
+        request.same_as.get(label, "") == (name if name in request.classes else "")
+        for label, name in release.same_as.items()
+        if name
+    )
+
+
+def _warn_of_new_classes(release: Release, request: Request, say: Callable[[str], object]) -> None:
+    new = [name for label, name in request.same_as.items() if name and release.same_as.get(label) == ""]
+    if new:
+        say(f"warning: that release lacks the classes {', '.join(new)}; --total-epsilon makes one with them")
+
+
+def _total(releases: Sequence[Release | Request]) -> Total:
+    """Compose releases. Unless all protect the same groups, the total holds only for single samples."""
+    if len({release.group for release in releases}) == 1:
+        return Total(*ledger.total_of([release.budget for release in releases]), releases[0].group)
+    # Another sample may replace the one that stands for its group. That doubles mu, as four releases do.
+    budgets = [release.budget for release in releases for _ in range(4 if release.group else 1)]
+    return Total(*ledger.total_of(budgets), "")
+
+
+def _make(request: Request, data: ledger.Fingerprint) -> Release:
+    """Draw the noise, and record the release. A failure that depends on noised values has spent the budget too."""
+    mechanism = Mechanism(request.budget.mu)
+    release = Release(
+        data=data,
+        budget=replace(request.budget, total=None),
+        columns=(),
+        has_own_columns=request.begins and not request.source.photos,
+        features=b"",
+        labels=[],
+        origin=request.origin,
+        same_as=dict(request.same_as),
+        group=request.group,
+    )
+    words_delta = request.budget.words_delta if release.has_own_columns else 0.0
+    source = one_per_group(request.source) if request.group else request.source
+    try:
+        columns, (features, labels) = synthesize(source, request.classes, mechanism, words_delta)
+    except DataError as error:
+        if mechanism.left == 1:
+            raise
         ledger.record(release)
-    return release, total
+        raise DataError(f"{error}. This attempt counts as a release") from error
+    names = [request.classes[label] for label in labels]
+    release = msgspec.structs.replace(release, columns=columns, features=features.astype("<f4").tobytes(), labels=names)
+    ledger.record(release)
+    return release
+
+
+def one_per_group(source: Source) -> Source:
+    """Keep one sample of each group, chosen by a hash of its content, so that a group weighs as much as a sample.
+
+    With k samples of each, the noise would have to be k times larger, which cancels the gain.
+    """
+    cells = source.cells() if source.cells else {}
+
+    def digest(index: int) -> bytes:
+        item = source.items[index]
+        content = [texts[index] for texts in cells.values()] or item.name
+        return hashlib.sha256(ascii((content, item.label)).encode()).digest()
+
+    by_group = {source.items[index].group: index for index in sorted(range(len(source.items)), key=digest)}
+    chosen = sorted(index for group, index in by_group.items() if group)
+    if not chosen:
+        raise DataError("--group: that column is empty; expected an identifier in each row")
+    chosen_cells = {title: [texts[index] for index in chosen] for title, texts in cells.items()}
+    items = [source.items[index] for index in chosen]
+    reader = Selection([source.reader] * len(chosen), chosen)
+    return replace(source, items=items, reader=reader, cells=chosen_cells.copy if cells else None)
 
 
 def synthesize(
     source: Source, classes: Sequence[str], mechanism: Mechanism, words_delta: float = 0.0
 ) -> tuple[tuple[Column, ...], class_sums.Samples]:
-    """(columns, synthetic samples). words_delta: if not 0, a table gets private columns. Raises DataError."""
+    """Return the features and synthetic samples. With `words_delta`, a table gets private ones. Raises DataError."""
     if source.photos:
         return (), class_sums.synthetic_features(_trained_on(source, classes), len(classes), mechanism)
     if words_delta:
@@ -95,18 +232,19 @@ def in_columns(source: Source, columns: tuple[Column, ...]) -> Source:
     assert source.cells is not None
     if not columns:
         raise DataError("--epsilon: no word of the table is frequent enough to be released; bring more rows")
-    table = of_new_rows(
-        [name for name, _, _ in columns], with_decimal_mark(source.columns, source.cells()), "the table"
-    )
+    table = of_new_rows([name for name, _, _ in columns], source.cells(), "the table", source.fields, row_by_row=True)
     return replace(source, columns=columns, reader=Pixels(scaled(table, columns)))
 
 
 def with_split(source: Source) -> Source:
-    """Holds out a fifth of the samples, each by its own content. A given split stays: that there is one is public."""
-    if len({bool(item.is_held_out) for item in source.items}) > 1:
+    """Hold out a fifth of the samples, each by its own group or content, unless the schema has a split."""
+    if source.schema.has_split if source.schema else len({bool(item.is_held_out) for item in source.items}) > 1:
         return source
     items, seen, reader = [], Counter[tuple[bytes, str]](), source.reader
     for number, item in enumerate(source.items):
+        if item.group:
+            items.append(item._replace(is_held_out=is_held_out(item.group, HELD_OUT)))
+            continue
         content = b""
         with contextlib.suppress(DataError):
             content = reader.content(number) if source.photos else _features(source, number).tobytes()
@@ -133,17 +271,24 @@ def _trained_on(source: Source, classes: Sequence[str]) -> class_sums.Samples:
     return np.array(features, np.float64).reshape(-1, math.prod(source.reader.shape(0))), np.array(labels, np.intp)
 
 
-def _warn(source: Source, classes: int, budget: Budget, say: Callable[[str], object]) -> None:
+def _warn(request: Request, say: Callable[[str], object]) -> None:
+    """Warn if the release will cost much accuracy, or if delta is too large for so many samples."""
+    source = one_per_group(request.source) if request.group else request.source
+    budget = request.budget
+    unit = "groups" if request.group else "samples"
+    if request.group:
+        share = len(source.items) / len(request.source.items)
+        say(f"one sample stands for each {request.group} in the release, which is {100 * share:.0f} % of them")
     count, mu = len(source.items), (1 - HELD_OUT) * budget.mu
     counts = [*Counter(item.label for item in source.items).values()]
     if source.photos:
         cost = class_sums.expected_cost(counts, mu)
     else:
-        cost = rows.expected_cost(counts, len(source.columns), classes, mu)
+        cost = rows.expected_cost(counts, len(source.columns), len(request.classes), mu)
     if cost >= WARNED_FROM:
         say(
-            f"warning: {count:,} samples are few for --epsilon {budget.epsilon:g}: on these alone, expect to lose "
-            f"roughly {cost:.0f} points of accuracy. More samples, other members with the same classes, or a larger "
+            f"warning: {count:,} {unit} are few for --epsilon {budget.epsilon:g}: on these alone, expect to lose "
+            f"roughly {cost:.0f} points of accuracy. More {unit}, other members with the same classes, or a larger "
             "epsilon lower the cost"
         )
         if sys.stdout.isatty():

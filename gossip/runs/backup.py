@@ -124,7 +124,7 @@ class Backup:
         facts = {key: value for key, value in self._run.notes().items() if key != "node"}
         copy.write_spec(experiment)
         copy.note(**facts)
-        copy.save_model(self._model, x, experiment)
+        copy.save_model(self._model, x, self._experiment)
         write_atomically(copy.checkpoints.folder / checkpoint.path.name, checkpoint.path.read_bytes())
         for old in copy.checkpoints.paths():
             if old.name != checkpoint.path.name:

@@ -186,12 +186,18 @@ class RunFolder:
     def save_model(self, model: Model, x: np.ndarray, experiment: Experiment) -> None:
         """Write model.safetensors. x: the parameters, float32, at least model.dim long."""
         from gossip.models import portable
-        from gossip.runs.table_columns import columns_here
+        from gossip.runs.table_columns import columns_here, number_formats_here
+        from gossip.spec.private_data import guarantee_of
 
         recipe = experiment.recipe
         columns, label = columns_here(recipe, experiment.node.data_dir)
         inputs = columns, label, recipe.dtype, recipe.backbone or "", recipe.backbone_sha256 or ""
-        data = portable.pack(model.layers, recipe.classes, recipe.mean, recipe.std, x, experiment.canonical(), *inputs)
+        formats = number_formats_here(recipe, experiment.node.data_dir)
+        guarantee = guarantee_of(recipe, experiment.node.data_dir)
+        privacy = guarantee.for_model() if guarantee else None
+        data = portable.pack(
+            model.layers, recipe.classes, recipe.mean, recipe.std, x, experiment.canonical(), *inputs, formats, privacy
+        )
         self._write(self.model.name, data)
 
     def load_model(self, model: Model) -> np.ndarray:

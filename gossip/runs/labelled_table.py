@@ -9,7 +9,9 @@ from msgspec.structs import replace
 
 from gossip.data.class_names import same_class
 from gossip.data.recipes import Recipe
+from gossip.data.sources.features import source_titles
 from gossip.data.sources.opening import open_source
+from gossip.data.sources.schema import NO_GROUP, ReadOptions
 from gossip.data.store import Dataset
 from gossip.errors import DataError
 from gossip.runs.table_columns import columns_here
@@ -22,7 +24,8 @@ def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[D
 
     recipe: of the table that the model was trained on. Raises DataError.
     """
-    source = open_source(path, columns_here(recipe, trained.data_dir)[1], recipe.classes)
+    options = ReadOptions(group=NO_GROUP, known_columns=tuple(source_titles(trained.columns)))
+    source = open_source(path, columns_here(recipe, trained.data_dir)[1], recipe.classes, options)
     if not source.columns or not trained.columns:
         raise DataError(f"{path}: only a model of a table of numbers and words can be evaluated on one; give a folder")
     names = {label: same_class(label, recipe.classes) for label in source.classes}
@@ -34,7 +37,8 @@ def held_out_table(path: Path, trained: TrainedModel, recipe: Recipe) -> tuple[D
     others = (item.label for item in source.items if not names[item.label])
     source.odd.add("rows of classes that the model does not know, left out", *others)
     kind = "float-own" if recipe.dtype == "float32" else "own"
-    rows = rows_in_form(source, kept, replace(recipe, format=kind, files=(), columns=trained.columns), path.name)
+    form = replace(recipe, format=kind, files=(), columns=trained.columns, formats=trained.found.formats)
+    rows = rows_in_form(source, kept, form, path.name, options)
     items, numbers = [source.items[number] for number in kept], {name: n for n, name in enumerate(recipe.classes)}
     labels = np.array([numbers[names[item.label]] for item in items], np.uint16)
     dataset = Dataset(rows[:0], labels[:0], rows, labels, test_names=tuple(item.name for item in items))

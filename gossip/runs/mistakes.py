@@ -14,8 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
-from gossip.data.sources.features import DATED, source_of
+from gossip.data.sources.features import source_of
 from gossip.data.sources.scaling import Column, share_of
+from gossip.data.sources.table import DATED
 from gossip.data.store import Dataset
 from gossip.runs.trained_model import TrainedModel
 

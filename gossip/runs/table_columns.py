@@ -10,6 +10,7 @@ from gossip.data.sources.scaling import Column, sides_of
 from gossip.data.store import cache_of, manifest_here
 from gossip.errors import GossipError
 from gossip.spec.own_data import is_prepared, open_prepared
+from gossip.util.number_format import NumberFormat
 
 
 def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...], str]:
@@ -29,3 +30,11 @@ def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...]
             if is_prepared(folder) and (found := open_prepared(folder)).recipe.files == recipe.files:
                 return manifest.columns, found.label
     return manifest.columns, ""
+
+
+def number_formats_here(recipe: Recipe, data_dir: str = "") -> tuple[NumberFormat, ...]:
+    """Return the units and missing-value codes of a table's columns, from its recipe or its manifest."""
+    if recipe.is_own or recipe.backbone:
+        return recipe.formats or ()
+    manifest = manifest_here(recipe, data_dir)
+    return (manifest.formats or ()) if manifest else ()

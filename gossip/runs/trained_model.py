@@ -9,6 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
@@ -20,7 +21,7 @@ from gossip.data.recipes import Recipe, find_recipe
 from gossip.data.sources.differences import Difference
 from gossip.data.sources.features import source_of
 from gossip.data.sources.from_frame import columns_of
-from gossip.data.sources.numbers import in_place_of, new_columns, new_rows
+from gossip.data.sources.new_rows import in_place_of, new_columns, new_rows
 from gossip.data.sources.picture_files import is_picture
 from gossip.data.sources.scaling import Column, as_levels
 from gossip.data.sources.source import Oddities
@@ -34,7 +35,7 @@ from gossip.runs.checkpoint import read_checkpoint
 from gossip.runs.folder import RunFolder
 from gossip.runs.given_photos import as_features
 from gossip.runs.prediction import Prediction
-from gossip.runs.table_columns import columns_here
+from gossip.runs.table_columns import columns_here, number_formats_here
 from gossip.spec import from_canonical
 
 Images = Inputs | str | Path | bytes | Sequence[Photo]
@@ -63,6 +64,11 @@ class TrainedModel:
     def backbone(self) -> str:
         """The name of the frozen, pretrained network before the layers; "" for none."""
         return self.found.backbone
+
+    @property
+    def privacy(self) -> dict[str, Any] | None:
+        """With --epsilon: the `epsilon`, `delta` and any `group` for the data of the member who saved it; else None."""
+        return msgspec.to_builtins(self.found.privacy)
 
     @cached_property
     def extractor(self) -> Extractor:
@@ -170,19 +176,23 @@ class TrainedModel:
         if isinstance(given, str | Path):
             if is_picture(str(given)):
                 self.read(given)  # raises
-            return new_rows(rows_in(Path(given), Oddities()), self.columns, str(given), self.found.dtype)
+            return new_rows(
+                rows_in(Path(given), Oddities()), self.columns, str(given), self.found.dtype, self.found.formats
+            )
         names = [name for name, _, _ in self.columns]
         titles = [*dict.fromkeys(source_of(name, names) for name in names)]
         given = [*given] if isinstance(given, Iterator) else given
         heads, named = columns_of(given)
         if heads:  # it may have other columns, too, in any order
-            return new_columns(in_place_of(heads, titles), named, self.columns, "rows", self.found.dtype)
+            return new_columns(
+                in_place_of(heads, titles), named, self.columns, "rows", self.found.dtype, self.found.formats
+            )
         table = np.asarray(given, object)
         table = table[np.newaxis] if table.ndim == 1 else table
         if table.ndim != 2 or table.shape[1] != len(titles) or not len(table):
             raise DataError(f"rows: {list(table.shape)}, expected [n, {len(titles)}]: {', '.join(titles)}")
         cells = [["" if cell is None or cell != cell else str(cell) for cell in row] for row in table]
-        return new_rows([titles, *cells], self.columns, "rows", self.found.dtype)
+        return new_rows([titles, *cells], self.columns, "rows", self.found.dtype, self.found.formats)
 
     def _as_batch(self, images: Images) -> tuple[Inputs, list[Difference]]:
         """(the samples as [n, height, width, channels], how rows differ from the training data). Raises DataError."""
@@ -247,7 +257,8 @@ def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
     found = replace(
         found, dtype=recipe.dtype, backbone=recipe.backbone or "", backbone_sha256=recipe.backbone_sha256 or ""
     )
-    return TrainedModel(path, found, recipe, run.notes().get("data_dir", ""))
+    data_dir = run.notes().get("data_dir", "")
+    return TrainedModel(path, replace(found, formats=number_formats_here(recipe, data_dir)), recipe, data_dir)
 
 
 def model_file(name: str | Path) -> Path:

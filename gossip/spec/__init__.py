@@ -13,9 +13,9 @@ from gossip.spec.experiment import (
     parse,
     read_text,
     recipe_to_toml,
-    toml_value,
     without_owner,
 )
+from gossip.util.toml_writing import toml_value
 
 __all__ = [
     "SECTIONS",

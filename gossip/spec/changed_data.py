@@ -19,7 +19,9 @@ from gossip.data.recipes import Recipe
 from gossip.data.sources.account import account_in
 from gossip.data.sources.opening import stamp
 from gossip.data.sources.preparing import Report
+from gossip.data.sources.schema import ReadOptions
 from gossip.data.store import cache_folder, cache_of
+from gossip.errors import SpecError
 from gossip.platforms import shell
 from gossip.spec.experiment import Experiment, from_table
 from gossip.spec.own_data import ORIGIN, Origin, open_prepared, preparation_of
@@ -41,14 +43,20 @@ def with_current_data(
     if not path.exists():
         say(f"{path} is no longer there, so its prepared copy is used; if it has moved: gossip train NEW_PATH")
         return experiment
-    if stamp(path) == origin.stamp:
+    reading = ReadOptions.from_user(origin.schema_file, origin.group)
+    if _is_unchanged(origin):
         return experiment
     before = open_prepared(folder)
     if before.is_table:
-        work = preparation_of(path, origin.label or before.label, replace(origin.options, size=None))
+        work = preparation_of(
+            path,
+            origin.label or ("" if reading.schema else before.label),
+            replace(origin.options, size=None),
+            reading=reading,
+        )
     else:  # the layers were chosen for this size
         options = replace(origin.options, size=recipe.shape[:2])
-        work = preparation_of(path, origin.label, options, backbone=recipe.backbone or NONE)
+        work = preparation_of(path, origin.label, options, backbone=recipe.backbone or NONE, reading=reading)
     now = work.result(say, report)
     for line in account_in(now.folder).lines(now.odd):
         say(line)
@@ -68,12 +76,20 @@ def lacks_origin(experiment: Experiment) -> bool:
 def note_on_kept_data(recipe: Recipe) -> str:
     """A line for the user where a run's data have changed since they were prepared on this machine; else ""."""
     origin = _origin_in(cache_of(recipe))
-    if origin is None or not (path := Path(os.fsdecode(origin.path))).exists() or stamp(path) == origin.stamp:
+    if origin is None or not (path := Path(os.fsdecode(origin.path))).exists() or _is_unchanged(origin):
         return ""
     return (
         f"files of {path} have changed, but a run keeps the data that it began with; to train on them as they are "
         f"now: gossip train {shell.quote(path)}"
     )
+
+
+def _is_unchanged(origin: Origin) -> bool:
+    try:
+        options_key = ReadOptions.from_user(origin.schema_file, origin.group).cache_key()
+    except SpecError:  # the schema is gone or broken
+        return False
+    return stamp(Path(os.fsdecode(origin.path))) + options_key == origin.stamp
 
 
 def _origin_in(folder: Path) -> Origin | None:

@@ -36,6 +36,7 @@ from gossip.spec.sections import DataSpec, ExchangeSpec, ModelSpec, NodeSpec, Tr
 from gossip.spec.units import bytes_of, bytes_per_s_of, seconds_of
 from gossip.util.shipped import experiment_folder
 from gossip.util.text import TEXT_BYTES_MAX, decode, normalised, parse_json, parse_toml
+from gossip.util.toml_writing import toml_value
 
 if TYPE_CHECKING:
     import numpy as np
@@ -270,11 +271,6 @@ def recipe_to_toml(recipe: Recipe) -> str:
 
 def _toml_lines(values: dict[str, Any]) -> list[str]:
     return [f"{key} = {toml_value(value)}" for key, value in values.items() if value not in ("", [], ())]
-
-
-def toml_value(value: Any) -> str:
-    """A string, number or list as TOML: as JSON has it, but without surrogate pairs, and with DEL escaped."""
-    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 # Setting one of these keys removes the other one: a model has either a preset or layers, and a checksum is of one

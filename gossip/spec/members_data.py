@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -23,15 +24,21 @@ from gossip.data.chunks import LABEL_BYTES, manifest_in
 from gossip.data.class_names import further_classes, meant, same_class
 from gossip.data.recipes import Recipe
 from gossip.data.sources.arrays import from_arrays
+from gossip.data.sources.features import source_titles
 from gossip.data.sources.from_frame import from_frame, has_named_columns
+from gossip.data.sources.labels import declared_labels
 from gossip.data.sources.listed_photos import are_listed, from_listed
-from gossip.data.sources.opening import open_source, stamp
+from gossip.data.sources.opening import open_source, refuse_unused_options, stamp
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Report
+from gossip.data.sources.scaling import Column
+from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.data.sources.source import Pixels, Reader, Selection, Source, in_order
+from gossip.data.sources.stability import UnstableGuessError
 from gossip.data.store import Dataset
 from gossip.errors import DataError, SpecError
 from gossip.privacy.gaussian import Budget
 from gossip.privacy.ledger import was_released
+from gossip.privacy.release import Request
 from gossip.protocol.interface.messages import SHARED_BYTES_MAX
 from gossip.spec.experiment import Experiment, from_table, name_of, recipe_to_toml
 from gossip.spec.head import timing_of_members
@@ -42,6 +49,7 @@ from gossip.spec.own_data import (
     backbone_among,
     is_prepared,
     open_prepared,
+    refuse_options_for_prepared,
     suggested,
     write_file,
 )
@@ -57,6 +65,7 @@ SAMPLES = 10**12  # never reached: the time ends the run
 # With a constant column. Divided by the first table's own deviation, the others' features are so large that the model
 # stays at chance. Smaller inputs need larger weights, hence less decay.
 OPEN_STD, OPEN_DECAY_DIVISOR = (1.0,), 4
+GUESSED = "taken as public, and guessed from your data (--schema avoids that):"
 
 Ask = Callable[[str, str, Sequence[str]], str]
 """Called with a label, the swarm's class that it may be or "", and all classes. Returns the right one, "" for none."""
@@ -80,6 +89,7 @@ class Own:
     backbone: str = ""  # the wish for `choose`; a joiner's must be what its swarm has
     say: Callable[[str], object] = _quiet  # which backbone was chosen, and how long its features will take
     budget: Budget | None = None  # with one, synthetic samples are prepared in place of the real ones
+    reading: ReadOptions = INFER  # --schema and --group
 
     @property
     def short_name(self) -> str:
@@ -101,21 +111,62 @@ class Own:
         """The end of an error about data that do not fit the swarm; "" unless this member can begin another."""
         return self.anew and f". For a new run: {self.anew}"
 
-    def open(self, label: str, classes: Sequence[str]) -> tuple[Source, bytes]:
-        """The labelled data, and a mark that differs where they do. label, classes: as for `open_source`."""
+    @property
+    def read_options(self) -> ReadOptions:
+        """The user's `reading`, made private if there is a budget."""
+        return replace(self.reading, is_private=self.budget is not None)
+
+    def open(
+        self, label: str, classes: Sequence[str], columns: Sequence[Column] = (), *, announce: bool = False
+    ) -> tuple[Source, bytes]:
+        """Open the data.
+
+        Args:
+            label: The label column, unless this member has named one.
+            classes: As for `open_source`.
+            columns: The swarm's features.
+            announce: Whether to `say` which guesses about private data are treated as public.
+
+        Returns:
+            The data, and a cache key that changes with them.
+        """
+        options = replace(self.read_options, known_classes=tuple(classes), known_columns=tuple(source_titles(columns)))
+        if announce:
+            options = replace(options, on_guess=lambda guess: self.say(f"{GUESSED} {guess}"))
         if isinstance(self.data, Path):
             path = self.data.expanduser()
             if self.budget and is_prepared(path):
                 raise no_private_method("data that are prepared already")
-            return open_source(path, self.label or label, classes), stamp(path) + self.label.encode()
+            source = open_source(path, self.label or ("" if options.schema else label), classes, options)
+            return source, stamp(path) + self.label.encode() + options.cache_key()
         images, labels = self.data
         if has_named_columns(images):
-            return from_frame(images, labels)
+            return from_frame(images, labels, options)
         if are_listed(images):
-            return from_listed(images, labels, "images")
-        source = from_arrays([(images, labels, None)], "images")
-        told = np.ascontiguousarray(images).tobytes() + msgspec.json.encode([item.label for item in source.items])
-        return source, hashlib.sha256(told).digest()
+            source, key = from_listed(images, labels, "images")
+        else:
+            source = from_arrays([(images, labels, None)], "images")
+            encoded_labels = msgspec.json.encode([item.label for item in source.items])
+            key = hashlib.sha256(np.ascontiguousarray(images).tobytes() + encoded_labels).digest()
+        refuse_unused_options(source, options, self.name)
+        return source, key
+
+
+def check_before_joining(own: Own) -> None:
+    """Check a member's schema, and announce what is guessed from its private data, before it connects.
+
+    Raises:
+        SpecError: If the schema is invalid.
+        UnstableGuessError: If a single private sample decides a guess.
+    """
+    if own.reading.schema or own.budget is None:
+        return
+    try:
+        own.open("", ["unknown until the swarm answers"], announce=True)
+    except UnstableGuessError:
+        raise
+    except DataError:  # the swarm's label and classes may resolve it; otherwise it is raised again then
+        return
 
 
 def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: Mapping[str, Any] = {}) -> Experiment:
@@ -142,6 +193,7 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
         test_samples=1,
         columns=columns or UNSET,
         label=prepared.label or UNSET,
+        formats=manifest_in(prepared.folder).formats,
         backbone=recipe.backbone,
         backbone_sha256=recipe.backbone_sha256,
     )
@@ -160,16 +212,31 @@ def begin_with(own: Own, classes: Sequence[str] = (), time: str = "", changes: M
 
 def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
     """The data that decide a swarm's form, prepared. classes: that other members may bring. Raises GossipError."""
-    source, mark = own.open("", classes)
-    every = in_order({*source.classes, *further_classes(classes, source.classes)})
+    opened, mark = own.open("", classes, announce=True)
+    schema = own.reading.schema
+    if schema:
+        classes = [*schema.classes, *further_classes(classes, schema.classes)]
+    names = {label: label for label in (schema or opened).classes}
+    source = opened
+    if own.budget and not schema:  # the declared spelling is published, since a label's may be a single sample's
+        declared = zip(opened.classes, declared_labels(opened.classes, classes), strict=True)
+        names = {label: name or re.sub(r"^(-?\d+)\.0$", r"\1", label) for label, name in declared}
+        source = replace(opened, items=[item._replace(label=names[item.label]) for item in opened.items])
+    every = in_order(
+        {*source.classes, *(classes if own.budget or schema else further_classes(classes, source.classes))}
+    )
     if len(every) < 2:
         raise SpecError(
             f"{own.name}: only the class {every[0]}; name those that others will bring: --classes {every[0]},OTHER"
         )
-    if own.budget:
+    if own.budget and not schema:
         check_public_names(source, classes, own.name)
+        own.say(
+            f"{GUESSED} the classes {', '.join(every)}" + (f" in the column {source.label}" if source.label else "")
+        )
     # Else the number of photos would choose a private member's backbone.
-    choice = choose(source, own.backbone or (next(iter(BACKBONES)) if own.budget and are_photos(source) else ""))
+    has_private_photos = own.budget and (not source.columns if schema else are_photos(source))
+    choice = choose(source, own.backbone or (next(iter(BACKBONES)) if has_private_photos else ""))
     if choice.note:
         own.say(choice.note)
     if choice.backbone:
@@ -177,7 +244,7 @@ def first_data(own: Own, classes: Sequence[str] = ()) -> Prepared:
     elif source.columns and not own.budget:
         source = without_rare_words(source)
         mark += msgspec.json.encode(source.columns)
-    return _prepared(own, source, mark + msgspec.json.encode(every), DEFAULTS, every, begins=True)
+    return _prepared(own, source, mark + msgspec.json.encode(every), DEFAULTS, every, (opened, names), begins=True)
 
 
 def in_form(own: Own, recipe: Recipe) -> Prepared:
@@ -187,20 +254,22 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     """
     _refuse_other_backbone(own, recipe)
     if isinstance(own.data, Path) and is_prepared(own.data) and not own.budget:
+        refuse_options_for_prepared(own.data, own.reading)
         prepared = open_prepared(own.data)
         found, columns = prepared.recipe, manifest_in(prepared.folder).columns
         wanted = recipe.shape, recipe.dtype, recipe.classes, recipe.columns or (), recipe.backbone_sha256
         if (found.shape, found.dtype, found.classes, columns, found.backbone_sha256) != wanted:
             raise DataError(f"{own.data}: prepared in another form than this swarm's; give the pictures or the table")
         return prepared
-    source, mark = own.open(recipe.label or "", recipe.classes)
+    source, mark = own.open(recipe.label or "", recipe.classes, recipe.columns or ())
+    labels = (own.reading.schema or source).classes
     if bool(source.columns) != bool(recipe.columns):
         mine, theirs = ("a table", "pictures") if source.columns else ("pictures", "tables")
         raise DataError(f"{own.name}: {mine}, but this swarm trains on {theirs}")
     if own.anew and source.label != recipe.label and source.cells and recipe.label in source.cells():
         raise DataError(f"--label {own.label}: this swarm learns the column {recipe.label}{own.remedy}")
-    known = {label: own.known[label] for label in source.classes if label in own.known}
-    names = _meant(replace(own, answers={**known, **own.answers}), source, recipe)
+    known = {label: own.known[label] for label in labels if label in own.known}
+    names = _meant(replace(own, answers={**known, **own.answers}), labels, recipe)
     beyond = [f"class {label}" for label, name in names.items() if not name and not same_class(label, [*own.answers])]
     beyond += beyond_form(source, recipe) if own.anew and recipe.columns and not own.budget else []
     kept = [number for number, item in enumerate(source.items) if names[item.label]]
@@ -215,17 +284,27 @@ def in_form(own: Own, recipe: Recipe) -> Prepared:
     reader: Reader = Selection([source.reader] * len(kept), kept)
     if recipe.columns:
         try:
-            reader = Pixels(rows_in_form(source, kept, recipe, own.name))
+            reader = Pixels(rows_in_form(source, kept, recipe, own.name, own.read_options))
         except DataError as error:
             raise DataError(str(error) + own.remedy) from error
     height, width, channels = recipe.shape
     options = ImageOptions((height, width), channels == 1, recipe.fit, normalisation=(recipe.mean, recipe.std))
-    told = mark + msgspec.json.encode((names, recipe.classes, recipe.columns or ()))
+    told = mark + msgspec.json.encode((names, recipe.classes, recipe.columns or (), recipe.formats or ()))
     cells = partial(cells_of, source, kept) if source.cells else None
-    brought = Source(items, reader, source.odd, recipe.columns or (), source.label, cells, recipe.dtype)
+    brought = Source(
+        items,
+        reader,
+        source.odd,
+        recipe.columns or (),
+        source.label,
+        cells,
+        recipe.dtype,
+        schema=source.schema,
+        formats=recipe.formats or (),
+    )
     if recipe.backbone:
         brought = with_backbone(brought, find_backbone(recipe.backbone, recipe.backbone_sha256 or ""))
-    prepared = _prepared(own, brought, told, options, recipe.classes, begins=False)
+    prepared = _prepared(own, brought, told, options, recipe.classes, (source, names), begins=False)
     return replace(prepared, same_as=names, beyond_form=tuple(beyond))
 
 
@@ -268,14 +347,14 @@ def counted(prepared: Prepared) -> dict[str, int]:
     return {name: sum(of_parts) for name, *of_parts in counts if any(of_parts)}
 
 
-def _meant(own: Own, source: Source, recipe: Recipe) -> Mapping[str, str]:
+def _meant(own: Own, labels: Sequence[str], recipe: Recipe) -> Mapping[str, str]:
     """The swarm's class for each label, "" for none. Asks where that is not certain. Raises DataError."""
-    found = meant(source.classes, recipe.classes, own.answers)
+    found = meant(labels, recipe.classes, own.answers)
     open_questions = [label for label, name in found.names.items() if not name and label not in own.answers]
     if own.ask is not None and (found.unsure or len(open_questions) <= ASKED_MOST):
         unsure = {**found.unsure, **dict.fromkeys(open_questions, "")}
         told = {label: own.ask(label, near, recipe.classes) for label, near in unsure.items()}
-        return meant(source.classes, recipe.classes, {**own.answers, **told}).names
+        return meant(labels, recipe.classes, {**own.answers, **told}).names
     if not found.unsure:
         return found.names
     (label, near), *_ = found.unsure.items()
@@ -292,8 +371,17 @@ def _meant(own: Own, source: Source, recipe: Recipe) -> Mapping[str, str]:
 
 
 def _prepared(
-    own: Own, source: Source, mark: bytes, options: ImageOptions, classes: Sequence[str], *, begins: bool
+    own: Own,
+    source: Source,
+    mark: bytes,
+    options: ImageOptions,
+    classes: Sequence[str],
+    original: tuple[Source, Mapping[str, str]],
+    *,
+    begins: bool,
 ) -> Prepared:
+    """Prepare the data, or synthetic samples of them. original: the data as opened, and the class for each label."""
+
     def prepare(real: Source, more: bytes = b"") -> Prepared:
         work = Preparation(real, own.short_name, mark + more, options, classes=classes)
         return work.result(own.say if real.photos else None, own.report)
@@ -302,4 +390,5 @@ def _prepared(
         if was_released(own.path):
             own.say(f"warning: {own.name} had --epsilon in an earlier run; this one has none, and is not private")
         return prepare(source)
-    return synthetic_set(source, classes, own.budget, own.path, prepare, own.say, begins=begins)
+    request = Request(source, classes, own.budget, own.path, own.reading, *original, begins=begins)
+    return synthetic_set(request, prepare, own.say)

@@ -13,21 +13,25 @@ from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
 from gossip.data.recipes import COLUMN_CHARS_MAX, Recipe
+from gossip.data.sources.column import TableColumn, as_text
 from gossip.data.sources.dates import dates_of
 from gossip.data.sources.differences import Difference, differences, unused
 from gossip.data.sources.features import (
-    DATED,
-    find_title,
     is_word,
     of_constant,
     of_new_rows,
     source_of,
-    with_decimal_mark,
 )
-from gossip.data.sources.numbers import unsettled_dates
+from gossip.data.sources.losses import report_numbers, report_words, unsettled_dates
+from gossip.data.sources.new_rows import number_fields
+from gossip.data.sources.numerals import parse_numbers
 from gossip.data.sources.scaling import Column, constant_of, scaled
+from gossip.data.sources.schema import Field, ReadOptions
 from gossip.data.sources.source import Oddities, Pixels, Source
+from gossip.data.sources.table import DATED, find_title
+from gossip.data.sources.units import conversion_factor
 from gossip.errors import DataError
+from gossip.util.number_format import NumberFormat
 
 KNOWN_FROM = 5  # rows that have a word, before others may see it
 CATEGORY_FROM = 0.8  # of a column's rows have such words
@@ -50,10 +54,11 @@ def without_rare_words(source: Source) -> Source:
     Ranges are rounded. Raises DataError where nothing is left.
     """
     assert source.cells is not None
-    cells = with_decimal_mark(source.columns, source.cells())
-    every = [*map(_rounded, source.columns), *_of_constants(source.columns, cells)]
+    cells = source.cells()
+    features = {title: texts for title, texts in cells.items() if source.fields[title].role == "feature"}
+    every = [*map(_rounded, source.columns), *_of_constants(source.columns, features)]
     names = [name for name, _, _ in every]
-    table = of_new_rows(names, cells, "the table")
+    table = of_new_rows(names, cells, "the table", source.fields, row_by_row=True)
     counts = dict(zip(names, np.count_nonzero(table == 1, axis=0).tolist(), strict=True))
     words = [name for name in names if is_word(name, names)]
     rare, share_of = {name for name in words if counts[name] < KNOWN_FROM}, defaultdict[str, float](float)
@@ -66,7 +71,16 @@ def without_rare_words(source: Source) -> Source:
     source.odd.add("columns whose words tell of single rows, left out, since members would see them", *sorted(private))
     columns = tuple(every[place] for place in kept)
     source.odd.forget_left_out({source_of(names[place], names) for place in kept})
+    report_rare_words(source, columns)
     return replace(source, columns=columns, reader=Pixels(scaled(table[:, kept], columns)))
+
+
+def report_rare_words(source: Source, columns: Sequence[Column]) -> None:
+    """Add the words of a table that these features do not encode to its oddities."""
+    assert source.cells is not None
+    names = [name for name, _, _ in columns]
+    for title, texts in source.cells().items():
+        report_words(title, TableColumn(texts).words(source.fields[title]), names, source.odd)
 
 
 def _rounded(column: Column) -> Column:
@@ -106,30 +120,87 @@ def beyond_form(source: Source, form: Recipe) -> list[str]:
     return [f"column {title}" for title in new] + [name for name in words if not find_title(name, theirs)]
 
 
-def cells_of(source: Source, kept: Sequence[int]) -> dict[str, list[str]]:
-    """Of these items of a table, by title."""
+def cells_of(source: Source, rows: Sequence[int]) -> dict[str, Sequence[str]]:
+    """Return the cells of these items of a table, by title."""
     assert source.cells is not None
-    return {title: [texts[number] for number in kept] for title, texts in source.cells().items()}
+    return {title: [texts[row] for row in rows] for title, texts in source.cells().items()}
 
 
-def rows_in_form(source: Source, kept: Sequence[int], form: Recipe, name: str) -> Inputs:
-    """These items of a table as the swarm's model reads them. What they lose is added to the source's oddities.
+def _fields_for(
+    source: Source, cells: Mapping[str, Sequence[str]], form: Recipe, *, row_by_row: bool
+) -> dict[str, Field]:
+    """Combine a table's own fields with the swarm's units and codes.
 
-    name: the table's, for errors. Raises DataError where it lacks a column, or has words in place of all its numbers.
+    Unless `row_by_row`, the swarm's ranges and date orders settle what the table's cells leave open.
     """
     assert form.columns
-    given = cells_of(source, kept)
-    cells, names = with_decimal_mark(form.columns, given), [feature for feature, _, _ in form.columns]
-    table = of_new_rows(names, cells, name)
+    if row_by_row:
+        fields = dict(source.fields)
+    else:
+        fields = number_fields(form.columns, cells, ())
+        fields |= {title: field for title, field in source.fields.items() if field.role == "group"}
+    formats = {number_format.column: number_format for number_format in form.formats or ()}
+    for feature, low, high in form.columns:
+        if (title := find_title(feature, cells)) not in fields or title is None:
+            continue
+        own = source.fields.get(title, Field())
+        swarm = formats.get(feature, NumberFormat(feature))
+        # A guessed code within the swarm's range is a value that is merely unusual here.
+        codes = [code for code in own.missing if row_by_row or not low <= parse_numbers([code])[0] <= high]
+        fields[title] = msgspec.structs.replace(
+            fields[title], unit=own.unit or swarm.unit, marks=own.marks or swarm.marks, missing=(*codes, *swarm.missing)
+        )
+    return fields
+
+
+def _convert_units(cells: dict[str, Sequence[str]], fields: dict[str, Field], form: Recipe, name: str) -> None:
+    """Rewrite the columns that have another unit than the swarm's. Raises DataError if one cannot be converted."""
+    for swarm in form.formats or ():
+        title = find_title(swarm.column, fields)
+        if title is None or not swarm.unit or fields[title].unit in ("", swarm.unit):
+            continue
+        factor = conversion_factor(fields[title].unit, swarm.unit)
+        if factor is None:
+            raise DataError(f"{name}: {title} is in {fields[title].unit}; expected {swarm.unit}, so convert it first")
+        with np.errstate(over="ignore"):
+            cells[title] = as_text(factor * TableColumn(cells[title]).numbers(fields[title]))
+        fields[title] = Field(role=fields[title].role, type="number")
+
+
+def rows_in_form(source: Source, rows: Sequence[int], form: Recipe, name: str, options: ReadOptions) -> Inputs:
+    """Encode a table for the swarm's model, and add what it loses to the source's oddities.
+
+    Args:
+        source: The table.
+        rows: The items to encode.
+        form: The swarm's recipe, with its columns.
+        name: The table's name in errors.
+        options: With a schema or privacy, no row affects how another one is encoded.
+
+    Raises:
+        DataError: If the table lacks a column, or has words or an unrelated unit in place of all its numbers.
+    """
+    assert form.columns
+    row_by_row = options.is_private or options.schema is not None
+    cells = cells_of(source, rows)
+    names = [feature for feature, _, _ in form.columns]
+    fields = _fields_for(source, cells, form, row_by_row=row_by_row)
+    _convert_units(cells, fields, form, name)
+    table = of_new_rows(names, cells, name, fields, row_by_row=options.schema is not None)
     odd = source.odd
     odd.forget_features()  # the form decides them, not this table
-    for each in differences(form.columns, cells, table):
+    for each in differences(form.columns, cells, table, fields):
         if each.kind != "was constant":
             _report(each, len(table), odd)
+    for title, field in fields.items():
+        if field.type == "number" and field.role == "feature" and (field.missing or field.marks):
+            report_numbers(title, TableColumn(cells[title]), field, odd)
     _report_constant(form.columns, table, odd)
     unordered = (dated[2] for dated in map(DATED.fullmatch, names) if dated and not dated[3])
     for title in filter(None, (find_title(each, cells) for each in dict.fromkeys(unordered))):
-        if (read := dates_of(cells[title])) and not read.is_settled:  # and the form does not tell their order either
+        if (
+            not options.schema and (read := dates_of(cells[title])) and not read.is_settled
+        ):  # and the form does not tell their order either
             odd.add(unsettled_dates(name, read), title)
     if form.dtype == "uint8":
         _report_cut(form.columns, table, odd)
@@ -144,13 +215,17 @@ def _report(found: Difference, rows: int, odd: Oddities) -> None:
     elif found.kind == "other date order":
         odd.add(f"columns whose dates cannot be {found.expected} like the swarm's, read in the other order", column)
     elif found.kind == "unknown word":
-        odd.add(f"cells of {column} with a word that the swarm does not know, all treated alike", *found.cells)
+        odd.add_share(
+            f"cells of {column} with a word that the swarm does not know, all treated alike", found.cells, rows
+        )
         if count > rows / 2:
             odd.add(UNLIKE, f"{column}: the swarm's words are {found.expected}")
     elif found.kind == "missing":
-        odd.add("missing cells, of which the swarm's first table had few or none", *[column] * count)
+        odd.add_share(
+            f"missing cells of {column}, of which the swarm's first table had few or none", ["empty"] * count, rows
+        )
     elif found.kind != "far out of range":
-        odd.add(f"cells of {column} that are {found.kind}, treated as missing", *found.cells)
+        odd.add_share(f"cells of {column} that are {found.kind}, treated as missing", found.cells, rows)
     elif count >= max(FAR_LEAST, FAR_SHARE * rows):
         odd.add(f"cells of {column} far outside the swarm's usual range, {found.expected}", *found.cells)
 

@@ -6,6 +6,7 @@ one can keep and change.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import warnings
@@ -24,19 +25,22 @@ from gossip.data.sources.account import ROUTINE, account_in
 from gossip.data.sources.arrays import from_arrays
 from gossip.data.sources.from_frame import from_frame, has_named_columns, is_frame
 from gossip.data.sources.listed_photos import are_listed, from_listed
-from gossip.data.sources.opening import open_source, stamp
+from gossip.data.sources.opening import open_source, refuse_unused_options, stamp
 from gossip.data.sources.preparing import DEFAULTS, ImageOptions, Plan, Report, plan, prepare
+from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.data.sources.source import Source
 from gossip.data.store import cache_folder
 from gossip.errors import DataError, DataWarning, cause
 from gossip.models.portable import PortableModel, read
 from gossip.protocol.interface.class_balance import WEIGHTED_FROM, needs_weights
-from gossip.spec.experiment import Experiment, by_dotted_key, from_table, name_of, recipe_to_toml, toml_value
+from gossip.spec.experiment import Experiment, by_dotted_key, from_table, name_of, recipe_to_toml
 from gossip.spec.head import NORMALISATION, suggested_head
 from gossip.spec.photos import choose, forecast_of_features, with_backbone
 from gossip.util.atomic_files import write_atomically
+from gossip.util.toml_writing import toml_value
 
 ODD = "odd.txt"
+SCHEMA = "schema.toml"
 ORIGIN = "origin.json"
 LABEL = "classes are the column "  # begins its first line, for a table
 SAMPLES_LEAST, SAMPLES_MOST = 20_000, 2_000_000  # what the swarm trains on in all
@@ -85,11 +89,19 @@ class Origin:
     stamp: bytes
     label: str
     options: ImageOptions
+    schema_file: str = ""
+    group: str = ""
 
 
 def is_prepared(path: Path) -> bool:
     """Whether a folder holds a prepared data set."""
     return (path / MANIFEST).is_file() and (path / RECIPE).is_file()
+
+
+def refuse_options_for_prepared(folder: Path, reading: ReadOptions) -> None:
+    """Raise DataError if --schema or --group is given for data that are read and split already."""
+    if reading != INFER:
+        raise DataError(f"{folder}: prepared already, so --schema and --group cannot change it; give the original data")
 
 
 def open_prepared(folder: Path) -> Prepared:
@@ -160,6 +172,8 @@ class Preparation:
         source = self.planned.source
         odd = [f"{LABEL}{source.label}"] * bool(source.label) + source.odd.lines()
         write_file(self.folder / ODD, "".join(f"{line}\n" for line in odd).encode(errors="replace"))
+        if self.origin and source.schema and source.schema.is_complete:
+            write_file(self.folder / SCHEMA, source.schema.to_toml().encode(errors="replace"))
         if self.origin:
             write_file(self.folder / ORIGIN, msgspec.json.encode(self.origin))
         write_file(self.folder / RECIPE, recipe_to_toml(recipe).encode())
@@ -175,48 +189,65 @@ class Preparation:
 
 
 def preparation_of(
-    path: Path, label: str = "", options: ImageOptions = DEFAULTS, folder: Path | None = None, backbone: str = NONE
+    path: Path,
+    label: str = "",
+    options: ImageOptions = DEFAULTS,
+    folder: Path | None = None,
+    backbone: str = NONE,
+    reading: ReadOptions = INFER,
 ) -> Preparation:
     """Of a folder, an archive, a table or an array file. label: as for `open_source`. Raises GossipError."""
     path = path.expanduser()
-    source, stamped = open_source(path, label), stamp(path)
+    source, stamped = open_source(path, label, (), reading), stamp(path) + reading.cache_key()
     source = source.as_published() if folder else source
     work = Preparation(source, name_of(path.resolve()), stamped + label.encode(), options, folder, (), backbone)
     if folder is None:  # any other folder may be published
-        work.origin = Origin(os.fsencode(path.resolve()), stamped, label, options)
+        work.origin = Origin(os.fsencode(path.resolve()), stamped, label, options, reading.schema_file, reading.group)
     return work
 
 
 def experiment_for(
-    source: Path | Any, labels: Any = None, nodes: int = 4, changes: Mapping[str, Any] | None = None, backbone: str = ""
+    source: Path | Any,
+    labels: Any = None,
+    nodes: int = 4,
+    changes: Mapping[str, Any] | None = None,
+    backbone: str = "",
+    reading: ReadOptions = INFER,
 ) -> Experiment:
     """The experiment that is suggested for a path, or for arrays of images and labels. Raises GossipError.
 
     labels: with a path, as `label` for `open_source`.
-    backbone: the wish for `choose`, unless the changes have one. Warns of pictures that are left out.
+    backbone: the wish for `choose`, unless the changes have one. Warns of what is left out or guessed.
     """
     backbone, changes = backbone_among(changes, backbone)
     if isinstance(source, Path):
         name = name_of(source.expanduser().resolve())
         if is_prepared(source):  # the experiment's backbone is checked against it, or applied to it
+            refuse_options_for_prepared(source, reading)
             changes |= {"model.backbone": backbone} if backbone else {}
             return from_table(suggested(open_prepared(source), name, nodes), changes, name)
-        work = preparation_of(source, labels or "", backbone=backbone)
+        work = preparation_of(source, labels or "", backbone=backbone, reading=reading)
     else:
-        name, opened, mark = _in_memory(source, labels)
+        name, opened, mark = _in_memory(source, labels, reading)
+        refuse_unused_options(opened, reading, name)
         work = Preparation(opened, name, mark, backbone=backbone)
     data = work.finished() or work.run()
     account = account_in(data.folder)
-    if any(each.reason not in ROUTINE for each in account.left_out):
+    if any(each.reason not in ROUTINE for each in account.left_out) or (data.is_table and data.odd):
         warnings.warn("\n".join(account.lines(data.odd)), DataWarning, stacklevel=2)
     return from_table(suggested(data, name, nodes), changes, name)
 
 
-def _in_memory(given: Any, labels: Any) -> tuple[str, Source, bytes]:
+def _in_memory(given: Any, labels: Any, reading: ReadOptions) -> tuple[str, Source, bytes]:
     """(a name, the source, a mark that differs where the data do) of a program's table, photos or array."""
     is_like_array = is_frame(given) and labels is not None and np.asarray(given).dtype != object
-    if has_named_columns(given) and not is_like_array:
-        return "table", *from_frame(given, labels)
+    if has_named_columns(given) and (not is_like_array or reading != INFER):
+        return "table", *from_frame(given, labels, reading)
+    if is_like_array:  # a frame of numbers is read like an array, unless it has groups or codes
+        with contextlib.suppress(DataError):
+            table, key = from_frame(given, labels)
+            if table.formats or any(item.group for item in table.items):
+                return "table", table, key
     if are_listed(given):
         return "images", *from_listed(given, labels, "images")
     arrays = from_arrays([(given, labels, None)], "images")

@@ -23,12 +23,13 @@ from gossip.data.sources.numerals import is_number
 from gossip.data.sources.source import Item, Pixels, Source
 from gossip.data.store import Dataset, cache_folder, load_dataset
 from gossip.errors import DataError, SpecError
+from gossip.models.portable import Privacy
 from gossip.platforms.files import local_name
 from gossip.privacy.class_sums import around
 from gossip.privacy.gaussian import DELTA, Budget
 from gossip.privacy.ledger import Release
-from gossip.privacy.release import in_columns, released, with_split
-from gossip.spec.members_tables import KNOWN_FROM
+from gossip.privacy.release import Request, in_columns, released, with_split
+from gossip.spec.members_tables import KNOWN_FROM, report_rare_words
 from gossip.spec.own_data import Preparation, Prepared, is_prepared, open_prepared, write_file
 
 GUARANTEE = "privacy.json"
@@ -43,6 +44,9 @@ class Guarantee:
     epsilon: float
     delta: float
     real: str
+    group: str = ""  # the column whose groups are protected as a whole
+    has_schema: bool = False
+    allowed_epsilon: float | None = None  # --total-epsilon
 
     @property
     def prepared(self) -> Prepared:
@@ -56,16 +60,25 @@ class Guarantee:
         prepared = self.prepared
         return load_dataset(prepared.recipe, str(prepared.folder), parts=("test",))
 
-    def as_json(self) -> dict[str, float]:
-        return {"epsilon": self.epsilon, "delta": self.delta}
+    def as_json(self) -> dict[str, float | str]:
+        """Return the keys that a run's result gets."""
+        group = {"privacy_group": self.group} if self.group else {}
+        return {"epsilon": self.epsilon, "delta": self.delta, **group}
+
+    def for_model(self) -> Privacy:
+        """Return what a model file states. The exact total would reveal whether the ledger recognised a sample."""
+        return Privacy(self.allowed_epsilon or self.epsilon, self.delta, self.group)
 
     def lines(self) -> list[str]:
-        """For the user."""
-        sample, public = ("row", " and columns, and each column's type") if self.prepared.is_table else ("photo", "")
+        """Describe the guarantee to the user."""
+        sample = "row" if self.prepared.is_table else "photo"
+        unit = f"{self.group} with all its {sample}s" if self.group else sample
+        columns = " and columns, and each column's type and notation" if self.prepared.is_table else ""
+        public = "the schema, and nothing else" if self.has_schema else f"the names of the classes{columns}"
         return [
-            f"privacy: the model and all that is sent are differentially private for each {sample}, with epsilon "
+            f"privacy: the model and all that is sent are differentially private for each {unit}, with epsilon "
             f"{self.epsilon:g} and delta {self.delta:g}, even if all other members collude",
-            f"taken as public: the names of the classes{public}; other members need their own --epsilon",
+            f"taken as public: {public}; other members need their own --epsilon",
             "training uses synthetic samples, and so do accuracies on the way; the final one is of your real held-out "
             "samples, and is not sent",
         ]
@@ -113,6 +126,8 @@ def check_public_names(source: Source, declared: Sequence[str], name: str) -> No
     values = [
         title for title, cells in columns.items() if not is_number(title) and (title in cells or dates_of([title]))
     ]
+    if source.label and same_class(source.label, [*labels, *declared]):
+        values = list(columns)
     if len(values) > 1:
         raise DataError(
             f"{name}: the column names would be public, but {', '.join(values[:5])} look like a row's values; begin "
@@ -126,44 +141,40 @@ def check_public_names(source: Source, declared: Sequence[str], name: str) -> No
 
 
 def synthetic_set(
-    source: Source,
-    classes: Sequence[str],
-    budget: Budget,
-    path: str,
-    prepare: Callable[[Source, bytes], Prepared],
-    say: Callable[[str], object],
-    *,
-    begins: bool,
+    request: Request, prepare: Callable[[Source, bytes], Prepared], say: Callable[[str], object]
 ) -> Prepared:
-    """Release the data, as `released` does, and prepare the result. Raises GossipError.
+    """Release the data, as `released` does, and prepare the synthetic samples. Raises GossipError.
 
-    prepare: prepares the real data, given what to add to their mark.
+    prepare: prepares the real data, given what to add to their cache key.
     """
+    source, classes = request.source, request.classes
     if not (source.photos or source.cells) or source.dtype != "float32":
         raise no_private_method("a model that learns from pixels")
     real = prepare(with_split(source), b"private") if source.photos else None  # shows the backbone's progress
-    release, total = released(source, classes, budget, path, say, begins=begins)
+    release, total = released(request, say)
     if lost := sorted({*source.classes} - {*release.labels}):
         say(f"warning: too rare for this budget, and not learnt from your data: {', '.join(lost)}")
-    if begins and source.cells:
-        source.odd.forget_features()
+    if request.begins and source.cells:
         source.odd.add(
             "columns without values that are frequent enough to be released, left out",
-            *unused(release.columns, source.cells()),
+            *(title for title in unused(release.columns, source.cells()) if source.fields[title].role == "feature"),
         )
+        report_rare_words(source, release.columns)
         source = in_columns(source, release.columns)
     real = real or prepare(with_split(source), msgspec.json.encode(("private", release.columns)))
     # The folder's name becomes the experiment's, so it follows from the release alone.
-    mark = hashlib.sha256(release.features).digest() + msgspec.json.encode((classes, source.label))
+    mark = hashlib.sha256(release.features).digest() + msgspec.json.encode((classes, source.label, *source.formats))
     name = "photos" if source.photos else "table"
     work = Preparation(_as_source(release, source, classes), name, mark, classes=classes)
     prepared = work.finished() or work.run()
-    write_file(prepared.folder / GUARANTEE, msgspec.json.encode(Guarantee(*total, real.folder.name)), durable=True)
+    has_schema = request.options.schema is not None
+    guarantee = Guarantee(total.epsilon, total.delta, real.folder.name, total.group, has_schema, request.budget.total)
+    write_file(prepared.folder / GUARANTEE, msgspec.json.encode(guarantee), durable=True)
     return prepared
 
 
 def _as_source(release: Release, real: Source, classes: Sequence[str]) -> Source:
-    """real: gives only the label's column and the backbone."""
+    """real: gives only the label's column, the number formats and the backbone."""
     features = np.frombuffer(release.features, "<f4").reshape(len(release.labels), -1).astype(np.float64)
     kept = np.flatnonzero(np.isin(release.labels, classes))  # noise may have added a class of an earlier swarm
     features, photos, trained = features[kept], real.photos, len(kept) - min(HELD_OUT_ROWS, len(kept) // 5)
@@ -173,4 +184,6 @@ def _as_source(release: Release, real: Source, classes: Sequence[str]) -> Source
         photos = photos._replace(reader=Pixels(np.zeros((len(kept), 1, 1, 3), np.uint8)))
     items = [Item(f"synthetic {n + 1}", release.labels[origin], n >= trained) for n, origin in enumerate(kept)]
     reader = Pixels(features.astype(np.float32)[:, None, :, None])
-    return Source(items, reader, columns=release.columns, label=real.label, dtype="float32", photos=photos)
+    return Source(
+        items, reader, columns=release.columns, label=real.label, dtype="float32", photos=photos, formats=real.formats
+    )

@@ -60,7 +60,8 @@ def print_summary(result: dict[str, Any], console: SwarmConsole) -> None:
             f"(mean {result['accuracy_mean']:.1%}, mean model {result['accuracy_of_mean_model']:.1%})"
         )
     if "epsilon" in result:
-        console.say(f"privacy  epsilon {result['epsilon']:g}, delta {result['delta']:g}, for each sample")
+        unit = result.get("privacy_group", "sample")
+        console.say(f"privacy  epsilon {result['epsilon']:g}, delta {result['delta']:g}, for each {unit}")
     if note := cut_off_note(result):
         console.say(f"cut off  {note}")
     if instead := result.get("saved_instead"):

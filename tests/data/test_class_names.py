@@ -10,6 +10,7 @@ from PIL import Image
 from gossip.commands.own import bring
 from gossip.data.class_names import further_classes, meant, same_class
 from gossip.data.sources.opening import open_source
+from gossip.data.sources.schema import INFER
 from gossip.errors import DataError
 from gossip.spec.members_data import Own, begin_with, counted, in_form
 
@@ -152,5 +153,5 @@ def test_members_with_signs_in_their_classes(tmp_path: Path, monkeypatch: pytest
     second = table("2.csv", "CD4-", "hypertension", "<=4")
     with pytest.raises(DataError, match='add --as "hypertension=THEIRS"; to leave'):
         in_form(Own(data=second), form)
-    own = bring(second, ["hypertension=", "<=4=<=5"], "", may_ask=False)
+    own = bring(second, ["hypertension=", "<=4=<=5"], "", "", INFER, may_ask=False)
     assert counted(in_form(own, form)) == {"CD4-": 20, "<=5": 20}

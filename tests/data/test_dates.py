@@ -10,7 +10,7 @@ import pytest
 
 from gossip.data.sources.dates import dates_of
 from gossip.data.sources.features import described, of_dates, of_new_rows, source_of
-from gossip.data.sources.numbers import new_rows
+from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
 

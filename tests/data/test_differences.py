@@ -9,9 +9,11 @@ import pytest
 
 from gossip.data.sources.differences import differences
 from gossip.data.sources.features import of_new_rows, of_numbers
-from gossip.data.sources.numbers import from_columns, new_rows
+from gossip.data.sources.new_rows import new_rows
+from gossip.data.sources.numbers import table_source
 from gossip.data.sources.scaling import images_of, scaled, share_of
 from gossip.data.sources.source import Oddities
+from gossip.data.sources.table import Table
 
 Draw = Callable[[np.random.Generator, int], np.ndarray]
 POPULATIONS: dict[str, Draw] = {
@@ -89,7 +91,9 @@ def test_a_missing_cell_is_not_reported_where_the_model_knows_them() -> None:
 def test_words_and_dates() -> None:
     """Next month's dates are what new rows usually have."""
     days = [f"2026-{1 + n % 12:02}-{1 + n % 28:02}" for n in range(40)]
-    first = from_columns(["sold", "field", "label"], [days, ["north", "south"] * 20, ["a", "b"] * 20], "t", Oddities())
+    first = table_source(
+        Table(["sold", "field", "label"], [days, ["north", "south"] * 20, ["a", "b"] * 20]), "t", Oddities()
+    )
     rows = [["sold", "field"], ["2027-01-20", " North"], ["soon", "N"], ["2027-01-21", ""], ["1927-01-21", "south"]]
     assert [(each.column, each.kind, each.rows) for each in new_rows(rows, first.columns, "new.csv")[1]] == [
         ("sold", "not a date", (1,)),

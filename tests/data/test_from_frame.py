@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gossip.data.sources.from_frame import columns_of, from_frame
-from gossip.data.sources.numbers import new_columns
+from gossip.data.sources.new_rows import new_columns
 from gossip.data.sources.opening import open_source
 from gossip.errors import DataError
 

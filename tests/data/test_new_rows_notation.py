@@ -8,9 +8,11 @@ import numpy as np
 import pytest
 
 from gossip.data.sources.features import described
-from gossip.data.sources.numbers import from_number_table, new_rows
+from gossip.data.sources.new_rows import new_rows
+from gossip.data.sources.numbers import table_source
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Oddities
+from gossip.data.sources.text_table import guess_header
 from gossip.data.store import load_dataset
 from gossip.runs.prediction import Prediction
 from gossip.spec.members_data import Own, begin_with, in_form
@@ -50,7 +52,7 @@ def test_other_columns_tell_the_decimal_mark(low: float, high: float, expected: 
 @pytest.mark.parametrize(("other", "largest"), [("0,5", 4500), ("0.5", 4.5), ("7", 4.5), ("a, b", 4.5)])
 def test_the_first_table_s_decimal_mark(other: str, largest: float) -> None:
     rows = [["income", "x", "label"], *[["4.500", other, "a"], ["1.200", other, "b"]] * 5]
-    source = without_rare_words(from_number_table(rows, "t", Oddities()))
+    source = without_rare_words(table_source(guess_header(rows), "t", Oddities()))
     assert source.columns[0][2] == largest
     assert source.reader.pixels(0, source.reader.shape(0), "crop").flat[0] == 1
 
@@ -94,7 +96,7 @@ def test_a_joiner_is_told_where_no_scale_fits(tmp_path: Path, monkeypatch: pytes
 
 def test_a_column_that_was_constant_in_all_training_rows_is_called_so() -> None:
     rows = [["age", "dose", "label"], *([str(20 + n), "0", "ab"[n % 2]] for n in range(40))]
-    first = from_number_table(rows, "t", Oddities())
+    first = table_source(guess_header(rows), "t", Oddities())
     assert described(first.columns)["dose"] == "always 0"
     (line,), problems = report([["age", "dose"], ["30", "0.004"]], [*first.columns])
     assert "always 0" in line and problems == [[]]

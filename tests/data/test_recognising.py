@@ -11,7 +11,7 @@ import pytest
 from PIL import Image
 
 from gossip.commands.predict_many import are_many
-from gossip.data.sources.numbers import new_rows
+from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.opening import is_own_data, open_source
 from gossip.data.sources.source import Oddities
 from gossip.data.sources.table_files import rows_in

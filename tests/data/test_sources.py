@@ -16,7 +16,7 @@ from PIL import Image
 from written_files import tarred, write, zipped
 
 from gossip.data.sources.from_names import label_by_own_name
-from gossip.data.sources.numbers import new_rows
+from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.opening import open_source, stamp
 from gossip.data.sources.source import Oddities, in_order
 from gossip.errors import DataError
@@ -298,9 +298,8 @@ def test_what_a_table_of_numbers_has_besides(tmp_path: Path) -> None:
     ]
     assert [item.label for item in source.items] == [*("ab" * 15), "a"]
     assert source.odd.counts() == {
-        "cells of t.csv that are not numbers, treated as missing": 4,
+        "cells of length that are not numbers, treated as missing": 1,
         "rows of t.csv without numbers, left out": 2,
-        "missing cells of t.csv, taken as the middle of their column's range": 1,
     }
     aligned = "".join(f"{n / 4:<9} {n % 5}\t{1 + n % 3}\n" for n in range(30))
     source = open_source(write(tmp_path, {"seeds.txt": aligned.encode()}) / "seeds.txt")

@@ -60,9 +60,9 @@ def test_all_that_a_joiner_loses_is_counted(swarm: Experiment, tmp_path: Path) -
     ]
     (tmp_path / "b.csv").write_text("\n".join(["age,pulse,ward,weight,label", *rows]))
     assert in_form(Own(data=tmp_path / "b.csv"), swarm.recipe).odd == (
-        "cells of age that are not a number, treated as missing: 8 (old)",
-        "missing cells, of which the swarm's first table had few or none: 3 (age)",
-        "cells of ward with a word that the swarm does not know, all treated alike: 4 (east)",
+        "cells of age that are not a number, treated as missing: 8 (old), 20 % of the rows",
+        "missing cells of age, of which the swarm's first table had few or none: 3 (empty), 7.5 % of the rows",
+        "cells of ward with a word that the swarm does not know, all treated alike: 4 (east), 10 % of the rows",
         "columns that the swarm does not use, left out: 1 (weight)",
     )
 

@@ -206,5 +206,7 @@ def curve_of(run: RunFolder) -> tuple[tuple[float, float], ...]:
 
 def _points(node: NodeHistory) -> list[tuple[float, float]]:
     began = node.joined_at or node.began_at
-    told = [(point["t"], point["accuracy"]) for point in node.points if "accuracy" in point]
+    # A private node measures its final accuracy on real samples, so no final accuracy is published.
+    points = [point for point in node.points if "accuracy" in point and point.get("event") != "finished"]
+    told = [(point["t"], point["accuracy"]) for point in points]
     return [(round(max(0.0, at - began)), round(accuracy, 4)) for at, accuracy in told]

@@ -65,8 +65,8 @@ def line_of(kind: str, count: int, names: Sequence[str]) -> str:
     return f"{kind}: {count:,} ({some(names)})"
 
 
-def some(names: Iterable[str]) -> str:
+def some(names: Iterable[str], count: int = NAMES_SHOWN) -> str:
     """The first few names, each once, without characters that a terminal would obey."""
     shown = [*dict.fromkeys(names)]
-    text = ", ".join(shown[:NAMES_SHOWN]) + " ..." * (len(shown) > NAMES_SHOWN)
+    text = ", ".join(shown[:count]) + (" ..." if len(shown) > count else "")
     return "".join("?" if sign < " " or "\x7f" <= sign <= "\x9f" else sign for sign in text)

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from gossip.data.recipes import PIXEL_BYTES_MAX
 from gossip.data.sources.features import of_numbers
-from gossip.data.sources.from_table import tidy
+from gossip.data.sources.labels import tidy
 from gossip.data.sources.parts import PARTS
 from gossip.data.sources.plain_pickle import read_plain_pickle
 from gossip.data.sources.scaling import fills_image, images_of

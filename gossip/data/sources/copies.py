@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from gossip.data.chunks import Inputs
 from gossip.data.sources.picture_files import READABLE
+from gossip.data.sources.schema import ReadOptions
 from gossip.data.sources.source import HELD_OUT_FROM, Item, Oddities, Reader
 from gossip.errors import DataError
 
@@ -33,16 +34,25 @@ CONFIRMED_SHAPE, CORRELATION_LEAST = (24, 24, 1), 0.98
 
 
 def without_copies(
-    items: Sequence[Item], sizes: Sequence[int], content: Callable[[int], bytes], odd: Oddities
+    items: Sequence[Item], sizes: Sequence[int], content: Callable[[int], bytes], odd: Oddities, options: ReadOptions
 ) -> list[int]:
     """The numbers of the items to keep: one of identical picture files, or none if their classes differ.
 
     sizes: of the files; only those of equal size are read. content: a file by its number.
+
+    For private data, each set of identical files is decided by itself, so that one more picture changes at most one
+    item. If whole groups are protected, pictures are compared only within their group.
     """
     groups = _identical(sizes, content)
-    if len(groups) < HELD_OUT_FROM <= len(items) / max(1, len(groups)):
+    if options.is_private and options.has_explicit_group:
+        groups = [
+            [index for index in copies if items[index].group == owner]
+            for copies in groups
+            for owner in sorted({items[index].group for index in copies})
+        ]
+    if not options.is_private and len(groups) < HELD_OUT_FROM <= len(items) / max(1, len(groups)):
         return [*range(len(items))]  # too few would remain to hold any out; `prepare` reports the copies
-    while album := _album([{items[number].label for number in group} for group in groups]):
+    while not options.is_private and (album := _album([{items[n].label for n in group} for group in groups])):
         names = (item.name for item in items if item.label == album)
         odd.leave_out(f"pictures in {album}, which is not a class but repeats other classes", *names)
         groups = [rest for group in groups if (rest := [number for number in group if items[number].label != album])]
@@ -53,7 +63,7 @@ def without_copies(
             odd.leave_out("identical pictures in different classes", *(items[number].name for number in group))
             continue
         # The test part stays as it was given, unless nothing of the class would be left to train on.
-        is_tested = items[group[0]].label in trained
+        is_tested = not options.is_private and items[group[0]].label in trained
         first, *rest = sorted(group, key=lambda n: (bool(items[n].is_held_out) != is_tested, len(items[n].name)))
         kept.append(first)
         for number in rest:

@@ -9,12 +9,13 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from datetime import date
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.sources.numerals import MISSING, NUMBERS_LEAST
+from gossip.data.sources.schema import DateOrder as Order
 from gossip.util.text import normalised
 
 EPOCH = "1970-01-01"
@@ -34,7 +35,6 @@ WAYS = {
     "time alone": re.compile(CLOCK),
 }
 
-Order = Literal["day/month", "month/day"]
 ORDERS: tuple[Order, Order] = ("day/month", "month/day")
 MARKS = ("/", "-", ".")
 Parts = tuple[str, int, int, int, float]  # the way; year, month and day, 0 where there are none; hours, NaN for none
@@ -50,43 +50,66 @@ class Dates(NamedTuple):
     ways: tuple[str, ...]  # in which its dates are written, the most frequent first
 
 
-def dates_of(cells: Sequence[str], order: Order | None = None, least: float = NUMBERS_LEAST) -> Dates | None:
-    """None where less than the share `least` of the cells are dates.
+class DateColumn:
+    """A column's cells, split into the parts of a date, from which the order of day and month can be guessed."""
 
-    order: in which 11/12/2026 is to be read unless the column's other dates prove the opposite; None for no preference.
-    """
-    counts = Counter(cells)
-    found = {cell: _parts(cell) for cell in counts}
-    known = sum(counts[cell] for cell, parts in found.items() if parts)
-    others = sum(counts[cell] for cell, parts in found.items() if not parts and cell.casefold() not in MISSING)
-    if not known or known < least * (known + others):
-        return None
-    ways, marks, is_open = Counter[str](), Counter[str](), False  # marks: of dates that may be read in both orders
-    for cell, parts in found.items():
-        if parts is None:
-            continue
-        way, _, first, second, _ = parts
-        if way not in MARKS:
-            ways[way] += counts[cell]
+    def __init__(self, cells: Sequence[str]) -> None:
+        self._cells = cells
+        self._parts: dict[str, Parts] = {}
+        self._unreadable = 0
+        self._notations = Counter[str]()  # rows by notation, for dates whose order is evident
+        self._separators = Counter[str]()  # rows by separator, for dates that can be read in both orders
+        self._order_matters = False
+        for cell, count in Counter(cells).items():
+            if parts := _parts(cell):
+                self._parts[cell] = parts
+                self._count(parts, count)
+            elif cell.casefold() not in MISSING:
+                self._unreadable += count
+
+    def _count(self, parts: Parts, count: int) -> None:
+        notation, _, first, second, _ = parts
+        if notation not in MARKS:
+            self._notations[notation] += count
         elif max(first, second) > 12:
-            ways["day/month" if first > 12 else "month/day"] += counts[cell]
+            self._notations["day/month" if first > 12 else "month/day"] += count
         else:
-            marks[way] += counts[cell]
-            is_open |= first != second
-    votes: dict[Order, int] = {each: ways[each] for each in ORDERS if ways[each]}
-    if order is None:
-        # With strokes as Americans write, if nothing tells; else as nearly everybody does.
-        usual = ORDERS[max(marks, key=marks.__getitem__, default="") == "/"]
-        order = max(votes, key=votes.__getitem__, default=usual)
-        is_settled = bool(votes) or not is_open or [*marks] == ["."]
-    else:
-        order, is_settled = max((order, *ORDERS), key=ways.__getitem__), True
-    if marks:
-        ways[order] += marks.total()
-    numbers = {cell: _numbers(parts, order) if parts else (np.nan, np.nan) for cell, parts in found.items()}
-    days, hours = np.array([numbers[cell] for cell in cells], np.float64).reshape(-1, 2).T
-    written = tuple(way for way, _ in ways.most_common())
-    return Dates(days, hours, order if is_open else None, is_settled, written)
+            self._separators[notation] += count
+            self._order_matters |= first != second
+
+    def has_dates(self, share: float) -> bool:
+        """Return whether there is a date, and at least this share of the filled cells are dates."""
+        dates = self._notations.total() + self._separators.total()
+        return dates > 0 and dates >= share * (dates + self._unreadable)
+
+    def guess_order(self, preferred: Order | None = None) -> Order | None:
+        """Return the order that most dates show, or else the preferred or usual one; None if no date has an order."""
+        if preferred:
+            return max((preferred, *ORDERS), key=self._notations.__getitem__)
+        if any(self._notations[order] for order in ORDERS):
+            return max(ORDERS, key=self._notations.__getitem__)
+        if not self._separators:
+            return None
+        return "month/day" if self._separators.most_common(1)[0][0] == "/" else "day/month"
+
+    def read(self, order: Order | None) -> Dates:
+        """Read each cell by itself. Without an order, a date that needs one is missing."""
+        numbers = {cell: _numbers(parts, order) for cell, parts in self._parts.items()}
+        missing = np.nan, np.nan
+        days, hours = np.array([numbers.get(cell, missing) for cell in self._cells], np.float64).reshape(-1, 2).T
+        is_evident = any(self._notations[candidate] for candidate in ORDERS) or list(self._separators) == ["."]
+        notations = self._notations + Counter({order: self._separators.total()} if order else {})
+        ways = tuple(notation for notation, _ in notations.most_common())
+        return Dates(days, hours, order if self._order_matters else None, is_evident or not self._order_matters, ways)
+
+
+def dates_of(cells: Sequence[str], order: Order | None = None, least: float = NUMBERS_LEAST) -> Dates | None:
+    """Read a column with a guessed order of day and month. Returns None unless a share `least` of it are dates.
+
+    `order` is used unless the column's dates prove the opposite.
+    """
+    column = DateColumn(cells)
+    return column.read(column.guess_order(order)) if column.has_dates(least) else None
 
 
 def _parts(cell: str) -> Parts | None:
@@ -121,11 +144,13 @@ def _hours(part: dict[str, str]) -> float:
     return hour + minute / 60 + second / 3600 if hour < 24 and minute < 60 and second <= 60 else np.nan
 
 
-def _numbers(parts: Parts, order: Order) -> tuple[float, float]:
+def _numbers(parts: Parts, order: Order | None) -> tuple[float, float]:
     """Days since 1970-01-01, and hours of the day."""
     way, year, month, day, hours = parts
     if way == "time alone":
         return np.nan, hours
+    if way in MARKS and order is None and month != day and max(month, day) <= 12:
+        return np.nan, np.nan
     if way in MARKS and (month > 12 or (order == "day/month" and day <= 12)):
         month, day = day, month
     try:

@@ -14,10 +14,13 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.data.sources.column import are_codes
 from gossip.data.sources.dates import ORDERS, dates_of
-from gossip.data.sources.features import DATED, find_title, source_of
+from gossip.data.sources.features import source_of
 from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.scaling import Column, constant_of
+from gossip.data.sources.schema import Field
+from gossip.data.sources.table import DATED, find_title
 
 FAR = 3.0  # widths of a range beyond its end: 16 standard deviations from the mean of a normal distribution
 MOST = 0.9  # of a column's numbers lie on one side of the range, if they are in another unit
@@ -59,11 +62,15 @@ class Difference:
 
 
 def differences(
-    columns: Sequence[Column], cells: Mapping[str, Sequence[str]], table: NDArray[np.float64]
+    columns: Sequence[Column],
+    cells: Mapping[str, Sequence[str]],
+    table: NDArray[np.float64],
+    fields: Mapping[str, Field] = {},
 ) -> list[Difference]:
     """How rows differ from the table that these columns describe, column by column.
 
     cells: of the rows, by title. table: their features, float64[n, columns], from `of_new_rows`.
+    fields: how they were read. A code for a missing value counts as an empty cell.
     """
     names, places = [name for name, _, _ in columns], dict[str, list[int]]()
     for place, name in enumerate(names):
@@ -73,6 +80,9 @@ def differences(
         if (title := find_title(source, cells)) is None:  # the rows have the features themselves
             continue
         texts, features = cells[title], [(columns[place], table[:, place]) for place in own]
+        if title in fields and (fields[title].missing or fields[title].role != "feature"):
+            is_blank = np.isnan(features[0][1]) & are_codes(texts, fields[title]) | (fields[title].role != "feature")
+            texts = ["" if blank else text for text, blank in zip(texts, is_blank, strict=True)]
         judge = _of_words if names[own[0]].startswith(f"{source} = ") else _of_numbers
         for kind, mask, expected in judge(source, texts, features):
             if (rows := tuple(np.flatnonzero(mask).tolist())) or kind in NOTICES:

@@ -17,16 +17,19 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Mapping, Sequence
+from functools import cache
 from math import asinh, floor, log10
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from gossip.data.sources.dates import EPOCH, ORDERS, Dates, Order, dates_of
-from gossip.data.sources.numerals import MISSING, by_decimal_comma, numbers_of
+from gossip.data.sources.column import TableColumn, are_codes, plain_word
+from gossip.data.sources.dates import EPOCH, Dates, dates_of
 from gossip.data.sources.scaling import AROUND_CONSTANT, Column, constant_of, percentiles
+from gossip.data.sources.schema import DateOrder, Field
+from gossip.data.sources.table import DATED, find_title
 from gossip.errors import DataError
 
 WORDS_MOST = 30  # of a column: the most frequent ones
@@ -38,33 +41,32 @@ TAIL = 0.05  # a tail is long where half of the numbers lie on such a part of th
 SCALES = ((0.01, 3.0), (0.1, 0.5), (1.0, 0.03), (100.0, 1.5))
 SCALES_OF_ZERO = ((1e-3, 4.0), (10.0, 1.5), (1e4, 1.5))
 
-DATED = re.compile(
-    rf"(days|month|weekday|hour)\((.+?)(?: as ({'|'.join(ORDERS)}))?(?: - {EPOCH})?\)( is missing)?", re.DOTALL
-)
-
 Feature = tuple[str, NDArray[np.float64]]  # name, and a number for each row; NaN where it is missing
 
 
-def of_numbers(title: str, values: NDArray[np.float64]) -> list[Feature]:
-    """The features of a column of numbers, float64[n], NaN where one is missing."""
+def of_numbers(title: str, values: NDArray[np.float64], *, has_codes: bool = False) -> list[Feature]:
+    """Return the features of a column of numbers, float64[n] with NaN for missing ones.
+
+    With `has_codes`, missing values always get a feature, so that a real value mistaken for a code is not lost.
+    """
     features = [(title, values)]
     known = values[np.isfinite(values)]
     if formula := _formula(title, known):
         features.append((formula, _compute(formula, title, values)))
-    if len(known) < (1 - MISSING_SHARE) * len(values):
+    if has_codes or len(known) < (1 - MISSING_SHARE) * len(values):
         features.append((f"{title} is missing", np.isnan(values).astype(np.float64)))
     return features
 
 
-def date_names(title: str, dates: Dates) -> tuple[str, ...]:
-    """Of all features that a column of dates can have."""
-    read = f"{title} as {dates.order}" if dates.order else title
+def date_names(title: str, order: DateOrder | None) -> tuple[str, ...]:
+    """Return the names of all features that a column of dates can have."""
+    read = f"{title} as {order}" if order else title
     return f"days({read} - {EPOCH})", f"month({read})", f"weekday({read})", f"hour({read})"
 
 
 def of_dates(title: str, dates: Dates) -> list[Feature]:
     """The features of a column of dates; [] where all are the same."""
-    made = {name: _of_date(name, dates) for name in date_names(title, dates)}
+    made = {name: _of_date(name, dates) for name in date_names(title, dates.order)}
     features = [(name, values) for name, values in made.items() if len(np.unique(values[np.isfinite(values)])) > 1]
     if features and np.isnan(features[0][1]).mean() > MISSING_SHARE:
         name = f"{features[0][0]} is missing"
@@ -73,15 +75,26 @@ def of_dates(title: str, dates: Dates) -> list[Feature]:
 
 
 def of_words(title: str, cells: Sequence[str]) -> list[Feature]:
-    """The features of a column of words; [] where nearly every row has another one, or all the same."""
-    words = [plain_word(cell) for cell in cells]
-    counts = Counter(words)
-    if len(counts) < 2 or 2 * len(counts) > len(words):
+    """Return a one-hot feature for each frequent word; [] if all words are the same, or nearly all differ."""
+    counts = Counter[str]()
+    spellings: dict[str, str] = {}
+    for cell, count in Counter(cells).items():
+        counts[plain_word(cell)] += count
+        spellings.setdefault(plain_word(cell), cell.strip())
+    if len(counts) < 2 or 2 * len(counts) > len(cells):
         return []
-    spelled = {word: cell.strip() for word, cell in zip(reversed(words), reversed(cells), strict=True)}
-    frequent = [word for word, count in counts.most_common(WORDS_MOST) if count >= max(2, WORD_SHARE * len(words))]
-    found = np.array(words)
-    return [(f"{title} = {spelled[word] or 'nothing'}", (found == word).astype(np.float64)) for word in frequent]
+    frequent = [word for word, count in counts.most_common(WORDS_MOST) if count >= max(2, WORD_SHARE * len(cells))]
+    codes, code_of = _word_codes(cells)
+    return [
+        (f"{title} = {spellings[word] or 'nothing'}", (codes == code_of[word]).astype(np.float64)) for word in frequent
+    ]
+
+
+def _word_codes(cells: Sequence[str]) -> tuple[NDArray[np.int32], dict[str, int]]:
+    """Number the distinct words. Returns each row's number, and the numbers by `plain_word`."""
+    code_of: dict[str, int] = {}
+    by_cell = {cell: code_of.setdefault(plain_word(cell), len(code_of)) for cell in set(cells)}
+    return np.fromiter(map(by_cell.__getitem__, cells), np.int32, len(cells)), code_of
 
 
 def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[Column]:
@@ -97,84 +110,90 @@ def of_constant(title: str, cells: Sequence[str], number: float | None) -> list[
         return []
     if (dates := dates_of(cells)) is None:
         return [(f"{title} = {cells[0].strip()}", 1 - AROUND_CONSTANT, 1 + AROUND_CONSTANT)]
-    (days, _, _, hour), day = date_names(title, dates), float(dates.days[0])
+    (days, _, _, hour), day = date_names(title, dates.order), float(dates.days[0])
     return [(hour, 0.0, 24.0) if np.isnan(day) else (days, day - 365, day + 365)]
 
 
-def of_new_rows(names: Sequence[str], columns: Mapping[str, Sequence[str]], table: str) -> NDArray[np.float64]:
-    """The same features of other rows, float64[n, features]. columns: their cells, by title.
+def of_new_rows(
+    names: Sequence[str],
+    columns: Mapping[str, Sequence[str]],
+    table: str,
+    fields: Mapping[str, Field] = {},
+    *,
+    row_by_row: bool = False,
+) -> NDArray[np.float64]:
+    """Compute features from their names. Unreadable cells count as missing.
 
-    Cells that cannot be read count as missing. Raises DataError where a column is not there, or none of its cells can.
+    Args:
+        names: The features.
+        columns: The rows' cells, by title.
+        table: The table's name in errors.
+        fields: How to read the columns. The notation of any other column is guessed from its cells.
+        row_by_row: Accept a wholly unreadable column, so that no row decides whether the others are read.
+
+    Returns:
+        float64[n, features], with NaN for missing values.
+
+    Raises:
+        DataError: If a column is absent or wholly unreadable.
     """
-    made: dict[str, NDArray[np.float64]] = {}
-    dates: dict[tuple[str, Order | None], Dates | None] = {}
-    found = []
+
+    @cache
+    def column(title: str) -> TableColumn:
+        is_read = title not in fields or fields[title].role == "feature"
+        return TableColumn(columns[title] if is_read else [""] * len(columns[title]))
+
+    def refuse_if_unreadable(title: str, is_nan: NDArray[np.bool_], problem: str) -> None:
+        if row_by_row or not is_nan.all():
+            return
+        if not all(are_codes(list(column(title).counts), fields.get(title, Field()))):
+            raise DataError(f"{table}: {title!r} {problem}, from which the model learnt")
+
+    @cache
+    def dates(title: str, trained_order: DateOrder | None) -> Dates:
+        field = fields.get(title) or Field(order=column(title).date_column.guess_order(trained_order))
+        values = column(title).dates(replace(field, order=field.order or trained_order))
+        refuse_if_unreadable(title, np.isnan(values.days) & np.isnan(values.hours), "holds no dates; expected dates")
+        return values
+
+    @cache
+    def numbers(title: str) -> NDArray[np.float64]:
+        values = column(title).numbers(fields.get(title) or Field(decimal=column(title).decimal_mark or "."))
+        unit = fields[title].unit if title in fields else ""
+        problem = (
+            f"holds words or another unit; expected numbers in {unit}" if unit else "holds words; expected numbers"
+        )
+        refuse_if_unreadable(title, np.isnan(values), problem)
+        return values
+
+    @cache
+    def words(title: str) -> tuple[NDArray[np.int32], dict[str, int]]:
+        return _word_codes(column(title).words(fields.get(title, Field())))
+
+    features = []
     for name in names:
         source = source_of(name, names)
         title = find_title(source, columns)
-        if title is None and (title := find_title(name, columns)):  # the table has this very number already
+        if title is None and (title := find_title(name, columns)):  # the table has this very feature already
             source = name
         if title is None:
             raise DataError(f"{table}: no column {source!r}, from which the model learnt; it has {', '.join(columns)}")
-        cells = columns[title]
-        if dated := DATED.fullmatch(name) if name != source else None:
-            order = next((order for order in ORDERS if order == dated[3]), None)
-            if (source, order) not in dates:
-                dates[source, order] = dates_of(cells, order, least=0)
-            read = dates[source, order]
-            if read is None and any(cell.strip().casefold() not in MISSING for cell in cells):
-                raise DataError(f"{table}: {source!r} holds no dates; expected dates, from which the model learnt")
-            empty = np.full(len(cells), np.nan)
-            found.append(_of_date(name, read or Dates(empty, empty, None, True, ())))
-            continue
-        if name.startswith(f"{source} = "):
+        if name != source and (dated := DATED.fullmatch(name)):
+            features.append(_of_date(name, dates(title, dated[3])))
+        elif name.startswith(f"{source} = "):
             word = plain_word(name.removeprefix(f"{source} = "))
-            same = {word, ""} if word == "nothing" else {word}
-            found.append(np.array([plain_word(cell) in same for cell in cells], np.float64))
-            continue
-        if source not in made:
-            values = numbers_of(cells, least=0)
-            if values is None and any(cell.strip().casefold() not in MISSING for cell in cells):
-                raise DataError(f"{table}: {source!r} holds words; expected numbers, from which the model learnt")
-            made[source] = values if values is not None else np.full(len(cells), np.nan)
-        found.append(_compute(name, source, made[source]))
-    return np.stack(found, axis=1)
+            synonyms = (word, "") if word == "nothing" else (word,)
+            codes, code_of = words(title)
+            features.append(np.isin(codes, [code_of.get(synonym, -1) for synonym in synonyms]).astype(np.float64))
+        else:
+            features.append(_compute(name, source, numbers(title)))
+    return np.stack(features, axis=1)
 
 
-def with_decimal_mark(columns: Sequence[Column], cells: Mapping[str, Sequence[str]]) -> Mapping[str, Sequence[str]]:
-    """New rows' cells by title, with 4.300 written as 4300 where their other columns prove decimal commas.
-
-    A column stays as it is where 4.3 is nearer to its range in `columns`: the first table may have been read so.
-    """
-    found = dict(cells)
-    meant = by_decimal_comma(cells)
-    for name, low, high in columns if meant else ():
-        title = find_title(name, meant)
-        if title is None or (plain := numbers_of(cells[title])) is None:
-            continue
-        differs = meant[title] != plain
-        by_comma, by_point = (_distance(values[differs], low, high) for values in (meant[title], plain))
-        if by_comma <= by_point:
-            pairs = zip(cells[title], meant[title].tolist(), strict=True)
-            found[title] = [cell if np.isnan(number) else f"{number:.15g}" for cell, number in pairs]
-    return found
-
-
-def _distance(values: NDArray[np.float64], low: float, high: float) -> float:
-    """By how many powers of ten the numbers' usual size differs from that of the range."""
-    sizes = np.abs(values[np.isfinite(values) & (values != 0)])
-    if not len(sizes):
-        return 0.0
-    largest, usual = max(abs(low), abs(high)), float(np.median(sizes))
-    smallest = low if low > 0 else largest / 100
-    return max(0.0, log10(usual / largest), log10(smallest / usual))
-
-
-def find_title(wanted: str, titles: Collection[str]) -> str | None:
-    """The title that is this one, perhaps but for case, spaces and marks."""
-    if wanted in titles:
-        return wanted
-    return {_title(title): title for title in titles}.get(_title(wanted))
+def source_titles(columns: Sequence[Column]) -> list[str]:
+    """Return the titles of the table's columns from which these features are computed."""
+    names = [name for name, _, _ in columns]
+    return list(dict.fromkeys(source_of(name, names) for name in names))
 
 
 def source_of(name: str, names: Sequence[str]) -> str:
@@ -247,7 +266,8 @@ def _compute(name: str, source: str, values: NDArray[np.float64]) -> NDArray[np.
         with np.errstate(divide="ignore", invalid="ignore"):
             return np.log(np.maximum(values, np.finfo(np.float64).tiny))
     if name.startswith("asinh(") and name != source:
-        return np.arcsinh(values / float(name.rpartition(" / ")[2].removesuffix(")")))
+        with np.errstate(over="ignore"):
+            return np.arcsinh(values / float(name.rpartition(" / ")[2].removesuffix(")")))
     return values
 
 
@@ -261,14 +281,3 @@ def _of_date(name: str, dates: Dates) -> NDArray[np.float64]:
     else:
         values = (dates.days + 3) % 7 + 1 if kind == "weekday" else dates.days  # 1970 began on a Thursday
     return np.isnan(values).astype(np.float64) if name.endswith(" is missing") else values
-
-
-@lru_cache(maxsize=1 << 15)  # a wide table asks for each of its titles many times
-def _title(text: str) -> str:
-    return "".join(letter for letter in text.casefold() if letter.isalnum()) or text
-
-
-def plain_word(cell: str) -> str:
-    """In the form in which words are compared; "" for a missing one."""
-    word = " ".join(cell.casefold().split()).rstrip(".")
-    return "" if word in MISSING else word

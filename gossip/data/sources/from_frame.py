@@ -12,9 +12,11 @@ from typing import Any
 
 import numpy as np
 
-from gossip.data.sources.numbers import from_columns
-from gossip.data.sources.quick_table import Cells
+from gossip.data.sources.column import Cells
+from gossip.data.sources.numbers import table_source
+from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.data.sources.source import Oddities, Source
+from gossip.data.sources.table import Table
 from gossip.errors import DataError
 
 LABEL = "label"
@@ -31,7 +33,7 @@ def has_named_columns(given: Any) -> bool:
     return is_frame(given) or (not hasattr(given, "iloc") and _by_name(given) is not None)
 
 
-def from_frame(frame: Any, labels: Any = None) -> tuple[Source, bytes]:
+def from_frame(frame: Any, labels: Any = None, options: ReadOptions = INFER) -> tuple[Source, bytes]:
     """(the source of its rows, what differs where the data do). Raises DataError.
 
     labels: one for each row; None where a column of the frame has them.
@@ -42,13 +44,16 @@ def from_frame(frame: Any, labels: Any = None) -> tuple[Source, bytes]:
         words = [_text(label) for label in np.asarray(labels, object).ravel().tolist()]
         if len(words) != rows:
             raise DataError(f"table: {rows:,} rows and {len(words):,} labels; expected as many of both")
-        heads, columns = [*heads, str(getattr(labels, "name", None) or LABEL)], [*columns, words]
-        wanted = f"column {len(heads)}"
+        title = options.schema.column_with("label") if options.schema else getattr(labels, "name", None)
+        heads, columns = [*heads, str(title or LABEL)], [*columns, words]
+        wanted = "" if options.schema else f"column {len(heads)}"
     told = hashlib.sha256("\0".join([*heads, wanted]).encode(errors="surrogatepass"))
     for cells in columns:
         content = cells.tobytes() if isinstance(cells, np.ndarray) else "\0".join(cells).encode(errors="surrogatepass")
         told.update(content)
-    return from_columns(heads, columns, "table", Oddities(), wanted), told.digest()
+    return table_source(
+        Table(heads, columns), "table", Oddities(), wanted, options
+    ), told.digest() + options.cache_key()
 
 
 def columns_of(given: Any) -> tuple[list[str], list[Cells]]:

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path, PurePosixPath
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from gossip.data.class_names import in_one_spelling, meant, same_class
 from gossip.data.images import has_more_frames
@@ -14,12 +19,18 @@ from gossip.data.sources.account import some
 from gossip.data.sources.copies import without_copies
 from gossip.data.sources.from_folders import LEVELS, Folders
 from gossip.data.sources.from_names import label_as_teachable, label_by_own_name
-from gossip.data.sources.from_table import label_by_tables, tidy
+from gossip.data.sources.from_table import label_by_schema, label_by_table, label_by_tables
+from gossip.data.sources.groups import settle_groups
+from gossip.data.sources.labels import tidy
 from gossip.data.sources.parts import are_repeated
+from gossip.data.sources.photo_schema import is_in_test_folder, label_by_layout, schema_of_photos
 from gossip.data.sources.picture_files import MISSED
 from gossip.data.sources.recognising import tables_by_content
-from gossip.data.sources.source import Item, Oddities, Pictures, Source
-from gossip.data.sources.text_table import SUFFIXES
+from gossip.data.sources.schema import Field, PhotoLayout, ReadOptions, Schema
+from gossip.data.sources.schema_inference import with_options
+from gossip.data.sources.source import Item, Oddities, Pictures, Source, in_order
+from gossip.data.sources.stability import refuse_unstable
+from gossip.data.sources.text_table import SUFFIXES, guess_rows, read_table
 from gossip.data.sources.trees import JoinedTree, Tree
 from gossip.data.zips import is_hidden
 from gossip.errors import DataError
@@ -35,21 +46,113 @@ FILE_NAME = "filename"  # a value of --label
 LOOSE = "pictures that lie in no class's folder"
 UNNAMED = "pictures that no table names"
 UNLABELLED = "pictures without a class"
+NOT_IN_SCHEMA = "pictures without a class that the schema lists"
 
+Labelling = tuple[list[Item], Oddities, str]
+"""The labelled pictures, notes on them, and the reason why the others are left out."""
 Way = tuple[Callable[[Oddities], list[Item]], str]
 """A way of labelling pictures, and why those are left out to which it gives no label."""
 
 
-def from_pictures(tree: Tree, path: Path, label: str, known: Sequence[str]) -> Source:
-    """The pictures, labelled in the first way that gives two classes. Raises DataError.
+class NoListedPicturesError(DataError):
+    """No column of a table names the pictures around it."""
 
-    label: a table's column, "filename", or levels of folders as in "folder:2" and "folder:1+2"; "" to find out.
-    known: classes that others have; then one class is enough.
+    def __init__(self, path: Path) -> None:
+        super().__init__(f"{path}: names pictures that are not in its folder; put the table beside them")
+
+
+def from_pictures(tree: Tree, path: Path, label: str, options: ReadOptions, table: str = "") -> Source:
+    """Label the pictures of a folder or archive, by the user's schema or else by guessing.
+
+    Args:
+        tree: The files.
+        path: Their origin, for messages.
+        label: A table's column, "filename", levels of folders as in "folder:2" and "folder:1+2", or "" to guess.
+        options: With `known_classes`, pictures of a single class are enough.
+        table: The file that lists the pictures, if the user has named one.
+
+    Raises:
+        DataError: If too few classes are found, or one private picture decides how the others are labelled.
     """
-    refused: list[DataError] = []
-    single: list[tuple[list[Item], Oddities, str]] = []
+    if options.schema:
+        items, notes, reason = _label_by_schema(tree, path, label, options, table)
+    else:
+        items, notes, reason = _guess_labels(tree, path, label, options, table)
+        if options.is_private:
+            _refuse_unstable_labels(tree, items, lambda subset: _guess_labels(subset, path, label, options, table)[0])
+            options.on_guess(f"where the classes come from: {notes.classes_from}")
+    return _source_of(tree, items, notes, path, reason, options)
+
+
+def _label_by_schema(tree: Tree, path: Path, label: str, options: ReadOptions, table: str) -> Labelling:
+    schema = options.schema
+    assert schema is not None
     notes = Oddities()
-    for way, reason in _ways(tree, label, known):
+    if schema.photos and not schema.columns:
+        notes.classes_from = f"{schema.photos.label}, as the schema says"
+        return label_by_layout(tree, tree.pictures, schema.photos, schema.classes), notes, NOT_IN_SCHEMA
+    if not schema.column_with("file"):
+        raise DataError(
+            f'{path}: holds pictures, but no column of the schema has role = "file"; give the table\'s path'
+        )
+    schema = notes.table_schema = with_options(schema, path.name, label, options.group)
+    items: list[Item] = []
+    for name in [table] if table else _tables(tree.names, tree.pictures):
+        try:
+            rows = read_table(tree.read(name), name, notes, schema, is_private=options.is_private)
+            listed = label_by_schema(rows, name, tree.pictures, schema, notes)
+        except DataError as error:
+            if table:
+                raise
+            notes.add("tables that are not used", str(error))
+            continue
+        if schema.photos and schema.photos.split:
+            listed = [
+                item._replace(is_held_out=is_in_test_folder([*item.name.split("/")[:-1], name])) for item in listed
+            ]
+        items += listed
+    return items, notes, UNNAMED
+
+
+def _refuse_unstable_labels(tree: Tree, items: list[Item], label_all: Callable[[Tree], list[Item]]) -> None:
+    """Raise UnstableGuessError if the other pictures are labelled or split differently without a single one."""
+
+    def guess(indices: NDArray[np.intp]) -> dict[str, object]:
+        subset = copy.copy(tree)
+        subset.pictures = [tree.pictures[index] for index in indices]
+        try:
+            labelled = label_all(subset)
+        except DataError:
+            return {}
+        names = set(subset.pictures)
+        return {
+            "how the other photos are labelled": set(labelled) == {item for item in items if item.name in names},
+            "whether there is a test part": len({bool(item.is_held_out) for item in labelled}) > 1,
+        }
+
+    refuse_unstable(guess, len(tree.pictures), tree.pictures.__getitem__)
+
+
+def _guess_labels(tree: Tree, path: Path, label: str, options: ReadOptions, table: str) -> Labelling:
+    if table:
+        notes = Oddities()
+        rows, dialect = guess_rows(tree.read(table), table, notes, label)
+        items = label_by_table(rows, tree.pictures, table, notes, label, dialect, options)
+        if not items:
+            raise NoListedPicturesError(path)
+        reason = UNNAMED
+    else:
+        items, notes, reason = _first_labelling(tree, path, label, options)
+    return (items if reason == LOOSE else _with_splits(items, notes)), notes, reason
+
+
+def _first_labelling(tree: Tree, path: Path, label: str, options: ReadOptions) -> Labelling:
+    """Label the pictures in the first way that gives two classes. Raises DataError."""
+    known = options.known_classes
+    refused: list[DataError] = []
+    single: list[Labelling] = []
+    notes = Oddities()
+    for way, reason in _ways(tree, label, options):
         odd = Oddities()
         try:
             items = way(odd)
@@ -57,7 +160,7 @@ def from_pictures(tree: Tree, path: Path, label: str, known: Sequence[str]) -> S
             refused.append(error if reason == UNNAMED else DataError(f"{path}: {error}"))
             continue
         if len({item.label for item in items}) > 1:
-            return source_of(tree, items, odd, path, reason, known)
+            return items, odd, reason
         if items:
             single.append((items, odd, reason))
         elif reason == UNNAMED and not notes.lines():
@@ -74,24 +177,24 @@ def from_pictures(tree: Tree, path: Path, label: str, known: Sequence[str]) -> S
             f"{path}: --label {label} gives the pictures no classes; expected a column of a table that names them, "
             f"a level of folders such as folder:2, or {FILE_NAME}"
         )
-    items, odd, reason = single[0] if single else ([], notes, UNNAMED)
-    return source_of(tree, items, odd, path, reason, known)
+    return single[0] if single else ([], notes, UNNAMED)
 
 
-def _ways(tree: Tree, label: str, known: Sequence[str]) -> Iterator[Way]:
+def _ways(tree: Tree, label: str, options: ReadOptions) -> Iterator[Way]:
     """In the order in which they are tried."""
     pictures = tree.pictures
+    known = options.known_classes
     names = {tree.with_archive(name): name for name in pictures}
     packed = {name: path for path, name in names.items()}
     # Archives with folders inside are read as if they were unpacked; the others count as folders.
     have_folders = any("/" in name for name in pictures)
     paths = {name: path if "/" not in name and have_folders else name for name, path in packed.items()}
 
-    def by_name(label_them: Callable[..., list[Item]], **options: bool) -> Way:
-        return lambda odd: [i._replace(name=names[i.name]) for i in label_them([*names], odd, **options)], UNLABELLED
+    def by_name(label_them: Callable[..., list[Item]], **flags: bool) -> Way:
+        return lambda odd: [i._replace(name=names[i.name]) for i in label_them([*names], odd, **flags)], UNLABELLED
 
     def by_tables(tables: list[str]) -> Way:
-        return lambda odd: label_by_tables(tree, tables, pictures, odd, label), UNNAMED
+        return lambda odd: label_by_tables(tree, tables, pictures, odd, label, options), UNNAMED
 
     if LEVELS.fullmatch(label):
         yield partial(Folders(paths if have_folders else packed, known).label_at, label), LOOSE
@@ -114,13 +217,12 @@ def _ways(tree: Tree, label: str, known: Sequence[str]) -> Iterator[Way]:
     yield by_tables([name for name in tables_by_content(tree) if not name.lower().endswith(SUFFIXES)])
 
 
-def source_of(
-    tree: Tree, items: list[Item], notes: Oddities, path: Path, reason: str, known: Sequence[str] = ()
-) -> Source:
+def _source_of(tree: Tree, items: list[Item], notes: Oddities, path: Path, reason: str, options: ReadOptions) -> Source:
     """The source of labelled pictures, without copies. Raises DataError where too few classes remain.
 
     notes: made while they were labelled. reason: why the tree's other pictures are left out, unless the notes say.
     """
+    known = options.known_classes or options.schema
     odd, labelled = tree.survey(), {item.name for item in items}
     told = notes.take_left_out()  # one table may label what another one leaves out
     odd.extend(notes)
@@ -131,14 +233,15 @@ def source_of(
         odd.add("folders without a picture that can be read, so not classes", *_empty_folders(tree, odd))
         if tables := [name for name in tree.names if name.lower().endswith(SUFFIXES[:2])]:
             odd.classes_from += f"; for those in {some(tables)}: --label COLUMN"
-        items = _without_masks(items, odd)
         odd.classes_from += _hint_at_names(items)
-    else:
-        items = _with_splits(items, odd)
+    if reason in (LOOSE, NOT_IN_SCHEMA):
+        items = _without_masks(items, odd, by_name_alone=options.is_private)
+    schema = _schema_of(tree, items, notes.table_schema, options)
+    items = settle_groups(items, notes.table_schema.column_with("group") if notes.table_schema else "", options, odd)
     if not known:
         _refuse_typing_errors(items, path)
     sizes = [tree.sizes[item.name] for item in items]
-    kept = [items[at] for at in without_copies(items, sizes, lambda at: tree.read(items[at].name), odd)]
+    kept = [items[at] for at in without_copies(items, sizes, lambda at: tree.read(items[at].name), odd, options)]
     classes = {item.label for item in kept}
     if len(classes) < (1 if known else 2):
         only = f"of one class, {min(classes)}" if classes else "without a class"
@@ -154,13 +257,28 @@ def source_of(
         with contextlib.suppress(DataError):  # named when it is decoded
             if has_more_frames(tree.read(name)):
                 odd.add("files with several pages or frames, of which only the first is read", name)
-    return Source(kept, Pictures(lambda number: tree.read(names[number]), names), odd)
+    return Source(kept, Pictures(lambda number: tree.read(names[number]), names), odd, schema=schema)
 
 
-def _without_masks(items: list[Item], odd: Oddities) -> list[Item]:
-    """Leave out 7_mask.png where 7.jpg is beside it."""
+def _schema_of(tree: Tree, items: list[Item], of_table: Schema | None, options: ReadOptions) -> Schema | None:
+    if options.schema:
+        return of_table or options.schema
+    if of_table is None:
+        return schema_of_photos(tree, items)
+    has_split = len({bool(item.is_held_out) for item in items}) > 1
+    columns = dict(of_table.columns)
+    if (split := of_table.column_with("split")) and not has_split:
+        columns[split] = Field(role="ignore")
+    layout = PhotoLayout(split=True) if has_split and not split else None
+    return replace(of_table, classes=in_order({item.label for item in items}), columns=columns, photos=layout)
+
+
+def _without_masks(items: list[Item], odd: Oddities, *, by_name_alone: bool) -> list[Item]:
+    """Leave out 7_mask.png if 7.jpg is beside it. With `by_name_alone`, no other picture affects that."""
     stems = {item.name.rpartition(".")[0] for item in items}
-    masks = {item.name for item in items if (found := MASK.fullmatch(item.name)) and found[1] in stems}
+    masks = {
+        item.name for item in items if (found := MASK.fullmatch(item.name)) and (by_name_alone or found[1] in stems)
+    }
     odd.leave_out("masks and thumbnails of other pictures", *sorted(masks))
     return [item for item in items if item.name not in masks]
 

@@ -2,36 +2,45 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import PurePosixPath
 
+from msgspec.structs import replace
+
+from gossip.data.sources.column import TableColumn
+from gossip.data.sources.groups import group_ids, guess_group
+from gossip.data.sources.labels import (
+    LABEL_WORDS,
+    PART_WORDS,
+    UNLABELLED,
+    declared_labels,
+    label_column,
+    labels_of,
+    plain,
+)
 from gossip.data.sources.parts import PARTS, part_of
 from gossip.data.sources.picture_files import is_picture
+from gossip.data.sources.schema import Dialect, Field, ReadOptions, Role, Schema
+from gossip.data.sources.schema_inference import named_group
 from gossip.data.sources.source import DIGITS_MAX, Item, Oddities
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
-from gossip.data.sources.text_table import Rows, read_rows
+from gossip.data.sources.table import Table, columns_in_schema, unique_titles
+from gossip.data.sources.text_table import Rows, guess_rows
 from gossip.data.sources.trees import Tree
 from gossip.errors import DataError
-from gossip.util.text import normalised
 
-# Headings of the column with the class, best first, in small letters without spaces and marks.
-LABEL_WORDS = (
-    "label", "labels", "class", "classes", "target", "category", "classname", "labelname", "classlabel", "species",
-    "breed", "diagnosis", "tag", "type", "variety", "outcome", "y", "classid",
-    "categoryid", "dx", "kategorie", "klasse", "etikett", "clase", "classe", "categorie", "étiquette",
-)  # fmt: skip
-PART_WORDS = ("split", "set", "subset", "partition", "fold", "usage")
-UNLABELLED = {"", "na", "n/a", "#n/a", "nan", "null", "?"}  # in small letters
 FOUND_LEAST = 0.5  # of a column's cells must name pictures, or of the pictures be named, or it is no column of files
 FILE_WORDS = {"file", "filename", "image", "img", "picture", "pic", "photo", "scan", "path"}
 SAMPLED = 1_000  # rows, to see whether they name pictures
 SOME = 10  # pictures: the numbers of a few files may be in any column
 
 
-def label_by_table(rows: Rows, pictures: Sequence[str], table: str, odd: Oddities, wanted: str = "") -> list[Item]:
+def label_by_table(
+    rows: Rows, pictures: Sequence[str], table: str, odd: Oddities, wanted: str, dialect: Dialect, options: ReadOptions
+) -> list[Item]:
     """An item for each row that names a picture. [] where no column does; raises DataError where no label is found.
 
     table: its path among the pictures. wanted: the heading of the label's column; "" to find it. What is beside the
@@ -40,7 +49,9 @@ def label_by_table(rows: Rows, pictures: Sequence[str], table: str, odd: Odditie
     part, folder = part_of(table), table.rpartition("/")[0]
     beside = [name for name in pictures if name.startswith(f"{folder}/")] if folder else []
     of_part = [name for name in pictures if part_of(name) is part] if part is not None else []
-    found = (_label_among(rows, some, table, odd, wanted) for some in (beside, of_part, pictures) if some)
+    found = (
+        _label_among(rows, some, table, odd, wanted, dialect, options) for some in (beside, of_part, pictures) if some
+    )
     items: list[Item] = next(filter(None, found), [])
     return [item if item.is_held_out is not None else item._replace(is_held_out=part) for item in items]
 
@@ -60,30 +71,86 @@ def names_pictures(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -> bo
     return False
 
 
-def _label_among(rows: Rows, pictures: Sequence[str], table: str, odd: Oddities, wanted: str) -> list[Item]:
+def _label_among(
+    rows: Rows, pictures: Sequence[str], table: str, odd: Oddities, wanted: str, dialect: Dialect, options: ReadOptions
+) -> list[Item]:
     find = cache(_Names(pictures).find)
     found = [[find(row[column]) for row in rows] for column in range(len(rows[0]))]
     counts = [len({*names} - {None}) for names in found]  # a column of numbers may name 0.jpg again and again
     column = max(range(len(counts)), key=counts.__getitem__)
-    cells = len({row[column] for row in rows}) - 1
+    distinct = len({row[column] for row in rows}) - 1
     # Most of the cells are pictures; or most pictures are in the table, which may name others that are not here.
-    if counts[column] < max(1, FOUND_LEAST * min(cells, max(len(pictures), SOME))):
+    if counts[column] < max(1, FOUND_LEAST * min(distinct, max(len(pictures), SOME))):
         return []
     heads, first = _heads(rows, found[column], column)
     body, named = rows[first:], found[column][first:]
     missing = [row[column] for row, name in zip(body, named, strict=True) if name is None and row[column]]
     odd.add(f"files that {table} names and that are not there, left out", *missing)
-    labels = labels_of(_labels(heads, body, column, table, wanted, odd), table, odd)
-    parts = next((number for number, head in enumerate(heads) if plain(head) in PART_WORDS), None)
-    items: dict[str, set[Item]] = {}
-    for row, name, label in zip(body, named, labels, strict=True):
-        if name is not None and label.casefold() not in UNLABELLED:
-            part = None if parts is None else PARTS.get(row[parts].casefold())
-            items.setdefault(name, set()).add(Item(name, label, part))
-    odd.leave_out("files without a label", *dict.fromkeys(name for name in named if name and name not in items))
+    cells, label_index = _labels(heads, body, column, table, wanted, odd)
+    labels = labels_of(cells, table, odd)
+    titles = unique_titles(heads)
+    columns = dict(zip(titles, map(TableColumn, zip(*body, strict=True)), strict=True))
+    label = "" if label_index is None else titles[label_index]
+    split = next((title for title in titles if plain(title) in PART_WORDS), "")
+    others = {title: cells for title, cells in columns.items() if title not in (titles[column], label, split)}
+    group = named_group(options.group, titles, label, table) if options.group else guess_group(others, labels)
+    roles: dict[str, Role] = {split: "split", group: "group", label: "label", titles[column]: "file"}
+    fields = {title: Field(role=roles.get(title, "ignore")) for title in titles}
+    schema = Schema(dialect=replace(dialect, header=any(heads)), columns=fields)
+    labels = ["" if text.casefold() in UNLABELLED else text for text in labels]
+    items = _items(named, labels, columns, schema, odd)
     if not items:
         raise DataError(f"{table}: names pictures, but its column of labels is empty")
+    several = [name for name, rows_of_name in items.items() if len({item.label for item in rows_of_name}) > 1]
+    if len(several) * 2 > len(items):
+        raise DataError(
+            f"{table}: names several classes for most pictures, such as {several[0]}; gossip learns one for each"
+        )
+    odd.table_schema = schema
     return _of_one_class(items, table, odd)
+
+
+def label_by_schema(table: Table, name: str, pictures: Sequence[str], schema: Schema, odd: Oddities) -> list[Item]:
+    """Return an item for each row that names a picture and one of the schema's classes.
+
+    Raises:
+        DataError: If the table lacks a column, or a name fits several pictures.
+    """
+    columns = {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
+    files = columns[schema.column_with("file")].text
+    index = _Names(pictures)
+    exact_paths = set(pictures)
+    paths = (posixpath.join(posixpath.dirname(name), cell.replace("\\", "/")) for cell in files)
+    named = [path if path in exact_paths else index.find(cell) for path, cell in zip(paths, files, strict=True)]
+    absent = [cell for cell, picture in zip(files, named, strict=True) if cell and not picture]
+    if ambiguous := next(filter(index.is_ambiguous, absent), ""):
+        raise DataError(f"{name}: several pictures are called {ambiguous}; list their paths from the table's folder")
+    odd.add(f"files that {name} names and that are not there, left out", *absent)
+    label = schema.column_with("label")
+    odd.classes_from = f"the column {label} of {name}, as the schema says"
+    labels = declared_labels(columns[label].text, schema.classes)
+    return _of_one_class(_items(named, labels, columns, schema, odd), name, odd)
+
+
+def _items(
+    pictures: Sequence[str | None],
+    labels: Sequence[str],
+    columns: Mapping[str, TableColumn],
+    schema: Schema,
+    odd: Oddities,
+) -> dict[str, set[Item]]:
+    """Collect what the rows say about each picture. A row without a label has ""."""
+
+    def cells(role: Role) -> Sequence[str]:
+        title = schema.column_with(role)
+        return columns[title].words(schema.columns[title]) if title else [""] * len(labels)
+
+    items: dict[str, set[Item]] = {}
+    for name, label, part, group in zip(pictures, labels, cells("split"), group_ids(cells("group")), strict=True):
+        if name and label:
+            items.setdefault(name, set()).add(Item(name, label, PARTS.get(part.casefold()), group))
+    odd.leave_out("files without a label", *dict.fromkeys(name for name in pictures if name and name not in items))
+    return items
 
 
 def _heads(rows: Rows, named: Sequence[str | None], column: int) -> tuple[Sequence[str], int]:
@@ -99,66 +166,23 @@ def _heads(rows: Rows, named: Sequence[str | None], column: int) -> tuple[Sequen
     return rows[best], best + 1
 
 
-def _of_one_class(found: dict[str, set[Item]], table: str, odd: Oddities) -> list[Item]:
-    """One item for each picture, without those of several classes. Raises DataError where these are the most."""
-    several = {name: None for name, items in found.items() if len({item.label for item in items}) > 1}
-    if len(several) * 2 > len(found):
-        raise DataError(
-            f"{table}: names several classes for most pictures, such as {next(iter(several))}; gossip learns one for "
-            "each"
-        )
-    odd.leave_out(f"pictures with several classes in {table}", *several)
-    return [min(items, key=str) for name, items in found.items() if name not in several]
+def _of_one_class(by_picture: dict[str, set[Item]], table: str, odd: Oddities) -> list[Item]:
+    """Return one item for each picture and group, without those that have several classes."""
+    items = []
+    for name, rows in by_picture.items():
+        for group in sorted({item.group for item in rows}):
+            in_group = [item for item in rows if item.group == group]
+            if len({item.label for item in in_group}) > 1:
+                odd.leave_out(f"pictures with several classes in {table}", name)
+            else:
+                items.append(min(in_group, key=str))
+    return items
 
 
-def label_column(heads: Sequence[str], wanted: str, table: str) -> int | None:
-    """The column that is called `wanted`, or else like a label; None where none is. Raises DataError."""
-    words = [plain(head) for head in heads]
-    if wanted:
-        if wanted in heads:  # CD4- beside CD4+
-            return heads.index(wanted)
-        if plain(wanted) in words:
-            return words.index(plain(wanted))
-        number = wanted.casefold().removeprefix("column").strip()  # as a message calls one without a name
-        if number.isdecimal() and 1 <= int(number) <= len(heads):
-            return int(number) - 1
-        named = ", ".join(filter(None, heads)) or f"the numbers 1 to {len(heads)}, since its columns have no names"
-        raise DataError(f"{table}: no column {wanted!r}; expected one of {named}")
-    known = [word for word in LABEL_WORDS if word != "y" or "x" not in words]  # beside x it is a place, not a class
-    return next((words.index(word) for word in known if word in words), None)
-
-
-def plain(head: str) -> str:
-    """A heading in small letters, without spaces and marks."""
-    return "".join(letter for letter in head.casefold() if letter.isalnum())
-
-
-def tidy(labels: list[str]) -> list[str]:
-    """Whole numbers that a program wrote as 3.0 become 3, if all labels are such."""
-    if all(label.removesuffix(".0").lstrip("-").isdecimal() for label in labels if label):
-        return [label.removesuffix(".0") for label in labels]
-    return labels
-
-
-def labels_of(cells: Sequence[str], table: str, odd: Oddities) -> list[str]:
-    """Labels as typed, in one spelling: cat for "Cat" and "cat." where most are so. Single letters stay apart."""
-    labels = tidy([" ".join(cell.split()) for cell in cells])
-    spellings: dict[str, str] = {}
-    for label, _ in Counter(labels).most_common():
-        spellings.setdefault(_without_marks(label), label)
-    usual = {label: spellings[_without_marks(label)] for label in dict.fromkeys(labels)}
-    changed = [f"{label} as {other}" for label, other in usual.items() if label != other]
-    odd.add(f"labels of {table} that differ only in case or punctuation, treated as the same", *changed)
-    return [usual[label] for label in labels]
-
-
-def _without_marks(label: str) -> str:
-    plain = normalised("NFKC", label).casefold().rstrip(". ")
-    return plain if len(plain) > 1 else label
-
-
-def _labels(heads: Sequence[str], body: Rows, files: int, table: str, wanted: str, odd: Oddities) -> list[str]:
-    """The label of each row. Notes where they come from."""
+def _labels(
+    heads: Sequence[str], body: Rows, files: int, table: str, wanted: str, odd: Oddities
+) -> tuple[list[str], int | None]:
+    """Return each row's label, and the index of their column; None if each class has a column."""
     column = label_column(heads, wanted, table)
     why = "as --label says" if wanted else "its only other one" if column is None else "because of its name"
     if column is None:
@@ -172,12 +196,12 @@ def _labels(heads: Sequence[str], body: Rows, files: int, table: str, wanted: st
                 )
         elif len(others) > 1 and all(row[n].removesuffix(".0") in ("0", "1") for row in body for n in others):
             odd.classes_from = f"the columns of {table}, which has one for each class"
-            return _one_of_many(heads, body, others, table)
+            return _one_of_many(heads, body, others, table), None
         else:
             names = ", ".join(heads[number] or f"column {number + 1}" for number in others) or "no other column"
             raise DataError(f"{table}: which column is the label? Say it with --label; it has {names}")
     odd.classes_from = f"the column {heads[column] or column + 1} of {table}, {why}"
-    return [row[column] for row in body]
+    return [row[column] for row in body], column
 
 
 def _one_of_many(heads: Sequence[str], body: Rows, columns: Sequence[int], table: str) -> list[str]:
@@ -189,7 +213,7 @@ def _one_of_many(heads: Sequence[str], body: Rows, columns: Sequence[int], table
 
 
 def label_by_tables(
-    tree: Tree, tables: Iterable[str], pictures: Sequence[str], odd: Oddities, wanted: str = ""
+    tree: Tree, tables: Iterable[str], pictures: Sequence[str], odd: Oddities, wanted: str, options: ReadOptions
 ) -> list[Item]:
     """The items of all tables that name pictures and two classes at least: of train.csv and val.csv, say.
 
@@ -203,8 +227,8 @@ def label_by_tables(
         notes, rows = Oddities(), None
         is_table = table.lower().endswith((".csv", ".tsv", *SPREADSHEETS))  # other text may be anything
         try:
-            rows = read_rows(tree.read(table), table, notes)
-            items = label_by_table(rows, pictures, table, notes, wanted)
+            rows, dialect = guess_rows(tree.read(table), table, notes)
+            items = label_by_table(rows, pictures, table, notes, wanted, dialect, options)
         except DataError as error:
             refused += [str(error)] * (rows is not None or is_table)
             continue
@@ -235,6 +259,11 @@ class _Names:
             if (stem := PurePosixPath(picture).stem).isdecimal() and len(stem) < DIGITS_MAX:
                 number = int(stem)
                 self._by_number[number] = picture if self._by_number.get(number, picture) == picture else None
+
+    def is_ambiguous(self, cell: str) -> bool:
+        """Return whether `find` fails because several pictures have this name."""
+        name = cell.casefold().replace("\\", "/").rpartition("/")[2]
+        return name in self._by_end and self._by_end[name] is None
 
     def find(self, cell: str) -> str | None:
         text = cell.casefold().replace("\\", "/").removeprefix("file://")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 
 from gossip.data.sources.picture_files import is_picture
+from gossip.data.sources.table import split_cell
 from gossip.errors import DataError
 from gossip.util.text import parse_json
 
@@ -28,6 +30,28 @@ def rows_from_json(text: str, name: str) -> list[list[str]]:
             '"cat"}'
         ) from error
     return [[_as_text(value) for value in row] for row in rows]
+
+
+def rows_from_records(text: str, keys: Sequence[str], malformed: list[str]) -> Iterator[list[str]]:
+    """Yield the values of `keys` for each line of JSON Lines text. Other lines are added to `malformed`."""
+    for line in filter(str.strip, text.split("\n")):
+        try:
+            record = parse_json(line)
+        except ValueError:
+            record = None
+        if isinstance(record, dict):
+            yield [_as_text(_lookup(record, key)) for key in keys]
+        else:
+            malformed.append(line[:40])
+
+
+def _lookup(record: dict[str, Any], key: str) -> Any:
+    """Return a record's value. The key "embedding 3" also stands for the third number in "embedding"."""
+    whole, _, position = key.rpartition(" ")
+    if key in record or whole not in record or not position.isdecimal():
+        return record.get(key)
+    numbers = record[whole] if isinstance(record[whole], list) else split_cell(_as_text(record[whole]))
+    return numbers[int(position) - 1] if 0 < int(position) <= len(numbers) else None
 
 
 def refuse_blanks(rows: int, columns: int, filled: int, name: str) -> None:

@@ -1,7 +1,11 @@
-"""Reads columns of numbers as people, spreadsheets and programs write them: 1,234.5 and 1.234,5, (3) and $3."""
+"""Parses numbers as people, spreadsheets and programs write them: 1,234.5, 1.234,5, (3), $3, 246 kW and <0.5.
+
+`parse_numbers` reads each cell by itself. The functions that guess a notation look at a whole column.
+"""
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -10,81 +14,148 @@ from contextlib import suppress
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.data.sources.units import conversion_factor
+from gossip.util.number_format import DecimalMark
 from gossip.util.text import normalised
 
-ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}  # a spreadsheet's
+ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}  # of spreadsheet formulas
 MISSING = {"", "na", "n/a", "nan", "null", "none", "?", "-", "--", ".", "inf", "-inf", "infinity", "<na>"} | ERRORS
-NUMBERS_LEAST = 0.9  # of a column's cells; the others are then taken for missing
+NUMBERS_LEAST = 0.9  # share of a column's filled cells that must be numbers; the others count as missing
+SYMBOLS = "$€£¥%"  # ignored before and after any number
+DECISIVE_LEAD = 10_000  # rows; the rest of a large column is not examined for its decimal mark
+QUANTITY_CHARS_MAX = 48  # a longer cell is not a number with a unit
 
 EXPONENT = r"(e[+-]?\d+)?"
 WITH_POINT = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(,\d{{3}})+|(?=\.\d))(\.\d*)?{EXPONENT}", re.IGNORECASE)
 WITH_COMMA = re.compile(rf"[+-]?(\d+|[1-9]\d{{0,2}}(\.\d{{3}})+|(?=,\d))(,\d*)?{EXPONENT}", re.IGNORECASE)
-GROUPS = re.compile(r"(?<=\d)[ '’](?=\d{3}(?!\d))")  # 1 234 567 and 1'234'567
+DIGIT_GROUPS = re.compile(r"(?<=\d)[ '’](?=\d{3}(?!\d))")  # 1 234 567 and 1'234'567
+# Before a number: a bound, an estimate, or Excel's marks for text. After it: a footnote, a tolerance or a remark.
+MARKS = re.compile(
+    r"""^([<>≤≥~≈=#'"]+|(ca|approx|about)\.?) ?|( ?([*†‡+?!]+|\[\w+\]|±.*|\+/-.*)|(?<=\S) ?\(.*\)|[.,]-)$""", re.I
+)
+CURRENCY_FIRST = re.compile(
+    r"(USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|BRL|SEK|NOK|DKK|PLN|ZAR|Rs\.?|Rp|kr\.?|[A-Z]{1,2}\$|[\u20a0-\u20c0]) ?(.+)"
+)
+_NUMBER = r"[+-]?[.,]?\d(?:[\d.,]*\d)?(?:[eE][+-]?\d+)?"
+ONE_TERM = re.compile(rf"({_NUMBER}) ?((?:[^\d\s.,:;/+_()-]|/(?=\D))\S{{0,15}}(?: [^\d\s]{{1,8}})?)")  # 246 kW
+TWO_TERMS = re.compile(rf"""(\d+) ?(ft|'|lbs?|h|hrs?|m(?=.*s)|min|y|years?) ?({_NUMBER}) ?([a-z"']+)""")  # 5 ft 11 in
 
 
 def is_number(cell: str) -> bool:
-    plain = _plain(cell)
-    return bool(WITH_POINT.fullmatch(plain) or WITH_COMMA.fullmatch(plain))
+    """Return whether a cell is a number without a unit, with either decimal mark."""
+    text = _normalise(cell)
+    return bool(WITH_POINT.fullmatch(text) or WITH_COMMA.fullmatch(text))
+
+
+def parse_numbers(
+    cells: Sequence[str], decimal: DecimalMark = ".", unit: str = "", marks: bool = False
+) -> NDArray[np.float64]:
+    """Parse each cell independently of the others.
+
+    Args:
+        cells: The text of a column.
+        decimal: The decimal mark. The other mark may separate thousands.
+        unit: The unit of the result, and of cells that name none.
+        marks: Whether to ignore the MARKS around a number.
+
+    Returns:
+        float64[n], with NaN for missing, unreadable and infinite numbers.
+    """
+    values = parse_plain_floats(cells) if decimal == "." else None
+    if values is None:
+        by_cell = {cell: _parse_cell(cell, decimal, unit, marks) for cell in set(cells)}
+        values = np.fromiter(map(by_cell.__getitem__, cells), np.float64, len(cells))
+        values[np.isinf(values)] = np.nan
+    return values
+
+
+def parse_plain_floats(cells: Sequence[str]) -> NDArray[np.float64] | None:
+    """Parse a column quickly if each cell is missing or a Python float; otherwise return None."""
+    for texts in (cells, ("nan" if cell.casefold() in MISSING else cell for cell in cells)):
+        with suppress(ValueError):
+            values = np.fromiter(map(float, texts), np.float64, len(cells))
+            values[np.isinf(values)] = np.nan
+            return values
+    return None
 
 
 def numbers_of(cells: Sequence[str], least: float = NUMBERS_LEAST) -> NDArray[np.float64] | None:
-    """The cells as numbers, NaN where one is missing; None if less than the share `least` are, or none."""
-    for given in (cells, ("nan" if cell.casefold() in MISSING else cell for cell in cells)):
+    """Parse a column with a guessed decimal mark. Returns None unless a share `least` of its filled cells parse."""
+    values = parse_plain_floats(cells)
+    if values is None:
+        values = parse_numbers(cells, guess_decimal_mark(Counter(cells)) or ".")
+    readable = np.isfinite(values).sum()
+    filled = readable + len(unreadable_cells(cells, np.isnan(values)))
+    return values if readable and readable >= least * filled else None
+
+
+def unreadable_cells(cells: Sequence[str], is_nan: NDArray[np.bool_]) -> list[str]:
+    """Return the cells that were parsed as NaN although they do not say that a value is missing."""
+    return [cell for cell in map(cells.__getitem__, np.flatnonzero(is_nan).tolist()) if cell.casefold() not in MISSING]
+
+
+def guess_decimal_mark(counts: Mapping[str, int]) -> DecimalMark | None:
+    """Return the mark with which more cells are numbers, or None for a tie, as for 4.300. counts: rows by cell."""
+    lead_of_comma = 0
+    for cell, count in counts.items():
+        if "," in cell or "." in cell:
+            number = _normalise(cell)
+            if not number[-1:].isdecimal() or not number[:1].isdecimal():
+                number, _ = split_quantity(cell, marks=True)[-1]
+            if WITH_COMMA.fullmatch(number):
+                lead_of_comma += count
+            if WITH_POINT.fullmatch(number):
+                lead_of_comma -= count
+            if abs(lead_of_comma) > DECISIVE_LEAD:
+                break
+    if not lead_of_comma:
+        return None
+    return "," if lead_of_comma > 0 else "."
+
+
+def split_quantity(cell: str, marks: bool) -> list[tuple[str, str]]:
+    """Split a cell into pairs of number and unit: one for "246 kW", two for "1 h 30 min". The unit may be ""."""
+    text = _normalise(cell)
+    if len(text) > QUANTITY_CHARS_MAX:
+        return [(text, "")]
+    if marks:
+        text = _normalise(MARKS.sub("", text))
+    if WITH_POINT.fullmatch(text) or WITH_COMMA.fullmatch(text):
+        return [(text, "")]
+    if match := CURRENCY_FIRST.fullmatch(text):
+        return [(match[2], match[1])]
+    if match := TWO_TERMS.fullmatch(text):
+        return [(match[1], match[2]), (match[3], match[4])]
+    if match := ONE_TERM.fullmatch(text):
+        return [(match[1], match[2])]
+    return [(text, "")]
+
+
+def _parse_cell(cell: str, decimal: DecimalMark, unit: str, marks: bool) -> float:
+    if decimal == ".":
         with suppress(ValueError):
-            values = np.fromiter(map(float, given), np.float64, len(cells))
-            break
-    else:
-        values = _written_otherwise(cells)
-    values[~np.isfinite(values)] = np.nan
-    unread = Counter(map(cells.__getitem__, np.flatnonzero(np.isnan(values)).tolist()))
-    words = sum(count for cell, count in unread.items() if cell.casefold() not in MISSING)
-    found = np.isfinite(values).sum()
-    return values if found and found >= least * (found + words) else None
+            return float(cell)
+    if not unit and not marks:
+        return _parse_number(_normalise(cell), decimal)
+    total = 0.0
+    for number, cell_unit in split_quantity(cell, marks):
+        factor = conversion_factor(cell_unit, unit) if cell_unit else 1.0
+        total += _parse_number(number, decimal) * (factor or math.nan)
+    return total
 
 
-def by_decimal_comma(columns: Mapping[str, Sequence[str]]) -> dict[str, NDArray[np.float64]]:
-    """The numbers of those columns that may have either decimal mark, as 4.300 and 1,250 may, by title.
-
-    {} unless another column proves that the table has decimal commas, and none that it has decimal points.
-    """
-    texts = {title: "".join(cells) for title, cells in columns.items()}
-    if not any("," in text for text in texts.values()):
-        return {}
-    found, is_proven = {}, False
-    for title, cells in columns.items():
-        if ("," not in texts[title] and "." not in texts[title]) or numbers_of(cells) is None:
-            continue
-        plain = {_plain(cell) for cell in {*cells}}
-        with_point, with_comma = ({*filter(way.fullmatch, plain)} for way in (WITH_POINT, WITH_COMMA))
-        if with_point == with_comma:
-            found[title] = cells
-        elif with_point < with_comma:
-            is_proven = True
-        else:
-            return {}
-    return {title: _written_otherwise(cells, prefers_comma=True) for title, cells in found.items() if is_proven}
+def _parse_number(text: str, decimal: DecimalMark) -> float:
+    if decimal == ",":
+        return float(text.replace(".", "").replace(",", ".")) if WITH_COMMA.fullmatch(text) else math.nan
+    return float(text.replace(",", "")) if WITH_POINT.fullmatch(text) else math.nan
 
 
-def _written_otherwise(cells: Sequence[str], prefers_comma: bool = False) -> NDArray[np.float64]:
-    """With the decimal mark by which more of the cells are numbers; where both do, the preferred one."""
-    counts = Counter(cells)
-    texts = {cell: _plain(cell) for cell in counts}
-    with_point = {cell: text.replace(",", "") for cell, text in texts.items() if WITH_POINT.fullmatch(text)}
-    with_comma = {
-        cell: text.replace(".", "").replace(",", ".") for cell, text in texts.items() if WITH_COMMA.fullmatch(text)
-    }
-    is_comma = sum(map(counts.__getitem__, with_comma)) + prefers_comma > sum(map(counts.__getitem__, with_point))
-    numbers = dict.fromkeys(counts, np.nan)
-    numbers |= {cell: float(text) for cell, text in (with_comma if is_comma else with_point).items()}
-    return np.fromiter(map(numbers.__getitem__, cells), np.float64, len(cells))
-
-
-def _plain(cell: str) -> str:
-    """Without currency, percent and spaces, its sign in front, in ASCII."""
+def _normalise(cell: str) -> str:
+    """Remove SYMBOLS and the spaces between digit groups, and move the sign to the front."""
     text = normalised("NFKC", cell).replace("\u2212", "-").strip()
-    if text.startswith("(") and text.endswith(")"):  # as bookkeepers write less than nothing
+    if text.startswith("(") and text.endswith(")"):  # a negative amount in accounting
         text = f"-{text[1:-1]}"
-    elif text.endswith("-") and text[:1].isdecimal():
+    elif text.endswith("-") and text[:1].isdecimal() and text[-2:-1] not in ".,":  # 12,- is a round price
         text = f"-{text[:-1]}"
     sign = text[:1] if text[:1] in ("+", "-") else ""
-    return sign + GROUPS.sub("", text.removeprefix(sign).strip(" $€£¥%"))
+    return sign + DIGIT_GROUPS.sub("", text.removeprefix(sign).strip(f" {SYMBOLS}"))

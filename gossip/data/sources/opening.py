@@ -7,23 +7,27 @@ import hashlib
 import os
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from gossip.data.sources.account import HIDDEN, line_of
 from gossip.data.sources.arrays import from_cifar, from_idx, from_npz
-from gossip.data.sources.from_pictures import UNNAMED, from_pictures, source_of
-from gossip.data.sources.from_table import SAMPLED, label_by_table, names_pictures
-from gossip.data.sources.numbers import from_columns, from_number_table
+from gossip.data.sources.from_pictures import NoListedPicturesError, from_pictures
+from gossip.data.sources.from_table import SAMPLED, names_pictures
+from gossip.data.sources.numbers import table_source
 from gossip.data.sources.parquet import from_parquet
 from gossip.data.sources.picture_files import ARCHIVE_SUFFIXES, MISSED, PICTURE_SUFFIXES, is_picture
 from gossip.data.sources.quick_table import BYTES_LEAST, read_columns
 from gossip.data.sources.recognising import is_parquet, is_table, parquet_files, tables_by_content
+from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.data.sources.source import Oddities, Source
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
 from gossip.data.sources.spreadsheets import about_sheets
-from gossip.data.sources.text_table import SUFFIXES, read_rows, unpacked
+from gossip.data.sources.stability import UnstableGuessError
+from gossip.data.sources.text_table import SUFFIXES, guess_header, guess_rows, read_table, unpacked
 from gossip.data.sources.trees import FILES_MAX, FolderTree, Tree, open_tree
 from gossip.errors import DataError
+from gossip.util.text import normalised
 
 CIFAR10_FILE = re.compile(r"data_batch_\d+|test_batch|batches\.meta")
 CIFAR100_FILES = {"meta", "train", "test"}
@@ -41,22 +45,42 @@ PICTURE_NAME = re.compile(rb"\.(" + "|".join(sorted(end[1:] for end in PICTURE_S
 AROUND_MOST = 20_000  # files around any other table, among which the pictures may be that it names without ".jpg"
 FIGURES_MOST = 10  # unreadable pictures beside a table; with more, it probably holds their labels
 SHOWN = 3
-READING = b"5"  # changes when the same data are read otherwise, so that what was prepared before is not used
+READING = b"6"  # changes when the same data are read otherwise, so that what was prepared before is not used
 
 
-def open_source(path: Path, label: str = "", classes: Sequence[str] = ()) -> Source:
-    """The labelled data in a folder, an archive, a table or an array file. Raises DataError, one sentence.
+def open_source(path: Path, label: str = "", classes: Sequence[str] = (), options: ReadOptions = INFER) -> Source:
+    """Open the labelled data in a folder, an archive, a table or an array file.
 
-    label: the table's column that has it, by heading or number, or as for `from_pictures`; "" to find it.
-    classes: that others have; then pictures of a single class are enough.
+    Args:
+        path: The data.
+        label: A table's label column, by title or number, or a value for `from_pictures`; "" to find it.
+        classes: Those of a swarm or model. With them, data of a single class are accepted.
+        options: The user's schema and group.
+
+    Raises:
+        DataError: If the data cannot be read.
+        SpecError: If the schema cannot be read.
     """
-    source = _open(path, label, classes)
-    if not classes and source.label and len(source.classes) < 2:
+    source = _open(path, label, replace(options, known_classes=tuple(classes)))
+    refuse_unused_options(source, options, str(path))
+    if not classes and not options.schema and source.label and len(source.classes) < 2:
         raise DataError(f"{path.name}: {source.label} is the same in all rows; expected two classes at least")
     return source
 
 
-def _open(path: Path, label: str, classes: Sequence[str]) -> Source:
+def refuse_unused_options(source: Source, options: ReadOptions, name: str) -> None:
+    """Raise DataError if a schema or group was given for data that cannot have one."""
+    if options.schema and not source.schema:
+        raise DataError(f"{name}: --schema describes tables and picture files, not arrays; leave it out")
+    has_groups = any(item.group for item in source.items) or (source.schema and source.schema.column_with("group"))
+    if options.has_explicit_group and not has_groups:
+        raise DataError(
+            f"--group {options.group}: the classes of {name} do not come from a table with that column; list the "
+            "photos with their label and group in a CSV file beside them, and give that file"
+        )
+
+
+def _open(path: Path, label: str, options: ReadOptions) -> Source:
     if not path.exists():
         raise DataError(
             f"{path}: no such file or folder; expected pictures in a folder per class, or a table of labels"
@@ -64,11 +88,11 @@ def _open(path: Path, label: str, classes: Sequence[str]) -> Source:
     if path.is_file() and path.suffix.lower() == ".npz":
         return from_npz(path.read_bytes(), path.name)
     if path.is_file() and is_parquet(path):
-        return from_parquet({path.name: path}, label)
+        return from_parquet({path.name: path}, label, options)
     if is_table(path):
-        return _from_table(path, label)
+        return _from_table(path, label, options)
     tree = open_tree(path)
-    return from_pictures(tree, path, label, classes) if tree.pictures else _of_arrays(tree, path, label)
+    return from_pictures(tree, path, label, options) if tree.pictures else _of_arrays(tree, path, label, options)
 
 
 def is_own_data(path: Path) -> bool:
@@ -103,30 +127,52 @@ def _around(table: Path) -> FolderTree | None:
         return None
 
 
-def _from_table(path: Path, label: str) -> Source:
-    """A table that names pictures beside it, or one of numbers."""
-    odd, data = Oddities(), unpacked(path.read_bytes(), path.name)
-    tree = _around(path)
+def _from_table(path: Path, label: str, options: ReadOptions) -> Source:
+    """Open a table that lists pictures beside it, or one of features."""
+    schema = options.schema
+    table_name = normalised("NFC", path.name)
+    if schema and schema.column_with("file"):
+        return from_pictures(FolderTree(path.parent), path, label, options, table_name)
+    odd = Oddities()
+    data = unpacked(path.read_bytes(), path.name)
+    tree = None if schema else _around(path)
     pictures = [name for name in tree.names if is_picture(name)] if tree else []
-    if len(data) >= BYTES_LEAST and (quick := read_columns(data)):
-        heads, columns = quick
-        words = [[head, *each[:SAMPLED]] for head, each in zip(heads, columns, strict=True) if isinstance(each, list)]
-        if not _name_pictures([*zip(*words, strict=True)], pictures):
-            del data, quick, words  # for the memory
-            return from_columns(heads, columns, path.name, odd, label)
-    rows = read_rows(data, path.name, odd, label)
+    # Whether the quick reader applies depends on all rows, and it may round differently.
+    if len(data) >= BYTES_LEAST and not options.is_private and (table := read_columns(data, schema)):
+        pairs = zip(table.heads, table.columns, strict=True)
+        words = [[head, *cells[:SAMPLED]] for head, cells in pairs if isinstance(cells, list)]
+        if schema or not _name_pictures([*zip(*words, strict=True)], pictures):
+            del data, words  # frees their memory
+            return table_source(table, path.name, odd, label, options)
+    if schema:
+        return _from_content(data, path.name, label, options)
+    rows, dialect = guess_rows(data, path.name, odd, label, is_private=options.is_private)
     cells = {cell.rpartition("/")[2] for row in rows[:NAMED_WITHIN] for cell in row}
     if tree and any(name.rpartition("/")[2] in cells for name in tree.names):  # only then are other files opened
         pictures = tree.pictures
-    refused = DataError(f"{path}: names pictures that are not in its folder; put the table beside them")
+    refusal: DataError = NoListedPicturesError(path)
     if not _name_pictures(rows, pictures):
+        table = guess_header(rows, dialect, label)
+        del data, rows
         try:
-            return from_number_table(rows, path.name, odd, label)
+            return table_source(table, path.name, odd, label, options)
+        except UnstableGuessError:
+            raise
         except DataError as error:
-            refused = DataError(f"{error}{about_sheets(path.name, odd)}")
-    if tree and pictures and (items := label_by_table(rows, tree.pictures, path.name, odd, label)):
-        return source_of(tree, items, odd, path, UNNAMED)
-    raise refused
+            refusal = DataError(f"{error}{about_sheets(path.name, odd)}")
+    if tree and pictures and table_name in tree.sizes:
+        with contextlib.suppress(NoListedPicturesError):
+            return from_pictures(tree, path, label, options, table_name)
+    raise refusal
+
+
+def _from_content(data: bytes, name: str, label: str, options: ReadOptions) -> Source:
+    odd = Oddities()
+    if options.schema:
+        table = read_table(data, name, odd, options.schema, is_private=options.is_private)
+    else:
+        table = guess_header(*guess_rows(data, name, odd, label, is_private=options.is_private), label)
+    return table_source(table, name, odd, label, options)
 
 
 def _name_pictures(rows: Sequence[Sequence[str]], pictures: list[str]) -> bool:
@@ -134,7 +180,7 @@ def _name_pictures(rows: Sequence[Sequence[str]], pictures: list[str]) -> bool:
     return any(is_picture(cell) for row in rows[:NAMED_WITHIN] for cell in row) or names_pictures(rows, pictures)
 
 
-def _of_arrays(tree: Tree, path: Path, label: str) -> Source:
+def _of_arrays(tree: Tree, path: Path, label: str, options: ReadOptions) -> Source:
     """What a folder or an archive without pictures may hold."""
     bases = {name: PurePosixPath(name).name.lower() for name in tree.names}
     idx = [name for name, base in bases.items() if base.removesuffix(".gz").endswith(IDX_FILE)]
@@ -145,7 +191,7 @@ def _of_arrays(tree: Tree, path: Path, label: str) -> Source:
     if CIFAR100_FILES <= {*bases.values()}:
         return from_cifar(tree, [name for name, base in bases.items() if base in CIFAR100_FILES])
     if isinstance(tree, FolderTree) and (files := parquet_files(tree)):
-        return from_parquet(files, label)
+        return from_parquet(files, label, options)
     single = [name for name in tree.names if name.lower().endswith((".npz", *SUFFIXES[:2], *SPREADSHEETS))]
     single = single or tables_by_content(tree)
     missed = {why: names for why, names in tree.survey().left_out.items() if why in MISSED}
@@ -155,8 +201,7 @@ def _of_arrays(tree: Tree, path: Path, label: str) -> Source:
     if len(single) == 1 and single[0].lower().endswith(".npz"):
         return from_npz(tree.read(single[0]), single[0])
     if len(single) == 1:
-        odd = Oddities()
-        return from_number_table(read_rows(tree.read(single[0]), single[0], odd, label), single[0], odd, label)
+        return _from_content(tree.read(single[0]), single[0], label, options)
     if single and not any(name.lower().endswith(".npz") for name in single):
         first = "" if path.is_dir() else "unpack it, and "
         raise DataError(

@@ -15,11 +15,13 @@ from urllib.parse import unquote
 import numpy as np
 
 from gossip.data.sources.arrays import IMAGE_WORDS
-from gossip.data.sources.from_table import LABEL_WORDS, PART_WORDS, UNLABELLED, label_column, labels_of, plain, tidy
-from gossip.data.sources.numbers import as_text, from_columns
+from gossip.data.sources.column import Cells, as_text
+from gossip.data.sources.labels import LABEL_WORDS, PART_WORDS, UNLABELLED, label_column, labels_of, plain, tidy
+from gossip.data.sources.numbers import table_source
 from gossip.data.sources.parts import part_of
-from gossip.data.sources.quick_table import Cells
+from gossip.data.sources.schema import INFER, Dialect, ReadOptions
 from gossip.data.sources.source import Item, Oddities, Pictures, Source
+from gossip.data.sources.table import Table
 from gossip.errors import DataError, MissingExtraError
 from gossip.platforms.shell import install_extra
 from gossip.util.text import normalised, parse_json
@@ -28,7 +30,7 @@ NO_VALUE = "__HIVE_DEFAULT_PARTITION__"  # in a partition's folder, for rows who
 UNNAMED_INDEX = re.compile(r"__(index_level_\d+|null_dask_index)__")
 
 
-def from_parquet(files: Mapping[str, Path], wanted: str = "") -> Source:
+def from_parquet(files: Mapping[str, Path], wanted: str = "", options: ReadOptions = INFER) -> Source:
     """A source of the rows of all files together. Raises DataError, MissingExtraError.
 
     files: by their names in the data set, which may say "train". wanted: the label's column; "" to find it.
@@ -40,7 +42,7 @@ def from_parquet(files: Mapping[str, Path], wanted: str = "") -> Source:
             schema = _schema(name, path)
             pictures = _picture_column(schema, wanted)
             if not pictures:
-                return _from_numbers(files, odd, wanted)
+                return _from_numbers(files, odd, wanted, options)
             label = _label_column(schema, name, wanted, odd)
             if label is None:
                 odd.add("files without a column of labels, left out", name)
@@ -194,7 +196,7 @@ def _word(value: Any, names: list[str]) -> str:
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
 
 
-def _from_numbers(files: Mapping[str, Path], odd: Oddities, wanted: str) -> Source:
+def _from_numbers(files: Mapping[str, Path], odd: Oddities, wanted: str, options: ReadOptions) -> Source:
     """Tables without pictures. pandas' index tells in which order the rows were collected, so it is no feature."""
     called, path = next(iter(files.items()))
     schema = _schema(called, path)
@@ -203,9 +205,10 @@ def _from_numbers(files: Mapping[str, Path], odd: Oddities, wanted: str) -> Sour
         head
         for head in _index_columns(schema)
         if plain(head) not in PART_WORDS and (label is None or head != schema.names[label])
+        if head != options.group and not (options.schema and head in options.schema.columns)
     ]
     odd.add(f"columns of {called} that are pandas' index, left out (reset_index() makes them features)", *index)
-    return from_columns(*_table(files, index), called, odd, wanted)
+    return table_source(Table(*_table(files, index), Dialect(format="parquet")), called, odd, wanted, options)
 
 
 def _table(files: Mapping[str, Path], without: Collection[str] = ()) -> tuple[list[str], list[Cells]]:
@@ -263,6 +266,8 @@ def _columns(column: Any, names: list[str]) -> list[Cells]:
         if len(lengths) == 1 and (lengths[0] or 0) > 1 and (types.is_floating(inner) or types.is_integer(inner)):
             values = compute.list_flatten(column).to_numpy().astype(np.float64)
             return [*values.reshape(-1, lengths[0]).T]
+        if max(length or 0 for length in (0, *lengths)) > 1:  # one odd length must not empty the column
+            return [[str(value or "") for value in _values(column)]]
     if (types.is_floating(kind) or types.is_integer(kind)) and not names:
         numbers = column.to_numpy().astype(np.float64)
         numbers[np.isinf(numbers)] = np.nan

@@ -43,8 +43,9 @@ from gossip.data.recipes import Dtype, Format, Recipe, RecipeFile
 from gossip.data.sources.account import ACCOUNT, UNREADABLE
 from gossip.data.sources.copies import COMPARED_MOST, Lookalikes, in_bursts, look_the_same
 from gossip.data.sources.equal_rows import held_out_by_content
+from gossip.data.sources.groups import held_out_by_group
 from gossip.data.sources.picture_files import by_signature
-from gossip.data.sources.source import HELD_OUT_FROM, Photos, Reader, Source
+from gossip.data.sources.source import HELD_OUT_FROM, Photos, Reader, Source, in_order
 from gossip.errors import DataError, cause
 from gossip.platforms.limits import available_cores
 from gossip.util.atomic_files import write_atomically
@@ -143,7 +144,16 @@ def plan(source: Source, options: ImageOptions, classes: Sequence[str] = ()) -> 
         raise DataError("only one sample: it cannot be trained on and test the model; bring more" if classes else few)
     size = max(1, min(CHUNK_BYTES // sample_bytes(shape, dtype), -(-len(parts["train"]) // CHUNKS)))
     lots = [(part, parts[part][first : first + size]) for part in PARTS for first in range(0, len(parts[part]), size)]
-    return Plan(source, options, shape, tuple(classes) or source.classes, lots, dtype)
+    return Plan(source, options, shape, tuple(classes) or _classes(source), lots, dtype)
+
+
+def _classes(source: Source) -> tuple[str, ...]:
+    """Return the classes that occur, and those that a table's schema declares. Raises DataError for fewer than two."""
+    if not (source.schema and source.columns):
+        return source.classes
+    if len(source.schema.classes) < 2:
+        raise DataError(f"the only class is {source.classes[0]}; expected two classes at least")
+    return in_order(source.schema.classes)
 
 
 def prepare(planned: Plan, folder: Path, name: str, report: Report = lambda done, total: None) -> Recipe:
@@ -232,6 +242,8 @@ def _held_out(source: Source, options: ImageOptions) -> set[int]:
     """The items to test with, where the source does not say: the same share of each class, by chance."""
     count = len(source.items)
     share = options.held_out or min(HELD_OUT if count < MANY else HELD_OUT_OF_MANY, HELD_OUT_MAX / count)
+    if any(item.group for item in source.items):
+        return held_out_by_group(source.items, share, options.seed)
     by_class = source.by_class(np.random.RandomState([options.seed, 1]).permutation(count).tolist())
     few = [f"{label} ({len(numbers)})" for label, numbers in by_class.items() if len(numbers) < HELD_OUT_FROM]
     source.odd.add("classes with hardly any samples, of which none is held out", *few)
@@ -246,6 +258,8 @@ def _held_out_of_member(source: Source, dtype: Dtype) -> set[int]:
     features the content decides where it can, so copies are on one side, at other members too. Swarms of earlier
     versions have no such features, so their members keep their split.
     """
+    if any(item.group for item in source.items):
+        return held_out_by_group(source.items, HELD_OUT, None)
     is_table = dtype == "float32" and not source.photos
     if is_table and (by_content := held_out_by_content(source, HELD_OUT, HELD_OUT_FROM)):
         return by_content
@@ -445,6 +459,7 @@ class _Statistics:
             mean=tuple(min(max(0.0, round(value, 4)), 1.0) for value in mean),
             std=tuple(min(max(0.01, round(value, 4)), 1.0) for value in spread),
             columns=self._planned.source.columns,
+            formats=self._planned.source.formats or msgspec.UNSET,
             chunks=tuple(chunks),
         )
 

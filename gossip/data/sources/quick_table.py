@@ -10,24 +10,25 @@ is nearly as fast, but needs 1.5 times the memory, and is an optional package of
 from __future__ import annotations
 
 import csv
-from collections.abc import Sequence
 from functools import cache
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip.data.sources.column import Cells
+from gossip.data.sources.dialects import ARFF, SNIFFED_ROWS, separator_of
 from gossip.data.sources.numerals import MISSING
-from gossip.data.sources.text_table import ARFF, AROUND, SNIFFED_ROWS, are_names, separator_of
+from gossip.data.sources.schema import Dialect, Schema
+from gossip.data.sources.table import Table, unique_titles
+from gossip.data.sources.text_table import AROUND, are_names
 from gossip.util.text import normalised
 
 BYTES_LEAST = 4 << 20
 HEAD_BYTES = 1 << 20  # of the file, from which its form is told
 
-Cells = Sequence[str] | NDArray[np.float64]  # of a column: as text, or as the numbers that they are
 
-
-def read_columns(data: bytes) -> tuple[list[str], list[Cells]] | None:
-    """(the columns' names, "" where there are none; their cells); None where the table is an unusual one.
+def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
+    """Read a regular CSV file. Returns None for an unusual one, or where the result might contradict the schema.
 
     A number may differ in its 16th digit from what float() reads.
     """
@@ -61,6 +62,9 @@ def read_columns(data: bytes) -> tuple[list[str], list[Cells]] | None:
         return None
     is_clear = (known & kernels.HAS_UNCLEAR_COMMA == 0) | (known & kernels.HAS_COMMA != 0)
     is_text = (known & kernels.HAS_TEXT != 0) | (known & kernels.HAS_NUMBERS == 0) | ~is_clear
+    if schema:
+        fields = [schema.columns.get(title) for title in unique_titles(names if is_headed else [""] * len(names))]
+        is_text |= [not field or (field.type, field.decimal) != ("number", chr(mark)) for field in fields]
     if is_text.all():  # perhaps there is a second heading
         return None
     places = np.empty((rows, int(is_text.sum()), 2), np.int64)
@@ -74,7 +78,12 @@ def read_columns(data: bytes) -> tuple[list[str], list[Cells]] | None:
         return None
     while not names[-1] and not known[-1] and not any(columns[-1]):  # a separator at each line's end
         names, columns, known = names[:-1], columns[:-1], known[:-1]
-    return (names if is_headed else [""] * len(names)), columns
+    has_line_breaks = any("\n" in "".join(cells) for cells in columns if isinstance(cells, list))
+    dialect = Dialect(delimiter=separator, header=is_headed, multiline=has_line_breaks)
+    table = Table(names if is_headed else [""] * len(names), columns, dialect, "," if has_commas else ".")
+    if schema and (dialect != schema.dialect or list(schema.columns) != unique_titles(table.heads)):
+        return None
+    return table
 
 
 def _texts(letters: NDArray[np.uint8], places: NDArray[np.int64]) -> list[str]:
@@ -85,4 +94,4 @@ def _texts(letters: NDArray[np.uint8], places: NDArray[np.int64]) -> list[str]:
         text = normalised("NFC", cell.decode()).strip("\r")
         return (text[1:-1].replace('""', '"') if text[:1] == '"' else text).strip(AROUND)
 
-    return [text_of(letters[begin:end].tobytes()) for begin, end in places.tolist()]
+    return [text_of(letters[begin:end].tobytes()) for begin, end in zip(*places.T.tolist(), strict=True)]

@@ -14,22 +14,26 @@ from numpy.typing import NDArray
 from gossip.data.chunks import Inputs
 from gossip.data.images import Fit, Shape, picture_shape, read_image, resize_pixels
 from gossip.data.recipes import Dtype
-from gossip.data.sources.account import NAMES_KEPT, ROUTINE, Account, LeftOut, as_kind, line_of
+from gossip.data.sources.account import NAMES_KEPT, ROUTINE, Account, LeftOut, as_kind, line_of, some
 from gossip.data.sources.scaling import as_levels
+from gossip.data.sources.schema import Field, Schema
 from gossip.errors import DataError
+from gossip.util.number_format import NumberFormat
 
 HELD_OUT_FROM = 5  # a class with fewer items is trained on whole
+CELL_CHARS_SHOWN = 40
 DIGITS_MAX = 100  # of a number in a label; Python reads 4,300 at most
 
 ROWS_IN_BYTES_MAX, KEPT_APART_MIN = 128, 2 / 3  # see `Source.as_published`
 
 
 class Item(NamedTuple):
-    """One labelled sample. is_held_out: whether the source keeps it for testing; None where it does not say."""
+    """One labelled sample."""
 
     name: str
     label: str
-    is_held_out: bool | None = None
+    is_held_out: bool | None = None  # whether the data reserve it for testing; None if they do not say
+    group: str = ""  # the patient or object that it belongs to, if any
 
 
 class Oddities:
@@ -40,9 +44,11 @@ class Oddities:
 
     def __init__(self) -> None:
         self.found, self.classes_from = 0, ""
+        self.table_schema: Schema | None = None  # of the table that gave the pictures their classes
         self.left_out: dict[str, list[str]] = {}
         self._names: dict[str, list[str]] = {}
         self._of_features: set[str] = set()
+        self._row_counts: dict[str, int] = {}  # for kinds that are reported with their share of the rows
 
     def add(self, kind: str, *names: str) -> None:
         """kind: words that go before a count, such as "pictures that cannot be read"."""
@@ -76,6 +82,17 @@ class Oddities:
         self._of_features.add(kind)
         self.add(kind, *names)
 
+    def add_share(self, kind: str, names: Sequence[str], rows: int) -> None:
+        """Report one name for each affected row, with their share of `rows`. Replaces a report of the same kind."""
+        if names:
+            self._names[kind] = list(names)
+            self._row_counts[kind] = rows
+
+    def add_loss(self, kind: str, cells: Sequence[str], rows: int) -> None:
+        """Call `add_share` for cells that lose information while a table's own columns decide its features."""
+        self._of_features.add(kind)
+        self.add_share(kind, cells, rows)
+
     def forget_features(self) -> None:
         """Remove what `add_of_features` has added."""
         self._names = {kind: names for kind, names in self._names.items() if kind not in self._of_features}
@@ -87,6 +104,8 @@ class Oddities:
 
     def extend(self, other: Oddities) -> None:
         self._of_features |= other._of_features
+        self.table_schema = self.table_schema or other.table_schema
+        self._row_counts |= other._row_counts
         self.classes_from = self.classes_from or other.classes_from
         for reason, names in other.left_out.items():
             self.left_out.setdefault(reason, []).extend(names)
@@ -95,7 +114,17 @@ class Oddities:
 
     def lines(self) -> list[str]:
         """A line for each kind: how many, and the first few names, each once."""
-        return [line_of(kind, len(names), names) for kind, names in self._names.items()]
+        return [self._line(kind, names) for kind, names in self._names.items()]
+
+    def _line(self, kind: str, names: Sequence[str]) -> str:
+        if kind.startswith("columns"):
+            return f"{kind}: {len(names):,} ({some(names, NAMES_KEPT)})"
+        if kind not in self._row_counts:
+            return line_of(kind, len(names), names)
+        percent = 100 * len(names) / self._row_counts[kind]
+        share = f"{percent:.0f}" if percent >= 9.95 else f"{percent:.2g}"
+        examples = [name[:CELL_CHARS_SHOWN] for name in dict.fromkeys(names)]
+        return f"{line_of(kind, len(names), examples)}, {share} % of the rows"
 
     def counts(self) -> dict[str, int]:
         return {kind: len(names) for kind, names in self._names.items()}
@@ -144,11 +173,20 @@ class Source:
     cells: Callable[[], Mapping[str, Sequence[str]]] | None = None
     dtype: Dtype = "uint8"
     photos: Photos | None = None
+    schema: Schema | None = None  # how the data were read; None for formats that no schema describes
+    formats: tuple[NumberFormat, ...] = ()  # of the columns that are not plain numbers
 
     @property
     def classes(self) -> tuple[str, ...]:
         """The labels that occur, in the order in which people count: 2 before 10."""
         return in_order({item.label for item in self.items})
+
+    @property
+    def fields(self) -> Mapping[str, Field]:
+        """How each of `cells` is read. An array's columns have no schema, and are plain numbers."""
+        if self.schema:
+            return self.schema.columns
+        return {name: Field(type="number") for name, _, _ in self.columns}
 
     def sampled(self, count: int) -> range:
         """The numbers of about so many items, evenly spread."""

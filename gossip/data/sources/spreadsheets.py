@@ -22,8 +22,12 @@ CELLS_ALWAYS_READ, CELLS_PER_BYTE = 2_000_000, 10
 NOT_READ = "sheets of {} that are not read"
 
 
-def rows_of_spreadsheet(data: bytes, name: str, odd: Oddities, column: str = "") -> Iterator[Sequence[str]]:
-    """The rows of the largest visible sheet, as text. Raises DataError, also where the package is missing.
+def rows_of_spreadsheet(
+    data: bytes, name: str, odd: Oddities, column: str = "", sheet_name: str = ""
+) -> tuple[str, Iterator[Sequence[str]]]:
+    """Return the name and rows of `sheet_name`, or of the largest visible sheet.
+
+    Raises DataError, also where the package is missing.
 
     column: a heading; sheets that have it come first. A hidden sheet is read only where all visible ones are empty.
     """
@@ -40,6 +44,10 @@ def rows_of_spreadsheet(data: bytes, name: str, odd: Oddities, column: str = "")
         book = CalamineWorkbook.from_filelike(io.BytesIO(data))
         hidden = [sheet.name for sheet in book.sheets_metadata if sheet.visible != SheetVisibleEnum.Visible]
         visible = [sheet for sheet in book.sheet_names if sheet not in hidden]
+        if sheet_name and sheet_name not in book.sheet_names:
+            raise DataError(f"{name}: the schema names the sheet {sheet_name!r}; it has {', '.join(book.sheet_names)}")
+        if sheet_name:
+            visible, hidden = [sheet_name], []
         filled = _filled(book, visible, size) or _filled(book, hidden, size)
     except (CalamineError, ValueError, OSError) as error:
         raise DataError(f"{name}: cannot be read as a spreadsheet ({error}); save it as CSV") from error
@@ -51,7 +59,7 @@ def rows_of_spreadsheet(data: bytes, name: str, odd: Oddities, column: str = "")
     others = [sheet for sheet in filled if sheet != chosen]
     odd.add(f"{NOT_READ.format(name)}, because {chosen!r} {why}", *others)
     odd.add(f"hidden {NOT_READ.format(name)}", *(sheet for sheet in hidden if sheet not in filled))
-    return ([_text(cell) for cell in row] for row in filled[chosen])
+    return chosen, ([_text(cell) for cell in row] for row in filled[chosen])
 
 
 def about_sheets(name: str, odd: Oddities) -> str:

@@ -6,53 +6,150 @@ import csv
 import heapq
 import io
 import re
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain, islice
 
-from gossip.data.sources.json_table import refuse_blanks, rows_from_json
+from msgspec.structs import replace
+
+from gossip.data.sources.dialects import (
+    SNIFFED_ROWS,
+    decode_table,
+    guess_dialect,
+    guess_encoding,
+    separator_of,
+    split_rows,
+)
+from gossip.data.sources.json_table import refuse_blanks, rows_from_json, rows_from_records
+from gossip.data.sources.labels import plain
 from gossip.data.sources.numerals import is_number
+from gossip.data.sources.schema import MIXED_ENCODING, Dialect, Schema
 from gossip.data.sources.source import Oddities
-from gossip.data.sources.spreadsheets import BEGINNINGS, rows_of_spreadsheet
+from gossip.data.sources.spreadsheets import BEGINNINGS, HEADED_WITHIN, rows_of_spreadsheet
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
+from gossip.data.sources.stability import UnstableGuessError, refuse_unstable
+from gossip.data.sources.table import Table, unique_titles
 from gossip.data.sources.trees import read_at_most, unpacker_of
 from gossip.data.zips import DAMAGE
 from gossip.errors import DataError, cause
-from gossip.util.text import decode, normalised
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".jsonl", ".ndjson", ".json", *SPREADSHEETS)
-SEPARATORS = "\t;|,"  # a comma last: with another separator, it may be part of a number
-SNIFFED_ROWS = 200
-ALIGNED = re.compile(r"(?=(?s:.*)\S[ \t]{2,}\S)[\d\s.e+-]+", re.IGNORECASE)  # numbers in columns, with spaces between
-REGULAR = 0.9  # of the lines, where only spaces separate cells
-OLD_ENCODING = "cp1252"  # Excel's on Windows in Western Europe and America; every byte but five means something in it
-
+MALFORMED = "malformed lines of {}, such as with an unclosed quote, left out"
 AROUND = " \t\u00a0\ufeff"  # cells
 COUNTED_LEAST = 8  # columns that are called 0, 1, 2 ...: fewer may be the first row of numbers
 KNOWN_MAX = 50_000  # different cells that are kept once
 OVERLONG = 1_000  # times the cells of any other row: all would be filled up to it, and each column takes time
 UNPACKED_MAX = 1 << 30  # bytes of a compressed table
 RECURRING = 0.8  # of a first row's cells occur again in their columns, where it is a row like the others
-COMMENTS = re.compile(r"(?:[|#%].*\n|[ \t]*\n)+")  # above a table; C4.5's begin with |, as in UCI's adult.test
-ARFF = re.compile(r"(?:%.*\n|[ \t]*\n)*@relation\b", re.IGNORECASE)  # of Weka and OpenML
-ATTRIBUTE = re.compile(r"""^[ \t]*@attribute[ \t]+(?:'(.*?)'|"(.*?)"|(\S+))""", re.IGNORECASE | re.MULTILINE)
 
 Rows = list[list[str]]
 
 
-def read_rows(data: bytes, name: str, odd: Oddities, column: str = "") -> Rows:
-    """The table's rows, all of one length, cells without spaces around them. Raises DataError.
+def read_table(data: bytes, name: str, odd: Oddities, schema: Schema, *, is_private: bool = False) -> Table:
+    """Read a file by a schema's dialect. A malformed row is reported and left out, and affects no other row.
 
-    Rows without content are left out; a line that names the columns is the caller's to find. column: one that
-    the table should have, by which a spreadsheet's sheet is chosen.
+    Raises:
+        DataError: If the file is not in the dialect's format, or if private data may have line breaks in cells.
+    """
+    dialect = schema.dialect
+    if is_private and dialect.multiline:
+        raise DataError(
+            f"{name}: with multiline = true, one stray quote could change other rows, which --epsilon rules out; "
+            "remove the line breaks from the cells, or save the table as Parquet, JSON Lines or a spreadsheet"
+        )
+    data = unpacked(data, name)
+    titles = list(schema.columns)
+    malformed: list[str] = []
+    records: Iterable[Sequence[str]]
+    if dialect.format == "spreadsheet":
+        records = rows_of_spreadsheet(data, name, odd, schema.column_with("label"), dialect.sheet)[1]
+    elif dialect.format == "json":
+        records = rows_from_json(decode_table(data, dialect.encoding), name)
+    elif dialect.format == "jsonl":
+        records = chain([titles], rows_from_records(decode_table(data, dialect.encoding), titles, malformed))
+    else:
+        records = split_rows(decode_table(data, dialect.encoding), dialect, malformed)
+    rows = _stripped(records, name)
+    if dialect.header and rows:
+        top = _header_index(rows, schema)
+        titles = rows[top][1:] if dialect.delimiter == " " and rows[top][0] == "#" else rows[top]
+        titles += [""] * sum(f"column {n + 1}" in schema.columns for n in range(len(titles), len(schema.columns)))
+        rows = rows[top + 1 :]
+    width = len(titles)
+    row_count = len(rows) + len(malformed)
+    odd.add_share(MALFORMED.format(name), malformed, row_count)
+    too_long = [", ".join(row) for row in rows if _filled(row) > width]
+    odd.add_share(f"rows of {name} with more than {width} cells, left out", too_long, row_count)
+    body = (_with_width(row, width) for row in rows if _filled(row) <= width)
+    return Table(titles, list(zip(*body, strict=True)) or [()] * width, dialect)
+
+
+def _header_index(rows: Rows, schema: Schema) -> int:
+    """Find the first row that names the most of the schema's used columns. Titles and comments may precede it."""
+    used = [title for title, field in schema.columns.items() if field.role != "ignore"]
+    wanted = {plain(title).rstrip("0123456789") for title in used}  # "bp" stands for "bp 1"
+    matches = [
+        len(wanted & {plain(title).rstrip("0123456789") for title in unique_titles(row)}) for row in rows[:SNIFFED_ROWS]
+    ]
+    return matches.index(max(matches))
+
+
+def guess_header(rows: Rows, dialect: Dialect = Dialect(), label: str = "") -> Table:  # noqa: B008 - immutable
+    """Separate the header, if there is one, from the rows. Titles above it are dropped.
+
+    A row with the title `label` is the header even if it has numbers, such as years.
+    """
+    width = len(rows[0])
+    heads = [""] * width
+    for index, row in enumerate(rows[:HEADED_WITHIN]):
+        if sum(map(bool, row)) > max(1, width // 2):
+            if (label and not is_number(label) and label in row) or are_names(
+                row, rows[index + 1 : index + SNIFFED_ROWS]
+            ):
+                heads = row
+            rows = rows[index + 1 :] if any(heads) else rows[index:]
+            break
+    return Table(heads, list(zip(*rows, strict=True)), replace(dialect, header=any(heads)))
+
+
+def read_rows(data: bytes, name: str, odd: Oddities, column: str = "") -> Rows:
+    """Return only the rows of `guess_rows`."""
+    return guess_rows(data, name, odd, column)[0]
+
+
+def guess_rows(
+    data: bytes, name: str, odd: Oddities, column: str = "", *, is_private: bool = False
+) -> tuple[Rows, Dialect]:
+    """Read a file whose dialect is unknown.
+
+    Args:
+        data: The file's content, which may be compressed.
+        name: Its name.
+        odd: Receives what is left out or guessed.
+        column: A title by which to choose among a spreadsheet's sheets.
+        is_private: Whether to refuse a dialect or a number of columns that one row decides.
+
+    Returns:
+        The rows that are not empty, with the header, all of one length and with stripped cells; and the dialect.
+
+    Raises:
+        DataError: If the file is not a table.
     """
     data = unpacked(data, name)
-    is_spreadsheet, known = data[:4] in BEGINNINGS, _Cells()
-    try:
-        found = rows_of_spreadsheet(data, name, odd, column) if is_spreadsheet else _from_text(data, name, odd)
-        rows = [cells for row in found if any(cells := known.of(row))]
-    except csv.Error as error:
-        raise DataError(f"{name}: cannot be read as a table ({error})") from error
+    malformed: list[str] = []
+    records: Iterable[Sequence[str]]
+    if data[:4] in BEGINNINGS:
+        sheet, records = rows_of_spreadsheet(data, name, odd, column)
+        dialect = Dialect(format="spreadsheet", sheet=sheet)
+    else:
+        dialect, records = _guess_text(data, name, malformed, is_private)
+    if dialect.encoding == MIXED_ENCODING:
+        odd.add("not saved as UTF-8, so accents were guessed: if they look wrong, save it as UTF-8", name)
+    rows = _stripped(records, name)
+    odd.add_share(MALFORMED.format(name), malformed, len(rows) + len(malformed))
+    if is_private and len(rows) > 2:
+        longest, second = heapq.nlargest(2, range(len(rows)), key=lambda index: len(rows[index]))
+        if longest and _filled(rows[longest]) > len(rows[second]):
+            raise UnstableGuessError(f"{name}: line {longest + 1}", "the number of columns")
     widths = [_filled(row) for row in rows]
     width = max(widths, default=0)  # without the empty columns that a separator at each line's end makes
     if not width:
@@ -63,7 +160,42 @@ def read_rows(data: bytes, name: str, odd: Oddities, column: str = "") -> Rows:
             f"{name}: row {widths.index(width) + 1} has {width:,} cells, the others {usual:,} at most; expected the "
             "same columns in all rows"
         )
-    return [row if len(row) == width else row[:width] + [""] * (width - len(row)) for row in rows]
+    return [_with_width(row, width) for row in rows], dialect
+
+
+def _guess_text(
+    data: bytes, name: str, malformed: list[str], is_private: bool
+) -> tuple[Dialect, Iterable[Sequence[str]]]:
+    encoding = guess_encoding(data)
+    text = decode_table(data, encoding)
+    if name.lower().endswith((".jsonl", ".ndjson", ".json")) or text.lstrip()[:1] in ("{", "["):
+        has_records = re.match(r"\s*\{.*\}\s*\n\s*\{", text)
+        return Dialect(format="jsonl" if has_records else "json", encoding=encoding), rows_from_json(text, name)
+    try:
+        dialect, text = guess_dialect(text)
+    except csv.Error as error:
+        raise DataError(f"{name}: cannot be read as a table ({error})") from error
+    if is_private and dialect.format == "csv":
+        first, *lines = text.split("\n", SNIFFED_ROWS)[:SNIFFED_ROWS]
+        refuse_unstable(
+            lambda indices: {"the delimiter": separator_of("\n".join([first, *(lines[index] for index in indices)]))},
+            len(lines),
+            lambda index: f"{name}: line {index + 2}",
+        )
+    return replace(dialect, encoding=encoding), split_rows(text, dialect, malformed)
+
+
+def _stripped(records: Iterable[Sequence[str]], name: str) -> Rows:
+    """Strip each cell, and drop empty rows. Raises DataError."""
+    interned = _Cells()
+    try:
+        return list(filter(any, map(interned.of, records)))
+    except csv.Error as error:
+        raise DataError(f"{name}: cannot be read as a table ({error})") from error
+
+
+def _with_width(row: list[str], width: int) -> list[str]:
+    return row if len(row) == width else row[:width] + [""] * (width - len(row))
 
 
 def unpacked(data: bytes, name: str) -> bytes:
@@ -83,7 +215,8 @@ def unpacked(data: bytes, name: str) -> bytes:
 def first_rows(text: str) -> list[Sequence[str]]:
     """The first rows that are not empty, with as many cells as each has; [] where the text cannot be read so."""
     try:
-        return [*islice((row for row in _from_csv(text) if any(row)), SNIFFED_ROWS)]
+        dialect, text = guess_dialect(text)
+        return list(islice(filter(any, split_rows(text, dialect, [])), SNIFFED_ROWS))
     except csv.Error:
         return []
 
@@ -107,75 +240,12 @@ def are_names(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
     return not any(row[place] in other[place : place + 1] for other in below for place in words)
 
 
-def _from_text(data: bytes, name: str, odd: Oddities) -> Iterable[Sequence[str]]:
-    try:
-        text = decode(data)
-    except ValueError:
-        text = data.decode(OLD_ENCODING, "replace").replace("\r\n", "\n").replace("\r", "\n")
-        odd.add("not saved as UTF-8, so accents were guessed: if they look wrong, save it as UTF-8", name)
-    text = normalised("NFC", text.replace("\0", ""))
-    if name.lower().endswith((".jsonl", ".ndjson", ".json")) or text.lstrip()[:1] in ("{", "["):
-        return rows_from_json(text, name)
-    return _from_csv(text)
-
-
 def _filled(row: Sequence[str]) -> int:
     """The row's length without the empty cells at its end."""
     length = len(row)
     while length and not row[length - 1]:
         length -= 1
     return length
-
-
-def _from_csv(text: str) -> Iterable[Sequence[str]]:
-    """The rows, read while they are asked for. Raises csv.Error then."""
-    if ARFF.match(text):
-        return _from_arff(text)
-    text = _without_comments(text)
-    first, _, rest = text.partition("\n")
-    if first.lower().startswith("sep=") and len(first.strip()) == 5:  # a line for Excel alone
-        separator, text = first.strip()[4], rest
-    else:
-        separator = separator_of(text)
-    if not separator:
-        return _by_spaces(text)
-    return csv.reader(_lines(text), delimiter=separator)
-
-
-def _without_comments(text: str) -> str:
-    """Without comments at its beginning. A line that may name the columns stays, as "#,name,class" and "# a b c"."""
-    found = COMMENTS.match(text)
-    comments = found[0].strip().split("\n") if found else [""]
-    if not found or not comments[0] or len(comments) > SNIFFED_ROWS or found.end() == len(text):
-        return text
-    rest, last = text[found.end() :], comments[-1]
-    first = rest.partition("\n")[0]
-    if separator := separator_of(rest):
-        width = len(next(csv.reader([first], delimiter=separator)))
-        names = last if last.count(separator) >= max(1, width // 2) else ""
-    else:
-        names = next((line for line in (last, last[1:]) if len(line.split()) == len(first.split())), "")
-    return f"{names}\n{rest}" if names else rest
-
-
-def _from_arff(text: str) -> Iterable[Sequence[str]]:
-    head, *body = re.split(r"(?im)^[ \t]*@data[ \t]*$", text, maxsplit=1)
-    rows = "".join(body)
-    if rows.lstrip().startswith("{"):
-        raise csv.Error("sparse ARFF is not read; save it as CSV")
-    lines = (line for line in _lines(rows) if not line.startswith("%"))
-    quote = '"' if rows.count('"') > rows.count("'") else "'"
-    cells = csv.reader(lines, quotechar=quote, escapechar="\\", skipinitialspace=True)
-    return chain([["".join(names) for names in ATTRIBUTE.findall(head)]], cells)
-
-
-def _lines(text: str) -> Iterator[str]:
-    """One after the other, without a copy of the whole text."""
-    begin = 0
-    while begin < len(text):
-        end = text.find("\n", begin) + 1 or len(text)
-        yield text[begin:end]
-        begin = end
 
 
 class _Cells(dict[str, str]):
@@ -189,29 +259,3 @@ class _Cells(dict[str, str]):
         if len(self) > KNOWN_MAX:  # a table of measurements, in which few are equal
             return [cell.strip(AROUND) for cell in row]
         return [*map(self.__getitem__, row)]
-
-
-def separator_of(text: str) -> str:
-    """The one by which most of the first lines have the same number of cells, two at least; "" where none does."""
-    lines = text.split("\n", SNIFFED_ROWS)[:SNIFFED_ROWS]
-    start = "\n".join(lines)
-    if ALIGNED.fullmatch(start) and len({len(line.split()) for line in lines if line.strip()}) == 1:
-        return ""
-
-    def regularity(separator: str) -> float:
-        try:
-            widths = Counter(len(row) for row in csv.reader(io.StringIO(start), delimiter=separator) if row)
-        except csv.Error:
-            return 0.0
-        (width, count), *_ = widths.most_common(1) or [(1, 0)]
-        return count / widths.total() if width > 1 else 0.0
-
-    found = {separator: regularity(separator) for separator in SEPARATORS}
-    return max(found, key=found.__getitem__) if any(found.values()) else ""
-
-
-def _by_spaces(text: str) -> Rows:
-    """Lines such as "images/1.jpg 0", if nearly all have the same number of words; else a table of one column."""
-    rows = [line.split() for line in text.split("\n") if line.strip()]
-    widths = Counter(map(len, rows)).most_common(1)
-    return rows if widths and widths[0][1] >= REGULAR * len(rows) else [[line.strip(' "')] for line in text.split("\n")]

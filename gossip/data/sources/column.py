@@ -1,0 +1,120 @@
+"""Reads one column of a table as numbers, dates or words, as its `Field` in the schema says."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from functools import cached_property
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+
+from gossip.data.sources.dates import DateColumn, Dates
+from gossip.data.sources.numerals import MISSING, guess_decimal_mark, parse_numbers, parse_plain_floats
+from gossip.data.sources.schema import Field
+from gossip.util.number_format import DecimalMark
+
+Cells = Sequence[str] | NDArray[np.float64]  # a column as text, or already parsed with NaN for missing numbers
+
+
+def as_text(cells: Cells) -> Sequence[str]:
+    """Return the cells as a CSV file would have them."""
+    if not isinstance(cells, np.ndarray):
+        return cells
+    numbers, indices = np.unique(cells, return_inverse=True)
+    texts = np.array(["" if number != number else f"{number:.15g}" for number in numbers.tolist()], object)
+    return list(texts[indices])
+
+
+def select_rows(cells: Cells, rows: NDArray[np.intp]) -> Cells:
+    """Return the cells at these ascending indices, without a copy if they are all."""
+    if len(rows) == len(cells):
+        return cells
+    return cells[rows] if isinstance(cells, np.ndarray) else list(map(cells.__getitem__, rows.tolist()))
+
+
+def plain_word(cell: str) -> str:
+    """Return the form in which categories are compared, or "" for a missing value."""
+    word = " ".join(cell.casefold().split()).rstrip(".")
+    return "" if word in MISSING else word
+
+
+class TableColumn:
+    """A column's cells. Parsing is cached, because schema inference and reading need the same results."""
+
+    def __init__(self, cells: Cells) -> None:
+        self.cells = cells
+        self._numbers: dict[tuple[DecimalMark, str, bool], NDArray[np.float64]] = {}
+
+    @cached_property
+    def text(self) -> Sequence[str]:
+        """The cells as strings."""
+        return as_text(self.cells)
+
+    @cached_property
+    def counts(self) -> Counter[str]:
+        """The number of rows for each distinct cell, except those that mean a missing value."""
+        counts = Counter(self.text)
+        for cell in [cell for cell in counts if cell.strip().casefold() in MISSING]:
+            del counts[cell]
+        return counts
+
+    @cached_property
+    def plain_floats(self) -> NDArray[np.float64] | None:
+        """The numbers, if every cell is missing or a Python float."""
+        return self.cells if isinstance(self.cells, np.ndarray) else parse_plain_floats(self.cells)
+
+    @cached_property
+    def decimal_mark(self) -> DecimalMark | None:
+        """The decimal mark that this column's own cells indicate, if any."""
+        return None if isinstance(self.cells, np.ndarray) else guess_decimal_mark(self.counts)
+
+    @cached_property
+    def date_column(self) -> DateColumn:
+        """The cells split into the parts of a date."""
+        return DateColumn(self.text)
+
+    def with_rows(self, rows: NDArray[np.intp]) -> TableColumn:
+        """Return the column with only the rows at these ascending indices."""
+        return self if len(rows) == len(self.cells) else TableColumn(select_rows(self.cells, rows))
+
+    def clear_cache(self) -> None:
+        """Free the memory of all parsed results."""
+        self.__dict__ = {"cells": self.cells, "_numbers": {}}
+
+    def numbers(self, field: Field) -> NDArray[np.float64]:
+        """Return float64[n] in the field's unit, with NaN for missing and unreadable cells. Do not modify it."""
+        notation = field.decimal, field.unit, field.marks
+        if isinstance(self.cells, np.ndarray):
+            values = self.cells
+        elif field.decimal == "." and self.plain_floats is not None:
+            values = self.plain_floats
+        else:
+            if notation not in self._numbers:
+                self._numbers[notation] = parse_numbers(self.cells, *notation)
+            values = self._numbers[notation]
+        if not field.missing:
+            return values
+        codes = parse_numbers([code.replace(field.decimal, ".") for code in field.missing], ".", *notation[1:])
+        return np.where(np.isin(values, codes), np.nan, values)
+
+    def dates(self, field: Field) -> Dates:
+        """Return the dates, with NaN for missing and unreadable cells."""
+        column = DateColumn(self.words(field)) if field.missing else self.date_column
+        return column.read(field.order)
+
+    def words(self, field: Field) -> Sequence[str]:
+        """Return the text, with "" in place of the field's codes for missing values."""
+        if not field.missing:
+            return self.text
+        codes = set(map(plain_word, field.missing))
+        coded_cells = {cell for cell in self.counts if plain_word(cell) in codes}
+        return ["" if cell in coded_cells else cell for cell in self.text]
+
+
+def are_codes(cells: Sequence[str], field: Field) -> list[bool]:
+    """Return for each cell that was read as NaN whether it is one of the field's codes for missing values."""
+    is_number = np.isfinite(TableColumn(cells).numbers(replace(field, missing=())))
+    words = set(map(plain_word, field.missing))
+    return [bool(flag) or plain_word(cell) in words for cell, flag in zip(cells, is_number, strict=True)]

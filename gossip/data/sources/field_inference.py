@@ -1,0 +1,136 @@
+"""Guesses the type and notation of columns from their cells: decimal mark, unit, date order and missing values."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+
+from gossip.data.sources.column import TableColumn
+from gossip.data.sources.numerals import NUMBERS_LEAST, split_quantity
+from gossip.data.sources.schema import Field
+from gossip.data.sources.units import conversion_factor
+
+EVIDENCE_ROWS = 5  # that must show a unit, a mark or a word for missing values, since other members see these
+FEW_VALUES = 12  # up to so many distinct cells, such as "36 months" and "60 months", categories lose nothing
+MISSING_WORDS_MAX = 5
+SAMPLED_CELLS = 500
+CONVENTIONAL_CODE = re.compile(r"-[1789]|-?(9+[6-9]|88+|77+|9+\.9+)|-32768|32767|65535")
+CODES_MAX = 4  # at each end of a column's range
+GAP_OF_ANY_CODE = 3.0  # in widths of the other values' range; 1 is enough for a CONVENTIONAL_CODE
+NUMBER, CATEGORY = Field(type="number"), Field(type="category")
+
+
+def infer_fields(columns: Mapping[str, TableColumn]) -> dict[str, Field]:
+    """Guess each column's field. A number such as 4.300 gets the decimal mark that the other columns have."""
+    fields = {title: infer_field(column) for title, column in columns.items()}
+    if not any(field.decimal == "," for field in fields.values()):
+        return fields
+    numeric = [title for title, field in fields.items() if field.type == "number"]
+    if all(columns[title].decimal_mark != "." for title in numeric):
+        fields |= {title: replace(fields[title], decimal=",") for title in numeric}
+    return fields
+
+
+def infer_field(column: TableColumn) -> Field:
+    """Guess one column's type and notation. `with_missing_codes` adds numbers that stand for missing values."""
+    if column.plain_floats is not None:
+        return NUMBER if isinstance(column.cells, np.ndarray) or np.isfinite(column.plain_floats).any() else CATEGORY
+    if not any(re.search(r"\d", cell) for cell in column.counts):
+        return CATEGORY
+    filled = column.counts.total()
+    if len(column.counts) > 4 * SAMPLED_CELLS and len(column.counts) > filled / 2:
+        # Every cell of an identifier or free text would otherwise be tried in each notation.
+        cells = list(column.counts)
+        sampled_type = infer_field(TableColumn(cells[:: len(cells) // SAMPLED_CELLS])).type
+        if sampled_type == "category":
+            return CATEGORY
+    field = replace(NUMBER, decimal=column.decimal_mark or ".")
+    is_numeric = _readable(column, field) >= NUMBERS_LEAST * filled
+    if not is_numeric and column.date_column.has_dates(NUMBERS_LEAST):
+        return Field(type="date", order=column.date_column.guess_order())
+    if not is_numeric and len(column.counts) <= FEW_VALUES:
+        return CATEGORY
+    field = _with_unit_and_marks(column, field)
+    if is_numeric:
+        return field
+    unreadable = _unreadable(column, field)
+    words = [
+        cell
+        for cell, count in unreadable.most_common(MISSING_WORDS_MAX)
+        if count >= EVIDENCE_ROWS and len(cell) <= 64 and not re.search(r"\d", cell)
+    ]
+    distinct_numbers = len(column.counts) - len(unreadable)
+    if distinct_numbers <= FEW_VALUES or _readable(column, field) < 2 / 3 * (
+        filled - sum(unreadable[w] for w in words)
+    ):
+        return CATEGORY
+    return replace(field, missing=tuple(sorted(words)))
+
+
+def _readable(column: TableColumn, field: Field) -> int:
+    return int(np.isfinite(column.numbers(field)).sum())
+
+
+def _unreadable(column: TableColumn, field: Field) -> Counter[str]:
+    cells = map(column.text.__getitem__, np.flatnonzero(np.isnan(column.numbers(field))).tolist())
+    return Counter(filter(column.counts.__contains__, cells))
+
+
+def _with_unit_and_marks(column: TableColumn, field: Field) -> Field:
+    """Add the most frequent unit, and `marks`, where each makes enough further cells readable."""
+    units = Counter[str]()
+    for cell, count in _unreadable(column, field).items():
+        units[split_quantity(cell, marks=True)[-1][1]] += count
+    if units.total() < EVIDENCE_ROWS:
+        return field
+    del units[""]
+    unit = min(units, key=lambda unit: (-units[unit], unit), default="")
+    # Among 950, 1.2k and 3M, a bare number is not in thousands. `marks` reads these suffixes.
+    is_multiplier = unit != "m" and conversion_factor(unit, "") and (len(units) > 1 or _readable(column, field))
+    if units[unit] >= EVIDENCE_ROWS and not is_multiplier:
+        field = replace(field, unit=unit)
+    with_marks = replace(field, marks=True)
+    needed = _readable(column, field) + EVIDENCE_ROWS
+    return with_marks if needed <= column.counts.total() and _readable(column, with_marks) >= needed else field
+
+
+def with_missing_codes(column: TableColumn, field: Field) -> Field:
+    """Add codes such as -999 to a field of numbers: repeated values that lie far outside the range of all others."""
+    if field.type != "number":
+        return field
+    codes = _missing_codes(column.numbers(field))
+    return replace(field, missing=(*field.missing, *(f"{code:.15g}" for code in codes)))
+
+
+def _missing_codes(values: NDArray[np.float64]) -> list[float]:
+    repeats_min = min(EVIDENCE_ROWS, max(2, len(values) // 100))  # rarer outliers do not stretch the usual range
+    sample = values[:: 1 + len(values) // 20_000]  # a code that this misses is too rare to matter
+    numbers, counts = np.unique(sample[np.isfinite(sample)], return_counts=True)
+    if len(numbers) < 3:
+        return []
+    count_of = dict(zip(numbers[counts > 1].tolist(), counts[counts > 1].tolist(), strict=True))
+
+    def are_codes(candidates: list[float], nearest: float, rest: NDArray[np.float64]) -> bool:
+        if not candidates:
+            return True
+        if max(count_of.get(number, 1) for number in candidates) < repeats_min:
+            return False
+        gap = min(abs(number - nearest) for number in candidates) / (float(rest[-1]) - float(rest[0]))
+        if all(CONVENTIONAL_CODE.fullmatch(f"{number:.15g}") for number in candidates):
+            is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)  # not the year 99 after 92 and 95
+            return is_apart or (max(candidates) < 0 <= nearest and (gap > 1 or max(candidates) <= -99))
+        return len(candidates) == 1 and len(rest) > FEW_VALUES and gap > GAP_OF_ANY_CODE
+
+    codes: list[float] = []
+    for low in range(CODES_MAX + 1):
+        for high in range(min(CODES_MAX + 1, len(numbers) - low - 1)):
+            below, rest, above = np.split(numbers, [low, len(numbers) - high])
+            is_better = low + high > len(codes) and are_codes(below.tolist(), float(rest[0]), rest)
+            if is_better and are_codes(above.tolist(), float(rest[-1]), rest):
+                codes = below.tolist() + above.tolist()
+    return codes

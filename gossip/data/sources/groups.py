@@ -1,0 +1,201 @@
+"""Finds the column that identifies a patient, customer or object, and splits samples by such groups.
+
+Samples of one group resemble each other. If some are trained on and others held out, the accuracy measures how well the
+model recognises the group, and not how it will do on new ones.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from gossip.data.sources.column import TableColumn, plain_word
+from gossip.data.sources.schema import NO_GROUP, ReadOptions
+from gossip.data.sources.source import Item, Oddities
+from gossip.data.sources.table import title_words
+from gossip.errors import DataError
+
+ID_WORDS = {"id", "no", "nr", "nbr", "num", "number", "nummer", "key", "code", "uid", "uuid", "identifier", "name"}
+# Titles of columns that name an individual, alone or with one of the ID_WORDS.
+INDIVIDUALS = {
+    "patient", "pat", "pt", "subject", "subj", "participant", "respondent", "person", "individual", "customer", "cust",
+    "client", "user", "account", "member", "student", "pupil", "employee", "child", "donor", "household", "speaker",
+    "player", "driver", "animal", "specimen", "lesion", "object", "case", "serial", "mrn", "pid", "patienten", "kunde",
+    "kunden", "proband", "paciente", "cliente", "family", "device", "machine", "mouse", "recording",
+}  # fmt: skip
+ALSO_CATEGORIES = {"subject", "object", "animal", "family", "device", "machine", "lesion", "specimen", "pt"}
+# An ID with one of these words in its title is the code of a category, such as admission_type_id.
+CATEGORIES = {
+    "type", "category", "cat", "class", "kind", "status", "level", "grade", "group", "region", "country", "state",
+    "city", "district", "area", "zip", "postal", "ward", "department", "dept", "brand", "model", "colour", "color",
+    "source", "channel", "diagnosis", "treatment", "drug", "year", "month", "week", "day", "species", "genre", "job",
+}  # fmt: skip
+SERIAL_CODE = re.compile(r"[a-z]{1,8}[-_ ]?0\d{2,}|[0-9a-f-]{16,}")  # P007, or a hash
+GROUPS_MIN, GROUPS_MIN_WITHOUT_TITLE = 5, 20
+REPEATED_SHARE_MIN = 0.02  # of the rows must repeat an earlier row's group
+ONE_LABEL_SHARE_MIN = 0.9  # Cohen's kappa, for the labels of consecutive rows of one group
+
+
+def group_ids(cells: Sequence[str]) -> list[str]:
+    """Normalise identifiers, so that 007, 7 and 7.0 are one group. A missing one becomes ""."""
+    by_cell = {cell: re.sub(r"^0*(\d+)(\.0)?$", r"\1", plain_word(cell)[:256]) for cell in set(cells)}
+    return list(map(by_cell.__getitem__, cells))
+
+
+def guess_group(columns: Mapping[str, TableColumn], labels: Sequence[str]) -> str:
+    """Return the title of a column of repeated identifiers, or "". Of several, the one with the largest groups wins."""
+    titles = [title for title, column in columns.items() if _is_repeated_identifier(title, column, labels)]
+    return min(titles, key=lambda title: len(columns[title].counts), default="")
+
+
+def has_repeats(column: TableColumn) -> bool:
+    """Return whether enough rows repeat an earlier row's value for the column to hold groups."""
+    if (values := column.plain_floats) is not None:
+        values = values[np.isfinite(values)]
+        return len(np.unique(values)) <= (1 - REPEATED_SHARE_MIN) * len(values)
+    return len(column.counts) <= (1 - REPEATED_SHARE_MIN) * column.counts.total()
+
+
+def may_be_group(column: TableColumn, labels: Sequence[str]) -> bool:
+    """Return whether a column divides the rows into many small groups that each have one label."""
+    groups = len(column.counts)
+    rows = column.counts.total()
+    if groups < GROUPS_MIN_WITHOUT_TITLE or 4 * groups**2 < rows or rows - groups < GROUPS_MIN_WITHOUT_TITLE:
+        return False
+    last_label: dict[str, str] = {}
+    agreements = 0
+    for cell, label in zip(column.text, labels, strict=True):
+        if cell in column.counts:
+            if last_label.get(cell) == label:
+                agreements += 1
+            last_label[cell] = label
+    by_chance = sum((count / len(labels)) ** 2 for count in Counter(labels).values())
+    return agreements / (rows - groups) - by_chance > ONE_LABEL_SHARE_MIN * (1 - by_chance)
+
+
+def is_doubtful(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
+    """Return whether a column that `guess_group` has not chosen deserves a warning."""
+    words = title_words(title)
+    if not CATEGORIES.isdisjoint(words):
+        return False
+    if words[-1:] == ["id"]:
+        return GROUPS_MIN_WITHOUT_TITLE <= len(column.counts) <= column.counts.total() / 2
+    return column.plain_floats is None and may_be_group(column, labels)
+
+
+def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
+    words = title_words(title)
+    if len(words) == 1:  # patientid
+        suffix = next((end for end in ID_WORDS if words[0].removesuffix(end) in INDIVIDUALS - {words[0]}), "")
+        words = [words[0].removesuffix(suffix), suffix] if suffix else words
+    nouns = [word for word in words if word not in ID_WORDS]
+    has_id_word = bool(words) and (words[-1] in ID_WORDS or words[0] == "id")
+    is_individual = words == ["id"] or (
+        bool(nouns) and nouns[-1] in INDIVIDUALS and (has_id_word or words == nouns[:1])
+    )
+    has_codes = not isinstance(column.cells, np.ndarray) and any(
+        SERIAL_CODE.fullmatch(cell.casefold()) for cell in column.cells[:100]
+    )
+    if not CATEGORIES.isdisjoint(words) or not (
+        is_individual or has_codes or (has_id_word and words[-1] not in ("code", "name"))
+    ):
+        return False
+    groups = len(column.counts)
+    rows = column.counts.total()
+    if groups < max(GROUPS_MIN, 2 * len(set(labels))) or not has_repeats(column):
+        return False
+    values = column.plain_floats
+    is_measurement = values is not None and bool((np.nan_to_num(values) % 1).any())
+    if is_measurement or 2 * rows < len(labels):
+        return False
+    if not is_individual:
+        return may_be_group(column, labels)
+    if "id" in words:
+        return True
+    # "household" and "child_no" may be counts, of which a few are frequent.
+    if max(column.counts.values()) > max(rows / 8, 1.5 * rows / groups):
+        return False
+    if has_id_word:
+        return True
+    # A bare "subject" may be maths or history, and an "object" a kind of thing.
+    are_numbered = 2 * sum(any(map(str.isdecimal, cell)) for cell in column.counts) > groups
+    if words[0] in ALSO_CATEGORIES and not (are_numbered and words[0] == "subject"):
+        return may_be_group(column, labels)
+    return groups >= (10 if are_numbered else GROUPS_MIN_WITHOUT_TITLE)
+
+
+def settle_groups(items: list[Item], title: str, options: ReadOptions, odd: Oddities) -> list[Item]:
+    """Report the groups, and deal with those that the data's own split puts on both sides.
+
+    If the user has named the column, each such group moves to one side. Otherwise they only get a warning.
+    """
+    if not title:
+        return items
+    hint = "" if options.has_explicit_group else f" (it looks like an identifier; --group {NO_GROUP} switches this off)"
+    sides: defaultdict[str, set[bool]] = defaultdict(set)
+    for item in items:
+        sides[item.group].add(bool(item.is_held_out))
+    sides.pop("", None)
+    divided = {group for group, group_sides in sides.items() if len(group_sides) > 1}
+    if divided and not options.has_explicit_group:
+        odd.add(
+            f"values of {title} that the given split both trains on and holds out, which inflates the accuracy "
+            f"(--group {title} keeps each on one side)",
+            *sorted(divided),
+        )
+        return items
+    odd.add(f"groups by {title}, which is not a feature; each is either trained on or held out{hint}", *sides)
+    odd.add(f"groups by {title} that the given split had on both sides, moved to one", *sorted(divided))
+    ungrouped = [item.name for item in items if not item.group]
+    if options.is_private and options.has_explicit_group:
+        odd.add(f"samples without a {title}, not trained on because their group cannot be protected", *ungrouped)
+    else:
+        odd.add(f"samples without a {title}, each taken as a group of its own", *ungrouped)
+    return [item._replace(is_held_out=is_held_out(item.group)) if item.group in divided else item for item in items]
+
+
+def is_held_out(group: str, share: float = 0.2) -> bool:
+    """Decide a group's side by its identifier alone, so that all members and all later exports agree."""
+    return _uniform(group) < share
+
+
+def held_out_by_group(items: Sequence[Item], share: float, seed: int | None) -> set[int]:
+    """Choose whole groups to hold out, stratified by each group's most frequent label.
+
+    Args:
+        items: The samples. One without a group is a group of its own.
+        share: The share of the groups to hold out.
+        seed: For an exact share of each class. With None, a group keeps its side when others are added.
+
+    Returns:
+        Indices into `items`.
+
+    Raises:
+        DataError: If no class has two groups.
+    """
+    members: defaultdict[str, list[int]] = defaultdict(list)
+    for index, item in enumerate(items):
+        members[item.group or item.name].append(index)
+    salt = "" if seed is None else f"{seed}:"
+    by_label: defaultdict[str, list[str]] = defaultdict(list)
+    for group in sorted(members, key=lambda group: _uniform(salt + group)):
+        ((label, _),) = Counter(items[index].label for index in members[group]).most_common(1)
+        by_label[label].append(group)
+    held_out = []
+    for groups in by_label.values():
+        count = sum(is_held_out(group, share) for group in groups) if seed is None else round(share * len(groups))
+        held_out += groups[: min(max(count, 1), len(groups) - 1)]
+    if not held_out:
+        raise DataError(
+            f"--group: no class has two of the {len(members):,} groups, so none can be held out; choose a column with "
+            f"more values, or --group {NO_GROUP}"
+        )
+    return {index for group in held_out for index in members[group]}
+
+
+def _uniform(text: str) -> float:
+    return int.from_bytes(hashlib.sha256(text.encode(errors="replace")).digest()[:6]) / 2**48

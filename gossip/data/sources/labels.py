@@ -1,0 +1,128 @@
+"""Finds a table's label column, and turns its cells into classes."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+
+import numpy as np
+
+from gossip.data.class_names import same_class
+from gossip.data.sources.column import TableColumn
+from gossip.data.sources.field_inference import infer_field
+from gossip.data.sources.source import Oddities
+from gossip.data.sources.table import title_words
+from gossip.errors import DataError
+from gossip.util.text import normalised
+
+# Titles of a label column, best first, as `plain` returns them.
+LABEL_WORDS = (
+    "label", "labels", "class", "classes", "target", "category", "classname", "labelname", "classlabel", "species",
+    "breed", "diagnosis", "tag", "type", "variety", "outcome", "y", "classid",
+    "categoryid", "dx", "kategorie", "klasse", "etikett", "clase", "classe", "categorie", "étiquette",
+)  # fmt: skip
+PART_WORDS = ("split", "set", "subset", "partition", "fold", "usage")  # titles of a column with train and test
+UNLABELLED = {"", "na", "n/a", "#n/a", "nan", "null", "?"}  # in lower case
+CLASSES_MOST = 65_536  # a label is stored as uint16
+QUANTITY_FROM = 21  # distinct numbers; fewer may be grades or ratings
+CODE_WORDS = {"class", "category", "code", "id"}  # in the title of a column whose numbers are classes
+
+
+def label_column(heads: Sequence[str], wanted: str, table: str) -> int | None:
+    """Return the index of the column `wanted`, or without that of one that is named like a label, or None.
+
+    Raises:
+        DataError: If `wanted` is neither a column's name nor its number.
+    """
+    words = [plain(head) for head in heads]
+    if wanted:
+        if wanted in heads:  # CD4- beside CD4+
+            return heads.index(wanted)
+        if plain(wanted) in words:
+            return words.index(plain(wanted))
+        number = wanted.casefold().removeprefix("column").strip()  # messages call an unnamed one "column 3"
+        if number.isdecimal() and 1 <= int(number) <= len(heads):
+            return int(number) - 1
+        names = ", ".join(filter(None, heads)) or f"the numbers 1 to {len(heads)}, since its columns have no names"
+        raise DataError(f"{table}: no column {wanted!r}; expected one of {names}")
+    candidates = [word for word in LABEL_WORDS if word != "y" or "x" not in words]  # beside x, y is a coordinate
+    return next((words.index(word) for word in candidates if word in words), None)
+
+
+def plain(head: str) -> str:
+    """Return a title in lower case, without spaces and punctuation."""
+    return "".join(letter for letter in head.casefold() if letter.isalnum())
+
+
+def tidy(labels: list[str]) -> list[str]:
+    """Write 3.0 as 3 if all labels are whole numbers."""
+    if all(label.removesuffix(".0").lstrip("-").isdecimal() for label in labels if label.casefold() not in UNLABELLED):
+        return [label.removesuffix(".0") for label in labels]
+    return labels
+
+
+def labels_of(cells: Sequence[str], table: str, odd: Oddities) -> list[str]:
+    """Give each class its most frequent spelling: cat for "Cat" and "cat.". Single letters keep their case."""
+    cell_counts = Counter(cells)
+    labels = dict(zip(cell_counts, tidy([" ".join(cell.split()) for cell in cell_counts]), strict=True))
+    counts = Counter[str]()
+    for cell, label in labels.items():
+        counts[label] += cell_counts[cell]
+    spellings: dict[str, str] = {}
+    for label, _ in counts.most_common():
+        spellings.setdefault(_comparable(label), label)
+    usual = {label: spellings[_comparable(label)] for label in counts}
+    changed = [f"{label} as {spelling}" for label, spelling in usual.items() if label != spelling]
+    odd.add(f"labels of {table} that differ only in case or punctuation, treated as the same", *changed)
+    return [usual[labels[cell]] for cell in cells]
+
+
+def declared_labels(cells: Sequence[str], classes: Sequence[str]) -> list[str]:
+    """Map each cell by itself to one of the declared classes, or to "" if it names none."""
+
+    def key(label: str) -> str:
+        return _comparable(re.sub(r"^(-?\d+)\.0$", r"\1", " ".join(label.split())))
+
+    by_key = {key(name): name for name in classes}
+    by_cell = {cell: by_key.get(key(cell)) or same_class(cell, classes) for cell in set(cells) - {"", *classes}}
+    return [by_cell.get(cell, cell) for cell in cells]
+
+
+def _comparable(label: str) -> str:
+    text = normalised("NFKC", label).casefold().rstrip(". ")
+    return text if len(text) > 1 else label
+
+
+def check_labels(labels: Sequence[str], title: str, table: str, *, are_known: bool) -> None:
+    """Raise DataError if the labels are a quantity, or too many. are_known: a swarm or model has set the classes."""
+    count = len(set(labels))
+    if count > CLASSES_MOST:
+        raise DataError(f"{table}: {title} has {count:,} classes; gossip learns {CLASSES_MOST:,} at most")
+    problem = f"{table}: {title} has {count:,} different values in {len(labels):,} rows"
+    if count >= QUANTITY_FROM and not are_known and _is_quantity(TableColumn(labels), title):
+        raise DataError(
+            f"{problem}; that looks like a quantity, but gossip trains classifiers; add a column with a few ranges, "
+            "such as low and high, and name it with --label NAME. If these numbers are classes, call their column class"
+        )
+    if count > len(labels) / 2:
+        raise DataError(
+            f"{problem}; expected a class for each row, since gossip trains classifiers; another column goes with "
+            "--label NAME"
+        )
+
+
+def _is_quantity(column: TableColumn, title: str) -> bool:
+    field = infer_field(column)
+    if field.type != "number" or not CODE_WORDS.isdisjoint(title_words(title)):
+        return False
+    values = column.numbers(field)
+    numbers, counts = np.unique(values[np.isfinite(values)], return_counts=True)
+    if field.unit or (numbers % 1).any():
+        return True
+    if counts.min() >= max(5, counts.max() / 1.2):  # balanced by design
+        return False
+    # Class numbers begin near 0 and leave few out. So do counts and ages, which only their title gives away.
+    is_numbering = numbers[0] >= -1 and numbers[-1] <= 2 * len(numbers)
+    is_named_like_label = plain(title) in LABEL_WORDS or title.startswith("column ")
+    return not (is_numbering and (is_named_like_label or counts.min() == counts.max()))

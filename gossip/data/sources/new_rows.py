@@ -1,0 +1,138 @@
+"""Encodes rows for a model or swarm whose features are fixed already."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from math import log10
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+
+from gossip.data.chunks import Inputs
+from gossip.data.recipes import Dtype
+from gossip.data.sources.column import Cells, TableColumn, as_text
+from gossip.data.sources.differences import Difference, differences
+from gossip.data.sources.features import of_new_rows, source_titles
+from gossip.data.sources.field_inference import NUMBER, infer_fields
+from gossip.data.sources.labels import plain
+from gossip.data.sources.scaling import Column, scaled
+from gossip.data.sources.schema import Field
+from gossip.data.sources.spreadsheets import HEADED_WITHIN
+from gossip.data.sources.table import find_title, split_wanted, unique_titles
+from gossip.data.sources.text_table import Rows
+from gossip.errors import DataError
+from gossip.util.number_format import NumberFormat
+
+UNNAMED = re.compile(r"(column |_|f)?\d+")  # how gossip, namedtuple, NumPy and pandas call an unnamed column
+
+
+def new_rows(
+    rows: Rows, columns: Sequence[Column], name: str, dtype: Dtype = "float32", formats: Sequence[NumberFormat] = ()
+) -> tuple[Inputs, list[Difference]]:
+    """Encode rows of text for a model.
+
+    Args:
+        rows: The table. Columns are found by name if it has a header, and otherwise by position.
+        columns: The model's features and their ranges.
+        name: The table's name in errors.
+        dtype: The type of the model's inputs.
+        formats: The model's units and codes for missing values.
+
+    Returns:
+        The inputs as dtype[n, height, width, 1], and how the rows differ from the training data.
+
+    Raises:
+        DataError: If there is no row, or a column is absent or wholly unreadable.
+    """
+    titles = source_titles(columns)
+    expected = {plain(title) for title in titles} | {plain(feature) for feature, _, _ in columns}
+    expected |= {plain(title.rstrip(" 0123456789")) for title in titles} - {""}  # "bp" for "bp 1": see split_wanted
+    matches = [set(map(plain, row)) & expected for row in rows[:HEADED_WITHIN]]
+    top = max(range(len(matches)), key=lambda index: len(matches[index]))
+    # Numbers alone make a header only if all are there: some tables call their columns 0, 1, 2 ...
+    has_header = matches[top] == expected or not all(map(str.isdecimal, matches[top]))
+    unnamed = unique_titles([""] * len(rows[0]))
+    if has_header:
+        heads = unique_titles(rows[top])
+        rows = rows[top + 1 :]
+    elif len(rows[0]) == len(titles):
+        heads = titles
+    else:  # perhaps with a label column, as in adult.test
+        heads = unnamed if set(titles) <= set(unnamed) else []
+    return new_columns(heads, list(zip(*rows, strict=True)), columns, name, dtype, formats)
+
+
+def new_columns(
+    titles: Sequence[str],
+    table: Sequence[Cells],
+    columns: Sequence[Column],
+    name: str,
+    dtype: Dtype,
+    formats: Sequence[NumberFormat] = (),
+) -> tuple[Inputs, list[Difference]]:
+    """Encode a table that is given as titles and columns. The other arguments are those of `new_rows`."""
+    if not table or not len(table[0]):
+        raise DataError(f"{name}: a table without rows")
+    by_title = split_wanted(dict(zip(titles, table, strict=False)), source_titles(columns))
+    cells = {title: as_text(column) for title, column in by_title.items()}
+    fields = number_fields(columns, cells, formats)
+    features = of_new_rows([feature for feature, _, _ in columns], cells, name, fields)
+    return scaled(features, columns, dtype), differences(columns, cells, features, fields)
+
+
+def in_place_of(heads: Sequence[str], titles: Sequence[str]) -> Sequence[str]:
+    """Return a model's `titles` if the columns can only be matched by position, and otherwise their own."""
+    own_titles = unique_titles(heads)
+    if len(own_titles) != len(titles) or all(find_title(title, own_titles) for title in titles):
+        return own_titles
+    is_positional = all(
+        (UNNAMED.fullmatch(head) or UNNAMED.fullmatch(title)) and not find_title(head, titles)
+        for head, title in zip(own_titles, titles, strict=True)
+        if not find_title(head, [title])
+    )
+    return titles if is_positional else own_titles
+
+
+def number_fields(
+    columns: Sequence[Column], cells: Mapping[str, Sequence[str]], formats: Sequence[NumberFormat]
+) -> dict[str, Field]:
+    """Guess how to read the columns that a model takes as numbers. Not for private data: all rows affect the result.
+
+    Units and codes are the model's. Where 4.300 may be 4.3 or 4300, the reading nearer to the model's range wins.
+    """
+    table = {title: TableColumn(texts) for title, texts in cells.items()}
+    has_commas = any("," in "".join(texts) for texts in cells.values())
+    inferred = infer_fields(table) if has_commas else {}
+    by_column = {number_format.column: number_format for number_format in formats}
+    titles = set(source_titles(columns))
+    fields = {}
+    for feature, low, high in columns:
+        if feature not in titles or not (title := find_title(feature, cells)):
+            continue
+        column = table[title]
+        trained = by_column.get(feature, NumberFormat(feature))
+        field = replace(NUMBER, unit=trained.unit, marks=trained.marks, missing=trained.missing)
+        with_comma = replace(field, decimal=",")
+        if has_commas and column.decimal_mark == ",":
+            field = with_comma
+        elif "," in (trained.decimal, inferred.get(title, NUMBER).decimal) and not column.decimal_mark:
+            by_point = column.numbers(field)
+            by_comma = column.numbers(with_comma)
+            differs = by_point != by_comma
+            if _decades_outside(by_comma[differs], low, high) <= _decades_outside(by_point[differs], low, high):
+                field = with_comma
+        fields[title] = field
+    return fields
+
+
+def _decades_outside(values: NDArray[np.float64], low: float, high: float) -> float:
+    """Return by how many powers of ten the median magnitude lies outside a range."""
+    magnitudes = np.abs(values[np.isfinite(values) & (values != 0)])
+    if not len(magnitudes):
+        return 0.0
+    median = float(np.median(magnitudes))
+    largest = max(abs(low), abs(high))
+    smallest = low if low > 0 else largest / 100
+    return max(0.0, log10(median / largest), log10(smallest / median))

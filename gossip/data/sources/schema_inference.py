@@ -1,0 +1,270 @@
+"""Guesses a table's schema, or applies --label and --group to the one that the user gave.
+
+This module decides each column's role, and `field_inference.py` its type and notation.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+
+from gossip.data.sources.column import TableColumn, plain_word
+from gossip.data.sources.field_inference import EVIDENCE_ROWS, infer_fields, with_missing_codes
+from gossip.data.sources.groups import guess_group, has_repeats, is_doubtful
+from gossip.data.sources.labels import PART_WORDS, label_column, labels_of, plain
+from gossip.data.sources.numerals import NUMBERS_LEAST
+from gossip.data.sources.parts import PARTS
+from gossip.data.sources.schema import NO_GROUP, Field, ReadOptions, Role, Schema
+from gossip.data.sources.source import Oddities
+from gossip.data.sources.stability import refuse_unstable
+from gossip.data.sources.table import Table, find_title, split_compounds, split_wanted, title_words
+from gossip.errors import DataError
+
+CODES_MOST = 10  # distinct values in the first column of a table without a header, which then may be its label
+ROW_NUMBER_TITLES = {"", "index", "indexlevel0", "unnamed0", "no", "nr", "row", "rownumber", "rownames"}
+NUMBER_WORDS = {"no", "nr", "num", "number", "nummer", "key"}  # that end the title of an identifier: customer_no
+NOT_IDS = {"acid", "fluid", "grid", "humid", "hybrid", "lipid", "liquid", "paid", "solid", "void"}
+FREE_TEXT_CHARS = 20  # average length, from which cells that are nearly all different are called free text
+
+Columns = Mapping[str, TableColumn]
+
+
+def infer_schema(table: Table, name: str, label: str, options: ReadOptions, odd: Oddities) -> tuple[Schema, Columns]:
+    """Guess everything but the classes, which follow from the rows that can be read.
+
+    Args:
+        table: The table, with at least one row.
+        name: Its name in messages.
+        label: The value of --label, or "".
+        options: With `is_private`, the guesses are checked and announced.
+        odd: Receives the guesses that the user should know of.
+
+    Returns:
+        The schema, and the table's columns under its names.
+
+    Raises:
+        DataError: If the label is unclear, a named column is absent, or one private row decides a guess.
+    """
+    guesser = _Guesser(table, name, label, options, odd)
+    if options.is_private:
+        _refuse_unstable_guesses(table, name, label, options)
+        options.on_guess(_describe_fields(guesser.fields))
+    return guesser.schema(), guesser.columns
+
+
+def with_options(schema: Schema, name: str, label: str, group: str) -> Schema:
+    """Apply --group to the user's schema. Raises DataError if --label or the swarm wants another label column."""
+    titles = list(schema.columns)
+    if label and _title_for(label, titles, name) != schema.column_with("label"):
+        raise DataError(
+            f'{name}: the label should be {label}, but the schema has role = "label" for '
+            f"{schema.column_with('label')}; change the schema"
+        )
+    if not group:
+        return schema
+    fields = dict(schema.columns)
+    if previous := schema.column_with("group"):
+        fields[previous] = replace(fields[previous], role="ignore")
+    if title := named_group(group, titles, schema.column_with("label"), name):
+        fields[title] = replace(fields[title], role="group")
+    return replace(schema, columns=fields)
+
+
+def named_group(group: str, titles: Sequence[str], label: str, name: str) -> str:
+    """Return the title that --group names, or "" for none. Raises DataError if it is absent or the label."""
+    if group in ("", NO_GROUP):
+        return ""
+    title = _title_for(group, titles, f"--group: {name}")
+    if title == label:
+        raise DataError(f"--group {group}: that column is the label; expected one that identifies a patient or object")
+    return title
+
+
+def is_free_text(column: TableColumn) -> bool:
+    """Return whether a column holds sentences rather than categories or identifiers."""
+    cells = list(column.counts)[:200]
+    has_phrases = 2 * sum(" " in cell or not cell.isascii() for cell in cells) > len(cells)
+    return has_phrases and sum(len(cell.encode(errors="replace")) for cell in cells) >= FREE_TEXT_CHARS * len(cells)
+
+
+def _title_for(wanted: str, titles: Sequence[str], name: str) -> str:
+    index = label_column(titles, wanted, name)
+    assert index is not None
+    return titles[index]
+
+
+class _Guesser:
+    """Guesses in two stages: `fields` at once, and in `schema` whatever depends on the label."""
+
+    def __init__(self, table: Table, name: str, label: str, options: ReadOptions, odd: Oddities) -> None:
+        self._table, self._name, self._label, self._options, self._odd = table, name, label, options, odd
+        by_title = table.by_title()
+        self._heads = dict(zip(by_title, table.heads, strict=False))
+        identifiers = [title for title in by_title if self._heads[title] and self._is_named_like_id(title)]
+        unsplit = [*options.known_columns, options.group, *identifiers]
+        if (label_index := label_column(table.heads, label, name)) is not None:
+            unsplit.append(list(by_title)[label_index])
+        cells = split_compounds(split_wanted(by_title, options.known_columns), unsplit)
+        self.columns = {title: TableColumn(column_cells) for title, column_cells in cells.items()}
+        self.fields = infer_fields(self.columns)
+        self._reasons: dict[str, str] = {}  # why a column is ignored
+        for title, column in self.columns.items():
+            field = self.fields[title]
+            if isinstance(column.cells, np.ndarray):
+                field = replace(field, decimal=table.decimal)
+            self.fields[title] = with_missing_codes(column, field)
+            if self._is_split(title):
+                self._set_role(title, "split")
+            elif reason := self._reason_to_ignore(title):
+                self._reasons[title] = reason
+                self._set_role(title, "ignore")
+
+    def schema(self) -> Schema:
+        """Choose the label and the group. Raises DataError."""
+        label = self._guess_label()
+        self.fields[label] = Field(role="label")
+        if group := self._guess_group(label):
+            self.fields[group] = Field(role="group")
+        for title in [title for title, field in self.fields.items() if field.role == "split"][1:]:
+            self._set_role(title, "ignore")
+        for title, reason in self._reasons.items():
+            self.columns[title].clear_cache()
+            if self.fields[title].role == "ignore":
+                self._odd.add_of_features(f"columns of {self._name} {reason}, left out", title)
+        return Schema(dialect=self._table.dialect, columns=self.fields)
+
+    def _set_role(self, title: str, role: Role) -> None:
+        self.fields[title] = Field(role=role, type=self.fields[title].type if role == "ignore" else None)
+
+    def _is_split(self, title: str) -> bool:
+        if plain(title) not in PART_WORDS:
+            return False
+        counts = self.columns[title].counts
+        sides = Counter[bool | None]()
+        for cell, count in counts.items():
+            if cell.casefold() in PARTS:
+                sides[PARTS[cell.casefold()]] += count
+        if sides[True] and sides[False]:
+            return 2 * sides.total() > counts.total()
+        return not self._options.is_private and sides.total() >= NUMBERS_LEAST * counts.total()
+
+    def _reason_to_ignore(self, title: str) -> str:
+        column = self.columns[title]
+        field = self.fields[title]
+        if self._options.is_private and column.counts.total() < EVIDENCE_ROWS:
+            return "that are nearly empty"
+        if find_title(title, self._options.known_columns):
+            return ""
+        if field.type == "number" and self._is_named_like_id(title) and self._are_row_numbers(column.numbers(field)):
+            return "that only number the rows"
+        if field.type == "category" and 2 * len(column.counts) > len(column.cells):
+            if is_free_text(column):
+                return "that hold free text"
+            hashes = np.fromiter(map(hash, map(plain_word, column.counts)), np.int64)  # smaller than a set of words
+            if 2 * len(np.unique(hashes)) > len(column.cells):
+                return "whose words tell nothing of other rows"
+        return ""
+
+    def _is_named_like_id(self, title: str) -> bool:
+        head = self._heads.get(title, title)
+        word = plain(head)
+        if word in ROW_NUMBER_TITLES or not NUMBER_WORDS.isdisjoint(title_words(head)[-1:]):
+            return True
+        return word.endswith("id") and word not in NOT_IDS
+
+    def _are_row_numbers(self, values: NDArray[np.float64]) -> bool:
+        """Without a header to confirm it, only consecutive numbers count."""
+        numbers = values[np.isfinite(values)]
+        if len(numbers) <= 2:
+            return False
+        if not any(self._table.heads):
+            return bool((np.diff(numbers) == 1).all())
+        return bool((numbers == np.rint(numbers)).all()) and 2 * len(np.unique(numbers)) > len(numbers)
+
+    def _guess_label(self) -> str:
+        """Take a column named like a label, the only one with words, or the first or last if it has few integers."""
+        titles = list(self.columns)
+        heads = [self._heads.get(title, title) for title in titles]
+        index = label_column(self._table.heads, self._label, self._name)
+        if index is not None:
+            return list(self._heads)[index]
+        group = find_title(self._options.group, titles)
+        with_words = [title for title in titles if self._has_few_words(title) and title != group]
+        with_codes = [title for title in (titles[-1], titles[0]) if self._has_few_integers(title) and title != group]
+        candidates = with_words or with_codes
+        if len(candidates) == 1:
+            if head := self._heads.get(candidates[0]):
+                self._odd.add("taken for the label, though its name does not say so (--label chooses another)", head)
+            return candidates[0]
+        is_last = titles[-1] in with_words and titles[0] not in with_words
+        if not any(heads) and is_last and len(set(self.columns[titles[0]].text)) > CODES_MOST:
+            self._odd.add("taken for the label, since it is the last (--label chooses another)", titles[-1])
+            return titles[-1]
+        raise DataError(
+            f"{self._name}: which column is the label? Say it with --label NAME; it has {', '.join(titles[:20])}"
+        )
+
+    def _has_few_words(self, title: str) -> bool:
+        column = self.columns[title]
+        return self.fields[title].type == "category" and 2 <= len(set(column.text)) <= len(column.cells) / 2
+
+    def _has_few_integers(self, title: str) -> bool:
+        if self.fields[title].type != "number":
+            return False
+        values = self.columns[title].numbers(self.fields[title])
+        numbers = np.unique(values[np.isfinite(values)])
+        return bool((numbers == np.rint(numbers)).all()) and 2 <= len(numbers) <= min(100, len(values) / 2)
+
+    def _guess_group(self, label: str) -> str:
+        if self._options.group:
+            return named_group(self._options.group, list(self.columns), label, self._name)
+        candidates = {
+            title: self.columns[title]
+            for title, field in self.fields.items()
+            if field.type in ("number", "category") and not find_title(title, self._options.known_columns)
+            if field.role == "feature" or has_repeats(self.columns[title])
+        }
+        labels = self.columns[label].text
+        if group := guess_group(candidates, labels):
+            return group
+        self._odd.add(
+            "columns that may identify a patient or object; if they do, the accuracy is too high "
+            "without --group COLUMN",
+            *(title for title, column in candidates.items() if is_doubtful(title, column, labels)),
+        )
+        return ""
+
+
+def _refuse_unstable_guesses(table: Table, name: str, label: str, options: ReadOptions) -> None:
+    def guess(rows: NDArray[np.intp]) -> dict[str, object]:
+        guesser = _Guesser(table.with_rows(rows), name, label, options, Oddities())
+        guesses: dict[str, object] = {}
+        with suppress(DataError):  # reported for the whole table later
+            label_title = guesser.schema().column_with("label")
+            if not options.known_classes:
+                counts = Counter(labels_of(guesser.columns[label_title].text, name, Oddities()))
+                # Rarer classes are refused with a message of their own.
+                common = {text for text, count in counts.items() if count >= EVIDENCE_ROWS}
+                spellings = common if len(rows) == len(table.columns[0]) else counts
+                guesses |= {f"the spelling of the class {text}": True for text in spellings}
+        for title, field in guesser.fields.items():
+            guesses[f"how the column {title} is read"] = field if field.role == "feature" else field.role
+        return guesses
+
+    refuse_unstable(guess, len(table.columns[0]), lambda row: f"{name}: row {row + 1}")
+
+
+def _describe_fields(fields: Mapping[str, Field]) -> str:
+    titles_by_reading: dict[str, list[str]] = {}
+    for title, field in fields.items():
+        settings = msgspec.to_builtins(field) if field.role == "feature" else {"type": field.role}
+        words = [settings.pop("type")]
+        words += [f"{key} {msgspec.json.encode(value).decode()}" for key, value in settings.items()]
+        titles_by_reading.setdefault(", ".join(words), []).append(title)
+    return "the columns " + "; ".join(f"{', '.join(titles)} ({how})" for how, titles in titles_by_reading.items())

@@ -1,0 +1,144 @@
+"""Holds a table of any file format as named columns, and splits cells that contain several numbers."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+
+from gossip.data.sources.column import Cells, select_rows
+from gossip.data.sources.dates import EPOCH, ORDERS, dates_of
+from gossip.data.sources.numerals import MISSING, NUMBERS_LEAST, parse_numbers
+from gossip.data.sources.schema import Dialect, Schema
+from gossip.errors import DataError
+from gossip.util.number_format import DecimalMark
+from gossip.util.text import first_of
+
+# The name of a feature that is derived from a column of dates: see features.py.
+DATED = re.compile(
+    rf"(days|month|weekday|hour)\((.+?)(?: as ({'|'.join(ORDERS)}))?(?: - {EPOCH})?\)( is missing)?", re.DOTALL
+)
+LIST_SEPARATOR = re.compile(r"[][,()\s]+|np\.float\d\d")  # between numbers, as Python or NumPy prints a list
+_PART = r"(\d+(?:\.\d+)?)"
+# A blood pressure, a range or a size: 120/80 mmHg, 10-15, 30 x 20 x 5.
+COMPOUND = re.compile(rf"{_PART} ?[/x×–-] ?{_PART}(?: ?[x×] ?{_PART})? ?[^\W\d]*")
+COMPOUNDS_FROM = 30  # with no more distinct values than this, such a column is a category, like age groups
+SAMPLED_CELLS = 1_000
+
+
+class Table(NamedTuple):
+    """A table's columns, and how they were read from its file."""
+
+    heads: Sequence[str]  # the header's cells; all "" if there is none
+    columns: Sequence[Cells]
+    dialect: Dialect = Dialect()
+    decimal: DecimalMark = "."  # that the file has in the columns which are parsed already
+
+    def with_rows(self, rows: np.ndarray) -> Table:
+        """Return the table with only the rows at these ascending indices."""
+        return self._replace(columns=[select_rows(cells, rows) for cells in self.columns])
+
+    def by_title(self) -> dict[str, Cells]:
+        """Return the columns under their `unique_titles`."""
+        return dict(zip(unique_titles(self.heads), self.columns, strict=False))
+
+
+def unique_titles(heads: Sequence[str]) -> list[str]:
+    """Give each column a distinct name that cannot be mistaken for a derived feature: a, a (2), column 3."""
+    titles: dict[str, None] = {}
+    for position, head in enumerate(heads, 1):
+        title = head.replace(" = ", "=") or f"column {position}"
+        if DATED.fullmatch(title):
+            title = title.replace("(", " (", 1)
+        while title in titles:
+            title = f"{title} ({position})"
+        titles[title] = None
+    return list(titles)
+
+
+def find_title(wanted: str, titles: Collection[str]) -> str | None:
+    """Return the title that equals `wanted`, if necessary ignoring case, spaces and punctuation."""
+    if wanted in titles:
+        return wanted
+    return {_comparable(title): title for title in titles}.get(_comparable(wanted))
+
+
+@lru_cache(maxsize=1 << 15)  # each title of a wide table is looked up many times
+def _comparable(title: str) -> str:
+    return "".join(letter for letter in title.casefold() if letter.isalnum()) or title
+
+
+def title_words(title: str) -> list[str]:
+    """Split a title into lower-case words: patient and id for PatientID."""
+    return re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", title).casefold())
+
+
+def columns_in_schema(table: Table, schema: Schema, name: str) -> dict[str, Cells]:
+    """Return the columns that a schema lists, under its names. Raises DataError if one that it uses is absent."""
+    columns = split_wanted(table.by_title(), schema.columns)
+    titles = {wanted: find_title(wanted, columns) for wanted in schema.columns}
+    absent = [wanted for wanted, title in titles.items() if not title and schema.columns[wanted].role != "ignore"]
+    if absent:
+        raise DataError(
+            f"{name}: the schema names {first_of(absent, 5)}, but the table has {first_of(list(columns), 20)}; "
+            "correct the schema's [columns] or [dialect]"
+        )
+    return {wanted: columns[title] for wanted, title in titles.items() if title}
+
+
+def split_wanted(columns: Mapping[str, Cells], wanted: Collection[str]) -> dict[str, Cells]:
+    """Split each column whose parts are wanted: "bp" becomes "bp 1" and "bp 2"."""
+    lengths: dict[str, int] = {}
+    for name in wanted:
+        whole, _, position = name.rpartition(" ")
+        is_part = position.isdecimal() and len(position) <= 4 and name not in columns
+        if is_part and (title := find_title(whole, columns)) and not find_title(name, columns):
+            lengths[title] = max(lengths.get(title, 0), int(position))
+    return _split(columns, lengths)
+
+
+def split_compounds(columns: Mapping[str, Cells], keep: Collection[str]) -> dict[str, Cells]:
+    """Split each column whose cells hold several numbers, such as [0.1, 0.2] or 120/80, except those in `keep`."""
+    lengths = {title: _guess_length(cells) for title, cells in columns.items()}
+    return _split(columns, {title: n for title, n in lengths.items() if n and not find_title(title, keep)})
+
+
+def _guess_length(cells: Cells) -> int:
+    """Return how many numbers nearly every cell holds, or 0 for an ordinary column."""
+    if isinstance(cells, np.ndarray):
+        return 0
+    sample = [cell for cell in cells[:: 1 + len(cells) // SAMPLED_CELLS] if cell.casefold() not in MISSING]
+    if not any(map(split_cell, sample[:20])):
+        return 0
+    ((length, count),) = Counter(len(split_cell(cell)) for cell in sample).most_common(1)
+    if not length or count < NUMBERS_LEAST * len(sample):
+        return 0
+    example = next(cell for cell in sample if len(split_cell(cell)) == length)
+    if example.startswith("["):
+        return length if np.isfinite(parse_numbers(split_cell(example))).any() else 0
+    return length if len(set(cells)) > COMPOUNDS_FROM and not dates_of(sample) else 0
+
+
+def split_cell(cell: str) -> list[str]:
+    """Return the numbers in a list or COMPOUND as text, or [] for any other cell."""
+    if cell[:1] == "[" and cell[-1:] == "]":
+        return LIST_SEPARATOR.sub(" ", cell).split()
+    match = COMPOUND.fullmatch(cell)
+    return list(filter(None, match.groups())) if match else []
+
+
+def _split(columns: Mapping[str, Cells], lengths: Mapping[str, int]) -> dict[str, Cells]:
+    result: dict[str, Cells] = {}
+    for title, cells in columns.items():
+        if title not in lengths or isinstance(cells, np.ndarray):
+            result[title] = cells
+            continue
+        length = lengths[title]
+        padded_rows = ((split_cell(cell) + [""] * length)[:length] for cell in cells)
+        for position, part in enumerate(zip(*padded_rows, strict=True), 1):
+            result[f"{title} {position}"] = parse_numbers(part)
+    return result

@@ -1,0 +1,25 @@
+"""The part of a table's schema that travels with prepared data, experiments and model files."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+DecimalMark = Literal[".", ","]
+
+
+@dataclass(frozen=True, slots=True)
+class NumberFormat:
+    """How a column of numbers was read for training, so that new rows are read in the same way.
+
+    Columns of plain numbers have none. The other attributes are those of `gossip.data.sources.schema.Field`.
+    """
+
+    column: str
+    decimal: DecimalMark = "."
+    unit: str = ""
+    marks: bool = False
+    missing: tuple[str, ...] = ()
+
+
+NumberFormats = tuple[NumberFormat, ...]

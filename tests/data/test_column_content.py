@@ -1,0 +1,149 @@
+"""Columns keep their information through units, marks and codes, and whatever they lose is reported."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gossip
+from gossip.data.sources.column import TableColumn
+from gossip.data.sources.opening import open_source
+from gossip.data.store import load_dataset
+from gossip.errors import DataError, DataWarning
+from gossip.runs import RunFolder
+from gossip.spec.members_data import Own, begin_with, in_form
+from gossip.training.building import model_of
+from tests.data.csv_tables import (
+    open_with_schema,
+    working_folder,  # noqa: F401
+    write_columns,
+)
+
+NUMBERS = list(range(100, 200))
+
+
+def numbers_read(cells: list[object]) -> np.ndarray:
+    source = open_source(write_columns(dose=cells, age=range(len(cells))))
+    assert source.fields["dose"].type == "number"
+    return TableColumn(source.cells()["dose"]).numbers(source.fields["dose"])
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "{} kW",
+        "{}kg",
+        "{} mg/dL",
+        "{},0 °C",
+        "{} m²",
+        "USD {}",
+        "₹{}",
+        "{} sq ft",
+        "<{}",
+        "{}+",
+        "{}*",
+        "ca. {} g",
+        "{} ± 3",
+        "{},-",
+        "{} (est.)",
+        "${}/month",
+    ],
+)
+def test_numbers_with_unit_or_mark_are_parsed(template: str) -> None:
+    np.testing.assert_allclose(numbers_read([template.format(number) for number in NUMBERS]), NUMBERS)
+
+
+@pytest.mark.parametrize(
+    ("unit", "cell", "expected"),
+    [
+        ("g", "0.25 kg", 250),
+        ("cm", "5'11\"", 180.34),
+        ("min", "1 h 30 min", 90),
+        ("", "0.3k", 300),
+        ("days", "1 day", 1),
+        ("kg", "3 cm", np.nan),
+    ],
+)
+def test_related_units_are_converted(unit: str, cell: str, expected: float) -> None:
+    values = numbers_read([f"{number} {unit}" for number in NUMBERS] + [cell] * 6)
+    np.testing.assert_allclose(values[[0, -1]], [100, expected])
+
+
+@pytest.mark.parametrize("codes", [[-999], [9999], [-1], [0], [997, 999], [-999, 999.9], ["not measured"] * 9])
+def test_codes_for_missing_values_are_detected(codes: list[object]) -> None:
+    values = numbers_read([7 + number / 500 for number in NUMBERS] + codes * 4)
+    assert np.isnan(values).tolist() == [False] * 100 + [True] * 4 * len(codes)
+
+
+@pytest.mark.parametrize(
+    "values", [[-1, 0, 1], [92, 95, 99], [*range(100)], [0] * 9 + [*range(50, 90)], [1, 10, 100, 1000]]
+)
+def test_ordinary_extremes_are_not_codes(values: list[int]) -> None:
+    assert np.isfinite(numbers_read(values * 10)).all()
+
+
+@pytest.mark.parametrize(
+    "cells", [["1st", "2nd", "3rd"], ["36 months", "60 months"], [f"{n}{seat}" for n in range(9) for seat in "ACD"]]
+)
+def test_categories_with_digits_stay_categories(cells: list[str]) -> None:
+    assert open_source(write_columns(kind=cells * 10)).fields["kind"].type == "category"
+
+
+def test_blood_pressure_becomes_two_columns() -> None:
+    source = open_source(write_columns(bp=[f"{number}/{number - 40}" for number in NUMBERS]))
+    assert [(name, round(low)) for name, low, _ in source.columns] == [("bp 1", 101), ("bp 2", 61)]
+    assert open_with_schema(Path("t.csv"), source.schema.to_toml()).columns == source.columns
+
+
+@pytest.mark.parametrize(
+    ("cells", "report"),
+    [
+        ([*NUMBERS[:96], *[-999] * 4], "codes for a missing value: 4 (-999), 4 %"),
+        ([*NUMBERS[:97], *["broken"] * 3], "not numbers, treated as missing: 3 (broken), 3 %"),
+        ([*NUMBERS[:90], *["<100"] * 10], "read as plain numbers: 10 (<100), 10 %"),
+        ([f"town {row // 2}" for row in range(100)], "too rare for a feature, all treated alike: 40 ("),
+        ([f"{'$€'[row % 4 == 0]}{row}" for row in range(100)], "not converted: 25 ("),
+        (["none", "mild", "", "severe"] * 25, "from empty cells: 25 (none), 25 %"),
+    ],
+)
+def test_lost_information_is_reported_with_column_and_share(cells: list[object], report: str) -> None:
+    (line,) = open_source(write_columns(dose=cells, age=NUMBERS)).odd.lines()
+    assert "of dose" in line
+    assert report in line
+
+
+@pytest.mark.parametrize("template", ["{}000", "{}.5", "${}", "{} kg"])
+def test_quantity_as_label_is_refused(template: str) -> None:
+    rng = random.Random(1)
+    prices = [template.format(round(rng.gauss(200, 20))) for _ in range(900)]
+    with pytest.raises(DataError, match=r"price has \d+ different.*quantity.*--label"):
+        open_source(write_columns(area=range(900), price=prices), "price")
+
+
+def test_table_of_free_text_is_refused() -> None:
+    with pytest.raises(DataError, match="review holds free text"):
+        open_source(write_columns(id=NUMBERS, review=[f"the parcel came after {days} days" for days in NUMBERS]))
+
+
+def test_model_file_reads_units_and_codes_in_new_rows() -> None:
+    with pytest.warns(DataWarning, match="codes for a missing value"):
+        experiment = gossip.experiment(write_columns(power=[f"{n} kW" for n in NUMBERS] + [-999] * 4))
+    model = model_of(experiment)
+    run = RunFolder.create(experiment, Path("run"))
+    run.save_model(model, np.random.default_rng(1).normal(0, 0.1, model.dim).astype(np.float32), experiment)
+    shutil.rmtree(".cache")
+    _, probabilities = gossip.load_model(run.model).predict({"power": ["180 kW", "0.18 MW", 180, -999, ""]})
+    np.testing.assert_allclose(probabilities, probabilities[[0, 0, 0, 4, 4]])
+    assert not np.allclose(probabilities[0], probabilities[4])
+
+
+def test_joining_member_converts_to_the_swarms_unit() -> None:
+    recipe = begin_with(Own(data=write_columns(mass=[f"{n} kg" for n in NUMBERS]))).recipe
+    prepared = in_form(Own(data=write_columns("grams.csv", mass=[f"{n}000 g" for n in NUMBERS])), recipe)
+    assert load_dataset(recipe, str(prepared.folder)).train_images.mean() == pytest.approx(0.5, abs=0.1)
+    with pytest.raises(DataError, match="mass is in cm; expected kg"):
+        in_form(Own(data=write_columns("lengths.csv", mass=[f"{n} cm" for n in NUMBERS])), recipe)

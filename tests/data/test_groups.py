@@ -1,0 +1,98 @@
+"""The samples of one patient or object stay on one side of the split."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from gossip.data.sources.opening import open_source
+from gossip.data.sources.preparing import DEFAULTS, plan
+from gossip.data.sources.schema import ReadOptions
+from gossip.data.sources.source import Source
+from gossip.errors import DataError
+from tests.backbones.tiny_backbone import write_photos
+from tests.data.csv_tables import (
+    open_with_schema,
+    working_folder,  # noqa: F401
+    write_columns,
+)
+
+
+def write_visits(title: str, template: str = "{}", patients: int = 60, **more: list[str]) -> Path:
+    """Write five visits of each patient, whose label never changes."""
+    patient_of_row = [row // 5 for row in range(5 * patients)]
+    ids = {title: [template.format(patient) for patient in patient_of_row]}
+    labels = [("ill", "well")[patient % 2] for patient in patient_of_row]
+    return write_columns(**ids, pulse=[row / 7 for row in range(5 * patients)], label=labels, **more)
+
+
+def groups_by_side(source: Source, classes: tuple[str, ...] = ()) -> tuple[set[str], set[str]]:
+    """Return the groups that are trained on, and those that are held out."""
+    sides = {"train": set(), "test": set()}
+    for side, indices in plan(source, DEFAULTS, classes).lots:
+        sides[side].update(source.items[index].group for index in indices)
+    return sides["train"], sides["test"]
+
+
+@pytest.mark.parametrize(
+    ("title", "template"),
+    [("patient_id", "{}"), ("CustomerNo", "{}"), ("subject", "S{}"), ("ID", "{}"), ("tag_id", "{}"), ("who", "P{:04}")],
+)
+def test_repeated_identifier_becomes_the_group(title: str, template: str) -> None:
+    source = open_source(write_visits(title, template))
+    trained, held_out = groups_by_side(source)
+    assert (len(trained), len(held_out), len(trained | held_out)) == (48, 12, 60)
+    assert [name for name, _, _ in source.columns] == ["pulse"]
+    assert f"groups by {title}" in source.odd.lines()[0]
+
+
+@pytest.mark.parametrize(
+    ("title", "template", "count"),
+    [
+        ("region_id", "{}", 60),
+        ("age", "{}", 60),
+        ("town", "town {}", 60),
+        ("household", "{}", 6),
+        ("patient_age", "{}", 60),
+        ("site_id", "{}", 8),
+    ],
+)
+def test_ordinary_category_is_not_a_group(title: str, template: str, count: int) -> None:
+    assert open_source(write_visits(title, template, count)).fields[title].role == "feature"
+
+
+def test_group_none_disables_detection() -> None:
+    source = open_source(write_visits("patient_id"), options=ReadOptions(group="none"))
+    assert not any(item.group for item in source.items)
+
+
+def test_members_group_keeps_its_side_when_rows_are_added() -> None:
+    before, after = (groups_by_side(open_source(write_visits("id", patients=n)), ("ill", "well")) for n in (60, 90))
+    assert before[0] < after[0]
+    assert before[1] < after[1]
+    assert after[0].isdisjoint(after[1])
+
+
+def test_split_column_that_divides_groups_is_reported_or_corrected() -> None:
+    path = write_visits("patient_id", split=["train", "train", "test"] * 100)
+    assert "inflates the accuracy" in open_source(path).odd.lines()[0]
+    trained, held_out = groups_by_side(open_source(path, options=ReadOptions(group="patient_id")))
+    assert trained.isdisjoint(held_out)
+
+
+@pytest.mark.parametrize(("group", "message"), [("patient", "no column 'patient'"), ("label", "is the label")])
+def test_wrong_group_column_is_refused(group: str, message: str) -> None:
+    with pytest.raises(DataError, match=message):
+        open_source(write_visits("id"), options=ReadOptions(group=group))
+
+
+def test_photos_listed_in_a_table_are_grouped() -> None:
+    files = sorted(write_photos(Path("photos"), count=12).glob("*/*.jpg"))
+    with pytest.raises(DataError, match="do not come from a table"):
+        open_source(Path("photos"), options=ReadOptions(group="plant"))
+    path = write_columns(file=files, plant=[row // 3 for row in range(36)], label=[file.parent.name for file in files])
+    source = open_source(path, options=ReadOptions(group="plant"))
+    trained, held_out = groups_by_side(source)
+    assert (len(trained), len(held_out), len(trained | held_out)) == (9, 3, 12)
+    assert open_with_schema(path, source.schema.to_toml()).items == source.items

@@ -1,0 +1,164 @@
+"""Property test: with a schema, an arbitrary extra sample or group changes nothing except through the noise.
+
+Each seed releases a data set with and without the extra samples. In the second release, every noised query gets the
+first one's answer. A failure names its seed in the test's id.
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections import Counter
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from gossip.data.sources.schema import ReadOptions
+from gossip.privacy import release
+from gossip.privacy.gaussian import Budget, Mechanism
+from gossip.spec.members_data import Own, begin_with, in_form
+from gossip.spec.private_data import guarantee_of
+from tests.backbones.tiny_backbone import write_photos
+from tests.data.csv_tables import schema_options
+
+TABLE_SCHEMA = """classes = ["ill", "well", "rabies"]
+[columns]
+patient = { role = "ignore" }
+mass = { type = "number", unit = "kg", marks = true, missing = ["-999"] }
+cost = { type = "number", decimal = "," }
+town = { type = "category" }
+seen = { type = "date", order = "day/month" }
+"bp 1" = { type = "number" }
+"bp 2" = { type = "number" }
+label = { role = "label" }
+"""
+ODD_CELLS = [
+    b"", b"NA", b"-999", b"1e308", b"-1e308", b"1e-320", b"inf", b'"50,5"', b"4.300", b"<3 lb", b"Z\xfcrich", b'"Bern',
+    b'Bern"', b"01/24/2026", b"0001-01-01", b"9999-12-31 23:59", b"[1 2 3]", b"a;b;c", b"a,b", b"\0", b"\xff\xfe", b"{",
+    b"label", b"Rabies", b"ILL.", b"test", b"excluded", b"9" * 400, b"x" * 140_000, b"\xe2\x80\xa8", b"\x0b",
+]  # fmt: skip
+ODD_FOLDERS = ["", "train", "test", "train/red", "test/red", "train/Blue", "train/Red/x", "train/all", "Trash/green"]
+
+
+class Observer:
+    """Records the queries of one release, and checks those of a second one against them."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._monkeypatch = monkeypatch
+        self._queries: list[tuple[Any, Any, float]] = []
+        self._encodings: list[Counter[bytes]] = []
+        self._is_second = False
+        noised, frequent, trained_on = Mechanism.noised, Mechanism.frequent, release._trained_on
+
+        def fixed_noise(mechanism: Mechanism, values: Any, sensitivity: float = 1.0, share: float = 1.0) -> np.ndarray:
+            answer = noised(mechanism, values, sensitivity, share)
+            exact = np.array(values, float)
+            before, answer = self._first_query(exact, answer, mechanism.deviation(sensitivity, share))
+            assert np.linalg.norm(exact - before) <= sensitivity * (1 + 1e-6)
+            return answer.copy()
+
+        def fixed_words(mechanism: Mechanism, counts: Counter[str], delta: float) -> dict[str, float]:
+            with monkeypatch.context() as patch:
+                patch.setattr(Mechanism, "noised", noised)
+                before, answer = self._first_query(
+                    counts, frequent(mechanism, counts, delta), mechanism.threshold(delta)
+                )
+            assert distance(counts, before) <= 1
+            return answer
+
+        def recorded_samples(*arguments: Any) -> Any:
+            features, labels = trained_on(*arguments)
+            self._encodings.append(Counter(row.tobytes() for row in np.column_stack([features, labels])))
+            return features, labels
+
+        monkeypatch.setattr(Mechanism, "noised", fixed_noise)
+        monkeypatch.setattr(Mechanism, "frequent", fixed_words)
+        monkeypatch.setattr(release, "_trained_on", recorded_samples)
+        monkeypatch.setattr("gossip.privacy.rows.PRETRAINING_STEPS", 5)
+
+    def _first_query(self, exact: Any, answer: Any, noise_scale: float) -> tuple[Any, Any]:
+        if not self._is_second:
+            self._queries.append((exact, answer, noise_scale))
+            return exact, answer
+        exact, answer, first_scale = self._queries.pop(0)
+        assert noise_scale == first_scale
+        return exact, answer
+
+    def check(self, without: Path, with_extra: Path, reading: ReadOptions, *, joins: bool) -> None:
+        """Assert that both data sets give equal outputs, and that at most one encoded sample differs."""
+        swarm = begin_with(Own(data=without, reading=reading)) if joins else None
+        outputs = []
+        for path in (without, with_extra):
+            self._monkeypatch.setenv("XDG_STATE_HOME", str(Path(f"{path}.state").resolve()))
+            own = Own(data=path, budget=Budget(8), reading=reading)
+            experiment = swarm or begin_with(own)
+            folder = in_form(own, swarm.recipe).folder if swarm else Path(experiment.node.data_dir)
+            # The manifest has a hash of all synthetic samples, which are all that the node reads.
+            manifest = (folder / "manifest.json").read_bytes()
+            outputs.append((experiment.canonical(), manifest, guarantee_of(experiment.recipe, folder).for_model()))
+            shutil.rmtree(folder)
+            self._is_second = True
+        assert not self._queries
+        assert distance(*self._encodings) <= 1
+        assert outputs[0] == outputs[1]
+
+
+def distance(first: Counter[Any], second: Counter[Any]) -> int:
+    return (first - second).total() + (second - first).total()
+
+
+def ordinary_row(rng: random.Random, patient: int) -> list[bytes]:
+    cells = [
+        patient,
+        f"{rng.uniform(50, 99):.1f} kg",
+        f"{rng.uniform(1, 9):.3f}",
+        rng.choice(["Zürich", "Bern"]),
+        f"{rng.randint(1, 12)}/{rng.randint(1, 12)}/2026",
+        f"{rng.randint(100, 150)}/{rng.randint(60, 90)}",
+        rng.choice(["ill", "well"]),
+        rng.choice(["train", "train", "test"]),
+    ]
+    return [str(cell).encode() for cell in cells]
+
+
+def odd_row(rng: random.Random, patient: int) -> bytes:
+    cells = ordinary_row(rng, patient)
+    for column in rng.sample(range(1, len(cells)), rng.randint(0, 3)):
+        cells[column] = rng.choice([*ODD_CELLS, b"".join(rng.randbytes(8).splitlines())])
+    return b",".join(cells[: rng.choice([3, 8, 8, 8, 8])])
+
+
+def seeds(fast: int, total: int) -> list[Any]:
+    return [*range(fast), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(fast, total))]
+
+
+@pytest.mark.parametrize("seed", seeds(6, 100))
+def test_extra_row_or_group_changes_only_noised_statistics(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = random.Random(seed)
+    has_groups = seed % 3 == 0
+    reading = schema_options(TABLE_SCHEMA + rng.choice(["", 'split = { role = "split" }']))
+    lines = [b"patient,mass,cost,town,seen,bp,label,split", *(b",".join(ordinary_row(rng, n // 2)) for n in range(200))]
+    Path("without.csv").write_bytes(b"\n".join(lines))
+    for _ in range(30 if has_groups else 1):
+        lines.insert(rng.choice([1, 100, len(lines)]), odd_row(rng, 1000 + seed))
+    Path("with.csv").write_bytes(b"\n".join(lines))
+    reading = replace(reading, group="patient" if has_groups else "")
+    Observer(monkeypatch).check(Path("without.csv"), Path("with.csv"), reading, joins=seed % 2 == 1)
+
+
+@pytest.mark.parametrize("seed", seeds(3, 40))
+def test_extra_photo_changes_only_noised_statistics(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = random.Random(seed)
+    write_photos(Path("without/train"), ("red", "green"), 8)
+    write_photos(Path("without/test"), ("green",), 3, seed=1)
+    shutil.copytree("without/train/red", "without/test/red")
+    copied = rng.choice(sorted(shutil.copytree("without", Path("with")).rglob("*.jpg"))).read_bytes()
+    new = next(write_photos(Path("new"), ("blue",), 1, seed=seed).rglob("*.jpg")).read_bytes()
+    extra = Path("with", rng.choice(ODD_FOLDERS), rng.choice(["a.jpg", "0-0_mask.png", "red.1.jpg"]))
+    extra.parent.mkdir(parents=True, exist_ok=True)
+    extra.write_bytes(rng.choice([copied, copied, new, new, new[:300], b"", rng.randbytes(99)]))
+    reading = schema_options(f'classes = ["red", "green", "blue"]\nphotos.split = {rng.choice(["true", "false"])}')
+    Observer(monkeypatch).check(Path("without"), Path("with"), reading, joins=seed % 2 == 1)

@@ -1,0 +1,182 @@
+"""Nothing outside the noise reveals a single sample: guesses, names, reuse of releases, or published accuracies."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gossip
+from gossip.apps.directory.publishing import curve_of
+from gossip.data.sources.opening import open_source
+from gossip.data.sources.schema import ReadOptions
+from gossip.data.sources.stability import UnstableGuessError
+from gossip.errors import DataError
+from gossip.privacy import ledger
+from gossip.privacy.gaussian import Budget
+from gossip.runs import RunFolder
+from gossip.spec.members_data import Own, begin_with, check_before_joining, in_form
+from gossip.spec.private_data import guarantee_of
+from gossip.training.building import model_of
+from tests.backbones.tiny_backbone import write_photos
+from tests.data.csv_tables import schema_options, write_columns
+from tests.privacy.patients import write_patients
+
+BUDGET = Budget(8)
+
+
+@pytest.mark.parametrize(
+    ("row", "guess"),
+    [("50,39.1,north,03/04/2026,ill", "the column seen"), ("50,39.1,north,2026-03-04,ill,7", "number of columns")],
+)
+def test_guess_decided_by_one_row_is_refused_before_connecting(row: str, guess: str) -> None:
+    own = Own(data=write_patients("t.csv", more=row), budget=BUDGET)
+    for start in (begin_with, check_before_joining):
+        with pytest.raises(UnstableGuessError, match=f"60[12] alone decides .*{guess}.*--schema"):
+            start(own)
+    assert not list(ledger.releases())
+
+
+def test_decimal_mark_decided_by_one_row_is_refused() -> None:
+    path = write_columns(age=[*range(99), "50,5"], fever=[f"37.{row:03}" for row in range(100)])
+    with pytest.raises(UnstableGuessError, match="row 100 alone"):
+        begin_with(Own(data=path, budget=BUDGET))
+
+
+@pytest.mark.parametrize("row", [b"Z\xfcrich,train,ill", b"Bern,excluded,ill", b'"Bern,train,ill'])
+def test_odd_row_does_not_change_other_rows_without_a_schema(row: bytes) -> None:
+    path = write_columns(town=["Zürich", "Bern", "Bern"] * 20, split=["train", "train", "train", "test"] * 15)
+    clean = open_source(path, options=ReadOptions(is_private=True))
+    lines = path.read_bytes().splitlines()
+    path.write_bytes(b"\n".join([*lines[:10], row, *lines[10:]]))
+    changed = open_source(path, options=ReadOptions(is_private=True))
+    assert changed.fields == clean.fields
+    assert list(changed.cells()["town"][-50:]) == list(clean.cells()["town"][-50:])
+
+
+def test_joining_member_is_told_what_is_public() -> None:
+    lines = []
+    check_before_joining(Own(data=write_patients("t.csv"), budget=BUDGET, say=lines.append))
+    assert "age, fever (number); ward, label (category); seen (date)" in lines[0]
+
+
+@pytest.mark.parametrize(
+    ("labels", "odd_label", "declared"),
+    [(["ill", "well"], "Rabies", ("ill", "rabies", "well")), (["0.0", "1.0"], "NA", ("0", "1"))],
+)
+def test_declared_class_names_are_published(labels: list[str], odd_label: str, declared: tuple[str, ...]) -> None:
+    path = write_columns(age=range(201), label=[*labels * 100, odd_label])
+    assert begin_with(Own(data=path, budget=BUDGET), declared).recipe.classes == declared
+
+
+def test_first_row_is_not_published_as_header() -> None:
+    Path("t.csv").write_text("bishop,lupus,ill\n" + "nurse,flu,ill\nclerk,cold,well\n" * 50)
+    with pytest.raises(DataError, match="look like a row's values"):
+        begin_with(Own(data=Path("t.csv"), label="3", budget=BUDGET))
+
+
+def test_single_date_adds_no_column_under_heavy_noise() -> None:
+    path = write_columns(age=range(50), died=["2026-03-01", *[""] * 49])
+    assert b"died" not in begin_with(Own(data=path, budget=Budget(0.1))).canonical()
+
+
+def test_swarms_range_does_not_choose_a_private_members_decimal_mark() -> None:
+    recipe = begin_with(Own(data=write_columns("first.csv", cost=[1, 2, 3, 4, 5] * 20, fever=range(100)))).recipe
+    path = write_columns(cost=[f"4.{row:03}" for row in range(100)], fever=[f"{row},5" for row in range(100)])
+    real = guarantee_of(recipe, in_form(Own(data=path, budget=BUDGET), recipe).folder).held_out()
+    assert real.test_images[:, 0, 0, 0].min() > 3
+
+
+def test_one_photo_does_not_move_its_class_to_the_test_part() -> None:
+    shutil.copytree(write_photos(Path("p/train")), "p/test")
+    write_photos(Path("p/train"), ("red",), 1, seed=1)
+    assert not any(item.is_held_out for item in open_source(Path("p"), options=ReadOptions(is_private=True)).items)
+
+
+def test_split_decided_by_one_photo_is_refused() -> None:
+    write_photos(Path("p/train"))
+    write_photos(Path("p/test"), ("red",), 1, seed=1)
+    with pytest.raises(UnstableGuessError, match=r"test/red/\S+ alone decides"):
+        begin_with(Own(data=Path("p"), budget=BUDGET))
+
+
+def test_total_epsilon_always_makes_a_new_release() -> None:
+    own = Own(data=write_patients("t.csv"), budget=Budget(8, total=12.2))
+    assert begin_with(own).hash != begin_with(own).hash
+    with pytest.raises(DataError, match="leave out --total-epsilon"):
+        begin_with(own)
+
+
+def test_reuse_does_not_depend_on_a_class_that_only_the_second_swarm_has() -> None:
+    own = Own(data=write_photos(write_photos(Path("p"), ("red", "green")), ("blue",), 1), budget=BUDGET)
+    for classes in (("red", "green"), ("red", "green", "blue")):
+        in_form(own, begin_with(Own(data=write_photos(Path(classes[-1]), classes, seed=1))).recipe)
+    assert len(list(ledger.releases())) == 1
+
+
+def test_release_is_not_reused_after_the_schema_drops_a_column() -> None:
+    path = write_patients("t.csv")
+    schema = open_source(path).schema.to_toml()
+    begin_with(Own(data=path, budget=BUDGET, reading=schema_options(schema)))
+    edited = schema_options(schema.replace("ward = {", 'ward = { role = "ignore",'))
+    with pytest.raises(DataError, match="--total-epsilon"):
+        begin_with(Own(data=path, budget=BUDGET, reading=edited))
+
+
+@pytest.mark.parametrize(("questions", "rows"), [(9, 301), (9, 100), (8, 300)])
+def test_later_export_of_a_survey_is_charged(questions: int, rows: int) -> None:
+    answers = np.random.default_rng(1).choice(["yes", "no"], (9, 301))
+    answers[0, 300] = ""
+    begin_with(Own(data=write_columns("may.csv", **{f"q{n}": answers[n, :300] for n in range(9)}), budget=BUDGET))
+    later = write_columns("june.csv", **{f"q{n}": answers[n, :rows] for n in range(questions)})
+    with pytest.raises(DataError, match="epsilon 8 is spent"):
+        begin_with(Own(data=later, budget=BUDGET))
+
+
+def test_new_rows_of_released_groups_are_charged() -> None:
+    may, june = (
+        Own(
+            data=write_columns(
+                f"{start}.csv",
+                who=range(100),
+                pulse=range(start, start + 100),
+                label=[*"ab"] * 50 if start else [*"ba"] * 50,
+            ),
+            budget=BUDGET,
+            reading=ReadOptions(group="who"),
+        )
+        for start in (0, 500)
+    )
+    begin_with(may)
+    with pytest.raises(DataError, match="epsilon 8 is spent"):
+        begin_with(june)
+
+
+def test_failure_after_noise_is_charged() -> None:
+    own = Own(data=write_columns(ward=["north", "south"] * 10), budget=Budget(0.1))
+    for message in ("counts as a release", r"epsilon 0\.1 is spent"):
+        with pytest.raises(DataError, match=message):
+            begin_with(own)
+
+
+def test_model_file_states_epsilon() -> None:
+    experiment = begin_with(Own(data=write_patients("t.csv"), budget=BUDGET))
+    model = model_of(experiment)
+    run = RunFolder.create(experiment, Path("run"))
+    run.save_model(model, model.init(0), experiment)
+    assert gossip.load_model(run.model).privacy == {"epsilon": 8, "delta": 1e-6}
+
+
+def test_published_curve_omits_accuracy_on_real_samples() -> None:
+    run = RunFolder.create(begin_with(Own(data=write_patients("t.csv"))), Path("run"))
+    events = [
+        {"event": "started"},
+        {"event": "evaluated", "accuracy": 0.9},
+        {"event": "finished", "outcome": "left", "steps": 9, "accuracy": 0.7129, "looked_at": 101, "epsilon": 8},
+        {"event": "started"},
+    ]
+    run.events.write_text("".join(json.dumps({"t": t, "node": "a", **event}) + "\n" for t, event in enumerate(events)))
+    assert [accuracy for _, accuracy in curve_of(run)] == [0.9]
