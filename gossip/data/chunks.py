@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from gossip.data.images import Shape
 from gossip.data.recipes import VALUE_BYTES, Channels, ClassName, Dtype, Recipe, RecipeFile, Sha256, Side, Width
 from gossip.errors import DataError, cause
-from gossip.util.number_format import NumberFormats
+from gossip.util.column_format import ColumnFormats
 from gossip.util.text import parse_json
 
 MANIFEST, RECIPE, NAMES = "manifest.json", "recipe.toml", "held-out.json"
@@ -56,7 +56,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     mean: tuple[float, ...]
     std: tuple[float, ...]
     columns: tuple[tuple[str, float, float], ...] = ()
-    formats: NumberFormats | msgspec.UnsetType = msgspec.UNSET  # only if there are any: 0.5.0 refuses the key
+    formats: ColumnFormats | msgspec.UnsetType = msgspec.UNSET  # only if there are any: 0.5.0 refuses the key
     chunks: Annotated[tuple[Chunk, ...], Meta(min_length=1, max_length=CHUNKS_MAX)]
 
     @property

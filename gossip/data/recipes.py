@@ -18,7 +18,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from gossip.errors import SpecError
-from gossip.util.number_format import NumberFormats
+from gossip.util.column_format import ColumnFormats
 from gossip.util.shipped import recipe_folder
 from gossip.util.text import decode, normalised, parse_toml
 
@@ -120,7 +120,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     # of every other recipe, because nodes compare them, and those before version 0.3.0 do not know these keys.
     columns: Columns | UnsetType = UNSET
     label: Annotated[str, Meta(max_length=COLUMN_CHARS_MAX)] | UnsetType = UNSET
-    formats: NumberFormats | UnsetType = UNSET  # units and codes of those columns, if any; 0.5.0 refuses this key
+    formats: ColumnFormats | UnsetType = UNSET  # units and codes of those columns, if any; 0.5.0 refuses this key
     # Where the samples are features of photos: the backbone that computed them, and the checksum of its weights.
     backbone: RecipeName | UnsetType = UNSET
     backbone_sha256: Sha256 | UnsetType = UNSET

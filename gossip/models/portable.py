@@ -27,7 +27,7 @@ from msgspec import Meta
 from gossip.errors import SpecError
 from gossip.models.layers import Layer, Shape, resolve_layers
 from gossip.models.layout import Slot, layout_of, named_parameters
-from gossip.util.number_format import NumberFormat, NumberFormats
+from gossip.util.column_format import ColumnFormat, ColumnFormats
 
 if TYPE_CHECKING:
     from gossip.models.model import Model
@@ -36,7 +36,7 @@ FORMAT, FORMAT_NUMBER = "gossip-", 5
 # A file has the lowest format that describes it, so that an earlier version reads it or refuses it, and never misreads
 # it: it would clip features like pixels, and take a backbone's features for a table's.
 FORMAT_OF_PIXELS, FORMAT_OF_FEATURES, FORMAT_WITH_BACKBONE = 2, 3, 4
-FORMAT_WITH_NUMBER_FORMATS = 5  # an earlier version would read a code such as -999 as a number
+FORMAT_WITH_COLUMN_FORMATS = 5  # an earlier version would read a code such as -999 as a number
 HEADER_BYTES_MAX = 2**20  # 256 layers and 2,000 classes take 100 kB
 FEATURES_MAX = 8192  # of a backbone; they lie in one row
 _LENGTH = struct.Struct("<Q")
@@ -74,7 +74,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     dtype: Dtype = "uint8"
     backbone: Annotated[str, Meta(pattern=r"^[\w.-]{0,64}\Z")] = ""
     backbone_sha256: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
-    formats: NumberFormats = ()
+    formats: ColumnFormats = ()
     privacy: Privacy | None = None
 
     def __post_init__(self) -> None:
@@ -108,7 +108,7 @@ class PortableModel:
     dtype: Dtype = "uint8"
     backbone: str = ""  # as in Description
     backbone_sha256: str = ""
-    formats: tuple[NumberFormat, ...] = ()
+    formats: tuple[ColumnFormat, ...] = ()
     privacy: Privacy | None = None
 
     @property
@@ -140,7 +140,7 @@ def pack(
     dtype: Dtype = "uint8",
     backbone: str = "",
     backbone_sha256: str = "",
-    formats: Sequence[NumberFormat] = (),
+    formats: Sequence[ColumnFormat] = (),
     privacy: Privacy | None = None,
 ) -> bytes:
     """The file's bytes. x: float32, at least as long as the layers need. From columns on: as in Description.
@@ -166,7 +166,7 @@ def pack(
     content = np.ascontiguousarray(x[:end], "<f4").tobytes()
     texts = {"model": msgspec.json.encode(described).decode(), "spec": spec.decode()}
     if formats:
-        number = FORMAT_WITH_NUMBER_FORMATS
+        number = FORMAT_WITH_COLUMN_FORMATS
     elif backbone:
         number = FORMAT_WITH_BACKBONE
     else:

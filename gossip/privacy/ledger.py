@@ -18,9 +18,11 @@ from typing import Literal
 import msgspec
 
 from gossip.data.sources.column import plain_word
+from gossip.data.sources.groups import ID_WORDS, INDIVIDUALS, group_ids
 from gossip.data.sources.numerals import numbers_of
 from gossip.data.sources.scaling import Column
 from gossip.data.sources.source import Source
+from gossip.data.sources.table import title_words
 from gossip.errors import DataError, cause
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.folders import user_state
@@ -61,7 +63,12 @@ class Fingerprint(msgspec.Struct, frozen=True):
         # Rows without identifying values cannot be compared once a column is added or removed.
         if not (self.keys and other.keys) and self.titles != other.titles and _mostly_shared(self.titles, other.titles):
             return True
-        rows = min(sum(data.rows.values()) or len(data.samples) for data in (self, other))
+        our_rows, their_rows = (sum(data.rows.values()) or len(data.samples) for data in (self, other))
+        for ours, theirs in product(self.keys, other.keys):
+            repeats = max(0, our_rows - len(ours), their_rows - len(theirs))
+            if len(ours & theirs) > BY_CHANCE * (BY_CHANCE + repeats):
+                return True
+        rows = min(our_rows, their_rows)
         return self.equal_samples(other) > min(max(self.by_chance, other.by_chance), BY_CHANCE_SHARE_MAX * rows)
 
 
@@ -120,8 +127,18 @@ def fingerprint_of(source: Source, path: str) -> Fingerprint:
         keys,
         dict(Counter(named_rows)),
         frozenset(map(_hash, titles)),
-        frozenset(_hash(item.group) for item in source.items if item.group),
+        frozenset(map(_hash, _identifiers(source))),
     )
+
+
+def _identifiers(source: Source) -> set[str]:
+    """Return the groups, and the values of columns that another release might name as its group."""
+    identifiers = {item.group for item in source.items}
+    for title, texts in source.cells().items() if source.cells else ():
+        words = title_words(title)
+        if source.fields[title].role == "ignore" or (words and words[-1] in ID_WORDS | INDIVIDUALS):
+            identifiers.update(group_ids(texts))
+    return identifiers - {""}
 
 
 def _variety(cells: Sequence[str]) -> int:

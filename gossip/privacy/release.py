@@ -32,6 +32,7 @@ from gossip.privacy.ledger import Release
 
 COLUMNS_SHARE = 0.2
 WARNED_FROM, WARNING_S = 5.0, 10  # points of accuracy; the time to think again, at a terminal
+WARNED_LOSS_SHARE = 0.25  # of the rows; more unread ones suggest a mistake in the schema
 FEATURES_MAX, COVARIANCES_MAX = 1_024, 30_000_000  # of a table; the latter is classes times features squared
 REUSABLE = "To use that release again, leave out --total-epsilon"
 NOT_REUSABLE = (
@@ -100,7 +101,8 @@ def released(request: Request, say: Callable[[str], object]) -> tuple[Release, T
         earlier: list[Release] = []
         equal_by_chance = 0
         for release in ledger.releases():
-            if data.overlaps(release.data) or (request.group and data.groups & release.data.groups):
+            has_same_groups = (request.group or release.group) and data.groups & release.data.groups
+            if has_same_groups or data.overlaps(release.data):
                 earlier.append(release)
             else:
                 equal_by_chance += data.equal_samples(release.data)
@@ -196,10 +198,12 @@ def one_per_group(source: Source) -> Source:
     With k samples of each, the noise would have to be k times larger, which cancels the gain.
     """
     cells = source.cells() if source.cells else {}
+    # An ignored column may be a running number, which other groups shift.
+    features = [texts for title, texts in cells.items() if source.fields[title].role == "feature"]
 
     def digest(index: int) -> bytes:
         item = source.items[index]
-        content = [texts[index] for texts in cells.values()] or item.name
+        content = [texts[index] for texts in features] or item.name
         return hashlib.sha256(ascii((content, item.label)).encode()).digest()
 
     by_group = {source.items[index].group: index for index in sorted(range(len(source.items)), key=digest)}
@@ -291,9 +295,12 @@ def _warn(request: Request, say: Callable[[str], object]) -> None:
             f"roughly {cost:.0f} points of accuracy. More {unit}, other members with the same classes, or a larger "
             "epsilon lower the cost"
         )
-        if sys.stdout.isatty():
-            say(f"the release follows in {WARNING_S} s; until then, Ctrl-C spends nothing")
-            time.sleep(WARNING_S)
+    losses = source.odd.large_losses(WARNED_LOSS_SHARE)
+    for line in losses:
+        say(f"warning: {line}")
+    if (losses or cost >= WARNED_FROM) and sys.stdout.isatty():
+        say(f"the release follows in {WARNING_S} s; until then, Ctrl-C spends nothing")
+        time.sleep(WARNING_S)
     if budget.delta * count >= 1:
         say(
             f"warning: --delta {budget.delta:g} promises little for {count:,} samples; choose one below {1 / count:.1g}"

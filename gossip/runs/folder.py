@@ -186,13 +186,13 @@ class RunFolder:
     def save_model(self, model: Model, x: np.ndarray, experiment: Experiment) -> None:
         """Write model.safetensors. x: the parameters, float32, at least model.dim long."""
         from gossip.models import portable
-        from gossip.runs.table_columns import columns_here, number_formats_here
+        from gossip.runs.table_columns import column_formats_here, columns_here
         from gossip.spec.private_data import guarantee_of
 
         recipe = experiment.recipe
         columns, label = columns_here(recipe, experiment.node.data_dir)
         inputs = columns, label, recipe.dtype, recipe.backbone or "", recipe.backbone_sha256 or ""
-        formats = number_formats_here(recipe, experiment.node.data_dir)
+        formats = column_formats_here(recipe, experiment.node.data_dir)
         guarantee = guarantee_of(recipe, experiment.node.data_dir)
         privacy = guarantee.for_model() if guarantee else None
         data = portable.pack(

@@ -10,7 +10,7 @@ from gossip.data.sources.scaling import Column, sides_of
 from gossip.data.store import cache_of, manifest_here
 from gossip.errors import GossipError
 from gossip.spec.own_data import is_prepared, open_prepared
-from gossip.util.number_format import NumberFormat
+from gossip.util.column_format import ColumnFormat
 
 
 def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...], str]:
@@ -32,7 +32,7 @@ def columns_here(recipe: Recipe, data_dir: str = "") -> tuple[tuple[Column, ...]
     return manifest.columns, ""
 
 
-def number_formats_here(recipe: Recipe, data_dir: str = "") -> tuple[NumberFormat, ...]:
+def column_formats_here(recipe: Recipe, data_dir: str = "") -> tuple[ColumnFormat, ...]:
     """Return the units and missing-value codes of a table's columns, from its recipe or its manifest."""
     if recipe.is_own or recipe.backbone:
         return recipe.formats or ()

@@ -35,7 +35,7 @@ from gossip.runs.checkpoint import read_checkpoint
 from gossip.runs.folder import RunFolder
 from gossip.runs.given_photos import as_features
 from gossip.runs.prediction import Prediction
-from gossip.runs.table_columns import columns_here, number_formats_here
+from gossip.runs.table_columns import column_formats_here, columns_here
 from gossip.spec import from_canonical
 
 Images = Inputs | str | Path | bytes | Sequence[Photo]
@@ -258,7 +258,7 @@ def open_checkpoint(path: Path, checkpoint: Path) -> TrainedModel:
         found, dtype=recipe.dtype, backbone=recipe.backbone or "", backbone_sha256=recipe.backbone_sha256 or ""
     )
     data_dir = run.notes().get("data_dir", "")
-    return TrainedModel(path, replace(found, formats=number_formats_here(recipe, data_dir)), recipe, data_dir)
+    return TrainedModel(path, replace(found, formats=column_formats_here(recipe, data_dir)), recipe, data_dir)
 
 
 def model_file(name: str | Path) -> Path:

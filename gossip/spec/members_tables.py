@@ -23,7 +23,7 @@ from gossip.data.sources.features import (
     source_of,
 )
 from gossip.data.sources.losses import report_numbers, report_words, unsettled_dates
-from gossip.data.sources.new_rows import number_fields
+from gossip.data.sources.new_rows import number_fields, without_word_codes
 from gossip.data.sources.numerals import parse_numbers
 from gossip.data.sources.scaling import Column, constant_of, scaled
 from gossip.data.sources.schema import Field, ReadOptions
@@ -31,7 +31,7 @@ from gossip.data.sources.source import Oddities, Pixels, Source
 from gossip.data.sources.table import DATED, find_title
 from gossip.data.sources.units import conversion_factor
 from gossip.errors import DataError
-from gossip.util.number_format import NumberFormat
+from gossip.util.column_format import ColumnFormat
 
 KNOWN_FROM = 5  # rows that have a word, before others may see it
 CATEGORY_FROM = 0.8  # of a column's rows have such words
@@ -139,12 +139,12 @@ def _fields_for(
     else:
         fields = number_fields(form.columns, cells, ())
         fields |= {title: field for title, field in source.fields.items() if field.role == "group"}
-    formats = {number_format.column: number_format for number_format in form.formats or ()}
+    formats = {column_format.column: column_format for column_format in form.formats or ()}
     for feature, low, high in form.columns:
         if (title := find_title(feature, cells)) not in fields or title is None:
             continue
         own = source.fields.get(title, Field())
-        swarm = formats.get(feature, NumberFormat(feature))
+        swarm = formats.get(feature, ColumnFormat(feature))
         # A guessed code within the swarm's range is a value that is merely unusual here.
         codes = [code for code in own.missing if row_by_row or not low <= parse_numbers([code])[0] <= high]
         fields[title] = msgspec.structs.replace(
@@ -182,7 +182,7 @@ def rows_in_form(source: Source, rows: Sequence[int], form: Recipe, name: str, o
     """
     assert form.columns
     row_by_row = options.is_private or options.schema is not None
-    cells = cells_of(source, rows)
+    cells = without_word_codes(cells_of(source, rows), form.columns, form.formats or ())
     names = [feature for feature, _, _ in form.columns]
     fields = _fields_for(source, cells, form, row_by_row=row_by_row)
     _convert_units(cells, fields, form, name)

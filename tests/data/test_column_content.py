@@ -11,6 +11,7 @@ import pytest
 
 import gossip
 from gossip.data.sources.column import TableColumn
+from gossip.data.sources.new_rows import new_rows
 from gossip.data.sources.opening import open_source
 from gossip.data.store import load_dataset
 from gossip.errors import DataError, DataWarning
@@ -61,6 +62,7 @@ def test_numbers_with_unit_or_mark_are_parsed(template: str) -> None:
     ("unit", "cell", "expected"),
     [
         ("g", "0.25 kg", 250),
+        ("L", "90000 ML", 90),
         ("cm", "5'11\"", 180.34),
         ("min", "1 h 30 min", 90),
         ("", "0.3k", 300),
@@ -147,3 +149,12 @@ def test_joining_member_converts_to_the_swarms_unit() -> None:
     assert load_dataset(recipe, str(prepared.folder)).train_images.mean() == pytest.approx(0.5, abs=0.1)
     with pytest.raises(DataError, match="mass is in cm; expected kg"):
         in_form(Own(data=write_columns("lengths.csv", mass=[f"{n} cm" for n in NUMBERS])), recipe)
+
+
+def test_code_for_a_missing_date_applies_to_new_rows() -> None:
+    path = write_columns(seen=["1900-01-01", "2026-01-05", "2026-03-09"] * 9, age=range(27))
+    source = open_with_schema(
+        path, open_source(path).schema.to_toml().replace('"date" }', '"date", missing = ["1900-01-01"] }')
+    )
+    rows, _ = new_rows([["seen", "age"], ["1900-01-01", "3"], ["", "3"]], source.columns, "new", formats=source.formats)
+    np.testing.assert_array_equal(rows[0], rows[1])

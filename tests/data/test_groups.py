@@ -37,7 +37,15 @@ def groups_by_side(source: Source, classes: tuple[str, ...] = ()) -> tuple[set[s
 
 @pytest.mark.parametrize(
     ("title", "template"),
-    [("patient_id", "{}"), ("CustomerNo", "{}"), ("subject", "S{}"), ("ID", "{}"), ("tag_id", "{}"), ("who", "P{:04}")],
+    [
+        ("patient_id", "{}"),
+        ("CustomerNo", "{}"),
+        ("subject", "S{}"),
+        ("ID", "{}"),
+        ("patient_ref", "2025000000000000{:02}"),
+        ("tag_id", "{}"),
+        ("who", "P{:04}"),
+    ],
 )
 def test_repeated_identifier_becomes_the_group(title: str, template: str) -> None:
     source = open_source(write_visits(title, template))
@@ -56,6 +64,7 @@ def test_repeated_identifier_becomes_the_group(title: str, template: str) -> Non
         ("household", "{}", 6),
         ("patient_age", "{}", 60),
         ("site_id", "{}", 8),
+        ("device_name", "phone {}", 6),
     ],
 )
 def test_ordinary_category_is_not_a_group(title: str, template: str, count: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +18,7 @@ from gossip.data.sources.stability import UnstableGuessError
 from gossip.errors import DataError
 from gossip.privacy import ledger
 from gossip.privacy.gaussian import Budget
+from gossip.privacy.release import one_per_group
 from gossip.runs import RunFolder
 from gossip.spec.members_data import Own, begin_with, check_before_joining, in_form
 from gossip.spec.private_data import guarantee_of
@@ -180,3 +182,53 @@ def test_published_curve_omits_accuracy_on_real_samples() -> None:
     ]
     run.events.write_text("".join(json.dumps({"t": t, "node": "a", **event}) + "\n" for t, event in enumerate(events)))
     assert [accuracy for _, accuracy in curve_of(run)] == [0.9]
+
+
+@pytest.mark.parametrize("record", [None, {"weight": 1, "label": "a"}, {"bp 1": 1, "label": "a"}])
+def test_odd_json_record_changes_no_other_row(record: object) -> None:
+    records = [{"Weight": row, "bp": f"{row}/80", "label": "ab"[row % 2]} for row in range(9)]
+    Path("t.json").write_text(json.dumps([*records, record]))
+    columns = '[columns]\nweight.type = "number"\n"bp 1".type = "number"\nlabel.role = "label"'
+    options = schema_options(f'classes = ["a", "b"]\ndialect.format = "json"\n{columns}')
+    cells = open_source(Path("t.json"), options=options).cells()
+    assert list(cells["weight"][:9]) == list(cells["bp 1"][:9]) == list("012345678")
+
+
+def test_listed_photo_does_not_stand_in_for_absent_ones_of_its_name() -> None:
+    write_photos(Path(), ("red",), 1)
+    path = write_columns(file=["red/0-0.jpg", "blue/0-0.jpg"], who=[1, 2])
+    options = schema_options(
+        'classes = ["ill", "well"]\n[columns]\nfile.role = "file"\nlabel.role = "label"\nwho.role = "group"'
+    )
+    assert [item.group for item in open_source(path, options=replace(options, is_private=True)).items] == ["1"]
+
+
+def test_running_number_does_not_choose_a_groups_sample() -> None:
+    chosen = []
+    for first in (1, 2):
+        path = write_columns(row=range(first, first + 60), patient_id=[*range(20)] * 3, pulse=range(60))
+        chosen.append(one_per_group(open_source(path)).cells()["pulse"])
+    assert chosen[0] == chosen[1]
+
+
+def test_partial_overlap_with_an_added_column_is_charged() -> None:
+    header, *rows = write_patients("t.csv", 500).read_text().splitlines()
+    begin_with(Own(data=write_patients("first.csv", 300), budget=BUDGET))
+    Path("later.csv").write_text("\n".join([f"{header},site", *(f"{row},A" for row in rows[220:])]))
+    with pytest.raises(DataError, match="epsilon 8 is spent"):
+        begin_with(Own(data=Path("later.csv"), budget=BUDGET))
+
+
+def test_schema_mistake_is_reported_before_the_release() -> None:
+    path = write_patients("t.csv")
+    reading = schema_options(open_source(path).schema.to_toml().replace('"well"', '"healthy"'))
+    releases_at_line = {}
+    begin_with(
+        Own(
+            data=path,
+            budget=BUDGET,
+            reading=reading,
+            say=lambda line: releases_at_line.update({line: list(ledger.releases())}),
+        )
+    )
+    assert [releases for line, releases in releases_at_line.items() if "(well)" in line] == [[]]

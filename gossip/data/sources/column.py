@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from functools import cached_property
@@ -13,7 +14,9 @@ from numpy.typing import NDArray
 from gossip.data.sources.dates import DateColumn, Dates
 from gossip.data.sources.numerals import MISSING, guess_decimal_mark, parse_numbers, parse_plain_floats
 from gossip.data.sources.schema import Field
-from gossip.util.number_format import DecimalMark
+from gossip.util.column_format import DecimalMark
+
+LONG_INTEGER = 1e15  # readers keep larger integers as text, since float64 would merge identifiers
 
 Cells = Sequence[str] | NDArray[np.float64]  # a column as text, or already parsed with NaN for missing numbers
 
@@ -23,8 +26,14 @@ def as_text(cells: Cells) -> Sequence[str]:
     if not isinstance(cells, np.ndarray):
         return cells
     numbers, indices = np.unique(cells, return_inverse=True)
-    texts = np.array(["" if number != number else f"{number:.15g}" for number in numbers.tolist()], object)
+    texts = np.array([_format(number) for number in numbers.tolist()], object)
     return list(texts[indices])
+
+
+def _format(number: float) -> str:
+    if math.isnan(number):
+        return ""
+    return f"{number:.0f}" if LONG_INTEGER <= abs(number) < 2**53 else f"{number:.15g}"
 
 
 def select_rows(cells: Cells, rows: NDArray[np.intp]) -> Cells:

@@ -123,7 +123,8 @@ def _missing_codes(values: NDArray[np.float64]) -> list[float]:
         gap = min(abs(number - nearest) for number in candidates) / (float(rest[-1]) - float(rest[0]))
         if all(CONVENTIONAL_CODE.fullmatch(f"{number:.15g}") for number in candidates):
             is_apart = gap > 1 and min(map(abs, candidates)) > 1.5 * abs(nearest)  # not the year 99 after 92 and 95
-            return is_apart or (max(candidates) < 0 <= nearest and (gap > 1 or max(candidates) <= -99))
+            is_impossible = gap > 1 or max(candidates) <= -99 or (gap > 0.1 and len(rest) > FEW_VALUES)
+            return is_apart or (max(candidates) < 0 <= nearest and is_impossible)
         return len(candidates) == 1 and len(rest) > FEW_VALUES and gap > GAP_OF_ANY_CODE
 
     codes: list[float] = []

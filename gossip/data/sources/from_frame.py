@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip.data.sources.column import Cells
+from gossip.data.sources.column import LONG_INTEGER, Cells
 from gossip.data.sources.numbers import table_source
 from gossip.data.sources.schema import INFER, ReadOptions
 from gossip.data.sources.source import Oddities, Source
@@ -98,6 +98,8 @@ def _cells(column: Any) -> Cells:
     if getattr(column.dtype, "kind", "O") not in "iuf":
         return [_text(cell) for cell in column.tolist()]
     numbers = np.array(column.to_numpy(np.float64, na_value=np.nan))
+    if column.dtype.kind != "f" and (np.abs(numbers) >= LONG_INTEGER).any():
+        return [_text(cell) for cell in column.tolist()]
     numbers[np.isinf(numbers)] = np.nan
     return numbers
 

@@ -30,6 +30,7 @@ from gossip.data.sources.schema import Field, PhotoLayout, ReadOptions, Schema
 from gossip.data.sources.schema_inference import with_options
 from gossip.data.sources.source import Item, Oddities, Pictures, Source, in_order
 from gossip.data.sources.stability import refuse_unstable
+from gossip.data.sources.table import columns_in_schema
 from gossip.data.sources.text_table import SUFFIXES, guess_rows, read_table
 from gossip.data.sources.trees import JoinedTree, Tree
 from gossip.data.zips import is_hidden
@@ -100,12 +101,13 @@ def _label_by_schema(tree: Tree, path: Path, label: str, options: ReadOptions, t
     for name in [table] if table else _tables(tree.names, tree.pictures):
         try:
             rows = read_table(tree.read(name), name, notes, schema, is_private=options.is_private)
-            listed = label_by_schema(rows, name, tree.pictures, schema, notes)
+            cells = columns_in_schema(rows, schema, name)
         except DataError as error:
             if table:
                 raise
             notes.add("tables that are not used", str(error))
             continue
+        listed = label_by_schema(cells, name, tree.pictures, schema, notes, is_private=options.is_private)
         if schema.photos and schema.photos.split:
             listed = [
                 item._replace(is_held_out=is_in_test_folder([*item.name.split("/")[:-1], name])) for item in listed

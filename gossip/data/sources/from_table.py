@@ -10,7 +10,7 @@ from pathlib import PurePosixPath
 
 from msgspec.structs import replace
 
-from gossip.data.sources.column import TableColumn
+from gossip.data.sources.column import Cells, TableColumn
 from gossip.data.sources.groups import group_ids, guess_group
 from gossip.data.sources.labels import (
     LABEL_WORDS,
@@ -27,7 +27,7 @@ from gossip.data.sources.schema import Dialect, Field, ReadOptions, Role, Schema
 from gossip.data.sources.schema_inference import named_group
 from gossip.data.sources.source import DIGITS_MAX, Item, Oddities
 from gossip.data.sources.spreadsheets import SUFFIXES as SPREADSHEETS
-from gossip.data.sources.table import Table, columns_in_schema, unique_titles
+from gossip.data.sources.table import unique_titles
 from gossip.data.sources.text_table import Rows, guess_rows
 from gossip.data.sources.trees import Tree
 from gossip.errors import DataError
@@ -64,6 +64,8 @@ def names_pictures(rows: Sequence[Sequence[str]], pictures: Sequence[str]) -> bo
     find = cache(_Names(pictures).find)
     for cells in zip(*rows, strict=True) if pictures else ():
         different = {*cells[:SAMPLED]}
+        if SOME * len(different) < len(cells[:SAMPLED]):  # a category, such as the label beside ill.jpg and well.jpg
+            continue
         found = {cell for cell in different if find(cell)}
         speaks = not FILE_WORDS.isdisjoint(re.findall(r"[a-z]+", cells[0].casefold()))
         if len(found) > FOUND_LEAST * len(different) and (speaks or not all(map(str.isdecimal, found))):
@@ -110,15 +112,19 @@ def _label_among(
     return _of_one_class(items, table, odd)
 
 
-def label_by_schema(table: Table, name: str, pictures: Sequence[str], schema: Schema, odd: Oddities) -> list[Item]:
+def label_by_schema(
+    cells: Mapping[str, Cells], name: str, pictures: Sequence[str], schema: Schema, odd: Oddities, *, is_private: bool
+) -> list[Item]:
     """Return an item for each row that names a picture and one of the schema's classes.
 
+    For private data, a path must match as a whole. Otherwise one new 7/left.jpg would stand in for every absent one.
+
     Raises:
-        DataError: If the table lacks a column, or a name fits several pictures.
+        DataError: If a name fits several pictures.
     """
-    columns = {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
+    columns = {title: TableColumn(column) for title, column in cells.items()}
     files = columns[schema.column_with("file")].text
-    index = _Names(pictures)
+    index = _Names(pictures, whole_paths=is_private)
     exact_paths = set(pictures)
     paths = (posixpath.join(posixpath.dirname(name), cell.replace("\\", "/")) for cell in files)
     named = [path if path in exact_paths else index.find(cell) for path, cell in zip(paths, files, strict=True)]
@@ -249,7 +255,8 @@ def label_by_tables(
 class _Names:
     """Pictures by what people write for them: a path from anywhere, a name alone, with or without its suffix."""
 
-    def __init__(self, pictures: Sequence[str]) -> None:
+    def __init__(self, pictures: Sequence[str], *, whole_paths: bool = False) -> None:
+        self._whole_paths = whole_paths
         self._by_end: dict[str, str | None] = {}  # None: several end so
         self._by_number: dict[int, str | None] = {}  # 7 for 0007.jpg, from which a spreadsheet takes the zeros
         for picture in pictures:
@@ -262,14 +269,14 @@ class _Names:
 
     def is_ambiguous(self, cell: str) -> bool:
         """Return whether `find` fails because several pictures have this name."""
-        name = cell.casefold().replace("\\", "/").rpartition("/")[2]
+        name = cell.casefold().replace("\\", "/")
         return name in self._by_end and self._by_end[name] is None
 
     def find(self, cell: str) -> str | None:
         text = cell.casefold().replace("\\", "/").removeprefix("file://")
         if not text or len(text) > 4096:
             return None
-        ends = _ends(text) if is_picture(text) else [text]
+        ends = _ends(text) if is_picture(text) and not self._whole_paths else [text.removeprefix("./")]
         found = next((found for end in ends if (found := self._by_end.get(end))), None)
         if found is None and (digits := text.removesuffix(".0")).isdecimal() and len(digits) < DIGITS_MAX:
             return self._by_number.get(int(digits))

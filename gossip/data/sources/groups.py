@@ -19,13 +19,30 @@ from gossip.data.sources.source import Item, Oddities
 from gossip.data.sources.table import title_words
 from gossip.errors import DataError
 
-ID_WORDS = {"id", "no", "nr", "nbr", "num", "number", "nummer", "key", "code", "uid", "uuid", "identifier", "name"}
+ID_WORDS = {
+    "id",
+    "no",
+    "nr",
+    "nbr",
+    "num",
+    "number",
+    "nummer",
+    "key",
+    "code",
+    "uid",
+    "uuid",
+    "identifier",
+    "name",
+    "ref",
+    "hash",
+    "pseudonym",
+}
 # Titles of columns that name an individual, alone or with one of the ID_WORDS.
 INDIVIDUALS = {
     "patient", "pat", "pt", "subject", "subj", "participant", "respondent", "person", "individual", "customer", "cust",
     "client", "user", "account", "member", "student", "pupil", "employee", "child", "donor", "household", "speaker",
     "player", "driver", "animal", "specimen", "lesion", "object", "case", "serial", "mrn", "pid", "patienten", "kunde",
-    "kunden", "proband", "paciente", "cliente", "family", "device", "machine", "mouse", "recording",
+    "kunden", "proband", "paciente", "cliente", "family", "device", "machine", "mouse", "recording", "usubj",
 }  # fmt: skip
 ALSO_CATEGORIES = {"subject", "object", "animal", "family", "device", "machine", "lesion", "specimen", "pt"}
 # An ID with one of these words in its title is the code of a category, such as admission_type_id.
@@ -84,7 +101,8 @@ def is_doubtful(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
         return False
     if words[-1:] == ["id"]:
         return GROUPS_MIN_WITHOUT_TITLE <= len(column.counts) <= column.counts.total() / 2
-    return column.plain_floats is None and may_be_group(column, labels)
+    is_candidate = column.plain_floats is None or not INDIVIDUALS.isdisjoint(words)
+    return is_candidate and may_be_group(column, labels)
 
 
 def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[str]) -> bool:
@@ -119,7 +137,7 @@ def _is_repeated_identifier(title: str, column: TableColumn, labels: Sequence[st
     # "household" and "child_no" may be counts, of which a few are frequent.
     if max(column.counts.values()) > max(rows / 8, 1.5 * rows / groups):
         return False
-    if has_id_word:
+    if has_id_word and words[-1] != "name":
         return True
     # A bare "subject" may be maths or history, and an "object" a kind of thing.
     are_numbered = 2 * sum(any(map(str.isdecimal, cell)) for cell in column.counts) > groups

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Any
 
 from gossip.data.sources.picture_files import is_picture
-from gossip.data.sources.table import split_cell
+from gossip.data.sources.table import find_title, split_cell
 from gossip.errors import DataError
 from gossip.util.text import parse_json
 
@@ -32,25 +32,45 @@ def rows_from_json(text: str, name: str) -> list[list[str]]:
     return [[_as_text(value) for value in row] for row in rows]
 
 
-def rows_from_records(text: str, keys: Sequence[str], malformed: list[str]) -> Iterator[list[str]]:
-    """Yield the values of `keys` for each line of JSON Lines text. Other lines are added to `malformed`."""
-    for line in filter(str.strip, text.split("\n")):
-        try:
-            record = parse_json(line)
-        except ValueError:
-            record = None
+def json_records(text: str, name: str, *, by_line: bool) -> list[Any] | None:
+    """Return the entries of a JSON list, or with `by_line` each line's value; None for another form of document.
+
+    Raises:
+        DataError: If the document is invalid. An invalid line is returned as its text instead.
+    """
+    if by_line:
+        return [_parse_line(line) for line in text.split("\n") if line.strip()]
+    try:
+        document = parse_json(text)
+    except ValueError as error:
+        raise DataError(f"{name}: not valid JSON ({error}); check the schema's [dialect]") from error
+    return document if isinstance(document, list) and any(isinstance(entry, dict) for entry in document) else None
+
+
+def _parse_line(line: str) -> Any:
+    try:
+        return parse_json(line)
+    except ValueError:
+        return line
+
+
+def rows_from_records(records: list[Any], keys: Sequence[str], malformed: list[str]) -> Iterator[list[str]]:
+    """Yield each object's values for `keys`. Entries that are not objects are added to `malformed`."""
+    for record in records:
         if isinstance(record, dict):
             yield [_as_text(_lookup(record, key)) for key in keys]
         else:
-            malformed.append(line[:40])
+            malformed.append(_as_text(record)[:40])
 
 
 def _lookup(record: dict[str, Any], key: str) -> Any:
     """Return a record's value. The key "embedding 3" also stands for the third number in "embedding"."""
+    if title := find_title(key, record):
+        return record[title]
     whole, _, position = key.rpartition(" ")
-    if key in record or whole not in record or not position.isdecimal():
-        return record.get(key)
-    numbers = record[whole] if isinstance(record[whole], list) else split_cell(_as_text(record[whole]))
+    if not position.isdecimal() or not (title := find_title(whole, record)):
+        return None
+    numbers = record[title] if isinstance(record[title], list) else split_cell(_as_text(record[title]))
     return numbers[int(position) - 1] if 0 < int(position) <= len(numbers) else None
 
 

@@ -9,7 +9,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from gossip.data.sources.column import TableColumn, are_codes, as_text, plain_word, select_rows
-from gossip.data.sources.dates import Dates
+from gossip.data.sources.dates import Dates, dates_of
 from gossip.data.sources.features import Feature
 from gossip.data.sources.numerals import MISSING, SYMBOLS, unreadable_cells
 from gossip.data.sources.scaling import percentiles
@@ -41,6 +41,8 @@ def report_numbers(title: str, column: TableColumn, field: Field, odd: Oddities)
         text = "".join(column.counts)
         symbols = sorted((symbol for symbol in SYMBOLS if symbol in text), key=text.count)
         others = [cell for symbol in symbols[:-1] for cell in column.text if symbol in cell]
+        if symbols == ["%"]:  # 0.45 among percentages may mean 45 %
+            others = [cell for cell in column.text if "%" not in cell and cell.startswith(("0.", "0,"))]
         odd.add_loss(f"cells of {title} with another currency or symbol than the rest, not converted", others, rows)
 
 
@@ -63,7 +65,10 @@ def report_squeezed(title: str, features: Sequence[Feature], odd: Oddities) -> N
 def report_dates(title: str, cells: Sequence[str], dates: Dates, table: str, odd: Oddities) -> None:
     """Report unreadable dates, and a mixture of notations."""
     unreadable = unreadable_cells(cells, np.isnan(dates.days) & np.isnan(dates.hours))
-    odd.add_loss(f"cells of {title} that are not dates, treated as missing", unreadable, len(cells))
+    advice = (
+        " (a schema must give the order of day and month)" if dates_of(unreadable, least=0) and not dates.order else ""
+    )
+    odd.add_loss(f"cells of {title} that are not dates, treated as missing{advice}", unreadable, len(cells))
     if len(dates.ways) > 1:
         odd.add(f"columns of {table} that mix dates written in several ways", f"{title}: {', '.join(dates.ways)}")
 

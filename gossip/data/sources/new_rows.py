@@ -23,13 +23,13 @@ from gossip.data.sources.spreadsheets import HEADED_WITHIN
 from gossip.data.sources.table import find_title, split_wanted, unique_titles
 from gossip.data.sources.text_table import Rows
 from gossip.errors import DataError
-from gossip.util.number_format import NumberFormat
+from gossip.util.column_format import ColumnFormat
 
 UNNAMED = re.compile(r"(column |_|f)?\d+")  # how gossip, namedtuple, NumPy and pandas call an unnamed column
 
 
 def new_rows(
-    rows: Rows, columns: Sequence[Column], name: str, dtype: Dtype = "float32", formats: Sequence[NumberFormat] = ()
+    rows: Rows, columns: Sequence[Column], name: str, dtype: Dtype = "float32", formats: Sequence[ColumnFormat] = ()
 ) -> tuple[Inputs, list[Difference]]:
     """Encode rows of text for a model.
 
@@ -70,13 +70,13 @@ def new_columns(
     columns: Sequence[Column],
     name: str,
     dtype: Dtype,
-    formats: Sequence[NumberFormat] = (),
+    formats: Sequence[ColumnFormat] = (),
 ) -> tuple[Inputs, list[Difference]]:
     """Encode a table that is given as titles and columns. The other arguments are those of `new_rows`."""
     if not table or not len(table[0]):
         raise DataError(f"{name}: a table without rows")
     by_title = split_wanted(dict(zip(titles, table, strict=False)), source_titles(columns))
-    cells = {title: as_text(column) for title, column in by_title.items()}
+    cells = without_word_codes({title: as_text(column) for title, column in by_title.items()}, columns, formats)
     fields = number_fields(columns, cells, formats)
     features = of_new_rows([feature for feature, _, _ in columns], cells, name, fields)
     return scaled(features, columns, dtype), differences(columns, cells, features, fields)
@@ -95,8 +95,20 @@ def in_place_of(heads: Sequence[str], titles: Sequence[str]) -> Sequence[str]:
     return titles if is_positional else own_titles
 
 
+def without_word_codes(
+    cells: Mapping[str, Sequence[str]], columns: Sequence[Column], formats: Sequence[ColumnFormat]
+) -> dict[str, Sequence[str]]:
+    """Empty the cells of dates and categories that hold one of a model's codes for missing values."""
+    numeric = {feature for feature, _, _ in columns}
+    result = dict(cells)
+    for trained in formats:
+        if trained.column not in numeric and (title := find_title(trained.column, cells)):
+            result[title] = TableColumn(cells[title]).words(Field(missing=trained.missing))
+    return result
+
+
 def number_fields(
-    columns: Sequence[Column], cells: Mapping[str, Sequence[str]], formats: Sequence[NumberFormat]
+    columns: Sequence[Column], cells: Mapping[str, Sequence[str]], formats: Sequence[ColumnFormat]
 ) -> dict[str, Field]:
     """Guess how to read the columns that a model takes as numbers. Not for private data: all rows affect the result.
 
@@ -105,14 +117,14 @@ def number_fields(
     table = {title: TableColumn(texts) for title, texts in cells.items()}
     has_commas = any("," in "".join(texts) for texts in cells.values())
     inferred = infer_fields(table) if has_commas else {}
-    by_column = {number_format.column: number_format for number_format in formats}
+    by_column = {column_format.column: column_format for column_format in formats}
     titles = set(source_titles(columns))
     fields = {}
     for feature, low, high in columns:
         if feature not in titles or not (title := find_title(feature, cells)):
             continue
         column = table[title]
-        trained = by_column.get(feature, NumberFormat(feature))
+        trained = by_column.get(feature, ColumnFormat(feature))
         field = replace(NUMBER, unit=trained.unit, marks=trained.marks, missing=trained.missing)
         with_comma = replace(field, decimal=",")
         if has_commas and column.decimal_mark == ",":

@@ -21,12 +21,12 @@ from gossip.data.sources.labels import UNLABELLED, check_labels, declared_labels
 from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.parts import PARTS
 from gossip.data.sources.scaling import fills_image, images_of
-from gossip.data.sources.schema import INFER, ReadOptions, Schema
+from gossip.data.sources.schema import INFER, Field, ReadOptions, Schema
 from gossip.data.sources.schema_inference import infer_schema, is_free_text, with_options
 from gossip.data.sources.source import Item, Oddities, Pixels, Source, in_order
 from gossip.data.sources.table import Table, columns_in_schema, find_title
 from gossip.errors import DataError
-from gossip.util.number_format import NumberFormat
+from gossip.util.column_format import ColumnFormat
 from gossip.util.text import first_of
 
 Mask = NDArray[np.bool_]
@@ -46,7 +46,8 @@ def table_source(table: Table, name: str, odd: Oddities, label: str = "", option
         DataError: If the table does not fit the schema, or has no usable label, feature or row.
     """
     if not table.columns or not len(table.columns[0]):
-        raise DataError(f"{name}: a table without rows")
+        advice = "; check the format, encoding and delimiter in the schema's [dialect]" if options.schema else ""
+        raise DataError(f"{name}: a table without rows{advice}")
     if options.schema is None:
         schema, columns = infer_schema(table, name, label, options, odd)
         return _TableReader(columns, schema, name, options, odd).source()
@@ -56,6 +57,9 @@ def table_source(table: Table, name: str, odd: Oddities, label: str = "", option
     columns = {title: TableColumn(cells) for title, cells in columns_in_schema(table, schema, name).items()}
     unlisted = [title for title in table.by_title() if not find_title(title, columns) and f"{title} 1" not in columns]
     odd.add(f"columns of {name} that the schema does not list, left out", *unlisted)
+    # The privacy ledger recognises a table by these columns too.
+    columns |= {title: TableColumn(cells) for title, cells in table.by_title().items() if title in unlisted}
+    schema = replace(schema, columns=schema.columns | dict.fromkeys(unlisted, Field(role="ignore")))
     return _TableReader(columns, schema, name, options, odd).source()
 
 
@@ -159,6 +163,8 @@ class _TableReader:
 
     def _is_header(self, row: int, numeric: Sequence[str]) -> bool:
         """Return whether a row has words in all columns of numbers, as where two files were joined."""
+        if self._options.schema:  # such a row has none of its classes
+            return False
         for title in numeric:
             cell = self._columns[title].cells[row]
             if not isinstance(cell, str) or cell.casefold() in MISSING or cell in self._fields[title].missing:
@@ -188,14 +194,14 @@ class _TableReader:
             self._columns[title].clear_cache()
             yield from features
 
-    def _formats(self) -> tuple[NumberFormat, ...]:
+    def _formats(self) -> tuple[ColumnFormat, ...]:
         """Return the formats of the columns that are not plain numbers. An inferred decimal mark is inferred again."""
         formats = [
-            (field if self._options.schema else replace(field, decimal=".")).number_format(title)
+            (field if self._options.schema else replace(field, decimal=".")).column_format(title)
             for title, field in self._fields.items()
-            if field.type == "number"
+            if field.type == "number" or field.missing
         ]
-        return tuple(number_format for number_format in formats if number_format != NumberFormat(number_format.column))
+        return tuple(column_format for column_format in formats if column_format != ColumnFormat(column_format.column))
 
     def _pixels(self, rows: NDArray[np.intp]) -> NDArray[np.uint8] | None:
         """Return uint8[n, columns] if the features are integers up to 255 that fill a square image."""

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.data.sources.units import conversion_factor
-from gossip.util.number_format import DecimalMark
+from gossip.util.column_format import DecimalMark
 from gossip.util.text import normalised
 
 ERRORS = {"#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}  # of spreadsheet formulas

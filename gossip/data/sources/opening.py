@@ -91,7 +91,7 @@ def _open(path: Path, label: str, options: ReadOptions) -> Source:
         return from_parquet({path.name: path}, label, options)
     if is_table(path):
         return _from_table(path, label, options)
-    tree = open_tree(path)
+    tree = open_tree(path, with_archives=options.is_private)
     return from_pictures(tree, path, label, options) if tree.pictures else _of_arrays(tree, path, label, options)
 
 

@@ -15,7 +15,7 @@ from urllib.parse import unquote
 import numpy as np
 
 from gossip.data.sources.arrays import IMAGE_WORDS
-from gossip.data.sources.column import Cells, as_text
+from gossip.data.sources.column import LONG_INTEGER, Cells, as_text
 from gossip.data.sources.labels import LABEL_WORDS, PART_WORDS, UNLABELLED, label_column, labels_of, plain, tidy
 from gossip.data.sources.numbers import table_source
 from gossip.data.sources.parts import part_of
@@ -271,5 +271,6 @@ def _columns(column: Any, names: list[str]) -> list[Cells]:
     if (types.is_floating(kind) or types.is_integer(kind)) and not names:
         numbers = column.to_numpy().astype(np.float64)
         numbers[np.isinf(numbers)] = np.nan
-        return [numbers]
+        if types.is_floating(kind) or not (np.abs(numbers) >= LONG_INTEGER).any():
+            return [numbers]
     return [[_word(value, names) for value in _values(column)]]

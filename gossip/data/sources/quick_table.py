@@ -15,7 +15,7 @@ from functools import cache
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.data.sources.column import Cells
+from gossip.data.sources.column import LONG_INTEGER, Cells
 from gossip.data.sources.dialects import ARFF, SNIFFED_ROWS, separator_of
 from gossip.data.sources.numerals import MISSING
 from gossip.data.sources.schema import Dialect, Schema
@@ -62,6 +62,7 @@ def read_columns(data: bytes, schema: Schema | None = None) -> Table | None:
         return None
     is_clear = (known & kernels.HAS_UNCLEAR_COMMA == 0) | (known & kernels.HAS_COMMA != 0)
     is_text = (known & kernels.HAS_TEXT != 0) | (known & kernels.HAS_NUMBERS == 0) | ~is_clear
+    is_text |= (numbers[:, : min(rows, SNIFFED_ROWS)] >= LONG_INTEGER).mean(axis=1) > 0.5
     if schema:
         fields = [schema.columns.get(title) for title in unique_titles(names if is_headed else [""] * len(names))]
         is_text |= [not field or (field.type, field.decimal) != ("number", chr(mark)) for field in fields]

@@ -19,7 +19,7 @@ from msgspec import Meta
 
 from gossip.data.recipes import ClassName
 from gossip.errors import SpecError, cause
-from gossip.util.number_format import DecimalMark, NumberFormat
+from gossip.util.column_format import ColumnFormat, DecimalMark
 from gossip.util.text import TEXT_BYTES_MAX, decode, normalised, parse_toml
 from gossip.util.toml_writing import toml_key, toml_value
 
@@ -50,9 +50,9 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     order: DateOrder | None = None  # without one, a date such as 03/04/2026 counts as missing
     missing: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
 
-    def number_format(self, column: str) -> NumberFormat:
+    def column_format(self, column: str) -> ColumnFormat:
         """Return the settings that a model needs to read this column in new rows."""
-        return NumberFormat(column, self.decimal, self.unit, self.marks, self.missing)
+        return ColumnFormat(column, self.decimal, self.unit, self.marks, self.missing)
 
 
 class Dialect(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

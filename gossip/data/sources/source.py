@@ -18,7 +18,7 @@ from gossip.data.sources.account import NAMES_KEPT, ROUTINE, Account, LeftOut, a
 from gossip.data.sources.scaling import as_levels
 from gossip.data.sources.schema import Field, Schema
 from gossip.errors import DataError
-from gossip.util.number_format import NumberFormat
+from gossip.util.column_format import ColumnFormat
 
 HELD_OUT_FROM = 5  # a class with fewer items is trained on whole
 CELL_CHARS_SHOWN = 40
@@ -116,6 +116,14 @@ class Oddities:
         """A line for each kind: how many, and the first few names, each once."""
         return [self._line(kind, names) for kind, names in self._names.items()]
 
+    def large_losses(self, share: float) -> list[str]:
+        """Return the lines that concern more than this share of the rows."""
+        return [
+            self._line(kind, names)
+            for kind, names in self._names.items()
+            if kind in self._row_counts and len(names) > share * self._row_counts[kind]
+        ]
+
     def _line(self, kind: str, names: Sequence[str]) -> str:
         if kind.startswith("columns"):
             return f"{kind}: {len(names):,} ({some(names, NAMES_KEPT)})"
@@ -174,7 +182,7 @@ class Source:
     dtype: Dtype = "uint8"
     photos: Photos | None = None
     schema: Schema | None = None  # how the data were read; None for formats that no schema describes
-    formats: tuple[NumberFormat, ...] = ()  # of the columns that are not plain numbers
+    formats: tuple[ColumnFormat, ...] = ()  # of the columns that are not plain numbers
 
     @property
     def classes(self) -> tuple[str, ...]:

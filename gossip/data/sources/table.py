@@ -15,7 +15,7 @@ from gossip.data.sources.dates import EPOCH, ORDERS, dates_of
 from gossip.data.sources.numerals import MISSING, NUMBERS_LEAST, parse_numbers
 from gossip.data.sources.schema import Dialect, Schema
 from gossip.errors import DataError
-from gossip.util.number_format import DecimalMark
+from gossip.util.column_format import DecimalMark
 from gossip.util.text import first_of
 
 # The name of a feature that is derived from a column of dates: see features.py.

@@ -19,7 +19,7 @@ from gossip.data.sources.dialects import (
     separator_of,
     split_rows,
 )
-from gossip.data.sources.json_table import refuse_blanks, rows_from_json, rows_from_records
+from gossip.data.sources.json_table import json_records, refuse_blanks, rows_from_json, rows_from_records
 from gossip.data.sources.labels import plain
 from gossip.data.sources.numerals import is_number
 from gossip.data.sources.schema import MIXED_ENCODING, Dialect, Schema
@@ -56,16 +56,25 @@ def read_table(data: bytes, name: str, odd: Oddities, schema: Schema, *, is_priv
             f"{name}: with multiline = true, one stray quote could change other rows, which --epsilon rules out; "
             "remove the line breaks from the cells, or save the table as Parquet, JSON Lines or a spreadsheet"
         )
+    if is_private and dialect.format == "spreadsheet" and not dialect.header:  # one row could shift all columns
+        raise DataError(f"{name}: with --epsilon and --schema, a spreadsheet needs a header; add one")
     data = unpacked(data, name)
     titles = list(schema.columns)
     malformed: list[str] = []
     records: Iterable[Sequence[str]]
     if dialect.format == "spreadsheet":
         records = rows_of_spreadsheet(data, name, odd, schema.column_with("label"), dialect.sheet)[1]
-    elif dialect.format == "json":
-        records = rows_from_json(decode_table(data, dialect.encoding), name)
-    elif dialect.format == "jsonl":
-        records = chain([titles], rows_from_records(decode_table(data, dialect.encoding), titles, malformed))
+    elif dialect.format in ("json", "jsonl"):
+        text = decode_table(data, dialect.encoding)
+        objects = json_records(text, name, by_line=dialect.format == "jsonl")
+        if objects is not None:
+            records = chain([titles], rows_from_records(objects, titles, malformed))
+        elif is_private:
+            raise DataError(
+                f"{name}: with --epsilon and --schema, JSON must be a list of objects; save it so, or as CSV"
+            )
+        else:
+            records = rows_from_json(text, name)
     else:
         records = split_rows(decode_table(data, dialect.encoding), dialect, malformed)
     rows = _stripped(records, name)

@@ -111,14 +111,14 @@ def unpacker_of(begin: bytes) -> Callable[[BinaryIO], Any] | None:
     return next((opener for start, opener in UNPACKERS.items() if begin.startswith(start)), None)
 
 
-def open_tree(path: Path) -> Tree:
+def open_tree(path: Path, *, with_archives: bool = False) -> Tree:
     """The files in a folder or an archive, with those of the archives in it if these outnumber its pictures.
 
-    Raises DataError.
+    With `with_archives` they are always opened, so that no picture decides it. Raises DataError.
     """
     tree = FolderTree(path) if path.is_dir() else _open_archive(path)
     archives = [name for name in tree.names if name.lower().endswith(ARCHIVE_SUFFIXES)]
-    if not archives or len(archives) <= len(tree.pictures):
+    if not archives or (not with_archives and len(archives) <= len(tree.pictures)):
         return tree
     if isinstance(tree, FolderTree):
         return JoinedTree(tree, {name: _open_archive(tree.paths[name]) for name in archives})

@@ -9,7 +9,8 @@ _DAY_S = 86_400.0
 
 
 def _with_prefixes(*symbols: str) -> dict[str, float]:
-    return {prefix + symbol: size for symbol in symbols for prefix, size in _PREFIXES.items()}
+    largest = 1e3 if symbols[0] in ("g", "l", "m", "s", "mol") else 1e9  # ML and Mg are typed for ml and mg
+    return {prefix + symbol: size for symbol in symbols for prefix, size in _PREFIXES.items() if size <= largest}
 
 
 def _with_synonyms(sizes: dict[str, float]) -> dict[str, float]:
@@ -19,9 +20,13 @@ def _with_synonyms(sizes: dict[str, float]) -> dict[str, float]:
 # For each quantity, the size of its units. A symbol such as "m" may occur in several: the other unit decides.
 _QUANTITIES = (
     {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "B": 1e9, "bn": 1e9, "thousand": 1e3, "million": 1e6, "billion": 1e9},
-    _with_prefixes("g") | _with_synonyms({"t": 1e6, "mcg": 1e-6, "lb lbs": 453.59237, "oz": 28.349523125}),
-    _with_prefixes("m") | _with_synonyms({"in inch \" ''": 0.0254, "ft feet '": 0.3048, "mi mile": 1609.344}),
-    _with_prefixes("l", "L") | {"cc": 1e-3},
+    _with_prefixes("g")
+    | _with_synonyms(
+        {"gram": 1, "kilo kilogram": 1e3, "t": 1e6, "mcg": 1e-6, "lb lbs pound": 453.59237, "oz": 28.349523125}
+    ),
+    _with_prefixes("m")
+    | _with_synonyms({"metre meter": 1, "in inch \" ''": 0.0254, "ft feet '": 0.3048, "mi mile": 1609.344}),
+    _with_prefixes("l", "L") | {"cc": 1e-3, "litre": 1, "liter": 1},
     _with_prefixes("s")
     | _with_synonyms({"sec second": 1, "m min minute": 60, "h hr hour": 3600, "d day": _DAY_S})
     | _with_synonyms({"w wk week": 7 * _DAY_S, "mo month": 30.4375 * _DAY_S, "y yr year": 365.25 * _DAY_S}),

@@ -9,10 +9,10 @@ DecimalMark = Literal[".", ","]
 
 
 @dataclass(frozen=True, slots=True)
-class NumberFormat:
-    """How a column of numbers was read for training, so that new rows are read in the same way.
+class ColumnFormat:
+    """How a column was read for training, so that new rows are read in the same way.
 
-    Columns of plain numbers have none. The other attributes are those of `gossip.data.sources.schema.Field`.
+    Only columns with a setting have one. The settings are those of `gossip.data.sources.schema.Field`.
     """
 
     column: str
@@ -22,4 +22,4 @@ class NumberFormat:
     missing: tuple[str, ...] = ()
 
 
-NumberFormats = tuple[NumberFormat, ...]
+ColumnFormats = tuple[ColumnFormat, ...]
