@@ -95,7 +95,7 @@ class ArrayStore(ParameterStore):
         self.frozen = frozen = frozen or Frozen(np.array([(0, x.size, TRAINED)], SEGMENT), x.size)
         self.exchanged, self.frozen_blocks = frozen.exchanged, frozen.blocks
         self.variances = RunningVariances(running_variances)
-        self.statistics = [span for both in running_variances for span in both]
+        self.statistics = [span for mean_and_variance in running_variances for span in mean_and_variance]
         self._optimizer = optimizer = optimizer or PlainMoments()
         self.shares_momentum = shares_momentum and optimizer.momentum is not None
         self.has_second_moments = optimizer.has_second_moments
@@ -120,17 +120,17 @@ class ArrayStore(ParameterStore):
 
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
         """Measures all blocks at first, and later the next SURVEYED_MAX. An offer chooses among all."""
-        due = self._every_block
+        blocks = self._every_block
         if not coder.needs_survey:
-            due = due[self._surveyed : self._surveyed + SURVEYED_MAX]
-        coder.measure(self.x, drift, due)
-        span = slice(due[0], due[-1] + 1)
+            blocks = blocks[self._surveyed : self._surveyed + SURVEYED_MAX]
+        coder.measure(self.x, drift, blocks)
+        span = slice(blocks[0], blocks[-1] + 1)
         if (moments := self._optimizer.second_moments) is not None:
             self.gradient_squares[span] = np.einsum("ij->i", moments.squares.reshape(-1, BLOCK)[span])
         elif self.momentum is not None:
             rows = self.momentum.reshape(-1, BLOCK)[span]
             self.gradient_squares[span] = np.einsum("ij,ij->i", rows, rows)
-        self._surveyed = (self._surveyed + due.size) % self.blocks
+        self._surveyed = (self._surveyed + blocks.size) % self.blocks
         if not self._surveyed:
             coder.on_surveyed()
         return slice(0, self.blocks)
@@ -145,8 +145,8 @@ class ArrayStore(ParameterStore):
             self._optimizer.on_foreign_x()
         span = slice(int(blocks[0]) * BLOCK, (int(blocks[-1]) + 1) * BLOCK)
         self.x[span] = self.ref[span] = values.ravel()
-        if (own := self.momentum) is not None:
-            own[span] = 0.0 if momentum is None else momentum.ravel()
+        if (own_momentum := self.momentum) is not None:
+            own_momentum[span] = 0.0 if momentum is None else momentum.ravel()
         self._surveyed = 0
 
     def is_finite(self) -> bool:

@@ -52,9 +52,11 @@ class DeviceStore(ParameterStore):
         has_buffers = model.trained_blocks < model.blocks
         self.statistics = [slice(model.trained_blocks * BLOCK, self.exchanged)] if has_buffers else []
         self.x, self.ref = np.zeros((2, min(model.blocks, offer_blocks_max(BITS[0], False)) * BLOCK), np.float32)
-        self._open = np.zeros(0, np.int32)
-        self._sketches = _finite(model.sketch(0, model.blocks))
-        self._next = int(np.random.default_rng(seed).integers(model.blocks))  # else all would offer the same blocks
+        self._open_blocks = np.zeros(0, np.int32)
+        self._sketches = _zero_non_finite(model.sketch(0, model.blocks))
+        self._next_block = int(
+            np.random.default_rng(seed).integers(model.blocks)
+        )  # else all would offer the same blocks
         self._regions = Regions(model.blocks, seed)
         self._stride = model.trained_blocks // RULE_SAMPLE | 1
         self._rule_blocks = np.arange(0, model.trained_blocks, self._stride, dtype=np.int32)
@@ -77,32 +79,32 @@ class DeviceStore(ParameterStore):
         if not offered:
             return slice(0, 0)
         count = min(self.blocks, SLICE_OFFERS * offered, SURVEYED_MAX)
-        first = min(self._next, self.blocks - count)  # the last slice is as long as others
+        first = min(self._next_block, self.blocks - count)  # the last slice is as long as others
         span = slice(first, first + count)
-        self._next = span.stop % self.blocks
+        self._next_block = span.stop % self.blocks
         sums = self.model.sketch(span.start, span.stop, self.has_second_moments)
         self.gradient_squares[span] = sums[:, SKETCH:].sum(1)
         with np.errstate(over="ignore", invalid="ignore"):
-            moved = np.square(sums[:, :SKETCH] - self._sketches[span]).sum(1)
-            moved[moved < SKETCH_ROUNDING * np.square(self._sketches[span]).sum(1)] = 0.0
-        drift[span] = np.where(np.isfinite(moved), moved, -1.0)
+            squared_drift = np.square(sums[:, :SKETCH] - self._sketches[span]).sum(1)
+            squared_drift[squared_drift < SKETCH_ROUNDING * np.square(self._sketches[span]).sum(1)] = 0.0
+        drift[span] = np.where(np.isfinite(squared_drift), squared_drift, -1.0)
         self.has_invalid_blocks |= not np.isfinite(sums[:, :SKETCH]).all()
         return self._regions.draw(span, drift, self.gradient_squares)
 
     @contextmanager
     def open(self, blocks: Blocks, with_moments: bool) -> Iterator[Moments]:
-        wanted = [blocks, self._moments_blocks] if with_moments and self.has_second_moments else []
-        before, sample, *squares = self.model.read([blocks, self._rule_blocks], wanted)
-        self._take_sample(sample)
-        self._open = blocks
+        moment_blocks = [blocks, self._moments_blocks] if with_moments and self.has_second_moments else []
+        before, sample, *squares = self.model.read([blocks, self._rule_blocks], moment_blocks)
+        self._store_sample(sample)
+        self._open_blocks = blocks
         x, ref = (vector[: before.size].reshape(-1, BLOCK) for vector in (self.x, self.ref))
         x[:] = ref[:] = before
         with np.errstate(over="ignore", invalid="ignore"):
             # Now ref has the sketch that the block had when it was last mixed, and |x - ref| estimates the drift.
             ref[:, ::SUMMED] -= sketch_of(before) - self._sketches[blocks]
             # Members that keep the same value in a coarse type differ in its last digit.
-            sizes = np.sqrt(np.einsum("ij,ij->i", before, before) / BLOCK)
-            self._coder.allow(blocks, _finite(sizes * np.float32(self.model.resolution / 2)))
+            block_rms = np.sqrt(np.einsum("ij,ij->i", before, before) / BLOCK)
+            self._coder.allow(blocks, _zero_non_finite(block_rms * np.float32(self.model.resolution / 2)))
         moments = SecondMoments(squares[0].flatten(), sample=squares[1]) if squares else None
         yield moments
         with np.errstate(over="ignore", invalid="ignore"):
@@ -112,7 +114,7 @@ class DeviceStore(ParameterStore):
                 _add_change(self.model.add_to_squares, blocks, squares[0], moments.squares.reshape(-1, BLOCK))
 
     def rows_of(self, blocks: Blocks) -> Blocks:
-        return self._open.searchsorted(blocks).astype(np.int32)
+        return self._open_blocks.searchsorted(blocks).astype(np.int32)
 
     def trained(self, blocks: Blocks) -> Mask:
         return blocks[:, None] < self.model.trained_blocks
@@ -120,15 +122,15 @@ class DeviceStore(ParameterStore):
     def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
         """The owner's optimizer keeps its state."""
         self.model.write(blocks, values)
-        self._sketches[blocks] = _finite(self.model.sketch(int(blocks[0]), int(blocks[-1]) + 1))
+        self._sketches[blocks] = _zero_non_finite(self.model.sketch(int(blocks[0]), int(blocks[-1]) + 1))
 
     # -- What the rule sees --------------------------------------------------------------------------
 
     def read_sample(self) -> None:
         """Fetch the rule's sample now. Opening any blocks does so too."""
-        self._take_sample(self.model.read([self._rule_blocks])[0])
+        self._store_sample(self.model.read([self._rule_blocks])[0])
 
-    def _take_sample(self, rows: Vector) -> None:
+    def _store_sample(self, rows: Vector) -> None:
         self._sample = rows.flatten()
         self.reads += 1
 
@@ -140,9 +142,11 @@ class DeviceStore(ParameterStore):
         return self._sample
 
     def seen_by_rule(self, update: Update, failed: Mask) -> tuple[Update, Mask]:
-        peer, blocks, levels, by, length = update
-        seen = (blocks % self._stride == 0) & (blocks < self.model.trained_blocks)
-        return Update(peer, blocks[seen] // self._stride, levels[seen], by[seen], length), failed[seen]
+        peer, blocks, levels, scales, norm = update
+        is_sampled = (blocks % self._stride == 0) & (blocks < self.model.trained_blocks)
+        return Update(peer, blocks[is_sampled] // self._stride, levels[is_sampled], scales[is_sampled], norm), failed[
+            is_sampled
+        ]
 
 
 def _add_change(add: Callable[[Blocks, Vector], None], blocks: Blocks, before: Vector, after: Vector) -> None:
@@ -156,6 +160,6 @@ def _add_change(add: Callable[[Blocks, Vector], None], blocks: Blocks, before: V
         add(blocks[has_changed], change[has_changed])
 
 
-def _finite(values: Vector) -> Vector:
+def _zero_non_finite(values: Vector) -> Vector:
     """With 0 for what is not finite, so that a block can be used again once its owner has repaired it."""
     return np.nan_to_num(values, copy=False, posinf=0.0, neginf=0.0)

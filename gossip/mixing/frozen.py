@@ -20,14 +20,14 @@ class Frozen:
 
     def __init__(self, segments: NDArray[np.void], dim: int) -> None:
         """segments: SEGMENT rows of gossip.kernels.optimizer. Of the first dim numbers, those in no row are frozen."""
-        moves = np.zeros(-(-dim // BLOCK) * BLOCK, np.bool_)
+        is_trainable = np.zeros(-(-dim // BLOCK) * BLOCK, np.bool_)
         for row in segments:
-            moves[row["start"] : row["end"]] = True
-        self.blocks = np.asarray(~moves.reshape(-1, BLOCK).any(axis=1))
+            is_trainable[row["start"] : row["end"]] = True
+        self.blocks = np.asarray(~is_trainable.reshape(-1, BLOCK).any(axis=1))
         self.exchanged = int(np.count_nonzero(~self.blocks)) * BLOCK  # numbers in blocks that may be offered
-        still = np.flatnonzero(~moves[:dim])
-        self._beside = still[~self.blocks[still // BLOCK]]
-        edges = np.flatnonzero(np.diff(moves[:dim], prepend=True, append=True))
+        frozen_indices = np.flatnonzero(~is_trainable[:dim])
+        self._frozen_in_exchanged_blocks = frozen_indices[~self.blocks[frozen_indices // BLOCK]]
+        edges = np.flatnonzero(np.diff(is_trainable[:dim], prepend=True, append=True))
         self.spans = [slice(int(start), int(end)) for start, end in edges.reshape(-1, 2)]
 
     @property
@@ -37,14 +37,14 @@ class Frozen:
 
     def held(self, *vectors: NDArray[np.float32]) -> contextlib.AbstractContextManager[None]:
         """On leaving the context, restore the frozen numbers in blocks that are exchanged."""
-        return self._held(vectors) if self._beside.size else contextlib.nullcontext()
+        return self._restore_on_exit(vectors) if self._frozen_in_exchanged_blocks.size else contextlib.nullcontext()
 
     @contextlib.contextmanager
-    def _held(self, vectors: tuple[NDArray[np.float32], ...]) -> Iterator[None]:
-        kept = [vector[self._beside] for vector in vectors]
+    def _restore_on_exit(self, vectors: tuple[NDArray[np.float32], ...]) -> Iterator[None]:
+        saved_values = [vector[self._frozen_in_exchanged_blocks] for vector in vectors]
         yield
-        for vector, numbers in zip(vectors, kept, strict=True):
-            vector[self._beside] = numbers
+        for vector, values in zip(vectors, saved_values, strict=True):
+            vector[self._frozen_in_exchanged_blocks] = values
 
     def copy(self, source: NDArray[np.float32], *vectors: NDArray[np.float32]) -> None:
         """Copy all frozen numbers from `source`, float32[>= dim], to the vectors."""

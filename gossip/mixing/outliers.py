@@ -97,15 +97,15 @@ class Outliers:
         self.peak = 0.0  # the largest usual distance so far
         self.own_drift = 0.0  # how far our own steps take a block between two exchanges
         self.period = 0.0  # our steps between those; the policy sets it
-        self._usual = 0.0  # a moving mean, so that one update sets no peak
+        self._typical_distance = 0.0  # a moving mean, so that one update sets no peak
         self._config = config
         self._peers: dict[bytes, _Peer] = {}  # in the order in which we met them
-        self._followed = 0  # only these updates age the others, so that no outlier can outlast them
+        self._accepted_updates = 0  # only these updates age the others, so that no outlier can outlast them
 
     def on_own_drift(self, drift: float) -> None:
         """Record the root mean square of our own movement in some blocks, since they were last mixed."""
         if 0.0 < drift < math.inf:
-            self.own_drift = max(drift, self._smoothed(self.own_drift, drift))  # first steps may be almost 0
+            self.own_drift = max(drift, self._geometric_average(self.own_drift, drift))  # first steps may be almost 0
 
     def on_steps(self, key: bytes, steps: int, own_steps: int) -> None:
         """Record how many steps a peer claims to have made by now, and how many we have."""
@@ -127,24 +127,26 @@ class Outliers:
         if distance is None or (key in self.ignored and not is_training):
             return key not in self.ignored if peer.is_reported else not peer.strikes
         latest = distance.estimate(peer.mean)
-        mean = self._smoothed(peer.mean, latest)
+        mean = self._geometric_average(peer.mean, latest)
         current, others = max(latest, mean), self._baseline_peers(without=peer)
-        median = median_low([current, *(each.distance for each in others)]) if others else 0.0
-        usual = max(median, self.own_drift)
-        self._usual = self._smoothed(self._usual, usual) if usual else self._usual
-        self.peak = max(self.peak, self._usual)
+        median = median_low([current, *(other_peer.distance for other_peer in others)]) if others else 0.0
+        typical = max(median, self.own_drift)
+        self._typical_distance = (
+            self._geometric_average(self._typical_distance, typical) if typical else self._typical_distance
+        )
+        self.peak = max(self.peak, self._typical_distance)
 
         allowance = self._allowance(peer, others)
-        is_far = usual > 0.0 and current > config.outlier_ratio * allowance * max(self.peak, usual)
+        is_far = typical > 0.0 and current > config.outlier_ratio * allowance * max(self.peak, typical)
         is_far = is_far and current > ROUNDING_SHARE * own_norm()
         if others and not is_far and (is_training or peer.strikes >= config.known_from):
-            is_far = current > max(config.unrelated_ratio, allowance) * usual and latest > own_norm()
+            is_far = current > max(config.unrelated_ratio, allowance) * typical and latest > own_norm()
         is_far = is_far or key in self.still_faulty
         if not is_training:
             return not (is_far and others)
 
         peer.mean, peer.distance = mean, current
-        self._followed = peer.seen_at = self._followed + (0 if is_far else 1)
+        self._accepted_updates = peer.seen_at = self._accepted_updates + (0 if is_far else 1)
         if is_far or distance.unread_share < 0.5:  # a lower bound clears nobody
             self._count_strike(key, is_far, has_majority=bool(others))
         is_disputed = peer.is_reported and not others and (key in self.disputed or mean > DISPUTED_SHARE * own_norm())
@@ -154,7 +156,7 @@ class Outliers:
 
     def _allowance(self, peer: _Peer, others: list[_Peer]) -> float:
         """How many times further than others this peer may be without a fault; at least 1."""
-        speed = peer.speed / max(1.0, median_low([1.0, peer.speed, *(each.speed for each in others)]))
+        speed = peer.speed / max(1.0, median_low([1.0, peer.speed, *(other_peer.speed for other_peer in others)]))
         rarity = min(RARITY_MAX, max(1 / speed, self.period / USUAL_PERIOD))
         if not others:  # the distance builds up over several exchanges, and our own drift covers only the last one
             return DRIFT_RATIO * max(speed, 1 / speed, rarity)
@@ -167,15 +169,17 @@ class Outliers:
                 oldest = min(self._peers, key=lambda other: self._peers[other].seen_at)
                 self.ignored = tuple(other for other in self.ignored if other != oldest)
                 del self._peers[oldest]
-            self._peers[key] = _Peer(seen_at=self._followed)
+            self._peers[key] = _Peer(seen_at=self._accepted_updates)
         return self._peers[key]
 
     def _baseline_peers(self, without: _Peer) -> list[_Peer]:
         """The active peers that we have known longest, so that new keys, however many, have no say."""
-        since = self._followed - self._config.horizon
-        active = [each for each in self._peers.values() if each.seen_at > since and each.distance]
+        since = self._accepted_updates - self._config.horizon
+        active = [
+            other_peer for other_peer in self._peers.values() if other_peer.seen_at > since and other_peer.distance
+        ]
         # Those that are reported stay in: if they become the majority, it is we who are far from the swarm.
-        return [each for each in active if each is not without][: self._config.baseline_peers - 1]
+        return [other_peer for other_peer in active if other_peer is not without][: self._config.baseline_peers - 1]
 
     def _count_strike(self, key: bytes, is_far: bool, has_majority: bool) -> None:
         peer, strikes_max = self._peers[key], self._config.report_from
@@ -185,7 +189,7 @@ class Outliers:
         if (peer.is_reported and has_majority) != (key in self.ignored):
             self.ignored = tuple(sorted({*self.ignored} ^ {key}))
 
-    def _smoothed(self, mean: float, value: float) -> float:
+    def _geometric_average(self, mean: float, value: float) -> float:
         return float(mean * (value / mean) ** (1 / self._config.known_from)) if mean else value
 
 
@@ -207,20 +211,20 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms
         key: median_low(rms(values - samples[other]) for other in samples if other != key)
         for key, values in samples.items()
     }
-    central, usual = samples[min(distances, key=distances.__getitem__)], median_low(distances.values())
+    central, typical = samples[min(distances, key=distances.__getitem__)], median_low(distances.values())
 
     def limit_for(values: Vector) -> float:
         """This is a single measurement, so a model that still resembles the others gets the wider limit."""
         ratio = config.outlier_ratio if cosine(values, central) > RELATED_COSINE else config.unrelated_ratio
-        return max(ratio * usual, norms * rms(central))
+        return max(ratio * typical, norms * rms(central))
 
     return [key for key, distance in distances.items() if distance > limit_for(samples[key])]
 
 
-def cosine(one: Vector, other: Vector) -> float:
+def cosine(first: Vector, second: Vector) -> float:
     """Of the angle between two arrays of the same shape; 0 if one of them is all zeros."""
-    norms = rms(one) * rms(other)
-    return float(np.multiply(one, other, dtype=np.float64).mean()) / norms if norms else 0.0
+    norms = rms(first) * rms(second)
+    return float(np.multiply(first, second, dtype=np.float64).mean()) / norms if norms else 0.0
 
 
 def rms(values: Vector) -> float:

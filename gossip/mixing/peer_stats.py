@@ -57,7 +57,7 @@ class PeerStats:
         stride = -(-len(gradient) // WATCHED_MAX)
         if self.direction is None:
             self.direction = np.zeros_like(gradient[::stride, ::WATCHED_EVERY])
-        effect, squares, again, both = judge(
+        effect, squares, direction_product, direction_squares = judge(
             gradient, self.direction, stride, 1 / config.known_from, update.blocks, update.levels, update.by
         )
         self.updates += 1
@@ -65,16 +65,16 @@ class PeerStats:
         self.effect, self.variance = smoothed(self.effect, self.variance, effect, weight)
         self.share += weight * (len(update.blocks) / len(gradient) - self.share)
         self.uphill.add(effect, squares, config.memory)
-        self.persistence.add(again, both, config.memory)
+        self.persistence.add(direction_product, direction_squares, config.memory)
 
     def state(self) -> dict[str, Any]:
         """As plain JSON, without `direction`. Numbers that are not finite become 0, since JSON has none."""
-        return _finite(msgspec.to_builtins(replace(self, direction=None)))
+        return _zero_non_finite(msgspec.to_builtins(replace(self, direction=None)))
 
 
-def _finite(value: Any) -> Any:
+def _zero_non_finite(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _finite(each) for name, each in value.items()}
+        return {name: _zero_non_finite(item) for name, item in value.items()}
     return 0.0 if isinstance(value, float) and not math.isfinite(value) else value
 
 
@@ -91,18 +91,21 @@ class PeerBaseline:
     @classmethod
     def of(cls, peers: list[PeerStats], config: TrustConfig) -> PeerBaseline:
         """peers: at least one."""
-        length = median_low(each.length for each in peers)
-        known = sorted(each.persistence.value for each in peers if each.persistence.count)
-        persistence = known[len(known) // 3] if len(known) >= config.peers_min else None
-        uphill = median_low(each.uphill.value for each in peers)
-        judged = [each for each in peers if each.updates >= config.known_from]
-        if len(judged) < config.peers_min:
-            return cls(length, persistence, uphill=uphill)
-        effect, variance = median_low(each.effect for each in judged), median_low(each.variance for each in judged)
-        return cls(length, persistence, effect, variance, uphill)
+        norm = median_low(peer.length for peer in peers)
+        persistences = sorted(peer.persistence.value for peer in peers if peer.persistence.count)
+        persistence = persistences[len(persistences) // 3] if len(persistences) >= config.peers_min else None
+        uphill = median_low(peer.uphill.value for peer in peers)
+        established_peers = [peer for peer in peers if peer.updates >= config.known_from]
+        if len(established_peers) < config.peers_min:
+            return cls(norm, persistence, uphill=uphill)
+        effect, variance = (
+            median_low(peer.effect for peer in established_peers),
+            median_low(peer.variance for peer in established_peers),
+        )
+        return cls(norm, persistence, effect, variance, uphill)
 
 
 def smoothed(mean: float, variance: float, value: float, weight: float) -> tuple[float, float]:
     """An exponential moving mean and variance after another value of this weight."""
-    off = value - mean
-    return mean + weight * off, (1 - weight) * (variance + weight * off * off)
+    deviation = value - mean
+    return mean + weight * deviation, (1 - weight) * (variance + weight * deviation * deviation)

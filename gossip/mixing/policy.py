@@ -44,7 +44,7 @@ class ExchangePolicy:
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # of the next step
         self.steps, self._is_paused = 0, False
-        self._began: tuple[int, float] | None = None  # steps and progress when we began to train, or went on
+        self._run_start: tuple[int, float] | None = None  # steps and progress when we began to train, or went on
 
     # -- For the replica -----------------------------------------------------------------------------
 
@@ -59,9 +59,9 @@ class ExchangePolicy:
         Returns:
             A new float32[n], not negative where `drift` is not.
         """
-        by_age = AGE_SCORE * ages.astype(np.float32)
+        age_scores = AGE_SCORE * ages.astype(np.float32)
         if self._is_paused:  # the final averaging must reach every block with every partner, whatever the rule prefers
-            scores = drift + np.where(candidates.is_same_peer, by_age / np.float32(1e6), by_age)
+            scores = drift + np.where(candidates.is_same_peer, age_scores / np.float32(1e6), age_scores)
             # Running statistics come first: on a slow link, only a round's first pieces have the bits that they need.
             scores[candidates.has_statistics & ((drift > 0) | ~candidates.is_same_peer)] = np.inf
             return scores
@@ -69,7 +69,7 @@ class ExchangePolicy:
         scores = np.asarray(self._rule.offer(self.rule_state, np.fmax(drift, 0.0)), np.float32)
         if scores.shape != drift.shape or not scores.min() >= 0.0:
             raise SpecError(f"{type(self._rule).__name__}.offer: expected {drift.size} scores, each 0 or more")
-        return scores + by_age
+        return scores + age_scores
 
     def on_distance(self, distance: float) -> None:
         """A peer's offer was this far from our blocks, relative to their length."""
@@ -94,13 +94,15 @@ class ExchangePolicy:
         """Whether an update may stay: see `Outliers.accepts`."""
         return self.outliers.accepts(peer, distance, own_norm, is_training=not self._is_paused)
 
-    def are_projections_near(self, peer: bytes, theirs: Vector, ours: Vector) -> bool:
+    def are_projections_near(self, peer: bytes, peer_projections: Vector, own_projections: Vector) -> bool:
         """Whether to average these projections of both models, as far as their distance decides that."""
-        if not self.judges_by_distance or not (distance := rms(theirs - ours)):
+        if not self.judges_by_distance or not (distance := rms(peer_projections - own_projections)):
             return True
-        is_near = self._low_rank_outliers.accepts(peer, Distance(distance), lambda: rms(ours), not self._is_paused)
+        is_near = self._low_rank_outliers.accepts(
+            peer, Distance(distance), lambda: rms(own_projections), not self._is_paused
+        )
         # Unusual data show most in these directions. So only projections that point against ours are ever dropped.
-        return is_near or cosine(theirs, ours) > OPPOSED_COSINE
+        return is_near or cosine(peer_projections, own_projections) > OPPOSED_COSINE
 
     def on_peer_steps(self, peer: bytes, steps: int, own_steps: int) -> None:
         """See `Outliers.on_steps`."""
@@ -150,19 +152,19 @@ class ExchangePolicy:
 
     def _measure_run(self, progress: float) -> None:
         """Estimate the run's length in our steps, from the progress since we began: a newcomer has missed some."""
-        self._began = first_steps, first_progress = self._began or (self.steps, progress)
+        self._run_start = first_steps, first_progress = self._run_start or (self.steps, progress)
         if progress > first_progress:
             self.rule_state.run_steps = (self.steps - first_steps) / (progress - first_progress)
 
     def _controls_at(self, progress: float) -> Controls:
-        found = self._rule.controls(self.rule_state, progress)
-        is_valid = isinstance(found, Controls) and found.share > 0 and found.rate >= 0
-        if not (is_valid and 0 <= found.rank <= RANK_MAX and 0 <= found.outer_momentum < 1):
+        controls = self._rule.controls(self.rule_state, progress)
+        is_valid = isinstance(controls, Controls) and controls.share > 0 and controls.rate >= 0
+        if not (is_valid and 0 <= controls.rank <= RANK_MAX and 0 <= controls.outer_momentum < 1):
             raise SpecError(
-                f"{type(self._rule).__name__}.controls returned {found!r}: expected Controls with a share above 0, a "
+                f"{type(self._rule).__name__}.controls returned {controls!r}: expected Controls with a share above 0, a "
                 f"rate of 0 or more, a rank from 0 to {RANK_MAX}, and an outer momentum from 0 to below 1"
             )
-        return found
+        return controls
 
     def rate_factor(self, scale: float = 1.0) -> float:
         """On the next step's learning rate. scale: of `train.scaling`; where both raise the rate, the larger counts."""
@@ -196,17 +198,17 @@ class ExchangePolicy:
         self.trust.on_gradient(gradient, loss)
         self._low_rank_trust.gradient = self.trust.gradient
 
-    def wants_gradient(self, steps: int, given: int) -> bool:
+    def wants_gradient(self, steps: int, gradient_count: int) -> bool:
         """Whether `on_gradient` is due after so many steps, when so many were found on these common samples."""
         config = self.config.trust
-        return config.enabled and (steps % config.gradient_every_steps == 0 or given < config.known_from)
+        return config.enabled and (steps % config.gradient_every_steps == 0 or gradient_count < config.known_from)
 
     def on_new_state(self) -> None:
         """Training begins or goes on, perhaps with another x."""
         self.trust.forget_updates()
         self._low_rank_trust.forget_updates()
         self._rule.reset(self.rule_state)
-        self._is_paused, self._began = False, None
+        self._is_paused, self._run_start = False, None
 
     def on_pause(self) -> None:
         """No steps follow, so updates say nothing about the data."""

@@ -33,7 +33,7 @@ class Projecting:
         self.are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)  # with each tensor's next projections
         self._open: dict[int, Subspace] = {}  # by exchange id
         self._sent: dict[int, tuple[Vector, float]] = {}  # under delay: the projections of x, and their weight
-        self._paid_at = 0.0  # our step from which the link's budget allows more projections
+        self._next_allowed_step = 0.0  # our step from which the link's budget allows more projections
 
     @property
     def is_active(self) -> bool:
@@ -44,33 +44,35 @@ class Projecting:
         """Whether offers can carry those of Adam's second moments: not if a tensor is too large for that."""
         return self._policy.layout.is_adam and self.low_rank.fits_all(self._policy.controls.rank)
 
-    def offer(self, exchange_id: int, blocks: int, awaited: int, with_momentum: bool) -> bytes:
+    def offer(self, exchange_id: int, blocks: int, pending_offers: int, with_momentum: bool) -> bytes:
         """For an offer of so many blocks; may be empty. awaited: other offers of ours that are unanswered."""
         policy, x, momentum = self._policy, self._x, self._momentum
-        if policy.steps < self._paid_at:
+        if policy.steps < self._next_allowed_step:
             return b""
         if (group := self.low_rank.next_group(policy.controls.rank, max(BUDGET_MIN, blocks * BLOCK))) is None:
             return b""
         movement = x[group.span] - self._store.ref[group.span] if momentum is None else momentum[group.span]
-        weights = policy.config.rule.weights(awaited, policy.rule_state.round_trip)
-        sent = momentum if with_momentum and weights[1] else None
+        weights = policy.config.rule.weights(pending_offers, policy.rule_state.round_trip)
+        sent_momentum = momentum if with_momentum and weights[1] else None
         first, count, _ = group.key
         factors = self._factors(group) if self.are_factors_due[first] else b""
         self.are_factors_due[first : first + count] = False
-        data, subspace = self.low_rank.offer(x, movement, sent, group, weights, factors)
+        data, subspace = self.low_rank.offer(x, movement, sent_momentum, group, weights, factors)
         self._open[exchange_id] = subspace
         if policy.config.rule.is_delayed(policy.rule_state.round_trip):
             self._sent[exchange_id] = subspace.project(x), weights[0]
         # Steps since the last offer count too, up to as many as this one costs.
         cost = len(data) / (LINK_SHARE * policy.rule_state.bytes_per_step)
-        self._paid_at = max(self._paid_at, policy.steps - cost) + cost
+        self._next_allowed_step = max(self._next_allowed_step, policy.steps - cost) + cost
         return data
 
-    def answer(self, offer: Projections, before: Vector, mixed: MixStatistics, peer: bytes) -> bytes:
+    def answer(self, offer: Projections, before: Vector, block_stats: MixStatistics, peer: bytes) -> bytes:
         """After the offer's blocks; empty if we have not moved. before: our projections before them."""
-        if not (bound := self._bound(mixed)) or not self._policy.are_projections_near(peer, offer.of_x, before):
+        if not (max_norm := self._max_norm(block_stats)) or not self._policy.are_projections_near(
+            peer, offer.of_x, before
+        ):
             return b""
-        data = self.low_rank.answer(self._x, self._momentum, offer, before, bound, partial(self._move, peer))
+        data = self.low_rank.answer(self._x, self._momentum, offer, before, max_norm, partial(self._apply_update, peer))
         if data and offer.factors:
             data += self._factors(offer.subspace.group)
             self._average_factors(offer)
@@ -78,27 +80,27 @@ class Projecting:
 
     def decode_answer(self, exchange_id: int, data: bytes) -> Projections:
         """On any thread. Raises PeerError."""
-        if (opened := self._open.get(exchange_id)) is None:
+        if (subspace := self._open.get(exchange_id)) is None:
             raise malformed("projections in the answer to an offer that had none")
-        return self.low_rank.decode_answer(data, opened)
+        return self.low_rank.decode_answer(data, subspace)
 
     def apply(
-        self, exchange_id: int, answer: Projections | None, mixed: MixStatistics, peer: bytes, is_late: bool
+        self, exchange_id: int, answer: Projections | None, block_stats: MixStatistics, peer: bytes, is_late: bool
     ) -> None:
         """After the answer's blocks. A late answer's momentum is out of date.
 
         Under delay, the update leads towards the peer from where x is now, not from where it was offered. That gives up
         the sum of both models, but steps and other answers have often changed the difference beyond recognition.
         """
-        sent = self._sent.pop(exchange_id, None)
+        sent_offer = self._sent.pop(exchange_id, None)
         if self._open.pop(exchange_id, None) is None or answer is None:
             return
-        if sent is not None:
-            projections, weight = sent
-            moved = answer.subspace.project(self._x) - projections
-            answer = answer._replace(of_x=answer.of_x + np.float32(weight) * moved)
-        bound, momentum = self._bound(mixed), None if is_late else self._momentum
-        if bound and self.low_rank.apply(momentum, answer, bound, partial(self._move, peer)):
+        if sent_offer is not None:
+            projections, weight = sent_offer
+            movement = answer.subspace.project(self._x) - projections
+            answer = answer._replace(of_x=answer.of_x + np.float32(weight) * movement)
+        max_norm, momentum = self._max_norm(block_stats), None if is_late else self._momentum
+        if max_norm and self.low_rank.apply(momentum, answer, max_norm, partial(self._apply_update, peer)):
             self._average_factors(answer)
 
     def forget(self, exchange_id: int) -> None:
@@ -106,21 +108,23 @@ class Projecting:
         self._sent.pop(exchange_id, None)
 
     def _factors(self, group: Group) -> bytes:
-        own = self._store.moments
-        return factored_moments.encode(own.squares, group) if isinstance(own, SecondMoments) else b""
+        moments = self._store.moments
+        return factored_moments.encode(moments.squares, group) if isinstance(moments, SecondMoments) else b""
 
-    def _average_factors(self, given: Projections) -> None:
-        if given.factors and isinstance(own := self._store.moments, SecondMoments):
-            factored_moments.average(own.squares, given.subspace.group, given.factors)
-            own.bound_steps(given.subspace.group.span)
+    def _average_factors(self, received: Projections) -> None:
+        if received.factors and isinstance(moments := self._store.moments, SecondMoments):
+            factored_moments.average(moments.squares, received.subspace.group, received.factors)
+            moments.bound_steps(received.subspace.group.span)
 
-    def _bound(self, mixed: MixStatistics) -> float:
+    def _max_norm(self, block_stats: MixStatistics) -> float:
         """Half the distance between both models, as the blocks that the defence has accepted show it."""
-        if self._policy.judges_by_distance and 2 * mixed.failed > mixed.blocks:  # the peer may be at any distance
+        if (
+            self._policy.judges_by_distance and 2 * block_stats.failed > block_stats.blocks
+        ):  # the peer may be at any distance
             return 0.0
-        return mixed.is_followed * mixed.displacement_rms * math.sqrt(self._store.exchanged)
+        return block_stats.is_followed * block_stats.displacement_rms * math.sqrt(self._store.exchanged)
 
-    def _move(self, peer: bytes, subspace: Subspace, update: Vector) -> bool:
+    def _apply_update(self, peer: bytes, subspace: Subspace, update: Vector) -> bool:
         x, policy, span = self._x, self._policy, subspace.group.span
         first, end = span.start // BLOCK, -(-span.stop // BLOCK)
         rows = x.reshape(-1, BLOCK)[first:end]
@@ -130,6 +134,8 @@ class Projecting:
                 subspace.add(x, update)
             if before is None:
                 return True
-            blocks, length = np.arange(first, end, dtype=np.int32), math.sqrt(update @ update / rows.size)
-            made = Update(peer, blocks, np.subtract(rows, before, out=before), np.ones(end - first, np.float32), length)
-            return policy.accepts_low_rank(made, x)
+            blocks, norm = np.arange(first, end, dtype=np.int32), math.sqrt(update @ update / rows.size)
+            block_update = Update(
+                peer, blocks, np.subtract(rows, before, out=before), np.ones(end - first, np.float32), norm
+            )
+            return policy.accepts_low_rank(block_update, x)

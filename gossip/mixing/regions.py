@@ -23,7 +23,7 @@ class Regions:
         self._edges = np.arange(count + 1) * blocks // count
         self._drift = np.zeros(count)  # the sum over each region's blocks
         self._weighted_drift = np.zeros(count)
-        self._drawn = 0
+        self._last_region = 0
         self._rng = np.random.default_rng(seed)
 
     def draw(self, surveyed: slice, drift: Vector, squares: Vector) -> slice:
@@ -38,20 +38,20 @@ class Regions:
             The blocks of a region that has drifted, or else of one that was surveyed.
         """
         first, last = self._edges.searchsorted([surveyed.start, surveyed.stop - 1], side="right") - 1
-        for region in {self._drawn, *range(first, last + 1)}:
+        for region in {self._last_region, *range(first, last + 1)}:
             span = self._span(region)
-            moved = np.maximum(drift[span], 0.0, dtype=np.float64)
-            self._drift[region] = moved.sum()
-            self._weighted_drift[region] = (moved * np.sqrt(np.nan_to_num(squares[span]).clip(0))).sum()
+            region_drift = np.maximum(drift[span], 0.0, dtype=np.float64)
+            self._drift[region] = region_drift.sum()
+            self._weighted_drift[region] = (region_drift * np.sqrt(np.nan_to_num(squares[span]).clip(0))).sum()
         # Plain drift counts a little, for tensors that Adam does not train.
-        worth = _shares(self._weighted_drift) + WEIGHT_MIN * _shares(self._drift)
-        self._drawn = self._rng.choice(worth.size, p=_shares(worth)) if worth.any() else first
-        return self._span(self._drawn)
+        weights = _normalised(self._weighted_drift) + WEIGHT_MIN * _normalised(self._drift)
+        self._last_region = self._rng.choice(weights.size, p=_normalised(weights)) if weights.any() else first
+        return self._span(self._last_region)
 
     def _span(self, region: int) -> slice:
         return slice(int(self._edges[region]), int(self._edges[region + 1]))
 
 
-def _shares(values: np.ndarray) -> np.ndarray:
+def _normalised(values: np.ndarray) -> np.ndarray:
     """Values that are not negative, scaled to a sum of 1 unless all are 0."""
     return values / (float(values.sum()) or 1.0)

@@ -98,8 +98,8 @@ class Replica:
         self.has_statistics = np.zeros(store.blocks, np.bool_)  # blocks with running statistics
         for span in store.statistics:
             self.has_statistics[span.start // BLOCK : -(-span.stop // BLOCK)] = True
-        self._coarseness: Vector | None = None  # squared rounding error of each block of a download: see `load`
-        self._seed, self._draw = np.uint64(seed), np.random.default_rng(seed)
+        self._download_error: Vector | None = None  # squared rounding error of each block of a download: see `load`
+        self._seed, self._rng = np.uint64(seed), np.random.default_rng(seed)
 
     # -- 1. The offer --------------------------------------------------------------------------------
 
@@ -141,16 +141,18 @@ class Replica:
             None if every block is in flight, frozen or not finite.
         """
         self.policy.rule_state.budget = budget
-        projects = with_projections and self.projecting.is_active
+        sends_projections = with_projections and self.projecting.is_active
         if not self.store.has_second_moments:
             with_moments = with_moments and self.store.shares_momentum
-        elif projects and self.projecting.has_factors:
+        elif sends_projections and self.projecting.has_factors:
             self.projecting.are_factors_due |= with_moments
             with_moments = False
         elif with_square_means:
             with_moments = self.policy.controls.second_moments > 0
-        if projects:
-            fraction = min(fraction, (self._room(bits, with_moments) - 1) / self.store.layout.exchanged)
+        if sends_projections:
+            fraction = min(
+                fraction, (self._blocks_max_with_projections(bits, with_moments) - 1) / self.store.layout.exchanged
+            )
         count = min(math.ceil(fraction * self.store.exchanged / BLOCK), self.coder.blocks_max(bits, with_moments))
         if not (blocks := self._choose(count, skip_in_flight, peer, turn)).size:
             return None
@@ -160,33 +162,35 @@ class Replica:
             if not (blocks := blocks[self._drift[blocks] >= 0.0]).size:
                 return None
             self._record_drift(blocks)
-            offer = self._offer_blocks(blocks, bits, self._quantised(moments, blocks, with_square_means), is_compact)
-        awaited = sum(not each.is_given_up for each in self._open.values())
+            offer = self._offer_blocks(
+                blocks, bits, self._quantise_moments(moments, blocks, with_square_means), is_compact
+            )
+        pending_offers = sum(not open_offer.is_given_up for open_offer in self._open.values())
         self._open[exchange_id] = _OpenOffer(offer.offered, self.policy.steps)
         self.in_flight[blocks] += 1
         self.counts.offers += 1
-        if not projects:
+        if not sends_projections:
             return Outgoing(offer)
-        return Outgoing(offer, self.projecting.offer(exchange_id, blocks.size, awaited, projects_momentum))
+        return Outgoing(offer, self.projecting.offer(exchange_id, blocks.size, pending_offers, projects_momentum))
 
     def _choose(self, count: int, skip_in_flight: bool, peer: bytes, turn: Turn | None) -> Blocks:
         """Up to `count` blocks. Those that no peer can read come first: the offer asks for the peer's values."""
-        among = self.store.survey(self.coder, self._drift, count)
-        drift = self._drift[among]
+        span = self.store.survey(self.coder, self._drift, count)
+        drift = self._drift[span]
         # At least 0: a checkpoint writes a large array some exchanges later than their count.
-        ages = np.maximum(self.counts.exchanges - self._mixed_at[among], 0)
-        squares, last = self.store.gradient_squares[among], self._mixed_with[among]
-        candidates = Candidates.of(among, squares, last, count * BLOCK / self.store.exchanged, peer, turn)
-        candidates = candidates._replace(has_statistics=self.has_statistics[among])
+        ages = np.maximum(self.counts.exchanges - self._mixed_at[span], 0)
+        squares, last_partners = self.store.gradient_squares[span], self._mixed_with[span]
+        candidates = Candidates.of(span, squares, last_partners, count * BLOCK / self.store.exchanged, peer, turn)
+        candidates = candidates._replace(has_statistics=self.has_statistics[span])
         scores = self.policy.scores(drift, ages, candidates)
-        lost = self.coder.lost_blocks() - among.start
+        lost = self.coder.lost_blocks() - span.start
         scores[lost[(lost >= 0) & (lost < scores.size)]] = np.inf
-        is_free = drift >= (0.0 if self._coarseness is None else self._coarseness[among])
-        is_free &= ~self.store.frozen_blocks[among]
+        is_free = drift >= (0.0 if self._download_error is None else self._download_error[span])
+        is_free &= ~self.store.frozen_blocks[span]
         if skip_in_flight:
-            is_free &= self.in_flight[among] == 0
+            is_free &= self.in_flight[span] == 0
         free = is_free.nonzero()[0]
-        return (free[highest(scores[free], count)] + among.start).astype(np.int32)
+        return (free[highest(scores[free], count)] + span.start).astype(np.int32)
 
     def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> AnyOffer:
         return (self.coder.compact_offer if is_compact else self.coder.offer)(self.store.x, blocks, bits, moments)
@@ -202,7 +206,7 @@ class Replica:
         offer = self.coder.decode_offer(body, self.store.frozen_blocks)
         if not projections or not self.store.layout.tensors:
             return Incoming(offer)
-        if offer.blocks.size > self._room(getattr(offer, "bits", 0), offer.momentum is not None):
+        if offer.blocks.size > self._blocks_max_with_projections(getattr(offer, "bits", 0), offer.momentum is not None):
             raise malformed(f"{offer.blocks.size} blocks with projections: the answer would not fit into a body")
         return Incoming(offer, self.projecting.low_rank.decode_offer(projections))
 
@@ -223,18 +227,22 @@ class Replica:
         Raises:
             PeerError: If the codec cannot read the offer. The model is then unchanged.
         """
-        blocks, theirs = offer.part.blocks, offer.projections
+        blocks, peer_projections = offer.part.blocks, offer.projections
         if self.coder.needs_survey:
             self.store.survey(self.coder, self._drift, 0)
-        awaited = [self._open[number].offered.blocks for number in crossing if number in self._open]
-        unmoved = np.isin(blocks, np.concatenate(awaited)) if awaited else np.zeros(blocks.size, np.bool_)
+        crossing_blocks = [
+            self._open[exchange_id].offered.blocks for exchange_id in crossing if exchange_id in self._open
+        ]
+        unmoved = (
+            np.isin(blocks, np.concatenate(crossing_blocks)) if crossing_blocks else np.zeros(blocks.size, np.bool_)
+        )
         with self.store.open(blocks, with_moments and offer.part.momentum is not None) as moments:
             self._step_outer(blocks)
-            ours = None if theirs is None else theirs.subspace.project(self.store.x)
-            answer, done = self._answer_blocks(offer.part, unmoved, moments, peer)
-        if theirs is None or ours is None:
-            return Outgoing(answer), done
-        return Outgoing(answer, self.projecting.answer(theirs, ours, done, peer)), done
+            own_projections = None if peer_projections is None else peer_projections.subspace.project(self.store.x)
+            answer, stats = self._answer_blocks(offer.part, unmoved, moments, peer)
+        if peer_projections is None or own_projections is None:
+            return Outgoing(answer), stats
+        return Outgoing(answer, self.projecting.answer(peer_projections, own_projections, stats, peer)), stats
 
     def _answer_blocks(
         self, offer: AnyOffer, unmoved: Mask, moments: Moments, peer: bytes
@@ -247,23 +255,23 @@ class Replica:
         with self.store.variances.widened(x):
             applied = self.coder.respond(x, offer, unmoved)
             # A peer with a worse model gets its whole update even if we drop ours, or it could never recover.
-            told = applied._replace(levels=applied.levels.copy()) if self.policy.is_worse(peer) else applied
+            peer_update = applied._replace(levels=applied.levels.copy()) if self.policy.is_worse(peer) else applied
             update, is_followed = self._follow(blocks, applied, peer)
             if is_coarse is not None:  # we go the other half of the way too, and the peer stays as it is
                 rows = self.store.rows_of(blocks[is_coarse])
                 Update(peer, rows, update.levels[is_coarse], update.by[is_coarse], 0.0).add_to(x, self.store.ref)
-                told.levels[is_coarse] = 0
+                peer_update.levels[is_coarse] = 0
                 self.outer.forget(blocks[is_coarse])
-        mixed, own, averaged = _without(blocks, applied.failed), None, 0
+        mixed, own_moments, averaged = _successful_blocks(blocks, applied.failed), None, 0
         if offer.momentum is not None and is_followed and mixed.size:
-            own = self._quantised(moments, mixed, isinstance(offer.momentum, SquareMeans))
-            averaged = self._average(moments, mixed, offer.momentum, ~applied.failed)
-        self.counts.on_answered(done := MixStatistics.of(applied, averaged, is_followed))
+            own_moments = self._quantise_moments(moments, mixed, isinstance(offer.momentum, SquareMeans))
+            averaged = self._average_moments(moments, mixed, offer.momentum, ~applied.failed)
+        self.counts.on_answered(stats := MixStatistics.of(applied, averaged, is_followed))
         self._on_mixed(mixed, update, applied.failed)
-        answer = self.coder.answer(x, offer, told, own, peer)
+        answer = self.coder.answer(x, offer, peer_update, own_moments, peer)
         if is_followed and mixed.size:
-            self.policy.on_distance(done.relative_distance)
-        return answer, done
+            self.policy.on_distance(stats.relative_distance)
+        return answer, stats
 
     def encode_answer(self, answer: Outgoing[AnyAnswer]) -> Encoded:
         return attach_to(answer.projections, self.coder.encode_answer(answer.part))
@@ -290,38 +298,38 @@ class Replica:
         self.give_up(exchange_id)
         self.policy.rule_state.round_trip = self.policy.steps - self._open.pop(exchange_id).step
         with self.store.open(offered.blocks, answer.part.momentum is not None and not is_late) as moments:
-            done = self._apply_blocks(offered, answer.part, moments, peer)
-        self.projecting.apply(exchange_id, answer.projections, done, peer, is_late)
-        if done.taken:
-            self.store.reset_optimizer(done.taken)
-        return done
+            stats = self._apply_blocks(offered, answer.part, moments, peer)
+        self.projecting.apply(exchange_id, answer.projections, stats, peer, is_late)
+        if stats.taken:
+            self.store.reset_optimizer(stats.taken)
+        return stats
 
     def _apply_blocks(self, offered: AnyOffered, answer: AnyAnswer, moments: Moments, peer: bytes) -> MixStatistics:
         x, blocks = self.store.x, offered.blocks
         with self.store.variances.widened(x):
             applied = self.coder.apply(x, offered, answer)
             update, is_followed = self._follow(blocks, applied, peer)
-        taken = self.coder.finish(x, offered, answer, peer, is_followed)  # repair: codec/unreadable_blocks.py
+        replaced_blocks = self.coder.finish(x, offered, answer, peer, is_followed)  # repair: codec/unreadable_blocks.py
         self.applied_in_part += not is_followed and update.length > 0.0
-        mixed, averaged = _without(blocks, applied.failed), 0
+        mixed, averaged = _successful_blocks(blocks, applied.failed), 0
         if answer.momentum is not None and is_followed:
-            averaged = self._average(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
-        self.counts.on_applied(done := MixStatistics.of(applied, averaged, is_followed, taken))
-        self._on_mixed(np.append(mixed, taken) if taken else mixed, update, applied.failed)
-        self.outer.forget(np.array(taken, np.int32))
-        return done
+            averaged = self._average_moments(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
+        self.counts.on_applied(stats := MixStatistics.of(applied, averaged, is_followed, replaced_blocks))
+        self._on_mixed(np.append(mixed, replaced_blocks) if replaced_blocks else mixed, update, applied.failed)
+        self.outer.forget(np.array(replaced_blocks, np.int32))
+        return stats
 
     def offered(self, exchange_id: int) -> AnyOffered:
         """What that exchange offered. Raises InvariantError if it is not open."""
-        if (opened := self._open.get(exchange_id)) is None:
+        if (open_offer := self._open.get(exchange_id)) is None:
             raise InvariantError(f"exchange {exchange_id} is not open in the trainer: answered twice, or forgotten")
-        return opened.offered
+        return open_offer.offered
 
     def give_up(self, exchange_id: int) -> None:
         """Free the blocks of an offer whose answer is late. The answer can still be applied."""
-        if (opened := self._open.get(exchange_id)) is not None and not opened.is_given_up:
-            opened.is_given_up = True
-            self.in_flight[opened.offered.blocks] -= 1
+        if (open_offer := self._open.get(exchange_id)) is not None and not open_offer.is_given_up:
+            open_offer.is_given_up = True
+            self.in_flight[open_offer.offered.blocks] -= 1
 
     def forget(self, exchange_id: int) -> None:
         """Close an exchange whose answer will never be applied."""
@@ -335,33 +343,38 @@ class Replica:
         """Take back what the defence does not allow of an update. Returns the rest, and whether that is all of it."""
         x, ref, levels = self.store.x, self.store.ref, applied.levels
         update = Update(peer, blocks, levels, applied.by, (applied.moved_squares / levels.size) ** 0.5)
-        in_x = update._replace(blocks=self.store.rows_of(blocks))
+        store_update = update._replace(blocks=self.store.rows_of(blocks))
         if self.policy.judges_by_distance:
-            share = 1.0 if self._is_near(blocks, applied, in_x) else 0.0
+            share = 1.0 if self._is_near(blocks, applied, store_update) else 0.0
         else:
             share = self.policy.share_of(update)
         has_changed = update.length > 0.0
         if share < 1.0:
-            in_x.take_from(x, ref)
-            levels *= self._draw.random(levels.shape, np.float32) < share * share  # each stays in full or not at all
-            in_x.add_to(x, ref)
+            store_update.take_from(x, ref)
+            levels *= self._rng.random(levels.shape, np.float32) < share * share  # each stays in full or not at all
+            store_update.add_to(x, ref)
             has_changed = bool(levels.any())
         self.store.variances.widen(x)
-        if has_changed and not self.policy.accepts(in_x, x, ref):
+        if has_changed and not self.policy.accepts(store_update, x, ref):
             levels[:] = share = 0
         self.coder.on_followed(blocks, applied, share)
         return update, bool(share == 1.0)
 
-    def _is_near(self, blocks: Blocks, applied: Applied, in_x: Update) -> bool:
+    def _is_near(self, blocks: Blocks, applied: Applied, store_update: Update) -> bool:
         """Whether an update's peer is no outlier. Running statistics are left out: they move further than weights."""
         is_judged = ~self.has_statistics[blocks]
 
         def own_norm() -> float:
             """In these blocks, or in the whole model if that is larger: some tensors begin at 0."""
-            before, whole = self.store.x.reshape(-1, BLOCK)[in_x.blocks] - in_x.change, self.store.rule_values
-            return max(rms(before[is_judged]), float(np.median(np.abs(whole[:: whole.size // NORM_SAMPLE | 1]))))
+            before, model_values = (
+                self.store.x.reshape(-1, BLOCK)[store_update.blocks] - store_update.change,
+                self.store.rule_values,
+            )
+            return max(
+                rms(before[is_judged]), float(np.median(np.abs(model_values[:: model_values.size // NORM_SAMPLE | 1])))
+            )
 
-        return self.policy.is_near(in_x.peer, Distance.of(applied, is_judged), own_norm)
+        return self.policy.is_near(store_update.peer, Distance.of(applied, is_judged), own_norm)
 
     def _record_drift(self, blocks: Blocks) -> None:
         """Tell the defence how far our own steps have moved these blocks, which were just measured."""
@@ -374,8 +387,8 @@ class Replica:
         self._mixed_at[mixed], self._drift[mixed] = self.counts.exchanges, 0.0
         self._mixed_with[mixed] = tag_of(update.peer)
         self.outer.on_update(update.blocks, update.levels, update.by)
-        if self._coarseness is not None:
-            self._coarseness[mixed] = 0.0
+        if self._download_error is not None:
+            self._download_error[mixed] = 0.0
         self.policy.learn(*self.store.seen_by_rule(update, failed))
 
     def _step_outer(self, blocks: Blocks) -> None:
@@ -391,7 +404,7 @@ class Replica:
         x[rows] = np.add(values, change, out=values)
         self.on_outer_step(blocks, change)
 
-    def _quantised(self, moments: Moments, blocks: Blocks, reads_means: bool) -> BlockMoments | None:
+    def _quantise_moments(self, moments: Moments, blocks: Blocks, reads_means: bool) -> BlockMoments | None:
         """Our moments for a message. reads_means: the peer is newer than version 0.5.0."""
         if moments is None:
             return None
@@ -406,16 +419,30 @@ class Replica:
         momentum_kernels.quantise(moments, rows, np.uint64(key), codes, signs, outer)
         return Momentum(int(key), codes, signs, outer)
 
-    def _average(self, moments: Moments, mixed: Blocks, given: BlockMoments, is_mixed: Mask) -> int:
-        """Average our moments with a peer's, and count the blocks. is_mixed: which of `given` are those in `mixed`."""
-        rows, given = self.store.rows_of(mixed), given if mixed.size == is_mixed.size else given.only(is_mixed)
+    def _average_moments(self, moments: Moments, mixed: Blocks, peer_moments: BlockMoments, is_mixed: Mask) -> int:
+        """Average our moments with a peer's, and count the blocks. is_mixed: which of `peer_moments` are those in `mixed`."""
+        rows, peer_moments = (
+            self.store.rows_of(mixed),
+            peer_moments if mixed.size == is_mixed.size else peer_moments.only(is_mixed),
+        )
         if isinstance(moments, SecondMoments):
-            return moments.mix(rows, given if isinstance(given, SquareMeans) else SquareMeans.from_older(given))
-        if isinstance(moments, np.ndarray) and isinstance(given, Momentum):
-            return int(momentum_kernels.mix(moments, rows, np.uint64(given.key), given.codes, given.signs, given.outer))
+            return moments.mix(
+                rows, peer_moments if isinstance(peer_moments, SquareMeans) else SquareMeans.from_older(peer_moments)
+            )
+        if isinstance(moments, np.ndarray) and isinstance(peer_moments, Momentum):
+            return int(
+                momentum_kernels.mix(
+                    moments,
+                    rows,
+                    np.uint64(peer_moments.key),
+                    peer_moments.codes,
+                    peer_moments.signs,
+                    peer_moments.outer,
+                )
+            )
         return 0
 
-    def _room(self, bits: int, with_moments: bool) -> int:
+    def _blocks_max_with_projections(self, bits: int, with_moments: bool) -> int:
         """Blocks that fit into a body beside projections."""
         return int(BLOCKS_SHARE * self.coder.blocks_max(bits, with_moments))
 
@@ -453,21 +480,21 @@ class Replica:
         self.outer.forget(blocks)
         self.coder.on_loaded(slice(int(blocks[0]), int(blocks[-1]) + 1), range_codes)
         if noise is not None:
-            if self._coarseness is None:
-                self._coarseness = np.zeros_like(self._drift)
-            self._coarseness[blocks] = BLOCK * np.square(noise)
+            if self._download_error is None:
+                self._download_error = np.zeros_like(self._drift)
+            self._download_error[blocks] = BLOCK * np.square(noise)
             self.coder.allow(blocks, noise)
 
     def coarse_blocks(self) -> NDArray[np.int64]:
         """The blocks that were loaded with `noise`, and have not been mixed since."""
-        return np.flatnonzero(() if self._coarseness is None else self._coarseness)
+        return np.flatnonzero(() if self._download_error is None else self._download_error)
 
     def _are_coarse(self, blocks: Blocks) -> Mask | None:
         """Which of these open blocks have not moved further than the error of their download; None for none."""
-        if self._coarseness is None or not self._coarseness[blocks].any():
+        if self._download_error is None or not self._download_error[blocks].any():
             return None
         self.coder.measure(self.store.x, self._drift, blocks)
-        return self._drift[blocks] < self._coarseness[blocks]
+        return self._drift[blocks] < self._download_error[blocks]
 
     def revert_to_common(self) -> None:
         """Take back the steps since each block was last mixed. A model that has diverged stays as it is."""
@@ -520,12 +547,12 @@ def exchange(
     if (offer := offerer.offer(exchange_id, fraction, peer=keys[1], **options)) is None:
         return None
     offer_body = offerer.encode_offer(offer).body
-    answer, answered = responder.respond(responder.decode_offer(offer_body), keys[0])
+    answer, responder_stats = responder.respond(responder.decode_offer(offer_body), keys[0])
     answer_body = responder.encode_answer(answer).body
-    applied = offerer.apply(exchange_id, offerer.decode_answer(exchange_id, answer_body), keys[1])
-    return Exchanged(offer_body, answer_body, applied, answered)
+    offerer_stats = offerer.apply(exchange_id, offerer.decode_answer(exchange_id, answer_body), keys[1])
+    return Exchanged(offer_body, answer_body, offerer_stats, responder_stats)
 
 
-def _without(blocks: Blocks, failed: Mask) -> Blocks:
+def _successful_blocks(blocks: Blocks, failed: Mask) -> Blocks:
     """The blocks that did not fail. Not a copy where none did."""
     return blocks[~failed] if np.count_nonzero(failed) else blocks

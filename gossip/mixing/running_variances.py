@@ -29,7 +29,7 @@ class RunningVariances:
             np.concatenate([np.arange(0), *(np.arange(span.start, span.stop) for span in each)])
             for each in ([means for means, _ in spans], [variances for _, variances in spans])
         )
-        self._before = self._least = self._added = np.zeros(0, np.float32)
+        self._means_before = self._variances_min = self._correction = np.zeros(0, np.float32)
 
     def clip(self, x: Vector) -> None:
         """Set variances to 0 that exchanges have rounded to below 0."""
@@ -41,8 +41,8 @@ class RunningVariances:
 
     @contextlib.contextmanager
     def _widened(self, x: Vector) -> Iterator[None]:
-        self._before, self._added = x[self._means], np.zeros(self._means.size, np.float32)
-        self._least = x[self._variances] / 2
+        self._means_before, self._correction = x[self._means], np.zeros(self._means.size, np.float32)
+        self._variances_min = x[self._variances] / 2
         yield
         self.widen(x)
 
@@ -50,6 +50,8 @@ class RunningVariances:
         """The same at once, within the context: as often as x has moved."""
         if not self._means.size:
             return
-        moved = x[self._variances] - self._added
-        x[self._variances] = np.maximum(moved + np.square(x[self._means] - self._before), self._least)
-        self._added = x[self._variances] - moved
+        uncorrected = x[self._variances] - self._correction
+        x[self._variances] = np.maximum(
+            uncorrected + np.square(x[self._means] - self._means_before), self._variances_min
+        )
+        self._correction = x[self._variances] - uncorrected

@@ -26,7 +26,9 @@ from gossip.kernels.ranges import CODE_OF_ONE, CODES_PER_OCTAVE, RANGE_CODE_MAX,
 # The longest step, in learning rates. Where one of n members alone has a gradient, its steps are n times as long as the
 # mean's. A bound of 1 lets the others outvote it (analysis/bench/non_iid.py); a higher one gives a bad peer more room.
 STEP_MAX = 4.0
-SILENT = 1e-20  # a group's mean below this share of a peer's counts as 0, so that its factor fits into a float32
+NEGLIGIBLE_SHARE = (
+    1e-20  # a group's mean below this share of a peer's counts as 0, so that its factor fits into a float32
+)
 SAMPLED_MAX = 4096  # blocks from which the mean and the largest are estimated: a million numbers take 0.3 ms
 
 
@@ -40,32 +42,32 @@ class SecondMoments(NamedTuple):
 
     def means_of(self, blocks: NDArray[np.int32]) -> SquareMeans | None:
         """For a message: the root of each group's mean, coded like a range. None before the first step."""
-        unit, _ = self._scale()
-        if unit == 0.0:
+        model_mean, _ = self._mean_and_max()
+        if model_mean == 0.0:
             return None
-        means = _means(self._groups()[blocks]) / unit
+        means = _means(self._groups()[blocks]) / model_mean
         with np.errstate(divide="ignore", invalid="ignore"):
             codes = np.nan_to_num(np.rint(CODE_OF_ONE + CODES_PER_OCTAVE / 2 * np.log2(means)))
         return SquareMeans(codes.clip(0, RANGE_CODE_MAX).astype(np.uint8))
 
-    def mix(self, blocks: NDArray[np.int32], given: SquareMeans) -> int:
+    def mix(self, blocks: NDArray[np.int32], peer_moments: SquareMeans) -> int:
         """Average with a peer's. Returns how many blocks were.
 
         No result exceeds the largest of our squares anywhere. Otherwise one message could end our training.
         """
-        unit, ceiling = self._scale()
-        if unit == 0.0:
+        model_mean, ceiling = self._mean_and_max()
+        if model_mean == 0.0:
             return 0
-        mixed, theirs = self._groups()[blocks], unit * np.square(RANGES[given.codes])
-        ours = _means(mixed)
-        is_silent = ~(ours > SILENT * theirs)  # its values have no shape to keep
-        mixed[is_silent], ours[is_silent] = unit, unit
-        wanted = np.minimum((np.where(is_silent, 0.0, ours) + theirs) / 2, ceiling)
-        mixed *= (wanted / ours).astype(np.float32)[:, :, None]
-        np.minimum(mixed, ceiling, out=mixed)
+        groups, peer_means = self._groups()[blocks], model_mean * np.square(RANGES[peer_moments.codes])
+        own_means = _means(groups)
+        is_negligible = ~(own_means > NEGLIGIBLE_SHARE * peer_means)  # its values have no shape to keep
+        groups[is_negligible], own_means[is_negligible] = model_mean, model_mean
+        target_means = np.minimum((np.where(is_negligible, 0.0, own_means) + peer_means) / 2, ceiling)
+        groups *= (target_means / own_means).astype(np.float32)[:, :, None]
+        np.minimum(groups, ceiling, out=groups)
         if self.means is not None:
-            mixed = np.maximum(mixed, self.least * self.means.reshape(self._groups().shape)[blocks] ** 2)
-        self._groups()[blocks] = mixed
+            groups = np.maximum(groups, self.least * self.means.reshape(self._groups().shape)[blocks] ** 2)
+        self._groups()[blocks] = groups
         return blocks.size
 
     def _groups(self) -> Vector:
@@ -76,12 +78,12 @@ class SecondMoments(NamedTuple):
         if self.means is not None:
             np.maximum(self.squares[span], self.least * self.means[span] ** 2, out=self.squares[span])
 
-    def _scale(self) -> tuple[float, float]:
+    def _mean_and_max(self) -> tuple[float, float]:
         """Mean and largest of our squares; 0 where there are none, or one is not finite."""
         rows = self.squares.reshape(-1, BLOCK)
-        some = rows[:: 1 + len(rows) // SAMPLED_MAX] if self.sample is None else self.sample
-        unit = float(some.mean(dtype=np.float64))
-        return (unit, float(some.max())) if 1e-37 < unit < 1e37 else (0.0, 0.0)
+        sample = rows[:: 1 + len(rows) // SAMPLED_MAX] if self.sample is None else self.sample
+        model_mean = float(sample.mean(dtype=np.float64))
+        return (model_mean, float(sample.max())) if 1e-37 < model_mean < 1e37 else (0.0, 0.0)
 
 
 def _means(groups: Vector) -> NDArray[np.float64]:

@@ -17,13 +17,13 @@ def highest(scores: NDArray[np.float32], count: int) -> NDArray[np.int64]:
     if not 0 < count < scores.size:
         return np.arange(min(count, scores.size))
     if scores.size <= EXACT_MAX:
-        rest = scores.size - count
-        is_taken = np.zeros(scores.size, np.bool_)
-        is_taken[scores.argpartition(rest)[rest:]] = True
-        return is_taken.nonzero()[0]
+        unselected = scores.size - count
+        is_selected = np.zeros(scores.size, np.bool_)
+        is_selected[scores.argpartition(unselected)[unselected:]] = True
+        return is_selected.nonzero()[0]
     keys = scores.view(np.int32) >> 16
-    from_above = np.cumsum(np.bincount(keys)[::-1])
-    least = from_above.size - 1 - int(np.searchsorted(from_above, count))
-    is_taken = keys > least
-    is_taken[np.flatnonzero(keys == least)[: count - np.count_nonzero(is_taken)]] = True
-    return np.flatnonzero(is_taken)
+    counts_from_top = np.cumsum(np.bincount(keys)[::-1])
+    threshold = counts_from_top.size - 1 - int(np.searchsorted(counts_from_top, count))
+    is_selected = keys > threshold
+    is_selected[np.flatnonzero(keys == threshold)[: count - np.count_nonzero(is_selected)]] = True
+    return np.flatnonzero(is_selected)

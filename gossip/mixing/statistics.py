@@ -52,26 +52,26 @@ class ExchangeCounts:
     def exchanges(self) -> int:
         return self.answers + self.applied
 
-    def on_answered(self, done: MixStatistics) -> None:
+    def on_answered(self, stats: MixStatistics) -> None:
         """We have answered a peer's offer."""
         self.answers += 1
-        self._add(done)
-        if done.failed < done.blocks and done.is_followed:
-            self.relative_distance += _rate(self.answers) * (done.relative_distance - self.relative_distance)
+        self._add(stats)
+        if stats.failed < stats.blocks and stats.is_followed:
+            self.relative_distance += _average_weight(self.answers) * (stats.relative_distance - self.relative_distance)
 
-    def on_applied(self, done: MixStatistics) -> None:
+    def on_applied(self, stats: MixStatistics) -> None:
         """We have applied the answer to an offer of ours."""
         self.applied += 1
-        self._add(done)
+        self._add(stats)
 
-    def _add(self, done: MixStatistics) -> None:
-        self.blocks_mixed += done.blocks - done.failed
-        self.blocks_failed += done.failed
-        self.blocks_refused += done.refused
-        self.momentum_mixed += done.momentum_mixed
-        self.failed_share += _rate(self.exchanges) * (done.failed / done.blocks - self.failed_share)
+    def _add(self, stats: MixStatistics) -> None:
+        self.blocks_mixed += stats.blocks - stats.failed
+        self.blocks_failed += stats.failed
+        self.blocks_refused += stats.refused
+        self.momentum_mixed += stats.momentum_mixed
+        self.failed_share += _average_weight(self.exchanges) * (stats.failed / stats.blocks - self.failed_share)
 
 
-def _rate(count: int) -> float:
+def _average_weight(count: int) -> float:
     """Weight of the count-th value in a recent average: that of a plain mean at first, later RECENT_RATE."""
     return max(RECENT_RATE, 1.0 / count)

@@ -49,7 +49,7 @@ class Trust:
         """
         spans = [np.arange(span.start // BLOCK, -(-span.stop // BLOCK)) for span in statistics]
         self._config = config
-        self._unjudged = np.concatenate(spans) if spans else None
+        self._statistics_blocks = np.concatenate(spans) if spans else None
         self.trials = self.checks = self.reverted = 0
         self.reverted_late = 0  # of those reverted: after the exchange was complete, so the peer has kept its half
         self._common_loss: Callable[[int], float] | None = None
@@ -77,18 +77,18 @@ class Trust:
 
     def is_worse(self, key: bytes) -> bool:
         """Whether rule 2 has found this peer's model to be worse than ours."""
-        return key in self._peers and self._harm_of(self._peers[key]) == 1.0
+        return key in self._peers and self._harm_score(self._peers[key]) == 1.0
 
     def _is_hostile(self, peer: PeerStats) -> bool:
         config = self._config
         if peer.strikes >= config.known_from:
             return True
-        if peer.updates < config.memory or self._trust_in(peer):
+        if peer.updates < config.memory or self._trust_score(peer):
             return False
         if peer.strikes > 0 and peer.persistence.value > config.report_persistence:
             return True
         # An update goes half of the way to the peer's model, in a share of the blocks.
-        return self._harm_of(peer) == 1.0 and 2 * peer.effect > config.gross_harm[0] * peer.share
+        return self._harm_score(peer) == 1.0 and 2 * peer.effect > config.gross_harm[0] * peer.share
 
     # -- What a checkpoint keeps ---------------------------------------------------------------------
 
@@ -142,13 +142,13 @@ class Trust:
     def share_of(self, update: Update) -> float:
         """Record an update that has been made to x. Returns the share of it that may stay, 0 to 1."""
         config = self._config
-        if not (length := update.length):  # nothing could be read
-            known = self._peers.get(update.peer, PeerStats())  # a failure widens our ranges, and may bring whole blocks
-            return 0.0 if known.ignored else self._trust_in(known)
-        if self._unjudged is not None:
-            update = update.without(self._unjudged)
-        peer, usual_length = self._record(update.peer, length)
-        peer.is_suspect = length > config.length_ratio_max * usual_length or peer.strikes > 0 or peer.on_trial > 0
+        if not (norm := update.length):  # nothing could be read
+            stats = self._peers.get(update.peer, PeerStats())  # a failure widens our ranges, and may bring whole blocks
+            return 0.0 if stats.ignored else self._trust_score(stats)
+        if self._statistics_blocks is not None:
+            update = update.without(self._statistics_blocks)
+        peer, baseline_norm = self._record(update.peer, norm)
+        peer.is_suspect = norm > config.length_ratio_max * baseline_norm or peer.strikes > 0 or peer.on_trial > 0
         peer.on_trial = max(0, peer.on_trial - 1)
         if self.gradient is not None:
             peer.add(update, self.gradient, config)
@@ -169,21 +169,21 @@ class Trust:
         self._since_step.append(update)
         return True
 
-    def _record(self, key: bytes, length: float) -> tuple[PeerStats, float]:
+    def _record(self, key: bytes, norm: float) -> tuple[PeerStats, float]:
         """Count an update. Returns its peer, and the usual length: with a single peer, that of its previous update."""
         config, peer = self._config, self._peers.get(key)
-        is_long = length > config.length_ratio_max * self._baseline.length
-        is_due = peer is None or is_long or self._updates % config.memory == 0
+        is_large = norm > config.length_ratio_max * self._baseline.length
+        is_due = peer is None or is_large or self._updates % config.memory == 0
         if peer is None:
             if len(self._peers) == PEERS_MAX:
                 del self._peers[min(self._peers, key=lambda other: self._peers[other].seen_at)]
             peer = self._peers[key] = PeerStats(on_trial=config.probation if self._updates >= self._horizon else 0)
         self._updates = peer.seen_at = self._updates + 1
-        before, peer.length = peer.length, length
+        previous_norm, peer.length = peer.length, norm
         if is_due:
-            active = [each for each in self._peers.values() if each.seen_at > self._updates - self._horizon]
+            active = [stats for stats in self._peers.values() if stats.seen_at > self._updates - self._horizon]
             self._baseline = PeerBaseline.of(active[: config.baseline_peers], config)
-        return peer, self._baseline.length if len(self._peers) > 1 else before
+        return peer, self._baseline.length if len(self._peers) > 1 else previous_norm
 
     # -- Rule 1: trials ------------------------------------------------------------------------------
 
@@ -191,7 +191,7 @@ class Trust:
         """Try an update that has been made. If it raises the loss it is reverted, and its peer gets a strike."""
         self.trials += 1
         config, peer = self._config, self._peers[update.peer]
-        if self._harm_in(update, vectors[0]) <= 1.0:
+        if self._relative_loss_increase(update, vectors[0]) <= 1.0:
             peer.strikes = max(0, peer.strikes - 1)
             return False
         update.take_from(*vectors)
@@ -200,25 +200,27 @@ class Trust:
         peer.strikes += 1
         return True
 
-    def _harm_in(self, update: Update, x: Vector) -> float:
+    def _relative_loss_increase(self, update: Update, x: Vector) -> float:
         """By how much an update that has been made raises the loss on common samples, as a share of the tolerance."""
         assert self._common_loss is not None
         config, blocks, loss = self._config, x.reshape(-1, BLOCK), self._common_loss(self._config.trial_samples)
         updated = blocks[update.blocks]
         blocks[update.blocks] = updated - update.change
-        without = self._common_loss(config.trial_samples)
+        loss_without = self._common_loss(config.trial_samples)
         blocks[update.blocks] = updated
-        if without == math.inf:  # nothing is worse
+        if loss_without == math.inf:  # nothing is worse
             return 0.0
-        share, plus = config.gross_harm if len(self._peers) < config.peers_min else config.loss_tolerance
-        return (loss - without) / (share * without + plus)
+        relative_tolerance, absolute_tolerance = (
+            config.gross_harm if len(self._peers) < config.peers_min else config.loss_tolerance
+        )
+        return (loss - loss_without) / (relative_tolerance * loss_without + absolute_tolerance)
 
     # -- Rules 2 and 3: a peer's record --------------------------------------------------------------
 
     def _share_by_record(self, peer: PeerStats, update: Update) -> float:
         """The share of an update that may stay. A peer in doubt gets fresh gradients, and trials of wide updates."""
         config = self._config
-        if not (self._persistence_of(peer) or self._harm_of(peer)) or self._is_exempt(peer):
+        if not (self._persistence_score(peer) or self._harm_score(peer)) or self._is_exempt(peer):
             return 1.0
         peer.is_suspect |= self.gradient is not None and len(update.blocks) >= config.wide_share * len(self.gradient)
         is_due = peer.checked.count < config.known_from or peer.updates % config.known_from == 0
@@ -227,19 +229,19 @@ class Trust:
             gradient = self._common_gradient().reshape(-1, BLOCK)
             product, squares = products(gradient, update.blocks, update.levels, update.by)
             peer.checked.add(product, squares, config.memory)
-        return self._trust_in(peer)
+        return self._trust_score(peer)
 
-    def _trust_in(self, peer: PeerStats) -> float:
+    def _trust_score(self, peer: PeerStats) -> float:
         """0 to 1, by its updates compared with those of others."""
         config = self._config
         helps = peer.checked.count >= config.known_from and peer.checked.value < config.helpful_cosine
         if helps or self._is_exempt(peer):
             return 1.0
-        trust = 1.0 - self._harm_of(peer)
-        if not peer.checked.count or not (persistence := self._persistence_of(peer)):
+        trust = 1.0 - self._harm_score(peer)
+        if not peer.checked.count or not (persistence := self._persistence_score(peer)):
             return trust
-        usual = max(config.helpful_cosine, self._baseline.uphill)
-        return min(trust, 1.0 - persistence * _ramp(peer.checked.value - usual, config.unhelpful))
+        baseline = max(config.helpful_cosine, self._baseline.uphill)
+        return min(trust, 1.0 - persistence * _ramp(peer.checked.value - baseline, config.unhelpful))
 
     def _is_exempt(self, peer: PeerStats) -> bool:
         config = self._config
@@ -247,20 +249,20 @@ class Trust:
         is_ordinary = peer.length <= config.ordinary_ratio * self._baseline.length
         return has_same_loss and is_ordinary and not peer.strikes
 
-    def _persistence_of(self, peer: PeerStats) -> float:
+    def _persistence_score(self, peer: PeerStats) -> float:
         """0 to 1, by how much its updates repeat themselves."""
-        config, usual = self._config, self._baseline.persistence
-        if peer.updates < config.known_from or usual is None:
+        config, baseline = self._config, self._baseline.persistence
+        if peer.updates < config.known_from or baseline is None:
             return 0.0
-        return _ramp(peer.persistence.value - max(usual, config.ordinary_ratio * usual), config.persistence)
+        return _ramp(peer.persistence.value - max(baseline, config.ordinary_ratio * baseline), config.persistence)
 
-    def _harm_of(self, peer: PeerStats) -> float:
+    def _harm_score(self, peer: PeerStats) -> float:
         """0 to 1, by the mean effect of its updates on the loss."""
-        config, usual = self._config, self._baseline.effect
-        if peer.updates < config.known_from or peer.effect <= 0.0 or usual is None:
+        config, baseline = self._config, self._baseline.effect
+        if peer.updates < config.known_from or peer.effect <= 0.0 or baseline is None:
             return 0.0
         error = math.sqrt(self._baseline.variance / min(peer.updates, config.memory))
-        return _ramp((peer.effect - max(0.0, usual)) / max(error, 1e-12), config.harm_sigmas)
+        return _ramp((peer.effect - max(0.0, baseline)) / max(error, 1e-12), config.harm_sigmas)
 
 
 def _ramp(value: float, band: Band) -> float:

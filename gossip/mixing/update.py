@@ -28,11 +28,11 @@ class Update(NamedTuple):
 
     def without(self, blocks: NDArray[np.int64]) -> Update:
         """The same update in all other blocks."""
-        kept = ~np.isin(self.blocks, blocks)
-        rest = self._replace(blocks=self.blocks[kept], levels=self.levels[kept], by=self.by[kept])
-        if kept.all():
-            return rest
-        return rest._replace(length=float(np.sqrt(np.mean(np.square(rest.change)))) if kept.any() else 0.0)
+        is_kept = ~np.isin(self.blocks, blocks)
+        remainder = self._replace(blocks=self.blocks[is_kept], levels=self.levels[is_kept], by=self.by[is_kept])
+        if is_kept.all():
+            return remainder
+        return remainder._replace(length=float(np.sqrt(np.mean(np.square(remainder.change)))) if is_kept.any() else 0.0)
 
     def add_to(self, *vectors: Vector) -> None:
         for vector in vectors:
