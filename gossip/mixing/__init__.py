@@ -1,1 +1,1 @@
-"""What an exchange does to a model: the replica, its parameter stores, and the defence. Begin with replica.py."""
+"""Applies exchanges to a model: the replica, its parameter stores, and the defence. Begin with replica.py."""

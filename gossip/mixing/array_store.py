@@ -1,6 +1,7 @@
-"""A parameter store of one NumPy vector: the built-in trainer's parameters, or the copy of a user's model.
+"""A parameter store backed by one NumPy vector: the built-in trainer's parameters, or a copy of a user's model.
 
-All blocks are always at hand, so opening some costs nothing. Beside the model it keeps `ref`, 4 bytes for each value.
+All blocks are always in memory, so `open` costs nothing. The store also keeps `ref`, the value of each parameter after
+its last exchange, which takes 4 bytes per parameter.
 """
 
 from __future__ import annotations
@@ -31,26 +32,26 @@ SURVEYED_MAX = 16_384
 
 
 class OptimizerState(Protocol):
-    """An optimizer's state, as far as exchanges and newcomers need it. Its arrays are as long as x."""
+    """The part of an optimizer's state that exchanges and downloads need. Its arrays have the same size as x."""
 
     @property
     def arrays(self) -> dict[str, Vector]: ...
     @property
     def momentum(self) -> Vector | None:
-        """The state that newcomers are given; None if this optimizer has none."""
+        """The momentum buffer, which newcomers download with the model; None if the optimizer has none."""
 
     @property
     def has_second_moments(self) -> bool: ...
     @property
     def second_moments(self) -> SecondMoments | None:
-        """Adam's, which exchanges may average, but newcomers are not given; None before the first step."""
+        """Adam's second moments, or None before the first step. Exchanges may average them; downloads omit them."""
 
     def on_foreign_x(self) -> None:
-        """Part of x was loaded from another node: reset the state that it does not send."""
+        """Reset the state that downloads omit, after part of x was loaded from another node."""
 
 
 class PlainMoments:
-    """The `OptimizerState` of an optimizer that is not ours: only the moments that exchanges may average."""
+    """The `OptimizerState` of an external optimizer. Holds only the moments that exchanges may average."""
 
     def __init__(self, momentum: Vector | None = None, squares: Vector | None = None) -> None:
         self.momentum, self.has_second_moments = momentum, squares is not None
@@ -58,7 +59,7 @@ class PlainMoments:
         self.arrays: dict[str, Vector] = {} if momentum is None else {"momentum": momentum}
 
     def on_foreign_x(self) -> None:
-        """That optimizer keeps its state."""
+        """Do nothing: an external optimizer keeps its state."""
 
 
 class ArrayStore(ParameterStore):
@@ -79,12 +80,12 @@ class ArrayStore(ParameterStore):
 
         Args:
             x: float32[n * BLOCK], padded with zeros. It is changed in place, and never replaced.
-            optimizer: The state of what trains it.
+            optimizer: The state of the optimizer that trains x.
             frozen: Parameters that exchanges must not change.
             shares_momentum: Whether exchanges may average the optimizer's momentum, if it has any.
-            running_variances: Where x has the means and the variances of each batch normalisation.
+            running_variances: The spans of x that hold the means and the variances of each batch normalisation.
             tensors: The model's arrays, for low-rank averaging. Without them only blocks are exchanged.
-            buffers: Where x has other values that no optimizer trains.
+            buffers: The spans of x that hold other values that no optimizer trains.
 
         Raises:
             InvariantError: If x is not of that form, or too large.
@@ -113,13 +114,13 @@ class ArrayStore(ParameterStore):
         )
         self.gradient_squares = np.zeros(self.blocks, np.float32)
         self._every_block = np.arange(self.blocks, dtype=np.int32)
-        self._surveyed = 0  # blocks measured since `survey` last began with the first
+        self._surveyed = 0  # the block at which the next survey begins
 
     def coder(self, codec: Codec, seed: int) -> Coder:
         return codec.coder(self.ref, seed)
 
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
-        """Measures all blocks at first, and later the next SURVEYED_MAX. An offer chooses among all."""
+        """Measure the drift of all blocks at first, and later of the next SURVEYED_MAX. Any block may be offered."""
         blocks = self._every_block
         if not coder.needs_survey:
             blocks = blocks[self._surveyed : self._surveyed + SURVEYED_MAX]

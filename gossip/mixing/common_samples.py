@@ -1,7 +1,8 @@
-"""Fair samples of everybody's data, by which updates of peers are judged (trust.py). They never measure accuracy.
+"""Samples that represent all members' data, on which peers' updates are judged (trust.py).
 
-Where all members have one data set, they are spread over it. Where each has its own, they come from what members share
-on purpose. A node's own samples alone would not do: by them, an honest peer with other classes seems to do harm.
+If all members have the same data set, the samples are spread evenly over it. If each has its own, they come from the
+data that members choose to share. A node's own samples are not enough: on those, an honest peer with other classes
+appears harmful. Common samples are never used to measure accuracy.
 """
 
 from __future__ import annotations
@@ -14,34 +15,34 @@ from numpy.typing import NDArray
 from gossip.models.interface import FlatModel, variances_of
 
 SAMPLES_MAX = 256
-FAIR_MIN = 128  # fewer shared samples judge nobody
-SHARERS_MIN = 2  # other members whose samples must be there: else half of them would be a single member's
+FAIR_MIN = 128  # minimum number of shared samples for judging peers
+SHARERS_MIN = 2  # minimum number of peers that share; with one, half of the samples would come from it
 
 Samples = tuple[NDArray[np.uint8], NDArray[np.uint16]]  # images, uint8[n, height, width, channels], and labels
 
 
 class CommonSamples:
-    """The loss of a model on them, and its gradient. batches: of how many that was found."""
+    """Computes a model's loss and gradient on the common samples. `batches` counts the calls of `next_batch`."""
 
     def __init__(self, model: FlatModel, samples: Samples) -> None:
-        """samples: at least one, in any order but by class."""
+        """Store the samples. There must be at least one, and they must not be sorted by class."""
         self.batches = 0
         self._model = model
         self._images, self._labels = samples
 
     def next_batch(self, x: NDArray[np.float32], batch: int, gradient: NDArray[np.float32]) -> float:
-        """Returns the loss on the next `batch` of them, and writes its gradient."""
+        """Return the loss on the next `batch` samples, and write its gradient to `gradient`."""
         size = min(batch, len(self._labels))
         first = self.batches * size % (len(self._labels) - size + 1)
         self.batches += 1
         return self._loss_and_grad(slice(first, first + size), x, gradient)
 
     def loss(self, x: NDArray[np.float32], batch: int, samples: int) -> float:
-        """On the first so many of them. batch: of a step."""
+        """Return the loss on the first `samples` samples. `batch` is the batch size of a training step."""
         if not variances_of(self._model):
             return float(self._model.evaluate(x, self._images[:samples], self._labels[:samples]).loss)
-        # As a step finds it. Running statistics fit no model that has just been moved: by them, the mean of two
-        # flawless models may be no better than a guess, and honest nodes would refuse each other for good.
+        # Use batch statistics, as in training. Running statistics are stale right after an update: with them, the mean
+        # of two good models may be no better than chance, and honest nodes would reject each other forever.
         size, unused_gradient = min(batch, len(self._labels)), np.zeros_like(x)
         batch_starts = range(0, max(1, min(samples, len(self._labels)) - size + 1), size)
         return sum(self._loss_and_grad(slice(first, first + size), x, unused_gradient) for first in batch_starts) / len(
@@ -53,13 +54,13 @@ class CommonSamples:
 
 
 def spread(images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[np.int64]) -> Samples:
-    """Copies of SAMPLES_MAX at equal distances among these rows, or of as many as there are."""
+    """Return copies of up to SAMPLES_MAX evenly spaced samples from `rows`."""
     selected = rows[:: max(1, len(rows) // SAMPLES_MAX)][:SAMPLES_MAX]
     return images[selected], labels[selected]
 
 
 class SharedSamples:
-    """What members share of their own data, and as much of ours."""
+    """Collects the samples that peers share, and a similar number of this node's own."""
 
     def __init__(self, classes: int) -> None:
         self._missing_classes = set(range(classes))
@@ -67,7 +68,7 @@ class SharedSamples:
         self._rng = np.random.default_rng(0)
 
     def add(self, images: NDArray[np.uint8], labels: NDArray[np.uint16], rows: NDArray[np.int64]) -> None:
-        """These rows are of one more member."""
+        """Add the samples of one more member. `rows` indexes `images` and `labels`."""
         rows = self._rng.permutation(rows)
         classes, first_per_class = np.unique(labels[rows], return_index=True)
         selected = np.concatenate([rows[first_per_class], np.delete(rows, first_per_class)[:SAMPLES_MAX]])
@@ -75,9 +76,10 @@ class SharedSamples:
         self._missing_classes -= set(classes.tolist())
 
     def fair(self) -> Samples | None:
-        """Equally many of each member, but one of each of its classes at least; None while that would not be fair.
+        """Return equally many samples from each member, including at least one of each of its classes.
 
-        By two dozen samples honest members seem to do harm, and so does the only holder of a class that is lacking.
+        Returns None while there are too few members or samples, or a class is missing. Honest members appear harmful on
+        two dozen samples, and so does the only holder of a missing class.
         """
         if len(self._parts) <= SHARERS_MIN or self._missing_classes:
             return None
@@ -90,7 +92,7 @@ class SharedSamples:
 
 
 class _MemberSamples(NamedTuple):
-    """Some samples of one member. The first `classes` are one of each of its classes."""
+    """Some samples of one member. The first `classes` entries hold one sample of each of its classes."""
 
     images: NDArray[np.uint8]
     labels: NDArray[np.uint16]

@@ -1,4 +1,4 @@
-"""What `DeviceStore` asks of the library that holds a large model. torch/device.py implements it for PyTorch.
+"""The interface between `DeviceStore` and the library that holds a large model. See torch/device.py for PyTorch.
 
 The model is one vector in blocks, with its trained values first. Arguments and results are NumPy arrays, so they are
 all that crosses between the CPU and the device. `blocks` are int32[n], ascending, with n > 0. Values that belong to no
@@ -17,7 +17,7 @@ import numpy as np
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
 
-SKETCH = 8  # sums for each block: a drift is known to about a quarter
+SKETCH = 8  # sums in a block's sketch, which estimates its drift to within about 25 %
 SUMMED = BLOCK // SKETCH  # consecutive values in each sum
 # The sign of each value in its sum. The first one of every sum is positive, which `DeviceStore` relies on.
 SIGNS = np.random.default_rng(0).choice(np.array([-1, 1], np.float32), (SKETCH, SUMMED))
@@ -25,7 +25,7 @@ SIGNS[:, 0] = 1
 
 
 def sketch_of(rows: Vector) -> Vector:
-    """The count sketch (Charikar et al. 2002) of each block: float32[n, BLOCK] -> float32[n, SKETCH].
+    """Return the count sketch (Charikar et al. 2002) of each block: float32[n, BLOCK] -> float32[n, SKETCH].
 
     The squared distance between two sketches is an unbiased estimate of that between their blocks.
     """
@@ -33,27 +33,27 @@ def sketch_of(rows: Vector) -> Vector:
 
 
 class DeviceModel(Protocol):
-    """A model that stays where its owner trains it."""
+    """A model whose parameters stay in the user's tensors, on the training device."""
 
     blocks: int
-    trained_blocks: int  # the rest holds buffers
+    trained_blocks: int  # the remaining blocks hold buffers
     resolution: float  # the machine epsilon of its coarsest type
-    is_bfloat16: bool  # all of it
-    has_second_moments: bool  # Adam trains it
+    is_bfloat16: bool  # every tensor is bfloat16
+    has_second_moments: bool  # the optimizer is Adam or AdamW
 
     def begin(self, seed: int) -> None:
         """Prepare for exchanges. `seed` is for stochastic rounding."""
 
     def check(self) -> None:
-        """Find the tensors again, after a step. Raises SpecError where the user has replaced them."""
+        """Look up the model's tensors again after a step. Raises SpecError if the user has replaced them."""
 
     def wait(self) -> None:
         """Wait for the loop's queued work on the device, so that it does not count as the cost of an exchange."""
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
-        """`sketch_of` the blocks from `first` to before `end`, computed on the device. One blocking transfer.
+        """Compute `sketch_of` on the device for the blocks in [first, end), with one blocking transfer.
 
-        with_squares: add a column with the sum of each block's second moments.
+        If `with_squares` is true, an extra column holds the sum of each block's second moments.
         """
 
     def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
@@ -75,10 +75,10 @@ class DeviceModel(Protocol):
         """
 
     def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
-        """The same for Adam's second moments, which stay above the bound of second_moments.py."""
+        """Add `change` to Adam's second moments, keeping them above the lower bound of second_moments.py."""
 
     def write(self, blocks: Blocks, values: Vector) -> None:
-        """Replace blocks of the model by float32[n, BLOCK]; running variances by at least 0. It may block.
+        """Overwrite blocks with float32[n, BLOCK], clipping running variances at 0. May wait for the device.
 
         A float64 value that rounds to the given one stays as it is.
         """

@@ -27,7 +27,7 @@ from gossip.mixing.store import Moments, ParameterStore, is_finite
 from gossip.mixing.update import Update
 from gossip.rule import Layout
 
-SLICE_OFFERS = 8  # a slice has so many times the blocks of an offer; more choose better, and take more time to survey
+SLICE_OFFERS = 8  # size of a slice, in offers; larger slices give a better choice, but take longer to survey
 SURVEYED_MAX = 1 << 14  # blocks in a slice
 RULE_SAMPLE = 128  # blocks that the rule sees
 MOMENTS_SAMPLE = 512  # blocks from which the mean and the largest second moment are estimated
@@ -36,7 +36,10 @@ SKETCH_ROUNDING = 1e-11
 
 
 class DeviceStore(ParameterStore):
-    """Only the thread that trains the model may call it, between two steps, except for what the rule sees."""
+    """Fetches blocks from a `DeviceModel` on demand, and writes their changes back.
+
+    Only the training thread may call it, between two steps. Other threads may read the update rule's cached sample.
+    """
 
     shares_momentum = False
 
@@ -56,14 +59,14 @@ class DeviceStore(ParameterStore):
         self._sketches = _zero_non_finite(model.sketch(0, model.blocks))
         self._next_block = int(
             np.random.default_rng(seed).integers(model.blocks)
-        )  # else all would offer the same blocks
+        )  # random, so that members do not all offer the same blocks
         self._regions = Regions(model.blocks, seed)
         self._stride = model.trained_blocks // RULE_SAMPLE | 1
         self._rule_blocks = np.arange(0, model.trained_blocks, self._stride, dtype=np.int32)
         stride = model.trained_blocks // MOMENTS_SAMPLE | 1
         self._moments_blocks = np.arange(0, model.trained_blocks, stride, dtype=np.int32)
         self.layout = Layout(self._rule_blocks.size, is_adam=model.has_second_moments)
-        self.has_invalid_blocks = False  # a survey has found one that is not finite
+        self.has_invalid_blocks = False  # a survey has found a non-finite block
         self.reads = 0  # how often the rule's sample has been fetched
         self.read_sample()
 
@@ -74,7 +77,7 @@ class DeviceStore(ParameterStore):
         return self._coder
 
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
-        """Estimates the drift in the next slice, and draws the region from which an offer chooses."""
+        """Estimate the drift in the next slice, and draw the region from which an offer chooses."""
         coder.on_surveyed()
         if not offered:
             return slice(0, 0)
@@ -102,13 +105,14 @@ class DeviceStore(ParameterStore):
         with np.errstate(over="ignore", invalid="ignore"):
             # Now ref has the sketch that the block had when it was last mixed, and |x - ref| estimates the drift.
             ref[:, ::SUMMED] -= sketch_of(before) - self._sketches[blocks]
-            # Members that keep the same value in a coarse type differ in its last digit.
+            # In a low-precision dtype, rounding alone makes members differ in the last digit.
             block_rms = np.sqrt(np.einsum("ij,ij->i", before, before) / BLOCK)
             self._coder.allow(blocks, _zero_non_finite(block_rms * np.float32(self.model.resolution / 2)))
         moments = SecondMoments(squares[0].flatten(), sample=squares[1]) if squares else None
         yield moments
         with np.errstate(over="ignore", invalid="ignore"):
-            self._sketches[blocks] = np.where(np.isfinite(sketches := sketch_of(ref)), sketches, self._sketches[blocks])
+            sketches = sketch_of(ref)
+            self._sketches[blocks] = np.where(np.isfinite(sketches), sketches, self._sketches[blocks])
             _add_change(self.model.add, blocks, before, x)
             if moments is not None:
                 _add_change(self.model.add_to_squares, blocks, squares[0], moments.squares.reshape(-1, BLOCK))
@@ -120,7 +124,7 @@ class DeviceStore(ParameterStore):
         return blocks[:, None] < self.model.trained_blocks
 
     def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
-        """The owner's optimizer keeps its state."""
+        """Overwrite consecutive blocks. `momentum` is ignored: the user's optimizer keeps its state."""
         self.model.write(blocks, values)
         self._sketches[blocks] = _zero_non_finite(self.model.sketch(int(blocks[0]), int(blocks[-1]) + 1))
 
@@ -161,5 +165,5 @@ def _add_change(add: Callable[[Blocks, Vector], None], blocks: Blocks, before: V
 
 
 def _zero_non_finite(values: Vector) -> Vector:
-    """With 0 for what is not finite, so that a block can be used again once its owner has repaired it."""
+    """Replace non-finite values by 0, in place, so that a block is usable again once the user has repaired it."""
     return np.nan_to_num(values, copy=False, posinf=0.0, neginf=0.0)

@@ -1,7 +1,7 @@
 """Keeps exchanges from changing frozen parameters.
 
 A block that is frozen as a whole is never offered. A block may also hold the end of a frozen layer and the beginning of
-one that is learnt: it is exchanged, and its frozen numbers are restored afterwards, whatever a peer sends.
+a trainable one. Such a block is exchanged, and its frozen values are restored afterwards, whatever a peer sends.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from gossip.kernels.blocks import BLOCK
 
 
 class Frozen:
-    """The frozen parameters of one vector. blocks: bool[n_blocks], true where nothing in the block is learnt."""
+    """The frozen parameters of a flat vector. `blocks`, bool[n_blocks], marks the blocks that are entirely frozen."""
 
     def __init__(self, segments: NDArray[np.void], dim: int) -> None:
-        """segments: SEGMENT rows of gossip.kernels.optimizer. Of the first dim numbers, those in no row are frozen."""
+        """Treat as frozen all of the first `dim` values that are outside `segments` (see kernels.optimizer.SEGMENT)."""
         is_trainable = np.zeros(-(-dim // BLOCK) * BLOCK, np.bool_)
         for row in segments:
             is_trainable[row["start"] : row["end"]] = True
         self.blocks = np.asarray(~is_trainable.reshape(-1, BLOCK).any(axis=1))
-        self.exchanged = int(np.count_nonzero(~self.blocks)) * BLOCK  # numbers in blocks that may be offered
+        self.exchanged = int(np.count_nonzero(~self.blocks)) * BLOCK  # values in blocks that may be offered
         frozen_indices = np.flatnonzero(~is_trainable[:dim])
         self._frozen_in_exchanged_blocks = frozen_indices[~self.blocks[frozen_indices // BLOCK]]
         edges = np.flatnonzero(np.diff(is_trainable[:dim], prepend=True, append=True))
@@ -36,7 +36,7 @@ class Frozen:
         return bool(self.spans)
 
     def held(self, *vectors: NDArray[np.float32]) -> contextlib.AbstractContextManager[None]:
-        """On leaving the context, restore the frozen numbers in blocks that are exchanged."""
+        """On leaving the context, restore the frozen values in blocks that are exchanged."""
         return self._restore_on_exit(vectors) if self._frozen_in_exchanged_blocks.size else contextlib.nullcontext()
 
     @contextlib.contextmanager
@@ -47,7 +47,7 @@ class Frozen:
             vector[self._frozen_in_exchanged_blocks] = values
 
     def copy(self, source: NDArray[np.float32], *vectors: NDArray[np.float32]) -> None:
-        """Copy all frozen numbers from `source`, float32[>= dim], to the vectors."""
+        """Copy all frozen values from `source`, float32[>= dim], to the vectors."""
         for vector in vectors:
             for span in self.spans:
                 vector[span] = source[span]

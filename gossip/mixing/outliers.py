@@ -1,17 +1,21 @@
-"""The defence of members that share no samples: ignores peers whose models are far from everybody else's.
+"""The defence for members that share no samples: ignores peers whose models are far from all others.
 
-Each update shows the distance to its peer. With m the usual distance, that of the median peer, a peer is an outlier if
+Each update reveals the distance to its peer. Let m be the typical distance, that of the median peer. A peer is an
+outlier if
 
     its distance > outlier_ratio * (the largest m of the run),   or
-    its distance > unrelated_ratio * m, and > the norm of our own weights, as that of an unrelated model is.
+    its distance > unrelated_ratio * m, and it also exceeds the norm of our weights, as for an unrelated model.
 
 A plain multiple of m would lock out honest members. Once the only holder of a class is ignored, the others agree
-better, and it stays four times as far away. A newcomer to a converged swarm is much further, but no further than all
-were early in the run. Both limits grow with the square root of a difference in speed, and of a long time between
-exchanges: unusual data move a model in proportion to its steps, and noise only with their root.
+better, and it stays four times as far away. A newcomer to a converged swarm is much further away, but no further than
+all members were early in the run.
 
-An outlier still gets its half of each update, so it comes nearer once its fault is gone. Two members have no median:
-each compares the distance with its own drift, reports an outlier, and follows it all the same.
+Both limits grow with the square root of a difference in speed, and of a long time between exchanges: unusual data move
+a model in proportion to its steps, and noise only with their square root. For a peer that is more than MUCH_FASTER
+times as fast, the limits grow linearly with its speed.
+
+An outlier still gets its half of each update, so it comes closer once its fault is fixed. Two members have no median:
+each compares the distance with its own drift and reports an outlier, but still accepts its updates.
 """
 
 from __future__ import annotations
@@ -28,26 +32,30 @@ from gossip.codec.interface import Applied, Mask, Vector
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.config import PEERS_MAX, TrustConfig
 
-MAJORITY_FROM = 3  # members
-ROUNDING_SHARE = 0.01  # of the norm: a download in 8 bits leaves a newcomer almost that far away
-DISPUTED_SHARE = 0.5  # of the norm: a member that has learnt its own data hardly drifts, so drift alone proves nothing
-DRIFT_RATIO = 2  # of the distance between two equal members to their drift
-RELATED_COSINE = 0.25  # models that began alike and have exchanged stay above it
+MAJORITY_FROM = 3  # the smallest swarm in which a majority can outvote one member
+# A peer within this share of our weights' norm is never an outlier: an 8-bit download causes almost that much error.
+ROUNDING_SHARE = 0.01
+# An only peer is disputed only beyond this share of our weights' norm. Comparing with drift alone is not enough, since
+# a member that has learnt its own data hardly drifts.
+DISPUTED_SHARE = 0.5
+DRIFT_RATIO = 2  # expected distance between two equally fast members, as a multiple of their drift
+RELATED_COSINE = 0.25  # models that share their initial weights and have exchanged stay above this cosine
 USUAL_PERIOD = 25  # steps in which a fast link mixes the whole model
-MUCH_FASTER = 6  # times our speed; below it, a limit that wide would admit random weights
-RARITY_MAX = 4  # of exchanges, for the limits: a wrong learning rate must stand out on any link and any machine
+MUCH_FASTER = 6  # speed ratio above which the limits grow linearly; below it, that would admit random weights
+# Cap on the allowance for rare exchanges, so that a wrong learning rate stands out on any link and any machine.
+RARITY_MAX = 4
 
 
 class Distance(NamedTuple):
-    """What one update shows of the distance to a peer, as root mean squares over the parameters."""
+    """The distance to a peer as measured from one update, as root mean squares over the parameters."""
 
-    measured: float  # in the blocks that were read
-    unread_share: float = 0.0  # of the blocks
-    unread_min: float = 0.0  # the distance in those is at least this
+    measured: float  # the distance in the blocks that could be decoded
+    unread_share: float = 0.0  # the share of blocks that could not be decoded
+    unread_min: float = 0.0  # a lower bound on the distance in the undecoded blocks
 
     @classmethod
     def of(cls, applied: Applied, is_judged: Mask) -> Distance | None:
-        """Measure it in some of an update's blocks, bool[n]. Returns None if none of them has moved or failed."""
+        """Measure the distance in the blocks marked by `is_judged`. Return None if none of them moved or failed."""
         has_moved, has_failed = applied.levels.any(1) & is_judged, applied.failed & is_judged
         moved, failed = np.count_nonzero(has_moved), np.count_nonzero(has_failed)
         squares = applied.moved_squares
@@ -59,9 +67,9 @@ class Distance(NamedTuple):
         return cls(measured) if measured else None
 
     def estimate(self, previous: float) -> float:
-        """The distance over all blocks. Unread ones are taken to be no nearer than the `previous` estimate.
+        """Estimate the distance over all blocks, assuming that undecoded ones are at least `previous` away.
 
-        The mean is geometric, so that a few blocks that have run away do not keep a peer from repairing them.
+        The mean is geometric, so that a few blocks that have diverged do not keep a peer from repairing them.
         """
         unread = max(self.unread_min, previous, self.measured)
         return float(self.measured ** (1 - self.unread_share) * unread**self.unread_share)
@@ -69,38 +77,42 @@ class Distance(NamedTuple):
 
 @dataclass(slots=True)
 class _Peer:
-    mean: float = 0.0  # of its distances, moving and geometric
-    distance: float = 0.0  # that, or the latest one if it is larger
-    seen_at: int = 0  # the count of all followed updates at its last update
-    strikes: int = 0  # updates from too far away, less those from nearby
-    is_reported: bool = False  # until it has no strikes: a faulty member is near for a moment after each download
-    steps: int = 0  # its count and ours, at its last update
+    mean: float = 0.0  # geometric moving average of the peer's distances
+    distance: float = 0.0  # the larger of `mean` and the latest distance
+    seen_at: int = 0  # the total count of accepted updates at the time of this peer's last update
+    strikes: int = 0  # updates from too far away, minus updates from nearby
+    # Stays set until no strikes are left: a faulty member is briefly near after each download.
+    is_reported: bool = False
+    steps: int = 0  # the peer's step count and ours, at its last update
     own_steps: int = 0
-    recent_steps: float = 0.0  # moving sums of the growth of both
+    recent_steps: float = 0.0  # decaying sums of the increments of both step counts
     recent_own_steps: float = 0.0
 
     @property
     def speed(self) -> float:
-        """Its steps for each of ours."""
+        """The number of steps that the peer makes for each of ours."""
         return (1 + self.recent_steps) / (1 + self.recent_own_steps)
 
 
 class Outliers:
-    """One member's judgement of its peers by their distances. Any thread may read `ignored` and `disputed`."""
+    """Judges a member's peers by their distances. Any thread may read `ignored` and `disputed`."""
 
     def __init__(self, config: TrustConfig) -> None:
         self.ignored: tuple[bytes, ...] = ()  # peers that have been outliers for many updates
-        self.disputed: tuple[bytes, ...] = ()  # the same of our only peer, which is followed
-        # Ignored peers that still state too high a rate; any thread may replace it. After a download, ten times the
-        # rate keeps a member no further away than the only holder of a class.
+        self.disputed: tuple[bytes, ...] = ()  # our only peer, if it is such an outlier; its updates are still accepted
+        # Ignored peers that still report too high a learning rate; any thread may replace the collection. Distance
+        # alone would clear them: after a download, a tenfold rate keeps a member as close as the only holder of a
+        # class.
         self.still_faulty: Collection[bytes] = ()
-        self.peak = 0.0  # the largest usual distance so far
+        self.peak = 0.0  # the largest typical distance so far
         self.own_drift = 0.0  # how far our own steps take a block between two exchanges
-        self.period = 0.0  # our steps between those; the policy sets it
-        self._typical_distance = 0.0  # a moving mean, so that one update sets no peak
+        self.period = 0.0  # our steps between two exchanges of a block; set by the policy
+        self._typical_distance = 0.0  # a moving average, so that a single update cannot set the peak
         self._config = config
         self._peers: dict[bytes, _Peer] = {}  # in the order in which we met them
-        self._accepted_updates = 0  # only these updates age the others, so that no outlier can outlast them
+        # The clock by which peers become inactive. Ignored updates do not count, so an outlier cannot age out the
+        # others.
+        self._accepted_updates = 0
 
     def on_own_drift(self, drift: float) -> None:
         """Record the root mean square of our own movement in some blocks, since they were last mixed."""
@@ -115,47 +127,68 @@ class Outliers:
         peer.steps, peer.own_steps = steps, own_steps
 
     def accepts(self, key: bytes, distance: Distance | None, own_norm: Callable[[], float], is_training: bool) -> bool:
-        """Record an update, and decide whether to follow it.
+        """Record an update, and return whether to accept it.
 
         Args:
-            key: Of its peer.
-            distance: None if it shows nothing.
+            key: The peer's key.
+            distance: The distance that the update reveals, or None if it reveals none.
             own_norm: Computes the root mean square of our weights.
-            is_training: False while members only average. Their distances then say nothing about what is usual.
+            is_training: False during the final averaging, whose distances are not added to the peer's record.
         """
-        config, peer = self._config, self._peer(key)
+        peer = self._peer(key)
         if distance is None or (key in self.ignored and not is_training):
             return key not in self.ignored if peer.is_reported else not peer.strikes
         latest = distance.estimate(peer.mean)
         mean = self._geometric_average(peer.mean, latest)
-        current, others = max(latest, mean), self._baseline_peers(without=peer)
-        median = median_low([current, *(other_peer.distance for other_peer in others)]) if others else 0.0
-        typical = max(median, self.own_drift)
-        self._typical_distance = (
-            self._geometric_average(self._typical_distance, typical) if typical else self._typical_distance
-        )
-        self.peak = max(self.peak, self._typical_distance)
-
-        allowance = self._allowance(peer, others)
-        is_far = typical > 0.0 and current > config.outlier_ratio * allowance * max(self.peak, typical)
-        is_far = is_far and current > ROUNDING_SHARE * own_norm()
-        if others and not is_far and (is_training or peer.strikes >= config.known_from):
-            is_far = current > max(config.unrelated_ratio, allowance) * typical and latest > own_norm()
-        is_far = is_far or key in self.still_faulty
+        current = max(latest, mean)
+        others = self._baseline_peers(without=peer)
+        typical = self._update_typical_distance(current, others)
+        is_far = self._is_far(peer, others, current, latest, typical, own_norm, is_training) or key in self.still_faulty
         if not is_training:
             return not (is_far and others)
 
         peer.mean, peer.distance = mean, current
-        self._accepted_updates = peer.seen_at = self._accepted_updates + (0 if is_far else 1)
-        if is_far or distance.unread_share < 0.5:  # a lower bound clears nobody
+        if not is_far:
+            self._accepted_updates += 1
+        peer.seen_at = self._accepted_updates
+        if is_far or distance.unread_share < 0.5:  # a mere lower bound must not remove a strike
             self._count_strike(key, is_far, has_majority=bool(others))
         is_disputed = peer.is_reported and not others and (key in self.disputed or mean > DISPUTED_SHARE * own_norm())
         self.disputed = (key,) if is_disputed else ()
         # A single peer is ignored only until it is reported: by then we would have heard from a third member.
         return key not in self.ignored if peer.is_reported else not is_far
 
+    def _update_typical_distance(self, current: float, others: list[_Peer]) -> float:
+        """Return the median distance, or our own drift if that is larger, and update `peak` with it."""
+        median = median_low([current, *(other.distance for other in others)]) if others else 0.0
+        typical = max(median, self.own_drift)
+        if typical:
+            self._typical_distance = self._geometric_average(self._typical_distance, typical)
+        self.peak = max(self.peak, self._typical_distance)
+        return typical
+
+    def _is_far(
+        self,
+        peer: _Peer,
+        others: list[_Peer],
+        current: float,
+        latest: float,
+        typical: float,
+        own_norm: Callable[[], float],
+        is_training: bool,
+    ) -> bool:
+        """Test both conditions of the module docstring. `current` is the larger of `latest` and the peer's average."""
+        config = self._config
+        allowance = self._allowance(peer, others)
+        limit = config.outlier_ratio * allowance * max(self.peak, typical)
+        if typical > 0.0 and current > limit and current > ROUNDING_SHARE * own_norm():
+            return True
+        if others and (is_training or peer.strikes >= config.known_from):
+            return current > max(config.unrelated_ratio, allowance) * typical and latest > own_norm()
+        return False
+
     def _allowance(self, peer: _Peer, others: list[_Peer]) -> float:
-        """How many times further than others this peer may be without a fault; at least 1."""
+        """Return the factor, at least 1, by which speed and rare exchanges widen the limits for this peer."""
         speed = peer.speed / max(1.0, median_low([1.0, peer.speed, *(other_peer.speed for other_peer in others)]))
         rarity = min(RARITY_MAX, max(1 / speed, self.period / USUAL_PERIOD))
         if not others:  # the distance builds up over several exchanges, and our own drift covers only the last one
@@ -173,12 +206,12 @@ class Outliers:
         return self._peers[key]
 
     def _baseline_peers(self, without: _Peer) -> list[_Peer]:
-        """The active peers that we have known longest, so that new keys, however many, have no say."""
+        """Return the longest-known active peers, so that an attacker's new keys cannot shift the median."""
         since = self._accepted_updates - self._config.horizon
         active = [
             other_peer for other_peer in self._peers.values() if other_peer.seen_at > since and other_peer.distance
         ]
-        # Those that are reported stay in: if they become the majority, it is we who are far from the swarm.
+        # Reported peers are included: if they become the majority, it is we who are far from the swarm.
         return [other_peer for other_peer in active if other_peer is not without][: self._config.baseline_peers - 1]
 
     def _count_strike(self, key: bytes, is_far: bool, has_majority: bool) -> None:
@@ -194,7 +227,7 @@ class Outliers:
 
 
 def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms: float) -> list[bytes]:
-    """Find the models that would spoil a mean, by the second condition above. All members find the same ones.
+    """Find the models that would spoil a mean because they are unrelated. All members get the same result.
 
     Args:
         samples: The same parameters of each member's model, float32[n], by its key.
@@ -202,11 +235,11 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms
         norms: A model within this multiple of the central model's norm is always kept.
 
     Returns:
-        Their keys; none among fewer than three.
+        The keys of those models. Empty if there are fewer than three models.
     """
     if len(samples) < MAJORITY_FROM:
         return []
-    # Of each model, the distance within which it has half of the others.
+    # Each model's median distance to the others.
     distances = {
         key: median_low(rms(values - samples[other]) for other in samples if other != key)
         for key, values in samples.items()
@@ -214,7 +247,7 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms
     central, typical = samples[min(distances, key=distances.__getitem__)], median_low(distances.values())
 
     def limit_for(values: Vector) -> float:
-        """This is a single measurement, so a model that still resembles the others gets the wider limit."""
+        """Return a model's distance limit. One measurement is noisy, so a similar model gets the wider limit."""
         ratio = config.outlier_ratio if cosine(values, central) > RELATED_COSINE else config.unrelated_ratio
         return max(ratio * typical, norms * rms(central))
 
@@ -222,11 +255,11 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms
 
 
 def cosine(first: Vector, second: Vector) -> float:
-    """Of the angle between two arrays of the same shape; 0 if one of them is all zeros."""
+    """Return the cosine similarity of two arrays of the same shape, or 0 if either is all zeros."""
     norms = rms(first) * rms(second)
     return float(np.multiply(first, second, dtype=np.float64).mean()) / norms if norms else 0.0
 
 
 def rms(values: Vector) -> float:
-    """The root mean square; 0 of no values."""
+    """Return the root mean square, or 0 for an empty array."""
     return math.sqrt(np.square(values, dtype=np.float64).sum() / max(1, values.size))

@@ -1,4 +1,4 @@
-"""Running statistics of each peer's updates, and the baseline that peers are compared with. trust.py judges by them."""
+"""Running statistics of each peer's updates, and the baseline that trust.py compares peers with."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ WATCHED_MAX = 512  # blocks in which a peer's mean update is kept: 64 kB
 class MeanCosine:
     """A moving average of cosines."""
 
-    prior: int = 0  # it begins as if so many had been 0
+    prior: int = 0  # number of imaginary zeros with which the average starts
     value: float = 0.0
     count: int = 0
 
     def add(self, product: float, squares: float, memory: int) -> None:
-        """Add the cosine of two vectors, from their product and the product of their squared lengths."""
+        """Add the cosine of two vectors, given their dot product and the product of their squared norms."""
         if 0.0 < squares < math.inf:
             self.count += 1
             self.value += (product / math.sqrt(squares) - self.value) / min(memory, self.count + self.prior)
@@ -35,25 +35,28 @@ class MeanCosine:
 
 @dataclass(slots=True)
 class PeerStats:
-    """What one peer's updates have done to our model."""
+    """Statistics of the effect of one peer's updates on our model. Checkpoints store the fields by name."""
 
-    on_trial: int = 0  # so many further updates are tried, because the peer is new
-    seen_at: int = 0  # the count of all peers' updates at its last one
-    length: float = 0.0  # of its last update, before any of it was dropped
-    is_suspect: bool = False  # its last update has to be tried
-    updates: int = 0  # that were judged
+    on_trial: int = 0  # number of further updates that get a trial because the peer is new
+    seen_at: int = 0  # the total count of updates at the time of this peer's last update
+    length: float = 0.0  # RMS norm of the last update, before any of it was dropped
+    is_suspect: bool = False  # the last update needs a trial
+    updates: int = 0  # number of updates in these statistics
     effect: float = 0.0  # mean and variance of what its updates add to the loss, as a share of the loss
     variance: float = 0.0
-    share: float = 0.0  # of the model's blocks in its updates, a mean like `effect`
+    share: float = 0.0  # mean share of the model's blocks in an update
     strikes: int = 0  # reverted updates, less those that passed a trial since
-    ignored: int = 0  # so many further updates are ignored
-    persistence: MeanCosine = field(default_factory=lambda: MeanCosine(prior=2))  # of its updates with `direction`
-    uphill: MeanCosine = field(default_factory=MeanCosine)  # with the mean gradient on common samples
-    checked: MeanCosine = field(default_factory=MeanCosine)  # with fresh gradients
-    direction: NDArray[np.float32] | None = None  # its mean update, in the coordinates that are watched
+    ignored: int = 0  # number of further updates to ignore
+    persistence: MeanCosine = field(default_factory=lambda: MeanCosine(prior=2))  # cosine of updates with `direction`
+    uphill: MeanCosine = field(default_factory=MeanCosine)  # cosine with the mean gradient on common samples
+    checked: MeanCosine = field(default_factory=MeanCosine)  # cosine with fresh gradients
+    direction: NDArray[np.float32] | None = None  # the mean update, in a sample of the coordinates
 
     def add(self, update: Update, gradient: NDArray[np.float32], config: TrustConfig) -> None:
-        """gradient: float32[all blocks, BLOCK], of the loss on common samples, divided by that loss."""
+        """Add an update to the statistics.
+
+        `gradient`, float32[all blocks, BLOCK], is the gradient of the loss on common samples, divided by that loss.
+        """
         stride = -(-len(gradient) // WATCHED_MAX)
         if self.direction is None:
             self.direction = np.zeros_like(gradient[::stride, ::WATCHED_EVERY])
@@ -68,7 +71,7 @@ class PeerStats:
         self.persistence.add(direction_product, direction_squares, config.memory)
 
     def state(self) -> dict[str, Any]:
-        """As plain JSON, without `direction`. Numbers that are not finite become 0, since JSON has none."""
+        """Return the fields as plain JSON, without `direction`. Non-finite numbers, which JSON lacks, become 0."""
         return _zero_non_finite(msgspec.to_builtins(replace(self, direction=None)))
 
 
@@ -80,9 +83,9 @@ def _zero_non_finite(value: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class PeerBaseline:
-    """What is usual among the peers that we have known longest; None where too few of them are known."""
+    """Typical statistics of the longest-known peers. A field is None while too few peers are known."""
 
-    length: float = 0.0  # the median of their last updates
+    length: float = 0.0  # the median norm of their last updates
     persistence: float | None = None  # the lower tercile: a node may have a larger share of bad peers than the swarm
     effect: float | None = None  # the median, as are the next two
     variance: float = 0.0
@@ -90,7 +93,7 @@ class PeerBaseline:
 
     @classmethod
     def of(cls, peers: list[PeerStats], config: TrustConfig) -> PeerBaseline:
-        """peers: at least one."""
+        """Compute the baseline from at least one peer."""
         norm = median_low(peer.length for peer in peers)
         persistences = sorted(peer.persistence.value for peer in peers if peer.persistence.count)
         persistence = persistences[len(persistences) // 3] if len(persistences) >= config.peers_min else None
@@ -106,6 +109,6 @@ class PeerBaseline:
 
 
 def smoothed(mean: float, variance: float, value: float, weight: float) -> tuple[float, float]:
-    """An exponential moving mean and variance after another value of this weight."""
+    """Return an exponential moving mean and variance, updated with a value of the given weight."""
     deviation = value - mean
     return mean + weight * deviation, (1 - weight) * (variance + weight * deviation * deviation)

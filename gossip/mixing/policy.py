@@ -26,25 +26,27 @@ from gossip.rule.candidates import Candidates
 # Added to a block's score for each exchange since it was last mixed. It only breaks ties: of blocks with equal drift
 # (all 0 in the last rounds of a run) the oldest is offered first.
 AGE_SCORE = np.float32(1e-30)
-# Weights of the newest distance in the one that the rule sees. Too high a rate does its harm within a few exchanges.
+# Weights of a new distance in the rule's moving average, when it rises and when it falls. The average rises fast
+# because too high a learning rate does its harm within a few exchanges.
 DISTANCE_RISE, DISTANCE_FALL = 0.5, 0.1
-OPPOSED_COSINE = -0.5  # of two projections; those of a newcomer with new classes are often below 0
+# Two projections count as opposed below this cosine. A newcomer with new classes is often below 0.
+OPPOSED_COSINE = -0.5
 
 
 class ExchangePolicy:
-    """One thread at a time changes it; other threads may read `controls`."""
+    """Runs one member's update rule and defence. One thread at a time may change it; others may read `controls`."""
 
     def __init__(self, layout: Layout, config: PolicyConfig, statistics: Sequence[slice] = ()) -> None:
-        """statistics: where x has running statistics."""
+        """Create the policy. `statistics` lists the spans of x that hold running statistics."""
         self.config, self.layout, self._rule = config, layout, config.rule
         self.trust = Trust(config.trust, statistics)
         self.forget_distances()
-        # Low-rank updates have other lengths and effects than those of blocks, so they are compared among themselves.
+        # Low-rank updates have other norms and effects than those of blocks, so they are compared among themselves.
         self._low_rank_trust, self._has_samples = Trust(config.trust, statistics), False
         self.rule_state = self._rule.init(layout)
-        self.controls = self._controls_at(0.0)  # of the next step
+        self.controls = self._controls_at(0.0)  # for the next step
         self.steps, self._is_paused = 0, False
-        self._run_start: tuple[int, float] | None = None  # steps and progress when we began to train, or went on
+        self._run_start: tuple[int, float] | None = None  # steps and progress when we began to train, or resumed
 
     # -- For the replica -----------------------------------------------------------------------------
 
@@ -54,7 +56,7 @@ class ExchangePolicy:
         Args:
             drift: float32[n], the squared distance that each has moved since it was last mixed; -1 if not finite.
             ages: int32[n], exchanges since then.
-            candidates: What else the rule may know of them.
+            candidates: Further information about the blocks, for the rule.
 
         Returns:
             A new float32[n], not negative where `drift` is not.
@@ -72,13 +74,13 @@ class ExchangePolicy:
         return scores + age_scores
 
     def on_distance(self, distance: float) -> None:
-        """A peer's offer was this far from our blocks, relative to their length."""
+        """Record the distance between a peer's offer and our blocks, relative to the norm of our blocks."""
         state, distance = self.rule_state, min(distance, 1.0)  # unrelated models are about that far apart
         state.distance += (DISTANCE_RISE if distance > state.distance else DISTANCE_FALL) * (distance - state.distance)
 
     @property
     def outer_momentum(self) -> float:
-        """For the blocks of the next exchange. The final averaging has none."""
+        """The outer momentum coefficient for the next exchange. It is 0 during the final averaging."""
         return 0.0 if self._is_paused else self.controls.outer_momentum
 
     @property
@@ -87,15 +89,15 @@ class ExchangePolicy:
         return self.config.trust.enabled and not self._has_samples
 
     def forget_distances(self) -> None:
-        """Judge all peers anew, as after a download: the distances so far were from another model."""
+        """Discard all recorded distances, for example after a download has replaced the model."""
         self.outliers, self._low_rank_outliers = Outliers(self.config.trust), Outliers(self.config.trust)
 
     def is_near(self, peer: bytes, distance: Distance | None, own_norm: Callable[[], float]) -> bool:
-        """Whether an update may stay: see `Outliers.accepts`."""
+        """Return whether a peer is near enough to accept its update. See `Outliers.accepts`."""
         return self.outliers.accepts(peer, distance, own_norm, is_training=not self._is_paused)
 
     def are_projections_near(self, peer: bytes, peer_projections: Vector, own_projections: Vector) -> bool:
-        """Whether to average these projections of both models, as far as their distance decides that."""
+        """Return whether a peer's low-rank projections are near enough to ours to be averaged."""
         if not self.judges_by_distance or not (distance := rms(peer_projections - own_projections)):
             return True
         is_near = self._low_rank_outliers.accepts(
@@ -105,17 +107,17 @@ class ExchangePolicy:
         return is_near or cosine(peer_projections, own_projections) > OPPOSED_COSINE
 
     def on_peer_steps(self, peer: bytes, steps: int, own_steps: int) -> None:
-        """See `Outliers.on_steps`."""
+        """Record a peer's step count and ours, to estimate its relative speed."""
         if self.judges_by_distance:
             self.outliers.on_steps(peer, steps, own_steps)
             self._low_rank_outliers.on_steps(peer, steps, own_steps)
 
     def share_of(self, update: Update) -> float:
-        """The share of an update that may stay, 0 to 1. It has been made to x, and is called once for each."""
+        """Return the share of an update to keep, 0 to 1. Call it once per update, after adding the update to x."""
         return self.trust.share_of(update) if self.config.trust.enabled else 1.0
 
     def accepts(self, update: Update, *vectors: Vector) -> bool:
-        """Whether what is left of the update may stay. If not, it has been taken from the vectors."""
+        """Return whether the remaining part of an update is accepted. If not, subtract it from `vectors`."""
         return self.trust.accepts(update, *vectors)
 
     @property
@@ -123,14 +125,14 @@ class ExchangePolicy:
         return self._has_samples and self.config.trust.enabled
 
     def accepts_low_rank(self, update: Update, x: Vector) -> bool:
-        """Whether a low-rank update may stay, whole. If not, it is taken from x."""
+        """Return whether a low-rank update is accepted in full. If not, subtract it from x."""
         if self._low_rank_trust.share_of(update) == 1.0:
             return self._low_rank_trust.accepts(update, x)
         update.take_from(x)
         return False
 
     def learn(self, update: Update, failed: NDArray[np.bool_]) -> None:
-        """Tell the rule what has stayed of an update. failed: bool[its blocks], true where nothing was mixed."""
+        """Pass the accepted part of an update to the rule. `failed`, bool[n], marks blocks that were not mixed."""
         if self._is_paused:
             return
         blocks, change = update.blocks, update.change
@@ -143,7 +145,7 @@ class ExchangePolicy:
     # -- For the trainer -----------------------------------------------------------------------------
 
     def on_steps(self, x: Vector, steps: int, progress: float) -> None:
-        """The optimizer has made so many more steps: the rule may change x, and renews `controls`."""
+        """Run the rule after `steps` more optimizer steps. The rule may change x, and `controls` is recomputed."""
         self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
         self._measure_run(progress)
@@ -152,7 +154,9 @@ class ExchangePolicy:
 
     def _measure_run(self, progress: float) -> None:
         """Estimate the run's length in our steps, from the progress since we began: a newcomer has missed some."""
-        self._run_start = first_steps, first_progress = self._run_start or (self.steps, progress)
+        if self._run_start is None:
+            self._run_start = self.steps, progress
+        first_steps, first_progress = self._run_start
         if progress > first_progress:
             self.rule_state.run_steps = (self.steps - first_steps) / (progress - first_progress)
 
@@ -167,57 +171,61 @@ class ExchangePolicy:
         return controls
 
     def rate_factor(self, scale: float = 1.0) -> float:
-        """On the next step's learning rate. scale: of `train.scaling`; where both raise the rate, the larger counts."""
+        """Return the factor on the next step's learning rate.
+
+        `scale` is the factor from `train.scaling`. If both it and the rule raise the rate, only the larger one applies.
+        """
         rate = self.controls.rate
         return max(rate, scale * min(1.0, rate))
 
     def on_own_loss(self, loss: float, x: Vector, ref: Vector) -> bool:
-        """See `Trust.on_own_loss`. ref: the store's."""
-        if has_reverted := self._low_rank_trust.on_own_loss(loss, x) | self.trust.on_own_loss(loss, x, ref):
+        """Record a training loss, and return whether recent updates were reverted in x and the store's `ref`."""
+        has_reverted = self._low_rank_trust.on_own_loss(loss, x) | self.trust.on_own_loss(loss, x, ref)
+        if has_reverted:
             self._rule.reset(self.rule_state)
         return has_reverted
 
     @property
     def is_non_iid(self) -> bool:
-        """A report: the rule does not depend on it."""
+        """Whether the members' data appear to be non-IID. Only for reporting: the rule does not use it."""
         return self.controls.heterogeneity >= NON_IID_FROM
 
     def is_worse(self, peer: bytes) -> bool:
-        """Whether this peer is to move towards us even where we do not follow it."""
+        """Return whether this peer gets its full half of an update even if we drop ours."""
         return self.judges_by_distance or self.trust.is_worse(peer)
 
     def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector]) -> None:
-        """The trainer has common samples: see `Trust.judge_by`."""
+        """Judge updates on common samples from now on. See `Trust.judge_by`."""
         self.trust.judge_by(loss, gradient)
         self._low_rank_trust.judge_by(loss, gradient)
         self._has_samples = True
-        self.forget_distances()  # or the verdicts so far would never be revised
+        self.forget_distances()  # otherwise the verdicts so far would never be revised
 
     def on_gradient(self, gradient: Vector, loss: float) -> None:
-        """See `Trust.on_gradient`."""
+        """Record a gradient on the common samples. See `Trust.on_gradient`."""
         self.trust.on_gradient(gradient, loss)
         self._low_rank_trust.gradient = self.trust.gradient
 
     def wants_gradient(self, steps: int, gradient_count: int) -> bool:
-        """Whether `on_gradient` is due after so many steps, when so many were found on these common samples."""
+        """Return whether `on_gradient` is due, given the steps and the gradients on the current common samples."""
         config = self.config.trust
         return config.enabled and (steps % config.gradient_every_steps == 0 or gradient_count < config.known_from)
 
     def on_new_state(self) -> None:
-        """Training begins or goes on, perhaps with another x."""
+        """Prepare for training to begin or resume, possibly with another x."""
         self.trust.forget_updates()
         self._low_rank_trust.forget_updates()
         self._rule.reset(self.rule_state)
         self._is_paused, self._run_start = False, None
 
     def on_pause(self) -> None:
-        """No steps follow, so updates say nothing about the data."""
+        """Stop passing updates to the rule: without training steps, they say nothing about the data."""
         self._is_paused = True
 
     # -- What a checkpoint keeps ---------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """What the policy has concluded, as plain JSON: the record of each peer, and the persistence of updates.
+        """Return the policy's state as plain JSON: the record of each peer, and the persistence of updates.
 
         Vectors are left out, since they belong to the model as it is now, and a few exchanges estimate them again.
         """

@@ -18,19 +18,22 @@ from gossip.mixing.update import Update, Vector
 from gossip.rule import factored_moments
 from gossip.rule.low_rank import LowRank, Projections, Subspace
 
-BUDGET_MIN = 8192  # bytes of projections that any offer may carry; a large one, a byte for each value in its blocks
-LINK_SHARE = 0.3  # of the bytes that a slow link allows, for projections in offers; answers take a third as many
+# Bytes of projections that any offer may carry. A large offer may carry one byte per value in its blocks.
+BUDGET_MIN = 8192
+LINK_SHARE = 0.3  # share of a slow link's bytes for projections in offers; answers take a third as much
 
 
 class Projecting:
-    """One node's side. Remembers the directions of each open exchange."""
+    """One node's side of low-rank averaging. Remembers the directions of each open exchange."""
 
     def __init__(self, store: ParameterStore, policy: ExchangePolicy, seed: int) -> None:
-        """A store whose layout names no tensors has no low-rank part."""
+        """Set up low-rank averaging. It stays inactive if the store's layout lists no tensors."""
         self.low_rank = LowRank(policy.layout.tensors, seed)
         self._x, self._store, self._policy = store.x, store, policy
-        self._momentum = found if isinstance(found := store.moments, np.ndarray) else None
-        self.are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)  # with each tensor's next projections
+        moments = store.moments
+        self._momentum = moments if isinstance(moments, np.ndarray) else None
+        # For each tensor, whether its next projections carry the factors of Adam's second moments.
+        self.are_factors_due = np.zeros(len(policy.layout.tensors), np.bool_)
         self._open: dict[int, Subspace] = {}  # by exchange id
         self._sent: dict[int, tuple[Vector, float]] = {}  # under delay: the projections of x, and their weight
         self._next_allowed_step = 0.0  # our step from which the link's budget allows more projections
@@ -41,11 +44,18 @@ class Projecting:
 
     @property
     def has_factors(self) -> bool:
-        """Whether offers can carry those of Adam's second moments: not if a tensor is too large for that."""
+        """Whether offers can carry the factors of Adam's second moments. False if any tensor is too large."""
         return self._policy.layout.is_adam and self.low_rank.fits_all(self._policy.controls.rank)
 
     def offer(self, exchange_id: int, blocks: int, pending_offers: int, with_momentum: bool) -> bytes:
-        """For an offer of so many blocks; may be empty. awaited: other offers of ours that are unanswered."""
+        """Return the encoded projections for an offer, or b"" if the budget allows none.
+
+        Args:
+            exchange_id: Identifies the exchange in later calls.
+            blocks: The number of blocks in the offer.
+            pending_offers: The number of our other offers that are unanswered.
+            with_momentum: Whether the momentum may be projected too.
+        """
         policy, x, momentum = self._policy, self._x, self._momentum
         if policy.steps < self._next_allowed_step:
             return b""
@@ -61,16 +71,18 @@ class Projecting:
         self._open[exchange_id] = subspace
         if policy.config.rule.is_delayed(policy.rule_state.round_trip):
             self._sent[exchange_id] = subspace.project(x), weights[0]
-        # Steps since the last offer count too, up to as many as this one costs.
+        # The cost is in steps. Unused budget carries over, up to the cost of this offer.
         cost = len(data) / (LINK_SHARE * policy.rule_state.bytes_per_step)
         self._next_allowed_step = max(self._next_allowed_step, policy.steps - cost) + cost
         return data
 
     def answer(self, offer: Projections, before: Vector, block_stats: MixStatistics, peer: bytes) -> bytes:
-        """After the offer's blocks; empty if we have not moved. before: our projections before them."""
-        if not (max_norm := self._max_norm(block_stats)) or not self._policy.are_projections_near(
-            peer, offer.of_x, before
-        ):
+        """Move towards a peer's projections, and return the encoded answer, or b"" if x has not moved.
+
+        Call it after mixing the offer's blocks. `before` holds our projections from before that.
+        """
+        max_norm = self._max_norm(block_stats)
+        if not max_norm or not self._policy.are_projections_near(peer, offer.of_x, before):
             return b""
         data = self.low_rank.answer(self._x, self._momentum, offer, before, max_norm, partial(self._apply_update, peer))
         if data and offer.factors:
@@ -79,7 +91,7 @@ class Projecting:
         return data
 
     def decode_answer(self, exchange_id: int, data: bytes) -> Projections:
-        """On any thread. Raises PeerError."""
+        """Decode the projections in an answer, on any thread. Raises PeerError if they are malformed."""
         if (subspace := self._open.get(exchange_id)) is None:
             raise malformed("projections in the answer to an offer that had none")
         return self.low_rank.decode_answer(data, subspace)
@@ -87,7 +99,7 @@ class Projecting:
     def apply(
         self, exchange_id: int, answer: Projections | None, block_stats: MixStatistics, peer: bytes, is_late: bool
     ) -> None:
-        """After the answer's blocks. A late answer's momentum is out of date.
+        """Apply an answer's low-rank update, after its blocks. A late answer's momentum is stale, and is dropped.
 
         Under delay, the update leads towards the peer from where x is now, not from where it was offered. That gives up
         the sum of both models, but steps and other answers have often changed the difference beyond recognition.
@@ -117,12 +129,14 @@ class Projecting:
             moments.bound_steps(received.subspace.group.span)
 
     def _max_norm(self, block_stats: MixStatistics) -> float:
-        """Half the distance between both models, as the blocks that the defence has accepted show it."""
+        """Return the norm limit of a low-rank update: half the models' distance, estimated from accepted blocks."""
         if (
             self._policy.judges_by_distance and 2 * block_stats.failed > block_stats.blocks
         ):  # the peer may be at any distance
             return 0.0
-        return block_stats.is_followed * block_stats.displacement_rms * math.sqrt(self._store.exchanged)
+        if not block_stats.is_followed:
+            return 0.0
+        return block_stats.displacement_rms * math.sqrt(self._store.exchanged)
 
     def _apply_update(self, peer: bytes, subspace: Subspace, update: Vector) -> bool:
         x, policy, span = self._x, self._policy, subspace.group.span

@@ -1,9 +1,9 @@
-"""Chooses the part of a large model from which an offer takes its blocks.
+"""Chooses the region of a large model from which an offer takes its blocks.
 
-Scoring all blocks for each offer would take too long, and an offer can name only so many. Yet the parts of a model
-differ widely in what averaging them is worth: most rows of an embedding hardly move. So a region is drawn in proportion
-to the sum of its blocks' drift, weighted as in rule/candidates.py. Drift grows while a region waits, so each is drawn
-as often as the root of that growth, which makes the total least.
+Scoring all blocks for each offer would take too long, and an offer can address only SLICE_BLOCKS consecutive blocks.
+Yet the parts of a model differ widely in how much they gain from averaging: most rows of an embedding hardly move. So a
+region is drawn in proportion to the sum of its blocks' drift, weighted as in rule/candidates.py. Drift grows while a
+region waits, so its frequency is proportional to the square root of that growth rate, which minimises the total drift.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gossip.rule.candidates import WEIGHT_MIN
 
 
 class Regions:
-    """A model's blocks in consecutive regions of equal size, each of which one offer can name."""
+    """Divides a model's blocks into consecutive regions of equal size, each small enough for one offer to address."""
 
     def __init__(self, blocks: int, seed: int) -> None:
         count = -(-blocks // SLICE_BLOCKS)
@@ -53,5 +53,5 @@ class Regions:
 
 
 def _normalised(values: np.ndarray) -> np.ndarray:
-    """Values that are not negative, scaled to a sum of 1 unless all are 0."""
+    """Scale non-negative values to a sum of 1, unless all are 0."""
     return values / (float(values.sum()) or 1.0)

@@ -68,12 +68,14 @@ class Incoming(NamedTuple, Generic[Part]):
 @dataclass(slots=True)
 class _OpenOffer:
     offered: AnyOffered
-    step: int  # ours, when it was made
+    step: int  # our step count when the offer was made
     is_given_up: bool = False  # its answer is late, and its blocks are free again
 
 
 class Replica:
-    """A member's model as exchanges see it. Keeps a few bytes for each block, however many peers there are.
+    """Makes offers, answers them and applies answers, for one member's model.
+
+    It keeps a few bytes of state per block, however many peers there are.
 
     Args:
         store: Holds the model.
@@ -89,17 +91,17 @@ class Replica:
         self.outer = OuterMomentum(store.blocks)
         self.on_outer_step: Callable[[Blocks, Vector], None] = lambda blocks, change: None  # for the simulator's audit
         self.counts = ExchangeCounts()
-        self.applied_in_part = 0  # answers since this process began, of whose update the defence dropped some or all
+        self.applied_in_part = 0  # answers since this process began whose update the defence dropped, fully or in part
         self.in_flight = np.zeros(store.blocks, np.int32)  # offers that hold the block, and whose answer is awaited
         self._open: dict[int, _OpenOffer] = {}  # by exchange id, until the answer is applied
         self._mixed_at = np.zeros(store.blocks, np.int32)  # count of exchanges when the block was last mixed
-        self._mixed_with = np.zeros(store.blocks, np.int32)  # the `tag_of` the peer in that exchange
+        self._mixed_with = np.zeros(store.blocks, np.int32)  # tag of the partner in that exchange
         self._drift = np.zeros(store.blocks, np.float32)  # as last measured: 0 right after mixing, -1 if not finite
         self.has_statistics = np.zeros(store.blocks, np.bool_)  # blocks with running statistics
         for span in store.statistics:
             self.has_statistics[span.start // BLOCK : -(-span.stop // BLOCK)] = True
         self._download_error: Vector | None = None  # squared rounding error of each block of a download: see `load`
-        self._seed, self._rng = np.uint64(seed), np.random.default_rng(seed)
+        self._seed, self._defence_rng = np.uint64(seed), np.random.default_rng(seed)
 
     # -- 1. The offer --------------------------------------------------------------------------------
 
@@ -123,8 +125,8 @@ class Replica:
 
         Args:
             exchange_id: Names the exchange in later calls.
-            fraction: The share of the blocks that are not frozen, above 0 and up to 1; as far as one message holds it.
-            peer: The key of the one that will get it.
+            fraction: The share of the blocks that are not frozen, above 0 and up to 1. Capped at one message.
+            peer: The partner's key.
             turn: That peer's place in the cycle of our partners, for the rule.
             budget: The bits per parameter and step that the link allows, for the rule.
             skip_in_flight: Leave out blocks whose answer is awaited. Otherwise the same difference is halved several
@@ -132,13 +134,13 @@ class Replica:
             with_moments: Send momentum, or the factors of Adam's second moments, and ask for the peer's.
             with_square_means: Where there are no such factors, send the means of the blocks' second moments, and ask
                 for the peer's. Without this, `with_moments` sends them in the larger form of version 0.5.0.
-            bits: For each value, with the lattice codec: 3, 4 or 8, or 5 in a compact offer.
-            is_compact: Take the codec's form that takes fewer bytes and more CPU time.
+            bits: Bits per value with the lattice codec: 3, 4 or 8, or 5 in a compact offer.
+            is_compact: Use the codec's form that takes fewer bytes and more CPU time.
             with_projections: Add the low-rank part, if the rule and the store have one.
-            projects_momentum: That part may cover the momentum too.
+            projects_momentum: Let the low-rank part cover the momentum too.
 
         Returns:
-            None if every block is in flight, frozen or not finite.
+            The offer, or None if every block is in flight, frozen or not finite.
         """
         self.policy.rule_state.budget = budget
         sends_projections = with_projections and self.projecting.is_active
@@ -154,12 +156,14 @@ class Replica:
                 fraction, (self._blocks_max_with_projections(bits, with_moments) - 1) / self.store.layout.exchanged
             )
         count = min(math.ceil(fraction * self.store.exchanged / BLOCK), self.coder.blocks_max(bits, with_moments))
-        if not (blocks := self._choose(count, skip_in_flight, peer, turn)).size:
+        blocks = self._choose(count, skip_in_flight, peer, turn)
+        if not blocks.size:
             return None
         with self.store.open(blocks, with_moments) as moments:
             self._step_outer(blocks)
             self.coder.measure(self.store.x, self._drift, blocks)  # the survey may be old, or an estimate
-            if not (blocks := blocks[self._drift[blocks] >= 0.0]).size:
+            blocks = blocks[self._drift[blocks] >= 0.0]
+            if not blocks.size:
                 return None
             self._record_drift(blocks)
             offer = self._offer_blocks(
@@ -174,10 +178,10 @@ class Replica:
         return Outgoing(offer, self.projecting.offer(exchange_id, blocks.size, pending_offers, projects_momentum))
 
     def _choose(self, count: int, skip_in_flight: bool, peer: bytes, turn: Turn | None) -> Blocks:
-        """Up to `count` blocks. Those that no peer can read come first: the offer asks for the peer's values."""
+        """Choose up to `count` blocks. Blocks that no peer can decode come first, to request the peer's values."""
         span = self.store.survey(self.coder, self._drift, count)
         drift = self._drift[span]
-        # At least 0: a checkpoint writes a large array some exchanges later than their count.
+        # Clip at 0: a checkpoint may write a large array a few exchanges after it has recorded their count.
         ages = np.maximum(self.counts.exchanges - self._mixed_at[span], 0)
         squares, last_partners = self.store.gradient_squares[span], self._mixed_with[span]
         candidates = Candidates.of(span, squares, last_partners, count * BLOCK / self.store.exchanged, peer, turn)
@@ -193,7 +197,8 @@ class Replica:
         return (free[highest(scores[free], count)] + span.start).astype(np.int32)
 
     def _offer_blocks(self, blocks: Blocks, bits: int, moments: BlockMoments | None, is_compact: bool) -> AnyOffer:
-        return (self.coder.compact_offer if is_compact else self.coder.offer)(self.store.x, blocks, bits, moments)
+        make_offer = self.coder.compact_offer if is_compact else self.coder.offer
+        return make_offer(self.store.x, blocks, bits, moments)
 
     def encode_offer(self, offer: Outgoing[AnyOffer]) -> Encoded:
         return attach_to(offer.projections, self.coder.encode_offer(offer.part))
@@ -201,7 +206,7 @@ class Replica:
     # -- 2. The peer's response ----------------------------------------------------------------------
 
     def decode_offer(self, body: bytes) -> Incoming[AnyOffer]:
-        """Raises PeerError. A store without low-rank averaging ignores the offer's projections."""
+        """Decode a peer's offer, or raise PeerError. A store without low-rank averaging ignores its projections."""
         projections, body = detach(body)
         offer = self.coder.decode_offer(body, self.store.frozen_blocks)
         if not projections or not self.store.layout.tensors:
@@ -219,10 +224,13 @@ class Replica:
 
         Args:
             offer: From `decode_offer`.
-            peer: Its key, for the defence.
+            peer: The partner's key, for the defence.
             crossing: Ids of our own offers to this peer that met its offer on the way. Their blocks stay as they are
                 on both sides, since the answers to our offers will move them.
             with_moments: Average the moments that the offer brings, and answer with ours as they were before.
+
+        Returns:
+            The answer, and the statistics of this exchange.
 
         Raises:
             PeerError: If the codec cannot read the offer. The model is then unchanged.
@@ -254,8 +262,10 @@ class Replica:
             self._record_drift(blocks)
         with self.store.variances.widened(x):
             applied = self.coder.respond(x, offer, unmoved)
-            # A peer with a worse model gets its whole update even if we drop ours, or it could never recover.
-            peer_update = applied._replace(levels=applied.levels.copy()) if self.policy.is_worse(peer) else applied
+            # A distrusted peer gets its whole update even if we drop ours, or it could never recover.
+            peer_update = applied
+            if self.policy.is_worse(peer):
+                peer_update = applied._replace(levels=applied.levels.copy())
             update, is_followed = self._follow(blocks, applied, peer)
             if is_coarse is not None:  # we go the other half of the way too, and the peer stays as it is
                 rows = self.store.rows_of(blocks[is_coarse])
@@ -266,7 +276,8 @@ class Replica:
         if offer.momentum is not None and is_followed and mixed.size:
             own_moments = self._quantise_moments(moments, mixed, isinstance(offer.momentum, SquareMeans))
             averaged = self._average_moments(moments, mixed, offer.momentum, ~applied.failed)
-        self.counts.on_answered(stats := MixStatistics.of(applied, averaged, is_followed))
+        stats = MixStatistics.of(applied, averaged, is_followed)
+        self.counts.on_answered(stats)
         self._on_mixed(mixed, update, applied.failed)
         answer = self.coder.answer(x, offer, peer_update, own_moments, peer)
         if is_followed and mixed.size:
@@ -279,7 +290,12 @@ class Replica:
     # -- 3. The answer -------------------------------------------------------------------------------
 
     def decode_answer(self, exchange_id: int, body: bytes) -> Incoming[AnyAnswer]:
-        """Raises PeerError; InvariantError if that exchange is not open."""
+        """Decode the answer to one of our offers.
+
+        Raises:
+            PeerError: If the answer is malformed.
+            InvariantError: If the exchange is not open.
+        """
         projections, body = detach(body)
         answer = self.coder.decode_answer(body, self.offered(exchange_id))
         return Incoming(answer, self.projecting.decode_answer(exchange_id, projections) if projections else None)
@@ -310,17 +326,19 @@ class Replica:
             applied = self.coder.apply(x, offered, answer)
             update, is_followed = self._follow(blocks, applied, peer)
         replaced_blocks = self.coder.finish(x, offered, answer, peer, is_followed)  # repair: codec/unreadable_blocks.py
-        self.applied_in_part += not is_followed and update.length > 0.0
+        if not is_followed and update.length > 0.0:
+            self.applied_in_part += 1
         mixed, averaged = _successful_blocks(blocks, applied.failed), 0
         if answer.momentum is not None and is_followed:
             averaged = self._average_moments(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
-        self.counts.on_applied(stats := MixStatistics.of(applied, averaged, is_followed, replaced_blocks))
+        stats = MixStatistics.of(applied, averaged, is_followed, replaced_blocks)
+        self.counts.on_applied(stats)
         self._on_mixed(np.append(mixed, replaced_blocks) if replaced_blocks else mixed, update, applied.failed)
         self.outer.forget(np.array(replaced_blocks, np.int32))
         return stats
 
     def offered(self, exchange_id: int) -> AnyOffered:
-        """What that exchange offered. Raises InvariantError if it is not open."""
+        """Return the record of an exchange's offer. Raises InvariantError if the exchange is not open."""
         if (open_offer := self._open.get(exchange_id)) is None:
             raise InvariantError(f"exchange {exchange_id} is not open in the trainer: answered twice, or forgotten")
         return open_offer.offered
@@ -340,7 +358,7 @@ class Replica:
     # -- Both sides: the defence, moments and bookkeeping --------------------------------------------
 
     def _follow(self, blocks: Blocks, applied: Applied, peer: bytes) -> tuple[Update, bool]:
-        """Take back what the defence does not allow of an update. Returns the rest, and whether that is all of it."""
+        """Revert the part of an update that the defence rejects. Return the rest, and whether all was accepted."""
         x, ref, levels = self.store.x, self.store.ref, applied.levels
         update = Update(peer, blocks, levels, applied.by, (applied.moved_squares / levels.size) ** 0.5)
         store_update = update._replace(blocks=self.store.rows_of(blocks))
@@ -351,7 +369,7 @@ class Replica:
         has_changed = update.length > 0.0
         if share < 1.0:
             store_update.take_from(x, ref)
-            levels *= self._rng.random(levels.shape, np.float32) < share * share  # each stays in full or not at all
+            levels *= self._defence_rng.random(levels.shape, np.float32) < share * share  # keep a random subset of the values
             store_update.add_to(x, ref)
             has_changed = bool(levels.any())
         self.store.variances.widen(x)
@@ -361,11 +379,11 @@ class Replica:
         return update, bool(share == 1.0)
 
     def _is_near(self, blocks: Blocks, applied: Applied, store_update: Update) -> bool:
-        """Whether an update's peer is no outlier. Running statistics are left out: they move further than weights."""
+        """Return False if the peer is an outlier. Running statistics are excluded: they move further than weights."""
         is_judged = ~self.has_statistics[blocks]
 
         def own_norm() -> float:
-            """In these blocks, or in the whole model if that is larger: some tensors begin at 0."""
+            """Return the weights' magnitude in these blocks, or in the model if larger: some tensors start at 0."""
             before, model_values = (
                 self.store.x.reshape(-1, BLOCK)[store_update.blocks] - store_update.change,
                 self.store.rule_values,
@@ -380,7 +398,8 @@ class Replica:
         """Tell the defence how far our own steps have moved these blocks, which were just measured."""
         if not (self.policy.judges_by_distance and self.policy.steps):
             return
-        if (drift := self._drift[blocks[~self.has_statistics[blocks]]]).size:
+        drift = self._drift[blocks[~self.has_statistics[blocks]]]
+        if drift.size:
             self.policy.outliers.on_own_drift(math.sqrt(max(0.0, drift.mean()) / BLOCK))
 
     def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
@@ -397,15 +416,16 @@ class Replica:
         if not momentum:
             self.outer.forget(blocks)
             return
-        blocks = blocks[self.in_flight[blocks] == 0]  # the others have made their step for that exchange
+        blocks = blocks[self.in_flight[blocks] == 0]  # blocks in flight made their outer step when they were offered
         x, rows = store.x.reshape(-1, BLOCK), store.rows_of(blocks)
-        change = self.outer.step(blocks, values := x[rows], momentum)
+        values = x[rows]
+        change = self.outer.step(blocks, values, momentum)
         change *= store.trained(blocks)
         x[rows] = np.add(values, change, out=values)
         self.on_outer_step(blocks, change)
 
     def _quantise_moments(self, moments: Moments, blocks: Blocks, reads_means: bool) -> BlockMoments | None:
-        """Our moments for a message. reads_means: the peer is newer than version 0.5.0."""
+        """Quantise our moments for a message. `reads_means` is true if the peer is newer than version 0.5.0."""
         if moments is None:
             return None
         rows = self.store.rows_of(blocks)
@@ -420,11 +440,13 @@ class Replica:
         return Momentum(int(key), codes, signs, outer)
 
     def _average_moments(self, moments: Moments, mixed: Blocks, peer_moments: BlockMoments, is_mixed: Mask) -> int:
-        """Average our moments with a peer's, and count the blocks. is_mixed: which of `peer_moments` are those in `mixed`."""
-        rows, peer_moments = (
-            self.store.rows_of(mixed),
-            peer_moments if mixed.size == is_mixed.size else peer_moments.only(is_mixed),
-        )
+        """Average our moments with a peer's, and return the number of blocks averaged.
+
+        `is_mixed` marks the blocks of `peer_moments` that are listed in `mixed`.
+        """
+        rows = self.store.rows_of(mixed)
+        if mixed.size != is_mixed.size:
+            peer_moments = peer_moments.only(is_mixed)
         if isinstance(moments, SecondMoments):
             return moments.mix(
                 rows, peer_moments if isinstance(peer_moments, SquareMeans) else SquareMeans.from_older(peer_moments)
@@ -443,15 +465,15 @@ class Replica:
         return 0
 
     def _blocks_max_with_projections(self, bits: int, with_moments: bool) -> int:
-        """Blocks that fit into a body beside projections."""
+        """Return how many blocks fit into a message body that also holds projections."""
         return int(BLOCKS_SHARE * self.coder.blocks_max(bits, with_moments))
 
     # -- Whole models: transfer/ and checkpoints -----------------------------------------------------
 
     def fragment(self, index: int) -> Fragment | None:
-        """A part of the model in 8 bits, with its momentum and ranges; None if it is not finite. On any thread.
+        """Return a fragment of the model in 8 bits, with momentum and ranges, or None if it is not finite.
 
-        Only for a store that holds the whole model. Raises IndexError beyond the last fragment.
+        Any thread may call it. The store must hold the whole model. Raises IndexError beyond the last fragment.
         """
         first, count = fragment_span(self.store.blocks, index)
         codes = self.coder.range_codes(slice(first, first + count))
@@ -486,11 +508,11 @@ class Replica:
             self.coder.allow(blocks, noise)
 
     def coarse_blocks(self) -> NDArray[np.int64]:
-        """The blocks that were loaded with `noise`, and have not been mixed since."""
+        """Return the blocks that were loaded with `noise`, and have not been mixed since."""
         return np.flatnonzero(() if self._download_error is None else self._download_error)
 
     def _are_coarse(self, blocks: Blocks) -> Mask | None:
-        """Which of these open blocks have not moved further than the error of their download; None for none."""
+        """Mark the open blocks that have drifted less than their download error. Return None if none is coarse."""
         if self._download_error is None or not self._download_error[blocks].any():
             return None
         self.coder.measure(self.store.x, self._drift, blocks)
@@ -504,12 +526,12 @@ class Replica:
             self.policy.on_new_state()
 
     def arrays(self) -> dict[str, NDArray[Any]]:
-        """The arrays that a checkpoint keeps, by name: not copies. It keeps neither open exchanges nor anchors."""
+        """Return the arrays for a checkpoint, without copying. Open exchanges and outer momentum are not saved."""
         last_exchanges = {"mixed_at": self._mixed_at, "mixed_with": self._mixed_with}
         return self.store.arrays() | self.coder.arrays() | last_exchanges
 
     def counters(self) -> dict[str, float]:
-        """The plain numbers that a checkpoint keeps, by name."""
+        """Return the scalar state for a checkpoint, by name."""
         return self.coder.counters() | asdict(self.counts)
 
     def restore_counters(self, counters: Mapping[str, float]) -> None:
@@ -534,14 +556,14 @@ def exchange(
     """Carry out a whole exchange between two replicas in one process, through the bytes that nodes would send.
 
     Args:
-        offerer: Begins it.
-        responder: Answers.
+        offerer: The replica that makes the offer.
+        responder: The replica that answers.
         fraction: The share of the model to offer.
-        keys: By which the other side knows the offerer, and the responder.
-        **options: Of `Replica.offer`.
+        keys: The keys of the offerer and of the responder.
+        **options: Passed to `Replica.offer`.
 
     Returns:
-        None if the offerer has nothing to offer.
+        Both messages and both sides' statistics, or None if the offerer has nothing to offer.
     """
     exchange_id = -1  # no node uses it
     if (offer := offerer.offer(exchange_id, fraction, peer=keys[1], **options)) is None:
@@ -554,5 +576,5 @@ def exchange(
 
 
 def _successful_blocks(blocks: Blocks, failed: Mask) -> Blocks:
-    """The blocks that did not fail. Not a copy where none did."""
+    """Return the blocks that did not fail, without copying if none did."""
     return blocks[~failed] if np.count_nonzero(failed) else blocks

@@ -1,13 +1,13 @@
-"""Keeps the running variances of batch normalisations right while members average them.
+"""Corrects the running variances of batch normalisation layers while members average them.
 
-A member's variance is that within its own samples. Where two members' means differ, the variance of both their samples
-together is larger than the average of their two: by the square of how far an exchange moves each mean. (The sum over
-all members of variance + mean**2 stays as it was, so that in the end all hold the variance of everybody's samples.)
-Members with different classes would otherwise end with variances many times too small, and with a model that takes
-every sample for one class.
+Each member measures the variance within its own samples. If two members' means differ, the variance of their pooled
+samples exceeds the average of their variances by the square of how far an exchange moves each mean. Adding that term is
+called *widening*. It preserves the sum of variance + mean**2 over all members, so all end with the variance of the
+pooled samples. Without it, members with different classes would end with variances many times too small, and with a
+model that predicts one class for every sample.
 
-No average is below half of a variance, but rounding can take it there: the grid of a block may be coarser than a small
-variance in it. One such variance ruins the model's answers, so an exchange at most halves each.
+Exact averaging can at most halve a variance. Rounding can lower it further, since a block's quantisation step may
+exceed a small variance. One such variance ruins the predictions, so each is clipped at half its previous value.
 """
 
 from __future__ import annotations
@@ -20,23 +20,25 @@ import numpy as np
 from gossip.codec.interface import Vector
 
 
+def _indices(spans: Sequence[slice]) -> np.ndarray:
+    return np.concatenate([np.arange(0), *(np.arange(span.start, span.stop) for span in spans)])
+
+
 class RunningVariances:
-    """Where a model's vector has running means, and the variance of each."""
+    """Locates the running means and variances in a flat parameter vector, and corrects the variances."""
 
     def __init__(self, spans: Sequence[tuple[slice, slice]]) -> None:
-        """spans: of each normalisation, its means and its variances, in the same order."""
-        self._means, self._variances = (
-            np.concatenate([np.arange(0), *(np.arange(span.start, span.stop) for span in each)])
-            for each in ([means for means, _ in spans], [variances for _, variances in spans])
-        )
+        """`spans` holds a (means, variances) pair of slices for each normalisation layer."""
+        self._means = _indices([means for means, _ in spans])
+        self._variances = _indices([variances for _, variances in spans])
         self._means_before = self._variances_min = self._correction = np.zeros(0, np.float32)
 
     def clip(self, x: Vector) -> None:
-        """Set variances to 0 that exchanges have rounded to below 0."""
+        """Clip variances at 0, since exchanges may have rounded them to negative values."""
         x[self._variances] = np.maximum(x[self._variances], 0.0)
 
     def widened(self, x: Vector) -> contextlib.AbstractContextManager[None]:
-        """Inside the context an exchange moves x. On leaving it, x has the variances that belong to its new means."""
+        """Return a context for an exchange. On exit, it corrects the variances for the movement of the means."""
         return self._widened(x) if self._means.size else contextlib.nullcontext()
 
     @contextlib.contextmanager
@@ -47,7 +49,7 @@ class RunningVariances:
         self.widen(x)
 
     def widen(self, x: Vector) -> None:
-        """The same at once, within the context: as often as x has moved."""
+        """Correct the variances now, inside the `widened` context. May be called after every change of x."""
         if not self._means.size:
             return
         uncorrected = x[self._variances] - self._correction

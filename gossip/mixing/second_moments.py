@@ -1,14 +1,15 @@
-"""Adam's second moments, as far as exchanges may average them.
+"""Averages Adam's second moments between members.
 
-Adam divides each step by the root of v, the mean square of the last gradients (Kingma & Ba 2015, arXiv 1412.6980). With
-non-IID data, most members have hardly a gradient for what only the others' data need. Their v is tiny there, and their
-steps are far too long. That holds for whole rows, such as a word's or a class's, so one mean for 32 consecutive values
-says enough. It is sent in a byte, relative to the mean over the model: a peer's loss may be scaled differently, and its
-optimizer may be younger. The receiver scales its own 32 values to the average of both means.
+Adam divides each step by the square root of v, the mean square of recent gradients (Kingma & Ba 2015, arXiv 1412.6980).
+With non-IID data, most members have almost no gradient for parameters that only the others' data need. Their v is tiny
+there, and their steps are far too large. This affects whole rows, such as a word's or a class's, so one mean per 32
+consecutive values is enough. It is sent in one byte, relative to the mean over the model, because a peer's loss may be
+scaled differently and its optimizer may have made fewer steps. The receiver rescales its own 32 values to the average
+of both means.
 
-A peer that reports tiny moments would make our steps as long as it likes. So whoever has the first moments m too keeps
-the second ones above `least`: then no step is longer than STEP_MAX learning rates. The trainer does this at once, a
-user's loop when it takes them over (torch/parameters.py).
+A peer that reports tiny moments could make our steps arbitrarily large. So v has a lower bound that depends on the
+first moment m (see `least`), which limits each step to STEP_MAX learning rates. The built-in trainer applies the bound
+immediately. A user's loop applies it when it copies the moments back (torch/parameters.py).
 """
 
 from __future__ import annotations
@@ -33,15 +34,15 @@ SAMPLED_MAX = 4096  # blocks from which the mean and the largest are estimated: 
 
 
 class SecondMoments(NamedTuple):
-    """squares: float32[n * BLOCK], changed in place. means: the first moments, as long; None where others see to it."""
+    """A view of Adam's second moments that exchanges can encode and average."""
 
-    squares: Vector
-    means: Vector | None = None
-    least: float = 0.0  # of squares, in multiples of means ** 2: see `least`
+    squares: Vector  # the second moments, float32[n * BLOCK], changed in place
+    means: Vector | None = None  # the first moments; None if the caller applies the lower bound itself
+    least: float = 0.0  # lower bound on `squares`, as a multiple of means ** 2
     sample: Vector | None = None  # float32[n, BLOCK], spread over the model, where `squares` is only a part of it
 
     def means_of(self, blocks: NDArray[np.int32]) -> SquareMeans | None:
-        """For a message: the root of each group's mean, coded like a range. None before the first step."""
+        """Encode the square root of each group's mean on a logarithmic scale. Return None before the first step."""
         model_mean, _ = self._mean_and_max()
         if model_mean == 0.0:
             return None
@@ -51,16 +52,16 @@ class SecondMoments(NamedTuple):
         return SquareMeans(codes.clip(0, RANGE_CODE_MAX).astype(np.uint8))
 
     def mix(self, blocks: NDArray[np.int32], peer_moments: SquareMeans) -> int:
-        """Average with a peer's. Returns how many blocks were.
+        """Average these blocks' second moments with a peer's, and return the number of blocks averaged.
 
-        No result exceeds the largest of our squares anywhere. Otherwise one message could end our training.
+        No result exceeds the largest of our squares anywhere. Otherwise one message could stall our training.
         """
         model_mean, ceiling = self._mean_and_max()
         if model_mean == 0.0:
             return 0
         groups, peer_means = self._groups()[blocks], model_mean * np.square(RANGES[peer_moments.codes])
         own_means = _means(groups)
-        is_negligible = ~(own_means > NEGLIGIBLE_SHARE * peer_means)  # its values have no shape to keep
+        is_negligible = ~(own_means > NEGLIGIBLE_SHARE * peer_means)  # such a group is refilled with equal values
         groups[is_negligible], own_means[is_negligible] = model_mean, model_mean
         target_means = np.minimum((np.where(is_negligible, 0.0, own_means) + peer_means) / 2, ceiling)
         groups *= (target_means / own_means).astype(np.float32)[:, :, None]
@@ -74,12 +75,12 @@ class SecondMoments(NamedTuple):
         return self.squares.reshape(-1, GROUPS, BLOCK // GROUPS)
 
     def bound_steps(self, span: slice) -> None:
-        """Raise these squares to their lower bound, if the first moments are here."""
+        """Raise the second moments in `span` to their lower bound, if the first moments are available."""
         if self.means is not None:
             np.maximum(self.squares[span], self.least * self.means[span] ** 2, out=self.squares[span])
 
     def _mean_and_max(self) -> tuple[float, float]:
-        """Mean and largest of our squares; 0 where there are none, or one is not finite."""
+        """Estimate the mean and the maximum of the second moments. Return zeros if they are unset or not finite."""
         rows = self.squares.reshape(-1, BLOCK)
         sample = rows[:: 1 + len(rows) // SAMPLED_MAX] if self.sample is None else self.sample
         model_mean = float(sample.mean(dtype=np.float64))
@@ -87,15 +88,15 @@ class SecondMoments(NamedTuple):
 
 
 def _means(groups: Vector) -> NDArray[np.float64]:
-    """Over the last of three axes; `einsum` is several times faster there than `mean`."""
+    """Return the mean over the last of three axes. `einsum` is several times faster at this than `mean`."""
     sums: Vector = np.einsum("ijk->ij", groups)
     return sums.astype(np.float64) / groups.shape[2]
 
 
 def least(betas: tuple[Any, Any], steps: Any) -> Any:
-    """The factor c of v >= c m^2, which is the same as: no step m' / sqrt(v') is above STEP_MAX learning rates.
+    """Return the factor c for which v >= c m^2 limits each step m' / sqrt(v') to STEP_MAX learning rates.
 
-    m' = m / (1 - beta1^steps) and v' = v / (1 - beta2^steps) are Adam's corrected moments. steps: at least 1. All may
-    be tensors.
+    m' = m / (1 - beta1^steps) and v' = v / (1 - beta2^steps) are Adam's bias-corrected moments. `steps` is at least 1.
+    The arguments may be tensors.
     """
     return (1 - betas[1] ** steps) / (STEP_MAX * (1 - betas[0] ** steps)) ** 2

@@ -5,14 +5,15 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-EXACT_MAX = 16_384  # scores that are partitioned. Half a million would take 15 to 30 ms, and counting them takes 7
+# Up to this many scores are partitioned exactly. Half a million would take 15 to 30 ms, and a histogram takes 7 ms.
+EXACT_MAX = 16_384
 
 
 def highest(scores: NDArray[np.float32], count: int) -> NDArray[np.int64]:
-    """The indices of the `count` highest scores, ascending; of all, if there are no more. No score may be negative.
+    """Return the indices of the (up to) `count` highest scores, in ascending order. No score may be negative.
 
-    Beyond EXACT_MAX scores only their highest 16 bits count. These order like the numbers themselves, except among
-    those within 1 % of each other.
+    With more than EXACT_MAX scores, only the top 16 bits of each float are compared. That preserves their order, except
+    among scores within 1 % of each other.
     """
     if not 0 < count < scores.size:
         return np.arange(min(count, scores.size))

@@ -1,4 +1,4 @@
-"""Where a replica finds the model's values. A store holds them, and decides nothing about exchanges.
+"""The interface through which a replica reads and writes parameters. A store decides nothing about exchanges.
 
     ArrayStore     the whole model as a NumPy vector, which its trainer changes in place
     DeviceStore    a large model that stays in its owner's tensors; the blocks of one message are fetched at a time
@@ -23,23 +23,23 @@ from gossip.mixing.second_moments import SecondMoments
 from gossip.mixing.update import Update
 from gossip.rule import Layout
 
-Moments = NDArray[np.float32] | SecondMoments | None  # what exchanges average beside the model, in the rows of x
+Moments = NDArray[np.float32] | SecondMoments | None  # optimizer state that exchanges average; laid out like x
 
 
 class ParameterStore(ABC):
     """One member's model, in blocks of 256 values. One thread at a time may call it."""
 
-    blocks: int  # of the model
-    exchanged: int  # values in the blocks that are not frozen
+    blocks: int  # number of blocks in the model
+    exchanged: int  # number of values in the blocks that are not frozen
     frozen_blocks: Mask  # bool[blocks]: never offered
     x: Vector  # the values of the blocks that are open, and perhaps of others
     ref: Vector  # like x; |x - ref| in a block is how far it has moved since it was last mixed
-    variances: RunningVariances  # those that the replica has to widen in x
+    variances: RunningVariances  # the running variances in x that the replica has to correct
     statistics: Sequence[slice]  # where the model has running statistics, which the defence does not judge
-    layout: Layout  # of `rule_values`
+    layout: Layout  # describes `rule_values`
     shares_momentum: bool  # exchanges may average the optimizer's momentum
-    has_second_moments: bool  # or else Adam's second moments, once there are some
-    gradient_squares: Vector  # float32[blocks], their sum, or that of the squared momentum, at the last survey
+    has_second_moments: bool  # exchanges may average Adam's second moments instead, after the first step
+    gradient_squares: Vector  # float32[blocks], summed second moments or squared momentum, at the last survey
 
     @abstractmethod
     def coder(self, codec: Codec, seed: int) -> Coder:
@@ -50,7 +50,7 @@ class ParameterStore(ABC):
         """Measure how far some blocks have moved, and keep the coder's ranges up to date.
 
         Args:
-            coder: This store's.
+            coder: The coder that `coder()` returned.
             drift: float32[blocks], |x - ref|^2 or -1 where that is not finite. Measured blocks are overwritten.
             offered: How many blocks the next offer will hold; 0 if the coder needs a survey before an answer.
 
@@ -60,34 +60,34 @@ class ParameterStore(ABC):
 
     @abstractmethod
     def open(self, blocks: Blocks, with_moments: bool) -> AbstractContextManager[Moments]:
-        """Within the context `x` and `ref` hold these blocks, and changes to them are kept.
+        """Return a context in which `x` and `ref` hold these blocks. Changes to them are written back on exit.
 
-        `as` gets the moments of these blocks, if they are wanted and exchanges may average any.
+        The context yields the blocks' moments if `with_moments` is true and exchanges may average any, otherwise None.
         """
 
     def rows_of(self, blocks: Blocks) -> Blocks:
-        """Where `x`, `ref` and the moments have these open blocks."""
+        """Return the row indices of these open blocks in `x`, `ref` and the moments."""
         return blocks
 
     @abstractmethod
     def load(self, blocks: Blocks, values: Vector, momentum: Vector | None) -> None:
-        """Replace consecutive blocks by another member's, float32[n, BLOCK]. Without its momentum, ours becomes 0."""
+        """Replace consecutive blocks by a donor's values, float32[n, BLOCK]. Zero their momentum if none is given."""
 
     @abstractmethod
     def is_finite(self) -> bool:
-        """Whether the model is, as far as it has been read."""
+        """Return whether the part of the model that the store has read is finite."""
 
     def trained(self, blocks: Blocks) -> Mask:
-        """Which values of these blocks an optimizer trains: bool[n, BLOCK], or [n, 1] where blocks are of one kind."""
+        """Mark the trainable values of these blocks: bool[n, BLOCK], or bool[n, 1] if each block is uniform."""
         return self.layout.trained(blocks)
 
     @property
     def rule_values(self) -> Vector:
-        """What the update rule takes to be the model: flat, of `layout.blocks` blocks."""
+        """The flat vector that the update rule sees: the model or a sample of it, in `layout.blocks` blocks."""
         return self.x
 
     def seen_by_rule(self, update: Update, failed: Mask) -> tuple[Update, Mask]:
-        """An update and its failed blocks, as far as they are in `rule_values`."""
+        """Restrict an update and its mask of failed blocks to the blocks in `rule_values`."""
         return update, failed
 
     # -- For a store that holds the whole model and its optimizer's state ----------------------------
@@ -99,21 +99,21 @@ class ParameterStore(ABC):
 
     @property
     def moments(self) -> Moments:
-        """Those of the whole model, for low-rank averaging."""
+        """The optimizer's moments for the whole model, which low-rank averaging needs."""
         return None
 
     def arrays(self) -> dict[str, NDArray[Any]]:
-        """What a checkpoint keeps, by name: not copies."""
+        """Return the arrays for a checkpoint by name, without copying them."""
         return {}
 
     def reset_optimizer(self, blocks: Sequence[int]) -> None:  # noqa: B027
-        """These blocks were replaced by a peer's, and the optimizer's state would drive them away again."""
+        """Reset the optimizer state of blocks that were replaced by a peer's, or they would diverge again."""
 
     def revert(self) -> None:  # noqa: B027
         """Take back the steps since each block was last mixed, and their momentum."""
 
 
 def is_finite(values: Vector) -> bool:
-    """Whether a flat vector is, by one dot product instead of a test of every element."""
+    """Return whether a flat vector is finite, using one dot product instead of testing every element."""
     with np.errstate(over="ignore", invalid="ignore"):
         return math.isfinite(float(np.dot(values, values)))

@@ -1,19 +1,20 @@
-"""Limits what a peer can do to our model, by what its updates have done so far. Nothing that a peer claims counts.
+"""Limits a peer's influence on our model, based on the measured effect of its updates and never on its claims.
 
-1. Trials. A suspect update is tried: we measure the loss on common samples with and without it. If it raises the loss
-   it is reverted, and its peer is ignored for a while, each time for longer. An update is suspect if it is much longer
-   than the baseline, if the loss of our next batch jumps, if its peer is new, or if it is wide and its peer in doubt.
-2. Steady harm. A peer whose updates raise the loss a little, but always, is followed less and finally not at all. The
+1. Trials. We measure the loss on common samples with and without a suspect update. If the update raises the loss, it
+   is reverted, and its peer is ignored for a while, each time for longer. An update is suspect if its norm is far above
+   the baseline, if the loss of our next batch jumps, if its peer is new, or if it covers much of the model and its
+   peer has a poor record.
+2. Steady harm. A peer whose updates raise the loss a little, but always, is trusted less and finally not at all. The
    gradient on common samples gives that effect to first order, for one product per update. Each peer is compared with
    the others, since with non-IID data any update may look bad to a node.
 3. Persistence. An honest peer moves towards us in each exchange, so its next update points elsewhere. A peer whose
-   updates keep pointing the same way has either unusual data or an aim of its own. A fresh gradient tells which: the
-   peer is followed only if its updates help as much as the others' do.
+   updates keep pointing the same way has either unusual data or a malicious goal. A fresh gradient tells which: the
+   peer is trusted only if its updates help as much as the others' do.
 
-Rules 2 and 3 exempt a peer whose updates are of ordinary length and hardly change the loss: once a small model has
+Rules 2 and 3 exempt a peer whose updates are of ordinary norm and hardly change the loss: once a small model has
 converged, each member pulls towards the optimum of its own samples, always the same way and harmlessly.
 
-The baseline is the median over the peers that we have known longest. So new keys, however many, have no say in it, and
+The baseline is the median over the peers that we have known longest. So new keys, however many, do not affect it, and
 a bad minority cannot shift it. Without common samples (common_samples.py) outliers.py judges instead.
 
 To add a rule, put its thresholds into `TrustConfig` and what it remembers into `PeerStats`. Then have it mark updates
@@ -40,31 +41,33 @@ REVERTIBLE_MAX = 8  # updates since our last step that can be reverted: after th
 
 
 class Trust:
-    """One node's judgement of its peers. `vectors` are those that updates change: x first, then what follows x."""
+    """Judges a node's peers by their effect on the loss. `vectors` are the arrays that updates change, x first."""
 
     def __init__(self, config: TrustConfig, statistics: Sequence[slice] = ()) -> None:
-        """statistics: where x has running statistics. Their blocks count in trials only.
+        """Create an empty record. `statistics` lists the spans of x that hold running statistics.
 
-        They move much further than weights, and have no true gradient: honest peers would seem persistent and harmful.
+        Those blocks count only in trials. They move much further than weights and have no true gradient, so honest
+        peers would seem persistent and harmful.
         """
         spans = [np.arange(span.start // BLOCK, -(-span.stop // BLOCK)) for span in statistics]
         self._config = config
         self._statistics_blocks = np.concatenate(spans) if spans else None
         self.trials = self.checks = self.reverted = 0
-        self.reverted_late = 0  # of those reverted: after the exchange was complete, so the peer has kept its half
+        self.reverted_late = 0  # updates reverted after their exchange had ended, so the peer has kept its half
         self._common_loss: Callable[[int], float] | None = None
         self._common_gradient: Callable[[], Vector] | None = None
         self._peers: dict[bytes, PeerStats] = {}  # in the order in which we met them
         self._baseline = PeerBaseline()
-        self._updates = 0  # of all peers
+        self._updates = 0  # total over all peers
         self._horizon = config.horizon
-        self.gradient: Vector | None = None  # float32[blocks, BLOCK]: mean on the common samples, over their loss
+        # The mean gradient on the common samples, divided by their loss: float32[blocks, BLOCK].
+        self.gradient: Vector | None = None
         self._since_step: deque[Update] = deque(maxlen=REVERTIBLE_MAX)
         self._steps = 0
-        self._own_loss = self._own_variance = 0.0  # of our batches
+        self._own_loss = self._own_variance = 0.0  # moving mean and variance of our training loss
 
     def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector] | None = None) -> None:
-        """Use common samples from now on. Both functions are of x as it is when called; the loss on so many samples."""
+        """Use common samples from now on. Both functions evaluate the current x; `loss` takes a number of samples."""
         self._common_loss, self._common_gradient = loss, gradient
 
     @property
@@ -93,14 +96,14 @@ class Trust:
     # -- What a checkpoint keeps ---------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """The record of each peer as plain JSON, oldest first. May be called on any thread."""
+        """Return the record of each peer as plain JSON, oldest first. May be called on any thread."""
         peers = [[key.hex(), peer.state()] for key, peer in list(self._peers.items())]
         return {"updates": self._updates, "peers": peers}
 
     def restore(self, state: dict[str, Any]) -> None:
         """Continue from `state`. Raises KeyError, TypeError or ValueError where it is of another form.
 
-        A peer is part of the baseline again from its next update: the length of its last one may be long out of date.
+        A peer is part of the baseline again from its next update: the norm of its last one may be long out of date.
         """
         updates = int(state["updates"])
         peers = {bytes.fromhex(key): msgspec.convert(peer, PeerStats) for key, peer in state["peers"][:PEERS_MAX]}
@@ -111,7 +114,7 @@ class Trust:
     # -- Our own steps -------------------------------------------------------------------------------
 
     def on_gradient(self, gradient: Vector, loss: float) -> None:
-        """Take the gradient of `loss` on some of the common samples into their mean."""
+        """Add a gradient on a batch of common samples, divided by its `loss`, to the moving average."""
         if not math.isfinite(loss):
             return
         if self.gradient is None:
@@ -119,7 +122,7 @@ class Trust:
         approach(self.gradient.ravel(), gradient, 1 / max(loss, 1e-6), 1 / self._config.known_from)
 
     def on_own_loss(self, loss: float, *vectors: Vector) -> bool:
-        """Take the loss of our next batch. Returns whether updates since the last one were reverted because of it."""
+        """Record a training loss. If it has jumped, test recent updates, and return whether any were reverted."""
         config = self._config
         is_usual = loss - self._own_loss <= config.loss_jump_sigmas * self._own_variance**0.5
         recent = () if is_usual or self._steps < config.known_from else reversed(self._since_step)
@@ -134,16 +137,17 @@ class Trust:
         return False
 
     def forget_updates(self) -> None:
-        """x was replaced, so earlier updates can no longer be reverted."""
+        """Forget recent updates, which can no longer be reverted because x was replaced."""
         self._since_step.clear()
 
     # -- Updates of peers ----------------------------------------------------------------------------
 
     def share_of(self, update: Update) -> float:
-        """Record an update that has been made to x. Returns the share of it that may stay, 0 to 1."""
+        """Record an update that has been added to x, and return the share of it to keep, 0 to 1."""
         config = self._config
         if not (norm := update.length):  # nothing could be read
-            stats = self._peers.get(update.peer, PeerStats())  # a failure widens our ranges, and may bring whole blocks
+            # Trust still matters here: a failure widens our ranges, and may lead to blocks being replaced.
+            stats = self._peers.get(update.peer, PeerStats())
             return 0.0 if stats.ignored else self._trust_score(stats)
         if self._statistics_blocks is not None:
             update = update.without(self._statistics_blocks)
@@ -160,7 +164,7 @@ class Trust:
         return self._share_by_record(peer, update)
 
     def accepts(self, update: Update, *vectors: Vector) -> bool:
-        """Whether what `share_of` has left of an update may stay. If not, it is taken from the vectors."""
+        """Return whether the part of an update that `share_of` kept is accepted. If not, subtract it from `vectors`."""
         peer = self._peers.get(update.peer)
         if peer is None or self._common_loss is None:
             return True
@@ -170,7 +174,7 @@ class Trust:
         return True
 
     def _record(self, key: bytes, norm: float) -> tuple[PeerStats, float]:
-        """Count an update. Returns its peer, and the usual length: with a single peer, that of its previous update."""
+        """Count an update. Return its peer's record and the baseline norm (with one peer, its previous norm)."""
         config, peer = self._config, self._peers.get(key)
         is_large = norm > config.length_ratio_max * self._baseline.length
         is_due = peer is None or is_large or self._updates % config.memory == 0
@@ -188,7 +192,7 @@ class Trust:
     # -- Rule 1: trials ------------------------------------------------------------------------------
 
     def _fails_trial(self, update: Update, vectors: tuple[Vector, ...]) -> bool:
-        """Try an update that has been made. If it raises the loss it is reverted, and its peer gets a strike."""
+        """Test an applied update. If it raises the loss, revert it, give its peer a strike, and return True."""
         self.trials += 1
         config, peer = self._config, self._peers[update.peer]
         if self._relative_loss_increase(update, vectors[0]) <= 1.0:
@@ -201,7 +205,7 @@ class Trust:
         return True
 
     def _relative_loss_increase(self, update: Update, x: Vector) -> float:
-        """By how much an update that has been made raises the loss on common samples, as a share of the tolerance."""
+        """Return how much an applied update raises the loss on common samples, as a multiple of the tolerance."""
         assert self._common_loss is not None
         config, blocks, loss = self._config, x.reshape(-1, BLOCK), self._common_loss(self._config.trial_samples)
         updated = blocks[update.blocks]
@@ -218,7 +222,7 @@ class Trust:
     # -- Rules 2 and 3: a peer's record --------------------------------------------------------------
 
     def _share_by_record(self, peer: PeerStats, update: Update) -> float:
-        """The share of an update that may stay. A peer in doubt gets fresh gradients, and trials of wide updates."""
+        """Return the share of an update to keep. A poor record triggers fresh gradients, and trials of large offers."""
         config = self._config
         if not (self._persistence_score(peer) or self._harm_score(peer)) or self._is_exempt(peer):
             return 1.0
@@ -232,13 +236,14 @@ class Trust:
         return self._trust_score(peer)
 
     def _trust_score(self, peer: PeerStats) -> float:
-        """0 to 1, by its updates compared with those of others."""
+        """Return how far to trust a peer, 0 to 1, by comparing its updates with those of others."""
         config = self._config
         helps = peer.checked.count >= config.known_from and peer.checked.value < config.helpful_cosine
         if helps or self._is_exempt(peer):
             return 1.0
         trust = 1.0 - self._harm_score(peer)
-        if not peer.checked.count or not (persistence := self._persistence_score(peer)):
+        persistence = self._persistence_score(peer)
+        if not peer.checked.count or not persistence:
             return trust
         baseline = max(config.helpful_cosine, self._baseline.uphill)
         return min(trust, 1.0 - persistence * _ramp(peer.checked.value - baseline, config.unhelpful))
@@ -250,14 +255,14 @@ class Trust:
         return has_same_loss and is_ordinary and not peer.strikes
 
     def _persistence_score(self, peer: PeerStats) -> float:
-        """0 to 1, by how much its updates repeat themselves."""
+        """Return a score from 0 to 1 for how consistently a peer's updates point the same way."""
         config, baseline = self._config, self._baseline.persistence
         if peer.updates < config.known_from or baseline is None:
             return 0.0
         return _ramp(peer.persistence.value - max(baseline, config.ordinary_ratio * baseline), config.persistence)
 
     def _harm_score(self, peer: PeerStats) -> float:
-        """0 to 1, by the mean effect of its updates on the loss."""
+        """Return a score from 0 to 1 for how much a peer's updates raise the loss on average."""
         config, baseline = self._config, self._baseline.effect
         if peer.updates < config.known_from or peer.effect <= 0.0 or baseline is None:
             return 0.0
@@ -266,6 +271,6 @@ class Trust:
 
 
 def _ramp(value: float, band: Band) -> float:
-    """0 up to the band and for NaN, 1 beyond it, and linear within."""
+    """Return 0 below the band and for NaN, 1 above it, and interpolate linearly within it."""
     low, high = band
     return min(1.0, (value - low) / (high - low)) if value > low else 0.0

@@ -8,26 +8,26 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.interface import Vector
-from gossip.codec.lattice import displacement as displacement  # its place in version 0.4.0
+from gossip.codec.lattice import displacement as displacement  # re-exported for users of version 0.4.0
 from gossip.kernels.blocks import BLOCK
 
 
 class Update(NamedTuple):
-    """What an exchange with `peer` adds to blocks, int32[n]: levels, [n, BLOCK], times by, float32[n]."""
+    """The change that an exchange with `peer` makes to n blocks, as quantised levels and a scale per block."""
 
     peer: bytes
     blocks: NDArray[np.int32]
-    levels: NDArray[Any]  # int8 or float32, as the codec has them
-    by: NDArray[np.float32]
+    levels: NDArray[Any]  # [n, BLOCK], int8 or float32 depending on the codec
+    by: NDArray[np.float32]  # [n], the value of one level in each block
     length: float  # root mean square over the coordinates, before any of it was dropped
 
     @property
     def change(self) -> NDArray[np.float32]:
-        """float32[n, BLOCK]."""
+        """The dequantised update, float32[n, BLOCK]."""
         return self.levels * self.by[:, None]
 
     def without(self, blocks: NDArray[np.int64]) -> Update:
-        """The same update in all other blocks."""
+        """Return the update with these blocks removed."""
         is_kept = ~np.isin(self.blocks, blocks)
         remainder = self._replace(blocks=self.blocks[is_kept], levels=self.levels[is_kept], by=self.by[is_kept])
         if is_kept.all():

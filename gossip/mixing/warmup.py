@@ -1,4 +1,4 @@
-"""Compiles every kernel of an exchange, or loads it from the cache, so that the first exchange takes no seconds."""
+"""Compiles every kernel of an exchange, or loads it from the cache, so that the first exchange does not stall."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossip.rule.outer_momentum import OuterMomentum
 
 
 def warm_up() -> None:
-    """Let two models of one block exchange, with momentum, and in the compact form."""
+    """Run every kernel once, in exchanges between two one-block models: with momentum, and in the compact form."""
     low_rank.warm_up()
     ones, trust = np.ones(BLOCK, np.float32), Trust(TrustConfig())
     trust.on_gradient(ones, 1.0)
