@@ -44,7 +44,13 @@ class Candidates(NamedTuple):
 
     @classmethod
     def of(
-        cls, among: slice, squares: Floats, last: NDArray[np.int32], share: float, peer: bytes, turn: Turn | None
+        cls,
+        span: slice,
+        squares: Floats,
+        last_partners: NDArray[np.int32],
+        share: float,
+        peer: bytes,
+        turn: Turn | None,
     ) -> Candidates:
         """Describe some blocks of the model, for an offer.
 
@@ -56,25 +62,25 @@ class Candidates(NamedTuple):
             peer: The key of the one that will get it.
             turn: That peer's place in the cycle of partners; None if there is no cycle.
         """
-        is_same_peer = last == tag_of(peer)
+        is_same_peer = last_partners == tag_of(peer)
         if turn is None:
-            return cls(squares, is_same_peer, np.ones(last.size, np.bool_))
-        pair, side = np.divmod(np.arange(among.start, among.stop, dtype=np.int32), 2)
-        places = pair % len(turn.cycle)  # for blocks whose last partner is not in the cycle
-        for place, key in enumerate(turn.cycle):
-            places[last == tag_of(key)] = (place + 1) % len(turn.cycle)
+            return cls(squares, is_same_peer, np.ones(last_partners.size, np.bool_))
+        pair, side = np.divmod(np.arange(span.start, span.stop, dtype=np.int32), 2)
+        next_positions = pair % len(turn.cycle)  # for blocks whose last partner is not in the cycle
+        for position, key in enumerate(turn.cycle):
+            next_positions[last_partners == tag_of(key)] = (position + 1) % len(turn.cycle)
         # Each side offers every second block. Otherwise both would often send the same one at the same time.
-        is_turn = (places == turn.place) & (side == turn.is_first)
+        is_turn = (next_positions == turn.place) & (side == turn.is_first)
         # An offer that takes most of the blocks whose turn it is could not choose among them by drift.
-        taken = share * 2 * len(turn.cycle)
-        return cls(squares, is_same_peer, is_turn, min(1.0, max(OUT_OF_TURN_MIN, taken**2 / 2)))
+        share_of_due_blocks = share * 2 * len(turn.cycle)
+        return cls(squares, is_same_peer, is_turn, min(1.0, max(OUT_OF_TURN_MIN, share_of_due_blocks**2 / 2)))
 
     def weights(self) -> Floats:
         """float32[n], above 0."""
         weights = np.where(self.is_turn, np.float32(1), np.float32(self.out_of_turn))
         weights[self.is_same_peer] *= SAME_PEER
         weights[self.has_statistics] *= STATISTICS_WEIGHT
-        if (is_known := (self.squares > 0) & (self.squares < np.inf) & ~self.has_statistics).any():
-            sizes = np.sqrt(self.squares[is_known])
-            weights[is_known] *= np.maximum(sizes / sizes.mean(), WEIGHT_MIN)
+        if (has_gradient := (self.squares > 0) & (self.squares < np.inf) & ~self.has_statistics).any():
+            gradient_norms = np.sqrt(self.squares[has_gradient])
+            weights[has_gradient] *= np.maximum(gradient_norms / gradient_norms.mean(), WEIGHT_MIN)
         return weights

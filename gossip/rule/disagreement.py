@@ -40,7 +40,7 @@ class Disagreement:
         self._current, self._previous, self._older = np.zeros((3, *self._trained.shape), np.float32)
         self._start: Floats | None = None
         self._steps = self._mixed = 0  # in the current window
-        self._evidence = 0.0  # the weight of the cosines in `persistence`
+        self._total_weight = 0.0  # the weight of the cosines in `persistence`
         self._period = math.inf
         self._idle_steps = 0  # since the last update
 
@@ -53,8 +53,8 @@ class Disagreement:
     def recent_period(self) -> float:
         """`period`, or the steps so far in the first window. Infinite before any update, and once they have stopped."""
         is_first = self._period == math.inf
-        usual = self._steps - self._idle_steps if is_first else self._period
-        if self._idle_steps > usual + self._window_steps or (is_first and not self._mixed):
+        expected_period = self._steps - self._idle_steps if is_first else self._period
+        if self._idle_steps > expected_period + self._window_steps or (is_first and not self._mixed):
             return math.inf
         return self._steps if is_first else self.period
 
@@ -79,22 +79,22 @@ class Disagreement:
         self._steps += steps
         self._idle_steps += steps
         if self._steps >= self._window_steps and self._mixed >= self._exchanged:
-            self._end_window(_length((x[:, self._columns] - self._start) * self._trained))
+            self._end_window(_norm((x[:, self._columns] - self._start) * self._trained))
 
-    def _end_window(self, travelled: float) -> None:
-        length, older = _length(self._current), _length(self._older)
+    def _end_window(self, distance_from_start: float) -> None:
+        norm, older_norm = _norm(self._current), _norm(self._older)
         self._period = self._steps * self._exchanged / self._mixed
-        if travelled > 0.0:
-            self.spread = length / math.sqrt(self._steps) / travelled
-        if 0.0 < length * older < math.inf:
+        if distance_from_start > 0.0:
+            self.spread = norm / math.sqrt(self._steps) / distance_from_start
+        if 0.0 < norm * older_norm < math.inf:
             # Weighted by length: as the learning rate falls to 0, updates say less and less about the data.
-            self._evidence = (1 - self._weight) * self._evidence + length * length
-            cosine = float(np.multiply(self._current, self._older, dtype=np.float64).sum()) / (length * older)
-            self.persistence += length * length / self._evidence * (cosine - self.persistence)
+            self._total_weight = (1 - self._weight) * self._total_weight + norm * norm
+            cosine = float(np.multiply(self._current, self._older, dtype=np.float64).sum()) / (norm * older_norm)
+            self.persistence += norm * norm / self._total_weight * (cosine - self.persistence)
         self._older += np.float32(self._weight) * (self._previous - self._older)
         self._previous, self._current = self._current, np.zeros_like(self._current)
         self._steps = self._mixed = 0
 
 
-def _length(values: Floats) -> float:
+def _norm(values: Floats) -> float:
     return math.sqrt(np.square(values, dtype=np.float64).sum())

@@ -32,9 +32,9 @@ def average(squares: Floats, group: Group, factors: bytes) -> None:
     """Change squares in place, by what a peer's `encode` returned. Any bytes of that length are valid."""
     codes = np.frombuffer(factors, np.uint8)
     for matrix in _matrices(squares, group):
-        of_rows, of_columns, codes = np.split(codes, [len(matrix), sum(matrix.shape)])
-        if of_rows.any():
-            rows, columns = _VALUES[of_rows], _VALUES[of_columns]
+        row_codes, column_codes, codes = np.split(codes, [len(matrix), sum(matrix.shape)])
+        if row_codes.any():
+            rows, columns = _VALUES[row_codes], _VALUES[column_codes]
             matrix += np.outer(rows / rows.mean() * matrix.mean(), columns / columns.mean())
             matrix *= np.float32(0.5)
 

@@ -35,18 +35,18 @@ class Layout:
         self.direction_bytes = sum(each.offer_bytes(1) for each in tensors)  # of one direction for each of them
         # Only a block at the edge of a span needs a mask of its own.
         masks = [np.ones(BLOCK, np.bool_), np.zeros(BLOCK, np.bool_)]
-        self._mask_of = np.zeros(blocks, np.int32)
+        self._mask_index = np.zeros(blocks, np.int32)
         for span in (each for each in untrained if each.start < each.stop):
             first, last = span.start // BLOCK, (span.stop - 1) // BLOCK
-            self._mask_of[first + 1 : last] = 1
+            self._mask_index[first + 1 : last] = 1
             for block in (first, last):
-                mask = masks[self._mask_of[block]].copy()
+                mask = masks[self._mask_index[block]].copy()
                 mask[max(0, span.start - block * BLOCK) : span.stop - block * BLOCK] = False
-                self._mask_of[block] = len(masks)
+                self._mask_index[block] = len(masks)
                 masks.append(mask)
         self._masks = np.array(masks)
         self.is_all_trained = len(masks) == 2
 
     def trained(self, blocks: Blocks | slice, columns: slice = slice(None)) -> NDArray[np.bool_]:
         """bool[blocks, columns]: whether the optimizer trains each of these values."""
-        return self._masks[:, columns][self._mask_of[blocks]]
+        return self._masks[:, columns][self._mask_index[blocks]]

@@ -41,9 +41,9 @@ class Subspace(NamedTuple):
     has_factors: bool  # second moments take the place of momentum
 
     def project(self, vector: Floats) -> Floats:
-        found = np.empty(self.group.projections, np.float32)
-        kernels.project(self.group.shapes, vector[self.group.span], self.directions, found)
-        return found
+        projections = np.empty(self.group.projections, np.float32)
+        kernels.project(self.group.shapes, vector[self.group.span], self.directions, projections)
+        return projections
 
     def add(self, vector: Floats, projections: Floats) -> None:
         kernels.add_product(self.group.shapes, vector[self.group.span], self.directions, projections)
@@ -68,11 +68,11 @@ class LowRank:
 
     def __init__(self, tensors: Sequence[Tensor], seed: int) -> None:
         """tensors: in the order of the vector, without frozen ones; the same for all members."""
-        self._tensors, self._draw = tensors, np.random.default_rng(seed)
+        self._tensors, self._rng = tensors, np.random.default_rng(seed)
         self._group = functools.lru_cache(maxsize=64)(functools.partial(Group, tensors))
         self._directions: dict[int, Floats] = {}  # Q, by tensor
         self._next = 0  # tensor: where one offer cannot hold all, they take turns
-        self._longest = 0.0  # the largest squared length that the momentum has had
+        self._peak_momentum_squares = 0.0  # the largest squared length that the momentum has had
 
     def offer(
         self,
@@ -85,14 +85,14 @@ class LowRank:
     ) -> tuple[bytes, Subspace]:
         """The offer, empty if x is not finite, and what `decode_answer` needs. movement: A, in `group.span`."""
         first, sizes = group.key[0], (group.shapes[:, 2] * group.shapes[:, 3]).tolist()
-        known = [self._directions_of(number, size) for number, size in enumerate(sizes, first)]
-        directions = kernels.power_step(group.shapes, movement, np.concatenate(known))
+        stored_directions = [self._tensor_directions(number, size) for number, size in enumerate(sizes, first)]
+        directions = kernels.power_step(group.shapes, movement, np.concatenate(stored_directions))
         kernels.orthonormalise(group.shapes, directions)
         # Without noise, the directions of a tensor that did not move would be 0 for good.
-        directions += np.float32(1e-3) * (self._draw.random(directions.size, np.float32) - np.float32(0.5))
-        at = 0
-        for each in known:
-            each[:], at = directions[at : at + each.size], at + each.size
+        directions += np.float32(1e-3) * (self._rng.random(directions.size, np.float32) - np.float32(0.5))
+        offset = 0
+        for each in stored_directions:
+            each[:], offset = directions[offset : offset + each.size], offset + each.size
         packed = group.encode_directions(directions)
         subspace = Subspace(group, group.decode_directions(packed), bool(factors))
         of_x, *others = found = [subspace.project(each) for each in (x, momentum) if each is not None]
@@ -102,7 +102,7 @@ class LowRank:
         return b"".join((*parts, *map(group.encode_rounded, others), factors)), subspace
 
     def answer(
-        self, x: Floats, momentum: Floats | None, offer: Projections, before: Floats, bound: float, move: Move
+        self, x: Floats, momentum: Floats | None, offer: Projections, before: Floats, max_norm: float, move: Move
     ) -> bytes:
         """Move x and momentum. before: the projections of x before its blocks were exchanged. bound: on |D|."""
         subspace, group = offer.subspace, offer.subspace.group
@@ -110,39 +110,39 @@ class LowRank:
         update = np.float32(offer.weights[0]) * (offer.of_x + before - 2 * subspace.project(x))
         if not is_bounded(update):
             return b""
-        answer = group.encode_rounded(_cut(update, bound))
+        answer = group.encode_rounded(_clip_norm(update, max_norm))
         if not move(subspace, group.decode_rounded(answer)):
             return b""
         if momentum is None or offer.of_momentum is None:
             return answer
-        own = subspace.project(momentum)
-        if not is_bounded(update := np.float32(offer.weights[1]) * (offer.of_momentum - own)):
+        own_projections = subspace.project(momentum)
+        if not is_bounded(update := np.float32(offer.weights[1]) * (offer.of_momentum - own_projections)):
             return answer
-        rounded = group.encode_rounded(self._within_longest(momentum, own, update))
+        rounded = group.encode_rounded(self._limit_momentum_update(momentum, own_projections, update))
         subspace.add(momentum, group.decode_rounded(rounded))
         return answer + rounded
 
-    def apply(self, momentum: Floats | None, answer: Projections, bound: float, move: Move) -> bool:
+    def apply(self, momentum: Floats | None, answer: Projections, max_norm: float, move: Move) -> bool:
         """Move x and momentum by the opposite of what the peer has. Returns whether x has moved."""
         subspace = answer.subspace
-        if not move(subspace, -_cut(answer.of_x, ROUNDING * bound)):
+        if not move(subspace, -_clip_norm(answer.of_x, ROUNDING * max_norm)):
             return False
         if momentum is not None and answer.of_momentum is not None:
-            own = subspace.project(momentum)
-            subspace.add(momentum, self._within_longest(momentum, own, -answer.of_momentum))
+            own_projections = subspace.project(momentum)
+            subspace.add(momentum, self._limit_momentum_update(momentum, own_projections, -answer.of_momentum))
         return True
 
     def fits_all(self, rank: int) -> bool:
         """Whether no tensor is too large for an offer."""
-        sizes = ((each.rows * each.columns, each.offer_bytes(rank)) for each in self._tensors)
+        sizes = ((tensor.rows * tensor.columns, tensor.offer_bytes(rank)) for tensor in self._tensors)
         return all(values <= PARAMETERS_MAX and size <= BYTES_MAX for values, size in sizes)
 
     def next_group(self, rank: int, budget: int) -> Group | None:
         """The next tensors that fit into so many bytes; None if the next one does not, which then loses its turn."""
-        first, count, room, parameters = self._next, 0, min(budget, BYTES_MAX), PARAMETERS_MAX
+        first, count, bytes_left, parameters = self._next, 0, min(budget, BYTES_MAX), PARAMETERS_MAX
         for tensor in self._tensors[first:]:
-            room, parameters = room - tensor.offer_bytes(rank), parameters - tensor.rows * tensor.columns
-            if min(room, parameters) < 0:
+            bytes_left, parameters = bytes_left - tensor.offer_bytes(rank), parameters - tensor.rows * tensor.columns
+            if min(bytes_left, parameters) < 0:
                 break
             count += 1
         self._next = (first + max(1, count)) % max(1, len(self._tensors))
@@ -156,40 +156,43 @@ class LowRank:
         if not (0 <= weight <= 0.5 and 0 <= momentum_weight <= 0.5):
             raise malformed(f"projections: mixing weights of {weight} and {momentum_weight}, expected 0 to 0.5")
         group = self._group(first, count, rank)
-        middle = HEADER.size + group.direction_bytes
-        if len(data) < (end := middle + 4 * group.projections):
+        directions_end = HEADER.size + group.direction_bytes
+        if len(data) < (end := directions_end + 4 * group.projections):
             raise malformed(f"projections: {len(data)} bytes, expected at least {end}")
-        subspace = Subspace(group, group.decode_directions(data[HEADER.size : middle]), has_factors)
+        subspace = Subspace(group, group.decode_directions(data[HEADER.size : directions_end]), has_factors)
         return Projections(
-            subspace, decode_floats(data[middle:end]), *_moments(data[end:], subspace), (weight, momentum_weight)
+            subspace,
+            decode_floats(data[directions_end:end]),
+            *_decode_moments(data[end:], subspace),
+            (weight, momentum_weight),
         )
 
     @staticmethod
     def decode_answer(data: bytes, subspace: Subspace) -> Projections:
         """subspace: of our offer. Raises PeerError."""
-        decode, edge = subspace.group.decode_rounded, subspace.group.rounded_bytes
-        return Projections(subspace, decode(data[:edge]), *_moments(data[edge:], subspace))
+        decode, update_end = subspace.group.decode_rounded, subspace.group.rounded_bytes
+        return Projections(subspace, decode(data[:update_end]), *_decode_moments(data[update_end:], subspace))
 
-    def _directions_of(self, tensor: int, size: int) -> Floats:
+    def _tensor_directions(self, tensor: int, size: int) -> Floats:
         """The leading ones stay when the rank changes."""
-        known = self._directions.get(tensor, np.zeros(0, np.float32))
-        if known.size < size:
-            known = self._directions[tensor] = np.append(
-                known, self._draw.standard_normal(size - known.size, np.float32)
+        stored_directions = self._directions.get(tensor, np.zeros(0, np.float32))
+        if stored_directions.size < size:
+            stored_directions = self._directions[tensor] = np.append(
+                stored_directions, self._rng.standard_normal(size - stored_directions.size, np.float32)
             )
-        return known[:size]
+        return stored_directions[:size]
 
-    def _within_longest(self, momentum: Floats, own: Floats, update: Floats) -> Floats:
+    def _limit_momentum_update(self, momentum: Floats, own_projections: Floats, update: Floats) -> Floats:
         """As much of an update as leaves the momentum no longer than it has ever been. own: its projections."""
         squares = float(np.einsum("i,i", momentum, momentum))
-        self._longest = max(self._longest, squares)
+        self._peak_momentum_squares = max(self._peak_momentum_squares, squares)
         # The largest t with squares + 2 t b + t^2 a <= longest.
-        a, b = float(update @ update), float(update @ own)
-        share = (math.sqrt(b * b + a * (self._longest - squares)) - b) / a if a > 0.0 else 0.0
+        a, b = float(update @ update), float(update @ own_projections)
+        share = (math.sqrt(b * b + a * (self._peak_momentum_squares - squares)) - b) / a if a > 0.0 else 0.0
         return update * np.float32(min(1.0, share))
 
 
-def _moments(data: bytes, subspace: Subspace) -> tuple[Floats | None, bytes]:
+def _decode_moments(data: bytes, subspace: Subspace) -> tuple[Floats | None, bytes]:
     """The end of a message: momentum, factors or neither."""
     if data and not subspace.has_factors:
         return subspace.group.decode_rounded(data), b""
@@ -198,9 +201,9 @@ def _moments(data: bytes, subspace: Subspace) -> tuple[Floats | None, bytes]:
     return None, data
 
 
-def _cut(update: Floats, bound: float) -> Floats:
-    length = math.sqrt(update @ update)
-    return update if length <= bound else update * np.float32(bound / length)
+def _clip_norm(update: Floats, max_norm: float) -> Floats:
+    norm = math.sqrt(update @ update)
+    return update if norm <= max_norm else update * np.float32(max_norm / norm)
 
 
 def warm_up() -> None:

@@ -26,7 +26,7 @@ from gossip.rule.layout import Blocks, Floats
 
 # The share of an exchange's update that the anchor follows. The rest counts as movement, and is repeated: that offsets
 # the drift of non-IID members. With a smaller share, IID members overshoot each other.
-FOLLOWED = np.float32(0.7)
+ANCHOR_UPDATE_SHARE = np.float32(0.7)
 LEVEL_MAX = np.iinfo(np.int16).max
 
 
@@ -53,10 +53,10 @@ class OuterMomentum:
         anchors.step(self._levels, self._scales, LEVEL_MAX, blocks, values, float(momentum), change)
         return change
 
-    def on_update(self, blocks: Blocks, levels: NDArray[Any], by: Floats) -> None:
+    def on_update(self, blocks: Blocks, levels: NDArray[Any], level_scales: Floats) -> None:
         """An exchange has added levels[n, BLOCK] times by, float32[n], to these blocks, int32[n]."""
         if self._levels.size:
-            anchors.add(self._levels, self._scales, LEVEL_MAX, blocks, levels, FOLLOWED * by)
+            anchors.add(self._levels, self._scales, LEVEL_MAX, blocks, levels, ANCHOR_UPDATE_SHARE * level_scales)
 
     def forget(self, blocks: Blocks | slice = slice(None)) -> None:
         """Drop the anchors of blocks that were replaced, or averaged without momentum."""

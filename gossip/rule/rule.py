@@ -43,7 +43,7 @@ PERIODS_FOR_MOMENTUM = 1, 4
 RARE_PERIODS = 20, 60  # steps from which outer momentum sets in, and has its full size, however close members are
 # Nesterov's schedule k / (k + 3). A model moves most in the first periods of a run, and repeating that overshoots.
 NESTEROV_OFFSET = 3
-CUT_MAX = 0.6  # of the rate of members that are far apart, while no momentum makes up for it yet
+RATE_REDUCTION_MAX = 0.6  # of the rate of members that are far apart, while no momentum makes up for it yet
 # Members start from one model, and a high rate harms most before they have mixed. So the first distances count more.
 FIRST_WINDOW_GROWTH = 5
 
@@ -144,8 +144,8 @@ class Rule:
         if not 0 < period < math.inf or state.run_steps == math.inf:
             return 0.0
         periods = max(0.0, progress * state.run_steps / period - 0.5)  # since an average block's first exchange
-        need = max(self.separation(state), _ramp(period, *RARE_PERIODS))
-        return min(self.outer_momentum * need, periods / (periods + NESTEROV_OFFSET))
+        strength = max(self.separation(state), _ramp(period, *RARE_PERIODS))
+        return min(self.outer_momentum * strength, periods / (periods + NESTEROV_OFFSET))
 
     def affordable_share(self, state: State) -> float:
         """The share of the densest exchanges that the budget pays for: below 1 on a slow link."""
@@ -186,22 +186,22 @@ class Rule:
         """What holds for the next step. progress: of the run, 0 to 1."""
         h, separation, measured = self.heterogeneity(state), self.separation(state), state.measured
         # The spread underrates what Adam needs, whose steps stay long however noisy they are; and delay hides h.
-        drifting = max(h, separation) if self.is_delayed(state.round_trip) else h
-        need = max(drifting, separation) if state.layout.is_adam else drifting
+        effective_heterogeneity = max(h, separation) if self.is_delayed(state.round_trip) else h
+        density = max(effective_heterogeneity, separation) if state.layout.is_adam else effective_heterogeneity
         momentum = self.momentum(state, progress)
-        for_noise = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
+        iid_share = self.share_per_spread * (1 - momentum) * measured.spread if measured.spread else self.share_max
         rate = min(1.0, (1.0 - progress) / self.annealing) if self.annealing else 1.0
         if state.layout.is_adam:
             rate *= min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / measured.period)))
-        cut = max(momentum, min(self.outer_momentum, CUT_MAX) * separation)
-        shortening = math.sqrt(1 - cut) if state.layout.is_adam else 1 - cut
-        rank = min(RANK_MAX, self.rank and math.ceil(max(state.scale, 1 + drifting * (self.rank - 1))))
-        affordable = self.projection_steps * state.bytes_per_step / max(1, state.layout.direction_bytes)
+        rate_reduction = max(momentum, min(self.outer_momentum, RATE_REDUCTION_MAX) * separation)
+        rate_factor = math.sqrt(1 - rate_reduction) if state.layout.is_adam else 1 - rate_reduction
+        rank = min(RANK_MAX, self.rank and math.ceil(max(state.scale, 1 + effective_heterogeneity * (self.rank - 1))))
+        affordable_rank = self.projection_steps * state.bytes_per_step / max(1, state.layout.direction_bytes)
         return Controls(
-            share=min(self.share_max, (1 - need) * for_noise + need * self.share_max),
+            share=min(self.share_max, (1 - density) * iid_share + density * self.share_max),
             heterogeneity=h,
-            rank=int(min(rank, affordable)),
-            rate=((1 - h) + h * rate) * shortening,
+            rank=int(min(rank, affordable_rank)),
+            rate=((1 - h) + h * rate) * rate_factor,
             renormalisation=h * self.renormalisation,
             second_moments=self.second_moments * self.affordable_share(state),
             outer_momentum=momentum,
@@ -211,23 +211,27 @@ class Rule:
         """x was replaced, or updates were taken back: a rule of your own forgets what belongs to the earlier x."""
 
     def __post_init__(self) -> None:
-        for each in fields(self):  # a plain attribute of a subclass would lose against the field's default
-            if (own := getattr(type(self), each.name, MISSING)) is not each.default and not ismemberdescriptor(own):
-                kind = type(self).__name__
-                raise SpecError(f"class {kind} sets {each.name}: expected it as {kind}({each.name}={own!r})")
+        for field in fields(self):  # a plain attribute of a subclass would lose against the field's default
+            if (
+                class_value := getattr(type(self), field.name, MISSING)
+            ) is not field.default and not ismemberdescriptor(class_value):
+                class_name = type(self).__name__
+                raise SpecError(
+                    f"class {class_name} sets {field.name}: expected it as {class_name}({field.name}={class_value!r})"
+                )
         if not is_rule_name(self.name):
             raise SpecError(f"Rule(name={self.name!r}): expected {RULE_NAME_FORM}")
         if not isinstance(self.codec, Codec):
             raise SpecError(f"Rule(codec={self.codec!r}): expected a gossip.codec.Codec, such as Float32()")
-        for name, (least, most) in _LIMITS.items():
+        for name, (lowest, highest) in _LIMITS.items():
             value = getattr(self, name)
-            if not (isinstance(value, Real) and least <= float(value) <= most):
-                expected = f"a number from {least:g} to {most:g}"
+            if not (isinstance(value, Real) and lowest <= float(value) <= highest):
+                expected = f"a number from {lowest:g} to {highest:g}"
                 expected = "True or False" if isinstance(getattr(Rule, name), bool) else expected
                 raise SpecError(f"Rule({name}={value!r}): expected {expected}")
         if self.persistence_iid >= self.persistence_full:
-            given = f"persistence_iid={self.persistence_iid}, persistence_full={self.persistence_full}"
-            raise SpecError(f"Rule({given}): expected the first below the second")
+            settings = f"persistence_iid={self.persistence_iid}, persistence_full={self.persistence_full}"
+            raise SpecError(f"Rule({settings}): expected the first below the second")
 
 
 def _ramp(value: float, low: float, high: float) -> float:
