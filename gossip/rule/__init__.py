@@ -1,4 +1,4 @@
-"""The update rule: what a member does at a step, what it offers, and what it does at an exchange.
+"""The update rule, which controls a member's steps, its offers and its exchanges.
 
 docs/algorithm.md explains it, and how to replace it.
 """

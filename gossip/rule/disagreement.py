@@ -1,6 +1,6 @@
 """Measures how a member's model disagrees with its peers', from the updates that exchanges make to it.
 
-Time is cut into windows. One ends when it has enough steps, and as many blocks were mixed in it as the model has. With
+Time is divided into windows. A window ends once it has enough steps and as many mixed blocks as the model has. With
 u_k the sum of all updates in window k, W its steps, and x_0 the model at the member's first step:
 
     period       tau = W * (blocks of the model) / (blocks mixed)
@@ -23,14 +23,19 @@ import numpy as np
 from gossip.kernels.blocks import BLOCK
 from gossip.rule.layout import Blocks, Floats, Layout
 
-SAMPLED = 8192  # values that are watched, or two in each block: the cosine then has a sampling error of about 0.01
+SAMPLED = 8192  # number of tracked values (at least two per block); the cosine's sampling error is then about 0.01
 
 
 class Disagreement:
-    """persistence: -1 to 1, a moving average; 0 until three windows have ended. spread: None until one has."""
+    """Tracks the period, spread and persistence of the updates to one model.
+
+    Attributes:
+        persistence: A moving average from -1 to 1. It is 0 until three windows have ended.
+        spread: None until the first window has ended.
+    """
 
     def __init__(self, layout: Layout, window_steps: int, memory: float) -> None:
-        """window_steps: the shortest window. memory: of moving averages, in windows."""
+        """`window_steps` is the minimum window length, and `memory` the span of moving averages, in windows."""
         self.persistence = 0.0
         self.spread: float | None = None
         self._exchanged, self._window_steps, self._weight = layout.exchanged, window_steps, 1 / memory
@@ -59,21 +64,22 @@ class Disagreement:
         return self._steps if is_first else self.period
 
     def on_update(self, blocks: Blocks, update: Floats) -> None:
-        """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]."""
+        """Record that an exchange has added `update`, float32[n, BLOCK], to `blocks`, int32[n]."""
         self._current[blocks] += update[:, self._columns]
         self._mixed += blocks.size
-        self._idle_steps *= not blocks.size
+        if blocks.size:
+            self._idle_steps = 0
 
     @contextmanager
     def watching(self, x: Floats) -> Iterator[None]:
-        """What happens to the flat vector x within this context counts as an update."""
+        """Record any change of the flat vector x within this context as an update."""
         sample = x.reshape(-1, BLOCK)[:, self._columns]
         before = sample.copy()
         yield
         self._current += (sample - before) * self._trained
 
     def on_steps(self, x: Floats, steps: int) -> None:
-        """x, float32[blocks, BLOCK], has made so many more steps."""
+        """Record `steps` more optimizer steps on x, float32[blocks, BLOCK], and end the window if it is complete."""
         if self._start is None:
             self._start = x[:, self._columns].copy()
         self._steps += steps
@@ -87,7 +93,7 @@ class Disagreement:
         if distance_from_start > 0.0:
             self.spread = norm / math.sqrt(self._steps) / distance_from_start
         if 0.0 < norm * older_norm < math.inf:
-            # Weighted by length: as the learning rate falls to 0, updates say less and less about the data.
+            # Weighted by norm: as the learning rate falls to 0, updates say less and less about the data.
             self._total_weight = (1 - self._weight) * self._total_weight + norm * norm
             cosine = float(np.multiply(self._current, self._older, dtype=np.float64).sum()) / (norm * older_norm)
             self.persistence += norm * norm / self._total_weight * (cosine - self.persistence)

@@ -6,7 +6,7 @@ Stern 2018, arXiv 1804.04235), so each side sends those, r and c, and the other 
 
     V = (V + mean(V) (r / mean(r)) (c / mean(c))^T) / 2
 
-The mean of V stays as it is. So a peer's loss may have another scale, and its optimizer another age.
+The mean of V stays as it is. So a peer's loss may have another scale, and its optimizer another step count.
 """
 
 from __future__ import annotations
@@ -18,18 +18,22 @@ import numpy as np
 from gossip.codec.projections import Group
 from gossip.rule.layout import Floats
 
-CODES_PER_OCTAVE = 8  # a mean is one byte: 255 for the largest of its side, and 0 for a tensor without gradients
+# Each mean is one logarithmic byte: 255 for the largest row or column mean, and 0 for a tensor without gradients.
+CODES_PER_OCTAVE = 8
 _VALUES = np.exp2((np.arange(256, dtype=np.float32) - 255) / CODES_PER_OCTAVE)
 
 
 def encode(squares: Floats, group: Group) -> bytes:
-    """`group.factor_bytes` bytes. squares: the second moments of the whole model, flat."""
+    """Encode the row and column means of a group's second moments in `group.factor_bytes` bytes.
+
+    `squares` is the flat vector of the whole model's second moments.
+    """
 
     return b"".join(_codes(matrix.mean(axis)) for matrix in _matrices(squares, group) for axis in (1, 0))
 
 
 def average(squares: Floats, group: Group, factors: bytes) -> None:
-    """Change squares in place, by what a peer's `encode` returned. Any bytes of that length are valid."""
+    """Average `squares` in place with a peer's encoded factors. Any bytes of the right length are valid."""
     codes = np.frombuffer(factors, np.uint8)
     for matrix in _matrices(squares, group):
         row_codes, column_codes, codes = np.split(codes, [len(matrix), sum(matrix.shape)])
@@ -45,7 +49,8 @@ def _matrices(squares: Floats, group: Group) -> Iterator[Floats]:
 
 
 def _codes(means: Floats) -> bytes:
-    if not 0.0 < (largest := means.max()) < np.inf:
+    largest = means.max()
+    if not 0.0 < largest < np.inf:
         return bytes(means.size)
     octaves = np.log2(np.maximum(means / largest, _VALUES[1]))
     return bytes(np.rint(255 + CODES_PER_OCTAVE * octaves).astype(np.uint8))

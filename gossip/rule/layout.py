@@ -1,4 +1,4 @@
-"""What a rule is told about the model: one vector in blocks, of which an optimizer trains most values."""
+"""Describes a model to the update rule: one flat vector in blocks, of which an optimizer trains most values."""
 
 from __future__ import annotations
 
@@ -15,7 +15,15 @@ Blocks = NDArray[np.int32]
 
 
 class Layout:
-    """blocks: of 256 values each. exchanged: how many of them are not frozen. is_adam: Adam or AdamW trains them."""
+    """The structure of a model's flat parameter vector.
+
+    Args:
+        blocks: The number of blocks, of 256 values each.
+        untrained: The spans that hold frozen parameters, running statistics or other buffers.
+        tensors: The tensors that are not frozen, in the order of the vector.
+        exchanged: The number of blocks that are not frozen; all by default.
+        is_adam: Whether the optimizer is Adam or AdamW.
+    """
 
     def __init__(
         self,
@@ -26,17 +34,15 @@ class Layout:
         exchanged: int | None = None,
         is_adam: bool = False,
     ) -> None:
-        """untrained: where the flat vector has frozen parameters, running statistics or other buffers.
-
-        tensors: all that are not frozen, in its order.
-        """
         self.tensors = tensors
         self.blocks, self.exchanged, self.is_adam = blocks, exchanged or blocks, is_adam
-        self.direction_bytes = sum(each.offer_bytes(1) for each in tensors)  # of one direction for each of them
+        self.direction_bytes = sum(tensor.offer_bytes(1) for tensor in tensors)  # size of rank-1 projections
         # Only a block at the edge of a span needs a mask of its own.
         masks = [np.ones(BLOCK, np.bool_), np.zeros(BLOCK, np.bool_)]
         self._mask_index = np.zeros(blocks, np.int32)
-        for span in (each for each in untrained if each.start < each.stop):
+        for span in untrained:
+            if span.start >= span.stop:
+                continue
             first, last = span.start // BLOCK, (span.stop - 1) // BLOCK
             self._mask_index[first + 1 : last] = 1
             for block in (first, last):
@@ -48,5 +54,5 @@ class Layout:
         self.is_all_trained = len(masks) == 2
 
     def trained(self, blocks: Blocks | slice, columns: slice = slice(None)) -> NDArray[np.bool_]:
-        """bool[blocks, columns]: whether the optimizer trains each of these values."""
+        """Return a mask, bool[blocks, columns], of the values that the optimizer trains."""
         return self._masks[:, columns][self._mask_index[blocks]]

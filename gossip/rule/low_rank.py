@@ -11,7 +11,7 @@ carries projections on them, as in PowerGossip (Vogels et al. 2020, arXiv 2008.0
     apply     X -= D^T Q;    M -= E^T Q
 
 A vector is a matrix with one column, so it is averaged whole. The only state is Q: nothing per parameter or per peer.
-The caller bounds |D|, and may refuse it. No peer can make M longer than it has been.
+The caller bounds |D|, and may refuse it. No peer can raise the norm of M above its previous maximum.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ from gossip.codec.projections import BYTES_MAX, HEADER, PARAMETERS_MAX, Group, T
 from gossip.kernels import low_rank as kernels
 from gossip.rule.layout import Floats
 
-# Parameters of a model that is averaged this way. In a larger one a tensor's turn comes hardly sooner than a block's.
+# The largest model that uses low-rank averaging. In a larger one, tensors would be projected hardly more often than
+# their blocks are exchanged.
 MODEL_MAX = 4 * PARAMETERS_MAX
-ROUNDING = 1.05  # an update that is cut to its bound may be this much longer in 8 bits
+ROUNDING = 1.05  # rounding to 8 bits may take a clipped update's norm this far beyond its limit
 
 
 class Subspace(NamedTuple):
@@ -49,7 +50,7 @@ class Subspace(NamedTuple):
         kernels.add_product(self.group.shapes, vector[self.group.span], self.directions, projections)
 
 
-# Adds D^T Q to x as `Subspace.add` does, unless the defence refuses it. Returns whether it has.
+# Adds D^T Q to x as `Subspace.add` does, unless the defence refuses it. Returns whether x was changed.
 Move = Callable[[Subspace, Floats], bool]
 
 
@@ -64,15 +65,18 @@ class Projections(NamedTuple):
 
 
 class LowRank:
-    """One member's side. x, momentum: flat float32 vectors. The two decoders may be called on any thread."""
+    """One member's side of low-rank averaging.
+
+    `x` and `momentum` are flat float32 vectors. Any thread may call the two decoding methods.
+    """
 
     def __init__(self, tensors: Sequence[Tensor], seed: int) -> None:
-        """tensors: in the order of the vector, without frozen ones; the same for all members."""
+        """`tensors` lists the tensors that are not frozen, in vector order. It must be equal on all members."""
         self._tensors, self._rng = tensors, np.random.default_rng(seed)
         self._group = functools.lru_cache(maxsize=64)(functools.partial(Group, tensors))
         self._directions: dict[int, Floats] = {}  # Q, by tensor
-        self._next = 0  # tensor: where one offer cannot hold all, they take turns
-        self._peak_momentum_squares = 0.0  # the largest squared length that the momentum has had
+        self._next = 0  # index of the next tensor; they take turns if one offer cannot hold all
+        self._peak_momentum_squares = 0.0  # the largest squared norm that the momentum has had
 
     def offer(
         self,
@@ -83,28 +87,45 @@ class LowRank:
         weights: tuple[float, float],
         factors: bytes = b"",
     ) -> tuple[bytes, Subspace]:
-        """The offer, empty if x is not finite, and what `decode_answer` needs. movement: A, in `group.span`."""
+        """Update the directions by one power iteration, and encode an offer.
+
+        Args:
+            x: The model.
+            movement: A in the module's formulas, within `group.span`.
+            momentum: The momentum, if it is to be projected too.
+            group: The tensors to project.
+            weights: The mixing weights w and w_m.
+            factors: Encoded factors of Adam's second moments, if any.
+
+        Returns:
+            The encoded offer, which is empty if x is not finite, and the subspace that `decode_answer` needs.
+        """
         first, sizes = group.key[0], (group.shapes[:, 2] * group.shapes[:, 3]).tolist()
         stored_directions = [self._tensor_directions(number, size) for number, size in enumerate(sizes, first)]
         directions = kernels.power_step(group.shapes, movement, np.concatenate(stored_directions))
         kernels.orthonormalise(group.shapes, directions)
-        # Without noise, the directions of a tensor that did not move would be 0 for good.
+        # Without noise, the directions of a tensor that did not move would stay 0 forever.
         directions += np.float32(1e-3) * (self._rng.random(directions.size, np.float32) - np.float32(0.5))
         offset = 0
-        for each in stored_directions:
-            each[:], offset = directions[offset : offset + each.size], offset + each.size
+        for stored in stored_directions:
+            stored[:] = directions[offset : offset + stored.size]
+            offset += stored.size
         packed = group.encode_directions(directions)
         subspace = Subspace(group, group.decode_directions(packed), bool(factors))
-        of_x, *others = found = [subspace.project(each) for each in (x, momentum) if each is not None]
-        if not all(map(is_bounded, found)):
+        projections = [subspace.project(vector) for vector in (x, momentum) if vector is not None]
+        if not all(map(is_bounded, projections)):
             return b"", subspace
-        parts = HEADER.pack(*group.key, *weights, bool(factors)), packed, of_x.astype("<f4").tobytes()
-        return b"".join((*parts, *map(group.encode_rounded, others), factors)), subspace
+        x_projections, *momentum_projections = projections
+        parts = HEADER.pack(*group.key, *weights, bool(factors)), packed, x_projections.astype("<f4").tobytes()
+        return b"".join((*parts, *map(group.encode_rounded, momentum_projections), factors)), subspace
 
     def answer(
         self, x: Floats, momentum: Floats | None, offer: Projections, before: Floats, max_norm: float, move: Move
     ) -> bytes:
-        """Move x and momentum. before: the projections of x before its blocks were exchanged. bound: on |D|."""
+        """Move x and the momentum towards an offer, and return the encoded answer, or b"" if x has not moved.
+
+        `before` holds the projections of x from before its blocks were exchanged. `max_norm` limits |D|.
+        """
         subspace, group = offer.subspace, offer.subspace.group
         # The blocks have moved us by (now - before), and will move the peer back by as much.
         update = np.float32(offer.weights[0]) * (offer.of_x + before - 2 * subspace.project(x))
@@ -116,14 +137,15 @@ class LowRank:
         if momentum is None or offer.of_momentum is None:
             return answer
         own_projections = subspace.project(momentum)
-        if not is_bounded(update := np.float32(offer.weights[1]) * (offer.of_momentum - own_projections)):
+        update = np.float32(offer.weights[1]) * (offer.of_momentum - own_projections)
+        if not is_bounded(update):
             return answer
         rounded = group.encode_rounded(self._limit_momentum_update(momentum, own_projections, update))
         subspace.add(momentum, group.decode_rounded(rounded))
         return answer + rounded
 
     def apply(self, momentum: Floats | None, answer: Projections, max_norm: float, move: Move) -> bool:
-        """Move x and momentum by the opposite of what the peer has. Returns whether x has moved."""
+        """Subtract the peer's update from x and the momentum. Return whether x has moved."""
         subspace = answer.subspace
         if not move(subspace, -_clip_norm(answer.of_x, ROUNDING * max_norm)):
             return False
@@ -133,12 +155,12 @@ class LowRank:
         return True
 
     def fits_all(self, rank: int) -> bool:
-        """Whether no tensor is too large for an offer."""
+        """Return whether every tensor is small enough for an offer."""
         sizes = ((tensor.rows * tensor.columns, tensor.offer_bytes(rank)) for tensor in self._tensors)
         return all(values <= PARAMETERS_MAX and size <= BYTES_MAX for values, size in sizes)
 
     def next_group(self, rank: int, budget: int) -> Group | None:
-        """The next tensors that fit into so many bytes; None if the next one does not, which then loses its turn."""
+        """Return the next tensors that fit into `budget` bytes. If the first does not fit, skip it and return None."""
         first, count, bytes_left, parameters = self._next, 0, min(budget, BYTES_MAX), PARAMETERS_MAX
         for tensor in self._tensors[first:]:
             bytes_left, parameters = bytes_left - tensor.offer_bytes(rank), parameters - tensor.rows * tensor.columns
@@ -149,7 +171,7 @@ class LowRank:
         return self._group(first, count, rank) if count else None
 
     def decode_offer(self, data: bytes) -> Projections:
-        """Raises PeerError."""
+        """Decode the projections of a peer's offer. Raises PeerError if they are malformed."""
         if len(data) < HEADER.size:
             raise malformed(f"projections: {len(data)} bytes, expected a header of {HEADER.size}")
         first, count, rank, weight, momentum_weight, has_factors = HEADER.unpack_from(data)
@@ -157,7 +179,8 @@ class LowRank:
             raise malformed(f"projections: mixing weights of {weight} and {momentum_weight}, expected 0 to 0.5")
         group = self._group(first, count, rank)
         directions_end = HEADER.size + group.direction_bytes
-        if len(data) < (end := directions_end + 4 * group.projections):
+        end = directions_end + 4 * group.projections
+        if len(data) < end:
             raise malformed(f"projections: {len(data)} bytes, expected at least {end}")
         subspace = Subspace(group, group.decode_directions(data[HEADER.size : directions_end]), has_factors)
         return Projections(
@@ -169,12 +192,12 @@ class LowRank:
 
     @staticmethod
     def decode_answer(data: bytes, subspace: Subspace) -> Projections:
-        """subspace: of our offer. Raises PeerError."""
+        """Decode an answer, given the subspace of our offer. Raises PeerError if it is malformed."""
         decode, update_end = subspace.group.decode_rounded, subspace.group.rounded_bytes
         return Projections(subspace, decode(data[:update_end]), *_decode_moments(data[update_end:], subspace))
 
     def _tensor_directions(self, tensor: int, size: int) -> Floats:
-        """The leading ones stay when the rank changes."""
+        """Return a view of a tensor's directions Q. If the rank has grown, append random ones."""
         stored_directions = self._directions.get(tensor, np.zeros(0, np.float32))
         if stored_directions.size < size:
             stored_directions = self._directions[tensor] = np.append(
@@ -183,17 +206,17 @@ class LowRank:
         return stored_directions[:size]
 
     def _limit_momentum_update(self, momentum: Floats, own_projections: Floats, update: Floats) -> Floats:
-        """As much of an update as leaves the momentum no longer than it has ever been. own: its projections."""
+        """Scale an update down so that the momentum's norm does not exceed its previous maximum."""
         squares = float(np.einsum("i,i", momentum, momentum))
         self._peak_momentum_squares = max(self._peak_momentum_squares, squares)
-        # The largest t with squares + 2 t b + t^2 a <= longest.
+        # The largest t with squares + 2 t b + t^2 a <= the peak.
         a, b = float(update @ update), float(update @ own_projections)
         share = (math.sqrt(b * b + a * (self._peak_momentum_squares - squares)) - b) / a if a > 0.0 else 0.0
         return update * np.float32(min(1.0, share))
 
 
 def _decode_moments(data: bytes, subspace: Subspace) -> tuple[Floats | None, bytes]:
-    """The end of a message: momentum, factors or neither."""
+    """Decode the end of a message, which holds momentum projections, second-moment factors, or nothing."""
     if data and not subspace.has_factors:
         return subspace.group.decode_rounded(data), b""
     if len(data) not in (0, subspace.group.factor_bytes):

@@ -1,12 +1,13 @@
-"""Outer momentum without rounds: just before a block is averaged, it moves on in the direction that it has been taking.
+"""Outer momentum without synchronous rounds: each block takes a momentum step just before it is averaged.
 
-Members' own steps drive them apart, and the part of a movement that they have in common does not. So where they mix
-rarely or are far apart, the rule shortens their steps, and this gives the common part back. Each block has an anchor:
+Local steps drive members apart, except for the component that all have in common. So when members mix rarely or are far
+apart, the rule lowers their learning rate, and outer momentum restores the common component. Each block has an anchor,
+its value at its last exchange:
 
     before an exchange, on both sides    v = x - anchor;    anchor = x;    x += mu v
     when it has added d to x             anchor += 0.7 d
 
-The two d of a pair cancel. So the members' mean makes a step of Nesterov's momentum, as with the outer optimizers of
+Both partners' updates d cancel. So the members' mean takes a Nesterov momentum step, as with the outer optimizers of
 DiLoCo (Douillard et al. 2023, arXiv 2311.08105) and NoLoCo (Kolehmainen et al. 2025, arXiv 2506.10911). A lasting
 movement grows by 1 / (1 - mu), however often and with whom the block is averaged.
 
@@ -38,12 +39,12 @@ class OuterMomentum:
         self._scales = np.zeros(blocks, np.float32)  # 0 where a block has no anchor
 
     def step(self, blocks: Blocks, values: Floats, momentum: float) -> Floats:
-        """Move the anchors of blocks that are about to be averaged, and return what to add to these, float32[n, BLOCK].
+        """Move the anchors of blocks that are about to be averaged, and return their outer step, float32[n, BLOCK].
 
-        That is 0 for a block without an anchor. It is computed from the rounded anchors, so their errors do not add up.
+        The step is 0 for a block without an anchor. It uses the rounded anchors, so rounding errors do not accumulate.
 
         Args:
-            blocks: int32[n].
+            blocks: Block indices, int32[n].
             values: float32[n, BLOCK]. A block that is not finite loses its anchor.
             momentum: mu, from 0 to below 1.
         """
@@ -54,7 +55,7 @@ class OuterMomentum:
         return change
 
     def on_update(self, blocks: Blocks, levels: NDArray[Any], level_scales: Floats) -> None:
-        """An exchange has added levels[n, BLOCK] times by, float32[n], to these blocks, int32[n]."""
+        """Move the anchors after an exchange has added `levels`, [n, BLOCK], times `level_scales`, [n], to `blocks`."""
         if self._levels.size:
             anchors.add(self._levels, self._scales, LEVEL_MAX, blocks, levels, ANCHOR_UPDATE_SHARE * level_scales)
 

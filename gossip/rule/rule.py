@@ -1,6 +1,6 @@
-"""The update rule that ships: pairwise averaging of a few blocks, and of every tensor in a few directions.
+"""The default update rule: pairwise averaging of a few blocks, and of every tensor in a few directions.
 
-For one member with the model x. disagreement.py measures the period tau, the spread q and the persistence rho.
+x is one member's model. disagreement.py measures the period tau, the spread q and the persistence rho.
 
     heterogeneity   h = clip((rho - persistence_iid) / (persistence_full - persistence_iid), 0, 1)
     separation      g = clip((3 distance / distance_full - 1) / 2, 0, 1), in a run of several periods
@@ -36,14 +36,14 @@ from gossip.rule.candidates import Candidates
 from gossip.rule.disagreement import Disagreement
 from gossip.rule.layout import Blocks, Floats, Layout
 
-EXCHANGE_BITS = 7  # for each value, in an offer and its answer together
+EXCHANGE_BITS = 7  # bits per value in an offer and its answer together
 # Outer momentum, which makes up for shorter steps, takes some periods to build up. So the distance has no effect in a
 # run of at most the first number of periods, and its full effect from the second.
 PERIODS_FOR_MOMENTUM = 1, 4
-RARE_PERIODS = 20, 60  # steps from which outer momentum sets in, and has its full size, however close members are
+RARE_PERIODS = 20, 60  # mixing periods, in steps, between which outer momentum ramps up, however close the members are
 # Nesterov's schedule k / (k + 3). A model moves most in the first periods of a run, and repeating that overshoots.
 NESTEROV_OFFSET = 3
-RATE_REDUCTION_MAX = 0.6  # of the rate of members that are far apart, while no momentum makes up for it yet
+RATE_REDUCTION_MAX = 0.6  # largest reduction of the rate for distant members before momentum makes up for it
 # Members start from one model, and a high rate harms most before they have mixed. So the first distances count more.
 FIRST_WINDOW_GROWTH = 5
 
@@ -59,30 +59,32 @@ class State:
     distance: float = 0.0  # |peer's model - ours| / |ours|, in peers' offers; it rises at once, and falls slowly
     budget: float = math.inf  # bits per parameter and step that the link allows; infinite where it is no limit
     round_trip: int = 0  # steps from our last answered offer to its answer
-    run_steps: float = math.inf  # that this member would make in the whole run, at its present speed
+    run_steps: float = math.inf  # steps that this member would make in the whole run, at its current speed
     candidates: Candidates | None = None  # the blocks that `Rule.offer` scores
 
     @property
     def bytes_per_step(self) -> float:
-        """The budget, for the whole model."""
+        """The link's budget in bytes per step, for the whole model."""
         return self.budget * self.layout.exchanged * BLOCK / 8
 
 
 class Controls(NamedTuple):
-    """What the rule asks of the trainer and of the node, until its next step."""
+    """The settings that the rule gives the trainer and the node. They apply until its next step."""
 
-    share: float  # of the model to offer per step, above 0; CPU time, delay and bandwidth may allow less
+    share: float  # share of the model to offer per step, above 0; CPU time, delay and bandwidth may allow less
     heterogeneity: float = 0.0  # h, 0 to 1
     rank: int = 0  # directions for each tensor in low-rank averaging
     rate: float = 1.0  # factor on the learning rate
     renormalisation: float = 0.0  # from 0, batch normalisation, to 1, batch renormalisation
-    second_moments: float = 0.0  # the share of offers that carry the factors of Adam's; above 0, others have means
+    # The share of offers that carry the row and column factors of Adam's second moments. If it is above 0, models that
+    # cannot be factored send group means instead.
+    second_moments: float = 0.0
     outer_momentum: float = 0.0  # mu, for the blocks of the next exchanges: 0 to below 1
 
 
 @dataclass(frozen=True, kw_only=True)
 class Rule:
-    """Settings, and the functions that use them. To change the rule, subclass it and give it another name.
+    """The update rule's hyperparameters and hooks. To change the rule, subclass it and give it another name.
 
     One rule may serve many members, so all that changes belongs in the `State`. Members train together only if their
     rules have the same name, and their codecs too. Raises SpecError for a setting that is out of range.
@@ -91,7 +93,8 @@ class Rule:
     name: str = DEFAULT_RULE
     codec: Codec = LATTICE
 
-    # The measurement. A window covers the memory of momentum, and IID members stay below the lower persistence.
+    # How disagreement is measured. A window covers the time constant of momentum, and IID members stay below
+    # `persistence_iid`.
     window_steps: int = 10
     memory_windows: float = 4.0
     persistence_iid: float = 0.1
@@ -103,17 +106,19 @@ class Rule:
 
     # Directions for each tensor (0: none). Each costs half a byte for a column, and seven bytes for a row.
     rank: int = 3
-    # Their differences return within a few steps, so they pay only if they are frequent. A slow link gets as many
-    # directions as take all its bytes for so many steps.
+    # Differences along these directions return within a few steps, so projections help only if they are frequent. On a
+    # slow link, the rank is limited so that one set of projections costs at most this many steps' bytes.
     projection_steps: float = 6.0
-    # What a step leaves of momentum: its projections count that much less for each step of delay (0: none are sent).
+    # Decay of momentum per step. The weight of its projections falls by this factor for each step of delay (0: none are
+    # sent).
     momentum_decay: float = 0.9
-    second_moments: float = 0.34  # the share of offers that carry the factors of Adam's (0: no form of them)
+    # The share of offers that carry the factors of Adam's second moments (0: second moments are never averaged).
+    second_moments: float = 0.34
 
     # Adam divides by the size of a member's own gradients, most of which the other members' cancel. So its rate grows
     # by up to this factor (1: not at all), as far as the period allows.
     adam_rate: float = 4.0
-    adam_period: float = 160.0  # from which the factor is 1
+    adam_period: float = 160.0  # the mixing period, in steps, from which that factor is 1
 
     # Members that mix rarely or are far apart make shorter steps, and outer momentum makes up for them (0: neither).
     # That sets in at a third of this distance.
@@ -121,25 +126,29 @@ class Rule:
     distance_full: float = 0.3
 
     annealing: float = 0.25  # the last share of a run, in which the rate falls to let the models meet
-    renormalisation: bool = True  # else a batch's statistics tell the network whose classes to expect
+    # Use batch renormalisation with non-IID data; otherwise batch statistics reveal which member's classes to expect.
+    renormalisation: bool = True
 
     def init(self, layout: Layout) -> State:
-        """The state of a member that starts."""
+        """Return a member's initial state."""
         return State(layout, Disagreement(layout, self.window_steps, self.memory_windows))
 
     def heterogeneity(self, state: State) -> float:
-        """h: 0 for IID data, up to 1."""
+        """Return the heterogeneity h of the members' data, from 0 (IID) to 1."""
         return _ramp(state.measured.persistence, self.persistence_iid, self.persistence_full)
 
     def separation(self, state: State) -> float:
-        """0 for members that stay close, or hardly mix at all; up to 1 for those that mix and are far apart."""
+        """Return g: 0 if members stay close or hardly mix at all, up to 1 if they mix and are still far apart."""
         period = state.measured.recent_period
         periods = state.run_steps / period if 0 < period < math.inf else 0.0
         distance = state.distance * (FIRST_WINDOW_GROWTH if state.measured.spread is None else 1)
         return _ramp(distance, self.distance_full / 3, self.distance_full) * _ramp(periods, *PERIODS_FOR_MOMENTUM)
 
     def momentum(self, state: State, progress: float) -> float:
-        """mu: 0 for members that are close and mix often, or do not mix at all. progress: of the run, 0 to 1."""
+        """Return the outer momentum mu at the run's `progress`, 0 to 1.
+
+        It is 0 for members that are close and mix often, or that do not mix at all.
+        """
         period = state.measured.recent_period
         if not 0 < period < math.inf or state.run_steps == math.inf:
             return 0.0
@@ -148,44 +157,69 @@ class Rule:
         return min(self.outer_momentum * strength, periods / (periods + NESTEROV_OFFSET))
 
     def affordable_share(self, state: State) -> float:
-        """The share of the densest exchanges that the budget pays for: below 1 on a slow link."""
+        """Return the fraction of `share_max` that the link's budget allows. It is below 1 on a slow link."""
         return min(1.0, state.budget / (EXCHANGE_BITS * self.share_max))
 
     def step(self, state: State, x: Floats, steps: int) -> None:
-        """The optimizer has made so many steps since the last call. x: float32[blocks, BLOCK]; a rule may change it."""
+        """Update the state after optimizer steps.
+
+        Args:
+            state: The member's state.
+            x: The model, float32[blocks, BLOCK]. A rule may change it in place.
+            steps: The number of steps since the last call.
+        """
         state.measured.on_steps(x, steps)
 
     def offer(self, state: State, drift: Floats) -> Floats:
-        """Scores, float32[blocks] and not negative: the blocks with the highest ones are offered.
+        """Score the blocks for an offer. The blocks with the highest scores are offered.
 
-        drift: float32[blocks], the squared distance that each has moved since its last exchange.
+        Args:
+            state: The member's state.
+            drift: float32[blocks], the squared distance that each block has moved since its last exchange.
+
+        Returns:
+            Non-negative scores, float32[blocks].
         """
         return drift if state.candidates is None else drift * state.candidates.weights()
 
     def exchange(self, state: State, blocks: Blocks, update: Floats) -> None:
-        """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]. It is 0 at untrained values."""
+        """Update the state after an exchange.
+
+        Args:
+            state: The member's state.
+            blocks: The indices of the mixed blocks, int32[n].
+            update: The change to these blocks, float32[n, BLOCK]. It is 0 at untrained values.
+        """
         state.measured.on_update(blocks, update)
 
     def is_delayed(self, round_trip: int) -> bool:
-        """Whether answers that take so many steps come too late to show h, and out of date for projections."""
+        """Return whether a round trip of this many steps hides heterogeneity and makes projections stale."""
         return round_trip > self.window_steps
 
     def weights(self, awaited: int, round_trip: int) -> tuple[float, float]:
-        """How far both sides move towards each other's projections, 0 to 0.5: those of x, and of the momentum.
+        """Return the mixing weights of low-rank averaging.
 
-        awaited: our other offers that are unanswered. round_trip: in steps. Projections of all these offers, and of the
-        peers' own, remove the same difference, so they share it, as Metropolis weights do (Xiao & Boyd 2004).
-        Under delay, each answer moves x from where it is by then (mixing/projecting.py), so none repeats another.
+        Our pending offers and the peers' own all remove the same difference, so they share it, as Metropolis weights do
+        (Xiao & Boyd 2004). Under delay, each answer moves x from its current position (mixing/projecting.py), so no
+        correction is repeated.
+
+        Args:
+            awaited: The number of our other offers that are unanswered.
+            round_trip: The number of steps between an offer and its answer.
+
+        Returns:
+            The weights for x and for the momentum, each from 0 to 0.5.
         """
         weight = 1 / (2 + max(1, awaited))
-        return 1 / 3 if self.is_delayed(round_trip) else weight, 1.5 * weight * self.momentum_decay ** max(
-            1, round_trip
-        )
+        x_weight = 1 / 3 if self.is_delayed(round_trip) else weight
+        momentum_weight = 1.5 * weight * self.momentum_decay ** max(1, round_trip)
+        return x_weight, momentum_weight
 
     def controls(self, state: State, progress: float) -> Controls:
-        """What holds for the next step. progress: of the run, 0 to 1."""
+        """Return the settings for the next step, at the run's `progress`, 0 to 1."""
         h, separation, measured = self.heterogeneity(state), self.separation(state), state.measured
-        # The spread underrates what Adam needs, whose steps stay long however noisy they are; and delay hides h.
+        # Use the separation where the other measures fail. Delay hides h, and the spread underestimates how much mixing
+        # Adam needs, since its steps stay large however noisy they are.
         effective_heterogeneity = max(h, separation) if self.is_delayed(state.round_trip) else h
         density = max(effective_heterogeneity, separation) if state.layout.is_adam else effective_heterogeneity
         momentum = self.momentum(state, progress)
@@ -195,7 +229,8 @@ class Rule:
             rate *= min(self.adam_rate, max(1.0, math.sqrt(self.adam_period / measured.period)))
         rate_reduction = max(momentum, min(self.outer_momentum, RATE_REDUCTION_MAX) * separation)
         rate_factor = math.sqrt(1 - rate_reduction) if state.layout.is_adam else 1 - rate_reduction
-        rank = min(RANK_MAX, self.rank and math.ceil(max(state.scale, 1 + effective_heterogeneity * (self.rank - 1))))
+        wanted_rank = math.ceil(max(state.scale, 1 + effective_heterogeneity * (self.rank - 1)))
+        rank = min(RANK_MAX, wanted_rank) if self.rank else 0
         affordable_rank = self.projection_steps * state.bytes_per_step / max(1, state.layout.direction_bytes)
         return Controls(
             share=min(self.share_max, (1 - density) * iid_share + density * self.share_max),
@@ -208,10 +243,10 @@ class Rule:
         )
 
     def reset(self, state: State) -> None:
-        """x was replaced, or updates were taken back: a rule of your own forgets what belongs to the earlier x."""
+        """Override this to discard state that depends on x. It is called after x was replaced or updates reverted."""
 
     def __post_init__(self) -> None:
-        for field in fields(self):  # a plain attribute of a subclass would lose against the field's default
+        for field in fields(self):  # a plain attribute of a subclass would be overridden by the field's default
             if (
                 class_value := getattr(type(self), field.name, MISSING)
             ) is not field.default and not ismemberdescriptor(class_value):
@@ -235,7 +270,7 @@ class Rule:
 
 
 def _ramp(value: float, low: float, high: float) -> float:
-    """0 up to `low`, 1 from `high`, and linear between them."""
+    """Return 0 up to `low` and 1 from `high`, and interpolate linearly between them."""
     return min(1.0, max(0.0, (value - low) / (high - low)))
 
 
