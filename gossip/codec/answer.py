@@ -50,7 +50,7 @@ def encode_answer(answer: Answer) -> Encoded:
     return join(
         Part("failed_bitmap", pack_bits(answer.failed)),
         Part("ranges", answer.range_codes.tobytes()),
-        *(_coded_parts(levels) if answer.is_compact else _plane_parts(levels, answer.bits)),
+        *(_huffman_parts(levels) if answer.is_compact else _plane_parts(levels, answer.bits)),
         *_copied_parts(answer.copies),
         *momentum_parts(answer.momentum),
     )
@@ -72,23 +72,26 @@ def _take_planes(reader: Reader, count: int, bits: int) -> np.ndarray:
     return levels
 
 
-def _coded_parts(levels: np.ndarray) -> tuple[Part, ...]:
+def _huffman_parts(levels: np.ndarray) -> tuple[Part, ...]:
     """Raw deflate (RFC 1951) without repeated strings, which random levels do not have."""
-    coder = zlib.compressobj(wbits=-zlib.MAX_WBITS, memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
-    return (Part("levels", coder.compress(levels.tobytes()) + coder.flush(), is_uniform=True),)
+    compressor = zlib.compressobj(wbits=-zlib.MAX_WBITS, memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
+    return (Part("levels", compressor.compress(levels.tobytes()) + compressor.flush(), is_uniform=True),)
 
 
-def _take_coded(reader: Reader, count: int, bits: int) -> np.ndarray:
-    coded, decoder = reader.take("levels", min(reader.next_bytes, BODY_BYTES_MAX)), zlib.decompressobj(-zlib.MAX_WBITS)
+def _take_huffman(reader: Reader, count: int, bits: int) -> np.ndarray:
+    coded, decompressor = (
+        reader.take("levels", min(reader.next_bytes, BODY_BYTES_MAX)),
+        zlib.decompressobj(-zlib.MAX_WBITS),
+    )
     try:
-        levels = np.frombuffer(bytearray(decoder.decompress(coded, count + 1)), np.int8)
+        levels = np.frombuffer(bytearray(decompressor.decompress(coded, count + 1)), np.int8)
     except zlib.error as error:
         raise malformed(f"levels: not deflate ({error})") from error
-    if levels.size != count or not decoder.eof or decoder.unused_data:
+    if levels.size != count or not decompressor.eof or decompressor.unused_data:
         raise malformed(f"levels: expected exactly {count}")
-    most = 2 ** (bits - 1) - 1
-    if not -most <= levels.min(initial=0) <= levels.max(initial=0) <= most:
-        raise malformed(f"levels: expected -{most} to {most}")
+    level_max = 2 ** (bits - 1) - 1
+    if not -level_max <= levels.min(initial=0) <= levels.max(initial=0) <= level_max:
+        raise malformed(f"levels: expected -{level_max} to {level_max}")
     return levels
 
 
@@ -103,17 +106,17 @@ def decode_answer(body: bytes, offered: Offered) -> Answer:
 
     A peer may leave momentum out, but must not send it unasked.
     """
-    reader, blocks_offered = Reader(body).of_codec(), offered.blocks.size
+    reader, blocks_offered = Reader(body).expect_codec(), offered.blocks.size
     failed = take_bits(reader, "failed_bitmap", blocks_offered)
-    range_codes = take_range_codes(reader, blocks_offered, least=1)
-    if (lost := offered.lost) and not failed[offered.range_codes == 0].all():
+    range_codes = take_range_codes(reader, blocks_offered, code_min=1)
+    if (lost_count := offered.lost_count) and not failed[offered.range_codes == 0].all():
         raise malformed("failed_bitmap: a block that was asked for whole cannot have been mixed")
     coordinates = (blocks_offered - int(np.count_nonzero(failed))) * BLOCK
-    levels = (_take_coded if offered.is_compact else _take_planes)(reader, coordinates, offered.bits)
-    copies = Copies(*take_quantised(reader, "copied", lost)) if lost else None
+    levels = (_take_huffman if offered.is_compact else _take_planes)(reader, coordinates, offered.bits)
+    copies = Copies(*take_quantised(reader, "copied", lost_count)) if lost_count else None
     momentum = take_momentum(reader, coordinates // BLOCK) if offered.with_momentum else None
     reader.end()
     if coordinates < blocks_offered * BLOCK:
-        mixed, levels = levels, np.zeros(blocks_offered * BLOCK, np.int8)
-        levels.reshape(-1, BLOCK)[~failed] = mixed.reshape(-1, BLOCK)
+        mixed_levels, levels = levels, np.zeros(blocks_offered * BLOCK, np.int8)
+        levels.reshape(-1, BLOCK)[~failed] = mixed_levels.reshape(-1, BLOCK)
     return Answer(range_codes, failed, levels, momentum, copies, offered.bits, offered.is_compact)

@@ -68,11 +68,11 @@ def take_array(reader: Reader, kind: str, count: int, dtype: str) -> np.ndarray:
     return np.frombuffer(reader.take(kind, count * np.dtype(dtype).itemsize), dtype)
 
 
-def take_range_codes(reader: Reader, count: int, least: int, kind: str = "ranges") -> np.ndarray:
+def take_range_codes(reader: Reader, count: int, code_min: int, kind: str = "ranges") -> np.ndarray:
     """The next part as uint8[count], least..RANGE_CODE_MAX. Raises PeerError for any other code."""
     codes = reader.take(kind, count)
-    if codes.translate(None, _RANGE_CODES[least:]):  # what is left without the valid ones
-        raise malformed(f"{kind}: codes {min(codes)}..{max(codes)}, expected {least}..{RANGE_CODE_MAX}")
+    if codes.translate(None, _RANGE_CODES[code_min:]):  # what is left without the valid ones
+        raise malformed(f"{kind}: codes {min(codes)}..{max(codes)}, expected {code_min}..{RANGE_CODE_MAX}")
     return np.frombuffer(codes, np.uint8)
 
 

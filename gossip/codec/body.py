@@ -47,15 +47,15 @@ class Part(NamedTuple):
 
 def join(*parts: Part) -> Encoded:
     """Parts -> body. A part that lz4 does not shrink is stored raw."""
-    chunks: list[bytes] = []
+    buffers: list[bytes] = []
     sizes: list[PartSize] = []
     for kind, raw, is_uniform in parts:
         packed = raw if is_uniform else lz4.block.compress(raw, store_size=False)
         is_smaller = len(packed) < len(raw)
         stored = packed if is_smaller else raw
-        chunks += (PART_HEADER.pack(len(stored) | (LZ4_FLAG if is_smaller else 0)), stored)
+        buffers += (PART_HEADER.pack(len(stored) | (LZ4_FLAG if is_smaller else 0)), stored)
         sizes.append(PartSize(kind, len(raw), len(stored)))
-    return Encoded(b"".join(chunks), tuple(sizes))
+    return Encoded(b"".join(buffers), tuple(sizes))
 
 
 def name_parts(codec: str) -> tuple[Part, Part]:
@@ -69,15 +69,15 @@ def name_parts(codec: str) -> tuple[Part, Part]:
 class Reader:
     """Reads the parts of a peer's body, in order. Every method raises PeerError("DECODE_FAILED")."""
 
-    def __init__(self, body: bytes, most: int = BODY_BYTES_MAX) -> None:
-        if len(body) > most:
-            raise malformed(f"a body of {len(body)} bytes, expected at most {most}")
-        self._rest = memoryview(body)
+    def __init__(self, body: bytes, max_bytes: int = BODY_BYTES_MAX) -> None:
+        if len(body) > max_bytes:
+            raise malformed(f"a body of {len(body)} bytes, expected at most {max_bytes}")
+        self._remaining = memoryview(body)
 
-    def of_codec(self, expected: str = DEFAULT_CODEC) -> Reader:
+    def expect_codec(self, expected: str = DEFAULT_CODEC) -> Reader:
         """Read the name of the body's codec, and raise unless it is the expected one. Returns this reader."""
         name = DEFAULT_CODEC
-        if self._rest[: PART_HEADER.size] == _EMPTY_PART:
+        if self._remaining[: PART_HEADER.size] == _EMPTY_PART:
             self.take("codec", 0)
             name = self.take("codec", min(self.next_bytes, RULE_NAME_CHARS_MAX)).decode("ascii", "replace")
         if name != expected:
@@ -86,16 +86,16 @@ class Reader:
 
     def take(self, kind: str, raw_bytes: int) -> bytearray:
         """A writable copy of the next part, which must have exactly raw_bytes after decompression."""
-        if len(self._rest) < PART_HEADER.size:
+        if len(self._remaining) < PART_HEADER.size:
             raise malformed(f"{kind}: the body ends before it")
-        (word,) = PART_HEADER.unpack_from(self._rest)
-        length = word & ~LZ4_FLAG
-        stored = self._rest[PART_HEADER.size : PART_HEADER.size + length]
+        (header,) = PART_HEADER.unpack_from(self._remaining)
+        length = header & ~LZ4_FLAG
+        stored = self._remaining[PART_HEADER.size : PART_HEADER.size + length]
         if len(stored) < length:
             raise malformed(f"{kind}: {length} bytes announced, {len(stored)} left in the body")
-        self._rest = self._rest[PART_HEADER.size + length :]
-        if word & LZ4_FLAG:
-            return _unpacked(kind, stored, raw_bytes)
+        self._remaining = self._remaining[PART_HEADER.size + length :]
+        if header & LZ4_FLAG:
+            return _decompress(kind, stored, raw_bytes)
         if length != raw_bytes:
             raise malformed(f"{kind}: {length} raw bytes, expected {raw_bytes}")
         return bytearray(stored)
@@ -103,20 +103,22 @@ class Reader:
     @property
     def next_bytes(self) -> int:
         """Length of the next part on the wire, as its header says; 0 if none follows."""
-        return PART_HEADER.unpack_from(self._rest)[0] & ~LZ4_FLAG if len(self._rest) >= PART_HEADER.size else 0
+        return (
+            PART_HEADER.unpack_from(self._remaining)[0] & ~LZ4_FLAG if len(self._remaining) >= PART_HEADER.size else 0
+        )
 
     @property
     def has_more(self) -> bool:
         """Whether any bytes are left."""
-        return len(self._rest) > 0
+        return len(self._remaining) > 0
 
     def end(self) -> None:
         """Raise if anything follows the last part."""
-        if self._rest:
-            raise malformed(f"{len(self._rest)} bytes after the last part")
+        if self._remaining:
+            raise malformed(f"{len(self._remaining)} bytes after the last part")
 
 
-def _unpacked(kind: str, stored: memoryview, raw_bytes: int) -> bytearray:
+def _decompress(kind: str, stored: memoryview, raw_bytes: int) -> bytearray:
     if not 0 < len(stored) < raw_bytes:
         raise malformed(f"{kind}: {len(stored)} bytes of lz4 for {raw_bytes}, expected fewer, and some")
     try:

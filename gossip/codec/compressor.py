@@ -67,12 +67,12 @@ class Compressor(Codec):
 
     def coder(self, ref: Vector, seed: int) -> Coder:
         """Raises SpecError unless a trial exchange works: in a swarm, a mistake here would look like a bad peer."""
-        kind, name = type(self).__name__, getattr(self, "name", None)
+        class_name, name = type(self).__name__, getattr(self, "name", None)
         if not is_rule_name(name) or name == DEFAULT_CODEC:
-            raise SpecError(f"{kind}.name = {name!r}: expected {RULE_NAME_FORM}, and not {DEFAULT_CODEC!r}")
+            raise SpecError(f"{class_name}.name = {name!r}: expected {RULE_NAME_FORM}, and not {DEFAULT_CODEC!r}")
         if not isinstance(self.bits, int | float) or not 0 < self.bits <= BITS_MAX:
             raise SpecError(
-                f"{kind}.bits = {self.bits!r}: expected the bits per parameter, above 0 and up to {BITS_MAX}"
+                f"{class_name}.bits = {self.bits!r}: expected the bits per parameter, above 0 and up to {BITS_MAX}"
             )
         x = np.random.default_rng(0).standard_normal(8 * BLOCK, np.float32)
         x[-BLOCK:] = 0.0
@@ -80,14 +80,16 @@ class Compressor(Codec):
         offer = trial.offer(x * np.float32(1.01), np.arange(8, dtype=np.int32), 0, None)
         try:
             applied = trial.respond(x, offer, np.zeros(8, np.bool_))
-            again = trial.decode_answer(
+            decoded = trial.decode_answer(
                 trial.encode_answer(trial.answer(x, offer, applied, None, b"")).body, offer.offered
             )
         except PeerError as error:
-            why = f"{kind} fails in a trial exchange of random numbers and a block of zeros: {error.__cause__!r}"
-            raise SpecError(why) from error
-        if not np.array_equal(again.update, applied.levels):
-            raise SpecError(f"{kind}.apply gave two updates for one answer; put any seed into the answer")
+            message = (
+                f"{class_name} fails in a trial exchange of random numbers and a block of zeros: {error.__cause__!r}"
+            )
+            raise SpecError(message) from error
+        if not np.array_equal(decoded.update, applied.levels):
+            raise SpecError(f"{class_name}.apply gave two updates for one answer; put any seed into the answer")
         return _Coder(self, ref, seed)
 
 
@@ -139,27 +141,27 @@ class _Coder(Coder):
         self._rng = np.random.default_rng([seed, 1])
 
     def blocks_max(self, bits: int, with_momentum: bool) -> int:
-        each = self._block_bytes + BLOCK // 8 + with_momentum * MOMENTUM_BLOCK_BYTES
-        return (BYTES_FOR_BLOCKS - 2 * SPARE_BYTES) // each  # twice: for the name too
+        bytes_per_block = self._block_bytes + BLOCK // 8 + with_momentum * MOMENTUM_BLOCK_BYTES
+        return (BYTES_FOR_BLOCKS - 2 * SPARE_BYTES) // bytes_per_block  # twice: for the name too
 
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
         exchange.measure(x, self._ref, blocks, np.zeros_like(drift), drift, blocks)
 
     def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> _Offer:
         payload = self._codec.offer(x.reshape(-1, BLOCK)[blocks], self._rng)
-        return _Offer(blocks, self._checked("offer", payload, blocks.size), momentum)
+        return _Offer(blocks, self._check_payload("offer", payload, blocks.size), momentum)
 
     def respond(self, x: Vector, offer: _Offer, unmoved: Mask) -> Applied:
         values = x.reshape(-1, BLOCK)[offer.blocks]
         failed = ~(np.abs(values).max(1) <= MAGNITUDE_MAX)
         values[failed] = 0.0
-        with self._reading():
-            payload = self._checked("answer", self._codec.answer(offer.payload, values, self._rng), len(values))
-        update = self._update_in(payload, len(values))
-        return self._add(x, offer.blocks, update.copy(), failed, unmoved)._replace(notes=(payload, update))
+        with self._as_peer_error():
+            payload = self._check_payload("answer", self._codec.answer(offer.payload, values, self._rng), len(values))
+        update = self._decode_update(payload, len(values))
+        return self._add(x, offer.blocks, update.copy(), failed, unmoved)._replace(context=(payload, update))
 
     def answer(self, x: Vector, offer: _Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> _Answer:
-        payload, update = applied.notes
+        payload, update = applied.context
         dropped = applied.levels != update
         dropped[~applied.levels.any(1)] = True  # whole blocks compress better
         return _Answer(applied.failed, dropped, payload, momentum, applied.levels)
@@ -173,15 +175,15 @@ class _Coder(Coder):
         peaks = np.abs(values).max(1)
         refused = ~failed & (np.abs(update).max(1) > UPDATE_MULTIPLE_MAX * np.maximum(peaks, 1.0, dtype=np.float64))
         failed = failed | refused | ~(np.abs(values + update).max(1) <= MAGNITUDE_MAX)
-        values, gap_squares = values[~failed], 4 * _squares(update[~failed])
+        values, gap_squares = values[~failed], 4 * _sum_of_squares(update[~failed])
         update[failed | unmoved] = 0.0
         mixed = blocks[~failed]
         x.reshape(-1, BLOCK)[mixed] = self._ref.reshape(-1, BLOCK)[mixed] = values + update[~failed]
-        sums = int(failed.sum()), int(refused.sum()), gap_squares, _squares(values), _squares(update)
+        sums = int(failed.sum()), int(refused.sum()), gap_squares, _sum_of_squares(values), _sum_of_squares(update)
         return Applied(update, np.ones(blocks.size, np.float32), failed, None, *sums)
 
-    def _update_in(self, payload: bytes, n: int) -> Rows:
-        with self._reading():
+    def _decode_update(self, payload: bytes, n: int) -> Rows:
+        with self._as_peer_error():
             update = np.array(self._codec.apply(payload, n), np.float32, order="C")
             if update.shape != (n, BLOCK):
                 raise ValueError(f"an update of shape {update.shape}, expected {(n, BLOCK)}")
@@ -190,7 +192,7 @@ class _Coder(Coder):
         return update
 
     @contextmanager
-    def _reading(self) -> Iterator[None]:
+    def _as_peer_error(self) -> Iterator[None]:
         """Whatever a compressor raises on a peer's bytes becomes a PeerError."""
         try:
             with np.errstate(all="ignore"):
@@ -198,12 +200,12 @@ class _Coder(Coder):
         except Exception as error:
             raise malformed(f"codec {self._codec.name}: {error!r:.200}") from error
 
-    def _checked(self, method: str, payload: bytes, n: int) -> bytes:
+    def _check_payload(self, method: str, payload: bytes, n: int) -> bytes:
         if isinstance(payload, bytes) and len(payload) <= self._bytes_max(n):
             return payload
-        given = f"{len(payload)} bytes" if isinstance(payload, bytes) else type(payload).__name__
+        description = f"{len(payload)} bytes" if isinstance(payload, bytes) else type(payload).__name__
         raise SpecError(
-            f"{type(self._codec).__name__}.{method} returned {given} for {n} blocks: expected bytes, at most "
+            f"{type(self._codec).__name__}.{method} returned {description} for {n} blocks: expected bytes, at most "
             f"{self._bytes_max(n)} with bits = {self._codec.bits}"
         )
 
@@ -224,7 +226,7 @@ class _Coder(Coder):
         return join(*name_parts(self._codec.name), *bitmaps, *payload, *momentum_parts(message.momentum))
 
     def decode_offer(self, body: bytes, closed: Mask | None = None) -> _Offer:
-        reader = Reader(body).of_codec(self._codec.name)
+        reader = Reader(body).expect_codec(self._codec.name)
         blocks = take_blocks(reader, self._n_blocks, self.blocks_max(0, False), closed)
         payload, momentum = self._take_payload(reader, blocks.size), take_momentum(reader, blocks.size)
         reader.end()
@@ -233,13 +235,13 @@ class _Coder(Coder):
         return _Offer(blocks, payload, momentum)
 
     def decode_answer(self, body: bytes, offered: _Offered) -> _Answer:
-        reader, n = Reader(body).of_codec(self._codec.name), offered.blocks.size
+        reader, n = Reader(body).expect_codec(self._codec.name), offered.blocks.size
         failed = take_bits(reader, "failed_bitmap", n)
         dropped = take_bits(reader, "dropped_bitmap", n * BLOCK).reshape(n, BLOCK)
         payload = self._take_payload(reader, n)
         momentum = take_momentum(reader, n - int(failed.sum())) if offered.with_momentum else None
         reader.end()
-        return _Answer(failed, dropped, payload, momentum, self._update_in(payload, n) * ~dropped)
+        return _Answer(failed, dropped, payload, momentum, self._decode_update(payload, n) * ~dropped)
 
     def _take_payload(self, reader: Reader, n: int) -> bytes:
         length = int.from_bytes(reader.take("length", 4), "little")
@@ -248,5 +250,5 @@ class _Coder(Coder):
         return bytes(reader.take("payload", length))
 
 
-def _squares(values: Rows) -> float:
+def _sum_of_squares(values: Rows) -> float:
     return float(np.square(values).sum())

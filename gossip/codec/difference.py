@@ -38,17 +38,17 @@ def bits_for(values: Vector, noise: float) -> int:
 
 def encode_difference(values: Vector, bits: int, is_from_start: bool) -> Encoded:
     """values: float32[n, BLOCK], finite. A block takes 4 + 32 x bits bytes, and hardly any if it is all 0."""
-    form = *name_parts(NAME), Part("form", bytes([bits, is_from_start]), is_uniform=True)
+    header = *name_parts(NAME), Part("form", bytes([bits, is_from_start]), is_uniform=True)
     if bits == EXACT:
-        return join(*form, Part("difference", values.astype("<f4").tobytes()))
+        return join(*header, Part("difference", values.astype("<f4").tobytes()))
     half, peaks = 2 ** (bits - 1), np.abs(values).max(1)
     scaled = values * (half / np.maximum(peaks, np.float32(1e-30)))[:, None]
     levels = np.floor(scaled).clip(-half, half - 1) + np.float32(0.5)
-    squares, products = (np.einsum("ij,ij->i", scaled, each) for each in (scaled, levels))
+    squares, products = (np.einsum("ij,ij->i", scaled, other) for other in (scaled, levels))
     spacing = peaks / half * squares / np.maximum(products, np.float32(1e-30))
     symbols = (levels + half).astype(np.uint16).ravel()
     return join(
-        *form,
+        *header,
         Part("spacing", spacing.astype("<f4").tobytes()),
         *(Part("difference", pack_bits(symbols & (1 << bit) != 0)) for bit in range(bits)),
     )
@@ -61,7 +61,7 @@ def is_difference(body: bytes) -> bool:
 
 def decode_difference(body: bytes, blocks: int) -> Difference:
     """Raises PeerError("DECODE_FAILED")."""
-    reader = Reader(body).of_codec(NAME)
+    reader = Reader(body).expect_codec(NAME)
     bits, is_from_start = reader.take("form", 2)
     if bits == EXACT:
         exact = take_array(reader, "difference", blocks * BLOCK, "<f4").reshape(blocks, BLOCK)

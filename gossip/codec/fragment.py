@@ -54,7 +54,7 @@ def _dequantised(peaks: NDArray[np.float32], levels: NDArray[np.int8]) -> NDArra
     return values.reshape(-1, BLOCK)
 
 
-def fragment_of(x: np.ndarray, momentum: np.ndarray | None, first: int, range_codes: np.ndarray) -> Fragment | None:
+def make_fragment(x: np.ndarray, momentum: np.ndarray | None, first: int, range_codes: np.ndarray) -> Fragment | None:
     """A block for each range code, from `first` on; None if a number in them is above MAGNITUDE_MAX or NaN.
 
     Another thread may train x meanwhile: some numbers are then a step older than others. No momentum is sent as zeros.
@@ -116,7 +116,7 @@ def decode_fragment(body: bytes, n_blocks: int, index: int) -> Fragment:
     except IndexError as error:
         raise malformed(str(error)) from error
     reader = Reader(body)
-    range_codes = take_range_codes(reader, count, least=0)
+    range_codes = take_range_codes(reader, count, code_min=0)
     x_peaks, x_levels = take_quantised(reader, "x", count)
     momentum_peaks, momentum_levels = take_quantised(reader, "momentum", count)
     reader.end()

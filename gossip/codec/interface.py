@@ -62,7 +62,7 @@ class Applied(NamedTuple):
     levels: NDArray[Any]  # int8 or float32[n, BLOCK]
     by: Vector  # float32[n]
     failed: Mask  # bool[n]: not mixed
-    notes: Any  # for the coder's later calls in this exchange
+    context: Any  # for the coder's later calls in this exchange
     failures: int
     refusals: int  # of the failures: the peer was too far away
     gap_squares: float  # |peer - x|^2 over the mixed blocks

@@ -25,7 +25,7 @@ from gossip.kernels.ranges import DRIFT_MULTIPLE, RANGE_FIRST, RANGE_MAX, RANGES
 from gossip.protocol.interface.messages import COMPACT_BITS, DEFAULT_CODEC
 
 # Of the ranges in a compact offer that sends 3 bits, which can be read only within about 0.7 of its range.
-WIDER = np.float32(2**0.5)
+COMPACT_RANGE_FACTOR = np.float32(2**0.5)
 FAILED_DISTANCE = 0.25  # of the range: the root mean square of a block's differences at which the largest exceeds it
 
 
@@ -65,11 +65,11 @@ class LatticeCoder(Coder):
         exchange.measure(x, self._ref, self._rows_of(blocks), self.ranges, drift, blocks)
 
     def on_surveyed(self) -> None:
-        some = self.ranges[:: -(-self.ranges.size // MODEL_BLOCKS_MAX)]
-        known = some[some > 0.0]
-        middle = known.size // 2
-        known.partition(middle)
-        self.median, self.needs_survey = float(known[middle]) if known.size else RANGE_FIRST, False
+        sampled_ranges = self.ranges[:: -(-self.ranges.size // MODEL_BLOCKS_MAX)]
+        nonzero_ranges = sampled_ranges[sampled_ranges > 0.0]
+        middle = nonzero_ranges.size // 2
+        nonzero_ranges.partition(middle)
+        self.median, self.needs_survey = float(nonzero_ranges[middle]) if nonzero_ranges.size else RANGE_FIRST, False
 
     def lost_blocks(self) -> NDArray[np.int64]:
         return self._unreadable.blocks()
@@ -80,19 +80,19 @@ class LatticeCoder(Coder):
     def compact_offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> Offer:
         if bits not in COMPACT_BITS:
             return self.offer(x, blocks, bits, momentum)
-        ranges = self.ranges[blocks] * WIDER if bits == COMPACT_BITS[0] else self.ranges[blocks]
+        ranges = self.ranges[blocks] * COMPACT_RANGE_FACTOR if bits == COMPACT_BITS[0] else self.ranges[blocks]
         return replace(self._offer(x, blocks, ranges, bits, momentum), is_compact=True)
 
     def _offer(self, x: Vector, blocks: Blocks, ranges: Vector, bits: int, momentum: BlockMoments | None) -> Offer:
         codes, checks = np.empty(blocks.size, np.uint8), np.empty(blocks.size, np.uint16)
-        symbols, places = np.empty(blocks.size * BLOCK, np.uint8), np.arange(blocks.size, dtype=np.int32)
-        exchange.encode(x, self._rows_of(blocks), ranges, bits, places, codes, checks, symbols)
+        symbols, positions = np.empty(blocks.size * BLOCK, np.uint8), np.arange(blocks.size, dtype=np.int32)
+        exchange.encode(x, self._rows_of(blocks), ranges, bits, positions, codes, checks, symbols)
         if (lost := self.lost_blocks()).size:
             codes[np.isin(blocks, lost)] = ASKS_FOR_VALUES
         return Offer(blocks, codes, checks, symbols, momentum, bits)
 
     def respond(self, x: Vector, offer: Offer, unmoved: Mask) -> Applied:
-        n, before = offer.blocks.size, self.ranges.take(offer.blocks)
+        n, ranges_before = offer.blocks.size, self.ranges.take(offer.blocks)
         levels, codes, failed = np.empty(n * BLOCK, np.int8), np.empty(n, np.uint8), np.empty(n, np.bool_)
         rows, checks, symbols = self._rows_of(offer.blocks), offer.checks, offer.symbols
         if offer.syndromes is not None:
@@ -102,49 +102,54 @@ class LatticeCoder(Coder):
             x, self._ref, rows, self.ranges, self.median, offer.bits,
             offer.blocks, offer.range_codes, checks, symbols, unmoved, levels, codes, failed, offer.is_compact,
         )  # fmt: skip
-        by = displacement(offer.range_codes, offer.bits, 1)
-        return Applied(levels.reshape(n, BLOCK), by, failed, (before, codes), *sums)._replace(
+        scales = displacement(offer.range_codes, offer.bits, 1)
+        return Applied(levels.reshape(n, BLOCK), scales, failed, (ranges_before, codes), *sums)._replace(
             failure_levels=FAILED_DISTANCE * 2**offer.bits
         )
 
     def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> Answer:
         self._unreadable.on_read_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
-        _, codes = applied.notes
+        _, codes = applied.context
         copies = self._unreadable.copies(x, self._rows_of(offer.blocks), offer)
         return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits, offer.is_compact)
 
     def apply(self, x: Vector, offered: Offered, answer: Answer) -> Applied:
-        before, levels = self.ranges.take(offered.blocks), answer.levels.copy()
+        ranges_before, levels = self.ranges.take(offered.blocks), answer.levels.copy()
         sums = exchange.apply(
             x, self._ref, self._rows_of(offered.blocks), self.ranges, self.median or RANGE_FIRST, offered.bits,
             offered.blocks, offered.range_codes, levels, answer.range_codes, answer.failed,
         )  # fmt: skip
-        by = displacement(offered.range_codes, offered.bits, -1)
-        return Applied(levels.reshape(-1, BLOCK), by, answer.failed, (before, None), *sums)._replace(
+        scales = displacement(offered.range_codes, offered.bits, -1)
+        return Applied(levels.reshape(-1, BLOCK), scales, answer.failed, (ranges_before, None), *sums)._replace(
             failure_levels=FAILED_DISTANCE * 2**offered.bits
         )
 
     def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:
-        before, _ = applied.notes
+        ranges_before, _ = applied.context
         if share < 1.0:  # otherwise the next update could be that much longer
-            self.ranges[blocks] = before + np.float32(share) * (self.ranges[blocks] - before)
+            self.ranges[blocks] = ranges_before + np.float32(share) * (self.ranges[blocks] - ranges_before)
 
     def finish(self, x: Vector, offered: Offered, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
         if not np.count_nonzero(answer.failed):  # so none was asked for
             self._unreadable.on_failed(offered.blocks[:0], peer)  # gives a new peer its bit
             self._unreadable.on_read_by(offered.blocks, peer)
             return ()
-        blocks, asked, failed, taken = offered.blocks, offered.range_codes == ASKS_FOR_VALUES, answer.failed, []
+        blocks, is_requested, failed, replaced_blocks = (
+            offered.blocks,
+            offered.range_codes == ASKS_FOR_VALUES,
+            answer.failed,
+            [],
+        )
         if answer.copies is not None and is_trusted:
             rows = self._rows_of(blocks)
-            places = self._unreadable.take(x, self._ref, rows, blocks, answer, np.flatnonzero(asked))
-            self.ranges[blocks[places]] = RANGES[answer.range_codes[places]]
-            taken, failed = blocks[places].tolist(), failed.copy()
-            failed[places] = False
-        self._unreadable.on_failed(blocks[failed & ~asked], peer)
+            positions = self._unreadable.take(x, self._ref, rows, blocks, answer, np.flatnonzero(is_requested))
+            self.ranges[blocks[positions]] = RANGES[answer.range_codes[positions]]
+            replaced_blocks, failed = blocks[positions].tolist(), failed.copy()
+            failed[positions] = False
+        self._unreadable.on_failed(blocks[failed & ~is_requested], peer)
         self._unreadable.on_read_by(blocks[~failed], peer)
-        self._unreadable.on_read(blocks[asked])  # one that was asked for in vain is offered as usual again
-        return tuple(taken)
+        self._unreadable.on_read(blocks[is_requested])  # one that was asked for in vain is offered as usual again
+        return tuple(replaced_blocks)
 
     def allow(self, blocks: Blocks, distances: Vector) -> None:
         self.ranges[blocks] = np.fmax(self.ranges[blocks], np.minimum(DRIFT_MULTIPLE * distances, RANGE_MAX))

@@ -35,12 +35,10 @@ class Momentum:
     signs: np.ndarray  # uint8[n * BLOCK_BYTES], a bit per coordinate
     outer: np.ndarray  # uint8[n * BLOCK_BYTES], 1 for one of the two outer levels
 
-    def only(self, chosen: np.ndarray) -> Momentum:
+    def only(self, mask: np.ndarray) -> Momentum:
         """The momentum of the blocks for which chosen, bool[n], is true."""
-        signs, outer = (
-            plane.reshape(-1, BLOCK_BYTES).compress(chosen, 0).ravel() for plane in (self.signs, self.outer)
-        )
-        return Momentum(self.key, self.codes[chosen], signs, outer)
+        signs, outer = (plane.reshape(-1, BLOCK_BYTES).compress(mask, 0).ravel() for plane in (self.signs, self.outer))
+        return Momentum(self.key, self.codes[mask], signs, outer)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +47,15 @@ class SquareMeans:
 
     codes: np.ndarray  # uint8[n, GROUPS], 0..RANGE_CODE_MAX
 
-    def only(self, chosen: np.ndarray) -> SquareMeans:
+    def only(self, mask: np.ndarray) -> SquareMeans:
         """The means of the blocks for which chosen, bool[n], is true."""
-        return SquareMeans(self.codes[chosen])
+        return SquareMeans(self.codes[mask])
 
     def to_older(self) -> Momentum:
         """For a member of version 0.5.0 or older: each value gets the level that is nearest to its group's."""
         scales = self.codes.max(1)
-        below = np.rint((scales[:, None] - self.codes) / CODES_PER_LEVEL).clip(0, TOP_LEVEL)
-        levels = (TOP_LEVEL - below).astype(np.uint8).repeat(BLOCK // GROUPS)
+        levels_below_top = np.rint((scales[:, None] - self.codes) / CODES_PER_LEVEL).clip(0, TOP_LEVEL)
+        levels = (TOP_LEVEL - levels_below_top).astype(np.uint8).repeat(BLOCK // GROUPS)
         low, high = (np.packbits(levels & bit, bitorder="little") for bit in (1, 2))
         return Momentum(0, scales, low, high)
 
@@ -94,9 +92,11 @@ def take_momentum(reader: Reader, blocks: int) -> BlockMoments | None:
         return None
     if reader.next_bytes == 0:
         reader.take("square_means", 0)
-        return SquareMeans(take_range_codes(reader, blocks * GROUPS, least=0, kind="square_means").reshape(-1, GROUPS))
+        return SquareMeans(
+            take_range_codes(reader, blocks * GROUPS, code_min=0, kind="square_means").reshape(-1, GROUPS)
+        )
     (key,) = KEY.unpack(reader.take("momentum_key", KEY.size))
-    codes = take_range_codes(reader, blocks, least=0, kind="momentum_scales")
+    codes = take_range_codes(reader, blocks, code_min=0, kind="momentum_scales")
     signs = take_array(reader, "momentum_signs", blocks * BLOCK_BYTES, "u1")
     outer = take_array(reader, "momentum_outer", blocks * BLOCK_BYTES, "u1")
     return Momentum(key, codes, signs, outer)

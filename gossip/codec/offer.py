@@ -88,7 +88,7 @@ def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:
     return Part("block_bitmap", pack_bits(bitmap))
 
 
-def take_blocks(reader: Reader, n_blocks: int, most: int, closed: np.ndarray | None) -> np.ndarray:
+def take_blocks(reader: Reader, n_blocks: int, blocks_max: int, closed: np.ndarray | None) -> np.ndarray:
     """The next part as the offered blocks, int32[1 to most], none of them `closed`. Raises PeerError."""
     if n_blocks > MODEL_BLOCKS_MAX:
         bits = take_bits(reader, "block_bitmap", 32 + SLICE_BLOCKS)
@@ -97,8 +97,8 @@ def take_blocks(reader: Reader, n_blocks: int, most: int, closed: np.ndarray | N
             raise malformed(f"block {blocks[-1]} offered, of {n_blocks}")
     else:
         blocks = take_bits(reader, "block_bitmap", n_blocks).nonzero()[0]
-    if not 0 < blocks.size <= most:
-        raise malformed(f"{blocks.size} blocks offered, expected 1 to {most}")
+    if not 0 < blocks.size <= blocks_max:
+        raise malformed(f"{blocks.size} blocks offered, expected 1 to {blocks_max}")
     if closed is not None and np.count_nonzero(closed[blocks]):
         raise malformed(f"block {blocks[closed[blocks]][0]} offered, which is frozen")
     return blocks.astype(np.int32)
@@ -116,18 +116,18 @@ def encode_offer(offer: Offer, n_blocks: int) -> Encoded:
 
 def _symbol_parts(offer: Offer) -> tuple[Part, ...]:
     """The checks, the syndromes of a compact offer, and the symbols."""
-    checks, symbols, sent = offer.checks.copy(), offer.symbols, offer.bits
-    between: list[Part] = []
+    checks, symbols, wire_bits = offer.checks.copy(), offer.symbols, offer.bits
+    syndrome_parts: list[Part] = []
     if offer.is_compact:
         parities = np.empty(offer.blocks.size, np.uint32)
         syndromes.compute(symbols, offer.bits, parities, checks)
-        between = [Part("syndromes", raw, is_uniform=True) for raw in (b"", parities.astype("<u4").tobytes())]
-        sent -= 1
-        symbols = symbols & np.uint8(2**sent - 1)
+        syndrome_parts = [Part("syndromes", raw, is_uniform=True) for raw in (b"", parities.astype("<u4").tobytes())]
+        wire_bits -= 1
+        symbols = symbols & np.uint8(2**wire_bits - 1)
     return (
         Part("checks", checks.astype("<u2").tobytes(), is_uniform=True),
-        *between,
-        Part("symbols", pack_symbols(symbols, sent), is_uniform=True),
+        *syndrome_parts,
+        Part("symbols", pack_symbols(symbols, wire_bits), is_uniform=True),
     )
 
 
@@ -136,23 +136,26 @@ def decode_offer(body: bytes, n_blocks: int, closed: np.ndarray | None = None) -
 
     closed: bool[n_blocks], frozen blocks, which nobody may offer.
     """
-    reader = Reader(body).of_codec()
+    reader = Reader(body).expect_codec()
     blocks = take_blocks(reader, n_blocks, offer_blocks_max(BITS[0], False), closed)
-    range_codes = take_range_codes(reader, blocks.size, least=0)
+    range_codes = take_range_codes(reader, blocks.size, code_min=0)
     if (lost := range_codes.tobytes().count(0)) > LOST_MAX:
         raise malformed(f"{lost} blocks asked for whole, expected at most {LOST_MAX}")
     checks = take_array(reader, "checks", blocks.size, "<u2")
-    given = None
+    received_syndromes = None
     if is_compact := reader.has_more and reader.next_bytes == 0:
         reader.take("syndromes", 0)
-        given = take_array(reader, "syndromes", blocks.size, "<u4")
+        received_syndromes = take_array(reader, "syndromes", blocks.size, "<u4")
     expected = tuple(bits - 1 for bits in COMPACT_BITS) if is_compact else BITS
-    sent, rest = divmod(8 * reader.next_bytes, blocks.size * BLOCK)
-    if sent not in expected or rest:
+    wire_bits, remainder = divmod(8 * reader.next_bytes, blocks.size * BLOCK)
+    if wire_bits not in expected or remainder:
         raise malformed(f"symbols: {reader.next_bytes} bytes for {blocks.size} blocks, expected {expected} bits each")
-    symbols, bits = take_symbols(reader, "symbols", blocks.size * BLOCK, sent), sent + 1 if is_compact else sent
+    symbols, bits = (
+        take_symbols(reader, "symbols", blocks.size * BLOCK, wire_bits),
+        wire_bits + 1 if is_compact else wire_bits,
+    )
     momentum = take_momentum(reader, blocks.size)
     reader.end()
     if blocks.size > offer_blocks_max(bits, momentum is not None):
         raise malformed(f"{blocks.size} blocks offered: their answer would not fit into a body")
-    return Offer(blocks, range_codes, checks, symbols, momentum, bits, is_compact, given)
+    return Offer(blocks, range_codes, checks, symbols, momentum, bits, is_compact, received_syndromes)

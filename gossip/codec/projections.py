@@ -54,22 +54,24 @@ class Group:
 
     def __init__(self, tensors: Sequence[Tensor], first: int, count: int, rank: int) -> None:
         """Raises PeerError for tensors that the model lacks, or that are beyond the limits."""
-        chosen = tensors[first : first + count]
-        if not (0 < count == len(chosen) and 0 < rank <= RANK_MAX):
+        group_tensors = tensors[first : first + count]
+        if not (0 < count == len(group_tensors) and 0 < rank <= RANK_MAX):
             raise malformed(f"projections of rank {rank} for {count} tensors from {first} on, of {len(tensors)}")
-        sizes = [each.rows * each.columns for each in chosen]
-        if sum(sizes) > PARAMETERS_MAX or sum(each.offer_bytes(rank) for each in chosen) > BYTES_MAX:
+        sizes = [tensor.rows * tensor.columns for tensor in group_tensors]
+        if sum(sizes) > PARAMETERS_MAX or sum(tensor.offer_bytes(rank) for tensor in group_tensors) > BYTES_MAX:
             raise malformed(f"projections of rank {rank} for {sum(sizes)} parameters are too large")
-        self.key, self.span = (first, count, rank), slice(chosen[0].start, chosen[-1].start + sizes[-1])
-        self.shapes = np.array([(at - self.span.start, *sides, min(rank, *sides)) for at, *sides in chosen], np.int64)
-        self._rows, self._columns = (np.repeat(self.shapes[:, side], self.shapes[:, 3]) for side in (1, 2))
+        self.key, self.span = (first, count, rank), slice(group_tensors[0].start, group_tensors[-1].start + sizes[-1])
+        self.shapes = np.array(
+            [(start - self.span.start, *shape, min(rank, *shape)) for start, *shape in group_tensors], np.int64
+        )
+        self._rows, self._columns = (np.repeat(self.shapes[:, axis], self.shapes[:, 3]) for axis in (1, 2))
         self.projections, self.directions = int(self._rows.sum()), int(self._columns.sum())  # values
         self.direction_bytes, self.rounded_bytes = (self.directions + 1) // 2, 4 * self._rows.size + self.projections
         self.factor_bytes = int(self.shapes[:, 1:3].sum())
 
     def encode_directions(self, directions: Vector) -> bytes:
         nibbles = np.zeros(2 * self.direction_bytes, np.uint8)
-        nibbles[: self.directions] = _levels(directions, self._columns, 7)[1] + 8
+        nibbles[: self.directions] = _quantise(directions, self._columns, 7)[1] + 8
         return (nibbles[::2] | nibbles[1::2] << 4).tobytes()
 
     def decode_directions(self, data: bytes) -> Vector:
@@ -81,15 +83,15 @@ class Group:
         return directions
 
     def encode_rounded(self, projections: Vector) -> bytes:
-        scales, levels = _levels(projections, self._rows, 127)
+        scales, levels = _quantise(projections, self._rows, 127)
         return scales.astype("<f4").tobytes() + levels.tobytes()
 
     def decode_rounded(self, data: bytes) -> Vector:
         """Raises PeerError."""
         if len(data) != self.rounded_bytes:
             raise malformed(f"projections: {len(data)} bytes, expected {self.rounded_bytes}")
-        edge = 4 * self._rows.size
-        return decode_floats(data[:edge]).repeat(self._rows) * np.frombuffer(data[edge:], np.int8)
+        scales_end = 4 * self._rows.size
+        return decode_floats(data[:scales_end]).repeat(self._rows) * np.frombuffer(data[scales_end:], np.int8)
 
 
 def is_bounded(values: Vector) -> bool:
@@ -126,8 +128,8 @@ def detach(body: bytes) -> tuple[bytes, bytes]:
     return bytes(body[8:end]), body[end:]
 
 
-def _levels(values: Vector, lengths: NDArray[np.int64], most: int) -> tuple[Vector, NDArray[np.int8]]:
+def _quantise(values: Vector, lengths: NDArray[np.int64], level_max: int) -> tuple[Vector, NDArray[np.int8]]:
     """For each run of these lengths a scale, and the values in multiples of it, from -most to most."""
     peaks: Vector = np.maximum.reduceat(np.abs(values), lengths.cumsum() - lengths)
-    scales = peaks / np.float32(most) + np.float32(1e-30)
+    scales = peaks / np.float32(level_max) + np.float32(1e-30)
     return scales, np.rint(values / scales.repeat(lengths)).astype(np.int8)

@@ -27,7 +27,7 @@ ASKS_FOR_VALUES = 0  # in the place of a range code, in an offer
 # A peer's values are taken if their largest magnitude is at most this multiple of ours. A lost block has run away, so
 # the right values are not much larger; a malicious peer can do no more harm than that.
 GROWTH_MAX = 2.0
-_PEERS = 16  # bits for peers; the 17th peer shares the first one's, and so on
+_PEER_BITS = 16  # bits for peers; the 17th peer shares the first one's, and so on
 
 
 class UnreadableBlocks:
@@ -40,10 +40,10 @@ class UnreadableBlocks:
 
     def on_read_by(self, blocks: NDArray[np.int32], peer: bytes) -> None:
         """`peer` and we could mix these blocks."""
-        if (doubted := blocks.compress(self._failed_by.take(blocks))).size:
+        if (failed_blocks := blocks.compress(self._failed_by.take(blocks))).size:
             reader = int.from_bytes(peer[:3])
-            self.on_read(doubted[self._cleared_by[doubted] != reader])
-            self._cleared_by[doubted] = reader
+            self.on_read(failed_blocks[self._cleared_by[failed_blocks] != reader])
+            self._cleared_by[failed_blocks] = reader
 
     def on_read(self, blocks: NDArray[np.int32] | slice) -> None:
         """These blocks count as readable again, such as when another node's have replaced them."""
@@ -52,7 +52,7 @@ class UnreadableBlocks:
     def on_failed(self, blocks: NDArray[np.int32], peer: bytes) -> None:
         """`peer` could not read these blocks, in an exchange that we began."""
         number = self._peers.setdefault(peer, len(self._peers))
-        self._failed_by[blocks] |= np.uint16(1 << number % _PEERS)
+        self._failed_by[blocks] |= np.uint16(1 << number % _PEER_BITS)
 
     def _is_lost(self, blocks: NDArray[np.int32] | slice) -> NDArray[np.bool_]:
         return np.bitwise_count(self._failed_by[blocks]) >= LOST_AFTER
@@ -71,10 +71,10 @@ class UnreadableBlocks:
         """
         if ASKS_FOR_VALUES not in offer.range_codes.tobytes():
             return None
-        asked = offer.range_codes == ASKS_FOR_VALUES
-        peaks, levels = quantised(x.reshape(-1, BLOCK)[rows[asked]].ravel())
-        is_fit = (peaks <= MAGNITUDE_MAX) & ~self._is_lost(offer.blocks[asked])
-        return Copies(np.where(is_fit, peaks, np.float32(0)), levels * np.repeat(is_fit, BLOCK))
+        requested = offer.range_codes == ASKS_FOR_VALUES
+        peaks, levels = quantised(x.reshape(-1, BLOCK)[rows[requested]].ravel())
+        is_usable = (peaks <= MAGNITUDE_MAX) & ~self._is_lost(offer.blocks[requested])
+        return Copies(np.where(is_usable, peaks, np.float32(0)), levels * np.repeat(is_usable, BLOCK))
 
     def take(
         self,
@@ -83,7 +83,7 @@ class UnreadableBlocks:
         rows: NDArray[np.int32],
         blocks: NDArray[np.int32],
         answer: Answer,
-        asked: NDArray[np.int64],
+        requested: NDArray[np.int64],
     ) -> NDArray[np.int64]:
         """Replace lost blocks by the values in the peer's answer, in place.
 
@@ -93,11 +93,11 @@ class UnreadableBlocks:
         """
         copies = answer.copies
         assert copies is not None
-        own_peaks, _ = quantised(x.reshape(-1, BLOCK)[rows[asked]].ravel())
-        is_taken = (copies.peaks > 0) & (copies.peaks <= GROWTH_MAX * own_peaks) & self._is_lost(blocks[asked])
-        places = asked[is_taken]
+        own_peaks, _ = quantised(x.reshape(-1, BLOCK)[rows[requested]].ravel())
+        is_taken = (copies.peaks > 0) & (copies.peaks <= GROWTH_MAX * own_peaks) & self._is_lost(blocks[requested])
+        positions = requested[is_taken]
         values = np.empty(copies.levels.size, np.float32)
         absmax.dequantise(copies.peaks, copies.levels, values)
         for vector in (x, ref):
-            vector.reshape(-1, BLOCK)[rows[places]] = values.reshape(-1, BLOCK)[is_taken]
-        return places
+            vector.reshape(-1, BLOCK)[rows[positions]] = values.reshape(-1, BLOCK)[is_taken]
+        return positions

@@ -27,7 +27,7 @@ class Work:
 
     shard: whose samples it trains on. steps, samples: that it has made since it joined. losses, batches: of its latest
     steps, float32[n] and uint32[n], the oldest first. x: float32[dim], its parameters now. gradient: float32, of the
-    last step's batch at x, but only of the parameters that `shown_of` names.
+    last step's batch at x, but only of the parameters that `audited_parameters` names.
     """
 
     shard: int
@@ -39,7 +39,7 @@ class Work:
     gradient: NDArray[np.float32]
 
 
-def shown_of(dim: int, number: int) -> slice:
+def audited_parameters(dim: int, number: int) -> slice:
     """Which parameters' gradient an audit with this number sees: evenly spread, and not known before it begins."""
     stride = -(-dim // GRADIENT_MAX)
     return slice(number % stride, dim, stride)
@@ -60,16 +60,16 @@ def encode_work(work: Work) -> bytes:
 def decode_work(body: bytes, dim: int, number: int) -> Work:
     """What a member with a model of `dim` parameters shows in the audit `number`. Raises PeerError("DECODE_FAILED")."""
     reader = Reader(body, WORK_BYTES_MAX)
-    shard, steps, samples, known = _COUNTS.unpack(reader.take("counts", _COUNTS.size))
-    if known > STEPS_MAX or known > steps:
-        raise malformed(f"the losses of {known} steps, after {steps}")
-    losses = np.frombuffer(reader.take("losses", 4 * known), "<f4")
-    batches = np.frombuffer(reader.take("batches", 4 * known), "<u4")
+    shard, steps, samples, loss_count = _COUNTS.unpack(reader.take("counts", _COUNTS.size))
+    if loss_count > STEPS_MAX or loss_count > steps:
+        raise malformed(f"the losses of {loss_count} steps, after {steps}")
+    losses = np.frombuffer(reader.take("losses", 4 * loss_count), "<f4")
+    batches = np.frombuffer(reader.take("batches", 4 * loss_count), "<u4")
     bits = np.zeros((dim, 4), np.uint8)
     bits[:, 1:] = np.frombuffer(reader.take("x", 3 * dim), np.uint8).reshape(-1, 3)
     x = bits.view("<f4")[:, 0].astype(np.float32)
-    gradient = np.frombuffer(reader.take("gradient", 4 * len(range(dim)[shown_of(dim, number)])), "<f4")
+    gradient = np.frombuffer(reader.take("gradient", 4 * len(range(dim)[audited_parameters(dim, number)])), "<f4")
     reader.end()
-    if not all(np.isfinite(each).all() for each in (losses, x, gradient)):
+    if not all(np.isfinite(array).all() for array in (losses, x, gradient)):
         raise malformed("a number that is not finite")
     return Work(shard, steps, samples, losses, batches, x, gradient)

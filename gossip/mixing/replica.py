@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.body import Encoded, malformed
-from gossip.codec.fragment import Fragment, fragment_count, fragment_of, fragment_span
+from gossip.codec.fragment import Fragment, fragment_count, make_fragment, fragment_span
 from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered, Applied, Blocks, Mask, Vector
 from gossip.codec.momentum import BlockMoments, Momentum, SquareMeans
 from gossip.codec.projections import BLOCKS_SHARE, attach_to, detach
@@ -369,7 +369,9 @@ class Replica:
         has_changed = update.length > 0.0
         if share < 1.0:
             store_update.take_from(x, ref)
-            levels *= self._defence_rng.random(levels.shape, np.float32) < share * share  # keep a random subset of the values
+            levels *= (
+                self._defence_rng.random(levels.shape, np.float32) < share * share
+            )  # keep a random subset of the values
             store_update.add_to(x, ref)
             has_changed = bool(levels.any())
         self.store.variances.widen(x)
@@ -477,7 +479,7 @@ class Replica:
         """
         first, count = fragment_span(self.store.blocks, index)
         codes = self.coder.range_codes(slice(first, first + count))
-        return fragment_of(self.store.x, self.store.momentum, first, codes)
+        return make_fragment(self.store.x, self.store.momentum, first, codes)
 
     def load(
         self,

@@ -21,7 +21,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip.codec.work import STEPS_MAX, Work, shown_of
+from gossip.codec.work import STEPS_MAX, Work, audited_parameters
 from gossip.data.chunks import Inputs
 from gossip.data.sampler import Sampler
 from gossip.data.store import Dataset
@@ -118,7 +118,7 @@ class Judge:
     def _compare_gradient(self, steps: _Steps, work: Work, number: int) -> tuple[float, float, float]:
         """(cosine, relative length, loss) of the gradient that the member shows, and of ours."""
         loss = self._model.loss_and_grad(work.x, *steps.batch(len(work.losses) - 1), self._gradient)
-        ours, theirs = self._gradient[shown_of(self._model.dim, number)].astype(np.float64), work.gradient
+        ours, theirs = self._gradient[audited_parameters(self._model.dim, number)].astype(np.float64), work.gradient
         lengths = float(np.linalg.norm(ours)), float(np.linalg.norm(theirs.astype(np.float64)))
         if lengths[0] <= self._config.gradient_shown_share_min * float(np.linalg.norm(self._gradient)):
             return 1.0, 1.0, loss  # a part of the model that learns nothing from these samples

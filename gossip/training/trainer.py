@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.projections import Tensor
-from gossip.codec.work import PARAMETERS_MAX, Work, shown_of
+from gossip.codec.work import PARAMETERS_MAX, Work, audited_parameters
 from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.chunks import Inputs, are_bounded, dtype_of, samples_in
 from gossip.data.sampler import Sampler
@@ -405,7 +405,7 @@ class Trainer:
         if not len(losses) or not self.store.is_finite():
             return "NO_STEPS"
         self.model.loss_and_grad(self.x, *self.batches.last(int(batches[-1])), self.gradient)  # free between two steps
-        gradient = self.gradient[: self.model.dim][shown_of(self.model.dim, number)].copy()
+        gradient = self.gradient[: self.model.dim][audited_parameters(self.model.dim, number)].copy()
         x = self.x[: self.model.dim].copy()
         return Work(self._shard_number, self.steps, self.samples, losses, batches, x, gradient)
 

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from gossip.codec.body import Encoded
 from gossip.codec.difference import is_difference
-from gossip.codec.fragment import blocks_in, decode_fragment, encode_fragment, fragment_of
+from gossip.codec.fragment import blocks_in, decode_fragment, encode_fragment, make_fragment
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.outliers import MAJORITY_FROM, unrelated_models
@@ -98,7 +98,7 @@ class ModelTransfer:
             return None
         if request.start:
             encoded = differences.encode(request, x)
-        elif (fragment := fragment_of(x.ravel(), None, 0, np.zeros(blocks.size, np.uint8))) is not None:
+        elif (fragment := make_fragment(x.ravel(), None, 0, np.zeros(blocks.size, np.uint8))) is not None:
             encoded = encode_fragment(fragment)
         else:
             return None

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip.codec.work import STEPS_MAX, Work, decode_work, encode_work, shown_of
+from gossip.codec.work import STEPS_MAX, Work, decode_work, encode_work, audited_parameters
 from gossip.data.store import load_dataset
 from gossip.errors import PeerError
 from gossip.spec import from_table
@@ -152,7 +152,7 @@ def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
 
 def test_a_large_model_shows_part_of_its_gradient() -> None:
     """A different part in each audit."""
-    seen = [range(1_000_000)[shown_of(1_000_000, number)] for number in range(70)]
+    seen = [range(1_000_000)[audited_parameters(1_000_000, number)] for number in range(70)]
     assert max(map(len, seen)) <= 1 << 14
     assert len(set().union(*seen)) == 1_000_000
 
