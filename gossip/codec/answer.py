@@ -23,29 +23,31 @@ from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
 @dataclass(frozen=True, slots=True)
 class Copies:
-    """The responder's values of blocks that the offering node has lost, in 8 bits: level * peak / 127 each."""
+    """The responder's values of blocks that the offerer asks to replace (unreadable_blocks.py).
 
-    peaks: np.ndarray  # float32[n], finite; 0: nothing to give
+    They are quantised to 8 bits: each value is level * peak / 127.
+    """
+
+    peaks: np.ndarray  # float32[n], finite; 0 if the responder has no usable copy
     levels: np.ndarray  # int8[n * BLOCK], -127..127
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What the responder added to its own values, for the blocks of one offer, in the offer's order."""
+    """The update that the responder added to its own values, for the blocks of one offer, in the offer's order."""
 
     range_codes: np.ndarray  # uint8[n], 1..RANGE_CODE_MAX: the responder's own ranges
     failed: np.ndarray  # bool[n]: refused or not readable; both sides leave these blocks as they are
-    levels: np.ndarray  # int8[n * BLOCK], half steps of the offer, |level| < 2^(bits - 1); 0 on failed blocks
-    momentum: BlockMoments | None = (
-        None  # if asked for: the responder's before it was mixed, for blocks that did not fail
-    )
-    copies: Copies | None = None  # of the blocks that the offer asks for, which count as failed; None if there are none
-    bits: int = 4  # the offer's
-    is_compact: bool = False  # likewise
+    levels: np.ndarray  # int8[n * BLOCK], in half lattice steps, |level| < 2^(bits - 1); 0 on failed blocks
+    # If requested: the responder's moments before mixing, for the blocks that did not fail.
+    momentum: BlockMoments | None = None
+    copies: Copies | None = None  # values of the blocks that the offer asks for, if any; these count as failed
+    bits: int = 4  # as in the offer
+    is_compact: bool = False  # as in the offer
 
 
 def encode_answer(answer: Answer) -> Encoded:
-    """Answer -> body."""
+    """Encode an answer as a message body."""
     levels = answer.levels.reshape(-1, BLOCK).compress(~answer.failed, axis=0).ravel()
     return join(
         Part("failed_bitmap", pack_bits(answer.failed)),
@@ -73,7 +75,7 @@ def _take_planes(reader: Reader, count: int, bits: int) -> np.ndarray:
 
 
 def _huffman_parts(levels: np.ndarray) -> tuple[Part, ...]:
-    """Raw deflate (RFC 1951) without repeated strings, which random levels do not have."""
+    """Encode levels with raw deflate (RFC 1951), Huffman only: random levels have no repeated strings."""
     compressor = zlib.compressobj(wbits=-zlib.MAX_WBITS, memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
     return (Part("levels", compressor.compress(levels.tobytes()) + compressor.flush(), is_uniform=True),)
 
@@ -102,17 +104,19 @@ def _copied_parts(copies: Copies | None) -> tuple[Part, ...]:
 
 
 def decode_answer(body: bytes, offered: Offered) -> Answer:
-    """Body -> the peer's answer to what we offered. Raises PeerError("DECODE_FAILED").
+    """Decode a peer's answer to our offer. Raises PeerError("DECODE_FAILED") if it is malformed.
 
     A peer may leave momentum out, but must not send it unasked.
     """
     reader, blocks_offered = Reader(body).expect_codec(), offered.blocks.size
     failed = take_bits(reader, "failed_bitmap", blocks_offered)
     range_codes = take_range_codes(reader, blocks_offered, code_min=1)
-    if (lost_count := offered.lost_count) and not failed[offered.range_codes == 0].all():
+    lost_count = offered.lost
+    if lost_count and not failed[offered.range_codes == 0].all():
         raise malformed("failed_bitmap: a block that was asked for whole cannot have been mixed")
     coordinates = (blocks_offered - int(np.count_nonzero(failed))) * BLOCK
-    levels = (_take_huffman if offered.is_compact else _take_planes)(reader, coordinates, offered.bits)
+    take_levels = _take_huffman if offered.is_compact else _take_planes
+    levels = take_levels(reader, coordinates, offered.bits)
     copies = Copies(*take_quantised(reader, "copied", lost_count)) if lost_count else None
     momentum = take_momentum(reader, coordinates // BLOCK) if offered.with_momentum else None
     reader.end()

@@ -1,6 +1,6 @@
-"""Packs bits, symbols and plain numbers into the bytes of a part, little-endian, and reads them again.
+"""Packs bits, symbols and numbers into the parts of a message body (body.py), little-endian, and unpacks them.
 
-Unused bits of the last byte are 0, and decoding refuses any other: each value has one encoding only.
+Unused bits of the last byte are 0, and decoding rejects anything else, so each value has exactly one encoding.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ _RANGE_CODES = bytes(range(RANGE_CODE_MAX + 1))
 
 
 def pack_bits(bits: np.ndarray) -> bytes:
-    """bool[n] -> ceil(n / 8) bytes."""
+    """Pack bool[n] into ceil(n / 8) bytes."""
     return np.packbits(bits, bitorder="little").tobytes()
 
 
 def take_bits(reader: Reader, kind: str, count: int) -> np.ndarray:
-    """The next part as bool[count]. Raises PeerError, also for a set bit beyond count."""
+    """Read the next part as bool[count]. Raises PeerError, also for a set bit beyond count."""
     packed = np.frombuffer(take_packed_bits(reader, kind, count), np.uint8)
     return np.unpackbits(packed, count=count, bitorder="little").view(np.bool_)
 
 
 def take_packed_bits(reader: Reader, kind: str, count: int) -> bytearray:
-    """The next part as it is: ceil(count / 8) bytes. Raises PeerError, also for a set bit beyond count."""
+    """Read the next part without unpacking: ceil(count / 8) bytes. Raises PeerError, also for a set bit beyond count."""
     packed = reader.take(kind, bytes_for_bits(count))
     if count % 8 and packed[-1] >> (count % 8):
         raise malformed(f"{kind}: a bit beyond the {count} expected is set")
@@ -39,7 +39,7 @@ def bytes_for_bits(count: int) -> int:
 
 
 def pack_symbols(symbols: np.ndarray, bits: int) -> bytes:
-    """uint8[n], below 2^bits, n a multiple of 8 -> n * bits / 8 bytes."""
+    """Pack uint8[n] values below 2^bits into n * bits / 8 bytes. n must be a multiple of 8."""
     if bits == 8:
         return symbols.tobytes()
     packed = np.empty((bits, symbols.size // 8), np.uint8)
@@ -51,7 +51,7 @@ def pack_symbols(symbols: np.ndarray, bits: int) -> bytes:
 
 
 def take_symbols(reader: Reader, kind: str, count: int, bits: int) -> np.ndarray:
-    """The next part as uint8[count], below 2^bits; count a multiple of 8. Raises PeerError."""
+    """Read the next part as uint8[count], below 2^bits; count a multiple of 8. Raises PeerError."""
     packed = take_array(reader, kind, count * bits // 8, "u1")
     if bits == 8:
         return packed
@@ -64,20 +64,20 @@ def take_symbols(reader: Reader, kind: str, count: int, bits: int) -> np.ndarray
 
 
 def take_array(reader: Reader, kind: str, count: int, dtype: str) -> np.ndarray:
-    """The next part as a writable array of count little-endian numbers. Raises PeerError."""
+    """Read the next part as a writable array of count little-endian numbers. Raises PeerError."""
     return np.frombuffer(reader.take(kind, count * np.dtype(dtype).itemsize), dtype)
 
 
 def take_range_codes(reader: Reader, count: int, code_min: int, kind: str = "ranges") -> np.ndarray:
-    """The next part as uint8[count], least..RANGE_CODE_MAX. Raises PeerError for any other code."""
+    """Read the next part as uint8[count], code_min..RANGE_CODE_MAX. Raises PeerError for any other code."""
     codes = reader.take(kind, count)
-    if codes.translate(None, _RANGE_CODES[code_min:]):  # what is left without the valid ones
+    if codes.translate(None, _RANGE_CODES[code_min:]):  # deletes the valid codes, leaving only invalid ones
         raise malformed(f"{kind}: codes {min(codes)}..{max(codes)}, expected {code_min}..{RANGE_CODE_MAX}")
     return np.frombuffer(codes, np.uint8)
 
 
 def take_quantised(reader: Reader, name: str, blocks: int) -> tuple[np.ndarray, np.ndarray]:
-    """The next two parts as blocks in 8 bits: peaks float32[blocks], levels int8[blocks * BLOCK]. Raises PeerError."""
+    """Read two parts of 8-bit blocks: peaks, float32[blocks], and levels, int8[blocks * BLOCK]. Raises PeerError."""
     peaks = take_array(reader, f"{name}_peaks", blocks, "<f4")
     levels = take_array(reader, f"{name}_levels", blocks * BLOCK, "i1")
     if not np.all((peaks >= 0) & (peaks <= MAGNITUDE_MAX)):  # also false for NaN

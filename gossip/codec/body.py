@@ -46,7 +46,7 @@ class Part(NamedTuple):
 
 
 def join(*parts: Part) -> Encoded:
-    """Parts -> body. A part that lz4 does not shrink is stored raw."""
+    """Join parts into a body. A part that lz4 does not shrink is stored raw."""
     buffers: list[bytes] = []
     sizes: list[PartSize] = []
     for kind, raw, is_uniform in parts:
@@ -59,9 +59,9 @@ def join(*parts: Part) -> Encoded:
 
 
 def name_parts(codec: str) -> tuple[Part, Part]:
-    """The first parts of an offer or an answer that names its codec: an empty one, and the name.
+    """Return the first parts of an offer or an answer that names its codec: an empty one, and the name.
 
-    The lattice codec's bodies have no name. Their first part is never empty, so version 0.4.0 refuses all others.
+    The lattice codec's bodies have no name. Their first part is never empty, so version 0.4.0 rejects other codecs.
     """
     return Part("codec", b"", is_uniform=True), Part("codec", codec.encode("ascii"), is_uniform=True)
 
@@ -85,7 +85,7 @@ class Reader:
         return self
 
     def take(self, kind: str, raw_bytes: int) -> bytearray:
-        """A writable copy of the next part, which must have exactly raw_bytes after decompression."""
+        """Return a writable copy of the next part, which must have exactly raw_bytes after decompression."""
         if len(self._remaining) < PART_HEADER.size:
             raise malformed(f"{kind}: the body ends before it")
         (header,) = PART_HEADER.unpack_from(self._remaining)
@@ -120,7 +120,7 @@ class Reader:
 
 def _decompress(kind: str, stored: memoryview, raw_bytes: int) -> bytearray:
     if not 0 < len(stored) < raw_bytes:
-        raise malformed(f"{kind}: {len(stored)} bytes of lz4 for {raw_bytes}, expected fewer, and some")
+        raise malformed(f"{kind}: {len(stored)} bytes of lz4 for {raw_bytes}, expected 1 to {raw_bytes - 1}")
     try:
         raw = lz4.block.decompress(stored, uncompressed_size=raw_bytes, return_bytearray=True)
     except lz4.block.LZ4BlockError as error:
@@ -131,5 +131,5 @@ def _decompress(kind: str, stored: memoryview, raw_bytes: int) -> bytearray:
 
 
 def malformed(text: str) -> PeerError:
-    """The only error that decoding raises: a peer sent what no honest peer sends."""
+    """Return the error for a malformed message. It is the only error that decoding raises."""
     return PeerError("DECODE_FAILED", text)

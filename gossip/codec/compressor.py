@@ -31,7 +31,7 @@ from gossip.protocol.interface.messages import DEFAULT_CODEC, RULE_NAME_FORM, is
 Rows = NDArray[np.float32]  # [blocks, BLOCK]
 
 BITS_MAX = 64
-SPARE_BYTES = 64  # that a payload may have beyond its `bits`, for a seed or a header
+SPARE_BYTES = 64  # bytes that a payload may use beyond its `bits`, for a seed or a header
 # A block is refused if its update exceeds this multiple of its largest value, or of 1 if that is more. The defence
 # takes an update back by subtracting it, and after a much larger one float32 would have lost the values themselves.
 UPDATE_MULTIPLE_MAX = 64.0
@@ -40,8 +40,8 @@ UPDATE_MULTIPLE_MAX = 64.0
 class Compressor(Codec):
     """A codec without state. Set `name` and `bits`, and write `offer`, `answer` and `apply`.
 
-    name: 1 to 24 letters, digits and "._+-". Change it with every change of the format.
-    bits: per parameter in an offer or an answer, at most. Each may have 64 bytes more.
+    `name` has 1 to 24 letters, digits and "._+-". Change it with every change of the format.
+    `bits` is the most bits per parameter in an offer or an answer. Each message may have 64 bytes more.
 
     `values` is a finite float32[blocks, 256] that may be overwritten. An exception on a peer's bytes rejects that
     message, and so does an update that is not finite. Several threads may call these methods at once.
@@ -49,24 +49,29 @@ class Compressor(Codec):
 
     @abstractmethod
     def offer(self, values: Rows, rng: np.random.Generator) -> bytes:
-        """Describe the offerer's values."""
+        """Encode the offerer's values."""
 
     @abstractmethod
     def answer(self, offer: bytes, values: Rows, rng: np.random.Generator) -> bytes:
-        """Describe the update: about (the offerer's values - the responder's `values`) / 2.
+        """Encode the update: about (the offerer's values - the responder's `values`) / 2.
 
         What is left out stays a difference between the models for later exchanges, so no error feedback is needed.
         """
 
     @abstractmethod
     def apply(self, answer: bytes, blocks: int) -> Rows:
-        """The update in an answer, [blocks, 256], the same on every machine.
+        """Decode the update in an answer, [blocks, 256]. The result must be the same on every machine.
 
         Both sides call this with the same bytes. The responder adds the result, and the offerer subtracts it.
         """
 
     def coder(self, ref: Vector, seed: int) -> Coder:
-        """Raises SpecError unless a trial exchange works: in a swarm, a mistake here would look like a bad peer."""
+        """Validate the compressor with a trial exchange, and return one node's coder.
+
+        Raises:
+            SpecError: If the name or `bits` is invalid, or the trial fails. In a swarm, such a mistake would look like
+                a bad peer.
+        """
         class_name, name = type(self).__name__, getattr(self, "name", None)
         if not is_rule_name(name) or name == DEFAULT_CODEC:
             raise SpecError(f"{class_name}.name = {name!r}: expected {RULE_NAME_FORM}, and not {DEFAULT_CODEC!r}")
@@ -133,7 +138,7 @@ class _Answer(NamedTuple):
 
 
 class _Coder(Coder):
-    """Frames a compressor's payloads, checks what it makes of a peer's, and moves x."""
+    """Frames a compressor's payloads, validates the updates that it decodes, and applies them to x."""
 
     def __init__(self, codec: Compressor, ref: Vector, seed: int) -> None:
         self._codec, self._ref, self._n_blocks = codec, ref, ref.size // BLOCK
@@ -141,8 +146,8 @@ class _Coder(Coder):
         self._rng = np.random.default_rng([seed, 1])
 
     def blocks_max(self, bits: int, with_momentum: bool) -> int:
-        bytes_per_block = self._block_bytes + BLOCK // 8 + with_momentum * MOMENTUM_BLOCK_BYTES
-        return (BYTES_FOR_BLOCKS - 2 * SPARE_BYTES) // bytes_per_block  # twice: for the name too
+        bytes_per_block = self._block_bytes + BLOCK // 8 + (MOMENTUM_BLOCK_BYTES if with_momentum else 0)
+        return (BYTES_FOR_BLOCKS - 2 * SPARE_BYTES) // bytes_per_block  # spare bytes for the payload and the name
 
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
         exchange.measure(x, self._ref, blocks, np.zeros_like(drift), drift, blocks)
@@ -193,7 +198,7 @@ class _Coder(Coder):
 
     @contextmanager
     def _as_peer_error(self) -> Iterator[None]:
-        """Whatever a compressor raises on a peer's bytes becomes a PeerError."""
+        """Convert any exception that a compressor raises on a peer's bytes into a PeerError."""
         try:
             with np.errstate(all="ignore"):
                 yield

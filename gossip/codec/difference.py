@@ -18,26 +18,26 @@ from gossip.codec.interface import Vector
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
 NAME, BITS_MAX = "difference", 16
-EXACT = 32  # bits: plain float32, of any size
+EXACT = 32  # this bit width means plain float32, with no limit on the magnitude
 _PREFIX = join(*name_parts(NAME)).body
 
 
 class Difference(NamedTuple):
-    """values: float32[n, BLOCK]. noise: float32[n], the rms of each block's rounding error, estimated."""
+    """A decoded fragment: `values`, float32[n, BLOCK], and each block's estimated rms error `noise`, float32[n]."""
 
     values: Vector
     noise: Vector
-    is_from_start: bool  # else from 0
+    is_from_start: bool  # relative to the starting weights; otherwise the values are absolute
 
 
 def bits_for(values: Vector, noise: float) -> int:
-    """The fewest bits that round finite values, float32[n, BLOCK], with an rms error of about `noise` at most."""
+    """Return the fewest bits that keep the rms rounding error of finite `values`, [n, BLOCK], below about `noise`."""
     peak = math.sqrt(np.square(np.abs(values).max(1)).mean())
     return min(BITS_MAX, math.ceil(math.log2(max(2.0, peak / math.sqrt(3) / max(noise, 1e-30)))))
 
 
 def encode_difference(values: Vector, bits: int, is_from_start: bool) -> Encoded:
-    """values: float32[n, BLOCK], finite. A block takes 4 + 32 x bits bytes, and hardly any if it is all 0."""
+    """Encode finite values, float32[n, BLOCK]. A block takes 4 + 32 * bits bytes, or almost none if it is all 0."""
     header = *name_parts(NAME), Part("form", bytes([bits, is_from_start]), is_uniform=True)
     if bits == EXACT:
         return join(*header, Part("difference", values.astype("<f4").tobytes()))
@@ -55,12 +55,12 @@ def encode_difference(values: Vector, bits: int, is_from_start: bool) -> Encoded
 
 
 def is_difference(body: bytes) -> bool:
-    """False for the format of fragment.py, the only one that version 0.4.0 sends."""
+    """Return whether a body has this format rather than that of fragment.py, the only one in version 0.4.0."""
     return body.startswith(_PREFIX)
 
 
 def decode_difference(body: bytes, blocks: int) -> Difference:
-    """Raises PeerError("DECODE_FAILED")."""
+    """Decode a difference of `blocks` blocks. Raises PeerError("DECODE_FAILED") if it is malformed."""
     reader = Reader(body).expect_codec(NAME)
     bits, is_from_start = reader.take("form", 2)
     if bits == EXACT:

@@ -1,6 +1,6 @@
-"""Encodes a fragment: a part of a node's state for a joining node. It has x and momentum in 8 bits, and the ranges.
+"""Encodes fragments, the parts of a model download. Each holds parameters and momentum in 8 bits, and the ranges.
 
-A joining node may take each fragment from a different donor.
+A newcomer may take each fragment from a different donor.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ class Fragment:
 
     @property
     def values(self) -> NDArray[np.float32]:
-        """Of x: float32[n, BLOCK]."""
+        """The dequantised parameters, float32[n, BLOCK]."""
         return _dequantised(self.x_peaks, self.x_levels)
 
     @property
     def momentum(self) -> NDArray[np.float32]:
-        """float32[n, BLOCK]."""
+        """The dequantised momentum, float32[n, BLOCK]."""
         return _dequantised(self.momentum_peaks, self.momentum_levels)
 
 
@@ -55,9 +55,16 @@ def _dequantised(peaks: NDArray[np.float32], levels: NDArray[np.int8]) -> NDArra
 
 
 def make_fragment(x: np.ndarray, momentum: np.ndarray | None, first: int, range_codes: np.ndarray) -> Fragment | None:
-    """A block for each range code, from `first` on; None if a number in them is above MAGNITUDE_MAX or NaN.
+    """Quantise consecutive blocks of a model into a fragment.
 
-    Another thread may train x meanwhile: some numbers are then a step older than others. No momentum is sent as zeros.
+    Args:
+        x: The flat model. Another thread may train it meanwhile; some values are then a step older than others.
+        momentum: The flat momentum. None is sent as zeros.
+        first: The index of the first block.
+        range_codes: One code for each block of the fragment.
+
+    Returns:
+        The fragment, or None if a value is NaN or above MAGNITUDE_MAX.
     """
     part = slice(first * BLOCK, (first + range_codes.size) * BLOCK)
     x_peaks, x_levels = quantised(x[part].copy())
@@ -68,24 +75,27 @@ def make_fragment(x: np.ndarray, momentum: np.ndarray | None, first: int, range_
 
 
 def quantised(x: NDArray[np.float32]) -> tuple[NDArray[np.float32], NDArray[np.int8]]:
-    """(peaks, levels) of whole blocks in 8 bits. No other thread may change x, or a number could outgrow its peak."""
+    """Quantise whole blocks to 8 bits, and return (peaks, levels).
+
+    No other thread may change x meanwhile, or a value could exceed its block's peak.
+    """
     peaks, levels = np.empty(x.size // BLOCK, np.float32), np.empty(x.size, np.int8)
     absmax.quantise(x, peaks, levels)
     return peaks, levels
 
 
 def fragment_blocks(n_blocks: int) -> int:
-    """How many blocks a fragment has; the last one may have fewer."""
+    """Return how many blocks a fragment has; the last one may have fewer."""
     return min(BLOCKS_MAX, max(BLOCKS_MIN, -(-n_blocks // FRAGMENTS)))
 
 
 def fragment_count(n_blocks: int) -> int:
-    """How many fragments the state of a model has."""
+    """Return how many fragments the state of a model has."""
     return -(-n_blocks // fragment_blocks(n_blocks))
 
 
 def fragment_span(n_blocks: int, index: int) -> tuple[int, int]:
-    """(first block, number of blocks) of fragment `index`. Raises IndexError beyond the last."""
+    """Return (first block, number of blocks) of fragment `index`. Raises IndexError beyond the last."""
     if not 0 <= index < fragment_count(n_blocks):
         raise IndexError(f"fragment {index} of {fragment_count(n_blocks)}")
     size = fragment_blocks(n_blocks)
@@ -93,13 +103,13 @@ def fragment_span(n_blocks: int, index: int) -> tuple[int, int]:
 
 
 def blocks_in(n_blocks: int, index: int) -> NDArray[np.int32]:
-    """The numbers of the blocks in fragment `index`. Raises IndexError beyond the last."""
+    """Return the indices of the blocks in fragment `index`. Raises IndexError beyond the last."""
     first, count = fragment_span(n_blocks, index)
     return np.arange(first, first + count, dtype=np.int32)
 
 
 def encode_fragment(fragment: Fragment) -> Encoded:
-    """Fragment -> body."""
+    """Encode a fragment as a message body."""
     return join(
         Part("ranges", fragment.range_codes.tobytes()),
         Part("x_peaks", fragment.x_peaks.astype("<f4").tobytes()),
@@ -110,7 +120,7 @@ def encode_fragment(fragment: Fragment) -> Encoded:
 
 
 def decode_fragment(body: bytes, n_blocks: int, index: int) -> Fragment:
-    """The donor's body for fragment `index` of a model of n_blocks. Raises PeerError("DECODE_FAILED")."""
+    """Decode fragment `index` of a model of n_blocks. Raises PeerError("DECODE_FAILED")."""
     try:
         first, count = fragment_span(n_blocks, index)
     except IndexError as error:

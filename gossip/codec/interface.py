@@ -1,4 +1,4 @@
-"""What an exchange asks of a codec. To write one from three pure functions, see compressor.py.
+"""The interface between an exchange and its codec. To write a codec from three pure functions, see compressor.py.
 
     offerer      offer ──►                                     ──► apply: x -= update, [policy], finish
     responder              respond: x += update, [policy], answer
@@ -20,23 +20,28 @@ from gossip.codec.body import Encoded
 from gossip.codec.momentum import BlockMoments
 
 Vector = NDArray[np.float32]
-Blocks = NDArray[np.int32]  # numbers of blocks, ascending
+Blocks = NDArray[np.int32]  # block indices, ascending
 Mask = NDArray[np.bool_]
 
 
 class Codec(ABC):
-    """How the values of an exchange are sent. Members train together only if their codecs have the same name."""
+    """A wire format for the values of an exchange. Members train together only if their codecs' names match."""
 
     name: str
-    bits: float = 0.0  # per parameter in a message, at most; 0: as many as each exchange asks for
+    bits: float = 0.0  # most bits per parameter in a message; 0 if each exchange chooses its own
 
     @abstractmethod
     def coder(self, ref: Vector, seed: int) -> Coder:
-        """The coder of one node. ref: its x when each block was last mixed, which the coder keeps up to date."""
+        """Create one node's coder.
+
+        Args:
+            ref: The value of each parameter after its last exchange. The coder keeps it up to date.
+            seed: The seed for random rounding.
+        """
 
 
 class AnyOffered(Protocol):
-    """What a node remembers of its offer until the answer comes."""
+    """The record that a node keeps of its offer until the answer arrives."""
 
     @property
     def blocks(self) -> Blocks: ...
@@ -57,18 +62,18 @@ class AnyAnswer(Protocol):
 
 
 class Applied(NamedTuple):
-    """What a coder has added to n blocks of x: levels * by. The replica zeroes the levels that it takes back."""
+    """The update that a coder has added to n blocks of x. The replica zeroes the levels that it reverts."""
 
     levels: NDArray[Any]  # int8 or float32[n, BLOCK]
-    by: Vector  # float32[n]
+    by: Vector  # float32[n], the value of one level in each block
     failed: Mask  # bool[n]: not mixed
-    context: Any  # for the coder's later calls in this exchange
+    context: Any  # private data for the coder's later calls in this exchange
     failures: int
-    refusals: int  # of the failures: the peer was too far away
+    refusals: int  # blocks that failed because the peer was too far away
     gap_squares: float  # |peer - x|^2 over the mixed blocks
-    squares: float  # |x|^2 likewise
+    squares: float  # |x|^2 over the mixed blocks
     moved_squares: float  # |update|^2
-    failure_levels: float = 0.0  # in a failed block the peer is at least about so many levels away; 0 if unknown
+    failure_levels: float = 0.0  # approximate lower bound on the distance in a failed block, in levels; 0 if unknown
 
 
 class Coder(ABC):
@@ -81,7 +86,7 @@ class Coder(ABC):
 
     @abstractmethod
     def blocks_max(self, bits: int, with_momentum: bool) -> int:
-        """How many blocks fit into one body, and their answer into another."""
+        """Return how many blocks fit into one body, and their answer into another."""
 
     @abstractmethod
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
@@ -96,7 +101,7 @@ class Coder(ABC):
 
     @abstractmethod
     def answer(self, x: Vector, offer: Any, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> AnyAnswer:
-        """The answer that tells exactly what has stayed of `respond`'s update."""
+        """Build the answer, which holds exactly the part of the update from `respond` that was kept."""
 
     @abstractmethod
     def apply(self, x: Vector, offered: Any, answer: Any) -> Applied:
@@ -107,14 +112,22 @@ class Coder(ABC):
 
     @abstractmethod
     def decode_offer(self, body: bytes, closed: Mask | None = None) -> AnyOffer:
-        """closed: bool[all blocks], frozen ones, which nobody may offer. Raises PeerError."""
+        """Decode a peer's offer.
+
+        Args:
+            body: The message body.
+            closed: bool[all blocks], marks the frozen blocks, which must not be offered.
+
+        Raises:
+            PeerError: If the offer is malformed.
+        """
 
     @abstractmethod
     def encode_answer(self, answer: Any) -> Encoded: ...
 
     @abstractmethod
     def decode_answer(self, body: bytes, offered: Any) -> AnyAnswer:
-        """Raises PeerError."""
+        """Decode a peer's answer to our offer. Raises PeerError if it is malformed."""
 
     def compact_offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> AnyOffer:
         """Like `offer`, in a form that takes fewer bytes and more CPU time, if the codec has one."""
@@ -123,33 +136,36 @@ class Coder(ABC):
     # -- For a coder with state ----------------------------------------------------------------------
 
     def on_surveyed(self) -> None:
-        """Every block has been measured since the last call."""
+        """Record that the drift of every block has been measured since the last call."""
         self.needs_survey = False
 
     def lost_blocks(self) -> NDArray[np.int64]:
-        """Blocks that are offered before all others, to be replaced by a peer's."""
+        """Return the blocks that no peer can decode. They are offered first, to be replaced by a peer's values."""
         return np.zeros(0, np.int64)
 
     def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:  # noqa: B027
-        """The policy has let this share of an update stay."""
+        """Record which share of an update the defence has accepted."""
 
     def finish(self, x: Vector, offered: Any, answer: Any, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
         """End an exchange that we began. Returns the lost blocks that were replaced by the peer's."""
         return ()
 
     def allow(self, blocks: Blocks, distances: Vector) -> None:  # noqa: B027
-        """Rounding may put peers this far from us in these blocks: float32[n], root mean squares. On any thread."""
+        """Prepare these blocks for peers that differ by a rounding error of `distances`, float32[n] (rms).
+
+        Any thread may call it.
+        """
 
     def range_codes(self, blocks: slice) -> NDArray[np.uint8]:
-        """A byte of state per block for a joining node, 0 to RANGE_CODE_MAX."""
+        """Return one byte of coder state per block for a newcomer, 0 to RANGE_CODE_MAX."""
         return np.zeros(blocks.stop - blocks.start, np.uint8)
 
     def on_loaded(self, blocks: slice, range_codes: NDArray[np.uint8]) -> None:
-        """These blocks were replaced by a donor's."""
+        """Reset the state of blocks that were replaced by a donor's."""
         self.needs_survey = True
 
     def arrays(self) -> dict[str, NDArray[Any]]:
-        """What a checkpoint keeps and restores in place."""
+        """Return the arrays that a checkpoint saves, and restores in place."""
         return {}
 
     def counters(self) -> dict[str, float]:

@@ -1,6 +1,6 @@
 """The default codec: the lowest bits of each value's lattice point, which a peer reads relative to its own value.
 
-Keeps the range of each block: how far apart two nodes may be and still read each other. kernels/exchange.py has the
+Each block has a range: how far apart two nodes' values may be for decoding to succeed. kernels/exchange.py has the
 arithmetic, offer.py and answer.py the bytes.
 """
 
@@ -24,14 +24,15 @@ from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import DRIFT_MULTIPLE, RANGE_FIRST, RANGE_MAX, RANGES, range_codes
 from gossip.protocol.interface.messages import COMPACT_BITS, DEFAULT_CODEC
 
-# Of the ranges in a compact offer that sends 3 bits, which can be read only within about 0.7 of its range.
+# Widens the ranges of a compact offer that sends 3 bits, which can be decoded only within about 0.7 of its range.
 COMPACT_RANGE_FACTOR = np.float32(2**0.5)
-FAILED_DISTANCE = 0.25  # of the range: the root mean square of a block's differences at which the largest exceeds it
+# The rms difference, as a share of the range, at which a block's largest difference exceeds the range.
+FAILED_DISTANCE = 0.25
 
 
 @dataclass(frozen=True)
 class Lattice(Codec):
-    """3, 4 or 8 bits per parameter in an offer, as the experiment says, and fewer in its answer."""
+    """The default codec. Offers take 3, 4 or 8 bits per parameter, as configured, and answers take fewer."""
 
     name = DEFAULT_CODEC
 
@@ -43,10 +44,15 @@ LATTICE = Lattice()
 
 
 class LatticeCoder(Coder):
-    """ranges: float32[blocks], 0 where a block never moved. median: of the other ranges; 0 while it is unknown."""
+    """One node's state of the lattice codec.
+
+    Attributes:
+        ranges: float32[blocks], 0 for a block that has never moved.
+        median: The median of the non-zero ranges, or 0 while it is unknown.
+    """
 
     def __init__(self, ref: Vector, blocks: int = 0, rows_of: Callable[[Blocks], Blocks] = np.asarray) -> None:
-        """Where x and ref hold only a part of the model, give its number of `blocks`, and where these are in x."""
+        """If x and ref hold only part of the model, pass its total `blocks`, and `rows_of` to map blocks to rows."""
         self._ref, self._rows_of = ref, rows_of
         self.ranges, self.median = np.zeros(blocks or ref.size // BLOCK, np.float32), 0.0
         self._unreadable = UnreadableBlocks(self.ranges.size)
@@ -126,12 +132,13 @@ class LatticeCoder(Coder):
 
     def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:
         ranges_before, _ = applied.context
-        if share < 1.0:  # otherwise the next update could be that much longer
+        if share < 1.0:  # undo the ranges' growth too, or the peer's next update could be that much larger
             self.ranges[blocks] = ranges_before + np.float32(share) * (self.ranges[blocks] - ranges_before)
 
     def finish(self, x: Vector, offered: Offered, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
-        if not np.count_nonzero(answer.failed):  # so none was asked for
-            self._unreadable.on_failed(offered.blocks[:0], peer)  # gives a new peer its bit
+        # Then no block was requested either, since requested blocks count as failed.
+        if not np.count_nonzero(answer.failed):
+            self._unreadable.on_failed(offered.blocks[:0], peer)  # registers a new peer
             self._unreadable.on_read_by(offered.blocks, peer)
             return ()
         blocks, is_requested, failed, replaced_blocks = (
@@ -148,7 +155,8 @@ class LatticeCoder(Coder):
             failed[positions] = False
         self._unreadable.on_failed(blocks[failed & ~is_requested], peer)
         self._unreadable.on_read_by(blocks[~failed], peer)
-        self._unreadable.on_read(blocks[is_requested])  # one that was asked for in vain is offered as usual again
+        # A block that was requested but not replaced is offered normally again.
+        self._unreadable.on_read(blocks[is_requested])
         return tuple(replaced_blocks)
 
     def allow(self, blocks: Blocks, distances: Vector) -> None:
@@ -176,5 +184,8 @@ class LatticeCoder(Coder):
 
 
 def displacement(codes: NDArray[np.uint8], bits: int, sign: int) -> Vector:
-    """What one level adds to a block, float32[n]. codes: uint8[n], of the offer. sign: 1 for the responder, else -1."""
+    """Return the value of one level in each block, float32[n].
+
+    `codes` are the offer's range codes. `sign` is 1 for the responder, and -1 for the offerer.
+    """
     return (RANGES.take(codes) * (sign / 2.0**bits)).astype(np.float32)

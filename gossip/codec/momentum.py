@@ -1,4 +1,4 @@
-"""Encodes the optimizer's moments that an offer or an answer may carry behind its blocks.
+"""Encodes the optimizer's moments that an offer or an answer may carry after its blocks.
 
 SGD's momentum takes the last four parts of a body, and at most 65 bytes per block. Adam's second moments take an empty
 part and one more, with 8 bytes per block. A body that ends before these has no moments, so no flag is needed. The
@@ -20,7 +20,7 @@ from gossip.kernels.ranges import CODES_PER_OCTAVE
 
 KEY = struct.Struct("<Q")
 MOMENTUM_BLOCK_BYTES = 1 + 2 * BLOCK_BYTES
-GROUPS = 8  # of consecutive values in a block, each with one mean of its second moments
+GROUPS = 8  # groups of consecutive values in a block; each has one mean of its second moments
 # Up to version 0.5.0, second moments travel in momentum's form: a block has the largest root as its scale, and each
 # value one of four levels, a factor of 4 apart. `signs` has a level's low bit, and `outer` its high one.
 TOP_LEVEL, CODES_PER_LEVEL = 3, 2 * CODES_PER_OCTAVE
@@ -36,7 +36,7 @@ class Momentum:
     outer: np.ndarray  # uint8[n * BLOCK_BYTES], 1 for one of the two outer levels
 
     def only(self, mask: np.ndarray) -> Momentum:
-        """The momentum of the blocks for which chosen, bool[n], is true."""
+        """Return the momentum of the blocks selected by `mask`, bool[n]."""
         signs, outer = (plane.reshape(-1, BLOCK_BYTES).compress(mask, 0).ravel() for plane in (self.signs, self.outer))
         return Momentum(self.key, self.codes[mask], signs, outer)
 
@@ -48,11 +48,11 @@ class SquareMeans:
     codes: np.ndarray  # uint8[n, GROUPS], 0..RANGE_CODE_MAX
 
     def only(self, mask: np.ndarray) -> SquareMeans:
-        """The means of the blocks for which chosen, bool[n], is true."""
+        """Return the means of the blocks selected by `mask`, bool[n]."""
         return SquareMeans(self.codes[mask])
 
     def to_older(self) -> Momentum:
-        """For a member of version 0.5.0 or older: each value gets the level that is nearest to its group's."""
+        """Convert to the format of version 0.5.0 and older. Each value gets the level nearest to its group's mean."""
         scales = self.codes.max(1)
         levels_below_top = np.rint((scales[:, None] - self.codes) / CODES_PER_LEVEL).clip(0, TOP_LEVEL)
         levels = (TOP_LEVEL - levels_below_top).astype(np.uint8).repeat(BLOCK // GROUPS)
@@ -61,7 +61,7 @@ class SquareMeans:
 
     @classmethod
     def from_older(cls, moments: Momentum) -> SquareMeans:
-        """The means of the second moments that a member of version 0.5.0 or older has sent."""
+        """Convert second moments from the format of version 0.5.0 and older."""
         low, high = (np.unpackbits(plane, bitorder="little") for plane in (moments.signs, moments.outer))
         octaves = (low + 2.0 * high - TOP_LEVEL) * CODES_PER_LEVEL / CODES_PER_OCTAVE
         means = np.exp2(2 * octaves).reshape(-1, GROUPS, BLOCK // GROUPS).mean(2)
@@ -73,7 +73,7 @@ BlockMoments = Momentum | SquareMeans
 
 
 def momentum_parts(momentum: BlockMoments | None) -> tuple[Part, ...]:
-    """The last parts of a body; none without moments."""
+    """Encode moments as the last parts of a body. Return no parts for None."""
     if momentum is None:
         return ()
     if isinstance(momentum, SquareMeans):
@@ -87,7 +87,7 @@ def momentum_parts(momentum: BlockMoments | None) -> tuple[Part, ...]:
 
 
 def take_momentum(reader: Reader, blocks: int) -> BlockMoments | None:
-    """Moments of so many blocks at the end of a body; None if the body has none. Raises PeerError("DECODE_FAILED")."""
+    """Read the moments of `blocks` blocks from the end of a body, or return None if it has none. Raises PeerError."""
     if blocks == 0 or not reader.has_more:
         return None
     if reader.next_bytes == 0:

@@ -1,7 +1,7 @@
 """Encodes an offer, the first half of an exchange: blocks of a node's parameters, to be averaged with a peer's.
 
-A block takes 131 bytes at 4 bits per parameter, and up to 65 more with momentum. Every block of the model takes one
-more bit. The number of bits per parameter follows from the length of the symbols.
+A block takes 131 bytes at 4 bits per parameter, and up to 65 more with momentum. A bitmap has one bit for every block of
+the model. The number of bits per parameter follows from the length of the symbols.
 
 A *compact* offer replaces the highest bit of all symbols by 4 bytes for each block
 (kernels/syndromes.py), and gets a Huffman-coded answer. That saves a fifth of the bytes, for more CPU time. An empty
@@ -33,20 +33,21 @@ from gossip.kernels.blocks import BLOCK
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, COMPACT_BITS
 
 MODEL_BLOCKS_MAX = 1 << 20  # 268 million parameters; the bitmap alone is then 128 KiB of every body
-SLICE_BLOCKS = 1 << 15  # of a larger model, an offer names its first block, and has a bitmap of so many from there
+# In a larger model, an offer holds its first block's index and a bitmap of this many blocks from there.
+SLICE_BLOCKS = 1 << 15
 BYTES_FOR_BLOCKS = BODY_BYTES_MAX - bytes_for_bits(MODEL_BLOCKS_MAX) - 64  # 64 bytes for lengths and a key
-LOST_MAX = 64  # lost blocks whose values one offer may ask for: 16 kB of its answer
+LOST_MAX = 64  # most lost blocks (unreadable_blocks.py) that one offer may request: 16 kB of its answer
 BITS = (3, 4, 8)  # per parameter
 
 
 def offer_blocks_max(bits: int, with_momentum: bool) -> int:
-    """Blocks that fit into one body, and their answer into another: 7,003 at 4 bits, 4,680 with momentum."""
-    return BYTES_FOR_BLOCKS // (BLOCK * bits // 8 + 3 + with_momentum * MOMENTUM_BLOCK_BYTES)
+    """Return how many blocks fit into one offer and its answer: 7,003 at 4 bits, or 4,680 with momentum."""
+    return BYTES_FOR_BLOCKS // (BLOCK * bits // 8 + 3 + (MOMENTUM_BLOCK_BYTES if with_momentum else 0))
 
 
 @dataclass(frozen=True, slots=True)
 class Offered:
-    """What a node remembers of its offer until the answer comes."""
+    """The record that a node keeps of its offer until the answer arrives."""
 
     blocks: np.ndarray  # int32[n]
     range_codes: np.ndarray  # uint8[n]
@@ -56,19 +57,19 @@ class Offered:
 
     @property
     def lost(self) -> int:
-        """How many blocks are lost, so that the offer asks for the peer's values."""
+        """The number of blocks for which the offer requests the peer's values."""
         return self.range_codes.tobytes().count(0)
 
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """Blocks of node i as lattice symbols, which node j reads relative to its own values."""
+    """The offerer's blocks as lattice symbols, which the responder decodes relative to its own values."""
 
     blocks: np.ndarray  # int32[n], strictly ascending, 1 <= n <= offer_blocks_max
-    range_codes: np.ndarray  # uint8[n], 0..RANGE_CODE_MAX; 0: i has lost this block and asks for j's, see `Copies`
+    range_codes: np.ndarray  # uint8[n], 0..RANGE_CODE_MAX; 0 requests the responder's values, see `Copies`
     checks: np.ndarray  # uint16[n]
     symbols: np.ndarray  # uint8[n * BLOCK], below 2^bits
-    momentum: BlockMoments | None = None  # i's, for these blocks; asks for j's in return
+    momentum: BlockMoments | None = None  # the offerer's moments; the responder is asked for its own in return
     bits: int = 4  # per parameter, one of BITS or of COMPACT_BITS
     is_compact: bool = False
     syndromes: np.ndarray | None = None  # uint32[n] in a compact offer as received, whose symbols lack the highest bit
@@ -79,7 +80,7 @@ class Offer:
 
 
 def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:
-    """Which of a model's blocks are offered, in any codec."""
+    """Encode the indices of the offered blocks as a bitmap. All codecs use it."""
     if n_blocks > MODEL_BLOCKS_MAX:
         first = int(blocks[0])
         return Part("block_bitmap", first.to_bytes(4, "little") + blocks_part(blocks - first, SLICE_BLOCKS).raw)
@@ -89,7 +90,7 @@ def blocks_part(blocks: np.ndarray, n_blocks: int) -> Part:
 
 
 def take_blocks(reader: Reader, n_blocks: int, blocks_max: int, closed: np.ndarray | None) -> np.ndarray:
-    """The next part as the offered blocks, int32[1 to most], none of them `closed`. Raises PeerError."""
+    """Read the indices of 1 to `blocks_max` offered blocks. Raises PeerError, also if one is `closed` (frozen)."""
     if n_blocks > MODEL_BLOCKS_MAX:
         bits = take_bits(reader, "block_bitmap", 32 + SLICE_BLOCKS)
         blocks = bits[32:].nonzero()[0] + int.from_bytes(pack_bits(bits[:32]), "little")
@@ -105,7 +106,7 @@ def take_blocks(reader: Reader, n_blocks: int, blocks_max: int, closed: np.ndarr
 
 
 def encode_offer(offer: Offer, n_blocks: int) -> Encoded:
-    """Offer -> body. n_blocks: how many blocks the model has."""
+    """Encode an offer as a message body, for a model of `n_blocks` blocks."""
     return join(
         blocks_part(offer.blocks, n_blocks),
         Part("ranges", offer.range_codes.tobytes()),
@@ -115,7 +116,7 @@ def encode_offer(offer: Offer, n_blocks: int) -> Encoded:
 
 
 def _symbol_parts(offer: Offer) -> tuple[Part, ...]:
-    """The checks, the syndromes of a compact offer, and the symbols."""
+    """Encode the checksums, the syndromes of a compact offer, and the symbols."""
     checks, symbols, wire_bits = offer.checks.copy(), offer.symbols, offer.bits
     syndrome_parts: list[Part] = []
     if offer.is_compact:
@@ -132,9 +133,15 @@ def _symbol_parts(offer: Offer) -> tuple[Part, ...]:
 
 
 def decode_offer(body: bytes, n_blocks: int, closed: np.ndarray | None = None) -> Offer:
-    """Body -> a peer's offer for a model of n_blocks. Raises PeerError("DECODE_FAILED").
+    """Decode a peer's offer.
 
-    closed: bool[n_blocks], frozen blocks, which nobody may offer.
+    Args:
+        body: The message body.
+        n_blocks: The number of blocks in the model.
+        closed: bool[n_blocks], marks the frozen blocks, which must not be offered.
+
+    Raises:
+        PeerError: With the code "DECODE_FAILED", if the offer is malformed.
     """
     reader = Reader(body).expect_codec()
     blocks = take_blocks(reader, n_blocks, offer_blocks_max(BITS[0], False), closed)
@@ -143,7 +150,8 @@ def decode_offer(body: bytes, n_blocks: int, closed: np.ndarray | None = None) -
         raise malformed(f"{lost} blocks asked for whole, expected at most {LOST_MAX}")
     checks = take_array(reader, "checks", blocks.size, "<u2")
     received_syndromes = None
-    if is_compact := reader.has_more and reader.next_bytes == 0:
+    is_compact = reader.has_more and reader.next_bytes == 0
+    if is_compact:
         reader.take("syndromes", 0)
         received_syndromes = take_array(reader, "syndromes", blocks.size, "<u4")
     expected = tuple(bits - 1 for bits in COMPACT_BITS) if is_compact else BITS

@@ -28,8 +28,8 @@ MARK = b"\xff\xff\xff\xff"  # no codec's body begins with it: it would announce 
 # The first tensor, how many, the rank, the mixing weights of x and of the momentum, and whether factors follow.
 HEADER = struct.Struct("<IHBee?")
 BYTES_MAX, RANK_MAX = 1 << 17, 16
-PARAMETERS_MAX = 1 << 22  # in the tensors of one offer: projecting them takes some 10 ms
-BLOCKS_SHARE = 0.75  # of the blocks that fit into a body, so many leave room for BYTES_MAX
+PARAMETERS_MAX = 1 << 22  # most parameters in the tensors of one offer: projecting them takes about 10 ms
+BLOCKS_SHARE = 0.75  # share of a body that blocks may fill, to leave BYTES_MAX for projections
 
 
 class Tensor(NamedTuple):
@@ -41,19 +41,24 @@ class Tensor(NamedTuple):
 
     @classmethod
     def of(cls, start: int, shape: Sequence[int]) -> Tensor:
-        """Of an array with any number of axes."""
+        """Describe an array of any shape as a matrix, by flattening all axes but the first."""
         return cls(start, math.prod(shape[:1]), math.prod(shape[1:]))
 
     def offer_bytes(self, rank: int) -> int:
-        """At most, in an offer or in its answer."""
+        """Return an upper bound on this tensor's bytes in an offer or in its answer."""
         return min(rank, self.rows, self.columns) * (self.columns // 2 + 5 * self.rows + 9) + self.columns
 
 
 class Group:
-    """Consecutive tensors that one exchange projects. span: of the flat vector. shapes: for kernels, within `span`."""
+    """Consecutive tensors that one exchange projects.
+
+    Attributes:
+        span: Their slice of the flat vector.
+        shapes: For the kernels, one row per tensor: its start within `span`, rows, columns and rank.
+    """
 
     def __init__(self, tensors: Sequence[Tensor], first: int, count: int, rank: int) -> None:
-        """Raises PeerError for tensors that the model lacks, or that are beyond the limits."""
+        """Select `count` tensors from index `first`. Raises PeerError if they do not exist or exceed the limits."""
         group_tensors = tensors[first : first + count]
         if not (0 < count == len(group_tensors) and 0 < rank <= RANK_MAX):
             raise malformed(f"projections of rank {rank} for {count} tensors from {first} on, of {len(tensors)}")
@@ -65,7 +70,7 @@ class Group:
             [(start - self.span.start, *shape, min(rank, *shape)) for start, *shape in group_tensors], np.int64
         )
         self._rows, self._columns = (np.repeat(self.shapes[:, axis], self.shapes[:, 3]) for axis in (1, 2))
-        self.projections, self.directions = int(self._rows.sum()), int(self._columns.sum())  # values
+        self.projections, self.directions = int(self._rows.sum()), int(self._columns.sum())  # numbers of values
         self.direction_bytes, self.rounded_bytes = (self.directions + 1) // 2, 4 * self._rows.size + self.projections
         self.factor_bytes = int(self.shapes[:, 1:3].sum())
 
@@ -75,7 +80,7 @@ class Group:
         return (nibbles[::2] | nibbles[1::2] << 4).tobytes()
 
     def decode_directions(self, data: bytes) -> Vector:
-        """They are orthonormal or 0, whatever the bytes."""
+        """Decode directions. The result is orthonormal or 0 for any input."""
         packed, values = np.frombuffer(data, np.uint8), np.empty(2 * len(data), np.float32)
         values[::2], values[1::2] = packed & 15, packed >> 4
         directions = values[: self.directions] - np.float32(8)
@@ -87,7 +92,7 @@ class Group:
         return scales.astype("<f4").tobytes() + levels.tobytes()
 
     def decode_rounded(self, data: bytes) -> Vector:
-        """Raises PeerError."""
+        """Decode 8-bit projections. Raises PeerError if they are malformed."""
         if len(data) != self.rounded_bytes:
             raise malformed(f"projections: {len(data)} bytes, expected {self.rounded_bytes}")
         scales_end = 4 * self._rows.size
@@ -95,12 +100,12 @@ class Group:
 
 
 def is_bounded(values: Vector) -> bool:
-    """Whether they may be sent."""
+    """Return whether all values are finite and small enough to be sent."""
     return bool(np.abs(values).max() <= MAGNITUDE_MAX)
 
 
 def decode_floats(data: bytes) -> Vector:
-    """Raises PeerError."""
+    """Decode float32 values. Raises PeerError if one is not finite or too large."""
     values = np.frombuffer(data, "<f4")
     if not is_bounded(values):
         raise malformed(f"projections: a number is not finite, or above {MAGNITUDE_MAX:g}")
@@ -108,12 +113,12 @@ def decode_floats(data: bytes) -> Vector:
 
 
 def attach(projections: bytes, body: bytes) -> bytes:
-    """A codec's body with these projections, which may be empty."""
+    """Prepend projections, if there are any, to a codec's body."""
     return b"".join((MARK, len(projections).to_bytes(4, "little"), projections, body)) if projections else body
 
 
 def attach_to(projections: bytes, encoded: Encoded) -> Encoded:
-    """The same for a body with the sizes of its parts."""
+    """Prepend projections to an `Encoded` body, and add their size to its parts."""
     if not projections:
         return encoded
     part = PartSize("projections", len(projections), len(projections))
@@ -121,7 +126,7 @@ def attach_to(projections: bytes, encoded: Encoded) -> Encoded:
 
 
 def detach(body: bytes) -> tuple[bytes, bytes]:
-    """The inverse of `attach`. A wrong length leaves two parts that their decoders refuse."""
+    """Split a body into its projections and the codec's body. If the length field is wrong, decoding them fails."""
     if body[:4] != MARK:
         return b"", body
     end = 8 + int.from_bytes(body[4:8], "little")
@@ -129,7 +134,7 @@ def detach(body: bytes) -> tuple[bytes, bytes]:
 
 
 def _quantise(values: Vector, lengths: NDArray[np.int64], level_max: int) -> tuple[Vector, NDArray[np.int8]]:
-    """For each run of these lengths a scale, and the values in multiples of it, from -most to most."""
+    """Quantise consecutive segments of these lengths. Return a scale for each, and levels up to +-level_max."""
     peaks: Vector = np.maximum.reduceat(np.abs(values), lengths.cumsum() - lengths)
     scales = peaks / np.float32(level_max) + np.float32(1e-30)
     return scales, np.rint(values / scales.repeat(lengths)).astype(np.int8)

@@ -24,33 +24,34 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
 LOST_AFTER = 3
 ASKS_FOR_VALUES = 0  # in the place of a range code, in an offer
-# A peer's values are taken if their largest magnitude is at most this multiple of ours. A lost block has run away, so
+# A peer's values are taken if their largest magnitude is at most this multiple of ours. A lost block has diverged, so
 # the right values are not much larger; a malicious peer can do no more harm than that.
 GROWTH_MAX = 2.0
-_PEER_BITS = 16  # bits for peers; the 17th peer shares the first one's, and so on
+_PEER_BITS = 16  # one bit per peer; the 17th peer shares the first one's bit, and so on
 
 
 class UnreadableBlocks:
-    """Which peers could not read each block since it was last mixed, as a bit per peer."""
+    """Tracks which peers could not decode each block since it was last mixed, with one bit per peer."""
 
     def __init__(self, n_blocks: int) -> None:
         self._failed_by = np.zeros(n_blocks, np.uint16)
-        self._cleared_by = np.full(n_blocks, -1, np.int32)  # the beginning of the key that last read it after failures
+        self._cleared_by = np.full(n_blocks, -1, np.int32)  # key prefix of the peer that last cleared the failures
         self._peers: dict[bytes, int] = {}  # key -> number, in the order in which they failed
 
     def on_read_by(self, blocks: NDArray[np.int32], peer: bytes) -> None:
-        """`peer` and we could mix these blocks."""
-        if (failed_blocks := blocks.compress(self._failed_by.take(blocks))).size:
+        """Record that these blocks were mixed successfully with `peer`."""
+        failed_blocks = blocks.compress(self._failed_by.take(blocks))
+        if failed_blocks.size:
             reader = int.from_bytes(peer[:3])
             self.on_read(failed_blocks[self._cleared_by[failed_blocks] != reader])
             self._cleared_by[failed_blocks] = reader
 
     def on_read(self, blocks: NDArray[np.int32] | slice) -> None:
-        """These blocks count as readable again, such as when another node's have replaced them."""
+        """Mark these blocks as readable again, for example after another node's values have replaced them."""
         self._failed_by[blocks] = 0
 
     def on_failed(self, blocks: NDArray[np.int32], peer: bytes) -> None:
-        """`peer` could not read these blocks, in an exchange that we began."""
+        """Record that `peer` could not read these blocks, in an exchange that we began."""
         number = self._peers.setdefault(peer, len(self._peers))
         self._failed_by[blocks] |= np.uint16(1 << number % _PEER_BITS)
 
@@ -58,16 +59,16 @@ class UnreadableBlocks:
         return np.bitwise_count(self._failed_by[blocks]) >= LOST_AFTER
 
     def blocks(self) -> NDArray[np.int64]:
-        """Lost blocks to ask for in the next offer: int64[at most LOST_MAX], ascending."""
+        """Return the lost blocks to ask for in the next offer: int64[at most LOST_MAX], ascending."""
         if not np.count_nonzero(self._failed_by):
             return np.zeros(0, np.int64)
         return self._is_lost(slice(None)).nonzero()[0][:LOST_MAX]
 
     def copies(self, x: NDArray[np.float32], rows: NDArray[np.int32], offer: Offer) -> Copies | None:
-        """Our values of the blocks that a peer's offer asks for; None if it asks for none.
+        """Return our values of the blocks that a peer's offer asks for; None if it asks for none.
 
         A peak of 0 means that we have nothing to give: the block is lost here too, or not finite.
-        rows: where x has the offer's blocks.
+        `rows` holds the row indices in x of the offer's blocks.
         """
         if ASKS_FOR_VALUES not in offer.range_codes.tobytes():
             return None
@@ -87,9 +88,18 @@ class UnreadableBlocks:
     ) -> NDArray[np.int64]:
         """Replace lost blocks by the values in the peer's answer, in place.
 
-        A block stays as it is if it is no longer lost, or if the peer gave nothing or too large values.
-        blocks: those we offered. rows: where x has them. asked: indices in `blocks` of those we asked for. Returns the
-        indices of those taken.
+        A block is left unchanged if it is no longer lost, or if the peer sent no values or too large ones.
+
+        Args:
+            x: The parameters.
+            ref: The parameters as of their last exchange.
+            rows: The row indices in x of the offered blocks.
+            blocks: The offered blocks.
+            answer: The peer's answer.
+            requested: The positions in `blocks` of the blocks that we requested.
+
+        Returns:
+            The positions in `blocks` of the replaced blocks.
         """
         copies = answer.copies
         assert copies is not None

@@ -1,4 +1,4 @@
-"""Encodes what a member shows of its work: the losses of its latest steps, its parameters, and a part of a gradient.
+"""Encodes a member's evidence for an audit: the losses of its latest steps, its parameters, and part of a gradient.
 
 Parameters are sent with 24 of their 32 bits. That is a relative error of 1e-5, which hardly changes a gradient, and an
 audit of a million parameters takes 3.2 MB instead of 4.2.
@@ -14,20 +14,25 @@ from numpy.typing import NDArray
 
 from gossip.codec.body import Part, Reader, join, malformed
 
-STEPS_MAX = 1 << 15  # whose losses are shown: 131 kB
-GRADIENT_MAX = 1 << 14  # parameters whose gradient is shown: 66 kB
-PARAMETERS_MAX = 1 << 24  # of a model that can be audited: 50 MB
+STEPS_MAX = 1 << 15  # most steps whose losses are sent: 131 kB
+GRADIENT_MAX = 1 << 14  # most gradient values that are sent: 66 kB
+PARAMETERS_MAX = 1 << 24  # size of the largest model that can be audited: 50 MB
 WORK_BYTES_MAX = 3 * PARAMETERS_MAX + (1 << 20)
 _COUNTS = struct.Struct("<IQQI")
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What a member shows between two steps.
+    """A member's evidence of its training, taken between two steps.
 
-    shard: whose samples it trains on. steps, samples: that it has made since it joined. losses, batches: of its latest
-    steps, float32[n] and uint32[n], the oldest first. x: float32[dim], its parameters now. gradient: float32, of the
-    last step's batch at x, but only of the parameters that `audited_parameters` names.
+    Attributes:
+        shard: The index of the shard that it trains on.
+        steps: The number of its steps since it joined.
+        samples: The number of samples in those steps.
+        losses: float32[n], the losses of its latest steps, oldest first.
+        batches: uint32[n], the batch sizes of the same steps.
+        x: float32[dim], its current parameters.
+        gradient: The gradient of the last batch at x, restricted to `audited_parameters`.
     """
 
     shard: int
@@ -40,7 +45,7 @@ class Work:
 
 
 def audited_parameters(dim: int, number: int) -> slice:
-    """Which parameters' gradient an audit with this number sees: evenly spread, and not known before it begins."""
+    """Return the evenly spaced parameters whose gradient audit `number` checks. A member cannot predict them."""
     stride = -(-dim // GRADIENT_MAX)
     return slice(number % stride, dim, stride)
 
@@ -58,7 +63,7 @@ def encode_work(work: Work) -> bytes:
 
 
 def decode_work(body: bytes, dim: int, number: int) -> Work:
-    """What a member with a model of `dim` parameters shows in the audit `number`. Raises PeerError("DECODE_FAILED")."""
+    """Decode the evidence for audit `number`, for a model of `dim` parameters. Raises PeerError("DECODE_FAILED")."""
     reader = Reader(body, WORK_BYTES_MAX)
     shard, steps, samples, loss_count = _COUNTS.unpack(reader.take("counts", _COUNTS.size))
     if loss_count > STEPS_MAX or loss_count > steps:
