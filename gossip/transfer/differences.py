@@ -40,8 +40,8 @@ def starting_weights(form: ModelForm, read: Read, folder: Path, layout: int) -> 
         SpecError: If the disk has no room.
     """
     path = folder.absolute() / f"start-{layout:x}.weights"  # the user's loop may change its working directory
-    for other in {*path.parent.glob("start-*.weights")} - {path}:
-        other.unlink()
+    for stale_path in {*path.parent.glob("start-*.weights")} - {path}:
+        stale_path.unlink()
     return Snapshot(form, read, path)
 
 
@@ -78,14 +78,16 @@ class Differences:
         x, noise, is_from_start = decode_difference(body, blocks.size)
         return x + self.start.read(blocks) if is_from_start else x, noise
 
-    def _encode(self, blocks: Blocks, x: Vector, is_from_start: bool, more_bits: int, noise: float = 0.0) -> Encoded:
+    def _encode(
+        self, blocks: Blocks, x: Vector, is_from_start: bool, extra_bits: int, allowed_error: float = 0.0
+    ) -> Encoded:
         """noise: a rounding error that is allowed in any case, as a share of the rms of the weights."""
         # Running variances in one block may differ by many orders of magnitude.
         if blocks[-1] >= self.start.form.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
             return encode_difference(x, EXACT, False)
         values = x - self.start.read(blocks) if is_from_start else x
-        size = float(np.sqrt(np.median(np.einsum("ij,ij->i", x, x)) / BLOCK))
-        bits = bits_for(values, NOISE_SHARE * size) + more_bits
-        if noise:
-            bits = min(bits, max(1 + more_bits, bits_for(values, noise * size)))
+        weight_rms = float(np.sqrt(np.median(np.einsum("ij,ij->i", x, x)) / BLOCK))
+        bits = bits_for(values, NOISE_SHARE * weight_rms) + extra_bits
+        if allowed_error:
+            bits = min(bits, max(1 + extra_bits, bits_for(values, allowed_error * weight_rms)))
         return encode_difference(values, min(BITS_MAX, bits), is_from_start)

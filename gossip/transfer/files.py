@@ -42,8 +42,8 @@ class Snapshot:
 
     def __init__(self, form: ModelForm, read: Read, path: Path) -> None:
         """Write the file, unless a complete one is there. Raises SpecError."""
-        self.form, self.path, self._width = form, path, 2 if form.is_bfloat16 else 4
-        size = form.blocks * BLOCK * self._width
+        self.form, self.path, self._item_bytes = form, path, 2 if form.is_bfloat16 else 4
+        size = form.blocks * BLOCK * self._item_bytes
         self.is_new = not (path.exists() and path.stat().st_size == size)  # so it has the values that `read` gives
         if not self.is_new:
             return
@@ -54,12 +54,12 @@ class Snapshot:
         with _writing(path), path.open("wb") as file:
             for blocks in form.fragments():
                 words = read(blocks).view(np.uint32)
-                file.write((words >> 32 - 8 * self._width).astype(f"<u{self._width}").data)
+                file.write((words >> 32 - 8 * self._item_bytes).astype(f"<u{self._item_bytes}").data)
 
     def read(self, blocks: Blocks) -> Vector:
         """Consecutive blocks, float32[n, BLOCK]."""
-        words = np.frombuffer(self._bytes(blocks), f"<u{self._width}").astype(np.uint32)
-        words <<= 32 - 8 * self._width
+        words = np.frombuffer(self._bytes(blocks), f"<u{self._item_bytes}").astype(np.uint32)
+        words <<= 32 - 8 * self._item_bytes
         return words.view(np.float32).reshape(-1, BLOCK)
 
     def digest(self, blocks: Blocks) -> bytes:
@@ -67,15 +67,15 @@ class Snapshot:
 
     def _bytes(self, blocks: Blocks) -> bytes:
         with self.path.open("rb") as file:
-            file.seek(int(blocks[0]) * BLOCK * self._width)
-            return file.read(blocks.size * BLOCK * self._width)
+            file.seek(int(blocks[0]) * BLOCK * self._item_bytes)
+            return file.read(blocks.size * BLOCK * self._item_bytes)
 
 
 class Bodies:
     """Fragments as members have sent them, in a temporary file of `folder`, or without one in memory."""
 
     def __init__(self, folder: Path | None) -> None:
-        self._places: dict[int, dict[bytes, tuple[int, int]]] = {}  # offset and length, by fragment and member
+        self._locations: dict[int, dict[bytes, tuple[int, int]]] = {}  # offset and length, by fragment and member
         self._folder, self._lock = folder, threading.Lock()
         with _writing(folder):
             self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder) if folder else io.BytesIO()  # noqa: SIM115
@@ -84,19 +84,19 @@ class Bodies:
         """replaces: forget what other members have sent of this fragment. Raises SpecError where the disk is full."""
         with self._lock, _writing(self._folder):
             if replaces:
-                self._places.pop(fragment, None)
-            self._places.setdefault(fragment, {})[member] = self._file.seek(0, 2), self._file.write(body)
+                self._locations.pop(fragment, None)
+            self._locations.setdefault(fragment, {})[member] = self._file.seek(0, 2), self._file.write(body)
 
     def get(self, member: bytes, fragment: int) -> bytes | None:
-        if (place := self._places.get(fragment, {}).get(member)) is None:
+        if (location := self._locations.get(fragment, {}).get(member)) is None:
             return None
         with self._lock:
-            self._file.seek(place[0])
-            return self._file.read(place[1])
+            self._file.seek(location[0])
+            return self._file.read(location[1])
 
     def count(self, member: bytes) -> int:
         """How many fragments there are from this member."""
-        return sum(member in members for members in self._places.values())
+        return sum(member in members for members in self._locations.values())
 
     def close(self) -> None:
         self._file.close()

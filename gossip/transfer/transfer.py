@@ -56,7 +56,7 @@ class ModelTransfer:
         self.replica, self.differences = replica, differences
         self.is_final = False  # the model no longer changes, so it may be sent for the final mean
         self.served = 0  # fragments
-        self._is_awaited = True  # the swarm's model, as by any newcomer
+        self._expects_download = True  # the swarm's model, as by any newcomer
         self._arrived: Bodies | None = None  # of the swarm's model, until it is accepted or dropped
         self._donors: tuple[bytes, ...] = ()  # of these, once they are compared; the best one first
 
@@ -129,17 +129,17 @@ class ModelTransfer:
     def begin(self) -> None:
         """Get ready for another download, by a member that has fallen behind."""
         self.drop()
-        self._is_awaited = True
+        self._expects_download = True
 
     def keep(self, donor: bytes, index: int, body: bytes, is_audited: bool) -> None:
         """Keep a fragment that `decode` has read. Of an audited one each donor's copy is kept, of others the last."""
-        if not self._is_awaited:  # it was late, and the download has ended
+        if not self._expects_download:  # it was late, and the download has ended
             return
         self._arrived = self._arrived or self.new_bodies()
         self._arrived.put(donor, index, body, replaces=not is_audited)
 
     def compare_donors(
-        self, donors: Sequence[bytes], loss_of: Callable[[Fragments], float] | None, untrained: Read
+        self, donors: Sequence[bytes], model_loss: Callable[[Fragments], float] | None, untrained: Read
     ) -> DonorsCompared:
         """Measure the loss of the swarm's model with and without what each donor gave.
 
@@ -149,23 +149,27 @@ class ModelTransfer:
             untrained: Reads the values that stand in for missing fragments, unless there are starting weights.
         """
 
-        def loss_with(*chosen: bytes) -> float:
-            return 0.0 if loss_of is None else loss_of(self._model_of(chosen, untrained))
+        def loss_with(*chosen_donors: bytes) -> float:
+            return 0.0 if model_loss is None else model_loss(self._model_from_donors(chosen_donors, untrained))
 
-        def others(donor: bytes) -> list[bytes]:
-            return [each for each in reversed(donors) if each != donor]
+        def donors_except(donor: bytes) -> list[bytes]:
+            return [other for other in reversed(donors) if other != donor]
 
         loss_untrained, losses = loss_with(), []
         for donor in donors:
-            rest = others(donor)
-            losses.append(DonorLoss(donor, loss_with(donor, *rest), loss_with(*rest) if rest else loss_untrained))
+            other_donors = donors_except(donor)
+            losses.append(
+                DonorLoss(
+                    donor, loss_with(donor, *other_donors), loss_with(*other_donors) if other_donors else loss_untrained
+                )
+            )
         best = min(losses, key=lambda entry: entry.loss if math.isfinite(entry.loss) else math.inf).peer
-        self._donors = best, *others(best)
+        self._donors = best, *donors_except(best)
         return DonorsCompared(tuple(losses), loss_untrained)
 
     def compared_model(self, untrained: Read) -> Fragments:
         """What `accept` would load. Where two donors gave a fragment, it has the better one's."""
-        return self._model_of(self._donors, untrained)
+        return self._model_from_donors(self._donors, untrained)
 
     def accept(self, own: Read | None = None) -> None:
         """Replace the replica's model by the one that was compared.
@@ -174,14 +178,16 @@ class ModelTransfer:
             own: Reads the present model, if differences are coarse. A block then stays as it is if it is nearer to the
                 donor's than the rounded copy is, as in a recent checkpoint.
         """
-        for blocks, received in self._first_of(self._donors):
+        for blocks, received in self._preferred_fragments(self._donors):
             if received is None:
                 continue
             values, noise, range_codes, momentum = received
             if own is not None:
-                ours = own(blocks)
-                is_near = np.square(ours - values).mean(1) < 2 * np.square(noise)  # that distance has the noise once
-                values[is_near] = ours[is_near]
+                own_values = own(blocks)
+                is_near = np.square(own_values - values).mean(1) < 2 * np.square(
+                    noise
+                )  # that distance has the noise once
+                values[is_near] = own_values[is_near]
             self.replica.load(blocks, values, range_codes, momentum, None if own is None else noise)
         self.replica.policy.forget_distances()
         self.drop()
@@ -190,18 +196,21 @@ class ModelTransfer:
         """End the download, and forget what has arrived."""
         if self._arrived is not None:
             self._arrived.close()
-        self._arrived, self._donors, self._is_awaited = None, (), False
+        self._arrived, self._donors, self._expects_download = None, (), False
 
-    def _first_of(self, donors: Sequence[bytes]) -> Iterator[tuple[Blocks, Received | None]]:
+    def _preferred_fragments(self, donors: Sequence[bytes]) -> Iterator[tuple[Blocks, Received | None]]:
         """Each fragment from the first of these donors that has sent it."""
         for index in range(self.replica.fragments):
             bodies = (self._arrived.get(donor, index) for donor in donors) if self._arrived else ()
             body = next(filter(None, bodies), None)
             yield self._blocks_in(index), None if body is None else self.decode(index, body)
 
-    def _model_of(self, donors: Sequence[bytes], untrained: Read) -> Fragments:
+    def _model_from_donors(self, donors: Sequence[bytes], untrained: Read) -> Fragments:
         read = self.differences.start.read if self.differences else untrained
-        return ((blocks, read(blocks) if each is None else each.values) for blocks, each in self._first_of(donors))
+        return (
+            (blocks, read(blocks) if fragment is None else fragment.values)
+            for blocks, fragment in self._preferred_fragments(donors)
+        )
 
     # -- Means ---------------------------------------------------------------------------------------
 
@@ -229,9 +238,11 @@ class ModelTransfer:
         """The mean of what these members have sent, and of `own`. The same bodies give the same bits everywhere."""
         for index in range(self.replica.fragments):
             blocks = self._blocks_in(index)
-            found = [self.decode(index, body).values for member in members if (body := bodies.get(member, index))]
-            first, *others = found if own is None else [own(blocks), *found]
-            offset = sum(each - first for each in others) / np.float32(1 + len(others))
+            member_values = [
+                self.decode(index, body).values for member in members if (body := bodies.get(member, index))
+            ]
+            first, *others = member_values if own is None else [own(blocks), *member_values]
+            offset = sum(values - first for values in others) / np.float32(1 + len(others))
             yield blocks, (first + offset).astype(np.float32, copy=False)
 
 
