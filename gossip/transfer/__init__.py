@@ -1,1 +1,1 @@
-"""Sends and receives whole models, for newcomers and for means. `ModelTransfer` is the one way in."""
+"""Sends and receives whole models, for newcomers and for averaging. `ModelTransfer` is the entry point."""

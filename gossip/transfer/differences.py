@@ -19,25 +19,26 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 from gossip.protocol.interface.messages import FragmentRequest, Purpose
 from gossip.transfer.files import ModelForm, Read, Snapshot
 
-# A newcomer's rounding error at most, as a share of the rms of the weights. The loss grows with its square.
+# The largest rounding error of a download, as a share of the weights' rms. The loss grows with its square.
 NOISE_SHARE = 0.004
-FINE_BITS = 2  # more, for a mean, which no exchange refines, and for whole values, where they add little
+# Extra bits for a mean, which no later exchange refines, and for absolute values, where they cost relatively little.
+FINE_BITS = 2
 # On a slow link, the final mean's rounding error may be this share of the distance between members in their offers,
 # which is about twice that between their models. It adds a sixteenth to the variance of the models around their mean.
 DISTANCE_SHARE = 0.09
 
 
 def starting_weights(form: ModelForm, read: Read, folder: Path, layout: int) -> Snapshot:
-    """The weights with which this member first joined; those that `read` gives now, if the folder has none.
+    """Return the weights with which this member first joined. If the folder has none, save the current ones.
 
     Args:
-        form: Of the model.
-        read: Reads it.
+        form: The model's size and dtype.
+        read: Reads blocks of the model.
         folder: The member's run folder.
-        layout: Tells the vectors of one run apart. The weights of any other are deleted.
+        layout: Identifies the parameter layout. Saved weights of any other layout are deleted.
 
     Raises:
-        SpecError: If the disk has no room.
+        SpecError: If the disk is full.
     """
     path = folder.absolute() / f"start-{layout:x}.weights"  # the user's loop may change its working directory
     for stale_path in {*path.parent.glob("start-*.weights")} - {path}:
@@ -46,21 +47,21 @@ def starting_weights(form: ModelForm, read: Read, folder: Path, layout: int) -> 
 
 
 class Differences:
-    """Any thread may encode and decode.
+    """Encodes and decodes fragments relative to the starting weights. Any thread may call it.
 
     Args:
         start: The starting weights.
-        read: Reads the model as others are to get it now, on any thread; returns None where it cannot yet.
-        is_coarse: Newcomers get the fewest bits that will do, and their exchanges refine the blocks.
+        read: Reads blocks of the model to be served, on any thread. Returns None if they are not available yet.
+        is_coarse: Newcomers get the fewest bits that suffice, and their exchanges refine the blocks.
     """
 
     def __init__(self, start: Snapshot, read: Callable[[Blocks], Vector | None], is_coarse: bool) -> None:
         self.start, self.read, self.is_coarse = start, read, is_coarse
         self.digests = tuple(map(start.digest, start.form.fragments()))
-        self.final_distance = 0.0  # between members, relative to their weights, if the final mean is to save bytes
+        self.final_distance = 0.0  # relative distance between members; if above 0, the final mean uses fewer bits
 
     def encode(self, request: FragmentRequest, x: Vector) -> Encoded:
-        """x: the finite values of the fragment, float32[n, BLOCK]."""
+        """Encode the requested fragment, given its finite values x, float32[n, BLOCK]."""
         blocks = blocks_in(self.start.form.blocks, request.index)
         is_same_start = request.start == self.digests[request.index]
         if request.purpose == Purpose.FINAL:
@@ -70,18 +71,19 @@ class Differences:
             rounded, _ = self.decode(blocks, encoded.body)  # the same values as all others get
             return self._encode(blocks, rounded, False, BITS_MAX)
         if is_same_start:
-            return self._encode(blocks, x, True, 0 if self.is_coarse and request.purpose == Purpose.JOIN else FINE_BITS)
+            is_refined_later = self.is_coarse and request.purpose == Purpose.JOIN
+            return self._encode(blocks, x, True, 0 if is_refined_later else FINE_BITS)
         return self._encode(blocks, x, False, FINE_BITS)
 
     def decode(self, blocks: Blocks, body: bytes) -> tuple[Vector, Vector]:
-        """The values, float32[n, BLOCK], and the rms error of each block. Raises PeerError."""
+        """Return a fragment's values, float32[n, BLOCK], and each block's rms error. Raises PeerError if malformed."""
         x, noise, is_from_start = decode_difference(body, blocks.size)
         return x + self.start.read(blocks) if is_from_start else x, noise
 
     def _encode(
         self, blocks: Blocks, x: Vector, is_from_start: bool, extra_bits: int, allowed_error: float = 0.0
     ) -> Encoded:
-        """noise: a rounding error that is allowed in any case, as a share of the rms of the weights."""
+        """Choose a bit width and encode x. `allowed_error`, a share of the weights' rms, may lower the width."""
         # Running variances in one block may differ by many orders of magnitude.
         if blocks[-1] >= self.start.form.trained_blocks or np.abs(x).max() > MAGNITUDE_MAX / 2:
             return encode_difference(x, EXACT, False)

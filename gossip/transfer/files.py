@@ -1,4 +1,4 @@
-"""Keeps on the disk whatever is as large as the model, and reads it one fragment at a time."""
+"""Stores model-sized data on disk, and reads it back one fragment at a time."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from gossip.protocol.interface.messages import START_DIGEST_BYTES
 
 ADVICE = "free some space, or give join another folder"
 
-Read = Callable[[Blocks], Vector]  # a model's values in consecutive blocks, float32[n, BLOCK]
+Read = Callable[[Blocks], Vector]  # reads consecutive blocks of a model as float32[n, BLOCK]
 
 
 class ModelForm(NamedTuple):
-    """What files and differences need to know of a model."""
+    """A model's size and dtype, as needed to store and encode it."""
 
     blocks: int
-    trained_blocks: int  # the rest holds buffers
-    is_bfloat16: bool  # all of it
+    trained_blocks: int  # the remaining blocks hold buffers
+    is_bfloat16: bool  # every tensor is bfloat16
 
     def fragments(self) -> Iterator[Blocks]:
-        """The blocks of each fragment in turn."""
+        """Yield the block indices of each fragment in turn."""
         return (blocks_in(self.blocks, index) for index in range(fragment_count(self.blocks)))
 
 
@@ -41,13 +41,14 @@ class Snapshot:
     """A model's values in a file: little-endian float32, or their upper halves for bfloat16. Any thread may read it."""
 
     def __init__(self, form: ModelForm, read: Read, path: Path) -> None:
-        """Write the file, unless a complete one is there. Raises SpecError."""
+        """Write the file, unless a complete one exists. Raises SpecError if it cannot be written."""
         self.form, self.path, self._item_bytes = form, path, 2 if form.is_bfloat16 else 4
         size = form.blocks * BLOCK * self._item_bytes
-        self.is_new = not (path.exists() and path.stat().st_size == size)  # so it has the values that `read` gives
+        self.is_new = not (path.exists() and path.stat().st_size == size)  # if so, it is filled from `read`
         if not self.is_new:
             return
-        if size > (free := shutil.disk_usage(path.parent).free):
+        free = shutil.disk_usage(path.parent).free
+        if size > free:
             raise SpecError(
                 f"{path.parent} has {free / 1e9:.2f} GB free, and a copy of the model takes {size / 1e9:.2f}: {ADVICE}"
             )
@@ -57,7 +58,7 @@ class Snapshot:
                 file.write((words >> 32 - 8 * self._item_bytes).astype(f"<u{self._item_bytes}").data)
 
     def read(self, blocks: Blocks) -> Vector:
-        """Consecutive blocks, float32[n, BLOCK]."""
+        """Read consecutive blocks as float32[n, BLOCK]."""
         words = np.frombuffer(self._bytes(blocks), f"<u{self._item_bytes}").astype(np.uint32)
         words <<= 32 - 8 * self._item_bytes
         return words.view(np.float32).reshape(-1, BLOCK)
@@ -72,7 +73,7 @@ class Snapshot:
 
 
 class Bodies:
-    """Fragments as members have sent them, in a temporary file of `folder`, or without one in memory."""
+    """Stores received fragments, still encoded, in a temporary file in `folder`, or in memory if that is None."""
 
     def __init__(self, folder: Path | None) -> None:
         self._locations: dict[int, dict[bytes, tuple[int, int]]] = {}  # offset and length, by fragment and member
@@ -81,11 +82,13 @@ class Bodies:
             self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder) if folder else io.BytesIO()  # noqa: SIM115
 
     def put(self, member: bytes, fragment: int, body: bytes, *, replaces: bool = False) -> None:
-        """replaces: forget what other members have sent of this fragment. Raises SpecError where the disk is full."""
+        """Store a member's fragment. `replaces` discards other members' copies. Raises SpecError if the disk is full."""
         with self._lock, _writing(self._folder):
             if replaces:
                 self._locations.pop(fragment, None)
-            self._locations.setdefault(fragment, {})[member] = self._file.seek(0, 2), self._file.write(body)
+            offset = self._file.seek(0, io.SEEK_END)
+            size = self._file.write(body)
+            self._locations.setdefault(fragment, {})[member] = offset, size
 
     def get(self, member: bytes, fragment: int) -> bytes | None:
         if (location := self._locations.get(fragment, {}).get(member)) is None:
@@ -95,7 +98,7 @@ class Bodies:
             return self._file.read(location[1])
 
     def count(self, member: bytes) -> int:
-        """How many fragments there are from this member."""
+        """Return the number of fragments stored from this member."""
         return sum(member in members for members in self._locations.values())
 
     def close(self) -> None:

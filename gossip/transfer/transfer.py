@@ -1,10 +1,10 @@
-"""Gives this member's model to others, and makes a model of theirs: the swarm's for a newcomer, or their mean.
+"""Serves this member's model to peers, and assembles theirs: a newcomer's download, or the mean of several models.
 
-A model travels in fragments, in one of two encodings. In 8 bits it brings its momentum and ranges (codec/fragment.py).
-A member that keeps its starting weights asks for differences from them instead (differences.py), and still reads and
-writes the first encoding for members that have no other.
+A model is sent in fragments, in one of two encodings. The 8-bit encoding includes momentum and ranges
+(codec/fragment.py). A member that keeps its starting weights requests differences from them instead (differences.py),
+but still supports the 8-bit encoding for peers that have no other.
 
-Fragments are kept as they came until all are here, so a download never spoils the model that this member has.
+Fragments are stored unchanged until all have arrived, so a download never corrupts the member's current model.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from gossip.transfer.files import Bodies, Read
 # A whole model, one fragment after the other: its blocks, and their values, float32[n, BLOCK].
 Fragments = Iterable[tuple[Blocks, Vector]]
 
-COMPARED_FRAGMENTS = 8  # evenly spread, by which models are compared before their mean is taken
+COMPARED_FRAGMENTS = 8  # number of evenly spaced fragments on which models are compared before averaging
 
 
 class Received(NamedTuple):
@@ -48,44 +48,44 @@ class ModelTransfer:
     """One member's side of all transfers. Any thread may call `encode` and `decode`.
 
     Args:
-        replica: This member's.
-        differences: Its starting weights, if it keeps any. Downloads then wait beside them, on the disk.
+        replica: This member's replica.
+        differences: The encoder for its starting weights, if it keeps any. Downloads are then buffered on disk.
     """
 
     def __init__(self, replica: Replica, differences: Differences | None = None) -> None:
         self.replica, self.differences = replica, differences
         self.is_final = False  # the model no longer changes, so it may be sent for the final mean
-        self.served = 0  # fragments
-        self._expects_download = True  # the swarm's model, as by any newcomer
-        self._arrived: Bodies | None = None  # of the swarm's model, until it is accepted or dropped
-        self._donors: tuple[bytes, ...] = ()  # of these, once they are compared; the best one first
+        self.served = 0  # number of fragments served
+        self._expects_download = True  # every member starts as a newcomer
+        self._arrived: Bodies | None = None  # downloaded fragments, until they are accepted or dropped
+        self._donors: tuple[bytes, ...] = ()  # their donors after the comparison, best first
 
     @property
     def digests(self) -> tuple[bytes, ...]:
-        """Of the starting weights, by fragment; none without."""
+        """The digest of each fragment of the starting weights; empty if this member keeps none."""
         return self.differences.digests if self.differences else ()
 
     def requests(self, purpose: Purpose) -> list[FragmentRequest]:
-        """For a whole model."""
+        """Return the requests for all fragments of a model."""
         digests = self.digests or [b""] * self.replica.fragments
         return [FragmentRequest(index, digest, purpose) for index, digest in enumerate(digests)]
 
     def on_final_model(self) -> None:
-        """The model no longer changes. Its rounding is fixed now, since all members must get the same values."""
+        """Mark the model as final, and fix its rounding so that all members get the same values."""
         state = self.replica.policy.rule_state
         if self.differences and self.replica.rule.affordable_share(state) < 1:
             self.differences.final_distance = state.distance
         self.is_final = True
 
     def new_bodies(self) -> Bodies:
-        """Room for a download. The caller closes it."""
+        """Create a buffer for a download. The caller must close it."""
         folder: Path | None = self.differences.start.path.parent if self.differences else None
         return Bodies(folder)
 
     # -- Fragments -----------------------------------------------------------------------------------
 
     def encode(self, request: FragmentRequest) -> Encoded | None:
-        """The fragment that a member asks for; None where it is not finite, or not ready."""
+        """Encode a requested fragment. Return None if it is not finite or not ready."""
         differences, blocks = self.differences, self._blocks_in(request.index)
         if self.is_loading:
             return None
@@ -94,7 +94,8 @@ class ModelTransfer:
             return None if fragment is None else encode_fragment(fragment)
         if request.purpose == Purpose.FINAL and not self.is_final:
             return None
-        if (x := differences.read(blocks)) is None or not np.isfinite(x).all():
+        x = differences.read(blocks)
+        if x is None or not np.isfinite(x).all():
             return None
         if request.start:
             encoded = differences.encode(request, x)
@@ -108,7 +109,7 @@ class ModelTransfer:
         return encoded
 
     def decode(self, index: int, body: bytes) -> Received:
-        """Raises PeerError."""
+        """Decode a fragment in either encoding. Raises PeerError if it is malformed."""
         if self.differences and is_difference(body):
             values, noise = self.differences.decode(self._blocks_in(index), body)
             return Received(values, noise, np.zeros(noise.size, np.uint8), None)
@@ -127,13 +128,13 @@ class ModelTransfer:
         return self._arrived is not None
 
     def begin(self) -> None:
-        """Get ready for another download, by a member that has fallen behind."""
+        """Prepare for another download, after this member has fallen behind."""
         self.drop()
         self._expects_download = True
 
     def keep(self, donor: bytes, index: int, body: bytes, is_audited: bool) -> None:
-        """Keep a fragment that `decode` has read. Of an audited one each donor's copy is kept, of others the last."""
-        if not self._expects_download:  # it was late, and the download has ended
+        """Store a fragment that `decode` has validated. Keep every donor's copy if `is_audited`, else the latest."""
+        if not self._expects_download:  # the fragment arrived after the download ended
             return
         self._arrived = self._arrived or self.new_bodies()
         self._arrived.put(donor, index, body, replaces=not is_audited)
@@ -141,11 +142,11 @@ class ModelTransfer:
     def compare_donors(
         self, donors: Sequence[bytes], model_loss: Callable[[Fragments], float] | None, untrained: Read
     ) -> DonorsCompared:
-        """Measure the loss of the swarm's model with and without what each donor gave.
+        """Measure the loss of the swarm's model with and without each donor's fragments.
 
         Args:
-            donors: Fragments of all others no longer count.
-            loss_of: The loss of a model on held-out samples. Without it all donors are equally good.
+            donors: The donors to compare. Fragments from any others are ignored from now on.
+            model_loss: Computes the loss of a model on held-out samples. Without it all donors are equally good.
             untrained: Reads the values that stand in for missing fragments, unless there are starting weights.
         """
 
@@ -168,7 +169,7 @@ class ModelTransfer:
         return DonorsCompared(tuple(losses), loss_untrained)
 
     def compared_model(self, untrained: Read) -> Fragments:
-        """What `accept` would load. Where two donors gave a fragment, it has the better one's."""
+        """Return the model that `accept` would load. If two donors sent a fragment, the better donor's is used."""
         return self._model_from_donors(self._donors, untrained)
 
     def accept(self, own: Read | None = None) -> None:
@@ -186,7 +187,7 @@ class ModelTransfer:
                 own_values = own(blocks)
                 is_near = np.square(own_values - values).mean(1) < 2 * np.square(
                     noise
-                )  # that distance has the noise once
+                )  # this distance already includes the rounding error once
                 values[is_near] = own_values[is_near]
             self.replica.load(blocks, values, range_codes, momentum, None if own is None else noise)
         self.replica.policy.forget_distances()
@@ -199,7 +200,7 @@ class ModelTransfer:
         self._arrived, self._donors, self._expects_download = None, (), False
 
     def _preferred_fragments(self, donors: Sequence[bytes]) -> Iterator[tuple[Blocks, Received | None]]:
-        """Each fragment from the first of these donors that has sent it."""
+        """Yield each fragment from the first of these donors that has sent it."""
         for index in range(self.replica.fragments):
             bodies = (self._arrived.get(donor, index) for donor in donors) if self._arrived else ()
             body = next(filter(None, bodies), None)
@@ -218,9 +219,12 @@ class ModelTransfer:
         """Find the models that would spoil a mean, by their weights or their running statistics.
 
         Args:
-            bodies: Hold the whole models of `members`.
-            members: Their keys.
-            local: Read further models, by their members' keys.
+            bodies: The downloaded models of `members`.
+            members: The keys of the members whose models were downloaded.
+            local: Readers of further models, by their members' keys.
+
+        Returns:
+            The keys of the outliers.
         """
         config, last = self.replica.policy.config.trust, self.replica.fragments - 1
         if not config.enabled or len(members) + len(local) < MAJORITY_FROM:
@@ -231,11 +235,11 @@ class ModelTransfer:
             samples[key] = np.concatenate([self.decode(n, bodies.get(key, n) or b"").values for n in indices])
         is_statistic = self.replica.has_statistics[np.concatenate([self._blocks_in(n) for n in indices])]
         weights, statistics = ({key: samples[key][rows] for key in samples} for rows in (~is_statistic, is_statistic))
-        # Healthy members' statistics follow their own data, so they may be as far apart as they are large.
+        # Healthy members' statistics follow their own data, so their distance may be as large as their norm.
         return unrelated_models(weights, config, 1.0) or unrelated_models(statistics, config, config.outlier_ratio)
 
     def mean_of(self, bodies: Bodies, members: Sequence[bytes], own: Read | None = None) -> Fragments:
-        """The mean of what these members have sent, and of `own`. The same bodies give the same bits everywhere."""
+        """Yield the mean of these members' models and of `own`. Equal inputs give identical bits on every member."""
         for index in range(self.replica.fragments):
             blocks = self._blocks_in(index)
             member_values = [
@@ -247,12 +251,12 @@ class ModelTransfer:
 
 
 def rows_reader(vector: Vector) -> Read:
-    """Reads a flat float32 vector of whole blocks."""
+    """Return a function that reads blocks from a flat float32 vector."""
     return lambda blocks: vector.reshape(-1, BLOCK)[blocks]
 
 
 def assembled(fragments: Fragments, vector: Vector) -> Vector:
-    """Write a model to a flat float32 vector of whole blocks, and return that."""
+    """Write a model to a flat float32 vector of whole blocks, and return the vector."""
     for blocks, values in fragments:
         vector.reshape(-1, BLOCK)[blocks] = values
     return vector
