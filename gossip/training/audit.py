@@ -31,7 +31,7 @@ from gossip.training.batches import Batches
 from gossip.training.config import AUDIT_DEFAULTS, AuditConfig
 from gossip.training.trainer import Trainer
 
-Found = Literal["sound", "unsound", "unclear"]
+Outcome = Literal["sound", "unsound", "unclear"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Verdict:
     why: an explanation for the user; "" if sound. figures: what was measured, for --json.
     """
 
-    found: Found
+    found: Outcome
     why: str = ""
     figures: dict[str, Any] = field(default_factory=dict)
 
@@ -87,20 +87,26 @@ class Judge:
     def judge(self, key: bytes, work: Work, number: int, claims: Claims) -> Verdict:
         """The verdict on the member with this key. number: the audit's, which chose the part of the gradient shown."""
         figures: dict[str, Any] = {"steps": work.steps, "samples": work.samples, "steps_shown": len(work.losses)}
-        if why := self._contradiction(work, claims):
-            return Verdict("unsound", why, figures)
+        if reason := self._contradiction(work, claims):
+            return Verdict("unsound", reason, figures)
         steps = _Steps(self._experiment, self._dataset, key, work)
-        cosine, length, loss = self._compare_gradient(steps, work, number)
-        figures |= {"gradient_cosine": round(cosine, 5), "gradient_length": round(length, 5), "loss": round(loss, 5)}
+        cosine, norm_ratio, loss = self._compare_gradient(steps, work, number)
+        figures |= {
+            "gradient_cosine": round(cosine, 5),
+            "gradient_length": round(norm_ratio, 5),
+            "loss": round(loss, 5),
+        }
         config, ratio_max = self._config, self._config.gradient_norm_ratio_max
-        agrees = cosine >= config.gradient_cosine_min and 1 / ratio_max <= length <= ratio_max
+        agrees = cosine >= config.gradient_cosine_min and 1 / ratio_max <= norm_ratio <= ratio_max
         if loss > config.gradient_loss_min and not agrees:
-            why = f"its gradient is not that of its samples: cosine {cosine:.2f}, norm ratio {length:.2f}, expected 1"
-            return Verdict("unsound", why, figures)
-        found, why = self._judge_losses(steps, work, claims, figures)
-        if found == "sound" and (why := _doubt(work, claims, config)):
-            found = "unclear"
-        return Verdict(found, why, figures)
+            reason = (
+                f"its gradient is not that of its samples: cosine {cosine:.2f}, norm ratio {norm_ratio:.2f}, expected 1"
+            )
+            return Verdict("unsound", reason, figures)
+        outcome, reason = self._judge_losses(steps, work, claims, figures)
+        if outcome == "sound" and (reason := _reason_for_doubt(work, claims, config)):
+            outcome = "unclear"
+        return Verdict(outcome, reason, figures)
 
     def _contradiction(self, work: Work, claims: Claims) -> str:
         """Why the work contradicts the claims or the experiment; "" if it does not."""
@@ -118,57 +124,68 @@ class Judge:
     def _compare_gradient(self, steps: _Steps, work: Work, number: int) -> tuple[float, float, float]:
         """(cosine, relative length, loss) of the gradient that the member shows, and of ours."""
         loss = self._model.loss_and_grad(work.x, *steps.batch(len(work.losses) - 1), self._gradient)
-        ours, theirs = self._gradient[audited_parameters(self._model.dim, number)].astype(np.float64), work.gradient
-        lengths = float(np.linalg.norm(ours)), float(np.linalg.norm(theirs.astype(np.float64)))
-        if lengths[0] <= self._config.gradient_shown_share_min * float(np.linalg.norm(self._gradient)):
+        recomputed, reported = (
+            self._gradient[audited_parameters(self._model.dim, number)].astype(np.float64),
+            work.gradient,
+        )
+        norms = float(np.linalg.norm(recomputed)), float(np.linalg.norm(reported.astype(np.float64)))
+        if norms[0] <= self._config.gradient_shown_share_min * float(np.linalg.norm(self._gradient)):
             return 1.0, 1.0, loss  # a part of the model that learns nothing from these samples
-        if not lengths[1]:
+        if not norms[1]:
             return 0.0, 0.0, loss
-        return float(ours @ theirs) / math.prod(lengths), lengths[1] / lengths[0], loss
+        return float(recomputed @ reported) / math.prod(norms), norms[1] / norms[0], loss
 
-    def _judge_losses(self, steps: _Steps, work: Work, claims: Claims, figures: dict[str, Any]) -> tuple[Found, str]:
+    def _judge_losses(self, steps: _Steps, work: Work, claims: Claims, figures: dict[str, Any]) -> tuple[Outcome, str]:
         """Compare reported losses with ours. Returns a verdict and its reason, and adds measurements to `figures`."""
         config, ratio_max = self._config, self._config.loss_level_ratio_max
-        trend = _smoothed(work.losses, config.trend_window_steps)
+        trend = _moving_average(work.losses, config.trend_window_steps)
         recent = np.arange(len(trend)) >= len(trend) - _judged_steps(work, config)
         comparable = recent & (trend <= ratio_max * trend[-1]) & (trend >= trend[-1] / ratio_max)
         if comparable.sum() < config.comparable_steps_min:
             return "unclear", f"it has made {work.steps:,} steps, too few to tell; try again later"
         if comparable.sum() < recent.sum() / 2:
             return "unclear", "its loss has changed too much in its latest steps; try again later"
-        found = self._compare(steps, work, comparable, config.sampled_steps, claims.progress)
-        if not found.is_genuine:
-            found = self._compare(steps, work, comparable, config.sampled_steps_in_doubt, claims.progress)
+        comparison = self._compare(steps, work, comparable, config.sampled_steps, claims.progress)
+        if not comparison.is_genuine:
+            comparison = self._compare(steps, work, comparable, config.sampled_steps_in_doubt, claims.progress)
         figures |= {
-            "steps_computed": len(found.drawn),
-            "loss_correlation": round(found.correlation, 3),
-            "loss_correlation_expected": round(found.expected, 3),
+            "steps_computed": len(comparison.step_indices),
+            "loss_correlation": round(comparison.correlation, 3),
+            "loss_correlation_expected": round(comparison.expected, 3),
         }
-        loss = min(float(found.ours.mean()), float(np.median(work.losses[recent])))
+        loss = min(float(comparison.recomputed.mean()), float(np.median(work.losses[recent])))
         if loss > self._untrained_loss(claims.others_loss):
             return "unsound", f"its model has learnt nothing: a loss of {loss:.2f}, others {claims.others_loss:.2f}"
-        if found.is_invented and all(
-            found._replace(expected=self._expected(steps, work, found, claims.progress)).is_invented
+        if comparison.is_invented and all(
+            comparison._replace(
+                expected=self._expected_correlation(steps, work, comparison, claims.progress)
+            ).is_invented
             for _ in range(config.recalibrations)
         ):
             return "unsound", "the losses that it reports are not those of its samples: it did not make its steps"
-        if not found.is_genuine:
+        if not comparison.is_genuine:
             return "unclear", "its losses match its samples poorly, perhaps by chance; try again later"
-        if idle := found.idle_part():
+        if idle := comparison.idle_part():
             since, until = (f"{work.steps - len(trend) + step:,}" for step in idle)
             return "unclear", f"it may not have made the steps from about {since} to {until}"
         return "sound", ""
 
-    def _compare(self, steps: _Steps, work: Work, among: NDArray[np.bool_], most: int, progress: float) -> _Comparison:
-        """Recompute the losses of at most `most` steps, drawn from those where `among` is true."""
-        drawn = np.sort(self._rng.permutation(np.flatnonzero(among))[:most])
-        reported = work.losses[drawn] / (_smoothed(work.losses, self._config.trend_window_steps)[drawn] + 1e-30)
-        found = _Comparison(drawn, reported, self._losses(steps, drawn, work.x), 0.0, self._config)
-        return found._replace(expected=self._expected(steps, work, found, progress))
+    def _compare(
+        self, steps: _Steps, work: Work, eligible: NDArray[np.bool_], max_steps: int, progress: float
+    ) -> _Comparison:
+        """Recompute the losses of at most `max_steps` steps, drawn from those where `eligible` is true."""
+        step_indices = np.sort(self._rng.permutation(np.flatnonzero(eligible))[:max_steps])
+        reported = work.losses[step_indices] / (
+            _moving_average(work.losses, self._config.trend_window_steps)[step_indices] + 1e-30
+        )
+        comparison = _Comparison(step_indices, reported, self._losses(steps, step_indices, work.x), 0.0, self._config)
+        return comparison._replace(expected=self._expected_correlation(steps, work, comparison, progress))
 
-    def _expected(self, steps: _Steps, work: Work, found: _Comparison, progress: float) -> float:
+    def _expected_correlation(self, steps: _Steps, work: Work, comparison: _Comparison, progress: float) -> float:
         """How well losses of models that are some steps apart correlate."""
-        return _rank_correlation(found.ours, self._losses(steps, found.drawn, self._trained_further(work, progress)))
+        return _rank_correlation(
+            comparison.recomputed, self._losses(steps, comparison.step_indices, self._trained_further(work, progress))
+        )
 
     def _untrained_loss(self, others_loss: float) -> float:
         """The loss above which a model cannot be the result of steps and exchanges; inf if there is no such limit.
@@ -180,8 +197,8 @@ class Judge:
         is_clear = self._experiment.partition.kind == "iid" and have_others_learned
         return self._config.untrained_loss_share * chance_loss if is_clear else math.inf
 
-    def _losses(self, steps: _Steps, drawn: NDArray[np.int64], x: NDArray[np.float32]) -> NDArray[np.float64]:
-        return np.array([self._model.evaluate(x, *steps.batch(index)).loss for index in drawn.tolist()])
+    def _losses(self, steps: _Steps, step_indices: NDArray[np.int64], x: NDArray[np.float32]) -> NDArray[np.float64]:
+        return np.array([self._model.evaluate(x, *steps.batch(index)).loss for index in step_indices.tolist()])
 
     def _trained_further(self, work: Work, progress: float) -> NDArray[np.float32]:
         """The member's parameters after some more steps, at the run's learning rate."""
@@ -204,35 +221,35 @@ class _Comparison(NamedTuple):
     recomputed ones. expected: how well these would correlate if the member had made the steps.
     """
 
-    drawn: NDArray[np.int64]
+    step_indices: NDArray[np.int64]
     reported: NDArray[Any]
-    ours: NDArray[np.float64]
+    recomputed: NDArray[np.float64]
     expected: float
     config: AuditConfig
 
     @property
     def correlation(self) -> float:
-        return _rank_correlation(self.reported, self.ours)
+        return _rank_correlation(self.reported, self.recomputed)
 
     @property
     def is_genuine(self) -> bool:
-        chance = self.config.genuine_sigmas / math.sqrt(len(self.drawn))
+        chance = self.config.genuine_sigmas / math.sqrt(len(self.step_indices))
         return self.correlation >= max(self.config.genuine_correlation_share * self.expected, chance)
 
     @property
     def is_invented(self) -> bool:
         config = self.config
-        most = self.correlation + config.invented_sigmas / math.sqrt(len(self.drawn))
+        upper_bound = self.correlation + config.invented_sigmas / math.sqrt(len(self.step_indices))
         is_informative = self.expected >= config.expected_correlation_min
-        return is_informative and most < config.invented_correlation_share * self.expected
+        return is_informative and upper_bound < config.invented_correlation_share * self.expected
 
     def idle_part(self) -> tuple[int, int] | None:
         """(first, last) step of a period whose losses seem invented, although earlier ones do not; else None."""
         was_busy = False
-        for part in np.array_split(np.arange(len(self.drawn)), self.config.idle_check_periods):
-            correlation = _rank_correlation(self.reported[part], self.ours[part])
+        for part in np.array_split(np.arange(len(self.step_indices)), self.config.idle_check_periods):
+            correlation = _rank_correlation(self.reported[part], self.recomputed[part])
             if was_busy and correlation < 0.0:
-                return int(self.drawn[part[0]]), int(self.drawn[part[-1]])
+                return int(self.step_indices[part[0]]), int(self.step_indices[part[-1]])
             was_busy |= correlation > self.config.busy_correlation_min
         return None
 
@@ -246,7 +263,7 @@ class _Steps:
         self._batches = Batches(dataset, indices, train.batch_max, order_seed, train.augmentation, train.class_weights)
         self._sizes = work.batches.tolist()
         consumed = np.cumsum(work.batches[::-1], dtype=np.int64)[::-1]  # from the beginning of each step until now
-        self._epochs, self._positions = (each.tolist() for each in np.divmod(work.samples - consumed, len(indices)))
+        self._epochs, self._positions = (values.tolist() for values in np.divmod(work.samples - consumed, len(indices)))
         self._first = work.steps - len(self._sizes)
 
     def batch(self, index: int) -> tuple[Inputs, NDArray[np.uint16]]:
@@ -265,33 +282,33 @@ def _judged_steps(work: Work, config: AuditConfig) -> int:
     return max(int(work.steps * config.recent_share), min(work.steps // 2, config.sampled_steps))
 
 
-def _doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
+def _reason_for_doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
     """Why a member that computes only on demand could have shown the same work; "" if it could not."""
-    shown = min(STEPS_MAX, _judged_steps(work, config))
-    if len(work.losses) < shown:
+    required_steps = min(STEPS_MAX, _judged_steps(work, config))
+    if len(work.losses) < required_steps:
         return f"it was restarted {len(work.losses):,} steps ago, and cannot show earlier ones; try again later"
     if not claims.samples_per_s:
         return ""
-    took_s = float(work.batches[-shown:].sum(dtype=np.int64)) / claims.samples_per_s
-    if claims.answer_s > config.answer_time_share_max * took_s:
-        return f"it took {claims.answer_s:.1f} s to answer, for steps that took {took_s:.1f} s; try again later"
+    training_s = float(work.batches[-required_steps:].sum(dtype=np.int64)) / claims.samples_per_s
+    if claims.answer_s > config.answer_time_share_max * training_s:
+        return f"it took {claims.answer_s:.1f} s to answer, for steps that took {training_s:.1f} s; try again later"
     ahead_max = config.ahead_s_max * claims.samples_per_s + config.ahead_steps_max * int(work.batches[-1])
     if work.samples > claims.samples + ahead_max:
         return f"it shows work on {work.samples:,} samples, but has reported only {claims.samples:,} to the swarm"
     return ""
 
 
-def _smoothed(losses: NDArray[np.float32], window_steps: int) -> NDArray[np.float64]:
+def _moving_average(losses: NDArray[np.float32], window_steps: int) -> NDArray[np.float64]:
     """The centred moving average of the losses, float64[n]. The window is shorter at both ends."""
     window = np.ones(min(window_steps, len(losses)))
     counts = np.convolve(np.ones(len(losses)), window, "same")
     return np.convolve(losses.astype(np.float64), window, "same") / counts
 
 
-def _rank_correlation(reported: NDArray[Any], ours: NDArray[Any]) -> float:
+def _rank_correlation(reported: NDArray[Any], recomputed: NDArray[Any]) -> float:
     """Spearman's: a few samples that are learned last must not outweigh all others."""
     ranks = np.array(
-        [np.argsort(np.argsort(each, kind="stable"), kind="stable") for each in (reported, ours)], np.float64
+        [np.argsort(np.argsort(values, kind="stable"), kind="stable") for values in (reported, recomputed)], np.float64
     )
     centred = ranks - ranks.mean(1, keepdims=True)
     return float(centred[0] @ centred[1] / (centred[0] @ centred[0]))  # both have the same ranks

@@ -13,7 +13,7 @@ from gossip.data.chunks import Inputs
 from gossip.data.sampler import Sampler, shuffled
 from gossip.data.store import Dataset
 from gossip.kernels.augment import augment
-from gossip.training.class_weights import drawn, weights_for, within_swarm
+from gossip.training.class_weights import weighted_resample, weights_for, limit_weights_by_swarm
 
 
 class Batches:
@@ -39,11 +39,11 @@ class Batches:
         self._dataset = dataset
         self.weights = weights_for(class_weights, dataset)  # float64[classes]; None where classes are not weighted
         self._own_weights = self.weights if dataset.is_own and not dataset.is_given else None
-        self._largest = int(np.bincount(dataset.train_labels).argmax()) if self._own_weights is not None else 0
+        self._largest_class = int(np.bincount(dataset.train_labels).argmax()) if self._own_weights is not None else 0
         if isinstance(samples, ChunkSampler):
-            samples.draw_by(self._draw)
+            samples.draw_by(self._epoch_order)
         self.sampler = (
-            samples if isinstance(samples, ChunkSampler) else Sampler(samples, batch_max, order_seed, self._draw)
+            samples if isinstance(samples, ChunkSampler) else Sampler(samples, batch_max, order_seed, self._epoch_order)
         )
         self._augmentation = augmentation
         self._seed = np.uint64(order_seed)
@@ -53,40 +53,56 @@ class Batches:
         self._images = np.empty((batch_max, *dataset.train_images.shape[1:]), dtype)
         self._labels = np.empty(batch_max, np.uint16)
 
-    def _draw(self, rows: NDArray[np.int64], random: np.random.RandomState) -> NDArray[np.int64]:
+    def _epoch_order(self, rows: NDArray[np.int64], random: np.random.RandomState) -> NDArray[np.int64]:
         weights = self.weights  # another thread may replace them
-        return shuffled(rows, random) if weights is None else drawn(rows, self._dataset.train_labels, weights, random)
+        return (
+            shuffled(rows, random)
+            if weights is None
+            else weighted_resample(rows, self._dataset.train_labels, weights, random)
+        )
 
     def on_swarm_classes(self, samples: Mapping[int, int]) -> None:
         """All members together hold out so many samples, by class. Counts from the next epoch on; for any thread."""
         if self._own_weights is not None:
-            self.weights = within_swarm(self._own_weights, samples, self._largest)
+            self.weights = limit_weights_by_swarm(self._own_weights, samples, self._largest_class)
 
-    def as_trained_on(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
+    def resample_by_weight(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
         """As many of these training samples, int64[m], with each class as frequent as its weight makes it."""
-        return rows if self.weights is None else self._draw(rows, np.random.RandomState(0))
+        return rows if self.weights is None else self._epoch_order(rows, np.random.RandomState(0))
 
-    def take(self, dataset: Dataset, more: int) -> None:
-        """From the next epoch on, train on the last `more` samples too, by which the data set has grown."""
+    def take(self, dataset: Dataset, new_samples: int) -> None:
+        """From the next epoch on, train on the last `new_samples` samples too, by which the data set has grown."""
         self._dataset = dataset
         assert isinstance(self.sampler, Sampler)
-        self.sampler.extend(np.arange(len(dataset.train_labels) - more, len(dataset.train_labels)))
+        self.sampler.extend(np.arange(len(dataset.train_labels) - new_samples, len(dataset.train_labels)))
 
     def next(self, batch: int, step: int) -> tuple[Inputs, NDArray[np.uint16]]:
         """(images, labels) of the next `batch` samples; valid until the next call.
 
         step: number of steps done before. The random augmentation is a function of it.
         """
-        picked = self.sampler.next_batch(batch)
+        indices = self.sampler.next_batch(batch)
         images, labels, source = self._images[:batch], self._labels[:batch], self._dataset.train_images
         # "clip" because the sampler's indices are in range: with "raise" NumPy would write to a temporary copy first.
-        self._dataset.train_labels.take(picked, 0, labels, "clip")
+        self._dataset.train_labels.take(indices, 0, labels, "clip")
         if self._augmentation.is_none:
-            source.take(picked, 0, images, "clip")
+            source.take(indices, 0, images, "clip")
         else:
-            how = self._augmentation
-            source, into = source.view(np.uint8), images.view(np.uint8)  # a feature moves like a pixel of four channels
-            augment(source, picked, how.is_flipped, how.margin, self._border, self._seed, np.uint64(step), into)
+            augmentation = self._augmentation
+            source, destination = (
+                source.view(np.uint8),
+                images.view(np.uint8),
+            )  # a feature moves like a pixel of four channels
+            augment(
+                source,
+                indices,
+                augmentation.is_flipped,
+                augmentation.margin,
+                self._border,
+                self._seed,
+                np.uint64(step),
+                destination,
+            )
         return images, labels
 
     def last(self, batch: int) -> tuple[Inputs, NDArray[np.uint16]]:

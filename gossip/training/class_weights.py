@@ -20,7 +20,7 @@ from gossip.data.arriving import ArrivingData
 from gossip.data.store import Dataset
 from gossip.protocol.interface.class_balance import WEIGHTED_FROM, is_skewed, needs_weights
 
-KEPT_FROM = 2.0  # the smallest weight that is worth keeping, once the swarm's classes are known
+USEFUL_WEIGHT_MIN = 2.0  # the smallest weight that is worth keeping, once the swarm's classes are known
 
 
 def weights_for(choice: str, dataset: Dataset | ArrivingData) -> NDArray[np.float64] | None:
@@ -28,28 +28,32 @@ def weights_for(choice: str, dataset: Dataset | ArrivingData) -> NDArray[np.floa
     if choice == "none" or (choice == "auto" and not dataset.is_own):
         return None
     if isinstance(dataset, ArrivingData):
-        samples = np.array(dataset.manifest.counts["train"])
+        class_counts = np.array(dataset.manifest.counts["train"])
     else:
-        samples = np.bincount(dataset.train_labels)
-    if choice == "auto" and not needs_weights(samples.tolist()):
+        class_counts = np.bincount(dataset.train_labels)
+    if choice == "auto" and not needs_weights(class_counts.tolist()):
         return None
-    return np.where(samples >= WEIGHTED_FROM, samples.max() / np.maximum(samples, 1), 1.0)
+    return np.where(class_counts >= WEIGHTED_FROM, class_counts.max() / np.maximum(class_counts, 1), 1.0)
 
 
-def within_swarm(weights: NDArray[np.float64], samples: Mapping[int, int], largest: int) -> NDArray[np.float64] | None:
+def limit_weights_by_swarm(
+    weights: NDArray[np.float64], class_counts: Mapping[int, int], largest_class: int
+) -> NDArray[np.float64] | None:
     """A member's weights, lowered for classes that other members have more of; None where no weight is left.
 
     samples: by class, of all members together. largest: the member's own largest class.
     Repeating a few samples of a class that others have plenty of costs accuracy (analysis/bench/skewed.py).
     """
-    if not samples.get(largest):
+    if not class_counts.get(largest_class):
         return weights
-    limits = np.array([samples[largest] / max(1, samples.get(label, 0)) for label in range(len(weights))])
-    lowered = np.minimum(weights, np.maximum(limits, 1.0))
-    return lowered if lowered.max() >= KEPT_FROM else None
+    limits = np.array(
+        [class_counts[largest_class] / max(1, class_counts.get(label, 0)) for label in range(len(weights))]
+    )
+    limited_weights = np.minimum(weights, np.maximum(limits, 1.0))
+    return limited_weights if limited_weights.max() >= USEFUL_WEIGHT_MIN else None
 
 
-def drawn(
+def weighted_resample(
     rows: NDArray[np.int64], labels: NDArray[np.uint16], weights: NDArray[np.float64], random: np.random.RandomState
 ) -> NDArray[np.int64]:
     """As many rows, int64[m], in random order, each as often as its class's weight asks, rounded up or down.
@@ -59,15 +63,17 @@ def drawn(
     """
     rows = random.permutation(rows)
     rows = rows[np.argsort(labels[rows], kind="stable")]  # so each class, too, gets its share up to rounding
-    ends = np.cumsum(np.append(weights, 1.0).take(labels[rows], mode="clip"))
-    points = (np.arange(len(rows)) + random.random_sample()) * (ends[-1] / len(rows))
-    picked: NDArray[np.int64] = random.permutation(rows.take(np.searchsorted(ends, points), mode="clip"))
-    return picked
+    cumulative_weights = np.cumsum(np.append(weights, 1.0).take(labels[rows], mode="clip"))
+    points = (np.arange(len(rows)) + random.random_sample()) * (cumulative_weights[-1] / len(rows))
+    resampled_rows: NDArray[np.int64] = random.permutation(
+        rows.take(np.searchsorted(cumulative_weights, points), mode="clip")
+    )
+    return resampled_rows
 
 
-def evened(rows: NDArray[np.int64], labels: NDArray[np.uint16]) -> NDArray[np.int64]:
+def balance_if_skewed(rows: NDArray[np.int64], labels: NDArray[np.uint16]) -> NDArray[np.int64]:
     """As many rows, int64[m], with equally many of each class if they are skewed; else the rows as they are."""
-    samples = np.bincount(labels[rows])
-    if not is_skewed(samples.tolist()):
+    class_counts = np.bincount(labels[rows])
+    if not is_skewed(class_counts.tolist()):
         return rows
-    return drawn(rows, labels, samples.max() / np.maximum(samples, 1), np.random.RandomState(0))
+    return weighted_resample(rows, labels, class_counts.max() / np.maximum(class_counts, 1), np.random.RandomState(0))

@@ -47,19 +47,21 @@ class Deflation:
 
     def __init__(self, matrices: Sequence[Slot]) -> None:
         """matrices: with a row for each output. Those with a single row or column are left alone."""
-        sides = [(each.start, each.shape[0], math.prod(each.shape[1:])) for each in matrices]
-        shapes = [(start, rows, columns, min(RANK, rows // 2, columns // 2)) for start, rows, columns in sides]
+        dimensions = [(matrix.start, matrix.shape[0], math.prod(matrix.shape[1:])) for matrix in matrices]
+        shapes = [(start, rows, columns, min(RANK, rows // 2, columns // 2)) for start, rows, columns in dimensions]
         self._shapes = np.array([shape for shape in shapes if shape[3]], np.int64).reshape(-1, 4)
-        self._bands = list(_bands_of(self._shapes))
-        self._is_long = int(self._shapes[:, 1] @ self._shapes[:, 2]) > BAND
-        self._random = np.random.default_rng(0).standard_normal(self._shapes[:, 2] @ self._shapes[:, 3], np.float32)
-        kernels.orthonormalise(self._shapes, self._random)
+        self._bands = list(_split_into_bands(self._shapes))
+        self._is_large = int(self._shapes[:, 1] @ self._shapes[:, 2]) > BAND
+        self._random_directions = np.random.default_rng(0).standard_normal(
+            self._shapes[:, 2] @ self._shapes[:, 3], np.float32
+        )
+        kernels.orthonormalise(self._shapes, self._random_directions)
 
     def init(self) -> dict[str, Vector]:
         """The state, all 0: each matrix's Q, [rank, columns], one after another, and likewise the sum of Q G^T G."""
-        return {name: np.zeros_like(self._random) for name in ("directions", "direction_sums")}
+        return {name: np.zeros_like(self._random_directions) for name in ("directions", "direction_sums")}
 
-    def apply(self, gradient: Vector, state: dict[str, Vector], number: int, meanwhile: Callable[[], None]) -> None:
+    def apply(self, gradient: Vector, state: dict[str, Vector], step: int, meanwhile: Callable[[], None]) -> None:
         """Deflate a gradient in place.
 
         Args:
@@ -69,39 +71,39 @@ class Deflation:
             meanwhile: Called now and then if the matrices are large.
         """
         directions = state["directions"]
-        if number <= TRACK_FIRST_STEPS or number % TRACK_EVERY_STEPS == 0:
+        if step <= TRACK_FIRST_STEPS or step % TRACK_EVERY_STEPS == 0:
             self._track(gradient, directions, state["direction_sums"], meanwhile)
-        for shape, span, projections in self._by_bands(meanwhile):
+        for shape, span, projections in self._iter_bands(meanwhile):
             kernels.project(shape, gradient, directions[span], projections)
             projections *= np.float32(-REMOVED)
             kernels.add_product(shape, gradient, directions[span], projections)
 
     def _track(self, gradient: Vector, directions: Vector, sums: Vector, meanwhile: Callable[[], None]) -> None:
         # A gradient of low rank leaves some directions at 0, and no iteration would move them from there.
-        probes = np.where(directions == 0, self._random, directions)
-        found = np.float32(MEMORY) * sums
+        probes = np.where(directions == 0, self._random_directions, directions)
+        new_sums = np.float32(MEMORY) * sums
         with np.errstate(over="ignore", invalid="ignore"):
-            for shape, span, _ in self._by_bands(meanwhile):
-                found[span] += kernels.power_step(shape, gradient, probes[span])
-        if np.isfinite(found).all():
-            sums[:] = found
-            kernels.orthonormalise(self._shapes, found)
-            directions[:] = found
+            for shape, span, _ in self._iter_bands(meanwhile):
+                new_sums[span] += kernels.power_step(shape, gradient, probes[span])
+        if np.isfinite(new_sums).all():
+            sums[:] = new_sums
+            kernels.orthonormalise(self._shapes, new_sums)
+            directions[:] = new_sums
 
-    def _by_bands(self, meanwhile: Callable[[], None]) -> Iterator[_Band]:
+    def _iter_bands(self, meanwhile: Callable[[], None]) -> Iterator[_Band]:
         for band in self._bands:
-            if self._is_long:
+            if self._is_large:
                 meanwhile()
             yield band
 
 
-def _bands_of(shapes: NDArray[np.int64]) -> Iterator[_Band]:
+def _split_into_bands(shapes: NDArray[np.int64]) -> Iterator[_Band]:
     """Each matrix in bands of at most BAND parameters, or of one row."""
-    at = 0
+    offset = 0
     for start, rows, columns, rank in shapes.tolist():
-        span, height = slice(at, at + rank * columns), max(1, BAND // columns)
+        span, height = slice(offset, offset + rank * columns), max(1, BAND // columns)
         for first in range(0, rows, height):
             count = min(height, rows - first)
             shape = np.array([(start + first * columns, count, columns, rank)], np.int64)
             yield _Band(shape, span, np.zeros(rank * count, np.float32))
-        at = span.stop
+        offset = span.stop

@@ -35,7 +35,7 @@ from gossip.training.interface import NodeTrainer, Retaining, TrainerState, Wher
 # of a node that leaves is all of one step.
 COPIED_BYTES_MAX = 256 << 20
 WRITTEN_WITHIN_S = 60.0  # longest wait for a checkpoint that is written in place; beyond it the disk hangs
-_ANSWERS = (
+_RESULT_EVENTS = (
     ev.OfferReady, ev.AnswerReady, ev.Mixed, ev.PayloadUnreadable, ev.FragmentReady, ev.FragmentLoaded,
     ev.DonorsCompared, ev.Evaluated, ev.WorkReady, ev.CheckpointSaved, ev.CheckpointFailed,
 )  # fmt: skip
@@ -51,7 +51,7 @@ OnPart = Callable[[str, int, int], None]  # gets each part of every encoded body
 Save = Callable[[TrainerState, dict[str, Any]], int]
 
 
-def keep_nothing(state: TrainerState, notes: dict[str, Any]) -> int:
+def skip_save(state: TrainerState, metadata: dict[str, Any]) -> int:
     """The `Save` of a node without a disk, and of a user's loop, which saves its own model."""
     return 0
 
@@ -63,14 +63,14 @@ class EffectStages:
         self,
         trainer: NodeTrainer,
         on_part: OnPart = lambda kind, raw_bytes, wire_bytes: None,
-        save: Save = keep_nothing,
+        save: Save = skip_save,
     ) -> None:
         """save: called on the saver's thread with a copy of the state, or the state itself above COPIED_BYTES_MAX."""
         self._trainer, self._on_part, self._save = trainer, on_part, save
         self._replica = replica = trainer.replica
         self.fingerprint = b""  # of a user's model, encoded
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
-        is_copied = save is not keep_nothing and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
+        is_copied = save is not skip_save and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
         self._copy = trainer.state() if is_copied else None
         self._is_written = threading.Event()  # not set while a state is written in place: it must not be replaced then
         self._is_written.set()
@@ -138,15 +138,15 @@ class EffectStages:
             return replica.respond(offer, effect.peer, effect.crossing, effect.with_momentum)
 
         def encode(mixed: tuple[Outgoing[AnyAnswer], MixStatistics]) -> ev.AnswerReady:
-            answer, done = mixed
-            share = self._share(done.is_followed * (done.blocks - done.failed))
-            measured = share, done.relative_distance, self._share(done.blocks)
-            body, counts = self._body(replica.encode_answer(answer)), (done.blocks, done.failed, done.momentum_mixed)
+            answer, stats = mixed
+            share = self._model_share(stats.is_followed * (stats.blocks - stats.failed))
+            measured = share, stats.relative_distance, self._model_share(stats.blocks)
+            body, counts = self._body(replica.encode_answer(answer)), (stats.blocks, stats.failed, stats.momentum_mixed)
             return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, *measured)
 
         return [
-            _reading(effect, Where.CODEC, lambda _: replica.decode_offer(effect.body)),
-            _reading(effect, self._trainer.store_thread, mix),  # a codec may need our values to read an offer
+            _decoding_stage(effect, Where.CODEC, lambda _: replica.decode_offer(effect.body)),
+            _decoding_stage(effect, self._trainer.store_thread, mix),  # a codec may need our values to read an offer
             Stage(Where.CODEC, encode),
         ]
 
@@ -160,17 +160,17 @@ class EffectStages:
                 return ev.Mixed(exchange_id, answer.part.failed.size, answer.part.failed.size)
             has_begun = True
             self._count_steps_of_peer(effect)
-            done = self._replica.apply(exchange_id, answer, effect.peer)
-            counts = done.blocks, done.failed, done.momentum_mixed
-            return ev.Mixed(exchange_id, *counts, done.relative_distance, self._share(done.blocks))
+            stats = self._replica.apply(exchange_id, answer, effect.peer)
+            counts = stats.blocks, stats.failed, stats.momentum_mixed
+            return ev.Mixed(exchange_id, *counts, stats.relative_distance, self._model_share(stats.blocks))
 
-        decode = _reading(effect, Where.CODEC, lambda _: self._replica.decode_answer(exchange_id, effect.body))
+        decode = _decoding_stage(effect, Where.CODEC, lambda _: self._replica.decode_answer(exchange_id, effect.body))
         return [decode, Stage(self._trainer.store_thread, mix)]
 
     def _count_steps_of_peer(self, effect: ev.Respond | ev.Apply) -> None:
         self._replica.policy.on_peer_steps(effect.peer, effect.header.step, self._trainer.steps)
 
-    def _share(self, blocks: int) -> float:
+    def _model_share(self, blocks: int) -> float:
         """Of the model that is not frozen."""
         return min(1.0, blocks * BLOCK / self._replica.store.exchanged)
 
@@ -194,7 +194,7 @@ class EffectStages:
             return ev.FragmentLoaded(effect.peer, index)
 
         return [
-            _reading(effect, Where.CODEC, lambda _: transfer.decode(index, effect.body)),
+            _decoding_stage(effect, Where.CODEC, lambda _: transfer.decode(index, effect.body)),
             Stage(Where.TRAINER, keep),
         ]
 
@@ -207,25 +207,25 @@ class EffectStages:
         """Copy the state, unless it is large, then write it. One copy is enough: the core asks for one at a time."""
 
         def copy(_: None) -> tuple[TrainerState, float] | ev.CheckpointFailed:
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             if not self._replica.store.is_finite():
                 return ev.CheckpointFailed("NOT_FINITE", "the model holds a number that is not finite")
             if self._copy is not None:
                 self._copy = self._trainer.state(self._copy)
             else:
                 self._is_written.clear()
-            return self._copy or self._trainer.state_in_place(), time.perf_counter() - began
+            return self._copy or self._trainer.state_in_place(), time.perf_counter() - started_at
 
         def write(copied: tuple[TrainerState, float]) -> ev.CheckpointSaved | ev.CheckpointFailed:
             state, copy_s = copied
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             try:
                 size = self._save(state, effect.notes)
             except OSError as error:
                 return ev.CheckpointFailed(errno.errorcode.get(error.errno or 0, "UNKNOWN"), str(error))
             finally:
                 self._is_written.set()
-            return ev.CheckpointSaved(state.counters["steps"], size, copy_s, time.perf_counter() - began)
+            return ev.CheckpointSaved(state.counters["steps"], size, copy_s, time.perf_counter() - started_at)
 
         return [Stage(Where.TRAINER, copy), Stage(Where.SAVER, write)]
 
@@ -236,14 +236,14 @@ class EffectStages:
 
     def _evaluate(self, effect: ev.Evaluate) -> list[Stage]:
         def evaluate(_: None) -> ev.Evaluated:
-            found = self._trainer.evaluate(full=effect.full)
+            evaluation = self._trainer.evaluate(full=effect.full)
             return ev.Evaluated(
-                found.accuracy,
-                found.loss,
-                len(found.predictions),
-                found.scores,
-                common=found.common,
-                balanced=found.balanced,
+                evaluation.accuracy,
+                evaluation.loss,
+                len(evaluation.predictions),
+                evaluation.scores,
+                common=evaluation.common,
+                balanced=evaluation.balanced,
             )
 
         return [Stage(Where.TRAINER, evaluate)]
@@ -269,7 +269,7 @@ class EffectStages:
         return Stage(self._trainer.store_thread, lambda _: work())
 
 
-def _reading(effect: ev.Respond | ev.Apply | ev.LoadFragment, where: Where, read: Callable[[Any], Any]) -> Stage:
+def _decoding_stage(effect: ev.Respond | ev.Apply | ev.LoadFragment, where: Where, read: Callable[[Any], Any]) -> Stage:
     """A stage that reads a peer's message. Where that fails the chain ends with PayloadUnreadable."""
 
     def work(value: Any) -> Any:
@@ -283,4 +283,4 @@ def _reading(effect: ev.Respond | ev.Apply | ev.LoadFragment, where: Where, read
 
 def ends_here(value: Any) -> bool:
     """Whether a stage's value is an input that answers the effect: the chain is over, even if stages are left."""
-    return isinstance(value, _ANSWERS)
+    return isinstance(value, _RESULT_EVENTS)

@@ -73,16 +73,18 @@ class Health:
         self._interval: _Interval | None = None
         self._exchanges = (0, 0)  # completed and failed, at the last status
 
-    def on_labels(self, own: NDArray[Any], held_out: NDArray[Any], *, knows_others: bool = True) -> None:
+    def on_labels(self, own_labels: NDArray[Any], held_out: NDArray[Any], *, knows_others: bool = True) -> None:
         """The labels of this node's samples, and of held-out ones: both int[n], or empty where they are unknown.
 
         knows_others: whether the held-out samples represent all members' data, and not only this node's.
         """
-        classes = int(max(own.max(initial=0), held_out.max(initial=0))) + 1
-        ours, others = (np.bincount(labels, minlength=classes) / max(1, labels.size) for labels in (own, held_out))
-        self._chance_accuracy = float(others.max())
-        self._label_entropy = -float(np.sum(ours * np.log(np.maximum(ours, 1e-12))))
-        label_distance = float(np.abs(ours - others).sum() / 2)
+        classes = int(max(own_labels.max(initial=0), held_out.max(initial=0))) + 1
+        own_frequencies, held_out_frequencies = (
+            np.bincount(labels, minlength=classes) / max(1, labels.size) for labels in (own_labels, held_out)
+        )
+        self._chance_accuracy = float(held_out_frequencies.max())
+        self._label_entropy = -float(np.sum(own_frequencies * np.log(np.maximum(own_frequencies, 1e-12))))
+        label_distance = float(np.abs(own_frequencies - held_out_frequencies).sum() / 2)
         self._losses.is_non_iid = not knows_others or label_distance > self._config.non_iid_label_distance
         self._knows_others = knows_others
 
@@ -90,27 +92,27 @@ class Health:
         """rate_share: the step's learning rate over its peak."""
         self._step, was_stuck = step, self._losses.is_stuck
         for finding in self._losses.on_loss(step, loss, rate_share):
-            self._on_losses(finding)
+            self._on_loss_finding(finding)
         if self._losses.is_stuck and not was_stuck and self._evaluate is not None:
             self._compare_data(self._losses.mean, self._evaluate().loss, is_certain=True)
 
-    def _on_losses(self, finding: Finding) -> None:
+    def _on_loss_finding(self, finding: Finding) -> None:
         """An evaluation on held-out samples decides whether the model or this node's data cause a high loss."""
         if self._evaluate is None or finding.kind == "not finite":
             self.findings.put(finding)
             return
-        seen = self._evaluate()
-        if self._fits_only_held_out(self._losses.mean, seen.loss):
-            self._suspect(True, "", _strange_data(finding.saw, seen.loss), is_certain=True)
-        elif finding.kind != "no progress" or self._only_guesses(seen):
+        evaluation = self._evaluate()
+        if self._fits_only_held_out(self._losses.mean, evaluation.loss):
+            self._report_if_confirmed(True, "", _strange_data(finding.saw, evaluation.loss), is_certain=True)
+        elif finding.kind != "no progress" or self._is_at_chance(evaluation):
             self._has_high_loss = True
             self.findings.put(finding)
 
-    def _only_guesses(self, seen: Evaluation) -> bool:
+    def _is_at_chance(self, evaluation: Evaluation) -> bool:
         """Whether the accuracy is at chance level. With few classes, that of a healthy model may be too."""
-        noise = self._noise(seen.accuracy, len(seen.predictions))
+        noise = self._accuracy_margin(evaluation.accuracy, len(evaluation.predictions))
         has_many_classes = self._chance_loss > math.log(self._config.few_classes)
-        return has_many_classes and seen.accuracy < self._chance_accuracy + noise
+        return has_many_classes and evaluation.accuracy < self._chance_accuracy + noise
 
     def before(self, step: int, x: NDArray[np.float32]) -> list[NDArray[np.float32]] | None:
         """Copies of some weights before a step, for `on_step`; None where this step is not checked."""
@@ -120,8 +122,8 @@ class Health:
     def on_step(self, before: list[NDArray[np.float32]], x: NDArray[np.float32], gradient: NDArray[np.float32]) -> None:
         """Check the layers after a step. gradient: float32, as long as x."""
         gradients = [_rms(gradient[layer.part]) for layer in self._layers]
-        for layer, weights, its_gradient in zip(self._layers, before, gradients, strict=True):
-            self._judge(layer, _rms(weights), its_gradient, _rms(x[layer.part] - weights), max(gradients))
+        for layer, weights, gradient_rms in zip(self._layers, before, gradients, strict=True):
+            self._check_layer(layer, _rms(weights), gradient_rms, _rms(x[layer.part] - weights), max(gradients))
 
     def on_event(self, name: str, fields: Mapping[str, Any]) -> None:
         """Take an event of this node. Only its evaluations and its status matter here."""
@@ -129,14 +131,14 @@ class Health:
             loss = fields["held_out_loss"]
             self._on_evaluation(math.inf if loss is None else loss, fields["accuracy"], fields["looked_at"])
         elif name == "status":
-            done = fields["exchanges"], fields["exchanges_failed"]
-            self._on_exchanges(done[0] - self._exchanges[0], done[1] - self._exchanges[1], fields["distance"])
-            self._exchanges = done
+            totals = fields["exchanges"], fields["exchanges_failed"]
+            self._on_exchanges(totals[0] - self._exchanges[0], totals[1] - self._exchanges[1], fields["distance"])
+            self._exchanges = totals
 
     def on_dead(self, shares: Mapping[str, float]) -> None:
         """shares: by layer, of its outputs that were 0 for every sample of a batch."""
         for name, share in shares.items():
-            self._suspect(share > self._config.dead_share_max, name, Finding(
+            self._report_if_confirmed(share > self._config.dead_share_max, name, Finding(
                 "dead ReLUs",
                 f"{share:.0%} of the outputs of {name} are 0 for every sample",
                 "large steps have pushed its weights to where they no longer get a gradient",
@@ -146,13 +148,13 @@ class Health:
     def _on_evaluation(self, loss: float, accuracy: float, samples: int) -> None:
         """Loss and accuracy on `samples` held-out samples of all classes."""
         config = self._config
-        noise = self._noise(accuracy, samples)
+        noise = self._accuracy_margin(accuracy, samples)
         self._best_held_out = min(self._best_held_out, loss)
         self._best_accuracy = max(self._best_accuracy, accuracy - noise)
-        own = self._losses.mean
+        train_loss = self._losses.mean
         is_worse = loss > config.overfit_loss_ratio * self._best_held_out and accuracy + noise < self._best_accuracy
-        fits_own = own < loss / config.overfit_gap_ratio and not self._losses.is_near_chance
-        self._suspect(is_worse and fits_own and not self._losses.is_non_iid, "", Finding(
+        fits_own = train_loss < loss / config.overfit_gap_ratio and not self._losses.is_near_chance
+        self._report_if_confirmed(is_worse and fits_own and not self._losses.is_non_iid, "", Finding(
             "overfitting",
             f"the accuracy on held-out samples is {accuracy:.1%}, and was {self._best_accuracy:.1%}",
             "the model overfits: it memorises its training samples",
@@ -160,11 +162,13 @@ class Health:
         ))  # fmt: skip
         if (losses := self._end_interval(loss)) is None:
             return
-        own, highest = losses
+        train_loss, highest = losses
         has_forgotten = self._best_held_out < self._learned_loss < self._chance_loss < loss
-        has_collapsed = has_forgotten and own > config.relapse_share * self._chance_loss and self._losses.is_non_iid
-        self._suspect(has_collapsed, "", far_above_best(self._step, loss, self._best_held_out))
-        self._compare_data(own, highest)
+        has_collapsed = (
+            has_forgotten and train_loss > config.relapse_share * self._chance_loss and self._losses.is_non_iid
+        )
+        self._report_if_confirmed(has_collapsed, "", far_above_best(self._step, loss, self._best_held_out))
+        self._compare_data(train_loss, highest)
 
     def _end_interval(self, held_out: float) -> tuple[float, float] | None:
         """(training loss, highest held-out loss) of the same steps; None until there are enough of those.
@@ -184,12 +188,14 @@ class Health:
         # The moving average is the more recent of the two in a long interval.
         return min((totals[1] - interval.totals[1]) / steps, self._losses.mean), interval.held_out
 
-    def _compare_data(self, own: float, held_out: float, is_certain: bool = False) -> None:
+    def _compare_data(self, train_loss: float, held_out: float, is_certain: bool = False) -> None:
         """Suspect this node's data if the model misses them, and fits held-out samples. Both are losses."""
-        misses_own = own > self._config.strange_data_entropy_share * max(self._label_entropy, self._learned_loss)
-        is_strange = self._fits_only_held_out(own, held_out) and (misses_own or is_certain)
-        saw = f"the loss is {own:.3g} at step {self._step:,}"
-        self._suspect(is_strange, "", _strange_data(saw, held_out), is_certain)
+        fails_on_own_data = train_loss > self._config.strange_data_entropy_share * max(
+            self._label_entropy, self._learned_loss
+        )
+        is_strange = self._fits_only_held_out(train_loss, held_out) and (fails_on_own_data or is_certain)
+        observation = f"the loss is {train_loss:.3g} at step {self._step:,}"
+        self._report_if_confirmed(is_strange, "", _strange_data(observation, held_out), is_certain)
 
     def on_end(self, steps: int, accuracy: float, samples: int, target_accuracy: float = 0.0) -> None:
         """The run is over. steps: of the member that made most. accuracy: at the end, on `samples` held-out samples.
@@ -197,74 +203,78 @@ class Health:
         target_accuracy: at which the run was meant to end; 0 for none.
         """
         config = self._config
-        is_good = accuracy >= config.good_accuracy or 0 < target_accuracy <= accuracy + self._noise(accuracy, samples)
-        self._suspect(steps < config.enough_steps and not is_good, "", Finding(
+        is_good = accuracy >= config.good_accuracy or 0 < target_accuracy <= accuracy + self._accuracy_margin(
+            accuracy, samples
+        )
+        self._report_if_confirmed(steps < config.enough_steps and not is_good, "", Finding(
             "too few steps",
             f"the run ended after only {steps:,} step{'s' * (steps != 1)}",
             "a model needs hundreds or thousands to learn, so this one is probably far from its best",
             "a longer run (--time, train.samples), a smaller model, or a machine that is less busy",
         ), is_certain=True)  # fmt: skip
 
-    def _noise(self, accuracy: float, samples: int) -> float:
+    def _accuracy_margin(self, accuracy: float, samples: int) -> float:
         """By how much an accuracy that was measured on `samples` samples may be off."""
         return self._config.accuracy_noise_sigmas * math.sqrt(max(accuracy * (1 - accuracy), 0.01) / max(1, samples))
 
-    def _fits_only_held_out(self, own: float, held_out: float) -> bool:
+    def _fits_only_held_out(self, train_loss: float, held_out: float) -> bool:
         """Whether the model fits held-out samples far better than this node's own."""
-        limit = min(self._learned_loss, own / self._config.strange_data_loss_ratio)
+        limit = min(self._learned_loss, train_loss / self._config.strange_data_loss_ratio)
         return self._knows_others and held_out < limit
 
     def _on_exchanges(self, completed: int, failed: int, distance: float) -> None:
         """Counts since the last status. distance: of the peers' models from ours, relative to the norm of ours."""
         config, total = self._config, completed + failed
         are_failing = total >= config.judged_exchanges_min and failed > config.failed_exchanges_share_max * total
-        self._suspect(are_failing, "", Finding(
+        self._report_if_confirmed(are_failing, "", Finding(
             "exchanges fail",
             f"{failed} of the last {total} exchanges failed",
             "the connection is saturated, or peers keep joining and leaving",
             "gossip doctor, or a cap on the node's upload: --upload",
         ))  # fmt: skip
-        self._suspect(distance > config.relative_distance_max, "", Finding(
+        self._report_if_confirmed(distance > config.relative_distance_max, "", Finding(
             "apart from the swarm",
             f"its model differs from the others' by {distance:.2g} times its own norm",
             "this node's data contradict the others': wrong labels, or different classes",
             "inspect this node's data: gossip data look DATA",
         ))  # fmt: skip
 
-    def _judge(self, layer: Layer, weights: float, gradient: float, update: float, strongest: float) -> None:
+    def _check_layer(
+        self, layer: Layer, weights: float, gradient: float, update: float, largest_gradient: float
+    ) -> None:
         """All are root mean squares. strongest: the gradient of the layer with the largest one."""
         config, name = self._config, layer.name
         share, is_near_chance = update / max(weights, 1e-12), self._losses.is_near_chance
-        self._suspect(gradient == 0.0 and is_near_chance, name, Finding(
+        self._report_if_confirmed(gradient == 0.0 and is_near_chance, name, Finding(
             "a layer does not learn",
             f"{name} gets no gradient",
             "the layers after it output only 0, or nothing depends on it",
             "check the layers after it, then restart with half the learning rate",
         ), is_certain=True)  # fmt: skip
-        self._suspect(share > config.update_ratio_max, name, Finding(
+        self._report_if_confirmed(share > config.update_ratio_max, name, Finding(
             "updates too large",
             f"one step changes {name} by {share:.0%} of its weights",
             "the learning rate is too high",
             "a third of the learning rate",
         ))  # fmt: skip
         is_first = not self._reported and not self._has_high_loss  # a higher rate does not help a broken model
-        self._suspect(0 < share < config.update_ratio_min and is_near_chance and is_first, name, Finding(
+        self._report_if_confirmed(0 < share < config.update_ratio_min and is_near_chance and is_first, name, Finding(
             "updates too small",
             f"one step changes {name} by {share:.1g} of its weights",
             "the learning rate is far too low",
             "ten times the learning rate: gossip lr-find",
         ))  # fmt: skip
-        self._suspect(0 < gradient < config.vanishing_gradient_ratio * strongest and is_near_chance, name, Finding(
+        self._report_if_confirmed(0 < gradient < config.vanishing_gradient_ratio * largest_gradient and is_near_chance, name, Finding(
             "vanishing gradients",
-            f"the gradient of {name} is {gradient / max(strongest, 1e-30):.1g} times the largest layer gradient",
+            f"the gradient of {name} is {gradient / max(largest_gradient, 1e-30):.1g} times the largest layer gradient",
             "the gradient of the last layers does not reach this one",
             "a normalisation layer or a residual connection between them",
         ))  # fmt: skip
-        kept = len(layer.gradients)
-        usual = sorted(layer.gradients)[kept // 2] if kept >= GRADIENTS_KEPT_MIN else math.inf
-        self._suspect(gradient > config.exploding_gradient_ratio * usual and is_near_chance, name, Finding(
+        history_size = len(layer.gradients)
+        median_gradient = sorted(layer.gradients)[history_size // 2] if history_size >= GRADIENTS_KEPT_MIN else math.inf
+        self._report_if_confirmed(gradient > config.exploding_gradient_ratio * median_gradient and is_near_chance, name, Finding(
             "exploding gradients",
-            f"the gradient of {name} is {gradient / max(usual, 1e-30):.0f} times its usual norm",
+            f"the gradient of {name} is {gradient / max(median_gradient, 1e-30):.0f} times its usual norm",
             "a step has taken the model to a steep region of the loss",
             "train.clip = 1.0, or half the learning rate",
         ))  # fmt: skip
@@ -277,19 +287,19 @@ class Health:
                 self._reported.add(name)
                 self.findings.put(_harmful_member(name))
 
-    def _suspect(self, is_found: bool, name: str, finding: Finding, is_certain: bool = False) -> None:
+    def _report_if_confirmed(self, is_present: bool, name: str, finding: Finding, is_certain: bool = False) -> None:
         key = finding.kind, name
-        self._suspected[key] = self._suspected.get(key, 0) + 1 if is_found else 0
+        self._suspected[key] = self._suspected.get(key, 0) + 1 if is_present else 0
         needed = 1 if is_certain else self._config.confirmations
         if self._suspected[key] >= needed and finding.kind not in self._reported:  # only the first such layer
             self._reported.add(finding.kind)
             self.findings.put(finding)
 
 
-def _strange_data(saw: str, held_out: float) -> Finding:
+def _strange_data(observation: str, held_out: float) -> Finding:
     return Finding(
         "strange data",
-        f"{saw}; on held-out samples it is {held_out:.3g}",
+        f"{observation}; on held-out samples it is {held_out:.3g}",
         "this node's samples contradict the others': wrong labels, or a different kind of input",
         "inspect this node's data: gossip data look DATA",
     )
@@ -308,6 +318,6 @@ def _sampled(part: slice, count: int) -> slice:
     return slice(part.start, part.stop, max(1, (part.stop - part.start) // count))
 
 
-def _rms(numbers: NDArray[np.float32]) -> float:
+def _rms(values: NDArray[np.float32]) -> float:
     """Root mean square."""
-    return math.sqrt(float(np.dot(numbers, numbers)) / max(1, numbers.size))
+    return math.sqrt(float(np.dot(values, values)) / max(1, values.size))

@@ -33,7 +33,7 @@ LAST: dict[str, Any] = {
     "augmentation": augment.augment,
     "threads": denormals.flush_denormals,
 }
-AFTER_A_STEP = ("a shared step", "an evaluation")  # contain functions that "a step" compiles
+AFTER_TRAINING_STEP = ("a shared step", "an evaluation")  # contain functions that "a step" compiles
 
 
 class Helpers:
@@ -48,8 +48,8 @@ class Helpers:
         self._changed = threading.Condition()
         count = min(count, self.total)
         self._processes = [(start or start_helper)() for _ in range(count)]
-        self._feeding = count  # threads that still give a helper work
-        self._threads = [threading.Thread(target=self._feed, args=(each,)) for each in self._processes]
+        self._active_feeders = count  # threads that still give a helper work
+        self._threads = [threading.Thread(target=self._feed, args=(process,)) for process in self._processes]
 
     def __enter__(self) -> Helpers:
         for thread in self._threads:
@@ -70,28 +70,28 @@ class Helpers:
         """Return once all is compiled, or no helper is left. on_step: as for `warm_up`, without its last call."""
         for done in range(self.total):
             with self._changed:
-                left = [*self._busy, *self._waiting]
-                on_step(done, self.total, left[0] if left else "")
+                unfinished = [*self._busy, *self._waiting]
+                on_step(done, self.total, unfinished[0] if unfinished else "")
                 while self.total - len(self._busy) - len(self._waiting) <= done:
-                    if not self._feeding:
+                    if not self._active_feeders:
                         return
                     self._changed.wait()
 
     def _feed(self, process: subprocess.Popen[bytes]) -> None:
         """Give one helper step after step. One at which it fails is left to `warm_up`."""
-        is_there = True
-        while is_there and (name := self._take()):
+        is_alive = True
+        while is_alive and (name := self._next_step()):
             with suppress(OSError):  # it has ended: so does its output
                 cast(IO[bytes], process.stdin).write(f"{name}\n".encode())
-            is_there = bool(cast(IO[bytes], process.stdout).readline())
+            is_alive = bool(cast(IO[bytes], process.stdout).readline())
             with self._changed:
                 self._busy.remove(name)
                 self._changed.notify_all()
         with self._changed:
-            self._feeding -= 1
+            self._active_feeders -= 1
             self._changed.notify_all()
 
-    def _take(self) -> str:
+    def _next_step(self) -> str:
         """The next step, as soon as one may begin; "" where none is left."""
         with self._changed:
             while self._waiting:
@@ -104,7 +104,7 @@ class Helpers:
 
     def _may_begin(self, name: str) -> bool:
         unfinished = {*self._waiting, *self._busy}
-        if name in AFTER_A_STEP:
+        if name in AFTER_TRAINING_STEP:
             return "a step" not in unfinished
         return name != "a step" or unfinished <= LAST.keys()
 

@@ -141,8 +141,8 @@ class Retaining(Protocol):
 def steps_done(trainer: NodeTrainer, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
     """A trainer's report. loss, step_s, step_cpu_s: of the steps since the last one, as StepsDone has them."""
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
-    done = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
-    measured = step_cpu_s, exchange_cpu_s, trainer.replica.counts.relative_distance
+    step_fields = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
+    cost_fields = step_cpu_s, exchange_cpu_s, trainer.replica.counts.relative_distance
     controls, outliers = trainer.replica.policy.controls, trainer.replica.policy.outliers
-    wanted = controls.share, controls.heterogeneity, controls.second_moments
-    return ev.StepsDone(*done, *measured, *wanted, outliers.ignored, outliers.disputed)
+    control_fields = controls.share, controls.heterogeneity, controls.second_moments
+    return ev.StepsDone(*step_fields, *cost_fields, *control_fields, outliers.ignored, outliers.disputed)

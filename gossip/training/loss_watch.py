@@ -33,8 +33,8 @@ class Finding:
 
     def told(self) -> dict[str, str | bool]:
         """As the fields of a `finding` event."""
-        told: dict[str, str | bool] = {"kind": self.kind, "saw": self.saw, "means": self.means, "try": self.advice}
-        return told | ({"is_certain": True} if self.is_certain else {})
+        fields: dict[str, str | bool] = {"kind": self.kind, "saw": self.saw, "means": self.means, "try": self.advice}
+        return fields | ({"is_certain": True} if self.is_certain else {})
 
 
 @dataclass(slots=True)
@@ -59,18 +59,18 @@ class LossWatch:
         self._config = config
         self._chance_loss = chance_loss
         self._start_loss = chance_loss  # or the first average, if the model starts untrained and that is lower
-        self._first = math.inf  # the only loss that no step has influenced
+        self._first_loss = math.inf  # the only loss that no step has influenced
         self._spread = 0.0
         self._full_steps = 0.0
         self._high: _HighLoss | None = None
-        self._best = math.inf  # the lowest average
+        self._best_loss = math.inf  # the lowest average
         self._is_untrained = False
         self._reported: set[str] = set()
 
     def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> list[Finding]:
         """The findings that this loss leads to, mostly none. rate_share: the step's learning rate over its peak."""
         if not math.isfinite(loss):
-            return self._once(not_finite(step, loss))
+            return self._report_once(not_finite(step, loss))
         config = self._config
         count = self.totals[0] + 1
         self.totals = count, self.totals[1] + loss
@@ -78,9 +78,9 @@ class LossWatch:
         if count <= config.settling_steps:
             self.mean += (loss - self.mean) / count
             self._spread += (abs(loss - self.mean) - self._spread) / count
-            self._best = self.mean
+            self._best_loss = self.mean
             if count == 1:
-                self._first = loss
+                self._first_loss = loss
             if count == config.initial_steps:
                 self._is_untrained = self.is_near_chance
             if count == config.settling_steps and self._is_untrained:
@@ -88,7 +88,7 @@ class LossWatch:
             return []
         self._spread += config.loss_spread_weight * (abs(loss - self.mean) - self._spread)
         self.mean += config.loss_average_weight * (loss - self.mean)
-        self._best = min(self._best, self.mean)
+        self._best_loss = min(self._best_loss, self.mean)
         if self.mean > self._limit():
             return self._on_high(step)
         self._high = None
@@ -100,11 +100,11 @@ class LossWatch:
         return self.mean > self._config.near_chance_share * self._chance_loss
 
     def _has_learned_nothing(self) -> bool:
-        return self._best > self._config.no_progress_share * self._chance_loss
+        return self._best_loss > self._config.no_progress_share * self._chance_loss
 
     def _limit(self) -> float:
         """The average above which the loss is too high."""
-        config, best, start = self._config, self._best, self._start_loss
+        config, best, start = self._config, self._best_loss, self._start_loss
         above_chance = config.above_chance_ratio * self._chance_loss + self._spread
         if self.is_non_iid or self._has_learned_nothing():
             return above_chance
@@ -113,8 +113,8 @@ class LossWatch:
 
     def _has_risen(self) -> bool:
         """Whether a high loss was clearly lower before, or below chance."""
-        limit = self._config.above_chance_ratio * min(self._first, self._best) + self._spread
-        return self._best < self._chance_loss or self.mean > limit
+        limit = self._config.above_chance_ratio * min(self._first_loss, self._best_loss) + self._spread
+        return self._best_loss < self._chance_loss or self.mean > limit
 
     def _on_high(self, step: int) -> list[Finding]:
         config, now = self._config, self._full_steps
@@ -129,18 +129,18 @@ class LossWatch:
             self.is_stuck, self._high = True, None
             return self._check_progress(step)
         if now - high.since >= config.certain_after_steps:
-            return self._once(_stays_high(step, step - high.since_step, self.mean, self._best))
+            return self._report_once(_stays_high(step, step - high.since_step, self.mean, self._best_loss))
         if self.mean > config.above_chance_ratio * self._chance_loss:
-            return self._once(_above_chance(step, self.mean, self._chance_loss))
-        return self._once(far_above_best(step, self.mean, self._best))
+            return self._report_once(_above_chance(step, self.mean, self._chance_loss))
+        return self._report_once(far_above_best(step, self.mean, self._best_loss))
 
     def _check_progress(self, step: int) -> list[Finding]:
         steps = min(self.totals[0], self._full_steps / MEAN_RATE_SHARE)
         if steps > self._config.no_progress_steps and self._has_learned_nothing():
-            return self._once(_no_progress(step, self.mean, self._chance_loss))
+            return self._report_once(_no_progress(step, self.mean, self._chance_loss))
         return []
 
-    def _once(self, finding: Finding) -> list[Finding]:
+    def _report_once(self, finding: Finding) -> list[Finding]:
         if finding.kind in self._reported:
             return []
         self._reported.add(finding.kind)

@@ -57,44 +57,44 @@ class Step(NamedTuple):
             yield part
 
 
-class Link(NamedTuple):
+class Transform(NamedTuple):
     init: Callable[[int], State]  # length of x -> its state arrays, all 0
     update: Callable[[Step, State], None]
 
 
-def chain(*links: Link) -> Link:
+def chain(*transforms: Transform) -> Transform:
     """A link that calls these in order. No two of them may use the same name for an array."""
 
     def init(length: int) -> State:
-        return {name: array for link in links for name, array in link.init(length).items()}
+        return {name: array for transform in transforms for name, array in transform.init(length).items()}
 
     def update(step: Step, state: State) -> None:
-        for link in links:
-            link.update(step, state)
+        for transform in transforms:
+            transform.update(step, state)
 
-    return Link(init, update)
+    return Transform(init, update)
 
 
-def deflate(matrices: Sequence[Slot]) -> Link:
+def deflate(matrices: Sequence[Slot]) -> Transform:
     """Shorten the gradient of these weights along their steepest directions. Its state is that of `Deflation`."""
     deflation = Deflation(matrices)
 
     def update(step: Step, state: State) -> None:
         deflation.apply(step.gradient, state, step.number, step.meanwhile)
 
-    return Link(lambda length: deflation.init(), update)
+    return Transform(lambda length: deflation.init(), update)
 
 
-def clip(longest: float) -> Link:
+def clip(max_norm: float) -> Transform:
     """Scale the gradient down to this Euclidean length if it is longer. Running statistics neither count nor change."""
 
     def update(step: Step, state: State) -> None:
-        kernels.clip(step.segments, step.gradient, float(longest))
+        kernels.clip(step.segments, step.gradient, float(max_norm))
 
-    return Link(lambda length: {}, update)
+    return Transform(lambda length: {}, update)
 
 
-def sgd(momentum: float, decay: float, is_nesterov: bool = False) -> Link:
+def sgd(momentum: float, decay: float, is_nesterov: bool = False) -> Transform:
     """Gradient descent with momentum, heavy ball or Nesterov's. Its state is `momentum`."""
 
     def update(step: Step, state: State) -> None:
@@ -110,12 +110,12 @@ def sgd(momentum: float, decay: float, is_nesterov: bool = False) -> Link:
                 is_nesterov,
             )
 
-    return Link(lambda length: {"momentum": zeros(length)}, update)
+    return Transform(lambda length: {"momentum": zeros(length)}, update)
 
 
-def muon(momentum: float, decay: float, matrices: Sequence[Slot]) -> Link:
+def muon(momentum: float, decay: float, matrices: Sequence[Slot]) -> Transform:
     """Muon for these weights, with a row for each output. Its state is `momentum`, which `sgd` shares for the rest."""
-    rows = np.array([(each.start, *_sides(each)) for each in matrices], muon_kernels.MATRIX)
+    rows = np.array([(slot.start, *_matrix_shape(slot)) for slot in matrices], muon_kernels.MATRIX)
     muon_kernels.step(rows[:0], *np.zeros((3, 0), np.float32), 0.0, 0.0, 0.0)  # compiles now, not in the first step
 
     def update(step: Step, state: State) -> None:
@@ -123,14 +123,14 @@ def muon(momentum: float, decay: float, matrices: Sequence[Slot]) -> Link:
             rows, step.x, step.gradient, state["momentum"], float(step.rate), float(momentum), float(decay)
         )
 
-    return Link(lambda length: {}, update)
+    return Transform(lambda length: {}, update)
 
 
-def _sides(weights: Slot) -> tuple[int, int]:
+def _matrix_shape(weights: Slot) -> tuple[int, int]:
     return weights.shape[0], math.prod(weights.shape[1:])
 
 
-def adamw(decay: float) -> Link:
+def adamw(decay: float) -> Transform:
     """Adam with decoupled weight decay. Its state is `mean` and `square`: the gradient's first two moments."""
 
     def update(step: Step, state: State) -> None:
@@ -148,7 +148,7 @@ def adamw(decay: float) -> Link:
                 float(decay),
             )
 
-    return Link(lambda length: {name: zeros(length) for name in ("mean", "square")}, update)
+    return Transform(lambda length: {name: zeros(length) for name in ("mean", "square")}, update)
 
 
 def zeros(length: int) -> Vector:
@@ -159,39 +159,39 @@ def zeros(length: int) -> Vector:
     return np.full(length, 0, np.float32)
 
 
-def chain_of(spec: TrainSpec, matrices: Sequence[Slot] = ()) -> Link:
+def build_chain(spec: TrainSpec, matrices: Sequence[Slot] = ()) -> Transform:
     """The optimizer that the spec asks for, but for deflation. matrices: the weights that Muon updates."""
-    links = [clip(spec.clip)] if spec.clip else []
+    transforms = [clip(spec.clip)] if spec.clip else []
     if spec.optimizer == "adamw":
-        return chain(*links, adamw(spec.weight_decay))
+        return chain(*transforms, adamw(spec.weight_decay))
     if matrices:
-        links.append(muon(spec.momentum, spec.weight_decay, matrices))
-    return chain(*links, sgd(spec.momentum, spec.weight_decay, is_nesterov=spec.optimizer in ("nesterov", "muon")))
+        transforms.append(muon(spec.momentum, spec.weight_decay, matrices))
+    return chain(*transforms, sgd(spec.momentum, spec.weight_decay, is_nesterov=spec.optimizer in ("nesterov", "muon")))
 
 
-def without(segments: NDArray[np.void], slots: Sequence[Slot]) -> NDArray[np.void]:
+def remove_slots(segments: NDArray[np.void], slots: Sequence[Slot]) -> NDArray[np.void]:
     """What is left of the segments without these slots, which are in order and each within one segment."""
-    left = []
+    remaining = []
     for start, end, kind in segments.tolist():
         inner = [edge for slot in slots if start <= slot.start < end for edge in (slot.start, slot.end)]
         edges = [start, *inner, end]
-        left += [(first, last, kind) for first, last in zip(edges[::2], edges[1::2], strict=True) if first < last]
-    return np.array(left, segments.dtype)
+        remaining += [(first, last, kind) for first, last in zip(edges[::2], edges[1::2], strict=True) if first < last]
+    return np.array(remaining, segments.dtype)
 
 
-def parts_of(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
+def split_into_parts(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
     """The segments cut into parts of at most PART parameters, in the same order; one part for most models."""
     if sum(int(row["end"] - row["start"]) for row in segments) <= PART:
         return [segments]
     parts: list[list[tuple[int, int, int]]] = [[]]
-    room = PART
+    capacity = PART
     for start, end, kind in segments.tolist():
         while start < end:
-            taken = min(room, end - start)
-            parts[-1].append((start, start + taken, kind))
-            start, room = start + taken, room - taken
-            if room == 0:
-                parts, room = [*parts, []], PART
+            count = min(capacity, end - start)
+            parts[-1].append((start, start + count, kind))
+            start, capacity = start + count, capacity - count
+            if capacity == 0:
+                parts, capacity = [*parts, []], PART
     return [np.array(rows, segments.dtype) for rows in parts if rows]
 
 
@@ -204,9 +204,9 @@ class Optimizer:
 
     def __init__(self, spec: TrainSpec, segments: NDArray[np.void], length: int, hidden: Sequence[Slot] = ()) -> None:
         """length: of x and gradient, padding included. hidden: the model's `hidden_weights`, for Muon and deflation."""
-        matrices = [each for each in hidden if spec.optimizer == "muon" and min(_sides(each)) <= MUON_SIDE_MAX]
-        self._chain = chain_of(spec, matrices)
-        self._segments, self._parts = segments, parts_of(without(segments, matrices))
+        matrices = [slot for slot in hidden if spec.optimizer == "muon" and min(_matrix_shape(slot)) <= MUON_SIDE_MAX]
+        self._chain = build_chain(spec, matrices)
+        self._segments, self._parts = segments, split_into_parts(remove_slots(segments, matrices))
         self._preconditioner = deflate(hidden) if spec.optimizer == "deflated" and hidden else chain()
         self.arrays, self.local_arrays = self._chain.init(length), self._preconditioner.init(length)
         self.updates = 0
@@ -240,9 +240,9 @@ class Optimizer:
         """
         if self.has_second_moments or loss <= 0.0:
             return
-        length = float(kernels.clip(self._segments, gradient, math.inf))
-        share = max(share_min, 1 / (1 + rate * length * length / (2 * loss)))
-        kernels.clip(self._segments, gradient, share * length)
+        norm = float(kernels.clip(self._segments, gradient, math.inf))
+        factor = max(share_min, 1 / (1 + rate * norm * norm / (2 * loss)))
+        kernels.clip(self._segments, gradient, factor * norm)
 
     @property
     def momentum(self) -> Vector | None:

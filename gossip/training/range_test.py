@@ -59,8 +59,13 @@ def range_test(
         on_step(len(losses), loss)
         if has_diverged := monitor.has_diverged(loss):
             break
-    done = np.array(rates[: len(losses)])
-    return Curve(done, np.array(losses), smooth(done, losses, config), float(done[-1]) if has_diverged else None)
+    tested_rates = np.array(rates[: len(losses)])
+    return Curve(
+        tested_rates,
+        np.array(losses),
+        smooth(tested_rates, losses, config),
+        float(tested_rates[-1]) if has_diverged else None,
+    )
 
 
 def _losses(trainer: Trainer, rates: Sequence[float]) -> Iterator[float]:
@@ -103,28 +108,28 @@ def smooth(
     Losses are clipped at twice the first one: those after divergence would drown their neighbours.
     """
     ceiling = 2 * losses[0] if math.isfinite(losses[0]) else 1.0
-    bounded = np.nan_to_num(np.array(losses), nan=ceiling, posinf=ceiling).clip(max=ceiling)
-    at = np.log10(rates)
-    weights = np.exp(-0.5 * ((at[:, None] - at[None, :]) / config.smoothing_decades) ** 2)
-    return (weights @ bounded) / weights.sum(axis=1)
+    clipped_losses = np.nan_to_num(np.array(losses), nan=ceiling, posinf=ceiling).clip(max=ceiling)
+    log_rates = np.log10(rates)
+    weights = np.exp(-0.5 * ((log_rates[:, None] - log_rates[None, :]) / config.smoothing_decades) ** 2)
+    return (weights @ clipped_losses) / weights.sum(axis=1)
 
 
 def suggest(curve: Curve, config: RangeTestConfig = RANGE_TEST_DEFAULTS) -> Suggestion:
     """A rate to train with, and the reason for it."""
-    lowest = int(curve.smoothed.argmin())
-    gain = float(curve.smoothed[0] - curve.smoothed[lowest])
-    if lowest < 2 or gain < config.gain_share_min * curve.smoothed[0]:
+    best_index = int(curve.smoothed.argmin())
+    gain = float(curve.smoothed[0] - curve.smoothed[best_index])
+    if best_index < 2 or gain < config.gain_share_min * curve.smoothed[0]:
         return Suggestion(None, None, "the loss never fell: try more steps, a lower first rate, or another model")
-    slopes = np.gradient(curve.smoothed, np.log10(curve.rates))[: lowest + 1]
+    slopes = np.gradient(curve.smoothed, np.log10(curve.rates))[: best_index + 1]
     steepest = float(curve.rates[int(slopes.argmin())])
-    fell = "where the loss falls fastest"
+    reason = "where the loss falls fastest"
     if curve.diverged_at is None:
-        highest = f"no rate up to {curve.rates[-1]:.3g} was too high, so try a higher last one"
-        return Suggestion(steepest, steepest, f"{fell}; {highest}")
+        advice = f"no rate up to {curve.rates[-1]:.3g} was too high, so try a higher last one"
+        return Suggestion(steepest, steepest, f"{reason}; {advice}")
     # The larger of the steepest rate and a tenth of the diverging one. In each of nine runs (MNIST and glyphs, mlp
     # and lenet, momentum 0.9 and 0; AdamW) it was within a factor of 2.4 of the best of seven rates. The steepest rate
     # alone was up to 8 times too low.
     tenth = curve.diverged_at / 10
     if tenth > steepest:
         return Suggestion(tenth, steepest, f"a tenth of {curve.diverged_at:.3g}, where the loss diverges")
-    return Suggestion(steepest, steepest, f"{fell}; it diverges at {curve.diverged_at:.3g}")
+    return Suggestion(steepest, steepest, f"{reason}; it diverges at {curve.diverged_at:.3g}")

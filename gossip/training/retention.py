@@ -46,7 +46,7 @@ class Retention:
         self._biases = np.arange(0) if biases is None else np.arange(biases.start, biases.end)
         layers = model.weights.values() if isinstance(model, Layered) else ()
         # The output layer's weights, if they learn: a row for each class.
-        self._rows = next((span for span in layers if biases is not None and span.stop == biases.start), None)
+        self._output_weights = next((span for span in layers if biases is not None and span.stop == biases.start), None)
         self.labels = np.zeros(0, np.int64)  # of the retained classes
         self._average: Snapshot | None = None
         self._latest: Snapshot | None = None
@@ -70,9 +70,9 @@ class Retention:
         mean += weight * (x - mean)
         if self._biases.size and isinstance(self._model, Classifying):
             # The gradient of a class's bias is its mean probability less its mean target.
-            found = gradient[self._biases] + np.float32(self._model.smoothing / len(self._biases))
-            found[self.labels] = probabilities[self.labels]
-            probabilities += weight * (found - probabilities)
+            batch_probabilities = gradient[self._biases] + np.float32(self._model.smoothing / len(self._biases))
+            batch_probabilities[self.labels] = probabilities[self.labels]
+            probabilities += weight * (batch_probabilities - probabilities)
 
     def retain(self, labels: Sequence[int], x: Vector) -> bool:
         """From now on these classes are absent; none ends the retention. Returns whether x was set back to a snapshot.
@@ -109,33 +109,39 @@ class Retention:
         """Calls `compute`, a model's `loss_and_grad`, with the remedies. The loss lacks the proximal term."""
         if self._anchor is None:
             return compute(x, images, labels, gradient)
-        places = self._biases[self.labels] if self._biases.size else self._biases
-        biases = x[places]
-        x[places] -= MASK
+        bias_indices = self._biases[self.labels] if self._biases.size else self._biases
+        biases = x[bias_indices]
+        x[bias_indices] -= MASK
         loss = compute(x, images, labels, gradient)
-        x[places] = biases
+        x[bias_indices] = biases
         for start, end, kind in segments_of(self._model).tolist():
-            away = x[start:end] - self._anchor.x[start:end]
+            offset = x[start:end] - self._anchor.x[start:end]
             if kind == STATISTIC:  # those of our batches lack the class
-                gradient[start:end] = away
+                gradient[start:end] = offset
             else:
-                gradient[start:end] += np.float32(self.config.pull) * away
-        if self._rows is not None:
-            rows, anchored = (each[self._rows].reshape(len(self._biases), -1) for each in (gradient, self._anchor.x))
-            rows[self.labels] -= self._decay * anchored[self.labels]
-        if places.size:
+                gradient[start:end] += np.float32(self.config.pull) * offset
+        if self._output_weights is not None:
+            rows, anchor_rows = (
+                vector[self._output_weights].reshape(len(self._biases), -1) for vector in (gradient, self._anchor.x)
+            )
+            rows[self.labels] -= self._decay * anchor_rows[self.labels]
+        if bias_indices.size:
             if self._steps % self.config.check_every_steps == 0:
                 self._bias_gradient = self._calibration(x, images, self._anchor.probabilities)
-            gradient[places] = self._bias_gradient
+            gradient[bias_indices] = self._bias_gradient
         return loss
 
-    def _calibration(self, x: Vector, images: NDArray[np.uint8], before: Vector) -> Vector:
-        """The gradient that leads the retained classes' biases to the mean probabilities `before`, if there are any."""
+    def _calibration(self, x: Vector, images: NDArray[np.uint8], anchor_probabilities: Vector) -> Vector:
+        """The gradient that leads the retained classes' biases to the mean probabilities `anchor_probabilities`, if there are any."""
         assert isinstance(self._model, Classifying)
         config, logits = self.config, self._model.logits(x, images)
-        powers = np.exp(logits - logits.max(1, keepdims=True))
-        found = (powers / powers.sum(1, keepdims=True))[:, self.labels].mean(0)
-        most = min(config.probability_max, config.probability_sum_max / len(self.labels))
-        wanted = np.clip(before[self.labels], config.probability_min, most) if before.size else np.minimum(found, most)
-        error = (found - wanted) / np.maximum(wanted, config.probability_min)
+        exponentials = np.exp(logits - logits.max(1, keepdims=True))
+        batch_probabilities = (exponentials / exponentials.sum(1, keepdims=True))[:, self.labels].mean(0)
+        probability_max = min(config.probability_max, config.probability_sum_max / len(self.labels))
+        target = (
+            np.clip(anchor_probabilities[self.labels], config.probability_min, probability_max)
+            if anchor_probabilities.size
+            else np.minimum(batch_probabilities, probability_max)
+        )
+        error = (batch_probabilities - target) / np.maximum(target, config.probability_min)
         return np.asarray(np.minimum(config.bias_gain * error, 1.0), np.float32)

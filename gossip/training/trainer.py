@@ -50,7 +50,7 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.class_balance import balanced_if_skewed
 from gossip.spec.sections import TrainSpec
 from gossip.training.batches import Batches
-from gossip.training.class_weights import evened
+from gossip.training.class_weights import balance_if_skewed
 from gossip.training.health import Health
 from gossip.training.interface import ExchangeCpu, TrainerState, Where, steps_done
 from gossip.training.optimizer import Optimizer
@@ -124,7 +124,7 @@ class Trainer:
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
         self.steps = 0
         self.samples = 0
-        self.progress = self._progress_told = self._progress_per_step = 0.0
+        self.progress = self._swarm_progress = self._progress_per_step = 0.0
         self.step_s_min = spec.step_s_min  # for the workers, which call `advance` or `step`
         self.period = 1  # steps between two reports, as the node's pace asks
         self.exchange_cpu = ExchangeCpu()
@@ -146,8 +146,10 @@ class Trainer:
         self._dataset = dataset
         self.health = self._new_health()
         # Chunks are fair samples of the whole.
-        own = dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
-        self._own_labels = own
+        own_labels = (
+            dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
+        )
+        self._own_labels = own_labels
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
         self._probe_size = PROBE_ROWS_WEIGHTED if is_weighted_table else PROBE_SAMPLES
         self._choose_probe()
@@ -156,11 +158,11 @@ class Trainer:
         self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
         images, labels = dataset.train_images, dataset.train_labels
         if isinstance(shard, ChunkSampler):  # the first chunks: each is a fair sample of the whole
-            self._judge_by(spread(images, labels, shard.here()))
+            self._use_common_samples(spread(images, labels, shard.here()))
         elif dataset.is_own:
-            self._shared.add(images, labels, self.batches.as_trained_on(shard))
+            self._shared.add(images, labels, self.batches.resample_by_weight(shard))
         else:
-            self._judge_by(spread(images, labels, self.batches.as_trained_on(np.arange(len(labels)))))
+            self._use_common_samples(spread(images, labels, self.batches.resample_by_weight(np.arange(len(labels)))))
 
     def _new_health(self) -> Health:
         if not isinstance(self.model, Layered):
@@ -193,10 +195,10 @@ class Trainer:
 
     def advance(self) -> ev.StepsDone | ev.TrainingFailed | None:
         """Make a step and measure it. Returns a report after every `period` steps, or earlier where steps are long."""
-        began, exchanged_s = thread_time(), self.exchange_cpu.trainer_s
+        started_at, exchanged_s = thread_time(), self.exchange_cpu.trainer_s
         loss = self.step()
         exchanged_s = self.exchange_cpu.trainer_s - exchanged_s
-        gap_s = self._times.on_step(loss, thread_time() - began - exchanged_s)
+        gap_s = self._times.on_step(loss, thread_time() - started_at - exchanged_s)
         self.longest_gap_s = max(self.longest_gap_s, gap_s)
         if not math.isfinite(loss):
             return ev.TrainingFailed(self.steps, loss, self.broke_at)
@@ -215,7 +217,7 @@ class Trainer:
 
         That is so too where the run has ended since `set_progress`, by our own estimate.
         """
-        is_at_the_end = self._progress_told < 1.0 <= self.progress
+        is_at_the_end = self._swarm_progress < 1.0 <= self.progress
         return is_at_the_end or report_is_due(self.steps - self._steps_reported, seconds, self.period)
 
     def report(self, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
@@ -230,7 +232,7 @@ class Trainer:
         of 400 steps with an exchange every 32 began with 32 steps at a rate of 0, and their momentum threw the nodes
         apart. With non-IID shards that cost 5 points of accuracy.
         """
-        self.progress = self._progress_told = progress
+        self.progress = self._swarm_progress = progress
         self._progress_per_step = per_step
 
     def step(self) -> float:
@@ -295,14 +297,14 @@ class Trainer:
         if not self._dataset.is_own:  # all learn shared samples by heart: a loss near 0 accuses honest members
             self.health.on_harmful(self.policy.trust.distrusted)
 
-    def _judge_by(self, samples: Samples) -> None:
+    def _use_common_samples(self, samples: Samples) -> None:
         """From now on, updates of peers are tried on these."""
         common = self.common = CommonSamples(self.model, samples)
 
         def gradient() -> NDArray[np.float32]:
-            found = np.zeros_like(self.gradient)  # not ours: exchanges may come while the optimizer reads that
-            common.next_batch(self.x, self.batch, found)
-            return found
+            buffer = np.zeros_like(self.gradient)  # not ours: exchanges may come while the optimizer reads that
+            common.next_batch(self.x, self.batch, buffer)
+            return buffer
 
         self.policy.judge_by(lambda samples: common.loss(self.x, self.batch, samples), gradient)
 
@@ -315,25 +317,25 @@ class Trainer:
     def _learning_rate(self) -> float:
         """The rate at the swarm's progress. After joining it ramps up to that, while the momentum builds up."""
         rate = learning_rate_at(self.progress, self.learning_rate, self._spec.warmup)
-        rate *= self.policy.rate_factor(self.rate_scale) * scale_of_batch(self.batch, self._spec.batch_first)
-        done = self.steps - self._ramp_from
-        return rate * min(1.0, (done + 1) / self._ramp_steps) if self._ramp_steps else rate
+        rate *= self.policy.rate_factor(self.rate_scale) * batch_rate_factor(self.batch, self._spec.batch_first)
+        ramp_steps_done = self.steps - self._ramp_from
+        return rate * min(1.0, (ramp_steps_done + 1) / self._ramp_steps) if self._ramp_steps else rate
 
     def _choose_probe(self) -> None:
         images, labels = self._dataset.test_images, self._dataset.test_labels
         stride = max(1, len(labels) // self._probe_size)
         self._probe_images = np.ascontiguousarray(images[::stride][: self._probe_size])
         self._probe_labels = np.ascontiguousarray(labels[::stride][: self._probe_size])
-        own = self._probe_labels if self._own_labels is None else self._own_labels
-        self.health.on_labels(own, self._probe_labels, knows_others=not self._dataset.is_own)
+        own_labels = self._probe_labels if self._own_labels is None else self._own_labels
+        self.health.on_labels(own_labels, self._probe_labels, knows_others=not self._dataset.is_own)
 
     def look(self) -> Evaluation:
         """Loss and accuracy on a small part of the held-out samples, which is fixed once enough of them are here."""
         if len(self._probe_labels) < min(self._probe_size, len(self._dataset.test_labels)):
             self._choose_probe()
         images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
-        found = _by_class(self.model.evaluate(self.x, images, labels), labels)
-        return found if self._dataset.is_own and not self._dataset.is_given else replace(found, scores=())
+        evaluation = _with_class_scores(self.model.evaluate(self.x, images, labels), labels)
+        return evaluation if self._dataset.is_own and not self._dataset.is_given else replace(evaluation, scores=())
 
     def evaluate_in_slices(self) -> Iterator[Evaluation]:
         """Evaluate all held-out samples in slices, so that the caller can stop in between."""
@@ -345,15 +347,19 @@ class Trainer:
     def evaluate(self, *, full: bool) -> Evaluation:
         """Loss and accuracy on all held-out samples, or as `look` finds them."""
         if full:
-            found = Evaluation.of_all(list(self.evaluate_in_slices()))
-            return replace(_by_class(found, self._dataset.test_labels[: len(found.predictions)]), scores=())
-        found = common = self.look()
+            evaluation = Evaluation.of_all(list(self.evaluate_in_slices()))
+            return replace(
+                _with_class_scores(evaluation, self._dataset.test_labels[: len(evaluation.predictions)]), scores=()
+            )
+        evaluation = common = self.look()
         if not self._spec.early_stop_after:
-            return found
+            return evaluation
         if self._dataset.is_own or self.policy.is_non_iid:  # our steps since the last exchanges favour our own classes
             images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
-            common = _by_class(self.model.evaluate(self.store.ref, images, labels), labels)
-        return replace(found, common=(common.accuracy if common.balanced is None else common.balanced, common.loss))
+            common = _with_class_scores(self.model.evaluate(self.store.ref, images, labels), labels)
+        return replace(
+            evaluation, common=(common.accuracy if common.balanced is None else common.balanced, common.loss)
+        )
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
         """Judge the donors of the model that has arrived, by some held-out samples."""
@@ -361,7 +367,7 @@ class Trainer:
         initial[: self.model.dim] = self.model.init(self._seed)
 
         def evaluate(model: Fragments) -> Evaluation:
-            return self._comparable(assembled(model, scratch))
+            return self._evaluate_download(assembled(model, scratch))
 
         untrained = rows_reader(initial)
         compared = self.transfer.compare_donors(donors, lambda model: float(evaluate(model).loss), untrained)
@@ -373,7 +379,7 @@ class Trainer:
         """Replace the model by the one that was compared."""
         self.transfer.accept()
 
-    def _comparable(self, x: NDArray[np.float32]) -> Evaluation:
+    def _evaluate_download(self, x: NDArray[np.float32]) -> Evaluation:
         stride = max(1, len(self._probe_labels) // COMPARE_SAMPLES)
         # Contiguous: for other arrays Numba compiles the kernel once more, which takes seconds.
         images, labels = self._probe_images[::stride], self._probe_labels[::stride]
@@ -381,17 +387,19 @@ class Trainer:
 
     def take_shared(self, parcel: bytes) -> None:
         """Train on these samples too, which another member shares, and judge peers by them: as in a chunk."""
-        own = self._dataset.train_images
-        images, labels = samples_in(parcel, own.shape[1:], dtype_of(own))
+        own_images = self._dataset.train_images
+        images, labels = samples_in(parcel, own_images.shape[1:], dtype_of(own_images))
         classes = self.model.classes if isinstance(self.model, Layered) else 0
         if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes and are_bounded(images):
             self._dataset = self._dataset.with_more(images, labels)
             self.batches.take(self._dataset, len(labels))
             rows = np.arange(len(labels))  # as their member trains on them, or its updates would seem to do harm
-            self._shared.add(images, labels, rows if self._spec.class_weights == "none" else evened(rows, labels))
+            self._shared.add(
+                images, labels, rows if self._spec.class_weights == "none" else balance_if_skewed(rows, labels)
+            )
             self.retain(self._absent)
-            if self._dataset.is_own and not self._dataset.is_given and (fair := self._shared.fair()):
-                self._judge_by(fair)
+            if self._dataset.is_own and not self._dataset.is_given and (common_samples := self._shared.fair()):
+                self._use_common_samples(common_samples)
 
     def show_work(self, number: int) -> Work | str:
         """What an audit with this number is shown, or a word of `WorkReady` that says why not. Takes a step's time."""
@@ -432,10 +440,10 @@ class Trainer:
         if "mixed_with" not in state.arrays:  # up to version 0.5.0
             del arrays["mixed_with"]
         for name, array in arrays.items():
-            found = state.arrays.get(name)
-            if found is None or found.shape != array.shape or found.dtype != array.dtype:
-                shown = "nothing" if found is None else f"{found.dtype}{list(found.shape)}"
-                raise DataError(f"the state's {name} is {shown}, expected {array.dtype}{list(array.shape)}")
+            saved = state.arrays.get(name)
+            if saved is None or saved.shape != array.shape or saved.dtype != array.dtype:
+                description = "nothing" if saved is None else f"{saved.dtype}{list(saved.shape)}"
+                raise DataError(f"the state's {name} is {description}, expected {array.dtype}{list(array.shape)}")
         if not math.isfinite(float(np.sum(state.arrays["x"], dtype=np.float64))):
             raise DataError("the state's x is not finite")
         if counters.get("order_seed") != self._order_seed:
@@ -474,16 +482,16 @@ class Trainer:
         }
 
 
-def _by_class(found: Evaluation, labels: NDArray[np.uint16]) -> Evaluation:
+def _with_class_scores(evaluation: Evaluation, labels: NDArray[np.uint16]) -> Evaluation:
     """The evaluation with its scores and its balanced accuracy. labels: uint16[n], of its samples."""
     samples = np.bincount(labels)
-    right = np.bincount(labels[found.predictions == labels], minlength=len(samples))
-    counts = list(zip(right.tolist(), samples.tolist(), strict=True))
-    scores = tuple((label, right, samples) for label, (right, samples) in enumerate(counts) if samples)
-    return replace(found, scores=scores, balanced=balanced_if_skewed(counts))
+    correct = np.bincount(labels[evaluation.predictions == labels], minlength=len(samples))
+    counts = list(zip(correct.tolist(), samples.tolist(), strict=True))
+    scores = tuple((label, correct, samples) for label, (correct, samples) in enumerate(counts) if samples)
+    return replace(evaluation, scores=scores, balanced=balanced_if_skewed(counts))
 
 
-def scale_of_batch(batch: int, usual: int) -> float:
+def batch_rate_factor(batch: int, usual: int) -> float:
     """Factor of the learning rate for a batch that differs from the usual size.
 
     Linear (Goyal et al. 2017, arXiv 1706.02677), so that a sample has the same weight in a batch of any size.
@@ -539,8 +547,8 @@ class _StepTimes:
         if not self._gaps:
             return self._loss, 0.0, 0.0
         self._loss = statistics.fmean(self._losses)
-        taken = self._loss, statistics.median(self._gaps), self._cpu_s / len(self._gaps)
+        summary = self._loss, statistics.median(self._gaps), self._cpu_s / len(self._gaps)
         self._gaps.clear()
         self._losses.clear()
         self._cpu_s = self.seconds = 0.0
-        return taken
+        return summary

@@ -72,17 +72,17 @@ def _run_steps(on_step: OnStep) -> None:
 
 def _steps() -> Iterator[tuple[str, Callable[[], object]]]:
     yield from steps_to_link().items()
-    toy = _Toy()
-    yield "a step", toy.step
+    tiny_model = _TinyModel()
+    yield "a step", tiny_model.step
     yield "exchanges", exchanges.warm_up  # these two take longest, so they come first
-    yield "optimizers", toy.optimize
-    yield "augmentation", toy.augment
-    yield "threads", toy.synchronise
-    yield "a shared step", toy.shared_step  # by now, what they have in common with a step is in the cache
-    yield "an evaluation", toy.evaluate
+    yield "optimizers", tiny_model.optimize
+    yield "augmentation", tiny_model.augment
+    yield "threads", tiny_model.synchronise
+    yield "a shared step", tiny_model.shared_step  # by now, what they have in common with a step is in the cache
+    yield "an evaluation", tiny_model.evaluate
 
 
-class _Toy:
+class _TinyModel:
     """The smallest model there is, with one method per step."""
 
     def __init__(self) -> None:

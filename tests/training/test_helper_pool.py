@@ -48,7 +48,7 @@ def test_a_step_begins_once_all_that_it_links_is_compiled(tmp_path: Path) -> Non
     at = story.index("begin a step")
     assert all(f"end {name}" in story[:at] for name in SHARED)
     done = story.index("end a step")
-    assert all(f"begin {name}" in story[done:] for name in helper_pool.AFTER_A_STEP)
+    assert all(f"begin {name}" in story[done:] for name in helper_pool.AFTER_TRAINING_STEP)
     assert sorted(story) == sorted(
         f"{what} {name}" for what in ("begin", "end") for name in (*SHARED, *helper_pool.LAST)
     )
