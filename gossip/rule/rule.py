@@ -247,9 +247,8 @@ class Rule:
 
     def __post_init__(self) -> None:
         for field in fields(self):  # a plain attribute of a subclass would be overridden by the field's default
-            if (
-                class_value := getattr(type(self), field.name, MISSING)
-            ) is not field.default and not ismemberdescriptor(class_value):
+            class_value = getattr(type(self), field.name, MISSING)
+            if class_value is not field.default and not ismemberdescriptor(class_value):
                 class_name = type(self).__name__
                 raise SpecError(
                     f"class {class_name} sets {field.name}: expected it as {class_name}({field.name}={class_value!r})"

@@ -36,9 +36,12 @@ Outcome = Literal["sound", "unsound", "unclear"]
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """sound: the member has done what it claims. unsound: it has not. unclear: too little is known yet.
+    """The result of an audit.
 
-    why: an explanation for the user; "" if sound. figures: what was measured, for --json.
+    Attributes:
+        found: "sound" if the member did the work that it claims, "unsound" if not, "unclear" if evidence is lacking.
+        why: An explanation for the user; empty if the work is sound.
+        figures: The measurements, for --json.
     """
 
     found: Outcome
@@ -48,10 +51,14 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Claims:
-    """What a member had reported to the swarm before it was audited, and how the audit went.
+    """A member's reports to the swarm before an audit, and the circumstances of the audit.
 
-    samples: that it has trained on. samples_per_s: its speed; 0 if unknown. answer_s: how long it took to show its
-    work. progress: of the run, 0 to 1. others_loss: the median loss that the others report; inf if unknown.
+    Attributes:
+        samples: The number of samples that it claims to have trained on.
+        samples_per_s: Its claimed speed; 0 if unknown.
+        answer_s: The time that it took to answer the audit.
+        progress: The run's progress, 0 to 1.
+        others_loss: The median loss that the other members report; inf if unknown.
     """
 
     samples: int = 0
@@ -72,8 +79,8 @@ class Judge:
         rng: np.random.Generator | None = None,
         config: AuditConfig = AUDIT_DEFAULTS,
     ) -> None:
-        """rng: draws the steps; audited members must not be able to predict it."""
-        self.learning_rate = 0.0  # at the schedule's peak, where the owner has raised it
+        """`rng` chooses the steps to recompute. Audited members must not be able to predict it."""
+        self.learning_rate = 0.0  # the peak learning rate, if the run's owner has raised it
         self._experiment, self._model, self._dataset = experiment, model, dataset
         self._config = config
         self._rng = rng or np.random.default_rng()
@@ -85,7 +92,14 @@ class Judge:
         return self._model.dim
 
     def judge(self, key: bytes, work: Work, number: int, claims: Claims) -> Verdict:
-        """The verdict on the member with this key. number: the audit's, which chose the part of the gradient shown."""
+        """Check a member's work, and return the verdict.
+
+        Args:
+            key: The member's key, which determines the order of its samples.
+            work: The evidence that it has sent.
+            number: The audit's number, which selects the part of the gradient.
+            claims: Its earlier reports to the swarm.
+        """
         figures: dict[str, Any] = {"steps": work.steps, "samples": work.samples, "steps_shown": len(work.losses)}
         if reason := self._contradiction(work, claims):
             return Verdict("unsound", reason, figures)
@@ -109,7 +123,7 @@ class Judge:
         return Verdict(outcome, reason, figures)
 
     def _contradiction(self, work: Work, claims: Claims) -> str:
-        """Why the work contradicts the claims or the experiment; "" if it does not."""
+        """Explain why the work contradicts the claims or the experiment; "" if it does not."""
         sizes = work.batches
         if work.samples < claims.samples:
             return f"it claims {claims.samples:,} samples, but shows work on {work.samples:,}"
@@ -122,7 +136,7 @@ class Judge:
         return ""
 
     def _compare_gradient(self, steps: _Steps, work: Work, number: int) -> tuple[float, float, float]:
-        """(cosine, relative length, loss) of the gradient that the member shows, and of ours."""
+        """Return the cosine and the norm ratio of the reported and recomputed gradients, and the batch's loss."""
         loss = self._model.loss_and_grad(work.x, *steps.batch(len(work.losses) - 1), self._gradient)
         recomputed, reported = (
             self._gradient[audited_parameters(self._model.dim, number)].astype(np.float64),
@@ -182,13 +196,13 @@ class Judge:
         return comparison._replace(expected=self._expected_correlation(steps, work, comparison, progress))
 
     def _expected_correlation(self, steps: _Steps, work: Work, comparison: _Comparison, progress: float) -> float:
-        """How well losses of models that are some steps apart correlate."""
+        """Return the correlation between the losses of two models that are a few steps apart."""
         return _rank_correlation(
             comparison.recomputed, self._losses(steps, comparison.step_indices, self._trained_further(work, progress))
         )
 
     def _untrained_loss(self, others_loss: float) -> float:
-        """The loss above which a model cannot be the result of steps and exchanges; inf if there is no such limit.
+        """Return the loss above which a model cannot have been trained, or inf if there is no such limit.
 
         With non-IID data, one member's samples may be harder than all others'.
         """
@@ -201,7 +215,7 @@ class Judge:
         return np.array([self._model.evaluate(x, *steps.batch(index)).loss for index in step_indices.tolist()])
 
     def _trained_further(self, work: Work, progress: float) -> NDArray[np.float32]:
-        """The member's parameters after some more steps, at the run's learning rate."""
+        """Return the member's parameters after some more steps, at the run's learning rate."""
         experiment, dataset = self._experiment, self._dataset
         indices = experiment.indices_of(work.shard, dataset.train_labels)
         order = int(self._rng.integers(2**32))
@@ -215,10 +229,13 @@ class Judge:
 
 
 class _Comparison(NamedTuple):
-    """Reported and recomputed losses of some steps.
+    """Reported and recomputed losses of a sample of steps.
 
-    drawn: int64[n], the steps' indices in the work. reported: the member's losses, divided by their trend. ours: the
-    recomputed ones. expected: how well these would correlate if the member had made the steps.
+    Attributes:
+        step_indices: int64[n], the steps' indices in the work.
+        reported: The member's losses, divided by their trend.
+        recomputed: Our losses on the same batches.
+        expected: The correlation to expect if the member really made the steps.
     """
 
     step_indices: NDArray[np.int64]
@@ -244,7 +261,7 @@ class _Comparison(NamedTuple):
         return is_informative and upper_bound < config.invented_correlation_share * self.expected
 
     def idle_part(self) -> tuple[int, int] | None:
-        """(first, last) step of a period whose losses seem invented, although earlier ones do not; else None."""
+        """Return the first and last step of a period with invented-looking losses after a genuine one, or None."""
         was_busy = False
         for part in np.array_split(np.arange(len(self.step_indices)), self.config.idle_check_periods):
             correlation = _rank_correlation(self.reported[part], self.recomputed[part])
@@ -267,7 +284,7 @@ class _Steps:
         self._first = work.steps - len(self._sizes)
 
     def batch(self, index: int) -> tuple[Inputs, NDArray[np.uint16]]:
-        """(images, labels) of a step, by its place in the list; valid until the next call."""
+        """Return (images, labels) for the step with this index in the work. They are valid until the next call."""
         sampler = self._batches.sampler
         assert isinstance(sampler, Sampler)
         if sampler.epoch == self._epochs[index]:
@@ -278,12 +295,12 @@ class _Steps:
 
 
 def _judged_steps(work: Work, config: AuditConfig) -> int:
-    """How many of the member's steps are judged, whether it shows them or not."""
+    """Return how many of the member's steps are judged, whether it shows them or not."""
     return max(int(work.steps * config.recent_share), min(work.steps // 2, config.sampled_steps))
 
 
 def _reason_for_doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
-    """Why a member that computes only on demand could have shown the same work; "" if it could not."""
+    """Explain why a member that computes only on demand could have shown the same work; "" if it could not."""
     required_steps = min(STEPS_MAX, _judged_steps(work, config))
     if len(work.losses) < required_steps:
         return f"it was restarted {len(work.losses):,} steps ago, and cannot show earlier ones; try again later"
@@ -299,14 +316,14 @@ def _reason_for_doubt(work: Work, claims: Claims, config: AuditConfig) -> str:
 
 
 def _moving_average(losses: NDArray[np.float32], window_steps: int) -> NDArray[np.float64]:
-    """The centred moving average of the losses, float64[n]. The window is shorter at both ends."""
+    """Return the centred moving average of the losses, float64[n]. The window is shorter at both ends."""
     window = np.ones(min(window_steps, len(losses)))
     counts = np.convolve(np.ones(len(losses)), window, "same")
     return np.convolve(losses.astype(np.float64), window, "same") / counts
 
 
 def _rank_correlation(reported: NDArray[Any], recomputed: NDArray[Any]) -> float:
-    """Spearman's: a few samples that are learned last must not outweigh all others."""
+    """Return Spearman's correlation. Ranks keep a few hard samples from outweighing all others."""
     ranks = np.array(
         [np.argsort(np.argsort(values, kind="stable"), kind="stable") for values in (reported, recomputed)], np.float64
     )

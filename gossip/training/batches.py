@@ -1,4 +1,4 @@
-"""The samples of each training step."""
+"""Builds the batch for each training step."""
 
 from __future__ import annotations
 
@@ -32,9 +32,15 @@ class Batches:
         augmentation: Augmentation,
         class_weights: str = "none",
     ) -> None:
-        """samples: int64[m], indices of training samples, or a sampler. batch_max: size of the largest batch.
+        """Allocate the batch buffer, and set up the sampler.
 
-        order_seed: decides the order of the samples and how they are augmented. class_weights: as in `TrainSpec`.
+        Args:
+            dataset: The data set.
+            samples: The indices of the training samples, int64[m], or a sampler.
+            batch_max: The largest batch size.
+            order_seed: Seeds the order of the samples and their augmentation.
+            augmentation: How to augment images.
+            class_weights: The value of `train.class_weights`.
         """
         self._dataset = dataset
         self.weights = weights_for(class_weights, dataset)  # float64[classes]; None where classes are not weighted
@@ -62,24 +68,27 @@ class Batches:
         )
 
     def on_swarm_classes(self, samples: Mapping[int, int]) -> None:
-        """All members together hold out so many samples, by class. Counts from the next epoch on; for any thread."""
+        """Adjust the class weights to the whole swarm's held-out sample counts, by class.
+
+        Any thread may call it. It takes effect from the next epoch.
+        """
         if self._own_weights is not None:
             self.weights = limit_weights_by_swarm(self._own_weights, samples, self._largest_class)
 
     def resample_by_weight(self, rows: NDArray[np.int64]) -> NDArray[np.int64]:
-        """As many of these training samples, int64[m], with each class as frequent as its weight makes it."""
+        """Resample these row indices, int64[m], so that each class is as frequent as it is in training."""
         return rows if self.weights is None else self._epoch_order(rows, np.random.RandomState(0))
 
     def take(self, dataset: Dataset, new_samples: int) -> None:
-        """From the next epoch on, train on the last `new_samples` samples too, by which the data set has grown."""
+        """Switch to a data set that has grown by `new_samples` at its end. They are used from the next epoch."""
         self._dataset = dataset
         assert isinstance(self.sampler, Sampler)
         self.sampler.extend(np.arange(len(dataset.train_labels) - new_samples, len(dataset.train_labels)))
 
     def next(self, batch: int, step: int) -> tuple[Inputs, NDArray[np.uint16]]:
-        """(images, labels) of the next `batch` samples; valid until the next call.
+        """Return (images, labels) of the next `batch` samples. They are valid until the next call.
 
-        step: number of steps done before. The random augmentation is a function of it.
+        `step`, the number of steps made so far, seeds the random augmentation.
         """
         indices = self.sampler.next_batch(batch)
         images, labels, source = self._images[:batch], self._labels[:batch], self._dataset.train_images
@@ -92,7 +101,7 @@ class Batches:
             source, destination = (
                 source.view(np.uint8),
                 images.view(np.uint8),
-            )  # a feature moves like a pixel of four channels
+            )  # a float32 feature is treated as a pixel of four byte channels
             augment(
                 source,
                 indices,
@@ -106,5 +115,5 @@ class Batches:
         return images, labels
 
     def last(self, batch: int) -> tuple[Inputs, NDArray[np.uint16]]:
-        """What `next` returned last. batch: the size it was called with."""
+        """Return the most recent batch again. `batch` must be its size."""
         return self._images[:batch], self._labels[:batch]

@@ -1,4 +1,4 @@
-"""Builds what an experiment describes: the model, and a trainer that works without a network."""
+"""Builds an experiment's model, and a trainer that works without a network."""
 
 from __future__ import annotations
 
@@ -16,10 +16,14 @@ from gossip.training.trainer import Trainer
 
 
 def model_of(experiment: Experiment, threads: int = 1) -> Model:
-    """The experiment's model, with memory for its largest batch.
+    """Build the experiment's model, with memory for its largest batch.
 
-    threads: how many may compute a gradient together. Raises SpecError if the file that the model starts from has
-    changed since the experiment was read.
+    Args:
+        experiment: The experiment.
+        threads: The number of threads that may compute one gradient.
+
+    Raises:
+        SpecError: If the file of initial weights has changed since the experiment was read.
     """
     train, recipe = experiment.train, experiment.recipe
     return build_model(
@@ -35,7 +39,7 @@ def model_of(experiment: Experiment, threads: int = 1) -> Model:
 
 
 def lone_trainer(experiment: Experiment, dataset: Dataset, indices: NDArray[np.int64]) -> Trainer:
-    """A trainer on these training samples, int64[m], whichever shards they are in.
+    """Build a single-node trainer for the training samples at `indices`, int64[m], regardless of their shards.
 
     All random numbers follow from the experiment's seed. Raises SpecError if this machine lacks the model file that the
     experiment starts from.
@@ -47,5 +51,5 @@ def lone_trainer(experiment: Experiment, dataset: Dataset, indices: NDArray[np.i
 
 
 def all_of_the_sample(experiment: Experiment, dataset: Dataset) -> NDArray[np.int64]:
-    """Indices of the samples that all shards hold together, as data.sample chooses them: int64[m], sorted."""
+    """Return the sorted indices, int64[m], of the samples that `data.sample` selects for all shards together."""
     return experiment.sample.take(dataset.train_labels, len(experiment.recipe.classes), experiment.seed)

@@ -1,7 +1,7 @@
 """Weights classes by drawing the samples of rare ones more often: `train.class_weights`.
 
 In expectation that is a weighted loss, with less noise: a weight of 100 would rest on one sample in every third batch.
-An epoch keeps its length, and its order follows from the sampler's seed, so checkpoints and audits work as without.
+An epoch keeps its length, and its order follows from the sampler's seed, so checkpoints and audits are unaffected.
 
 Where all members have one data set, the weights are those of the whole set, whatever a shard holds. A member with data
 of its own evens out the classes that it has, as far as they are rare in the whole swarm too. Classes that it lacks keep
@@ -24,7 +24,10 @@ USEFUL_WEIGHT_MIN = 2.0  # the smallest weight that is worth keeping, once the s
 
 
 def weights_for(choice: str, dataset: Dataset | ArrivingData) -> NDArray[np.float64] | None:
-    """The weight of each class, float64[classes] from 1 up; None for no weighting. choice: `train.class_weights`."""
+    """Return each class's weight, float64[classes] and at least 1, or None if classes are not weighted.
+
+    `choice` is the value of `train.class_weights`.
+    """
     if choice == "none" or (choice == "auto" and not dataset.is_own):
         return None
     if isinstance(dataset, ArrivingData):
@@ -39,10 +42,17 @@ def weights_for(choice: str, dataset: Dataset | ArrivingData) -> NDArray[np.floa
 def limit_weights_by_swarm(
     weights: NDArray[np.float64], class_counts: Mapping[int, int], largest_class: int
 ) -> NDArray[np.float64] | None:
-    """A member's weights, lowered for classes that other members have more of; None where no weight is left.
+    """Lower a member's weights for classes of which other members have more samples.
 
-    samples: by class, of all members together. largest: the member's own largest class.
     Repeating a few samples of a class that others have plenty of costs accuracy (analysis/bench/skewed.py).
+
+    Args:
+        weights: The member's class weights.
+        class_counts: The number of samples in each class, over all members.
+        largest_class: The label of the member's own largest class.
+
+    Returns:
+        The new weights, or None if all are too small to matter.
     """
     if not class_counts.get(largest_class):
         return weights
@@ -56,10 +66,15 @@ def limit_weights_by_swarm(
 def weighted_resample(
     rows: NDArray[np.int64], labels: NDArray[np.uint16], weights: NDArray[np.float64], random: np.random.RandomState
 ) -> NDArray[np.int64]:
-    """As many rows, int64[m], in random order, each as often as its class's weight asks, rounded up or down.
+    """Draw len(rows) rows in random order, each in proportion to its class's weight.
 
-    labels: uint16[n], which the rows index. weights: float64[k]; later classes have the weight 1.
-    This is systematic resampling: no sample is left out of an epoch by chance if its weight is above the mean.
+    This is systematic resampling: a sample whose weight is above the mean is never left out of an epoch by chance.
+
+    Args:
+        rows: int64[m], indices into `labels`.
+        labels: uint16[n], the labels of the data set.
+        weights: float64[k], the weights of the first k classes. Any others have the weight 1.
+        random: The source of randomness.
     """
     rows = random.permutation(rows)
     rows = rows[np.argsort(labels[rows], kind="stable")]  # so each class, too, gets its share up to rounding
@@ -72,7 +87,7 @@ def weighted_resample(
 
 
 def balance_if_skewed(rows: NDArray[np.int64], labels: NDArray[np.uint16]) -> NDArray[np.int64]:
-    """As many rows, int64[m], with equally many of each class if they are skewed; else the rows as they are."""
+    """Resample `rows`, int64[m], to equal class counts if the classes are skewed. Otherwise return them unchanged."""
     class_counts = np.bincount(labels[rows])
     if not is_skewed(class_counts.tolist()):
         return rows

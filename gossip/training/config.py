@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HealthConfig:
-    """When `LossWatch` and `Health` report that a run is going wrong.
+    """Thresholds at which `LossWatch` and `Health` report that a run is going wrong.
 
     `python analysis/bench/health.py --set NAME=VALUE` counts the missed faults and false alarms of other values.
     """
@@ -25,7 +25,7 @@ class HealthConfig:
     # Weight of a new loss in the moving average; 0.05 covers about 20 steps. Higher reacts sooner, but follows single
     # bad batches. Lower delays every finding.
     loss_average_weight: float = 0.05
-    # The same for the mean deviation of losses from that average, which is added to every limit as a margin for noise.
+    # Weight of a new loss in the mean deviation from that average, which is added to every limit as a margin for noise.
     # Higher lets a diverging loss widen its own margin. Lower keeps the wide margin of the first steps for longer.
     loss_spread_weight: float = 0.02
     # Steps whose mean loss shows whether the model starts untrained; at most `settling_steps`. With more, a model that
@@ -69,7 +69,7 @@ class HealthConfig:
     # A run in which no member made this many steps was too short. Higher reports easy tasks that were learned as well
     # as they can be. Lower keeps quiet about half-trained models.
     enough_steps: int = 200
-    # That is not reported from this final accuracy up. The trade-off is the same.
+    # A short run is not reported if its final accuracy is at least this. The trade-off is the same.
     good_accuracy: float = 0.95
 
     # -- Layers ------------------------------------------------------------------------------------------
@@ -85,8 +85,8 @@ class HealthConfig:
     # Largest healthy update of a layer in one step, relative to its weights (both RMS). Higher misses a learning rate
     # that is too high. Lower reports the first steps of layers with small initial weights.
     update_ratio_max: float = 0.1
-    # Smallest healthy one; float32 resolves about 1e-7. Higher reports layers that learn slowly. Lower misses a
-    # learning rate that is far too low.
+    # Smallest healthy relative update; float32 resolves about 1e-7. Higher reports layers that learn slowly. Lower
+    # misses a learning rate that is far too low.
     update_ratio_min: float = 1e-7
     # A gradient has vanished below this multiple of the largest layer's. Higher reports the first layers of healthy
     # deep networks. Lower misses layers that no longer learn.
@@ -138,7 +138,7 @@ class HealthConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditConfig:
-    """When `Judge` accepts a member's work, accuses it, or leaves the question open.
+    """Thresholds at which `Judge` accepts a member's work, accuses it, or leaves the question open.
 
     Audits can be repeated, so the defaults would rather miss a cheater once than accuse an honest member.
     """
@@ -153,7 +153,7 @@ class AuditConfig:
     # The part shown is not compared if its norm is below this share of the whole gradient's. Higher lets more gradients
     # pass unchecked. Lower compares rounding errors.
     gradient_shown_share_min: float = 1e-5
-    # Nor is it compared below this loss of the batch, with the same trade-off.
+    # The gradient is not compared either if the batch's loss is below this, with the same trade-off.
     gradient_loss_min: float = 1e-4
 
     # -- Which steps are recomputed ----------------------------------------------------------------------
@@ -161,10 +161,10 @@ class AuditConfig:
     # Steps whose losses are recomputed, at two forward passes each. Higher costs the auditor time. Lower needs the
     # second round more often.
     sampled_steps: int = 512
-    # The same in a second round, if the first does not confirm the work. Higher costs time. Lower leaves cheaters
-    # "unclear" for more audits.
+    # Steps that are recomputed in a second round, if the first does not confirm the work. Higher costs time. Lower
+    # leaves cheaters "unclear" for more audits.
     sampled_steps_in_doubt: int = 1_536
-    # They are drawn from this share of the member's steps, the latest; from up to half of them in a short run. Higher
+    # Steps are drawn from this most recent share of the member's steps, or from up to half in a short run. Higher
     # includes steps of a very different model, whose losses correlate less. Lower checks less of the work.
     recent_share: float = 1 / 4
     # Steps count only if the loss then was within this factor of the present one. The trade-off is the same.
@@ -230,7 +230,7 @@ class AuditConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RangeTestConfig:
-    """When the learning-rate range test stops, and which rate it suggests."""
+    """Thresholds that decide when the learning-rate range test stops, and which rate it suggests."""
 
     # Decay per step of the loss's running mean; 0.9 covers about ten steps. Higher notices divergence at a rate well
     # past the true one. Lower stops at one bad batch.
@@ -238,8 +238,8 @@ class RangeTestConfig:
     # The loss has diverged when that mean is this multiple of its best. Higher overestimates the diverging rate. Lower
     # stops at noise.
     diverged_loss_ratio: float = 4.0
-    # Or when it has lost this share of what it had gained: once a network's units have died, its loss stays at a level
-    # that may never reach that multiple. The trade-off is the same.
+    # The loss has also diverged when it has given back this share of its improvement. Once a network's units have died,
+    # its loss stays at a level that may never reach `diverged_loss_ratio`. The trade-off is the same.
     gain_lost_share_max: float = 0.75
     # Least fall that counts as learning, as a share of the first loss; the rule above needs twice as much. Higher gives
     # no suggestion for models that learn slowly. Lower reads a rate from noise.
@@ -258,20 +258,21 @@ RANGE_TEST_DEFAULTS = RangeTestConfig()
 class RetentionConfig:
     """How `Retention` keeps the classes of departed members. `analysis/bench/departure.py --set` tries others."""
 
-    # Factor of the distance from the anchor in the gradient. Higher: the other classes learn less after the departure.
-    # Lower: the absent class is lost after an early departure, when the features still change much.
+    # Strength of the proximal term that pulls the model towards its snapshot. Higher slows the learning of other
+    # classes. Lower loses the absent class after an early departure, when the features still change much.
     pull: float = 0.05
-    # Bounds of the mean probability that our own samples are to give an absent class, and all of them together. After
-    # an early departure it was near chance. Higher: more of our samples are taken for it. Lower: fewer of its own are.
+    # Bounds on the target mean probability of an absent class on our own samples, and on the sum over all absent
+    # classes. After an early departure the target is near chance. Higher misclassifies more of our samples as the
+    # absent class. Lower recognises fewer true samples of it.
     probability_min: float = 0.002
     probability_max: float = 0.2
     probability_sum_max: float = 0.4
-    # The gradient of its bias where that probability is off by 100 %. Higher: the bias follows single batches. Lower: a
-    # short run ends before it is right; with 0.05, 24 % of the absent pictures were recognised instead of 66 %.
+    # Gradient of an absent class's bias when that probability is off by 100 %. Higher makes the bias follow single
+    # batches. Lower is too slow for short runs: with 0.05, 24 % of the class's images were recognised instead of 66 %.
     bias_gain: float = 0.3
-    check_every_steps: int = 8  # a check costs a third of a step
-    # The moving average of which snapshots are taken. A higher weight: it varies more with the last partner. Lower: it
-    # lacks what was learnt last.
+    check_every_steps: int = 8  # steps between measurements of that probability; each costs a third of a step
+    # Update interval and weight of the moving average of the model, from which snapshots are taken. A higher weight
+    # makes it depend more on the last partner. A lower one makes it miss recent learning.
     average_every_steps: int = 4
     average_weight: float = 0.1
 

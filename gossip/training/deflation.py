@@ -1,4 +1,4 @@
-"""Deflation: a preconditioner that shortens the gradient of each weight matrix along its few steepest directions.
+"""Deflation: a preconditioner that shrinks the gradient of each weight matrix along its few steepest directions.
 
 A layer's inputs vary far more along some directions than along others. The loss is steep along these, so they limit the
 learning rate of all. For the gradient G of a matrix, with a row for each output, deflation computes
@@ -25,17 +25,17 @@ from gossip.models.layout import Slot
 
 Vector = NDArray[np.float32]
 
-# Directions of a matrix, but at most half its rows and half its columns. LeNet on CIFAR-10 did worse with 4 and 16.
+# Directions per matrix, capped at half its rows and half its columns. LeNet on CIFAR-10 did worse with 4 and 16.
 RANK = 8
-REMOVED = 0.9  # of the gradient along them; with all of it removed, nothing would be learnt there
+REMOVED = 0.9  # share of the gradient that is removed along them; with 1, nothing would be learnt there
 TRACK_EVERY_STEPS = 4  # an iteration costs as much as deflating, and the directions change slowly
-TRACK_FIRST_STEPS = 8  # these all iterate, because the directions begin at random
-MEMORY = 0.8  # of the moving average, from one iteration to the next
+TRACK_FIRST_STEPS = 8  # the first steps all update the directions, which start at random
+MEMORY = 0.8  # decay of the moving average per iteration
 BAND = 1 << 20  # parameters between two calls of `meanwhile`: some milliseconds, as for the optimizer's parts
 
 
 class _Band(NamedTuple):
-    """Some rows of one matrix. shape: int64[1, 4], as gossip.kernels.low_rank takes it. span: of the matrix's Q."""
+    """Consecutive rows of one matrix. `shape`, int64[1, 4], is for the kernels, and `span` locates the matrix's Q."""
 
     shape: NDArray[np.int64]
     span: slice
@@ -43,10 +43,10 @@ class _Band(NamedTuple):
 
 
 class Deflation:
-    """The deflation of some matrices in a flat vector. Its time is proportional to their size."""
+    """Deflates the gradients of matrices in a flat vector, in time proportional to their size."""
 
     def __init__(self, matrices: Sequence[Slot]) -> None:
-        """matrices: with a row for each output. Those with a single row or column are left alone."""
+        """Each matrix has one row per output. Matrices with a single row or column are skipped."""
         dimensions = [(matrix.start, matrix.shape[0], math.prod(matrix.shape[1:])) for matrix in matrices]
         shapes = [(start, rows, columns, min(RANK, rows // 2, columns // 2)) for start, rows, columns in dimensions]
         self._shapes = np.array([shape for shape in shapes if shape[3]], np.int64).reshape(-1, 4)
@@ -58,7 +58,7 @@ class Deflation:
         kernels.orthonormalise(self._shapes, self._random_directions)
 
     def init(self) -> dict[str, Vector]:
-        """The state, all 0: each matrix's Q, [rank, columns], one after another, and likewise the sum of Q G^T G."""
+        """Return a zeroed state: all matrices' Q, [rank, columns], concatenated, and likewise their sums of Q G^T G."""
         return {name: np.zeros_like(self._random_directions) for name in ("directions", "direction_sums")}
 
     def apply(self, gradient: Vector, state: dict[str, Vector], step: int, meanwhile: Callable[[], None]) -> None:
@@ -66,8 +66,8 @@ class Deflation:
 
         Args:
             gradient: float32[>= dim]. Only the matrices change.
-            state: What `init` has returned. It is updated, and stays finite whatever the gradient is.
-            number: Of the step, from 1.
+            state: The result of `init`. It is updated, and stays finite whatever the gradient is.
+            step: The step number, from 1.
             meanwhile: Called now and then if the matrices are large.
         """
         directions = state["directions"]
@@ -98,7 +98,7 @@ class Deflation:
 
 
 def _split_into_bands(shapes: NDArray[np.int64]) -> Iterator[_Band]:
-    """Each matrix in bands of at most BAND parameters, or of one row."""
+    """Split each matrix into bands of at most BAND parameters, or of one row."""
     offset = 0
     for start, rows, columns, rank in shapes.tolist():
         span, height = slice(offset, offset + rank * columns), max(1, BAND // columns)

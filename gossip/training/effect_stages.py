@@ -1,4 +1,4 @@
-"""Splits each effect on the trainer into a chain of stages, and says on which thread each stage runs.
+"""Splits each effect (a command from the protocol core) into a chain of stages, and assigns each stage to a thread.
 
     TRAINER    owns the parameters, unless they are a user's tensors. Most stages take little more than one kernel call.
     LOOP       is the user's own thread, between two of its steps. It alone touches the user's tensors.
@@ -7,7 +7,7 @@
     SAVER      writes checkpoints to disk.
 
 A live node runs all stages of a small model's exchanges on the trainer's thread. The simulator runs the same stages one
-after the other. The last stage returns the input that answers the effect.
+after the other. The last stage returns the event that reports the result to the core.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from gossip.training.interface import NodeTrainer, Retaining, TrainerState, Wher
 # Largest state that is copied before it is written to disk. A larger one is written in place while training goes on:
 # its copy would take three more vectors of the model's size, and with 125 million parameters training stood still for a
 # second. Blocks in such a checkpoint may be some steps apart, as in the state that a joining node gets. The checkpoint
-# of a node that leaves is all of one step.
+# of a node that leaves is from a single step.
 COPIED_BYTES_MAX = 256 << 20
 WRITTEN_WITHIN_S = 60.0  # longest wait for a checkpoint that is written in place; beyond it the disk hangs
 _RESULT_EVENTS = (
@@ -47,12 +47,15 @@ class Stage(NamedTuple):
 
 
 OnPart = Callable[[str, int, int], None]  # gets each part of every encoded body: kind, size, and size on the wire
-# (state, the node's notes) -> bytes written. Raises OSError.
+# (state, the node's metadata) -> bytes written. Raises OSError.
 Save = Callable[[TrainerState, dict[str, Any]], int]
 
 
 def skip_save(state: TrainerState, metadata: dict[str, Any]) -> int:
-    """The `Save` of a node without a disk, and of a user's loop, which saves its own model."""
+    """Write nothing, and return 0 bytes.
+
+    This is the `Save` of a node without a disk, and of a user's loop, which saves its own model.
+    """
     return 0
 
 
@@ -65,10 +68,10 @@ class EffectStages:
         on_part: OnPart = lambda kind, raw_bytes, wire_bytes: None,
         save: Save = skip_save,
     ) -> None:
-        """save: called on the saver's thread with a copy of the state, or the state itself above COPIED_BYTES_MAX."""
+        """`save` is called on the saver's thread with a copy of the state, or the original above COPIED_BYTES_MAX."""
         self._trainer, self._on_part, self._save = trainer, on_part, save
         self._replica = replica = trainer.replica
-        self.fingerprint = b""  # of a user's model, encoded
+        self.fingerprint = b""  # the encoded fingerprint of a user's model
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
         is_copied = save is not skip_save and trainer.state_in_place().nbytes <= COPIED_BYTES_MAX
         self._copy = trainer.state() if is_copied else None
@@ -102,7 +105,7 @@ class EffectStages:
             self._chains[ev.RetainClasses] = lambda e: [self._on_trainer(lambda: trainer.retain(e.labels))]
 
     def chain(self, effect: ev.Effect) -> list[Stage]:
-        """The stages of an effect, in order. Each is called with what the one before returned, the first with None."""
+        """Return an effect's stages in order. Each is called with the previous one's result, the first with None."""
         return self._chains[type(effect)](effect)
 
     # -- Exchanges -----------------------------------------------------------------------------------
@@ -139,8 +142,8 @@ class EffectStages:
 
         def encode(mixed: tuple[Outgoing[AnyAnswer], MixStatistics]) -> ev.AnswerReady:
             answer, stats = mixed
-            share = self._model_share(stats.is_followed * (stats.blocks - stats.failed))
-            measured = share, stats.relative_distance, self._model_share(stats.blocks)
+            mixed_blocks = stats.blocks - stats.failed if stats.is_followed else 0
+            measured = self._model_share(mixed_blocks), stats.relative_distance, self._model_share(stats.blocks)
             body, counts = self._body(replica.encode_answer(answer)), (stats.blocks, stats.failed, stats.momentum_mixed)
             return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, *measured)
 
@@ -171,7 +174,7 @@ class EffectStages:
         self._replica.policy.on_peer_steps(effect.peer, effect.header.step, self._trainer.steps)
 
     def _model_share(self, blocks: int) -> float:
-        """Of the model that is not frozen."""
+        """Convert a number of blocks to a share of the model's non-frozen values."""
         return min(1.0, blocks * BLOCK / self._replica.store.exchanged)
 
     # -- Whole models --------------------------------------------------------------------------------
@@ -199,7 +202,7 @@ class EffectStages:
         ]
 
     def _accept_fragments(self) -> None:
-        """Once a checkpoint that is written in place is done. No steps are made meanwhile."""
+        """Load the download, after waiting for any checkpoint that is being written in place. Training waits too."""
         self._is_written.wait(WRITTEN_WITHIN_S)
         self._trainer.accept_download()
 
@@ -270,7 +273,7 @@ class EffectStages:
 
 
 def _decoding_stage(effect: ev.Respond | ev.Apply | ev.LoadFragment, where: Where, read: Callable[[Any], Any]) -> Stage:
-    """A stage that reads a peer's message. Where that fails the chain ends with PayloadUnreadable."""
+    """Return a stage that decodes a peer's message. If that fails, the chain ends with PayloadUnreadable."""
 
     def work(value: Any) -> Any:
         try:
@@ -282,5 +285,5 @@ def _decoding_stage(effect: ev.Respond | ev.Apply | ev.LoadFragment, where: Wher
 
 
 def ends_here(value: Any) -> bool:
-    """Whether a stage's value is an input that answers the effect: the chain is over, even if stages are left."""
+    """Return whether a stage's value is the effect's result, which ends the chain even if stages remain."""
     return isinstance(value, _RESULT_EVENTS)

@@ -1,6 +1,6 @@
 """Detects early that a node's run is going wrong: from its losses, its evaluations, and periodic checks of each layer.
 
-A check reads a sample of each layer's weights and gradient. Knows arrays and numbers only; the node's main loop takes
+A check reads a sample of each layer's weights and gradient. This module does no I/O: the node's main loop takes
 the findings and emits them as events. The thresholds are in `HealthConfig`.
 """
 
@@ -27,7 +27,7 @@ class Layer:
     """The part of the flat vector that is one layer's weights."""
 
     name: str
-    part: slice  # an evenly spaced sample of it
+    part: slice  # an evenly spaced sample of the weights
     gradients: list[float] = field(default_factory=list)  # RMS at earlier checks
 
 
@@ -51,10 +51,14 @@ class Health:
         can_augment: bool = False,
         config: HealthConfig = HEALTH_DEFAULTS,
     ) -> None:
-        """layers: the weights of each layer that learns, in the flat vector, by the layer's name.
+        """Set up the checks.
 
-        chance_loss: of a model that gives every class the same probability. evaluate: evaluates the model right away on
-        some held-out samples of all classes. can_augment: whether the run could augment its images, and does not.
+        Args:
+            layers: The span of each trainable layer's weights in the flat vector, by layer name.
+            chance_loss: The loss of a model that gives every class the same probability.
+            evaluate: Evaluates the model immediately, on some held-out samples of all classes.
+            can_augment: Whether the run could augment its images, but does not.
+            config: The thresholds.
         """
         self.findings: queue.SimpleQueue[Finding] = queue.SimpleQueue()
         self._config = config
@@ -65,18 +69,18 @@ class Health:
         self._suspected: dict[tuple[str, str], int] = {}  # by kind and layer: consecutive checks that found it
         self._reported: set[str] = set()  # kinds of findings, and names of harmful members
         self._knows_others = True
-        self._chance_accuracy = 0.0  # of always predicting the most frequent class
-        self._label_entropy = math.inf  # of this node's labels: the loss of a model that knows only their frequencies
+        self._chance_accuracy = 0.0  # the accuracy of always predicting the most frequent class
+        self._label_entropy = math.inf  # the loss of a model that knows only this node's label frequencies
         self._step, self._has_high_loss = 0, False
-        self._best_held_out = math.inf  # loss
+        self._best_held_out = math.inf  # the lowest held-out loss
         self._best_accuracy = 0.0
         self._interval: _Interval | None = None
         self._exchanges = (0, 0)  # completed and failed, at the last status
 
     def on_labels(self, own_labels: NDArray[Any], held_out: NDArray[Any], *, knows_others: bool = True) -> None:
-        """The labels of this node's samples, and of held-out ones: both int[n], or empty where they are unknown.
+        """Record the labels of this node's samples and of the held-out ones: both int[n], or empty if unknown.
 
-        knows_others: whether the held-out samples represent all members' data, and not only this node's.
+        `knows_others` says whether the held-out samples represent all members' data, and not only this node's.
         """
         classes = int(max(own_labels.max(initial=0), held_out.max(initial=0))) + 1
         own_frequencies, held_out_frequencies = (
@@ -89,7 +93,7 @@ class Health:
         self._knows_others = knows_others
 
     def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> None:
-        """rate_share: the step's learning rate over its peak."""
+        """Check a training loss. `rate_share` is the step's learning rate divided by the peak rate."""
         self._step, was_stuck = step, self._losses.is_stuck
         for finding in self._losses.on_loss(step, loss, rate_share):
             self._on_loss_finding(finding)
@@ -115,7 +119,7 @@ class Health:
         return has_many_classes and evaluation.accuracy < self._chance_accuracy + noise
 
     def before(self, step: int, x: NDArray[np.float32]) -> list[NDArray[np.float32]] | None:
-        """Copies of some weights before a step, for `on_step`; None where this step is not checked."""
+        """Copy a sample of the weights before a step, for `on_step`. Return None if this step is not checked."""
         is_due = (step + 1) % self._config.layer_check_every_steps == 0
         return [x[layer.part].copy() for layer in self._layers] if is_due else None
 
@@ -136,7 +140,7 @@ class Health:
             self._exchanges = totals
 
     def on_dead(self, shares: Mapping[str, float]) -> None:
-        """shares: by layer, of its outputs that were 0 for every sample of a batch."""
+        """Check for dead ReLUs, given each layer's share of outputs that were 0 for a whole batch."""
         for name, share in shares.items():
             self._report_if_confirmed(share > self._config.dead_share_max, name, Finding(
                 "dead ReLUs",
@@ -146,7 +150,7 @@ class Health:
             ), is_certain=True)  # fmt: skip
 
     def _on_evaluation(self, loss: float, accuracy: float, samples: int) -> None:
-        """Loss and accuracy on `samples` held-out samples of all classes."""
+        """Check an evaluation on `samples` held-out samples for overfitting, collapse and inconsistent data."""
         config = self._config
         noise = self._accuracy_margin(accuracy, samples)
         self._best_held_out = min(self._best_held_out, loss)
@@ -171,7 +175,7 @@ class Health:
         self._compare_data(train_loss, highest)
 
     def _end_interval(self, held_out: float) -> tuple[float, float] | None:
-        """(training loss, highest held-out loss) of the same steps; None until there are enough of those.
+        """Return (training loss, highest held-out loss) of the current interval, or None if it is still too short.
 
         Training losses are older than the evaluation that follows them, and while a model learns fast they are far
         higher for that reason alone. So they are compared with the evaluation before them too.
@@ -189,7 +193,7 @@ class Health:
         return min((totals[1] - interval.totals[1]) / steps, self._losses.mean), interval.held_out
 
     def _compare_data(self, train_loss: float, held_out: float, is_certain: bool = False) -> None:
-        """Suspect this node's data if the model misses them, and fits held-out samples. Both are losses."""
+        """Report this node's data if the training loss is high while the held-out loss is low."""
         fails_on_own_data = train_loss > self._config.strange_data_entropy_share * max(
             self._label_entropy, self._learned_loss
         )
@@ -198,9 +202,13 @@ class Health:
         self._report_if_confirmed(is_strange, "", _strange_data(observation, held_out), is_certain)
 
     def on_end(self, steps: int, accuracy: float, samples: int, target_accuracy: float = 0.0) -> None:
-        """The run is over. steps: of the member that made most. accuracy: at the end, on `samples` held-out samples.
+        """Check whether a finished run was too short.
 
-        target_accuracy: at which the run was meant to end; 0 for none.
+        Args:
+            steps: The largest number of steps that any member made.
+            accuracy: The final accuracy.
+            samples: The number of held-out samples on which it was measured.
+            target_accuracy: The accuracy at which the run was meant to end; 0 for none.
         """
         config = self._config
         is_good = accuracy >= config.good_accuracy or 0 < target_accuracy <= accuracy + self._accuracy_margin(
@@ -208,13 +216,13 @@ class Health:
         )
         self._report_if_confirmed(steps < config.enough_steps and not is_good, "", Finding(
             "too few steps",
-            f"the run ended after only {steps:,} step{'s' * (steps != 1)}",
+            f"the run ended after only {steps:,} step{'' if steps == 1 else 's'}",
             "a model needs hundreds or thousands to learn, so this one is probably far from its best",
             "a longer run (--time, train.samples), a smaller model, or a machine that is less busy",
         ), is_certain=True)  # fmt: skip
 
     def _accuracy_margin(self, accuracy: float, samples: int) -> float:
-        """By how much an accuracy that was measured on `samples` samples may be off."""
+        """Return the margin of error of an accuracy that was measured on `samples` samples."""
         return self._config.accuracy_noise_sigmas * math.sqrt(max(accuracy * (1 - accuracy), 0.01) / max(1, samples))
 
     def _fits_only_held_out(self, train_loss: float, held_out: float) -> bool:
@@ -223,7 +231,7 @@ class Health:
         return self._knows_others and held_out < limit
 
     def _on_exchanges(self, completed: int, failed: int, distance: float) -> None:
-        """Counts since the last status. distance: of the peers' models from ours, relative to the norm of ours."""
+        """Check the exchange counts since the last status, and the relative distance to the peers' models."""
         config, total = self._config, completed + failed
         are_failing = total >= config.judged_exchanges_min and failed > config.failed_exchanges_share_max * total
         self._report_if_confirmed(are_failing, "", Finding(
@@ -242,7 +250,7 @@ class Health:
     def _check_layer(
         self, layer: Layer, weights: float, gradient: float, update: float, largest_gradient: float
     ) -> None:
-        """All are root mean squares. strongest: the gradient of the layer with the largest one."""
+        """Check one layer, given the RMS of its weights, gradient and update, and the largest layer's gradient RMS."""
         config, name = self._config, layer.name
         share, is_near_chance = update / max(weights, 1e-12), self._losses.is_near_chance
         self._report_if_confirmed(gradient == 0.0 and is_near_chance, name, Finding(
@@ -281,7 +289,7 @@ class Health:
         layer.gradients = [*layer.gradients, gradient][-GRADIENTS_KEPT_MAX:]
 
     def on_harmful(self, members: Iterable[bytes]) -> None:
-        """Exchanges with these members make the model worse. Each is reported once."""
+        """Report, once each, members whose updates make the model worse."""
         for name in sorted(member.hex()[:8] for member in members):
             if name not in self._reported:
                 self._reported.add(name)
@@ -319,5 +327,5 @@ def _sampled(part: slice, count: int) -> slice:
 
 
 def _rms(values: NDArray[np.float32]) -> float:
-    """Root mean square."""
+    """Return the root mean square, in float32: these checks run during training, and must be cheap."""
     return math.sqrt(float(np.dot(values, values)) / max(1, values.size))

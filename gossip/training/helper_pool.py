@@ -1,6 +1,6 @@
 """Compiles the kernels in helper processes, one per core, while the caller does something else.
 
-A process compiles one thing at a time, and the steps take from 0.1 to 9 s. So those on which others wait begin first,
+A process compiles one function at a time, and a warm-up step takes 0.1 to 9 s. So steps that others need begin first,
 and no two helpers compile the same function. `warm_up` then loads what they have left in the disk cache, and compiles
 what a helper could not.
 """
@@ -23,7 +23,8 @@ OnStep = Callable[[int, int, str], object]
 
 HELPER_BYTES = 500e6  # memory that a helper takes while it compiles
 HELPERS_MAX = 8  # more would only wait for the longest steps
-# Steps of `warm_up` behind those of the `shared` kernels, and the kernel that each compiles last.
+# The warm-up steps that follow the `shared` kernels, each with the last kernel that it compiles. "a step" is the
+# display name of the one that compiles a training step.
 LAST: dict[str, Any] = {
     "a step": step.loss_and_grad,
     "exchanges": absmax.dequantise,
@@ -37,12 +38,12 @@ AFTER_TRAINING_STEP = ("a shared step", "an evaluation")  # contain functions th
 
 
 class Helpers:
-    """Processes that fill the disk cache from `with` on. Leaving the block ends them, also in the middle of a step."""
+    """A context manager whose processes fill the disk cache. Leaving the context kills them, even during a step."""
 
     def __init__(
         self, count: int, steps: Sequence[str], start: Callable[[], subprocess.Popen[bytes]] | None = None
     ) -> None:
-        """steps: of `warm_up`, in the order in which they shall begin. start: starts a helper."""
+        """Launch up to `count` helpers with `start`, for the named warm-up `steps` in order of priority."""
         self._waiting, self.total = list(steps), len(steps)
         self._busy: list[str] = []
         self._changed = threading.Condition()
@@ -67,7 +68,7 @@ class Helpers:
                 pass
 
     def wait(self, on_step: OnStep) -> None:
-        """Return once all is compiled, or no helper is left. on_step: as for `warm_up`, without its last call."""
+        """Block until everything is compiled or no helper is left, reporting progress to `on_step` (see `warm_up`)."""
         for done in range(self.total):
             with self._changed:
                 unfinished = [*self._busy, *self._waiting]
@@ -78,10 +79,10 @@ class Helpers:
                     self._changed.wait()
 
     def _feed(self, process: subprocess.Popen[bytes]) -> None:
-        """Give one helper step after step. One at which it fails is left to `warm_up`."""
+        """Send steps to one helper until none is left or it dies. A failed step is left to `warm_up`."""
         is_alive = True
         while is_alive and (name := self._next_step()):
-            with suppress(OSError):  # it has ended: so does its output
+            with suppress(OSError):  # the helper has exited, which the read below detects
                 cast(IO[bytes], process.stdin).write(f"{name}\n".encode())
             is_alive = bool(cast(IO[bytes], process.stdout).readline())
             with self._changed:
@@ -92,7 +93,7 @@ class Helpers:
             self._changed.notify_all()
 
     def _next_step(self) -> str:
-        """The next step, as soon as one may begin; "" where none is left."""
+        """Wait until a step may begin, and return its name. Return "" if none is left."""
         with self._changed:
             while self._waiting:
                 if name := next(filter(self._may_begin, self._waiting), ""):
@@ -110,18 +111,18 @@ class Helpers:
 
 
 def missing() -> list[str]:
-    """The steps of `warm_up` that have to compile something for this processor."""
+    """Return the warm-up steps whose kernels are not yet cached for this processor."""
     return [*steps_missing(), *(name for name, kernel in LAST.items() if not has_machine_code(kernel))]
 
 
 def helper_count() -> int:
-    """How many helpers the cores and the memory allow. 0 instead of 1: the caller itself is as quick as one helper."""
+    """Return how many helpers the cores and memory allow, or 0 if only one: that is no faster than the caller."""
     count = min(available_cores(), int(available_memory() / HELPER_BYTES), HELPERS_MAX)
     return count if count > 1 else 0
 
 
 def start_helper() -> subprocess.Popen[bytes]:
-    """A process that runs `help_compiling`."""
+    """Start a process that runs `help_compiling`."""
     command = [sys.executable, "-m", "gossip", "warmup", "--helper"]
     pipe = subprocess.PIPE
     return spawn(command, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, bufsize=0)

@@ -1,4 +1,4 @@
-"""What a node asks of whoever trains its model: the built-in trainer, or a user's loop (loop/trainer.py).
+"""The interface between a node and its trainer, which is the built-in one or a user's loop (loop/trainer.py).
 
 A live node has one thread for its trainer (live/workers.py). While the node trains that thread calls `advance` again
 and again; between two calls it carries out what the core asks for (effect_stages.py), with `lock` held. A user's
@@ -24,10 +24,11 @@ from gossip.transfer.transfer import ModelTransfer
 
 @dataclass(slots=True)
 class TrainerState:
-    """All that a trainer needs to continue as if it had never stopped, except for open exchanges.
+    """Everything that a trainer needs to resume exactly, except for open exchanges.
 
-    arrays: x, the optimizer's and the replica's, float32 and int32. counters: plain numbers that fit into JSON, "steps"
-    among them.
+    Attributes:
+        arrays: x, and the arrays of the optimizer and the replica; float32 or int32.
+        counters: JSON-compatible values, including "steps".
     """
 
     arrays: dict[str, NDArray[Any]]
@@ -63,22 +64,22 @@ class NodeTrainer(Protocol):
     """
 
     replica: Replica  # this node's side of every exchange
-    transfer: ModelTransfer  # and of every download of a whole model
-    store_thread: Where  # on which the replica and its store may be used
-    loss_thread: Where  # on which `compare_donors` is called
+    transfer: ModelTransfer  # this node's side of every model download
+    store_thread: Where  # the thread on which the replica and its store may be used
+    loss_thread: Where  # the thread on which `compare_donors` is called
     exchange_cpu: ExchangeCpu  # the workers add to it
 
     # The core sets these.
     period: int  # steps between two reports
-    batch: int  # samples of a step
+    batch: int  # batch size
     learning_rate: float  # at the schedule's peak
-    rate_scale: float  # factor on it
+    rate_scale: float  # factor on the learning rate
 
-    meanwhile: Callable[[], None]  # for a long step to call now and then: serves exchanges, which changes x
+    meanwhile: Callable[[], None]  # a long step calls this periodically to serve exchanges, which changes x
 
     @property
     def steps(self) -> int:
-        """Made so far, those before a restart included."""
+        """The number of steps so far, including those before a restart."""
 
     @property
     def longest_gap_s(self) -> float:
@@ -86,52 +87,52 @@ class NodeTrainer(Protocol):
 
     @property
     def samples(self) -> int:
-        """That these steps took."""
+        """The number of samples trained on so far."""
 
     @property
     def lock(self) -> AbstractContextManager[Any]:
-        """Held by the trainer's thread while it does anything but `advance`."""
+        """The lock that the trainer's thread holds for everything except `advance`."""
 
     def begin(self, ramp_steps: int) -> None:
-        """The node holds a state: train. ramp_steps: for the learning rate to rise again, after joining; else 0."""
+        """Start training. After joining, the learning rate ramps up over `ramp_steps` steps; otherwise pass 0."""
 
     def advance(self) -> ev.StepsDone | ev.TrainingFailed | None:
-        """Make a step; or wait for one of the user's, until `wake` at the latest. Returns a report where one is due."""
+        """Make a step, or wait for the user's loop to make one or for `wake`. Return a report if one is due."""
 
     def pause(self) -> ev.StepsDone:
-        """Make no more steps until `begin`. Returns a report of those since the last one."""
+        """Stop training until `begin` is called, and return a report of the unreported steps."""
 
     def wake(self) -> None:
-        """Something waits for `advance` to return. Called on any thread."""
+        """Make a waiting `advance` return. Any thread may call it."""
 
     def set_progress(self, progress: float, per_step: float) -> None:
-        """The swarm's progress in its run, 0 to 1, and by how much it grows with each of our steps from here on."""
+        """Set the run's progress, 0 to 1, and how much it grows with each of our steps from now on."""
 
     def take_shared(self, parcel: bytes) -> None:
-        """Train on these samples too, which another member shares: as in a chunk of a data set."""
+        """Add samples that a peer shares to the training data. `parcel` is encoded like a chunk of a data set."""
 
     def evaluate(self, *, full: bool) -> Evaluation:
-        """Loss and accuracy on held-out samples. full: on all of them, not just a fixed part."""
+        """Return the loss and accuracy on all held-out samples if `full`, otherwise on a fixed subset."""
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
         """Judge the donors of the model that has arrived: `ModelTransfer.compare_donors`, on held-out samples."""
 
     def show_work(self, number: int) -> Work | str:
-        """What an audit with this number is shown, or a word of `WorkReady` that says why not. Takes a step's time."""
+        """Return the evidence for audit `number`, or a `WorkReady` refusal code. Takes about as long as a step."""
 
     def accept_download(self) -> None:
-        """Replace the model by the one that was compared. On the store's thread."""
+        """Replace the model by the download that `compare_donors` has checked. Called on the store's thread."""
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
-        """A copy of what a checkpoint needs. into: an earlier copy, whose arrays are overwritten and reused."""
+        """Return a copy of the state for a checkpoint. The arrays of `into`, an earlier copy, are reused."""
 
     def state_in_place(self) -> TrainerState:
-        """The same without copying: later steps and exchanges change the arrays, block by block."""
+        """Return the state without copying it. Later steps and exchanges change the arrays, block by block."""
 
 
 @runtime_checkable
 class Retaining(Protocol):
-    """A trainer that can keep the classes of departed members. A user's own loop cannot: its loss is its own."""
+    """A trainer that can retain the classes of departed members. A user's loop cannot: we do not control its loss."""
 
     def take_snapshot(self) -> None: ...
 
@@ -139,7 +140,7 @@ class Retaining(Protocol):
 
 
 def steps_done(trainer: NodeTrainer, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
-    """A trainer's report. loss, step_s, step_cpu_s: of the steps since the last one, as StepsDone has them."""
+    """Build a trainer's report from the loss, wall time and CPU time per step since its last report."""
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
     step_fields = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
     cost_fields = step_cpu_s, exchange_cpu_s, trainer.replica.counts.relative_distance

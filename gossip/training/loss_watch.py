@@ -1,7 +1,7 @@
 """Detects from one node's training losses that its run is going wrong.
 
 Losses are compared with the chance loss, log(number of classes), and not with the first ones. The chance loss is the
-same for a node that starts, restarts, joins late or fine-tunes a trained model. Knows numbers only.
+same for a node that starts, restarts, joins late or fine-tunes a trained model.
 
 Two rules keep the schedule of the learning rate from causing alarms. A loss is given time to fall in *full steps*: a
 step at a tenth of the peak rate counts as a tenth, so the warm-up of a long run is not taken for a stall. And the rate
@@ -20,9 +20,14 @@ MEAN_RATE_SHARE = 0.5  # of the peak, over a whole run: both the linear warm-up 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What was seen, what it usually means, and one thing to try.
+    """A detected training problem.
 
-    is_certain: beyond doubt, so that a run may be changed or ended for it.
+    Attributes:
+        kind: A short name for the problem.
+        saw: The observation.
+        means: Its usual cause.
+        advice: One thing to try.
+        is_certain: Whether the evidence is strong enough to change or end the run.
     """
 
     kind: str
@@ -32,7 +37,7 @@ class Finding:
     is_certain: bool = False
 
     def told(self) -> dict[str, str | bool]:
-        """As the fields of a `finding` event."""
+        """Return the fields of a `finding` event."""
         fields: dict[str, str | bool] = {"kind": self.kind, "saw": self.saw, "means": self.means, "try": self.advice}
         return fields | ({"is_certain": True} if self.is_certain else {})
 
@@ -42,7 +47,7 @@ class _HighLoss:
     """Consecutive steps with a loss above the limit."""
 
     since_step: int
-    since: float  # in full steps, like the next
+    since: float  # this and `checked_at` are in full steps
     checked_at: float
     checked_loss: float  # the average at that time
 
@@ -51,7 +56,7 @@ class LossWatch:
     """Call `on_loss` with each loss, which takes about a microsecond. Each kind of finding is reported once."""
 
     def __init__(self, chance_loss: float, config: HealthConfig = HEALTH_DEFAULTS) -> None:
-        """chance_loss: of a model that gives every class the same probability; infinite where there is none."""
+        """`chance_loss` is the loss of uniform predictions, or infinity if there is no such loss."""
         self.mean = 0.0  # moving average of the losses
         self.totals = 0, 0.0  # number and sum of all losses; one tuple, so that another thread reads a matching pair
         self.is_non_iid = False  # if so, the loss may rise with each exchange
@@ -68,7 +73,7 @@ class LossWatch:
         self._reported: set[str] = set()
 
     def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> list[Finding]:
-        """The findings that this loss leads to, mostly none. rate_share: the step's learning rate over its peak."""
+        """Record a loss, and return any new findings. `rate_share` is the learning rate divided by its peak."""
         if not math.isfinite(loss):
             return self._report_once(not_finite(step, loss))
         config = self._config
@@ -103,7 +108,7 @@ class LossWatch:
         return self._best_loss > self._config.no_progress_share * self._chance_loss
 
     def _limit(self) -> float:
-        """The average above which the loss is too high."""
+        """Return the average above which the loss is too high."""
         config, best, start = self._config, self._best_loss, self._start_loss
         above_chance = config.above_chance_ratio * self._chance_loss + self._spread
         if self.is_non_iid or self._has_learned_nothing():

@@ -1,12 +1,12 @@
-"""Optimizers as chains of small links, each with its own state: deflation, clipping, SGD, Muon, AdamW.
+"""Optimizers as chains of small transforms, each with its own state: deflation, clipping, SGD, Muon, AdamW.
 
-A link is a pair (init, update). A chain calls its links in turn on the same step. Their state arrays have names, which
-are also the names in a checkpoint. The arithmetic is in gossip.kernels.
+A transform is a pair (init, update), as in Optax. A chain calls its transforms in turn on the same step. Their state
+arrays have names, which checkpoints use too. The arithmetic is in gossip.kernels.
 
-Exchanges may average the momentum, and a joining node is given it. Of Adam's moments they average the second only:
-averaging the first one too destroyed training in three of three runs. Neither is given to a joining node. In the 8 bits
-of a fragment small second moments would become 0 next to larger ones, and a step divides by them. So both begin at 0
-again whenever part of x is loaded from another node.
+Exchanges may average the momentum, and a newcomer downloads it. Of Adam's moments they average only the second:
+averaging the first one too destroyed training in three of three runs. A newcomer downloads neither. In the 8 bits of a
+fragment, small second moments would become 0 next to larger ones, and a step divides by them. So both are reset to 0
+whenever part of x is loaded from another node.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from gossip.spec.sections import TrainSpec
 from gossip.training.deflation import Deflation
 
 Vector = NDArray[np.float32]
-State = dict[str, Vector]  # by name; but for deflation's, each is as long as x
+State = dict[str, Vector]  # arrays by name; all except deflation's have the size of x
 
-BETAS, EPSILON = (0.9, 0.999), 1e-8  # of Adam, as in its paper
-MUON_SIDE_MAX = 512  # the shorter side of a matrix; the cost grows with its cube, and is 0.2 s a step here
+BETAS, EPSILON = (0.9, 0.999), 1e-8  # Adam's defaults, as in its paper
+MUON_SIDE_MAX = 512  # limit on a matrix's shorter side; the cost grows with its cube, and is 0.2 s a step at 512
 
 
-# Parameters that a link updates at once, in some 5 ms. Between two parts the trainer serves exchanges: a whole step
-# over 125 million parameters takes 0.2 s, and an exchange had to wait for the end of three (analysis/bench/large.py
-# measures two nodes with such a model on a connection of 100 mbit/s).
+# Parameters that a transform updates at once, in about 5 ms. The trainer serves exchanges between two parts. A whole
+# step over 125 million parameters takes 0.2 s, and an exchange would otherwise wait for three of them
+# (analysis/bench/large.py measures two such nodes on a link of 100 Mbit/s).
 PART = 1 << 22
 
 
 class Step(NamedTuple):
-    """One step, as a link sees it. The link may change x and gradient."""
+    """The inputs of one optimizer step. A transform may change x and gradient."""
 
     segments: NDArray[np.void]  # SEGMENT rows of gossip.kernels.optimizer
-    parts: list[NDArray[np.void]]  # the same parameters but for Muon's, at most PART at a time
+    parts: list[NDArray[np.void]]  # the same parameters except Muon's, at most PART at a time
     meanwhile: Callable[[], None]  # called between parts; may change x
     x: Vector
     gradient: Vector
@@ -50,7 +50,7 @@ class Step(NamedTuple):
     number: int  # counts from 1 since the state was empty
 
     def by_parts(self) -> Iterator[NDArray[np.void]]:
-        """The parts in turn, for element-wise links. Calls `meanwhile` if there are several."""
+        """Yield the parts in turn, for element-wise transforms. Calls `meanwhile` if there are several."""
         for part in self.parts:
             if len(self.parts) > 1:
                 self.meanwhile()
@@ -63,7 +63,7 @@ class Transform(NamedTuple):
 
 
 def chain(*transforms: Transform) -> Transform:
-    """A link that calls these in order. No two of them may use the same name for an array."""
+    """Return a transform that calls these in order. No two of them may use the same name for an array."""
 
     def init(length: int) -> State:
         return {name: array for transform in transforms for name, array in transform.init(length).items()}
@@ -76,7 +76,7 @@ def chain(*transforms: Transform) -> Transform:
 
 
 def deflate(matrices: Sequence[Slot]) -> Transform:
-    """Shorten the gradient of these weights along their steepest directions. Its state is that of `Deflation`."""
+    """Shrink the gradient of these weights along their steepest directions. Its state is that of `Deflation`."""
     deflation = Deflation(matrices)
 
     def update(step: Step, state: State) -> None:
@@ -86,7 +86,7 @@ def deflate(matrices: Sequence[Slot]) -> Transform:
 
 
 def clip(max_norm: float) -> Transform:
-    """Scale the gradient down to this Euclidean length if it is longer. Running statistics neither count nor change."""
+    """Clip the gradient to this Euclidean norm. Running statistics are neither counted nor changed."""
 
     def update(step: Step, state: State) -> None:
         kernels.clip(step.segments, step.gradient, float(max_norm))
@@ -152,15 +152,15 @@ def adamw(decay: float) -> Transform:
 
 
 def zeros(length: int) -> Vector:
-    """float32[length] of zeros, written now, so that the first step does not wait for the system to provide memory.
+    """Return float32 zeros whose memory is already written, so that the first step causes no page faults.
 
-    After numpy.zeros it waited up to 2.5 s with 125 million parameters.
+    With numpy.zeros, the first step waited up to 2.5 s for 125 million parameters.
     """
     return np.full(length, 0, np.float32)
 
 
 def build_chain(spec: TrainSpec, matrices: Sequence[Slot] = ()) -> Transform:
-    """The optimizer that the spec asks for, but for deflation. matrices: the weights that Muon updates."""
+    """Build the optimizer that the spec asks for, without deflation. `matrices` are the weights that Muon updates."""
     transforms = [clip(spec.clip)] if spec.clip else []
     if spec.optimizer == "adamw":
         return chain(*transforms, adamw(spec.weight_decay))
@@ -170,7 +170,7 @@ def build_chain(spec: TrainSpec, matrices: Sequence[Slot] = ()) -> Transform:
 
 
 def remove_slots(segments: NDArray[np.void], slots: Sequence[Slot]) -> NDArray[np.void]:
-    """What is left of the segments without these slots, which are in order and each within one segment."""
+    """Return the segments with these slots removed. The slots must be in order, and each within one segment."""
     remaining = []
     for start, end, kind in segments.tolist():
         inner = [edge for slot in slots if start <= slot.start < end for edge in (slot.start, slot.end)]
@@ -180,7 +180,7 @@ def remove_slots(segments: NDArray[np.void], slots: Sequence[Slot]) -> NDArray[n
 
 
 def split_into_parts(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
-    """The segments cut into parts of at most PART parameters, in the same order; one part for most models."""
+    """Split the segments into parts of at most PART parameters, in the same order; one part for most models."""
     if sum(int(row["end"] - row["start"]) for row in segments) <= PART:
         return [segments]
     parts: list[list[tuple[int, int, int]]] = [[]]
@@ -196,14 +196,16 @@ def split_into_parts(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
 
 
 class Optimizer:
-    """An optimizer and its state, for one x.
+    """An optimizer and its state, for one parameter vector. Checkpoints save all three attributes.
 
-    arrays: the state that is as long as x, by name. local_arrays: the rest, which exchanges never touch.
-    updates: steps since the arrays were all 0. A checkpoint keeps all three.
+    Attributes:
+        arrays: The state arrays that have the size of x, by name.
+        local_arrays: The other state arrays, which exchanges never touch.
+        updates: The number of steps since the state was reset.
     """
 
     def __init__(self, spec: TrainSpec, segments: NDArray[np.void], length: int, hidden: Sequence[Slot] = ()) -> None:
-        """length: of x and gradient, padding included. hidden: the model's `hidden_weights`, for Muon and deflation."""
+        """`length` is the padded size of x. `hidden` lists the hidden layers' weights, for Muon and deflation."""
         matrices = [slot for slot in hidden if spec.optimizer == "muon" and min(_matrix_shape(slot)) <= MUON_SIDE_MAX]
         self._chain = build_chain(spec, matrices)
         self._segments, self._parts = segments, split_into_parts(remove_slots(segments, matrices))
@@ -220,10 +222,15 @@ class Optimizer:
         loss: float = 0.0,
         share_min: float = 1.0,
     ) -> None:
-        """Update x in place; gradient may change too.
+        """Update x in place. Damping and clipping limit the step, so they see the gradient after deflation.
 
-        meanwhile: called now and then in a long step; may change x. loss, share_min: as for `damp`. Damping and
-        clipping limit the step, so they measure the gradient after deflation.
+        Args:
+            x: The parameters.
+            gradient: Their gradient. It may be modified.
+            rate: The learning rate.
+            meanwhile: Called periodically during a long step. It may change x.
+            loss: The batch's loss, for `damp`.
+            share_min: The smallest damping factor; 1 disables damping.
         """
         self.updates += 1
         step = Step(self._segments, self._parts, meanwhile, x, gradient, rate, self.updates)
@@ -233,10 +240,10 @@ class Optimizer:
         self._chain.update(step, self.arrays)
 
     def damp(self, gradient: Vector, loss: float, rate: float, share_min: float) -> None:
-        """Shorten the gradient, in place, where a step at this rate would promise to gain more than the loss is.
+        """Scale the gradient down in place, so that a step's predicted gain does not far exceed the loss.
 
         The factor is 1 / (1 + rate |gradient|^2 / (2 loss)), but at least share_min: the step size of Orvieto & Xiao
-        2024 (NGN, arXiv 2407.04358). Adam is left alone, since the length of its steps is bounded anyway.
+        2024 (NGN, arXiv 2407.04358). Adam is left alone, since the size of its steps is bounded anyway.
         """
         if self.has_second_moments or loss <= 0.0:
             return
@@ -246,7 +253,7 @@ class Optimizer:
 
     @property
     def momentum(self) -> Vector | None:
-        """The state that joining nodes are given and exchanges may average; None if this optimizer has none."""
+        """The momentum buffer, which newcomers download and exchanges may average; None if there is none."""
         return self.arrays.get("momentum")
 
     @property
@@ -255,13 +262,13 @@ class Optimizer:
 
     @property
     def second_moments(self) -> SecondMoments | None:
-        """Adam's, which exchanges may average; None with another optimizer, or before the first step."""
+        """Adam's second moments, for exchanges; None with another optimizer, or before the first step."""
         if not self.has_second_moments or not self.updates:
             return None
         return SecondMoments(self.arrays["square"], self.arrays["mean"], least(BETAS, self.updates))
 
     def on_foreign_x(self) -> None:
-        """Part of x was loaded from another node: reset Adam's moments, which do not come with it."""
+        """Reset Adam's moments after part of x was loaded from another node, since downloads omit them."""
         if self.momentum is None and self.updates:
             self.updates = 0
             for array in self.arrays.values():

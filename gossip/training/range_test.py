@@ -20,7 +20,7 @@ from gossip.training.trainer import Trainer
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Curve:
-    """Result of the test, float64[steps] each. losses: before the step at that rate. smoothed: see `smooth`."""
+    """The result of the test, as float64[steps] arrays. Each loss is measured before the step at its rate."""
 
     rates: NDArray[np.float64]
     losses: NDArray[np.float64]
@@ -30,7 +30,7 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class Suggestion:
-    """rate: to train with. steepest: at which the loss fell fastest. Both are None if it never fell."""
+    """The suggested `rate`, and the `steepest` rate, at which the loss fell fastest. Both are None if it never fell."""
 
     rate: float | None
     steepest: float | None
@@ -38,7 +38,7 @@ class Suggestion:
 
 
 def growing_rates(lowest: float, highest: float, steps: int) -> list[float]:
-    """`steps` rates in geometric progression. Raises SpecError for impossible limits."""
+    """Return `steps` rates in geometric progression. Raises SpecError for impossible limits."""
     if not 0 < lowest < highest or not math.isfinite(highest):
         raise SpecError(f"rates from {lowest:g} to {highest:g}: expected the first above 0 and below the last")
     return [lowest * (highest / lowest) ** (step / (steps - 1)) for step in range(steps)]
@@ -50,7 +50,17 @@ def range_test(
     on_step: Callable[[int, float], None],
     config: RangeTestConfig = RANGE_TEST_DEFAULTS,
 ) -> Curve:
-    """Train one step at each rate, in order, until the loss diverges. on_step(steps done, loss): called after each."""
+    """Train one step at each rate, in order, until the loss diverges.
+
+    Args:
+        trainer: The trainer. Its model is changed.
+        rates: The learning rates to try.
+        on_step: Called after each step with the number of steps done and the loss.
+        config: The thresholds for divergence.
+
+    Returns:
+        The losses at the rates that were tried.
+    """
     losses: list[float] = []
     monitor = _LossMonitor(config)
     has_diverged = False
@@ -103,7 +113,7 @@ class _LossMonitor:
 def smooth(
     rates: NDArray[np.float64], losses: Sequence[float], config: RangeTestConfig = RANGE_TEST_DEFAULTS
 ) -> NDArray[np.float64]:
-    """float64[steps]: each loss averaged with neighbours on both sides, so that the curve does not lag behind the rate.
+    """Smooth the losses with a centred Gaussian window, so that the curve does not lag behind the rate.
 
     Losses are clipped at twice the first one: those after divergence would drown their neighbours.
     """
@@ -115,7 +125,7 @@ def smooth(
 
 
 def suggest(curve: Curve, config: RangeTestConfig = RANGE_TEST_DEFAULTS) -> Suggestion:
-    """A rate to train with, and the reason for it."""
+    """Return a rate to train with, and the reason for it."""
     best_index = int(curve.smoothed.argmin())
     gain = float(curve.smoothed[0] - curve.smoothed[best_index])
     if best_index < 2 or gain < config.gain_share_min * curve.smoothed[0]:

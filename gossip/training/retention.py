@@ -1,4 +1,4 @@
-"""Keeps what a departed member has taught the model, without any of its samples.
+"""Prevents the model from forgetting the classes of a member that has left, without any of its samples.
 
 Training without a class makes a model forget it within tens of steps. So the model is set back to the anchor, a
 snapshot from when the class was still trained on. From there on each way of forgetting has its remedy:
@@ -40,12 +40,12 @@ class Retention:
     """The classes that one trainer retains, and up to four copies of its model."""
 
     def __init__(self, model: FlatModel, config: RetentionConfig = RETENTION, decay: float = 0.0) -> None:
-        """decay: the factor of x that the optimizer adds to the gradient."""
+        """`decay` is the weight decay that the optimizer adds to the gradient."""
         self._model, self.config, self._decay = model, config, np.float32(decay)
         biases = model.output_biases if isinstance(model, Classifying) else None
         self._biases = np.arange(0) if biases is None else np.arange(biases.start, biases.end)
         layers = model.weights.values() if isinstance(model, Layered) else ()
-        # The output layer's weights, if they learn: a row for each class.
+        # The output layer's weights, unless they are frozen: a row for each class.
         self._output_weights = next((span for span in layers if biases is not None and span.stop == biases.start), None)
         self.labels = np.zeros(0, np.int64)  # of the retained classes
         self._average: Snapshot | None = None
@@ -62,7 +62,7 @@ class Retention:
         self._confirmed, self._latest = self._latest, self._average.copy()
 
     def on_step(self, x: Vector, gradient: Vector) -> None:
-        """Updates the moving average: with non-IID data, each exchange moves x towards other classes."""
+        """Update the moving average of x. With non-IID data, each exchange moves x towards other classes."""
         self._steps += 1
         if self._average is None or self._steps % self.config.average_every_steps:
             return
@@ -75,9 +75,9 @@ class Retention:
             probabilities += weight * (batch_probabilities - probabilities)
 
     def retain(self, labels: Sequence[int], x: Vector) -> bool:
-        """From now on these classes are absent; none ends the retention. Returns whether x was set back to a snapshot.
+        """Set the absent classes (empty to stop retaining), and return whether x was reset to a snapshot.
 
-        Without a snapshot, as on a newcomer, x as it is becomes the anchor.
+        Without a snapshot, as on a newcomer, the current x becomes the anchor.
         """
         is_new = not np.isin(labels, self.labels).all()
         snapshot = self._confirmed or self._latest
@@ -94,7 +94,7 @@ class Retention:
         return False
 
     def start_over(self, x: Vector) -> None:
-        """The model has been replaced by x, which also becomes the anchor."""
+        """Discard the snapshots after the model was replaced, and make x the anchor."""
         self._confirmed = self._latest = self._average = None
         self._anchor = Snapshot(x.copy(), np.zeros(0, np.float32)) if self.labels.size else None
 
@@ -106,7 +106,7 @@ class Retention:
         labels: NDArray[np.uint16],
         gradient: Vector,
     ) -> float:
-        """Calls `compute`, a model's `loss_and_grad`, with the remedies. The loss lacks the proximal term."""
+        """Call `compute`, a model's `loss_and_grad`, with the remedies above. The loss excludes the proximal term."""
         if self._anchor is None:
             return compute(x, images, labels, gradient)
         bias_indices = self._biases[self.labels] if self._biases.size else self._biases
@@ -116,7 +116,7 @@ class Retention:
         x[bias_indices] = biases
         for start, end, kind in segments_of(self._model).tolist():
             offset = x[start:end] - self._anchor.x[start:end]
-            if kind == STATISTIC:  # those of our batches lack the class
+            if kind == STATISTIC:  # keep the anchor's running statistics, since our batches lack the class
                 gradient[start:end] = offset
             else:
                 gradient[start:end] += np.float32(self.config.pull) * offset
@@ -132,7 +132,7 @@ class Retention:
         return loss
 
     def _calibration(self, x: Vector, images: NDArray[np.uint8], anchor_probabilities: Vector) -> Vector:
-        """The gradient that leads the retained classes' biases to the mean probabilities `anchor_probabilities`, if there are any."""
+        """Return the bias gradient that moves the retained classes towards their mean probabilities at the anchor."""
         assert isinstance(self._model, Classifying)
         config, logits = self.config, self._model.logits(x, images)
         exponentials = np.exp(logits - logits.max(1, keepdims=True))

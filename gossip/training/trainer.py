@@ -1,6 +1,6 @@
 """Trains one model on one shard: batches, gradients, optimizer steps, and the learning rate at the swarm's progress.
 
-What exchanges do with the parameters is in mixing/replica.py; what a node asks of a trainer, in interface.py. One
+It implements `NodeTrainer` (interface.py), and leaves the exchanges to its replica (mixing/replica.py). A single
 thread trains and serves exchanges between two steps, so nothing here locks.
 """
 
@@ -58,16 +58,15 @@ from gossip.training.retention import Retention
 from gossip.training.work_log import WorkLog
 from gossip.transfer.transfer import Fragments, ModelTransfer, assembled, rows_reader
 
-PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: about 20 ms for the MNIST MLP
-PROBE_ROWS_WEIGHTED = 10_000  # the same for a table with class weights: a thousand rows may lack the rare class
-# As many of these are used to compare donors. Held-out samples contain every class, while a joining node's own shard
-# may hold a few only, and would judge donors by those. All that this decides is whether a state is nonsense.
+# Size of the probe, the held-out subset that is evaluated during training: about 20 ms for the MNIST MLP.
+PROBE_SAMPLES = 1_000
+PROBE_ROWS_WEIGHTED = 10_000  # probe size for a table with class weights: 1,000 rows may lack the rare class
+# Probe samples that are used to compare donors. Held-out samples contain every class, while a newcomer's own shard may
+# hold only a few. The comparison only has to detect a broken model.
 COMPARE_SAMPLES = 250
-ACCURACY_FROM = 100  # held-out samples: on fewer, a good model may look poor by chance
-LABELS_READ = 10_000  # of this node's samples, to know whether they have the same classes as the held-out ones
-HEALTH_RATE_MIN = (
-    0.05  # of the learning rate's peak: with less than that a step says nothing about the training's health
-)
+ACCURACY_FROM = 100  # fewest held-out samples for judging accuracy: on fewer, a good model may look poor by chance
+LABELS_READ = 10_000  # training labels that are read to compare this node's classes with the held-out ones
+HEALTH_RATE_MIN = 0.05  # share of the peak learning rate below which a step says nothing about the run's health
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
 LINEAR_MAX = 4.0  # the rate grows linearly up to this multiple of the usual batch, beyond it with the square root
 
@@ -75,10 +74,9 @@ NewReplica = Callable[[ParameterStore, int, PolicyConfig], Replica]  # takes the
 
 
 class Trainer:
-    """Local training on one shard.
+    """The built-in trainer: local training on one shard.
 
-    x, gradient: float32[padded], the model's dim rounded up to whole blocks; the padding stays 0. The optimizer's
-    arrays are as long.
+    `x`, `gradient` and the optimizer's arrays are float32 vectors, padded with zeros to a whole number of blocks.
     """
 
     store_thread = loss_thread = Where.TRAINER
@@ -96,16 +94,22 @@ class Trainer:
         policy: PolicyConfig = DEFAULT_POLICY,
         new_replica: NewReplica = Replica,
     ) -> None:
-        """shard: int64[m], indices of this node's training samples, or who deals them out as they arrive.
+        """Initialise the parameters, the optimizer and the replica.
 
-        seed: for the initial parameters, the same on all nodes.
-        order_seed: 0 to 2**32 - 1, the node's own, so that two nodes on one shard see different batches.
-        shard_number: what others are told, who compute the same indices from it.
-        new_replica: makes it; the simulator's bad members have their own.
+        Args:
+            spec: The experiment's `train` section.
+            seed: Seeds the initial parameters. It is the same on all nodes.
+            model: The model.
+            dataset: The training and held-out samples.
+            shard: The indices of this node's training samples, int64[m], or a sampler over arriving chunks.
+            order_seed: This node's own seed, 0 to 2**32 - 1, so that two nodes on one shard see different batches.
+            shard_number: The shard's index, from which auditors compute the same sample indices.
+            policy: The update rule and the defence.
+            new_replica: Creates the replica. The simulator replaces it for malicious members.
         """
         padded = -(-model.dim // BLOCK) * BLOCK
         self.model = model
-        self.x = np.zeros(padded, np.float32)  # the replica's, changed in place
+        self.x = np.zeros(padded, np.float32)  # shared with the replica, and changed in place
         self.x[: model.dim] = model.init(seed)
         self.gradient = np.zeros(padded, np.float32)
         self.optimizer = Optimizer(spec, segments_of(model), padded, hidden_weights_of(model))
@@ -140,7 +144,7 @@ class Trainer:
         self.retention = Retention(model, decay=0.0 if spec.optimizer == "adamw" else spec.weight_decay)
         self._absent: tuple[int, ...] = ()  # classes whose members have gone
         self.learning_rate = spec.learning_rate  # at the schedule's peak; the swarm's owner may change it
-        self.rate_scale = 1.0  # factor on it, with `train.scaling = "members"`
+        self.rate_scale = 1.0  # factor on the learning rate, with `train.scaling = "members"`
         self._spec = spec
         self._seed = seed
         self._dataset = dataset
@@ -153,7 +157,7 @@ class Trainer:
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
         self._probe_size = PROBE_ROWS_WEIGHTED if is_weighted_table else PROBE_SAMPLES
         self._choose_probe()
-        self.evaluated_max = self._probe_size  # of the probe's samples, in `look`
+        self.evaluated_max = self._probe_size  # most probe samples that `look` evaluates
         self.common: CommonSamples | None = None
         self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
         images, labels = dataset.train_images, dataset.train_labels
@@ -186,7 +190,7 @@ class Trainer:
         """
         if self.store.frozen.any and knows_start(self.model):
             self.store.frozen.copy(self.model.init(self._seed), self.x, self.store.ref)
-        if ramp_steps:  # the model is the swarm's, not the one of our snapshots
+        if ramp_steps:  # the model was just downloaded, so our snapshots are stale
             self.retention.start_over(self.x)
         self.policy.on_new_state()
         if ramp_steps:
@@ -205,23 +209,23 @@ class Trainer:
         return self.report(*self._times.take()) if self.report_is_due(self._times.seconds) else None
 
     def pause(self) -> ev.StepsDone:
-        """Returns the last report: steps are made by `advance` only."""
+        """Pause the update rule, and return a report of the unreported steps."""
         self.policy.on_pause()
         return self.report(*self._times.take())
 
     def wake(self) -> None:
-        """A step ends by itself, and `meanwhile` serves those who cannot wait for that."""
+        """Do nothing: `advance` never waits, and `meanwhile` serves exchanges during a long step."""
 
     def report_is_due(self, seconds: float) -> bool:
-        """Whether the core should hear of the steps since the last report, which took so long.
+        """Return whether to report to the core, given the `seconds` of training since the last report.
 
-        That is so too where the run has ended since `set_progress`, by our own estimate.
+        A report is also due if, by our own estimate, the run has ended since the last `set_progress`.
         """
         is_at_the_end = self._swarm_progress < 1.0 <= self.progress
         return is_at_the_end or report_is_due(self.steps - self._steps_reported, seconds, self.period)
 
     def report(self, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
-        """The steps since the last report, with what was measured of them: see `steps_done`."""
+        """Return a report of the steps since the last one. See `steps_done`."""
         self._steps_reported = self.steps
         return steps_done(self, loss, step_s, step_cpu_s)
 
@@ -236,7 +240,7 @@ class Trainer:
         self._progress_per_step = per_step
 
     def step(self) -> float:
-        """One step on the next batch, in place. Returns the batch's mean loss.
+        """Make one step on the next batch, in place. Returns the batch's mean loss.
 
         If that is not finite, x is overwritten with NaN, and `broke_at` says where it went wrong, if the model can
         tell.
@@ -267,7 +271,7 @@ class Trainer:
         return loss
 
     def _loss_and_grad(self, images: Inputs, labels: NDArray[np.uint16]) -> float:
-        """Of our own batch, renormalised as far as the rule asks, and fully while absent classes are retained."""
+        """Compute the loss and gradient, with batch renormalisation as the rule asks, or fully during retention."""
         compute = self.model.loss_and_grad
         strength = 1.0 if self.retention.labels.size else self.policy.controls.renormalisation
         if strength and self._renormalising is not None:
@@ -275,11 +279,11 @@ class Trainer:
         return self.retention.loss_and_grad(compute, self.x, images, labels, self.gradient)
 
     def take_snapshot(self) -> None:
-        """Of each block as it was after its last exchange: our steps since then favour our own classes."""
+        """Snapshot each block as of its last exchange, since our later steps favour our own classes."""
         self.retention.take_snapshot(self.store.ref)
 
     def retain(self, labels: tuple[int, ...]) -> None:
-        """Keep what the model knows of these classes, but for those of which we have samples, shared ones included."""
+        """Protect these classes from being forgotten, except those for which we have own or shared samples."""
         self._absent = labels
         classes = self.model.classes if isinstance(self.model, Layered) else 0
         absent = np.setdiff1d([label for label in labels if label < classes], self._dataset.train_labels)
@@ -294,15 +298,16 @@ class Trainer:
             return
         loss = self.common.next_batch(self.x, self.batch, self.gradient)
         self.policy.on_gradient(self.gradient, loss)
-        if not self._dataset.is_own:  # all learn shared samples by heart: a loss near 0 accuses honest members
+        # Members memorise shared samples, and at a loss near 0 honest members would be reported.
+        if not self._dataset.is_own:
             self.health.on_harmful(self.policy.trust.distrusted)
 
     def _use_common_samples(self, samples: Samples) -> None:
-        """From now on, updates of peers are tried on these."""
+        """Judge peers' updates on these samples from now on."""
         common = self.common = CommonSamples(self.model, samples)
 
         def gradient() -> NDArray[np.float32]:
-            buffer = np.zeros_like(self.gradient)  # not ours: exchanges may come while the optimizer reads that
+            buffer = np.zeros_like(self.gradient)  # not self.gradient, which the optimizer may be reading
             common.next_batch(self.x, self.batch, buffer)
             return buffer
 
@@ -315,7 +320,7 @@ class Trainer:
         self.x[: self.model.dim] = np.nan
 
     def _learning_rate(self) -> float:
-        """The rate at the swarm's progress. After joining it ramps up to that, while the momentum builds up."""
+        """Return the rate at the swarm's progress. After joining, it ramps up while the momentum builds up."""
         rate = learning_rate_at(self.progress, self.learning_rate, self._spec.warmup)
         rate *= self.policy.rate_factor(self.rate_scale) * batch_rate_factor(self.batch, self._spec.batch_first)
         ramp_steps_done = self.steps - self._ramp_from
@@ -330,7 +335,7 @@ class Trainer:
         self.health.on_labels(own_labels, self._probe_labels, knows_others=not self._dataset.is_own)
 
     def look(self) -> Evaluation:
-        """Loss and accuracy on a small part of the held-out samples, which is fixed once enough of them are here."""
+        """Evaluate on the probe, a small held-out subset that is fixed once enough samples have arrived."""
         if len(self._probe_labels) < min(self._probe_size, len(self._dataset.test_labels)):
             self._choose_probe()
         images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
@@ -345,7 +350,7 @@ class Trainer:
             yield self.model.evaluate(self.x, images[part], labels[part])
 
     def evaluate(self, *, full: bool) -> Evaluation:
-        """Loss and accuracy on all held-out samples, or as `look` finds them."""
+        """Return the loss and accuracy on all held-out samples if `full`, otherwise on the probe."""
         if full:
             evaluation = Evaluation.of_all(list(self.evaluate_in_slices()))
             return replace(
@@ -362,7 +367,7 @@ class Trainer:
         )
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
-        """Judge the donors of the model that has arrived, by some held-out samples."""
+        """Judge the donors of the model that has arrived, on some held-out samples."""
         scratch, initial = self.gradient, np.zeros_like(self.x)  # the gradient is free: no steps are made meanwhile
         initial[: self.model.dim] = self.model.init(self._seed)
 
@@ -376,7 +381,7 @@ class Trainer:
         return replace(compared, accuracy=float(evaluate(self.transfer.compared_model(untrained)).accuracy))
 
     def accept_download(self) -> None:
-        """Replace the model by the one that was compared."""
+        """Replace the model by the download that `compare_donors` has checked."""
         self.transfer.accept()
 
     def _evaluate_download(self, x: NDArray[np.float32]) -> Evaluation:
@@ -386,14 +391,15 @@ class Trainer:
         return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels))
 
     def take_shared(self, parcel: bytes) -> None:
-        """Train on these samples too, which another member shares, and judge peers by them: as in a chunk."""
+        """Use samples that a peer shares, for training and for judging peers. `parcel` is encoded like a chunk."""
         own_images = self._dataset.train_images
         images, labels = samples_in(parcel, own_images.shape[1:], dtype_of(own_images))
         classes = self.model.classes if isinstance(self.model, Layered) else 0
         if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes and are_bounded(images):
             self._dataset = self._dataset.with_more(images, labels)
             self.batches.take(self._dataset, len(labels))
-            rows = np.arange(len(labels))  # as their member trains on them, or its updates would seem to do harm
+            # Balance the classes as their owner does in training, or its updates would seem harmful.
+            rows = np.arange(len(labels))
             self._shared.add(
                 images, labels, rows if self._spec.class_weights == "none" else balance_if_skewed(rows, labels)
             )
@@ -402,7 +408,7 @@ class Trainer:
                 self._use_common_samples(common_samples)
 
     def show_work(self, number: int) -> Work | str:
-        """What an audit with this number is shown, or a word of `WorkReady` that says why not. Takes a step's time."""
+        """Return the evidence for audit `number`, or a `WorkReady` refusal code. Takes about as long as a step."""
         losses, batches = self._log.latest()
         if self._dataset.is_own:
             return "OWN_DATA"
@@ -412,7 +418,8 @@ class Trainer:
             return "TOO_LARGE"
         if not len(losses) or not self.store.is_finite():
             return "NO_STEPS"
-        self.model.loss_and_grad(self.x, *self.batches.last(int(batches[-1])), self.gradient)  # free between two steps
+        # The gradient buffer is unused between steps.
+        self.model.loss_and_grad(self.x, *self.batches.last(int(batches[-1])), self.gradient)
         gradient = self.gradient[: self.model.dim][audited_parameters(self.model.dim, number)].copy()
         x = self.x[: self.model.dim].copy()
         return Work(self._shard_number, self.steps, self.samples, losses, batches, x, gradient)
@@ -420,7 +427,7 @@ class Trainer:
     # -- State ---------------------------------------------------------------------------------------
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
-        """A copy of everything a checkpoint needs. into: an earlier copy, whose arrays are overwritten and reused."""
+        """Return a copy of the state for a checkpoint. The arrays of `into`, an earlier copy, are reused."""
         arrays = self._arrays()
         copies = into.arrays if into is not None else {name: np.empty_like(array) for name, array in arrays.items()}
         for name, array in arrays.items():
@@ -428,7 +435,7 @@ class Trainer:
         return TrainerState(copies, self._counters())
 
     def state_in_place(self) -> TrainerState:
-        """The same without copying: later steps and exchanges change the arrays, block by block."""
+        """Return the state without copying it. Later steps and exchanges change the arrays, block by block."""
         return TrainerState(self._arrays(), self._counters())
 
     def restore(self, state: TrainerState) -> None:
@@ -483,7 +490,7 @@ class Trainer:
 
 
 def _with_class_scores(evaluation: Evaluation, labels: NDArray[np.uint16]) -> Evaluation:
-    """The evaluation with its scores and its balanced accuracy. labels: uint16[n], of its samples."""
+    """Add per-class scores and the balanced accuracy to an evaluation, given its samples' labels."""
     samples = np.bincount(labels)
     correct = np.bincount(labels[evaluation.predictions == labels], minlength=len(samples))
     counts = list(zip(correct.tolist(), samples.tolist(), strict=True))
@@ -492,7 +499,7 @@ def _with_class_scores(evaluation: Evaluation, labels: NDArray[np.uint16]) -> Ev
 
 
 def batch_rate_factor(batch: int, usual: int) -> float:
-    """Factor of the learning rate for a batch that differs from the usual size.
+    """Return the factor on the learning rate for a batch that differs from the usual size.
 
     Linear (Goyal et al. 2017, arXiv 1706.02677), so that a sample has the same weight in a batch of any size.
     """
@@ -501,13 +508,15 @@ def batch_rate_factor(batch: int, usual: int) -> float:
 
 
 def learning_rate_at(progress: float, peak: float, warmup: float) -> float:
-    """The learning rate after this share of the run: a linear warm-up to `peak`, then half a cosine down to 0.
+    """Return the scheduled learning rate: a linear warm-up to `peak`, then half a cosine down to 0.
 
     The cosine is the one of Loshchilov & Hutter, "SGDR: Stochastic Gradient Descent with Warm Restarts" (ICLR 2017,
     arXiv 1608.03983), without restarts. Progress is the swarm's, so a latecomer has the same rate as everybody else.
 
-    progress: 0 to 1; a swarm's estimate may run a little past either end and is clipped.
-    warmup: share of the run spent climbing, 0 <= warmup < 1; with 0 the run starts at `peak`.
+    Args:
+        progress: The run's progress. It is clipped to [0, 1], since a swarm's estimate may run a little past that.
+        peak: The highest learning rate.
+        warmup: The share of the run spent warming up, 0 <= warmup < 1; with 0 the run starts at `peak`.
     """
     progress = min(max(progress, 0.0), 1.0)
     if progress < warmup:
@@ -516,21 +525,21 @@ def learning_rate_at(progress: float, peak: float, warmup: float) -> float:
 
 
 class _StepTimes:
-    """Measures steps: time from one to the next, with what came between, CPU time, and losses."""
+    """Records each step's loss, CPU time and wall time, including any work between steps."""
 
     def __init__(self) -> None:
-        self.seconds = 0.0  # that the steps since the last `take` took
+        self.seconds = 0.0  # wall time of the steps since the last `take`
         self._last = time.perf_counter()
         self._gaps: list[float] = []
         self._losses: list[float] = []
-        self._loss = 0.0  # the last that was told
+        self._loss = 0.0  # the last reported mean loss
         self._cpu_s = 0.0
 
     def restart(self) -> None:
         self._last = time.perf_counter()
 
     def on_step(self, loss: float, cpu_s: float) -> float:
-        """Returns the time since the last step."""
+        """Record a step, and return the time since the last step."""
         now = time.perf_counter()
         gap, self._last = now - self._last, now
         self.seconds += gap
@@ -540,7 +549,7 @@ class _StepTimes:
         return gap
 
     def take(self) -> tuple[float, float, float]:
-        """Mean loss, median step, and mean CPU time of a step since the last call.
+        """Return the mean loss, median wall time, and mean CPU time of a step since the last call.
 
         Without a step in between, the loss is that of the last call, and the times are 0.
         """

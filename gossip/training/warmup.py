@@ -23,12 +23,18 @@ from gossip.models.layers import resolve_layers
 from gossip.models.model import Model, build_model
 from gossip.training.helper_pool import Helpers, OnStep, helper_count, missing
 
-LINKING = ("a step", "a shared step", "an evaluation")  # call `shared` kernels, which have to be compiled before
-CALLED_BY_SHARED = ("fetch",)  # `shared` kernels that others of them call: without them, LLVM ends the process
+# Warm-up steps that call `shared` kernels, which must be compiled first.
+LINKING = ("a step", "a shared step", "an evaluation")
+# `shared` kernels that other `shared` kernels call. LLVM aborts the process if they are missing.
+CALLED_BY_SHARED = ("fetch",)
 
 
 def warm_up(on_step: OnStep = lambda done, total, name: None) -> None:
-    """Run all steps. on_step(steps done, total, name of the next) is called before each step, and at the end."""
+    """Compile or load all kernels.
+
+    Args:
+        on_step: Called before each warm-up step and at the end, with the steps done, their total, and the next name.
+    """
     if is_kept():
         _run_steps(on_step)
     else:
@@ -36,7 +42,7 @@ def warm_up(on_step: OnStep = lambda done, total, name: None) -> None:
 
 
 def compile_kernels(on_step: OnStep, meanwhile: Callable[[], object] = lambda: None) -> None:
-    """As `warm_up`, but helpers compile whatever the disk cache lacks, however little, while `meanwhile` runs."""
+    """Like `warm_up`, but always use helper processes for missing kernels, and call `meanwhile` while they work."""
     count = helper_count()
     with Helpers(count, missing() if count else ()) as helpers:
         meanwhile()
@@ -50,7 +56,7 @@ def compile_kernels(on_step: OnStep, meanwhile: Callable[[], object] = lambda: N
 
 
 def help_compiling() -> None:
-    """A helper's work: run the steps named on standard input, to fill the disk cache, and print each name when done."""
+    """Run as a helper process: compile the steps named on standard input, and print each name when it is done."""
     steps = dict(_steps())
     for name in CALLED_BY_SHARED:
         steps[name]()
@@ -83,7 +89,7 @@ def _steps() -> Iterator[tuple[str, Callable[[], object]]]:
 
 
 class _TinyModel:
-    """The smallest model there is, with one method per step."""
+    """A minimal model, with one method for each warm-up step."""
 
     def __init__(self) -> None:
         self._images, self._labels = np.zeros((1, 1, 1, 1), np.uint8), np.zeros(1, np.uint16)
@@ -111,7 +117,7 @@ class _TinyModel:
         read_only = self._images.view()
         read_only.flags.writeable = False
         border = np.zeros(1, np.uint8)
-        for images in (read_only, self._images):  # data sets come as both, and Numba compiles each by itself
+        for images in (read_only, self._images):  # data may be read-only or writable, and Numba compiles both cases
             augment(images, np.zeros(1, np.int64), True, 0, border, np.uint64(1), np.uint64(0), self._images.copy())
 
     def synchronise(self) -> None:
@@ -121,7 +127,8 @@ class _TinyModel:
         team.start(flags)
         team.park(flags, 0, 0)
         team.wake(flags, 0)
-        thread = threading.Thread(target=flush_denormals)  # changes how its thread computes, so not in this one
+        # This changes the thread's floating-point mode, so use a separate thread.
+        thread = threading.Thread(target=flush_denormals)
         thread.start()
         thread.join()
 

@@ -27,5 +27,5 @@ class WorkLog:
             del self._losses[:STEPS_MAX], self._batches[:STEPS_MAX]
 
     def latest(self) -> tuple[NDArray[np.float32], NDArray[np.uint32]]:
-        """(losses, batch sizes) of at most STEPS_MAX steps, the oldest first."""
+        """Return (losses, batch sizes) of at most STEPS_MAX steps, the oldest first."""
         return np.array(self._losses[-STEPS_MAX:], np.float32), np.array(self._batches[-STEPS_MAX:], np.uint32)
