@@ -37,7 +37,7 @@ DIGITS = {"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"s
 each_codec = pytest.mark.parametrize("codec", [Lattice(), FLOAT32, SIGNS], ids=lambda codec: codec.name)
 
 
-class Recording(ExchangePolicy):
+class RecordingPolicy(ExchangePolicy):
     """Follows a fixed share of every update, and keeps the last one."""
 
     share = 1.0
@@ -50,42 +50,44 @@ class Recording(ExchangePolicy):
         self.change = update.change
 
 
-class Side:
+class Endpoint:
     """A model that has moved from 1, and talks in bytes."""
 
-    def __init__(self, codec: Codec, seed: int, blocks: int = 4, has_momentum: bool = False, **named: Any) -> None:
+    def __init__(self, codec: Codec, seed: int, blocks: int = 4, has_momentum: bool = False, **options: Any) -> None:
         self.x = np.ones(blocks * BLOCK, np.float32)
         step = np.random.default_rng(seed).standard_normal(self.x.size, np.float32) / 10
-        self.store = ArrayStore(self.x, PlainMoments(step if has_momentum else None), **named)
+        self.store = ArrayStore(self.x, PlainMoments(step if has_momentum else None), **options)
         config = PolicyConfig(rule=Rule(codec=codec))
         self.replica: Any = Replica(self.store, seed, config)
-        self.policy = self.replica.policy = Recording(self.store.layout, config)
+        self.policy = self.replica.policy = RecordingPolicy(self.store.layout, config)
         self.x += step
         self.coder, self.before = self.replica.coder, self.x.copy()
 
     def offer(self, fraction: float = 1.0) -> bytes:
         self.replica.forget(1)
-        self.sent = self.replica.offer(1, fraction, with_moments=True).part
-        return self.coder.encode_offer(self.sent).body
+        self.last_offer = self.replica.offer(1, fraction, with_moments=True).part
+        return self.coder.encode_offer(self.last_offer).body
 
     def answer(self, body: bytes, crossing: tuple[int, ...] = ()) -> bytes:
         answer, _ = self.replica.respond(self.replica.decode_offer(body), crossing=crossing)
-        self.given = answer.part
+        self.last_answer = answer.part
         return self.replica.encode_answer(answer).body
 
     def apply(self, body: bytes) -> Any:
         return self.replica.apply(1, self.replica.decode_answer(1, body))
 
 
-def pair(codec: Codec = FLOAT32, **named: Any) -> tuple[Side, Side]:
-    return Side(codec, 1, **named), Side(codec, 2, **named)
+def pair(codec: Codec = FLOAT32, **options: Any) -> tuple[Endpoint, Endpoint]:
+    return Endpoint(codec, 1, **options), Endpoint(codec, 2, **options)
 
 
 def test_float32_ends_at_the_mean() -> None:
     i, j = pair()
-    done = i.apply(j.answer(i.offer()))
+    stats = i.apply(j.answer(i.offer()))
     assert np.allclose([i.x, j.x, i.store.ref, j.store.ref], (i.before + j.before) / 2)
-    assert done.relative_distance == pytest.approx(np.linalg.norm(i.before - j.before) / np.linalg.norm(i.before), 1e-4)
+    assert stats.relative_distance == pytest.approx(
+        np.linalg.norm(i.before - j.before) / np.linalg.norm(i.before), 1e-4
+    )
 
 
 @each_codec
@@ -96,8 +98,8 @@ def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
     j.policy.share = share
     j.offer(0.25)
     i.apply(j.answer(i.offer(), crossing=(1,)))
-    assert np.array_equal(i.policy.change, -j.policy.change) and not i.policy.change[j.sent.blocks].any()
-    assert all(np.allclose(side.x, side.before + side.policy.change.ravel()) for side in (i, j))
+    assert np.array_equal(i.policy.change, -j.policy.change) and not i.policy.change[j.last_offer.blocks].any()
+    assert all(np.allclose(endpoint.x, endpoint.before + endpoint.policy.change.ravel()) for endpoint in (i, j))
     assert (np.linalg.norm(i.x - j.x) < 0.99 * np.linalg.norm(i.before - j.before)) == (share > 0)
 
 
@@ -106,7 +108,7 @@ def test_compressor_keeps_frozen_values_and_widens_variances() -> None:
     i, j = pair(frozen=frozen, running_variances=[(slice(400, 401), slice(900, 901))])
     i.x[[400, 900]], j.x[[400, 900]] = (0, 1), (4, 1)
     i.apply(j.answer(i.offer()))
-    assert all(np.array_equal(side.x[:300], side.before[:300]) and side.x[900] == 5 for side in (i, j))
+    assert all(np.array_equal(endpoint.x[:300], endpoint.before[:300]) and endpoint.x[900] == 5 for endpoint in (i, j))
 
 
 def test_compressor_blocks_fail_independently() -> None:
@@ -115,32 +117,32 @@ def test_compressor_blocks_fail_independently() -> None:
     i.x[0], j.x[BLOCK] = 1e5, np.nan
     answer = j.answer(i.offer())
     i.x[2 * BLOCK] = np.inf
-    done = i.apply(answer)
-    assert (done.failed, done.momentum_mixed) == (3, 1)
+    stats = i.apply(answer)
+    assert (stats.failed, stats.momentum_mixed) == (3, 1)
     assert j.x[0] == j.before[0] and i.x[BLOCK] == i.before[BLOCK] and np.isfinite(i.policy.change).all()
 
 
 @pytest.mark.parametrize("codec", [FLOAT32, SIGNS])
-def test_a_large_model_takes_several_bodies(codec: Codec) -> None:
+def test_large_model_is_split_over_several_bodies(codec: Codec) -> None:
     """Each leaves room for the bitmap of the largest model, and the final averaging plans for enough of them."""
     i, j = pair(codec, blocks=4_000)
     j.policy.share = 0.7  # so the dropped bitmap is random
     offer = i.offer()
     assert max(len(offer), len(j.answer(offer))) <= BODY_BYTES_MAX - MODEL_BLOCKS_MAX // 8
     settings = RunSettings(samples_total=1, every_steps=1, blocks=1, fragments=1).for_codec(codec.bits)
-    assert 100 <= exchanges_for(100 * i.sent.blocks.size * BLOCK, settings.last_bits) <= 120
+    assert 100 <= exchanges_for(100 * i.last_offer.blocks.size * BLOCK, settings.last_bits) <= 120
 
 
 @pytest.mark.parametrize(
     ("size", "value"), [(1024, np.nan), (1024, np.inf), (1024, 3e38), (0, 0), (1023, 0), (2048, 0)]
 )
-def test_a_bad_payload_never_reaches_x(size: int, value: float) -> None:
+def test_malformed_payload_leaves_the_model_unchanged(size: int, value: float) -> None:
     (i, j), payload = pair(), np.full(size, value, "<f4").tobytes()
     j.answer(i.offer())
     with pytest.raises(PeerError):
-        i.answer(j.coder.encode_offer(i.sent._replace(payload=payload)).body)
+        i.answer(j.coder.encode_offer(i.last_offer._replace(payload=payload)).body)
     with pytest.raises(PeerError):
-        i.apply(j.coder.encode_answer(j.given._replace(payload=payload)).body)
+        i.apply(j.coder.encode_answer(j.last_answer._replace(payload=payload)).body)
     assert np.array_equal(i.x, i.before)
 
 
@@ -163,18 +165,18 @@ def test_offer_that_fails_in_respond_is_reported_as_unreadable() -> None:
     i, j = pair()
     i.offer()
     trainer = SimpleNamespace(replica=j.replica, store_thread=Where.TRAINER, steps=1)
-    body = i.coder.encode_offer(i.sent._replace(payload=b"short")).body
+    body = i.coder.encode_offer(i.last_offer._replace(payload=b"short")).body
     effect = ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body)
     decode, mix, _ = EffectStages(trainer).chain(effect)  # type: ignore[arg-type]
     assert isinstance(mix.work(decode.work(None)), ev.PayloadUnreadable)
 
 
 @pytest.mark.parametrize(("theirs", "ours"), [(Lattice(), FLOAT32), (FLOAT32, Lattice()), (SIGNS, FLOAT32)])
-def test_messages_of_another_codec_are_refused_by_name(theirs: Codec, ours: Codec) -> None:
-    (i, j), reader = pair(theirs), Side(ours, 3)
+def test_messages_of_another_codec_are_refused_by_name(peer_codec: Codec, own_codec: Codec) -> None:
+    (i, j), reader = pair(peer_codec), Endpoint(own_codec, 3)
     reader.offer()
     for body, read in ((i.offer(), reader.answer), (j.answer(i.offer()), reader.apply)):
-        with pytest.raises(PeerError, match=f"codec '{theirs.name}', expected '{ours.name}'"):
+        with pytest.raises(PeerError, match=f"codec '{peer_codec.name}', expected '{own_codec.name}'"):
             read(body)
 
 
@@ -191,19 +193,19 @@ def test_messages_of_another_codec_are_refused_by_name(theirs: Codec, ours: Code
         ({"apply": lambda self, _, blocks: np.random.default_rng().random((blocks, BLOCK))}, "two updates"),
     ],
 )
-def test_a_mistake_in_a_compressor_is_named_before_training(mistake: dict[str, Any], why: str) -> None:
-    with pytest.raises(SpecError, match=f"Mine.*{why}"):
-        Side(type("Mine", (Float32,), mistake)(), 1)
+def test_invalid_compressor_raises_before_training(mistake: dict[str, Any], message: str) -> None:
+    with pytest.raises(SpecError, match=f"Mine.*{message}"):
+        Endpoint(type("Mine", (Float32,), mistake)(), 1)
 
 
-def test_simulate_says_what_it_cannot_run() -> None:
+def test_simulate_rejects_invalid_rule_and_unsupported_attack() -> None:
     with pytest.raises(SpecError, match=r"expected a gossip\.rule\.Rule"):
         gossip.simulate(DIGITS, rule=FLOAT32)  # type: ignore[arg-type]
     with pytest.raises(SpecError, match="'flip' needs the lattice codec"):
         gossip.simulate(DIGITS, rule=Rule(codec=FLOAT32), bad="1:flip")
 
 
-def test_a_swarm_joins_trains_and_ends_with_one_model(tmp_path: Path) -> None:
+def test_swarm_with_float32_codec_converges_to_one_model(tmp_path: Path) -> None:
     adam = {"train.optimizer": "adamw", "train.learning_rate": 0.003, "data.shards": 2}
     run = gossip.simulate(DIGITS, adam, nodes=2, step_s=0.1, rule=Rule(codec=FLOAT32), folder=tmp_path / "run")
     first, second = (node["accuracy"] for node in run.nodes)
@@ -211,6 +213,6 @@ def test_a_swarm_joins_trains_and_ends_with_one_model(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_example_is_short_and_trains() -> None:
+def test_example_compressor_is_short_and_trains() -> None:
     megabytes, accuracy = example["curve"](SIGNS, samples=6_000, nodes=2)
     assert megabytes[-1] > 0 and accuracy[-1] > 30 and len(EXAMPLE.read_text().splitlines()) <= 60

@@ -14,21 +14,21 @@ VALUES = np.random.default_rng(1).standard_normal((64, 256), np.float32) * np.fl
 
 
 @pytest.mark.parametrize("bits", [1, 2, 5, 12, 16])
-def test_a_difference_keeps_its_length_along_itself_and_knows_its_error(bits: int) -> None:
+def test_difference_is_unbiased_and_estimates_its_error(bits: int) -> None:
     body = encode_difference(VALUES, bits, True).body
-    found = decode_difference(body, 64)
-    assert np.vdot(found.values, VALUES) == pytest.approx(np.vdot(VALUES, VALUES), rel=1e-4)
-    assert (found.values - VALUES).std() == pytest.approx(found.noise.mean(), rel=0.15)
+    decoded = decode_difference(body, 64)
+    assert np.vdot(decoded.values, VALUES) == pytest.approx(np.vdot(VALUES, VALUES), rel=1e-4)
+    assert (decoded.values - VALUES).std() == pytest.approx(decoded.noise.mean(), rel=0.15)
     assert len(body) < 64 * (4 + 32 * bits) + 100
 
 
 @pytest.mark.parametrize("noise", [1e-4, 1e-5, 1e-7])
-def test_the_bits_are_the_fewest_for_an_error(noise: float) -> None:
-    found = decode_difference(encode_difference(VALUES, bits_for(VALUES, noise), False).body, 64)
-    assert 0.4 * noise < (found.values - VALUES).std() <= noise
+def test_bits_for_returns_fewest_bits_within_the_error(noise: float) -> None:
+    decoded = decode_difference(encode_difference(VALUES, bits_for(VALUES, noise), False).body, 64)
+    assert 0.4 * noise < (decoded.values - VALUES).std() <= noise
 
 
-def test_what_has_not_changed_is_exact_and_almost_free() -> None:
+def test_zero_difference_is_exact_and_small() -> None:
     body = encode_difference(0 * VALUES, 3, True).body
     assert len(body) < 150 and not decode_difference(body, 64).values.any()
 
@@ -40,7 +40,7 @@ def test_a_damaged_difference_is_refused() -> None:
             decode_difference(damaged, 64)
 
 
-def test_an_offer_names_blocks_of_16_billion_parameters_in_a_few_bytes() -> None:
+def test_block_indices_of_a_huge_model_take_few_bytes() -> None:
     count = 16 * 10**9 // 256
     blocks = np.array([count - SLICE_BLOCKS, count - 5, count - 1], np.int32)
     body = join(blocks_part(blocks, count)).body

@@ -48,7 +48,7 @@ SEEDS = range(5)
 MODEL_BLOCKS = 21
 
 
-def a_request(
+def random_offer(
     rng: np.random.Generator, n_blocks: int = MODEL_BLOCKS, offered: int | None = None, bits: int = 4
 ) -> Offer:
     n = offered or int(rng.integers(1, n_blocks + 1))
@@ -61,9 +61,15 @@ def a_request(
     )
 
 
-def an_answer(rng: np.random.Generator, n: int = 9, still: float = 0.69, failing: float = 0.2, bits: int = 4) -> Answer:
-    failed, most = rng.uniform(size=n) < failing, 2 ** (bits - 1) - 1
-    levels = rng.integers(-most, most + 1, (n, BLOCK)) * (rng.uniform(size=(n, BLOCK)) > still) * ~failed[:, None]
+def random_answer(
+    rng: np.random.Generator, n: int = 9, zero_share: float = 0.69, failed_share: float = 0.2, bits: int = 4
+) -> Answer:
+    failed, level_max = rng.uniform(size=n) < failed_share, 2 ** (bits - 1) - 1
+    levels = (
+        rng.integers(-level_max, level_max + 1, (n, BLOCK))
+        * (rng.uniform(size=(n, BLOCK)) > zero_share)
+        * ~failed[:, None]
+    )
     codes = rng.integers(1, RANGE_CODE_MAX + 1, n).astype(np.uint8)
     return Answer(codes, failed, levels.astype(np.int8).ravel(), bits=bits)
 
@@ -74,17 +80,17 @@ def offered(n: int = 9, with_momentum: bool = False, lost: int = 0, bits: int = 
     return Offered(np.arange(n, dtype=np.int32), codes, bits, with_momentum)
 
 
-def some_momentum(rng: np.random.Generator, n: int) -> Momentum:
+def random_momentum(rng: np.random.Generator, n: int) -> Momentum:
     planes = rng.integers(0, 256, (2, n * BLOCK_BYTES)).astype(np.uint8)
     return Momentum(int(rng.integers(2**63)), rng.integers(0, RANGE_CODE_MAX + 1, n).astype(np.uint8), *planes)
 
 
-def with_momentum(rng: np.random.Generator, half: Any, n: int) -> Any:
+def with_momentum(rng: np.random.Generator, message: Any, n: int) -> Any:
     """The same request or answer, with momentum of its n blocks."""
-    return dataclasses.replace(half, momentum=some_momentum(rng, n))
+    return dataclasses.replace(message, momentum=random_momentum(rng, n))
 
 
-def a_fragment(rng: np.random.Generator, n_blocks: int = MODEL_BLOCKS, index: int = 0) -> Fragment:
+def random_fragment(rng: np.random.Generator, n_blocks: int = MODEL_BLOCKS, index: int = 0) -> Fragment:
     first, n = fragment_span(n_blocks, index)
     peaks = rng.uniform(0, 5, (2, n)).astype(np.float32)
     levels = rng.integers(-127, 128, (2, n * BLOCK)).astype(np.int8)
@@ -92,17 +98,17 @@ def a_fragment(rng: np.random.Generator, n_blocks: int = MODEL_BLOCKS, index: in
     return Fragment(first, codes, peaks[0], levels[0], peaks[1], levels[1])
 
 
-def bodies(seed: int) -> list[tuple[bytes, Callable[[bytes], Any]]]:
+def valid_bodies(seed: int) -> list[tuple[bytes, Callable[[bytes], Any]]]:
     """An honest body of every kind, and how its receiver reads it."""
     rng = np.random.default_rng(seed)
-    request = with_momentum(rng, a_request(rng, offered=9), 9)
-    answer = an_answer(rng)
+    offer = with_momentum(rng, random_offer(rng, offered=9), 9)
+    answer = random_answer(rng)
     answer = with_momentum(rng, answer, int((~answer.failed).sum()))
     return [
-        (encode_offer(a_request(rng), MODEL_BLOCKS).body, lambda body: decode_offer(body, MODEL_BLOCKS)),
-        (encode_answer(an_answer(rng)).body, lambda body: decode_answer(body, offered())),
-        (encode_fragment(a_fragment(rng)).body, lambda body: decode_fragment(body, MODEL_BLOCKS, 0)),
-        (encode_offer(request, MODEL_BLOCKS).body, lambda body: decode_offer(body, MODEL_BLOCKS)),
+        (encode_offer(random_offer(rng), MODEL_BLOCKS).body, lambda body: decode_offer(body, MODEL_BLOCKS)),
+        (encode_answer(random_answer(rng)).body, lambda body: decode_answer(body, offered())),
+        (encode_fragment(random_fragment(rng)).body, lambda body: decode_fragment(body, MODEL_BLOCKS, 0)),
+        (encode_offer(offer, MODEL_BLOCKS).body, lambda body: decode_offer(body, MODEL_BLOCKS)),
         (encode_answer(answer).body, lambda body: decode_answer(body, offered(with_momentum=True))),
     ]
 
@@ -117,7 +123,7 @@ def assert_equal(left: Any, right: Any) -> None:
         assert np.asarray(a).dtype == np.asarray(b).dtype, field.name
 
 
-def reads_or_refuses(decode: Callable[[bytes], Any], body: bytes) -> None:
+def assert_decodes_or_rejects(decode: Callable[[bytes], Any], body: bytes) -> None:
     try:
         decode(body)
     except PeerError as error:
@@ -129,36 +135,36 @@ def reads_or_refuses(decode: Callable[[bytes], Any], body: bytes) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("bits", BITS)
-def test_a_request_survives_the_wire(seed: int, bits: int) -> None:
-    request = a_request(np.random.default_rng(seed), bits=bits)
-    encoded = encode_offer(request, MODEL_BLOCKS)
-    arrived = decode_offer(encoded.body, MODEL_BLOCKS)
-    assert_equal(arrived, request)
+def test_offer_round_trip(seed: int, bits: int) -> None:
+    offer = random_offer(np.random.default_rng(seed), bits=bits)
+    encoded = encode_offer(offer, MODEL_BLOCKS)
+    decoded = decode_offer(encoded.body, MODEL_BLOCKS)
+    assert_equal(decoded, offer)
     assert len(encoded.body) == sum(4 + part.wire_bytes for part in encoded.parts)
-    for array in (arrived.blocks, arrived.range_codes, arrived.checks, arrived.symbols):
+    for array in (decoded.blocks, decoded.range_codes, decoded.checks, decoded.symbols):
         assert array.flags.writeable and array.flags.c_contiguous
 
 
 @pytest.mark.parametrize("failing", [0.0, 0.3, 1.0])
 @pytest.mark.parametrize("still", [0.0, 0.69, 1.0])
 @pytest.mark.parametrize("bits", BITS)
-def test_an_answer_survives_the_wire(still: float, failing: float, bits: int) -> None:
-    answer = an_answer(np.random.default_rng(1), still=still, failing=failing, bits=bits)
+def test_answer_round_trip(zero_share: float, failed_share: float, bits: int) -> None:
+    answer = random_answer(np.random.default_rng(1), zero_share=zero_share, failed_share=failed_share, bits=bits)
     assert_equal(decode_answer(encode_answer(answer).body, offered(bits=bits)), answer)
 
 
-def test_momentum_survives_the_wire() -> None:
+def test_momentum_round_trip() -> None:
     rng = np.random.default_rng(1)
-    request = with_momentum(rng, a_request(rng, offered=5), 5)
-    assert_equal(decode_offer(encode_offer(request, MODEL_BLOCKS).body, MODEL_BLOCKS), request)
-    answer = an_answer(rng, n=9, failing=0.3)
+    offer = with_momentum(rng, random_offer(rng, offered=5), 5)
+    assert_equal(decode_offer(encode_offer(offer, MODEL_BLOCKS).body, MODEL_BLOCKS), offer)
+    answer = random_answer(rng, n=9, failed_share=0.3)
     answer = with_momentum(rng, answer, int((~answer.failed).sum()))
     assert_equal(decode_answer(encode_answer(answer).body, offered(with_momentum=True)), answer)
 
 
-def test_copies_of_lost_blocks_survive_the_wire() -> None:
+def test_copies_of_lost_blocks_round_trip() -> None:
     rng = np.random.default_rng(3)
-    answer = an_answer(rng, n=9, failing=0.3)
+    answer = random_answer(rng, n=9, failed_share=0.3)
     peaks, levels = rng.uniform(0, 5, 2).astype(np.float32), rng.integers(-127, 128, 2 * BLOCK).astype(np.int8)
     answer = dataclasses.replace(answer, copies=Copies(peaks, levels))
     answer = with_momentum(rng, answer, int((~answer.failed).sum()))
@@ -168,33 +174,33 @@ def test_copies_of_lost_blocks_survive_the_wire() -> None:
             decode_answer(encode_answer(answer).body, offered(with_momentum=True, lost=wrong))
 
 
-def test_nobody_may_ask_for_a_whole_model_at_once() -> None:
+def test_offer_requesting_too_many_lost_blocks_is_refused() -> None:
     """Each block asked for costs four times as many bytes to give as one that is mixed."""
     n = LOST_MAX + 1
-    request = a_request(np.random.default_rng(1), n, offered=n)
-    request.range_codes[:] = 0
+    offer = random_offer(np.random.default_rng(1), n, offered=n)
+    offer.range_codes[:] = 0
     with pytest.raises(PeerError, match=f"{n} blocks asked for whole, expected at most {LOST_MAX}"):
-        decode_offer(encode_offer(request, n).body, n)
+        decode_offer(encode_offer(offer, n).body, n)
 
 
-def test_whoever_sent_momentum_need_not_get_any() -> None:
+def test_answer_may_omit_requested_momentum() -> None:
     """A peer that could read nothing, or keeps no momentum, has none to give: its displacement still counts."""
-    for failing in (0.2, 1.0):
-        answer = an_answer(np.random.default_rng(2), failing=failing)
+    for failed_share in (0.2, 1.0):
+        answer = random_answer(np.random.default_rng(2), failed_share=failed_share)
         assert_equal(decode_answer(encode_answer(answer).body, offered(with_momentum=True)), answer)
 
 
 @pytest.mark.parametrize("index", [0, 1, 2])
-def test_a_fragment_survives_the_wire(index: int) -> None:
+def test_fragment_round_trip(index: int) -> None:
     n_blocks = 2 * BLOCKS_MIN + 3
-    fragment = a_fragment(np.random.default_rng(index), n_blocks, index)
+    fragment = random_fragment(np.random.default_rng(index), n_blocks, index)
     assert fragment_count(n_blocks) == 3
     assert fragment.count == (BLOCKS_MIN, BLOCKS_MIN, 3)[index]
     assert_equal(decode_fragment(encode_fragment(fragment).body, n_blocks, index), fragment)
 
 
 @pytest.mark.parametrize(("n_blocks", "count"), [(1, 1), (398, 13), (64 * 256, 64), (MODEL_BLOCKS_MAX, 4_096)])
-def test_a_state_comes_in_pieces_that_a_slow_line_can_carry(n_blocks: int, count: int) -> None:
+def test_fragments_cover_the_model_within_the_size_limit(n_blocks: int, count: int) -> None:
     """What a fragment takes is what a probe waits behind: half a second for a small model on 256 kbit/s."""
     assert fragment_count(n_blocks) == count
     spans = [fragment_span(n_blocks, index) for index in range(count)]
@@ -203,23 +209,23 @@ def test_a_state_comes_in_pieces_that_a_slow_line_can_carry(n_blocks: int, count
 
 @pytest.mark.parametrize("bits", BITS)
 @pytest.mark.parametrize("has_momentum", [False, True])
-def test_the_largest_request_and_its_answer_fit_into_a_body(bits: int, has_momentum: bool) -> None:
+def test_largest_offer_and_answer_fit_into_a_body(bits: int, has_momentum: bool) -> None:
     n, rng = offer_blocks_max(bits, has_momentum), np.random.default_rng(1)
-    request = a_request(rng, MODEL_BLOCKS_MAX, n, bits)
-    answer = an_answer(rng, n, still=0, failing=0, bits=bits)
+    offer = random_offer(rng, MODEL_BLOCKS_MAX, n, bits)
+    answer = random_answer(rng, n, zero_share=0, failed_share=0, bits=bits)
     if has_momentum:
-        request, answer = with_momentum(rng, request, n), with_momentum(rng, answer, n)
-    assert len(encode_offer(request, MODEL_BLOCKS_MAX).body) <= BODY_BYTES_MAX
+        offer, answer = with_momentum(rng, offer, n), with_momentum(rng, answer, n)
+    assert len(encode_offer(offer, MODEL_BLOCKS_MAX).body) <= BODY_BYTES_MAX
     assert len(encode_answer(answer).body) <= BODY_BYTES_MAX
 
 
 def test_the_largest_fragment_fits_into_a_body() -> None:
-    fragment = a_fragment(np.random.default_rng(1), BLOCKS_MAX)
+    fragment = random_fragment(np.random.default_rng(1), BLOCKS_MAX)
     assert len(encode_fragment(fragment).body) <= BODY_BYTES_MAX
 
 
-def test_lz4_earns_on_displacements_and_the_ledger_says_so() -> None:
-    encoded = encode_answer(an_answer(np.random.default_rng(1), n=100, still=0.95))
+def test_answer_bit_planes_are_compressed_and_sizes_reported() -> None:
+    encoded = encode_answer(random_answer(np.random.default_rng(1), n=100, zero_share=0.95))
     parts = {part.kind: part for part in encoded.parts}
     for bit in range(3):
         assert parts[f"plane_{bit}"].wire_bytes < parts[f"plane_{bit}"].raw_bytes
@@ -232,14 +238,14 @@ def test_lz4_earns_on_displacements_and_the_ledger_says_so() -> None:
 @settings(max_examples=60)
 @given(st.binary(max_size=600))
 def test_random_bytes_are_refused(noise: bytes) -> None:
-    for _, decode in bodies(0):
+    for _, decode in valid_bodies(0):
         with pytest.raises(PeerError, match="DECODE_FAILED"):
             decode(noise)
 
 
 @pytest.mark.parametrize("kind", range(5))
-def test_a_body_that_is_cut_or_goes_on_is_refused(kind: int) -> None:
-    body, decode = bodies(1)[kind]
+def test_truncated_or_extended_body_is_refused(kind: int) -> None:
+    body, decode = valid_bodies(1)[kind]
     for length in [*range(40), *range(40, len(body), 37), len(body) - 1]:
         with pytest.raises(PeerError, match="DECODE_FAILED"):
             decode(body[:length])
@@ -250,26 +256,26 @@ def test_a_body_that_is_cut_or_goes_on_is_refused(kind: int) -> None:
 @settings(max_examples=150)
 @given(st.integers(0, 4), st.lists(st.tuples(st.integers(0, 2**31), st.integers(0, 255)), min_size=1, max_size=4))
 def test_changed_bytes_are_read_or_refused_but_never_crash(kind: int, changes: list[tuple[int, int]]) -> None:
-    body, decode = bodies(2)[kind]
+    body, decode = valid_bodies(2)[kind]
     changed = bytearray(body)
-    for at, value in changes:
-        changed[at % len(body)] = value
-    reads_or_refuses(decode, bytes(changed))
+    for offset, value in changes:
+        changed[offset % len(body)] = value
+    assert_decodes_or_rejects(decode, bytes(changed))
 
 
 @settings(max_examples=100)
 @given(st.lists(st.tuples(st.booleans(), st.binary(max_size=40)), max_size=6))
-def test_well_framed_nonsense_is_refused(parts: list[tuple[bool, bytes]]) -> None:
+def test_random_parts_with_valid_framing_never_crash(parts: list[tuple[bool, bytes]]) -> None:
     """Lengths and flags are right, what they hold is not: gets past the frame, into lz4 and the arrays."""
     body = b"".join(struct.pack("<I", len(p) | (LZ4_FLAG if is_lz4 else 0)) + p for is_lz4, p in parts)
-    for _, decode in bodies(3):
-        reads_or_refuses(decode, body)
+    for _, decode in valid_bodies(3):
+        assert_decodes_or_rejects(decode, body)
 
 
-def test_a_bomb_is_refused_before_it_goes_off() -> None:
+def test_decompression_bomb_is_refused() -> None:
     bomb = lz4.block.compress(bytes(100_000_000), store_size=False)
     framed = struct.pack("<I", len(bomb) | LZ4_FLAG) + bomb
-    for _, decode in bodies(4):
+    for _, decode in valid_bodies(4):
         with pytest.raises(PeerError, match="DECODE_FAILED"):
             decode(framed)
     with pytest.raises(PeerError, match="not lz4 of 1000000 bytes"):
@@ -281,13 +287,13 @@ def test_a_body_above_the_limit_is_refused_unread() -> None:
         Reader(bytes(BODY_BYTES_MAX + 1))
 
 
-def replaced(encoded: Encoded, body: bytes, kind: str, raw: bytes) -> bytes:
+def replace_part(encoded: Encoded, body: bytes, kind: str, raw: bytes) -> bytes:
     """The same body, with one part replaced by these raw bytes."""
-    out, at = b"", 0
+    out, offset = b"", 0
     for part in encoded.parts:
-        stored = body[at : at + 4 + part.wire_bytes]
+        stored = body[offset : offset + 4 + part.wire_bytes]
         out += join(Part(kind, raw, is_uniform=True)).body if part.kind == kind else stored
-        at += 4 + part.wire_bytes
+        offset += 4 + part.wire_bytes
     return out
 
 
@@ -300,10 +306,10 @@ def replaced(encoded: Encoded, body: bytes, kind: str, raw: bytes) -> bytes:
         ("ranges", b"\x01\x01\x01\xc9", "codes 1..201"),
     ],
 )
-def test_a_request_with_one_wrong_part(kind: str, raw: bytes, complaint: str) -> None:
-    encoded = encode_offer(a_request(np.random.default_rng(5), offered=4), MODEL_BLOCKS)
-    with pytest.raises(PeerError, match=complaint):
-        decode_offer(replaced(encoded, encoded.body, kind, raw), MODEL_BLOCKS)
+def test_offer_with_a_malformed_part_is_refused(kind: str, raw: bytes, error_text: str) -> None:
+    encoded = encode_offer(random_offer(np.random.default_rng(5), offered=4), MODEL_BLOCKS)
+    with pytest.raises(PeerError, match=error_text):
+        decode_offer(replace_part(encoded, encoded.body, kind, raw), MODEL_BLOCKS)
 
 
 @pytest.mark.parametrize(
@@ -316,19 +322,19 @@ def test_a_request_with_one_wrong_part(kind: str, raw: bytes, complaint: str) ->
         ("momentum_outer", bytes(4 * BLOCK_BYTES + 1), "momentum_outer: 129 raw bytes, expected 128"),
     ],
 )
-def test_momentum_with_one_wrong_part(kind: str, raw: bytes, complaint: str) -> None:
+def test_malformed_momentum_is_refused(kind: str, raw: bytes, error_text: str) -> None:
     rng = np.random.default_rng(5)
-    encoded = encode_offer(with_momentum(rng, a_request(rng, offered=4), 4), MODEL_BLOCKS)
-    with pytest.raises(PeerError, match=complaint):
-        decode_offer(replaced(encoded, encoded.body, kind, raw), MODEL_BLOCKS)
+    encoded = encode_offer(with_momentum(rng, random_offer(rng, offered=4), 4), MODEL_BLOCKS)
+    with pytest.raises(PeerError, match=error_text):
+        decode_offer(replace_part(encoded, encoded.body, kind, raw), MODEL_BLOCKS)
 
 
-def test_momentum_nobody_asked_for_is_refused() -> None:
+def test_unrequested_momentum_is_refused() -> None:
     rng = np.random.default_rng(6)
-    body = encode_answer(with_momentum(rng, an_answer(rng, n=9, failing=0), 9)).body
+    body = encode_answer(with_momentum(rng, random_answer(rng, n=9, failed_share=0), 9)).body
     with pytest.raises(PeerError, match="after the last part"):
         decode_answer(body, offered())
-    nothing_read = encode_answer(with_momentum(rng, an_answer(rng, n=9, failing=1), 0)).body
+    nothing_read = encode_answer(with_momentum(rng, random_answer(rng, n=9, failed_share=1), 0)).body
     with pytest.raises(PeerError, match="after the last part"):
         decode_answer(nothing_read, offered(with_momentum=True))
 
@@ -339,28 +345,28 @@ def test_an_offer_of_too_many_blocks_is_refused_before_its_arrays() -> None:
         decode_offer(join(Part("block_bitmap", b"\xff" * (n_blocks // 8))).body, n_blocks)
 
 
-def test_signs_must_be_as_many_as_the_planes_have_levels() -> None:
-    answer = an_answer(np.random.default_rng(6), n=1, failing=0)
+def test_answer_needs_one_sign_per_nonzero_level() -> None:
+    answer = random_answer(np.random.default_rng(6), n=1, failed_share=0)
     count = int(np.count_nonzero(answer.levels))
     encoded = encode_answer(answer)
     for signs in (bytes(count // 8 + 2), bytes(count // 8 - 1)):
         with pytest.raises(PeerError, match="signs"):
-            decode_answer(replaced(encoded, encoded.body, "signs", signs), offered(1))
+            decode_answer(replace_part(encoded, encoded.body, "signs", signs), offered(1))
     assert count % 8, "the next check needs unused bits"
     with pytest.raises(PeerError, match="beyond the"):
-        decode_answer(replaced(encoded, encoded.body, "signs", b"\xff" * (count // 8 + 1)), offered(1))
+        decode_answer(replace_part(encoded, encoded.body, "signs", b"\xff" * (count // 8 + 1)), offered(1))
 
 
 @pytest.mark.parametrize("peak", [np.nan, np.inf, -1.0, 2.0**21])
-def test_an_absurd_peak_is_refused(peak: float) -> None:
-    fragment = a_fragment(np.random.default_rng(7))
+def test_fragment_with_invalid_peak_is_refused(peak: float) -> None:
+    fragment = random_fragment(np.random.default_rng(7))
     fragment.momentum_peaks[3] = peak
     with pytest.raises(PeerError, match="momentum: a peak outside"):
         decode_fragment(encode_fragment(fragment).body, MODEL_BLOCKS, 0)
 
 
 def test_a_fragment_beyond_the_model_is_refused() -> None:
-    body = encode_fragment(a_fragment(np.random.default_rng(8))).body
+    body = encode_fragment(random_fragment(np.random.default_rng(8))).body
     for index in (-1, 1):
         with pytest.raises(PeerError, match="of 1"):
             decode_fragment(body, MODEL_BLOCKS, index)

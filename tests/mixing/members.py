@@ -95,17 +95,17 @@ class Member:
 
     def respond(self, offer: Offer | None, peer: bytes = b"?", **options: Any) -> tuple[Answer, MixStatistics]:
         body = self.replica.encode_offer(Outgoing(offer)).body
-        answer, done = self.replica.respond(self.replica.decode_offer(body), peer, **options)
-        return answer.part, done
+        answer, result = self.replica.respond(self.replica.decode_offer(body), peer, **options)
+        return answer.part, result
 
     def apply(self, answer: Answer, exchange_id: int = 1, peer: bytes = b"?") -> MixStatistics:
         body = self.replica.encode_answer(Outgoing(answer)).body
         return self.replica.apply(exchange_id, self.replica.decode_answer(exchange_id, body), peer)
 
     def exchange_with(self, other: Member, fraction: float = 1.0, **options: Any) -> Exchanged:
-        done = exchange(self.replica, other.replica, fraction, (self.key, other.key), **options)
-        assert done is not None
-        return done
+        result = exchange(self.replica, other.replica, fraction, (self.key, other.key), **options)
+        assert result is not None
+        return result
 
 
 def pair(

@@ -59,9 +59,9 @@ def test_model_that_is_not_finite_gives_no_fragment(bad: float) -> None:
 def test_offers_of_a_quarter_cover_a_resting_model_in_four_exchanges() -> None:
     """An offer chooses among all blocks, where a device store's chooses within a slice."""
     i, j = pair(array_store, movement=0.0)
-    seen: set[int] = set()
+    offered_blocks: set[int] = set()
     for _ in range(4):
         offer = i.offer(0.25)
-        seen.update(offer.blocks.tolist())
+        offered_blocks.update(offer.blocks.tolist())
         i.apply(j.respond(offer)[0])
-    assert seen == set(range(BLOCKS))
+    assert offered_blocks == set(range(BLOCKS))

@@ -20,25 +20,25 @@ def by_block(*values: float) -> np.ndarray:
     return np.float32(values).repeat(BLOCK)
 
 
-def first_choice(replica: Replica, movement: np.ndarray) -> int:
+def offered_block(replica: Replica, movement: np.ndarray) -> int:
     replica.store.x += movement
     return replica.offer(1, 0.25).part.blocks.item()
 
 
 def test_sgd_prefers_a_block_with_large_gradients() -> None:
     replica = Replica(ArrayStore(by_block(1, 1, 1, 1), PlainMoments(by_block(1, 5, 1, 1))))
-    assert first_choice(replica, by_block(0.3, 0.2, 0.1, 0.1)) == 1
+    assert offered_block(replica, by_block(0.3, 0.2, 0.1, 0.1)) == 1
 
 
-def test_running_statistics_wait_for_trained_blocks() -> None:
+def test_offer_prefers_trained_blocks_to_running_statistics() -> None:
     replica = Replica(ArrayStore(by_block(1, 1, 1, 1), running_variances=STATISTICS))
-    assert first_choice(replica, by_block(0.1, 0.2, 0.1, 1.0)) == 1
+    assert offered_block(replica, by_block(0.1, 0.2, 0.1, 1.0)) == 1
 
 
 def test_running_statistics_come_first_in_the_final_averaging() -> None:
     replica = Replica(ArrayStore(by_block(1, 1, 1, 1), running_variances=STATISTICS))
     replica.policy.on_pause()
-    assert first_choice(replica, by_block(0.1, 0.2, 0.1, 0.01)) == 3
+    assert offered_block(replica, by_block(0.1, 0.2, 0.1, 0.01)) == 3
 
 
 @pytest.mark.parametrize(
@@ -47,13 +47,13 @@ def test_running_statistics_come_first_in_the_final_averaging() -> None:
 )
 def test_regions_are_drawn_by_weighted_drift(drift: tuple, squares: tuple, expected: tuple) -> None:
     regions = Regions(3 * SLICE_BLOCKS, seed=1)
-    measured = [np.float32(each).repeat(SLICE_BLOCKS) for each in (drift, squares)]
+    measured = [np.float32(per_region).repeat(SLICE_BLOCKS) for per_region in (drift, squares)]
     regions.draw(slice(0, 3 * SLICE_BLOCKS), *measured)
-    drawn = Counter(regions.draw(slice(0, 10), *measured).start // SLICE_BLOCKS for _ in range(400))
-    assert [drawn[region] / 400 for region in range(3)] == pytest.approx(expected, abs=0.06)
+    draw_counts = Counter(regions.draw(slice(0, 10), *measured).start // SLICE_BLOCKS for _ in range(400))
+    assert [draw_counts[region] / 400 for region in range(3)] == pytest.approx(expected, abs=0.06)
 
 
 def test_region_is_the_surveyed_one_where_nothing_has_moved() -> None:
     blocks = SLICE_BLOCKS + 2
-    still = np.zeros(blocks, np.float32)
-    assert Regions(blocks, seed=1).draw(slice(blocks - 5, blocks), still, still) == slice(blocks // 2, blocks)
+    zeros = np.zeros(blocks, np.float32)
+    assert Regions(blocks, seed=1).draw(slice(blocks - 5, blocks), zeros, zeros) == slice(blocks // 2, blocks)

@@ -33,20 +33,22 @@ def shared_by(classes: int, *members: list[int]) -> SharedSamples:
     [[[0, 1, 2] * 99], [[0, 1, 2] * 99] * 2, [[0, 1] * 99] * 4, [[0, 1, 2] * 99, *[[0, 1, 2]] * 5]],
     ids=["ours", "two members", "a class lacks", "a handful"],
 )
-def test_too_few_shared_samples_judge_nobody(members: list[list[int]]) -> None:
+def test_fair_returns_none_with_too_few_shared_samples(members: list[list[int]]) -> None:
     assert shared_by(3, *members).fair() is None
 
 
 @pytest.mark.parametrize("usual", [30, 1_000])
-def test_who_gives_much_has_no_more_say(usual: int) -> None:
-    images, labels = shared_by(4, [0] * 20_000, [1] * usual, [2] * usual, [3] * usual, [3] * usual).fair()
+def test_fair_takes_equally_many_samples_from_each_member(typical_count: int) -> None:
+    images, labels = shared_by(
+        4, [0] * 20_000, [1] * typical_count, [2] * typical_count, [3] * typical_count, [3] * typical_count
+    ).fair()
     counts = np.bincount(images.ravel())
-    assert counts.tolist() == [min(SAMPLES_MAX // 5, usual)] * 5
+    assert counts.tolist() == [min(SAMPLES_MAX // 5, typical_count)] * 5
     assert (labels == np.minimum(images.ravel(), 3)).all()
     assert len(set(labels[:12].tolist())) > 2, "a batch is of several members"
 
 
-def test_rare_classes_are_among_them() -> None:
+def test_fair_includes_rare_classes() -> None:
     _, labels = shared_by(100, [0] * 400 + [1], [2] * 400, [*range(3, 100)] * 3).fair()
     assert set(labels.tolist()) == set(range(100))
 
@@ -57,25 +59,23 @@ def test_a_harmful_update_is_reverted_once_members_have_shared() -> None:
     model = build_model(
         resolve_layers(("dense 16", "relu", "dense classes"), recipe.shape, 10), recipe.mean, recipe.std
     )
-    own = np.flatnonzero(data.train_labels < 4)
-    trainer = Trainer(TrainSpec(), 1, model, replace(data, is_own=True), own, order_seed=9)
+    own_rows = np.flatnonzero(data.train_labels < 4)
+    trainer = Trainer(TrainSpec(), 1, model, replace(data, is_own=True), own_rows, order_seed=9)
     start = trainer.x.copy()
 
-    def stays(peer: bytes, length: float) -> bool:
+    def is_accepted(peer: bytes, norm: float) -> bool:
         levels = np.random.default_rng(1).choice(np.array([-1, 1], np.int8), (start.size // BLOCK, BLOCK))
-        update = Update(
-            peer, np.arange(len(levels), dtype=np.int32), levels, np.full(len(levels), length, "f4"), length
-        )
+        update = Update(peer, np.arange(len(levels), dtype=np.int32), levels, np.full(len(levels), norm, "f4"), norm)
         trainer.x[:] = start
         update.add_to(trainer.x)
         return bool(trainer.policy.trust.share_of(update)) and trainer.policy.trust.accepts(update, trainer.x)
 
-    assert stays(b"honest", 1e-4)
+    assert is_accepted(b"honest", 1e-4)
     for digits in ((4, 5, 6), (7, 8, 9)):
-        assert stays(b"bad", 2.0)
+        assert is_accepted(b"bad", 2.0)
         rows = np.isin(data.train_labels, digits)
-        theirs = replace(data, train_images=data.train_images[rows], train_labels=data.train_labels[rows])
-        trainer.take_shared(parcel(theirs, 0.1)[0])
-    assert not stays(b"bad", 2.0)
+        peer_data = replace(data, train_images=data.train_images[rows], train_labels=data.train_labels[rows])
+        trainer.take_shared(parcel(peer_data, 0.1)[0])
+    assert not is_accepted(b"bad", 2.0)
     np.testing.assert_allclose(trainer.x, start, atol=1e-5)
-    assert stays(b"honest", 1e-4)
+    assert is_accepted(b"honest", 1e-4)

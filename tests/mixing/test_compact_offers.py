@@ -17,61 +17,64 @@ from gossip.kernels.ranges import CODE_OF_ONE
 from tests.mixing.members import Member, NewStore, array_store, pair, total
 
 
-def restored(symbols: np.ndarray, own: np.ndarray, bits: int) -> tuple[np.ndarray, np.ndarray]:
+def restore_blocks(symbols: np.ndarray, own_values: np.ndarray, bits: int) -> tuple[np.ndarray, np.ndarray]:
     """Which blocks are restored correctly, and which keep their check. symbols, own: [blocks, BLOCK], in steps."""
     count, highest = len(symbols), 2 ** (bits - 1)
     parities, received = np.empty(count, np.uint32), symbols.ravel() % np.uint8(highest)
     checks = np.zeros(count, np.uint16)
     syndromes.compute(symbols.ravel(), bits, parities, checks)
     rows, codes = np.arange(count, dtype=np.int32), np.full(count, CODE_OF_ONE, np.uint8)
-    syndromes.restore((own / highest).astype(np.float32).ravel(), rows, bits, codes, parities, checks, received)
+    syndromes.restore((own_values / highest).astype(np.float32).ravel(), rows, bits, codes, parities, checks, received)
     return (received.reshape(symbols.shape) == symbols).all(1), checks == 0
 
 
 @pytest.mark.parametrize("bits", [4, 5])
 def test_syndromes_correct_the_values_beyond_half_the_range(bits: int) -> None:
-    draw = np.random.default_rng(0)
-    points = draw.integers(-1000, 1000, (200, BLOCK))
-    gaps = draw.normal(0, 2**bits / 12, points.shape)
+    rng = np.random.default_rng(0)
+    points = rng.integers(-1000, 1000, (200, BLOCK))
+    gaps = rng.normal(0, 2**bits / 12, points.shape)
     assert (np.abs(gaps) > 2**bits / 4).any(1).mean() > 0.4, "these blocks would be misread without correction"
     symbols = (points % 2**bits).astype(np.uint8)
-    is_right, passes = restored(symbols, points + gaps, bits)
-    assert is_right.mean() > 0.98 and np.array_equal(is_right, passes)
+    is_correct, passes_checksum = restore_blocks(symbols, points + gaps, bits)
+    assert is_correct.mean() > 0.98 and np.array_equal(is_correct, passes_checksum)
 
 
 def test_a_block_that_cannot_be_corrected_fails_its_check() -> None:
-    draw = np.random.default_rng(1)
-    points = draw.integers(-1000, 1000, (500, BLOCK))
-    gaps = draw.normal(0, 1, points.shape)
+    rng = np.random.default_rng(1)
+    points = rng.integers(-1000, 1000, (500, BLOCK))
+    gaps = rng.normal(0, 1, points.shape)
     gaps[:, 7] = 8.0  # it looks like no difference at all
     symbols = (points % 16).astype(np.uint8)
-    is_right, passes = restored(symbols, points + gaps, 4)
-    assert not is_right.any() and not passes.any()
+    is_correct, passes_checksum = restore_blocks(symbols, points + gaps, 4)
+    assert not is_correct.any() and not passes_checksum.any()
 
 
-def exchanges(members: tuple[Member, Member], **options: object) -> tuple[int, float]:
+def run_exchanges(members: tuple[Member, Member], **options: object) -> tuple[int, float]:
     """After 15 steps and exchanges: the bytes of the last one, and the share of the squared distance that it left."""
     i, j = members
     for _ in range(15):
         i.step(0.01)
         j.step(0.01)
-        before, apart = total(i, j), np.square(i.x - j.x).sum()
-        done = i.exchange_with(j, **options)
+        before, squared_distance = total(i, j), np.square(i.x - j.x).sum()
+        result = i.exchange_with(j, **options)
         assert np.abs(total(i, j) - before).max() < 1e-5
-    assert done.offerer.failed == 0
-    return len(done.offer) + len(done.answer), float(np.square(i.x - j.x).sum() / apart)
+    assert result.offerer.failed == 0
+    return len(result.offer) + len(result.answer), float(np.square(i.x - j.x).sum() / squared_distance)
 
 
 def test_a_compact_exchange_removes_more_distance_for_each_byte(new_store: NewStore) -> None:
-    plain, plain_left = exchanges(pair(new_store, blocks=60))
-    compact, left = exchanges(pair(new_store, blocks=60), is_compact=True)
-    assert compact < 0.82 * plain and (1 - left) / compact > 1.15 * (1 - plain_left) / plain
+    plain_bytes, plain_residual = run_exchanges(pair(new_store, blocks=60))
+    compact_bytes, compact_residual = run_exchanges(pair(new_store, blocks=60), is_compact=True)
+    assert (
+        compact_bytes < 0.82 * plain_bytes
+        and (1 - compact_residual) / compact_bytes > 1.15 * (1 - plain_residual) / plain_bytes
+    )
 
 
 def test_five_compact_bits_are_more_precise_than_four_plain_ones(new_store: NewStore) -> None:
-    plain, plain_left = exchanges(pair(new_store, blocks=60))
-    compact, left = exchanges(pair(new_store, blocks=60), is_compact=True, bits=5)
-    assert compact < 1.15 * plain and left < 0.4 * plain_left
+    plain_bytes, plain_residual = run_exchanges(pair(new_store, blocks=60))
+    compact_bytes, compact_residual = run_exchanges(pair(new_store, blocks=60), is_compact=True, bits=5)
+    assert compact_bytes < 1.15 * plain_bytes and compact_residual < 0.4 * plain_residual
 
 
 def test_a_compact_exchange_adds_less_noise_where_most_values_agree() -> None:

@@ -8,7 +8,7 @@ import pytest
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.statistics import MixStatistics
 from tests.mixing.members import BLOCKS, DIM, Member, NewStore, array_store, device_store
-from tests.mixing.test_replica import largest_value_beside_a_liar
+from tests.mixing.test_replica import max_weight_with_malicious_peer
 
 
 class Swarm:
@@ -17,16 +17,16 @@ class Swarm:
     Curvatures span two orders of magnitude from block to block, as do the layers of a network.
     """
 
-    def __init__(self, new_store: NewStore, seed: int, lost: float = 0.0) -> None:
+    def __init__(self, new_store: NewStore, seed: int, answer_loss_rate: float = 0.0) -> None:
         self.rng = np.random.default_rng(seed)
         self.optima = self.rng.normal(size=(4, DIM))
         self.curvature = np.repeat(np.exp2(self.rng.uniform(-6, 0, BLOCKS)), BLOCK)
         self.members = [Member(new_store, np.zeros(DIM), number) for number in range(4)]
-        self.lost = lost
+        self.answer_loss_rate = answer_loss_rate
 
     def train(self, steps: int, every: int, fraction: float, rate: float) -> list[MixStatistics]:
         """Make steps with a rate that falls to 0 as a cosine. Returns the statistics of each exchange."""
-        seen = []
+        history = []
         for step in range(steps):
             rate_now = rate * (1 + np.cos(np.pi * step / steps)) / 2
             for number, member in enumerate(self.members):
@@ -34,17 +34,17 @@ class Swarm:
                 gradient = self.curvature * (member.x - self.optima[number] + noise)
                 member.x -= (rate_now * gradient).astype(np.float32)
                 if (step + number) % every == 0:
-                    seen.append(self.exchange(number, fraction))
-        return seen
+                    history.append(self.exchange(number, fraction))
+        return history
 
     def exchange(self, number: int, fraction: float) -> MixStatistics:
         member, peer = self.members[number], self.members[self.rng.choice([n for n in range(4) if n != number])]
-        answer, done = peer.respond(member.offer(fraction), member.key)
-        if self.rng.random() < self.lost:
+        answer, stats = peer.respond(member.offer(fraction), member.key)
+        if self.rng.random() < self.answer_loss_rate:
             member.replica.forget(1)
         else:
             member.apply(answer, peer=peer.key)
-        return done
+        return stats
 
     def distance(self) -> float:
         """Largest distance of a member from the swarm's mean, rms."""
@@ -53,8 +53,8 @@ class Swarm:
 
     def error(self) -> float:
         """Distance of the swarm's mean from the optimum of all data, rms, weighted by curvature."""
-        off = np.mean([member.x for member in self.members], 0) - self.optima.mean(0)
-        return float(np.sqrt(np.mean(self.curvature * off**2) / self.curvature.mean()))
+        deviation = np.mean([member.x for member in self.members], 0) - self.optima.mean(0)
+        return float(np.sqrt(np.mean(self.curvature * deviation**2) / self.curvature.mean()))
 
 
 @pytest.mark.parametrize(
@@ -65,18 +65,18 @@ def test_swarm_converges_to_the_optimum_of_all_data(
     new_store: NewStore, seed: int, every: int, fraction: float
 ) -> None:
     swarm = Swarm(new_store, seed)
-    seen = swarm.train(800, every, fraction, rate=0.1)
-    apart = float(np.sqrt(np.mean((swarm.optima - swarm.optima.mean(0)) ** 2)))
-    late = seen[len(seen) // 2 :]
-    failed = sum(s.failed for s in late) / sum(s.blocks for s in late)
-    assert swarm.distance() < 0.04 * apart
-    assert swarm.error() < 0.1 * apart
+    history = swarm.train(800, every, fraction, rate=0.1)
+    optima_spread = float(np.sqrt(np.mean((swarm.optima - swarm.optima.mean(0)) ** 2)))
+    second_half = history[len(history) // 2 :]
+    failed = sum(s.failed for s in second_half) / sum(s.blocks for s in second_half)
+    assert swarm.distance() < 0.04 * optima_spread
+    assert swarm.error() < 0.1 * optima_spread
     assert failed < 0.15
 
 
 def test_swarm_converges_when_every_fifth_answer_is_lost() -> None:
     """A lost answer leaves one of two displaced: the mean wanders a little, and the swarm still agrees."""
-    swarm = Swarm(array_store, seed=4, lost=0.2)
+    swarm = Swarm(array_store, seed=4, answer_loss_rate=0.2)
     swarm.train(800, every=4, fraction=0.5, rate=0.1)
     assert swarm.distance() < 0.03
     assert swarm.error() < 0.2
@@ -99,5 +99,5 @@ def test_swarm_disagreement_falls_with_the_learning_rate() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_one_liar_cannot_make_us_take_its_block_in_a_long_run(seed: int) -> None:
-    assert largest_value_beside_a_liar(array_store, seed, rounds=600) < 2
+def test_malicious_peer_cannot_replace_a_block_in_a_long_run(seed: int) -> None:
+    assert max_weight_with_malicious_peer(array_store, seed, rounds=600) < 2

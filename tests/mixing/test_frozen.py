@@ -26,7 +26,7 @@ LAYERS = resolve_layers(
 DATASET = load_dataset(RECIPE)
 
 
-def trainer_with(*freeze: str, order_seed: int = 1, knows_start: bool = True) -> Trainer:
+def make_trainer(*freeze: str, order_seed: int = 1, knows_start: bool = True) -> Trainer:
     """13,248 parameters of convolutions, 5,130 of a dense layer."""
     frozen = frozen_parameters(LAYERS, freeze)
     model = build_model(LAYERS, RECIPE.mean, RECIPE.std, frozen=frozen, start={} if knows_start else None)
@@ -37,18 +37,18 @@ def trainer_with(*freeze: str, order_seed: int = 1, knows_start: bool = True) ->
     return trainer
 
 
-def exchange(own: Trainer, peer: Trainer, number: int, fraction: float = 1.0) -> tuple[np.ndarray, int]:
+def exchange(offerer: Trainer, peer: Trainer, number: int, fraction: float = 1.0) -> tuple[np.ndarray, int]:
     """(blocks offered, bytes both ways)."""
-    offer = own.replica.offer(number, fraction, with_moments=True, with_projections=False)
+    offer = offerer.replica.offer(number, fraction, with_moments=True, with_projections=False)
     assert offer is not None
-    offer_body = own.replica.encode_offer(offer).body
+    offer_body = offerer.replica.encode_offer(offer).body
     answer, _ = peer.replica.respond(peer.replica.decode_offer(offer_body))
     answer_body = peer.replica.encode_answer(answer).body
-    own.replica.apply(number, own.replica.decode_answer(number, answer_body))
+    offerer.replica.apply(number, offerer.replica.decode_answer(number, answer_body))
     return offer.part.blocks, len(offer_body) + len(answer_body)
 
 
-def test_blocks_and_what_lies_beside() -> None:
+def test_frozen_tracks_whole_blocks_and_partly_frozen_ones() -> None:
     """Three blocks, the middle one frozen, the ends of the others too."""
     segments = np.array([(0, 200, TRAINED), (600, 700, STATISTIC)], SEGMENT)
     frozen = Frozen(segments, 710)
@@ -56,8 +56,10 @@ def test_blocks_and_what_lies_beside() -> None:
     x = np.arange(3 * BLOCK, dtype=np.float32)
     with frozen.held(x):
         x += 1
-    still = np.flatnonzero(x == np.arange(x.size))
-    assert still.tolist() == [*range(200, 256), *range(512, 600), *range(700, 710)], "a block that is never mixed aside"
+    unchanged = np.flatnonzero(x == np.arange(x.size))
+    assert unchanged.tolist() == [*range(200, 256), *range(512, 600), *range(700, 710)], (
+        "a block that is never mixed aside"
+    )
     frozen.copy(np.full(710, -1, np.float32), x)
     assert np.flatnonzero(x == -1).tolist() == [*range(200, 600), *range(700, 710)]
     assert not Frozen(np.array([(0, 710, TRAINED)], SEGMENT), 710).any
@@ -66,65 +68,67 @@ def test_blocks_and_what_lies_beside() -> None:
 @pytest.mark.parametrize("fraction", [0.1, 0.5, 1.0])
 def test_offers_never_hold_frozen_blocks(fraction: float) -> None:
     """Nor while everything is offered, nor when nothing has moved and the longest unmixed go first."""
-    own, peer = trainer_with("conv"), trainer_with("conv", order_seed=2)
-    seen: set[int] = set()
+    offerer, peer = make_trainer("conv"), make_trainer("conv", order_seed=2)
+    offered_blocks: set[int] = set()
     for number in range(30):
         if number < 10:
-            own.step()
+            offerer.step()
             peer.step()
-        blocks, _ = exchange(own, peer, number, fraction)
-        assert not own.store.frozen.blocks[blocks].any()
-        assert len(blocks) == np.ceil(fraction * np.count_nonzero(~own.store.frozen.blocks)), (
+        blocks, _ = exchange(offerer, peer, number, fraction)
+        assert not offerer.store.frozen.blocks[blocks].any()
+        assert len(blocks) == np.ceil(fraction * np.count_nonzero(~offerer.store.frozen.blocks)), (
             "a share of what is learnt"
         )
-        seen.update(blocks.tolist())
-    assert sorted(seen) == np.flatnonzero(~own.store.frozen.blocks).tolist()  # all that is learnt had its turn
+        offered_blocks.update(blocks.tolist())
+    assert (
+        sorted(offered_blocks) == np.flatnonzero(~offerer.store.frozen.blocks).tolist()
+    )  # all that is learnt had its turn
 
 
 def test_frozen_layers_cost_no_bytes() -> None:
     """A whole exchange costs what the layers weigh that are learnt: 21 of 72 blocks."""
     sizes = {}
     for freeze in ((), ("conv",)):
-        own, peer = trainer_with(*freeze), trainer_with(*freeze, order_seed=2)
-        for trainer in (own, peer):
+        offerer, peer = make_trainer(*freeze), make_trainer(*freeze, order_seed=2)
+        for trainer in (offerer, peer):
             for _ in range(3):
                 trainer.step()
-        blocks, sizes[freeze] = exchange(own, peer, 1)
-        assert len(blocks) == (21 if freeze else 72) == own.store.frozen.exchanged // BLOCK
+        blocks, sizes[freeze] = exchange(offerer, peer, 1)
+        assert len(blocks) == (21 if freeze else 72) == offerer.store.frozen.exchanged // BLOCK
     assert sizes[("conv",)] / sizes[()] == pytest.approx(21 / 72, rel=0.1)
 
 
 def test_exchanges_leave_frozen_values_unchanged() -> None:
     """Also where it shares a block with what is learnt, and the peer has other numbers there."""
-    own, peer = trainer_with("conv"), trainer_with("conv", order_seed=2)
-    end = own.model.layout["3.conv.bias"].end
+    offerer, peer = make_trainer("conv"), make_trainer("conv", order_seed=2)
+    end = offerer.model.layout["3.conv.bias"].end
     assert end % BLOCK, "a block is shared, or nothing is tried"
     peer.x[:end] += 1e-3
-    before = own.x[:end].copy(), peer.x[:end].copy()
+    before = offerer.x[:end].copy(), peer.x[:end].copy()
     for number in range(10):
-        own.step()
+        offerer.step()
         peer.step()
-        exchange(own, peer, number)
-        exchange(peer, own, number)
-    assert np.array_equal(own.x[:end], before[0]) and np.array_equal(peer.x[:end], before[1])
-    assert not own.optimizer.arrays["momentum"][:end].any()
-    assert own.replica.counts.blocks_failed < 0.2 * own.replica.counts.blocks_mixed
+        exchange(offerer, peer, number)
+        exchange(peer, offerer, number)
+    assert np.array_equal(offerer.x[:end], before[0]) and np.array_equal(peer.x[:end], before[1])
+    assert not offerer.optimizer.arrays["momentum"][:end].any()
+    assert offerer.replica.counts.blocks_failed < 0.2 * offerer.replica.counts.blocks_mixed
 
 
 def test_offer_of_a_frozen_block_is_refused() -> None:
-    own, free = trainer_with("conv"), trainer_with()
-    free.step()
-    offer = free.replica.offer(1, 1.0, with_projections=False)
+    offerer, unfrozen = make_trainer("conv"), make_trainer()
+    unfrozen.step()
+    offer = unfrozen.replica.offer(1, 1.0, with_projections=False)
     assert offer is not None
-    body = free.replica.encode_offer(offer).body
+    body = unfrozen.replica.encode_offer(offer).body
     with pytest.raises(PeerError, match="DECODE_FAILED: block 0 offered, which is frozen"):
-        own.replica.decode_offer(body)
+        offerer.replica.decode_offer(body)
 
 
 @pytest.mark.parametrize("knows_start", [True, False])
 def test_newcomer_restores_frozen_layers_if_it_knows_their_start(knows_start: bool) -> None:
     """A donor sends 8 bits of each number, and no exchange would ever correct a frozen one."""
-    donor, newcomer = trainer_with("conv"), trainer_with("conv", order_seed=2, knows_start=knows_start)
+    donor, newcomer = make_trainer("conv"), make_trainer("conv", order_seed=2, knows_start=knows_start)
     newcomer.x[: newcomer.model.dim] = 0.5
     download(newcomer, donor)
     newcomer.accept_download()

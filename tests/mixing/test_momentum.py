@@ -29,73 +29,75 @@ START = np.random.default_rng(0).normal(size=DIM)
 def member(seed: int, has_momentum: bool = True) -> Member:
     """On an array store, since a device store shares no momentum."""
     momentum = np.random.default_rng([2, seed]).normal(size=DIM).astype(np.float32) if has_momentum else None
-    made = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, seed)
-    made.step(0.01)
-    return made
+    new_member = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, seed)
+    new_member.step(0.01)
+    return new_member
 
 
-def momentum_of(member: Member) -> np.ndarray:
+def member_momentum(member: Member) -> np.ndarray:
     return member.replica.store.momentum
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_momentum_moves_to_the_midpoint_on_average(seed: int) -> None:
     """Right on average: over many pairs with the same momentum the mean of either side is the midpoint."""
-    mine, theirs = (np.random.default_rng(seed + n).normal(size=DIM).astype(np.float32) for n in (0, 100))
-    middle, pairs = (mine + theirs) / 2, 60
-    ends: list[list[np.ndarray]] = [[], []]
+    first_momentum, second_momentum = (
+        np.random.default_rng(seed + n).normal(size=DIM).astype(np.float32) for n in (0, 100)
+    )
+    middle, pairs = (first_momentum + second_momentum) / 2, 60
+    results: list[list[np.ndarray]] = [[], []]
     for pair in range(pairs):
         i, j = member(1_000 * seed + pair), member(1_000 * seed + pair + 500)
-        momentum_of(i)[:], momentum_of(j)[:] = mine, theirs
+        member_momentum(i)[:], member_momentum(j)[:] = first_momentum, second_momentum
         offer = i.offer(with_moments=True)
         answer, statistics = j.respond(offer)
         assert statistics.momentum_mixed == i.apply(answer).momentum_mixed == BLOCKS
-        ends[0].append(momentum_of(i))
-        ends[1].append(momentum_of(j))
-    peaks = [np.repeat(np.abs(m).reshape(-1, BLOCK).max(1), BLOCK) for m in (mine, theirs)]
+        results[0].append(member_momentum(i))
+        results[1].append(member_momentum(j))
+    peaks = [np.repeat(np.abs(m).reshape(-1, BLOCK).max(1), BLOCK) for m in (first_momentum, second_momentum)]
     # Half of an error that is uniform in +- step / 2; where that may reach beyond our largest coordinate it is cut.
     for side, own_peak, peer_peak in ((0, *peaks), (1, *peaks[::-1])):
-        reach = peer_peak * 2**0.25 / 6
-        is_free = np.abs(middle) + reach < own_peak
-        assert is_free.mean() > 0.5
-        off = np.mean(ends[side], 0) - middle
-        assert np.all(np.abs(off[is_free]) <= 6 * reach[is_free] / np.sqrt(3 * pairs))
+        error_max = peer_peak * 2**0.25 / 6
+        is_unclipped = np.abs(middle) + error_max < own_peak
+        assert is_unclipped.mean() > 0.5
+        bias = np.mean(results[side], 0) - middle
+        assert np.all(np.abs(bias[is_unclipped]) <= 6 * error_max[is_unclipped] / np.sqrt(3 * pairs))
 
 
 def test_momentum_does_not_change_the_update() -> None:
     """The displacement is owed, and the sum over the pair kept: whatever momentum does must not touch it."""
-    ends = []
+    results = []
     for has_momentum in (True, False):
         i, j = member(1, has_momentum), member(2, has_momentum)
         for _ in range(5):
             offer = i.offer(with_moments=True)
             i.apply(j.respond(offer)[0])
-        ends.append((i.x, j.x, i.ranges, j.replica.store.ref))
-    assert all(np.array_equal(a, b) for a, b in zip(*ends, strict=True))
+        results.append((i.x, j.x, i.ranges, j.replica.store.ref))
+    assert all(np.array_equal(a, b) for a, b in zip(*results, strict=True))
 
 
 def test_answer_holds_the_momentum_from_before_mixing() -> None:
     """Had it mixed first, the offerer would get a quarter of its own momentum back."""
     i, j = member(1), member(2)
-    momentum_of(i)[:], momentum_of(j)[:] = 1.0, -1.0
+    member_momentum(i)[:], member_momentum(j)[:] = 1.0, -1.0
     answer, _ = j.respond(i.offer(with_moments=True))
     assert answer.momentum is not None
-    apart = np.unpackbits(answer.momentum.signs).mean()
-    assert apart == 0.0, "all of it negative, as before; after mixing it is around 0"
-    assert np.abs(momentum_of(j).mean()) < 0.1
+    positive_share = np.unpackbits(answer.momentum.signs).mean()
+    assert positive_share == 0.0, "all of it negative, as before; after mixing it is around 0"
+    assert np.abs(member_momentum(j).mean()) < 0.1
 
 
 def test_failed_blocks_keep_their_momentum_on_both_sides() -> None:
     i, j = member(1), member(2)
     offer = i.offer(with_moments=True)
     offer.checks[[3, 8]] ^= 1  # misread on the way
-    before = [momentum_of(each).copy().reshape(-1, BLOCK) for each in (i, j)]
+    before = [member_momentum(partner).copy().reshape(-1, BLOCK) for partner in (i, j)]
     answer, statistics = j.respond(offer)
     assert (statistics.failed, statistics.momentum_mixed) == (2, BLOCKS - 2)
     assert i.apply(answer).momentum_mixed == BLOCKS - 2
-    for each, old in zip((i, j), before, strict=True):
-        kept = (momentum_of(each).reshape(-1, BLOCK) == old).all(1)
-        assert np.flatnonzero(kept).tolist() == [3, 8]
+    for partner, old in zip((i, j), before, strict=True):
+        is_unchanged = (member_momentum(partner).reshape(-1, BLOCK) == old).all(1)
+        assert np.flatnonzero(is_unchanged).tolist() == [3, 8]
 
 
 def test_late_answer_drops_its_momentum() -> None:
@@ -104,9 +106,9 @@ def test_late_answer_drops_its_momentum() -> None:
     offer = i.offer(with_moments=True)
     answer, _ = j.respond(offer)
     i.replica.give_up(1)
-    x, momentum = i.x.copy(), momentum_of(i).copy()
+    x, momentum = i.x.copy(), member_momentum(i).copy()
     assert i.apply(answer).momentum_mixed == 0
-    assert np.array_equal(momentum_of(i), momentum)
+    assert np.array_equal(member_momentum(i), momentum)
     assert not np.array_equal(i.x, x)
 
 
@@ -120,7 +122,7 @@ def test_peer_without_momentum_answers_without_it() -> None:
 
 def test_the_same_seeds_send_the_same_bytes() -> None:
     """A run can be played again, random numbers and all; and no two bodies share theirs."""
-    plays = []
+    runs = []
     for _ in range(2):
         i, j, bodies = member(1), member(2), []
         for _ in range(4):
@@ -130,9 +132,9 @@ def test_the_same_seeds_send_the_same_bytes() -> None:
             bodies += [encode_offer(offer, BLOCKS).body, encode_answer(answer).body]
             assert offer.momentum is not None and answer.momentum is not None
             bodies += [offer.momentum.key, answer.momentum.key]
-        plays.append([*bodies, momentum_of(i).tobytes(), momentum_of(j).tobytes()])
-    assert plays[0] == plays[1]
-    keys = [key for key in plays[0] if isinstance(key, int)]
+        runs.append([*bodies, member_momentum(i).tobytes(), member_momentum(j).tobytes()])
+    assert runs[0] == runs[1]
+    keys = [key for key in runs[0] if isinstance(key, int)]
     assert len(set(keys)) == 8
 
 
@@ -141,7 +143,7 @@ def test_forged_momentum_never_raises_a_blocks_peak(seed: int) -> None:
     """Any scale, any plane, any key, as responder and as offerer: what our own gradients built is the limit."""
     rng = np.random.default_rng(seed)
     victim, liar = member(seed), member(seed + 50)
-    peaks = np.abs(momentum_of(victim)).reshape(-1, BLOCK).max(1)
+    peaks = np.abs(member_momentum(victim)).reshape(-1, BLOCK).max(1)
     for _ in range(200):
         offer = liar.offer(with_moments=True)
         assert offer.momentum is not None
@@ -152,7 +154,7 @@ def test_forged_momentum_never_raises_a_blocks_peak(seed: int) -> None:
         liar.replica.forget(1)
         victim.offer(with_moments=True)
         victim.replica.apply(1, Incoming(replace(answer, failed=np.zeros(BLOCKS, np.bool_), momentum=forged)))
-        assert np.all(np.abs(momentum_of(victim)).reshape(-1, BLOCK).max(1) <= peaks)
+        assert np.all(np.abs(member_momentum(victim)).reshape(-1, BLOCK).max(1) <= peaks)
 
 
 # -- The trainer ---------------------------------------------------------------------------------------
@@ -163,7 +165,7 @@ def glyphs() -> Dataset:
     return load_dataset(find_recipe("glyphs"))
 
 
-def a_trainer(dataset: Dataset, order_seed: int, momentum: float = 0.9) -> Trainer:
+def make_trainer(dataset: Dataset, order_seed: int, momentum: float = 0.9) -> Trainer:
     recipe = find_recipe("glyphs")
     model = build_model(resolve_layers(preset_layers("mlp"), recipe.shape, 10), recipe.mean, recipe.std)
     spec = TrainSpec(samples=10_000, momentum=momentum)
@@ -173,7 +175,7 @@ def a_trainer(dataset: Dataset, order_seed: int, momentum: float = 0.9) -> Train
     return trainer
 
 
-def play(trainer: Trainer, effect: ev.Effect) -> ev.Input:
+def run_effect(trainer: Trainer, effect: ev.Effect) -> ev.Input:
     """Every stage of an effect, one after the other."""
     value = None
     for stage in EffectStages(trainer).chain(effect):
@@ -183,39 +185,39 @@ def play(trainer: Trainer, effect: ev.Effect) -> ev.Input:
     return value
 
 
-def momentum_in(trainer: Trainer) -> np.ndarray:
+def trainer_momentum(trainer: Trainer) -> np.ndarray:
     assert trainer.optimizer.momentum is not None
     return trainer.optimizer.momentum
 
 
-def exchange(one: Trainer, other: Trainer, with_momentum: bool) -> tuple[ev.Input, ev.Input]:
-    offer = play(one, ev.PickBlocks(7, 0.5, False, with_momentum))
+def exchange(offerer: Trainer, responder: Trainer, with_momentum: bool) -> tuple[ev.Input, ev.Input]:
+    offer = run_effect(offerer, ev.PickBlocks(7, 0.5, False, with_momentum))
     assert isinstance(offer, ev.OfferReady) and offer.body is not None
-    answer = play(other, ev.Respond(b"a", Header(PayloadKind.OFFER, 0, 7, 0), offer.body))
+    answer = run_effect(responder, ev.Respond(b"a", Header(PayloadKind.OFFER, 0, 7, 0), offer.body))
     assert isinstance(answer, ev.AnswerReady)
-    return answer, play(one, ev.Apply(b"b", Header(PayloadKind.ANSWER, 0, 7, 0), answer.body))
+    return answer, run_effect(offerer, ev.Apply(b"b", Header(PayloadKind.ANSWER, 0, 7, 0), answer.body))
 
 
 def test_an_exchange_averages_momentum_when_the_offer_says_so(glyphs: Dataset) -> None:
-    one, other = a_trainer(glyphs, 1), a_trainer(glyphs, 2)
+    offerer, responder = make_trainer(glyphs, 1), make_trainer(glyphs, 2)
     for with_momentum in (False, True):
-        before = [momentum_in(trainer).copy() for trainer in (one, other)]
-        answer, mixed = exchange(one, other, with_momentum)
+        before = [trainer_momentum(trainer).copy() for trainer in (offerer, responder)]
+        answer, mixed = exchange(offerer, responder, with_momentum)
         assert isinstance(answer, ev.AnswerReady) and isinstance(mixed, ev.Mixed)
         assert bool(answer.momentum_mixed) is bool(mixed.momentum_mixed) is with_momentum
-        for trainer, old in zip((one, other), before, strict=True):
-            assert np.array_equal(momentum_in(trainer), old) is not with_momentum
-            assert not momentum_in(trainer)[trainer.model.dim :].any(), "padding stays 0"
+        for trainer, old in zip((offerer, responder), before, strict=True):
+            assert np.array_equal(trainer_momentum(trainer), old) is not with_momentum
+            assert not trainer_momentum(trainer)[trainer.model.dim :].any(), "padding stays 0"
 
 
 def test_a_trainer_without_momentum_neither_sends_nor_uses_it(glyphs: Dataset) -> None:
     """Its buffer then holds the last gradient, which is nobody's business."""
-    one, other = a_trainer(glyphs, 1, momentum=0.0), a_trainer(glyphs, 2)
-    offer = one.replica.offer(7, 0.5, with_moments=True, with_projections=False)
+    offerer, responder = make_trainer(glyphs, 1, momentum=0.0), make_trainer(glyphs, 2)
+    offer = offerer.replica.offer(7, 0.5, with_moments=True, with_projections=False)
     assert offer is not None and offer.part.momentum is None
-    offer = other.replica.offer(8, 0.5, with_moments=True, with_projections=False)
+    offer = responder.replica.offer(8, 0.5, with_moments=True, with_projections=False)
     assert offer is not None and offer.part.momentum is not None
-    before = momentum_in(one).copy()
-    answer, _ = one.replica.respond(Incoming(offer.part))
+    before = trainer_momentum(offerer).copy()
+    answer, _ = offerer.replica.respond(Incoming(offer.part))
     assert answer.part.momentum is None
-    assert np.array_equal(momentum_in(one), before)
+    assert np.array_equal(trainer_momentum(offerer), before)

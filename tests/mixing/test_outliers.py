@@ -16,7 +16,7 @@ def accepts(outliers: Outliers, key: bytes, distance: float, norm: float = 1e3, 
     return outliers.accepts(key, Distance(distance), lambda: norm, is_training)
 
 
-def rounds(outliers: Outliers, healthy: float, other: float, count: int = 30, norm: float = 1e3) -> list[bool]:
+def run_rounds(outliers: Outliers, healthy: float, other: float, count: int = 30, norm: float = 1e3) -> list[bool]:
     """Two peers take turns. Returns the verdicts on the other one."""
     verdicts = []
     for _ in range(count):
@@ -30,14 +30,14 @@ def outliers() -> Outliers:
     return Outliers(CONFIG)
 
 
-def test_distant_peer_is_ignored_at_once_and_named_later(outliers: Outliers) -> None:
-    assert not any(rounds(outliers, 1, 50, CONFIG.report_from - 1)) and not outliers.ignored
-    assert not any(rounds(outliers, 1, 50, 1)) and outliers.ignored == (OTHER,)
+def test_distant_peer_is_ignored_at_once_and_reported_later(outliers: Outliers) -> None:
+    assert not any(run_rounds(outliers, 1, 50, CONFIG.report_from - 1)) and not outliers.ignored
+    assert not any(run_rounds(outliers, 1, 50, 1)) and outliers.ignored == (OTHER,)
 
 
-def test_named_peer_is_accepted_only_after_it_has_stayed_near(outliers: Outliers) -> None:
-    rounds(outliers, 1, 50)
-    verdicts = rounds(outliers, 1, 1)
+def test_reported_peer_is_accepted_only_after_staying_near(outliers: Outliers) -> None:
+    run_rounds(outliers, 1, 50)
+    verdicts = run_rounds(outliers, 1, 1)
     assert not any(verdicts[: CONFIG.report_from // 2]) and verdicts[-1] and not outliers.ignored
 
 
@@ -46,44 +46,44 @@ def test_peer_at_four_times_the_median_is_ignored_only_if_unrelated(
     outliers: Outliers, norm: float, is_accepted: bool
 ) -> None:
     """The only holder of a class can be that far, and so can random weights."""
-    assert set(rounds(outliers, 1, 4, norm=norm)) == {is_accepted}
+    assert set(run_rounds(outliers, 1, 4, norm=norm)) == {is_accepted}
 
 
 def test_newcomer_to_a_converged_swarm_is_accepted(outliers: Outliers) -> None:
-    rounds(outliers, 1, 1)
-    rounds(outliers, 0.001, 0.001)
+    run_rounds(outliers, 1, 1)
+    run_rounds(outliers, 0.001, 0.001)
     assert accepts(outliers, b"newcomer", 1)
 
 
 def test_rounding_error_of_a_download_makes_no_outlier(outliers: Outliers) -> None:
-    assert all(rounds(outliers, 1e-4, 7e-3, norm=1))
+    assert all(run_rounds(outliers, 1e-4, 7e-3, norm=1))
 
 
 @pytest.mark.parametrize(("steps", "is_accepted"), [(10, False), (120, True)])
 def test_much_faster_peer_may_be_further(outliers: Outliers, steps: int, is_accepted: bool) -> None:
     outliers.on_steps(HEALTHY, 10, 10)
     outliers.on_steps(OTHER, steps, 10)
-    assert rounds(outliers, 1, 30, 1) == [is_accepted]
+    assert run_rounds(outliers, 1, 30, 1) == [is_accepted]
 
 
 def test_outlier_stays_ignored_when_the_healthy_peer_has_left(outliers: Outliers) -> None:
-    rounds(outliers, 1, 50)
+    run_rounds(outliers, 1, 50)
     assert not any(accepts(outliers, OTHER, 50) for _ in range(5 * CONFIG.horizon))
     assert not accepts(outliers, OTHER, 1, is_training=False)
 
 
 def test_unreadable_answers_do_not_clear_an_outlier(outliers: Outliers) -> None:
-    rounds(outliers, 1, 50)
+    run_rounds(outliers, 1, 50)
     assert not any(outliers.accepts(OTHER, Distance(0.0, 1.0, 2.0), lambda: 1e3, True) for _ in range(50))
 
 
-def test_member_that_is_far_from_all_follows_them(outliers: Outliers) -> None:
-    rounds(outliers, 1, 1)
+def test_member_far_from_all_peers_accepts_their_updates(outliers: Outliers) -> None:
+    run_rounds(outliers, 1, 1)
     accepts(outliers, OTHER, 100)
-    assert all(rounds(outliers, 100, 100)) and not outliers.ignored
+    assert all(run_rounds(outliers, 100, 100)) and not outliers.ignored
 
 
-def test_only_peer_is_disputed_and_then_followed(outliers: Outliers) -> None:
+def test_single_distant_peer_is_reported_and_then_accepted(outliers: Outliers) -> None:
     outliers.on_own_drift(1)
     verdicts = [accepts(outliers, OTHER, 100, norm=10) for _ in range(30)]
     assert not verdicts[0] and verdicts[-1]
@@ -96,12 +96,12 @@ def test_member_that_hardly_drifts_does_not_dispute_a_near_peer(outliers: Outlie
     assert verdicts[-1] and not outliers.disputed
 
 
-def test_named_peer_stays_ignored_while_it_states_too_high_a_rate(outliers: Outliers) -> None:
-    rounds(outliers, 1, 50)
+def test_reported_peer_stays_ignored_while_its_learning_rate_is_too_high(outliers: Outliers) -> None:
+    run_rounds(outliers, 1, 50)
     outliers.still_faulty = [OTHER]
-    assert not any(rounds(outliers, 1, 4))
+    assert not any(run_rounds(outliers, 1, 4))
     outliers.still_faulty = []
-    assert rounds(outliers, 1, 4)[-1]
+    assert run_rounds(outliers, 1, 4)[-1]
 
 
 def test_new_keys_neither_shift_the_median_nor_fill_the_memory(outliers: Outliers) -> None:

@@ -23,7 +23,7 @@ DATA = quadratic_data(CLASSES)
 HONEST, BAD = [bytes([number]) * 32 for number in range(5)], b"b" * 32
 
 
-def trainer_of(label: int = 0, policy: PolicyConfig = DEFAULT_POLICY, is_own: bool = False, **train: str) -> Trainer:
+def make_trainer(label: int = 0, policy: PolicyConfig = DEFAULT_POLICY, is_own: bool = False, **train: str) -> Trainer:
     """A node that has the samples of one class."""
     spec = TrainSpec(batch=8, learning_rate=0.01, warmup=0.0, momentum=0.0, **train)
     shard, data = np.flatnonzero(DATA.train_labels == label), replace(DATA, is_own=is_own)
@@ -32,27 +32,27 @@ def trainer_of(label: int = 0, policy: PolicyConfig = DEFAULT_POLICY, is_own: bo
 
 def receive(trainer: Trainer, peer: bytes, distance: float) -> float:
     """Answer an offer that is so far away in every coordinate. Returns the share of the update that stays."""
-    theirs, before = trainer.x + np.float32(distance), trainer.x.copy()
-    replica = Replica(ArrayStore(theirs))
+    peer_x, before = trainer.x + np.float32(distance), trainer.x.copy()
+    replica = Replica(ArrayStore(peer_x))
     replica.coder.ranges[:] = trainer.replica.coder.ranges[:] = 2 * distance
     exchange(replica, trainer.replica, 1.0, keys=(peer, b"us"))
     return float(np.mean(trainer.x - before)) / (distance / 2)
 
 
-def restarted(trainer: Trainer, change=lambda counters: None, **given: bool) -> Trainer:
+def restarted(trainer: Trainer, change=lambda counters: None, **options: bool) -> Trainer:
     """A new trainer from this one's checkpoint, whose counters have been JSON."""
-    state, again = trainer.state(), trainer_of(**given)
+    state, restored = trainer.state(), make_trainer(**options)
     counters = json.loads(json.dumps(state.counters, allow_nan=False))
     change(counters)
-    again.restore(TrainerState(state.arrays, counters))
-    again.begin(0)
-    return again
+    restored.restore(TrainerState(state.arrays, counters))
+    restored.begin(0)
+    return restored
 
 
 @pytest.fixture
 def attacked() -> Trainer:
     """A node that has reverted updates of BAD so often that it reports this peer."""
-    trainer = trainer_of()
+    trainer = make_trainer()
     trainer.step()
     while not trainer.policy.trust.distrusted:
         for peer in HONEST:
@@ -63,42 +63,42 @@ def attacked() -> Trainer:
 
 def test_a_restart_remembers_which_peer_did_harm(attacked: Trainer) -> None:
     """Otherwise an attacker would get a clean record whenever a spot machine is replaced."""
-    again = restarted(attacked)
-    assert again.policy.trust.distrusted == {BAD}
-    assert receive(again, BAD, 1e-3) == pytest.approx(0.0, abs=1e-2), "it is still ignored"
-    assert receive(again, HONEST[0], 1e-3) == pytest.approx(1.0, abs=0.3)
+    restored = restarted(attacked)
+    assert restored.policy.trust.distrusted == {BAD}
+    assert receive(restored, BAD, 1e-3) == pytest.approx(0.0, abs=1e-2), "it is still ignored"
+    assert receive(restored, HONEST[0], 1e-3) == pytest.approx(1.0, abs=0.3)
 
 
 def test_a_checkpoint_of_an_earlier_version_begins_with_a_clean_record(attacked: Trainer) -> None:
-    again = restarted(attacked, lambda counters: counters.pop("policy"))
-    assert not again.policy.trust.distrusted and receive(again, BAD, 1e-3) == pytest.approx(1.0, abs=0.3)
+    restored = restarted(attacked, lambda counters: counters.pop("policy"))
+    assert not restored.policy.trust.distrusted and receive(restored, BAD, 1e-3) == pytest.approx(1.0, abs=0.3)
 
 
-def test_a_record_of_another_form_is_refused(attacked: Trainer) -> None:
+def test_malformed_peer_record_is_refused(attacked: Trainer) -> None:
     with pytest.raises(DataError, match="another version"):
         restarted(attacked, lambda counters: counters["policy"]["trust"]["peers"][0][1].update(strikes="many"))
 
 
-def test_a_peer_cannot_keep_a_node_from_writing_checkpoints(attacked: Trainer) -> None:
+def test_infinite_update_does_not_break_checkpoints(attacked: Trainer) -> None:
     """JSON has no infinity, and the notes of a checkpoint are strict JSON."""
-    levels, by = np.ones((1, BLOCK), np.int8), np.full(1, np.inf, np.float32)
-    attacked.policy.share_of(Update(BAD, np.zeros(1, np.int32), levels, by, np.inf))
+    levels, scales = np.ones((1, BLOCK), np.int8), np.full(1, np.inf, np.float32)
+    attacked.policy.share_of(Update(BAD, np.zeros(1, np.int32), levels, scales, np.inf))
     assert restarted(attacked).policy.trust.distrusted == {BAD}
 
 
 def test_restarted_member_accepts_the_updates_that_catch_up() -> None:
     """A member without common samples comes back far behind, and every peer is much further than it was."""
-    trainer = trainer_of(is_own=True)
+    trainer = make_trainer(is_own=True)
     for peer in HONEST:
         receive(trainer, peer, 1e-3)
-    again = restarted(trainer, is_own=True)
-    assert again.policy.outliers.peak == trainer.policy.outliers.peak > 0
+    restored = restarted(trainer, is_own=True)
+    assert restored.policy.outliers.peak == trainer.policy.outliers.peak > 0
     assert receive(trainer, HONEST[0], 0.1) < 0.1, "without a restart, a single distant peer is an outlier"
-    assert receive(again, HONEST[0], 0.1) == pytest.approx(1.0, abs=0.3)
+    assert receive(restored, HONEST[0], 0.1) == pytest.approx(1.0, abs=0.3)
 
 
 def test_a_restart_remembers_the_heterogeneity() -> None:
-    trainer = trainer_of(is_own=True)
+    trainer = make_trainer(is_own=True)
     for _ in range(40):
         trainer.step()
         receive(trainer, HONEST[0], 0.1)

@@ -46,11 +46,11 @@ def converges(i: Member, j: Member, fraction: float, rounds: int, distance: floa
 def test_exchange_keeps_the_sum_and_halves_the_distance(new_store: NewStore, seed: int) -> None:
     i, j = pair(new_store, seed)
     before, distance = total(i, j), norm(i.x - j.x)
-    done = i.exchange_with(j).responder
+    stats = i.exchange_with(j).responder
     assert np.abs(total(i, j) - before).max() <= ROUNDING
-    assert done.failed == 0
+    assert stats.failed == 0
     assert norm(i.x - j.x) < 0.5 * distance
-    assert done.relative_distance == pytest.approx(distance / norm(j.x), rel=0.2)
+    assert stats.relative_distance == pytest.approx(distance / norm(j.x), rel=0.2)
 
 
 def test_first_exchange_after_a_normally_distributed_step_fails_few_blocks(new_store: NewStore) -> None:
@@ -75,14 +75,14 @@ def test_exchange_of_some_blocks_leaves_the_others_unchanged(new_store: NewStore
 @pytest.mark.parametrize(("bits", "left"), [(3, 0.7), (4, 0.4), (8, 0.12)])
 @pytest.mark.parametrize("offers", [True, False], ids=["offers", "answers"])
 def test_device_store_exchanges_with_array_store(
-    new_device_store: NewStore, offers: bool, bits: int, left: float
+    new_device_store: NewStore, offers: bool, bits: int, residual: float
 ) -> None:
     on_device, in_array = pair(new_device_store, other_store=array_store, blocks=300)
     i, j = (on_device, in_array) if offers else (in_array, on_device)
     before, distance = total(i, j), norm(i.x - j.x)
     assert i.exchange_with(j, bits=bits).offerer.failed < 6
     assert np.abs(total(i, j) - before).max() <= ROUNDING
-    assert norm(i.x - j.x) < left * distance
+    assert norm(i.x - j.x) < residual * distance
 
 
 def test_blocks_with_larger_gradients_are_offered_first(new_store: NewStore) -> None:
@@ -93,7 +93,7 @@ def test_blocks_with_larger_gradients_are_offered_first(new_store: NewStore) -> 
     assert member.offer(1 / 3).blocks.tolist() == [1, 4, 7, 10]
 
 
-def test_a_block_goes_to_another_peer_than_last_time(new_store: NewStore) -> None:
+def test_offer_avoids_blocks_last_mixed_with_the_same_peer(new_store: NewStore) -> None:
     i, j = pair(new_store)
     first = i.offer(1 / 2, peer=j.key)
     i.apply(j.respond(first)[0], peer=j.key)
@@ -154,23 +154,23 @@ def test_offers_hold_the_requested_share_of_the_model(new_store: NewStore) -> No
 
 def test_offers_take_the_oldest_blocks_when_nothing_moves(new_store: NewStore) -> None:
     i, j = pair(new_store, movement=0.0)
-    seen: list[int] = []
+    offered_blocks: list[int] = []
     for _ in range(3):
         offer = i.offer(1 / 3)
-        seen += offer.blocks.tolist()
+        offered_blocks += offer.blocks.tolist()
         i.apply(j.respond(offer)[0])
-    assert sorted(seen) == list(range(BLOCKS))
+    assert sorted(offered_blocks) == list(range(BLOCKS))
 
 
 @pytest.mark.parametrize("movement", [0.0, 0.01])
 def test_device_store_slices_give_every_block_its_turn(new_device_store: NewStore, movement: float) -> None:
     i, j = pair(new_device_store, 1, movement, blocks=60)
-    seen: set[int] = set()
+    offered_blocks: set[int] = set()
     for _ in range(20):
         offer = i.offer(4 / 60)
-        seen.update(offer.blocks.tolist())
+        offered_blocks.update(offer.blocks.tolist())
         i.apply(j.respond(offer)[0])
-    assert seen == set(range(60))
+    assert offered_blocks == set(range(60))
 
 
 def test_device_store_offers_moved_blocks_from_outside_the_current_slice(new_device_store: NewStore) -> None:
@@ -185,7 +185,7 @@ def test_device_store_offers_moved_blocks_from_outside_the_current_slice(new_dev
     assert sorted(np.concatenate(offered)) == moved.tolist()
 
 
-def test_offer_is_whole_when_blocks_are_newer_than_the_restored_counters(
+def test_offer_has_full_size_when_blocks_are_newer_than_restored_counters(
     new_store: NewStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A large checkpoint is written while exchanges go on, so its blocks may be newer than its count of exchanges."""
@@ -228,7 +228,7 @@ def test_late_answer_keeps_the_sum(new_store: NewStore) -> None:
 
 @pytest.mark.parametrize("is_late", [True, False], ids=["late", "in time"])
 def test_late_answer_applies_its_update_and_drops_its_moments(new_store: NewStore, is_late: bool) -> None:
-    i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, np.linspace(0.1, 2, DIM))
+    i, j = adam_member(new_store, 1, np.ones(DIM)), adam_member(new_store, 2, np.linspace(0.1, 2, DIM))
     before, distance, squares = total(i, j), norm(i.x - j.x), i.adam.squares.copy()
     answer, _ = j.respond(i.offer(with_square_means=True))
     assert answer.momentum is not None
@@ -265,11 +265,11 @@ def test_crossing_offers_average_each_block_once(new_store: NewStore) -> None:
     """If both exchanges moved a block half way, the members would swap their values."""
     i, j = pair(new_store)
     before, distances, rows = total(i, j), norm(i.rows - j.rows, axis=1), i.rows.copy()
-    ours, theirs = i.offer(0.5), j.offer()
-    to_theirs, _ = i.respond(theirs, crossing=[1, 99])  # an id that is not open is ignored
-    assert np.flatnonzero((i.rows == rows).all(1)).tolist() == ours.blocks.tolist()
-    to_ours, _ = j.respond(ours)
-    assert i.apply(to_ours).failed == j.apply(to_theirs).failed == 0
+    i_offer, j_offer = i.offer(0.5), j.offer()
+    answer_to_j, _ = i.respond(j_offer, crossing=[1, 99])  # an id that is not open is ignored
+    assert np.flatnonzero((i.rows == rows).all(1)).tolist() == i_offer.blocks.tolist()
+    answer_to_i, _ = j.respond(i_offer)
+    assert i.apply(answer_to_i).failed == j.apply(answer_to_j).failed == 0
     assert np.abs(total(i, j) - before).max() <= ROUNDING
     assert (norm(i.rows - j.rows, axis=1) < 0.5 * distances).all()
 
@@ -281,12 +281,12 @@ def test_crossing_offers_average_each_block_once(new_store: NewStore) -> None:
 def test_block_that_is_not_finite_is_neither_offered_nor_mixed(new_store: NewStore, bad: float) -> None:
     i, j = pair(new_store, 4)
     i.rows[5, 17] = bad
-    ours, theirs = i.rows[5].copy(), j.rows[5].copy()
+    i_before, j_before = i.rows[5].copy(), j.rows[5].copy()
     assert i.offer().blocks.tolist() == [block for block in range(BLOCKS) if block != 5]
-    answer, done = i.respond(j.offer())
+    answer, stats = i.respond(j.offer())
     assert np.flatnonzero(answer.failed).tolist() == [5]
-    assert done.failed == j.apply(answer).failed == 1
-    assert np.array_equal(i.rows[5], ours, equal_nan=True) and np.array_equal(j.rows[5], theirs)
+    assert stats.failed == j.apply(answer).failed == 1
+    assert np.array_equal(i.rows[5], i_before, equal_nan=True) and np.array_equal(j.rows[5], j_before)
     i.x[:] = bad
     assert i.offer(exchange_id=2, skip_in_flight=False) is None
 
@@ -305,39 +305,39 @@ def test_block_that_was_not_finite_is_mixed_once_its_owner_restores_it(new_store
 def test_offer_with_a_far_wider_range_is_refused(new_store: NewStore) -> None:
     i, j = pair(new_store, 5)
     offer, before = i.offer(), j.x.copy()
-    _, done = j.respond(replace(offer, range_codes=offer.range_codes + np.uint8(40)))
-    assert done.refused == done.failed == BLOCKS
+    _, stats = j.respond(replace(offer, range_codes=offer.range_codes + np.uint8(40)))
+    assert stats.refused == stats.failed == BLOCKS
     assert np.array_equal(j.x, before)
 
 
 def test_answer_with_the_widest_range_code_widens_ranges_by_a_tenth_at_most(new_store: NewStore) -> None:
-    one, liar, honest, *_ = swarm(new_store, strayed=0)
-    one.step(1e-3)
-    answer, _ = liar.respond(one.offer(), one.key)
-    before = one.ranges.copy()
-    one.apply(replace(answer, range_codes=np.full(BLOCKS, RANGE_CODE_MAX, np.uint8)), peer=liar.key)
-    assert (one.ranges / before).max() == pytest.approx(GROWTH_MAX) == 1.1
-    one.step(1e-3)
-    assert one.exchange_with(honest).offerer.failed == 0
+    subject, liar, honest, *_ = swarm(new_store, diverged=0)
+    subject.step(1e-3)
+    answer, _ = liar.respond(subject.offer(), subject.key)
+    before = subject.ranges.copy()
+    subject.apply(replace(answer, range_codes=np.full(BLOCKS, RANGE_CODE_MAX, np.uint8)), peer=liar.key)
+    assert (subject.ranges / before).max() == pytest.approx(GROWTH_MAX) == 1.1
+    subject.step(1e-3)
+    assert subject.exchange_with(honest).offerer.failed == 0
 
 
 def test_distant_blocks_stay_until_their_ranges_have_grown(new_store: NewStore) -> None:
     i, j = pair(new_store)
     j.replica.load(ALL_BLOCKS, i.rows + np.float32(0.2), np.zeros(BLOCKS, np.uint8))
-    ours, theirs = i.x.copy(), j.x.copy()
+    i_before, j_before = i.x.copy(), j.x.copy()
     assert i.exchange_with(j).offerer.failed == BLOCKS
-    assert np.array_equal(i.x, ours) and np.array_equal(j.x, theirs)
+    assert np.array_equal(i.x, i_before) and np.array_equal(j.x, j_before)
     failed = [i.exchange_with(j).offerer.failed for _ in range(6)]
     assert failed[-1] == 0 and np.abs(i.x - j.x).max() < 0.05
 
 
 # -- Repair of blocks that no peer can read ------------------------------------------------------------
 
-STRAYED = 3
+DIVERGED_BLOCK = 3
 
 
-def swarm(new_store: NewStore, size: int = 5, strayed: int = 1, by: float = 12.0) -> list[Member]:
-    """Members that know each other's ranges. Then one block of the first `strayed` gets the same noise of rms `by`."""
+def swarm(new_store: NewStore, size: int = 5, diverged: int = 1, noise_rms: float = 12.0) -> list[Member]:
+    """Members that know each other's ranges. Then one block of the first `diverged` gets the same noise of rms `noise_rms`."""
     start = np.random.default_rng(0).normal(0, 0.1, DIM)
     members = [Member(new_store, start, seed) for seed in range(size)]
     for _ in range(3):
@@ -345,127 +345,132 @@ def swarm(new_store: NewStore, size: int = 5, strayed: int = 1, by: float = 12.0
             member.step(1e-3)
         for number, member in enumerate(members):
             member.exchange_with(members[(number + 1) % size])
-    for member in members[:strayed]:
-        member.rows[STRAYED] += np.random.default_rng(9).normal(0, by, BLOCK).astype(np.float32)
+    for member in members[:diverged]:
+        member.rows[DIVERGED_BLOCK] += np.random.default_rng(9).normal(0, noise_rms, BLOCK).astype(np.float32)
     return members
 
 
-def ask_liar(member: Member, fraction: float = 1.0) -> MixStatistics:
+def offer_to_malicious_peer(member: Member, fraction: float = 1.0) -> MixStatistics:
     """The liar fails every block, and gives a million where it is asked for its values."""
     offer = member.offer(fraction)
-    n, asked = offer.blocks.size, offer.offered.lost
-    copies = Copies(np.full(asked, 1e6, np.float32), np.full(asked * BLOCK, 127, np.int8)) if asked else None
+    n, requested = offer.blocks.size, offer.offered.lost
+    copies = (
+        Copies(np.full(requested, 1e6, np.float32), np.full(requested * BLOCK, 127, np.int8)) if requested else None
+    )
     answer = Answer(np.full(n, 100, np.uint8), np.ones(n, np.bool_), np.zeros(n * BLOCK, np.int8), copies=copies)
     return member.apply(answer, peer=b"liar")
 
 
 def test_noisy_block_is_repaired_within_four_rounds_of_training(new_store: NewStore) -> None:
-    one, *others = members = swarm(new_store, by=0.3)
+    subject, *others = members = swarm(new_store, noise_rms=0.3)
     for number, peer in enumerate(others):
         for member in members:
             member.step(1e-3)
-        one.exchange_with(peer)
-        peer.exchange_with(one)
+        subject.exchange_with(peer)
+        peer.exchange_with(subject)
         peer.exchange_with(others[(number + 1) % len(others)])
-    assert all((one.rows[STRAYED] - peer.rows[STRAYED]).std() < 0.005 for peer in others)
+    assert all((subject.rows[DIVERGED_BLOCK] - peer.rows[DIVERGED_BLOCK]).std() < 0.005 for peer in others)
 
 
-def test_lost_block_is_replaced_by_the_next_peers(new_store: NewStore) -> None:
-    one, *others = swarm(new_store)
-    before = [peer.rows[STRAYED].copy() for peer in others]
+def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> None:
+    subject, *others = swarm(new_store)
+    before = [peer.rows[DIVERGED_BLOCK].copy() for peer in others]
     for peer in others[:LOST_AFTER]:
-        one.exchange_with(peer)
-    assert one.replica.coder.lost_blocks().tolist() == [STRAYED] and np.abs(one.rows[STRAYED]).max() > 5
-    done, given = one.exchange_with(others[0]).offerer, others[0].rows[STRAYED]
-    assert done.taken == (STRAYED,) and done.failed == 0
-    assert np.abs(one.rows[STRAYED] - given).max() < np.abs(given).max() / 250
-    assert all(np.abs(peer.rows[STRAYED] - old).max() < 0.1 for peer, old in zip(others, before, strict=True))
-    assert one.exchange_with(others[1]).offerer.failed == 0 and not one.replica.coder.lost_blocks().size
+        subject.exchange_with(peer)
+    assert (
+        subject.replica.coder.lost_blocks().tolist() == [DIVERGED_BLOCK]
+        and np.abs(subject.rows[DIVERGED_BLOCK]).max() > 5
+    )
+    stats, peer_values = subject.exchange_with(others[0]).offerer, others[0].rows[DIVERGED_BLOCK]
+    assert stats.taken == (DIVERGED_BLOCK,) and stats.failed == 0
+    assert np.abs(subject.rows[DIVERGED_BLOCK] - peer_values).max() < np.abs(peer_values).max() / 250
+    assert all(np.abs(peer.rows[DIVERGED_BLOCK] - old).max() < 0.1 for peer, old in zip(others, before, strict=True))
+    assert subject.exchange_with(others[1]).offerer.failed == 0 and not subject.replica.coder.lost_blocks().size
 
 
 def test_lost_block_is_replaced_when_offers_hold_a_part_of_the_model(new_store: NewStore) -> None:
     """The block is then in another row of the message than of the model, and not in every slice."""
-    one, *others = swarm(new_store)
-    taken = [one.exchange_with(others[number % 3], 1 / 6).offerer.taken for number in range(10)]
-    assert taken.count((STRAYED,)) == 1
-    assert np.abs(one.x - others[0].x).max() < 0.02
+    subject, *others = swarm(new_store)
+    taken = [subject.exchange_with(others[number % 3], 1 / 6).offerer.taken for number in range(10)]
+    assert taken.count((DIVERGED_BLOCK,)) == 1
+    assert np.abs(subject.x - others[0].x).max() < 0.02
 
 
 def test_block_is_found_lost_although_one_peer_shares_it(new_store: NewStore) -> None:
     """Two members with the same strayed block can read each other's, however often they meet."""
-    one, twin, *others = swarm(new_store, strayed=2)
+    subject, twin, *others = swarm(new_store, diverged=2)
     for _ in range(3):
-        one.ranges[STRAYED] = twin.ranges[STRAYED] = 0.5
-        one.exchange_with(twin)
+        subject.ranges[DIVERGED_BLOCK] = twin.ranges[DIVERGED_BLOCK] = 0.5
+        subject.exchange_with(twin)
     for peer in [others[0], twin, others[0], twin, others[1], twin, others[2]]:
-        assert one.exchange_with(peer).offerer.failed == (peer is not twin)
-    assert one.exchange_with(others[0]).offerer.taken == (STRAYED,)
+        assert subject.exchange_with(peer).offerer.failed == (peer is not twin)
+    assert subject.exchange_with(others[0]).offerer.taken == (DIVERGED_BLOCK,)
 
 
 def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
     """The block is then offered as usual, until three more peers could not read it."""
-    one, other, *rest = swarm(new_store, strayed=2)
+    subject, other, *rest = swarm(new_store, diverged=2)
     for peer in rest:
-        one.exchange_with(peer)
+        subject.exchange_with(peer)
         other.exchange_with(peer)
-    assert one.exchange_with(other).offerer.taken == () and not one.replica.coder.lost_blocks().size
+    assert subject.exchange_with(other).offerer.taken == () and not subject.replica.coder.lost_blocks().size
     for peer in rest:
-        one.exchange_with(peer)
-    assert one.exchange_with(rest[0]).offerer.taken == (STRAYED,)
+        subject.exchange_with(peer)
+    assert subject.exchange_with(rest[0]).offerer.taken == (DIVERGED_BLOCK,)
 
 
 @pytest.mark.parametrize("fraction", [1.0, 0.25])
-def test_pair_with_a_strayed_block_converges_without_repair(new_store: NewStore, fraction: float) -> None:
+def test_pair_with_a_diverged_block_converges_without_repair(new_store: NewStore, fraction: float) -> None:
     """Neither can know which of them strayed: they widen their ranges and meet in the middle."""
-    one, other = swarm(new_store, 2, by=0.3)
-    assert converges(one, other, fraction, rounds=100, distance=1e-3)
+    subject, other = swarm(new_store, 2, noise_rms=0.3)
+    assert converges(subject, other, fraction, rounds=100, distance=1e-3)
 
 
-def largest_value_beside_a_liar(new_store: NewStore, seed: int, rounds: int) -> float:
+def max_weight_with_malicious_peer(new_store: NewStore, seed: int, rounds: int) -> float:
     """The liar fails whatever it is offered, so often that honest failures beside its own are to be expected."""
-    rng, members = np.random.default_rng(seed), swarm(new_store, 3, strayed=0)
+    rng, members = np.random.default_rng(seed), swarm(new_store, 3, diverged=0)
     for _ in range(rounds):
         for member in members:
             member.step(1e-3)
             if (peer := members[rng.integers(3)]) is member:
-                ask_liar(member, 0.25)
+                offer_to_malicious_peer(member, 0.25)
             else:
                 member.exchange_with(peer, 0.25)
     return max(np.abs(member.x).max() for member in members)
 
 
-def test_one_liar_cannot_make_us_take_its_block(new_store: NewStore) -> None:
-    assert largest_value_beside_a_liar(new_store, seed=1, rounds=50) < 2
+def test_malicious_peer_cannot_replace_a_block(new_store: NewStore) -> None:
+    assert max_weight_with_malicious_peer(new_store, seed=1, rounds=50) < 2
 
 
 def test_copy_far_larger_than_the_lost_block_is_not_taken(new_store: NewStore) -> None:
     """The peer that is asked for its values may be a liar."""
-    one, *others = swarm(new_store)
+    subject, *others = swarm(new_store)
     for peer in others[:LOST_AFTER]:
-        one.exchange_with(peer)
-    assert one.replica.coder.lost_blocks().size
-    assert ask_liar(one).taken == () and np.abs(one.x).max() < 100
+        subject.exchange_with(peer)
+    assert subject.replica.coder.lost_blocks().size
+    assert offer_to_malicious_peer(subject).taken == () and np.abs(subject.x).max() < 100
 
 
 def test_unreadable_offers_never_make_a_block_lost(new_store: NewStore) -> None:
-    one, *liars = swarm(new_store, strayed=0)
+    subject, *liars = swarm(new_store, diverged=0)
     for number, liar in enumerate(liars * 3):
         offer = liar.offer(exchange_id=number, skip_in_flight=False)
-        assert one.respond(replace(offer, checks=offer.checks + np.uint16(1)), liar.key)[1].failed == BLOCKS
-    assert not one.replica.coder.lost_blocks().size
+        assert subject.respond(replace(offer, checks=offer.checks + np.uint16(1)), liar.key)[1].failed == BLOCKS
+    assert not subject.replica.coder.lost_blocks().size
 
 
 # -- The defence ---------------------------------------------------------------------------------------
 
 
-def follow_only(member: Member, share: float) -> None:
+def accept_only(member: Member, share: float) -> None:
     """Its defence has common samples, and allows this share of every update."""
     policy = member.replica.policy
     policy.judge_by(lambda samples: 1.0, None)
     policy.trust.share_of = lambda update: share
 
 
-def with_near_peers(member: Member) -> None:
+def add_near_peers(member: Member) -> None:
     """Three peers have each shown a small distance."""
     for number in range(3):
         member.replica.policy.is_near(bytes([number]), Distance(1e-4), lambda: 1.0)
@@ -474,61 +479,61 @@ def with_near_peers(member: Member) -> None:
 @pytest.mark.parametrize("outlier_offers", [True, False])
 def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outlier_offers: bool) -> None:
     outlier, healthy = pair(new_store, 2)
-    with_near_peers(healthy)
+    add_near_peers(healthy)
     before, distance = healthy.x.copy(), norm(outlier.x - healthy.x)
-    done = outlier.exchange_with(healthy).responder if outlier_offers else healthy.exchange_with(outlier).offerer
-    assert not done.is_followed and np.abs(healthy.x - before).max() <= ROUNDING
+    stats = outlier.exchange_with(healthy).responder if outlier_offers else healthy.exchange_with(outlier).offerer
+    assert not stats.is_followed and np.abs(healthy.x - before).max() <= ROUNDING
     assert norm(outlier.x - healthy.x) < 0.7 * distance
 
 
 def test_distant_running_statistics_make_no_outlier(new_store: NewStore) -> None:
     """With non-IID data they are much further apart than weights."""
     i, j = pair(new_store, 3, movement=1e-4)
-    with_near_peers(j)
+    add_near_peers(j)
     j.replica.has_statistics[0] = True
     i.rows[0] += np.random.default_rng(0).normal(0, 0.1, BLOCK).astype(np.float32)
     i.ranges[0] = j.ranges[0] = 0.8
-    done = i.exchange_with(j).responder
-    assert done.is_followed and done.displacement_rms > 0.01
+    stats = i.exchange_with(j).responder
+    assert stats.is_followed and stats.displacement_rms > 0.01
 
 
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
 def test_responder_that_drops_part_of_an_update_keeps_the_sum(new_store: NewStore, fraction: float) -> None:
     """Its answer says what is left of the update, so both sides move by the same amount."""
     i, j = pair(new_store, 2)
-    follow_only(j, 0.1)
-    before, theirs, distance = total(i, j), j.x.copy(), norm(i.x - j.x)
-    done = i.exchange_with(j, fraction).responder
-    assert not done.is_followed and done.failed == 0
-    assert 0 < norm(j.x - theirs) < 0.1 * distance
+    accept_only(j, 0.1)
+    before, j_before, distance = total(i, j), j.x.copy(), norm(i.x - j.x)
+    stats = i.exchange_with(j, fraction).responder
+    assert not stats.is_followed and stats.failed == 0
+    assert 0 < norm(j.x - j_before) < 0.1 * distance
     assert np.abs(total(i, j) - before).max() <= 1e-5
 
 
 def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStore) -> None:
     """The peer has already moved. Each of our coordinates then cancels the peer's update, or stays as it was."""
     i, j = pair(new_store, 2, movement=0.0)
-    follow_only(i, 0.6)
+    accept_only(i, 0.6)
     i.x += np.float32(0.01)
-    before, ours = total(i, j), i.x.copy()
+    before, i_before = total(i, j), i.x.copy()
     assert not i.exchange_with(j).offerer.is_followed
-    cancels, stays = (np.abs(left) < 1e-6 for left in (total(i, j) - before, i.x - ours))
+    cancels, stays = (np.abs(residual) < 1e-6 for residual in (total(i, j) - before, i.x - i_before))
     assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
     assert i.replica.applied_in_part == 1
 
 
 def test_moments_are_dropped_when_the_defence_drops_their_update(new_store: NewStore) -> None:
-    i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, np.linspace(0.1, 2, DIM))
-    with_near_peers(j)
+    i, j = adam_member(new_store, 1, np.ones(DIM)), adam_member(new_store, 2, np.linspace(0.1, 2, DIM))
+    add_near_peers(j)
     squares = j.adam.squares.copy()
-    done = i.exchange_with(j, with_moments=True)
-    assert done.offerer.momentum_mixed == done.responder.momentum_mixed == 0
+    stats = i.exchange_with(j, with_moments=True)
+    assert stats.offerer.momentum_mixed == stats.responder.momentum_mixed == 0
     assert np.array_equal(j.adam.squares, squares)
 
 
 # -- Blocks of a coarse download -----------------------------------------------------------------------
 
 
-def with_coarse_newcomer(new_store: NewStore, noise: float) -> tuple[Member, Member]:
+def donor_and_coarse_newcomer(new_store: NewStore, noise: float) -> tuple[Member, Member]:
     donor, newcomer = pair(new_store, movement=1.2 * noise)
     values = donor.rows + np.random.default_rng(1).normal(0, noise, donor.rows.shape).astype(np.float32)
     newcomer.replica.load(ALL_BLOCKS, values, np.zeros(BLOCKS, np.uint8), noise=np.full(BLOCKS, noise, np.float32))
@@ -536,7 +541,7 @@ def with_coarse_newcomer(new_store: NewStore, noise: float) -> tuple[Member, Mem
 
 
 def test_coarse_block_is_not_offered_and_is_refined_without_moving_the_peer(new_store: NewStore) -> None:
-    donor, newcomer = with_coarse_newcomer(new_store, 1e-3)
+    donor, newcomer = donor_and_coarse_newcomer(new_store, 1e-3)
     before = donor.x.copy()
     assert newcomer.offer() is None
     donor.exchange_with(newcomer)
@@ -545,7 +550,7 @@ def test_coarse_block_is_not_offered_and_is_refined_without_moving_the_peer(new_
 
 
 def test_coarse_block_is_averaged_once_it_has_moved_further_than_its_error(new_store: NewStore) -> None:
-    donor, newcomer = with_coarse_newcomer(new_store, 1e-3)
+    donor, newcomer = donor_and_coarse_newcomer(new_store, 1e-3)
     newcomer.rows[7] += np.random.default_rng(2).normal(0, 2.5e-3, BLOCK).astype(np.float32)
     assert newcomer.offer().blocks.tolist() == [7]
     before = donor.rows.copy()
@@ -556,18 +561,18 @@ def test_coarse_block_is_averaged_once_it_has_moved_further_than_its_error(new_s
 # -- Adam's second moments -----------------------------------------------------------------------------
 
 
-def with_adam(new_store: NewStore, seed: int, sizes: np.ndarray) -> Member:
+def adam_member(new_store: NewStore, seed: int, sizes: np.ndarray) -> Member:
     """A member with gradients of these sizes, after a step from the common start."""
     member = Member(new_store, np.random.default_rng(0).normal(size=DIM), seed, Adam.of(seed, sizes))
     member.sign_step(0.01)
     return member
 
 
-def exchange_moments(one: Member, other: Member) -> int:
+def exchange_moments(subject: Member, other: Member) -> int:
     """Returns the number of blocks whose moments were averaged."""
-    done = one.exchange_with(other, with_square_means=True)
-    assert done.offerer.momentum_mixed == done.responder.momentum_mixed
-    return done.offerer.momentum_mixed
+    stats = subject.exchange_with(other, with_square_means=True)
+    assert stats.offerer.momentum_mixed == stats.responder.momentum_mixed
+    return stats.offerer.momentum_mixed
 
 
 def forge_moments(victim: Member, liar: Member, code: int) -> None:
@@ -579,27 +584,27 @@ def forge_moments(victim: Member, liar: Member, code: int) -> None:
 
 
 UNEVEN = np.exp2(np.random.default_rng(5).uniform(-6, 0, DIM))  # sizes of gradients
-FIRST_HALF_SILENT = np.repeat([1e-4, 1.0], DIM // 2)
+FIRST_HALF_TINY = np.repeat([1e-4, 1.0], DIM // 2)
 
 
 def test_second_moments_are_averaged_in_groups_and_keep_their_shape_within_each(new_store: NewStore) -> None:
-    i, j = with_adam(new_store, 1, np.linspace(0.1, 1, DIM)), with_adam(new_store, 2, UNEVEN)
-    theirs, before = (member.adam.squares.reshape(-1, BLOCK // GROUPS).copy() for member in (i, j))
+    i, j = adam_member(new_store, 1, np.linspace(0.1, 1, DIM)), adam_member(new_store, 2, UNEVEN)
+    peer_squares, before = (member.adam.squares.reshape(-1, BLOCK // GROUPS).copy() for member in (i, j))
     assert exchange_moments(i, j) == BLOCKS
     after = j.adam.squares.reshape(before.shape)
-    expected = (before.mean(1) + theirs.mean(1) / theirs.mean() * before.mean()) / 2
+    expected = (before.mean(1) + peer_squares.mean(1) / peer_squares.mean() * before.mean()) / 2
     np.testing.assert_allclose(after.mean(1), expected, rtol=0.2)  # a code is a factor of 1.4
     factors = after / before
-    is_free = after < 0.99 * before.max()
-    assert np.nanmedian(np.nanstd(np.where(is_free, factors, np.nan), 1)) < 1e-4
+    is_unclipped = after < 0.99 * before.max()
+    assert np.nanmedian(np.nanstd(np.where(is_unclipped, factors, np.nan), 1)) < 1e-4
 
 
 def test_second_moments_of_version_0_5_are_averaged_and_answered_in_its_form(new_store: NewStore) -> None:
-    i, j = with_adam(new_store, 1, np.ones(DIM)), with_adam(new_store, 2, FIRST_HALF_SILENT)
+    i, j = adam_member(new_store, 1, np.ones(DIM)), adam_member(new_store, 2, FIRST_HALF_TINY)
     mean, highest = j.adam.squares.mean(), np.full(BLOCKS * BLOCK_BYTES, 255, np.uint8)
     all_at_the_mean = Momentum(0, np.full(BLOCKS, 120, np.uint8), highest, highest)
-    answer, done = j.respond(replace(i.offer(), momentum=all_at_the_mean))
-    assert isinstance(answer.momentum, Momentum) and done.momentum_mixed == BLOCKS
+    answer, stats = j.respond(replace(i.offer(), momentum=all_at_the_mean))
+    assert isinstance(answer.momentum, Momentum) and stats.momentum_mixed == BLOCKS
     assert j.adam.squares[: DIM // 2].mean() == pytest.approx(mean / 2, rel=0.1)
 
 
@@ -613,12 +618,12 @@ def test_square_means_convert_to_the_levels_of_version_0_5_and_back() -> None:
 @pytest.mark.parametrize("scale", [1.0, 1e-3])
 def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, scale: float) -> None:
     """Also where its loss is a thousandth of the peer's, since it is an average there and a sum here."""
-    silent = with_adam(new_store, 1, scale * FIRST_HALF_SILENT)
-    other = with_adam(new_store, 2, FIRST_HALF_SILENT[::-1])
-    before = silent.adam.squares.copy()
+    member = adam_member(new_store, 1, scale * FIRST_HALF_TINY)
+    other = adam_member(new_store, 2, FIRST_HALF_TINY[::-1])
+    before = member.adam.squares.copy()
     for _ in range(12):
-        assert exchange_moments(silent, other) == BLOCKS
-    roots = np.sqrt(silent.adam.squares / before)
+        assert exchange_moments(member, other) == BLOCKS
+    roots = np.sqrt(member.adam.squares / before)
     assert np.median(roots[: DIM // 2]) > 3_000, "about as large as where it has gradients"
     assert 0.3 < np.median(roots[DIM // 2 :]) < 1.1
 
@@ -626,29 +631,29 @@ def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, sc
 @pytest.mark.parametrize("code", [0, 200])
 def test_forged_second_moments_never_exceed_our_largest(new_store: NewStore, code: int) -> None:
     """A peer may shorten our steps, but never below those of our largest gradients."""
-    victim = with_adam(new_store, 1, UNEVEN)
+    victim = adam_member(new_store, 1, UNEVEN)
     largest = victim.adam.squares.max()
-    forge_moments(victim, with_adam(array_store, 2, np.ones(DIM)), code)
+    forge_moments(victim, adam_member(array_store, 2, np.ones(DIM)), code)
     assert np.isfinite(victim.adam.squares).all() and victim.adam.squares.max() <= 1.001 * largest
 
 
 @pytest.mark.parametrize("code", [0, 200])
 def test_forged_second_moments_keep_steps_within_four_learning_rates(new_bounding_store: NewStore, code: int) -> None:
-    victim = with_adam(new_bounding_store, 1, UNEVEN)
-    forge_moments(victim, with_adam(array_store, 2, np.ones(DIM)), code)
+    victim = adam_member(new_bounding_store, 1, UNEVEN)
+    forge_moments(victim, adam_member(array_store, 2, np.ones(DIM)), code)
     assert victim.adam.step_lengths().max() < 4.004
 
 
 def test_steps_exceed_the_learning_rate_where_only_we_have_a_gradient(new_store: NewStore) -> None:
     """Otherwise the mean model would learn this member's classes more slowly the more members there are."""
-    ours, other = with_adam(new_store, 1, FIRST_HALF_SILENT[::-1]), with_adam(new_store, 2, FIRST_HALF_SILENT)
-    ours.adam.means[:] = np.sqrt(ours.adam.squares / (1 - BETAS[1] ** STEPS))
-    exchange_moments(ours, other)
-    assert np.median(ours.adam.step_lengths()[: DIM // 2]) == pytest.approx(2**0.5, rel=0.1)
+    member, other = adam_member(new_store, 1, FIRST_HALF_TINY[::-1]), adam_member(new_store, 2, FIRST_HALF_TINY)
+    member.adam.means[:] = np.sqrt(member.adam.squares / (1 - BETAS[1] ** STEPS))
+    exchange_moments(member, other)
+    assert np.median(member.adam.step_lengths()[: DIM // 2]) == pytest.approx(2**0.5, rel=0.1)
 
 
 def test_second_moments_are_neither_sent_nor_taken_before_the_first_step(new_store: NewStore) -> None:
-    newcomer, other = with_adam(new_store, 1, np.zeros(DIM)), with_adam(new_store, 2, np.ones(DIM))
+    newcomer, other = adam_member(new_store, 1, np.zeros(DIM)), adam_member(new_store, 2, np.ones(DIM))
     assert newcomer.offer(with_square_means=True).momentum is None
     assert exchange_moments(other, newcomer) == 0 and not newcomer.adam.squares.any()
 
@@ -666,12 +671,12 @@ def test_block_that_moves_far_more_than_the_median_stays_readable(new_store: New
         for member in (i, j):
             member.x += (scale * rng.normal(size=DIM)).astype(np.float32)
         i.exchange_with(j)
-    apart = np.abs(i.x - j.x)
-    assert apart[:BLOCK].max() < 10 * 0.1
-    assert apart[BLOCK:].max() < 10 * 1e-4
+    differences = np.abs(i.x - j.x)
+    assert differences[:BLOCK].max() < 10 * 0.1
+    assert differences[BLOCK:].max() < 10 * 1e-4
 
 
-def test_member_that_is_late_for_the_last_exchanges_is_still_read(new_store: NewStore) -> None:
+def test_late_member_still_converges_in_the_final_averaging(new_store: NewStore) -> None:
     """Three members have agreed for long when the fourth stops: their ranges must not have shrunk to nothing."""
     rng = np.random.default_rng(1)
     start = rng.normal(size=DIM)
@@ -687,14 +692,16 @@ def test_member_that_is_late_for_the_last_exchanges_is_still_read(new_store: New
 
 
 def test_exchange_counts_add_up(new_store: NewStore) -> None:
-    members = swarm(new_store, 4, strayed=0)
+    members = swarm(new_store, 4, diverged=0)
     members[0].x[0] = np.nan
     members[1].exchange_with(members[0])
     counts = [member.replica.counts for member in members]
     for name in ("offers", "answers", "applied"):
-        assert sum(getattr(each, name) for each in counts) == 13
-    assert sum(each.blocks_mixed + each.blocks_failed for each in counts) == 2 * 13 * BLOCKS, "seen by both sides"
-    assert all(each.blocks_failed and each.failed_share for each in counts[:2])
+        assert sum(getattr(member_counts, name) for member_counts in counts) == 13
+    assert (
+        sum(member_counts.blocks_mixed + member_counts.blocks_failed for member_counts in counts) == 2 * 13 * BLOCKS
+    ), "seen by both sides"
+    assert all(member_counts.blocks_failed and member_counts.failed_share for member_counts in counts[:2])
     for member in members:
         assert not member.replica.in_flight.any()
         assert 0 <= member.replica.counts.failed_share < 1

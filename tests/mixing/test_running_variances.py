@@ -23,8 +23,8 @@ def assert_variances_of_all_samples(replicas: list[Replica], variances: list[np.
     assert np.mean(variances, axis=0) == pytest.approx(0.25, rel=0.2), "what plain averages would be"
     for replica in replicas:
         replica.coder.ranges[:] = 16.0
-    for own, other in [(0, 1), (2, 3), (0, 2), (1, 3)] * 3:
-        assert not exchange(replicas[own], replicas[other], 1.0, bits=8).offerer.failed
+    for offerer, responder in [(0, 1), (2, 3), (0, 2), (1, 3)] * 3:
+        assert not exchange(replicas[offerer], replicas[responder], 1.0, bits=8).offerer.failed
     assert np.array(variances) == pytest.approx(np.tile(SAMPLES.var(axis=(0, 1)), (4, 1)), rel=0.1, abs=0.2)
 
 
@@ -36,7 +36,7 @@ def test_running_variances_become_those_of_all_samples() -> None:
     assert_variances_of_all_samples(replicas, list(members[:, variances]))
 
 
-def test_where_a_model_has_them() -> None:
+def test_model_lists_its_running_means_and_variances() -> None:
     recipe = find_recipe("glyphs")
     layers = resolve_layers(
         ("conv 16 3x3", "batchnorm", "relu", "conv 8 3x3", "batchnorm", "dense classes"), recipe.shape, 10

@@ -9,7 +9,7 @@ from gossip.mixing import selection
 
 
 @pytest.mark.parametrize("count", [1, 40, 99])
-def test_counting_finds_the_same_scores_as_partitioning(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_histogram_selection_matches_exact_partitioning(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Equal scores, of which there are many at the end of a run, are taken until there are enough."""
     scores = np.random.default_rng(1).integers(0, 9, 100).astype(np.float32)
     partitioned = selection.highest(scores, count)

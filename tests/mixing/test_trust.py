@@ -20,7 +20,7 @@ BAD = b"bad"
 CONFIG = TrustConfig()
 
 
-def trust_by(loss=None, gradient=None, statistics=()) -> Trust:
+def make_trust(loss=None, gradient=None, statistics=()) -> Trust:
     """loss, gradient: on common samples, if there are any."""
     trust = Trust(CONFIG, statistics)
     if loss is not None:
@@ -28,57 +28,57 @@ def trust_by(loss=None, gradient=None, statistics=()) -> Trust:
     return trust
 
 
-def update_of(peer: bytes, change: np.ndarray) -> Update:
+def make_update(peer: bytes, change: np.ndarray) -> Update:
     """Of the first blocks. change: float32[n, BLOCK], which is rounded to levels."""
-    by = (np.abs(change).max(axis=1) / 127).astype(np.float32)
-    levels = np.rint(change / by[:, None]).astype(np.int8)
-    return Update(peer, np.arange(len(by), dtype=np.int32), levels, by, float(np.sqrt(np.mean(change**2))))
+    scales = (np.abs(change).max(axis=1) / 127).astype(np.float32)
+    levels = np.rint(change / scales[:, None]).astype(np.int8)
+    return Update(peer, np.arange(len(scales), dtype=np.int32), levels, scales, float(np.sqrt(np.mean(change**2))))
 
 
 @dataclass
 class Quadratic:
     """A loss that is lowest at 0: 1 + |x|^2, of a model that begins at a distance of 1."""
 
-    draw: np.random.Generator = field(default_factory=lambda: np.random.default_rng(1))
+    rng: np.random.Generator = field(default_factory=lambda: np.random.default_rng(1))
 
     def __post_init__(self) -> None:
-        self.x = self.draw.normal(size=BLOCKS * BLOCK).astype(np.float32)
+        self.x = self.rng.normal(size=BLOCKS * BLOCK).astype(np.float32)
         self.x /= np.linalg.norm(self.x)
-        self.trust = trust_by(self.loss)
+        self.trust = make_trust(self.loss)
 
     def loss(self, samples: int = 0) -> float:
         return 1.0 + float(np.dot(self.x, self.x))
 
-    def update(self, peer: bytes, length: float, way: float = 0.0) -> Update:
-        """Noise of this length over the whole model, and `way` times x."""
-        noise = self.draw.normal(size=self.x.size).astype(np.float32)
-        change = noise * np.float32(length / np.linalg.norm(noise)) + np.float32(way) * self.x
-        return update_of(peer, change.reshape(BLOCKS, BLOCK))
+    def update(self, peer: bytes, norm: float, bias: float = 0.0) -> Update:
+        """Noise of this length over the whole model, and `bias` times x."""
+        noise = self.rng.normal(size=self.x.size).astype(np.float32)
+        change = noise * np.float32(norm / np.linalg.norm(noise)) + np.float32(bias) * self.x
+        return make_update(peer, change.reshape(BLOCKS, BLOCK))
 
-    def let(self, update: Update) -> float:
+    def receive(self, update: Update) -> float:
         """Make an update as a replica does, but for rounding; the share of it that is left."""
         share = self.trust.share_of(update)
-        kept = update._replace(by=np.float32(share) * update.by)
-        kept.add_to(self.x)
-        return share if share and self.trust.accepts(kept, self.x) else 0.0
+        scaled_update = update._replace(by=np.float32(share) * update.by)
+        scaled_update.add_to(self.x)
+        return share if share and self.trust.accepts(scaled_update, self.x) else 0.0
 
 
-def test_honest_peers_are_followed_however_the_length_of_their_updates_changes() -> None:
+def test_honest_updates_are_accepted_as_their_norm_grows() -> None:
     model = Quadratic()
-    for length in np.geomspace(0.001, 0.02, 60):
-        assert model.let(model.update(HONEST[model.draw.integers(5)], float(length))) == 1.0
+    for norm in np.geomspace(0.001, 0.02, 60):
+        assert model.receive(model.update(HONEST[model.rng.integers(5)], float(norm))) == 1.0
     assert not model.trust.distrusted and not model.trust.reverted
 
 
-def test_a_long_update_is_tried_and_reverted_if_it_harms() -> None:
+def test_large_update_is_reverted_only_if_it_raises_the_loss() -> None:
     model = Quadratic()
     for peer in HONEST:
-        model.let(model.update(peer, 0.01))
-    assert model.let(model.update(BAD, 0.1)) == 1.0, "it does no harm"
+        model.receive(model.update(peer, 0.01))
+    assert model.receive(model.update(BAD, 0.1)) == 1.0, "it does no harm"
     before = model.x.copy()
-    assert model.let(model.update(BAD, 0.01, way=2.0)) == 0.0
+    assert model.receive(model.update(BAD, 0.01, bias=2.0)) == 0.0
     np.testing.assert_allclose(model.x, before, atol=1e-6)
-    shares = [model.let(model.update(BAD, 0.01)) for _ in range(CONFIG.probation + 1)]
+    shares = [model.receive(model.update(BAD, 0.01)) for _ in range(CONFIG.probation + 1)]
     assert shares == [0.0] * CONFIG.probation + [1.0]
 
 
@@ -86,35 +86,35 @@ def test_an_update_after_which_our_own_loss_jumps_is_reverted() -> None:
     """One that is as long as any other, and too clever for the first look."""
     model = Quadratic()
     for _ in range(20):
-        model.let(model.update(HONEST[model.draw.integers(5)], 0.3))
-        assert not model.trust.on_own_loss(model.loss() + model.draw.normal(scale=0.05), model.x)
+        model.receive(model.update(HONEST[model.rng.integers(5)], 0.3))
+        assert not model.trust.on_own_loss(model.loss() + model.rng.normal(scale=0.05), model.x)
     before = model.x.copy()
-    assert model.let(model.update(BAD, 0.0, way=0.3)) == 1.0
-    model.let(model.update(HONEST[0], 0.001))
+    assert model.receive(model.update(BAD, 0.0, bias=0.3)) == 1.0
+    model.receive(model.update(HONEST[0], 0.001))
     assert model.trust.on_own_loss(model.loss() + 1.0, model.x)
     np.testing.assert_allclose(model.x, before, atol=0.01)
     assert model.trust.reverted == 1
 
 
 @pytest.mark.parametrize(("loss", "named"), [(0.2, set()), (0.02, {BAD})])
-def test_who_always_harms_a_little_is_followed_no_more(loss: float, named: set[bytes]) -> None:
+def test_steadily_harmful_peer_loses_trust(loss: float, reported: set[bytes]) -> None:
     """It is named only where that is much, beside the loss: honest members that had just joined were named."""
     model = Quadratic()
     shares = []
     for _ in range(60):
         model.trust.on_gradient(2 * model.x, loss)
         for peer in HONEST:
-            assert model.let(model.update(peer, 0.05)) > 0.5
-        shares.append(model.let(model.update(BAD, 0.05, way=0.01)))
+            assert model.receive(model.update(peer, 0.05)) > 0.5
+        shares.append(model.receive(model.update(BAD, 0.05, bias=0.01)))
     assert shares[0] == 1.0 and max(shares[-20:]) < 0.2
-    assert model.trust.distrusted == named
+    assert model.trust.distrusted == reported
 
 
 @pytest.mark.parametrize(("statistics", "is_followed"), [((slice(10, 20),), True), ((), False)])
-def test_running_statistics_say_nothing_of_a_peer(statistics: tuple[slice, ...], is_followed: bool) -> None:
+def test_running_statistics_do_not_affect_trust(statistics: tuple[slice, ...], is_followed: bool) -> None:
     """Their gradient is a difference from the batch's, and an honest peer's may lie on one side of ours for long."""
     model = Quadratic()
-    model.trust = trust_by(lambda samples: 1.0, statistics=statistics)
+    model.trust = make_trust(lambda samples: 1.0, statistics=statistics)
     gradient = model.x.copy()
     gradient[10:20] = 1.0
     model.trust.on_gradient(gradient, 0.1)
@@ -123,100 +123,100 @@ def test_running_statistics_say_nothing_of_a_peer(statistics: tuple[slice, ...],
             model.trust.share_of(model.update(peer, 0.05))
         change = model.update(BAD, 0.05).change
         change[0, 10:20] = 0.01
-        share = model.trust.share_of(update_of(BAD, change))
+        share = model.trust.share_of(make_update(BAD, change))
     assert share == is_followed
 
 
 @pytest.mark.parametrize("others", range(CONFIG.peers_min - 1))
-def test_a_few_members_put_up_with_all_but_gross_harm(others: int) -> None:
+def test_small_swarm_rejects_only_gross_harm(others: int) -> None:
     """Among so few, one with non-IID data looks like one that does harm. Every node has so few at first."""
     model = Quadratic()
     for peer in HONEST[:others]:
-        model.let(model.update(peer, 0.01))
-    assert model.let(model.update(BAD, 0.01, way=0.2)) == 1.0
-    assert model.let(model.update(BAD, 0.01, way=2.0)) == 0.0
+        model.receive(model.update(peer, 0.01))
+    assert model.receive(model.update(BAD, 0.01, bias=0.2)) == 1.0
+    assert model.receive(model.update(BAD, 0.01, bias=2.0)) == 0.0
 
 
 @pytest.mark.parametrize(("way", "share"), [(0.02, 0.0), (-0.02, 1.0)], ids=["an aim of its own", "unusual data"])
-def test_a_persistent_peer_is_followed_only_if_that_helps(way: float, share: float) -> None:
+def test_persistent_peer_is_accepted_only_if_it_lowers_the_loss(bias: float, share: float) -> None:
     """The gradient that we have anyway is too old to tell: here it is noise."""
     model = Quadratic()
-    model.trust = trust_by(model.loss, lambda: 2 * model.x)
+    model.trust = make_trust(model.loss, lambda: 2 * model.x)
     model.trust.on_gradient(model.update(BAD, 1.0).change.ravel(), 1.0)
     for _ in range(30):
-        assert all(model.let(model.update(peer, 0.02)) > 0.5 for peer in HONEST)
-        found = model.let(model.update(BAD, 0.02, way))
-    assert found == share
+        assert all(model.receive(model.update(peer, 0.02)) > 0.5 for peer in HONEST)
+        accepted_share = model.receive(model.update(BAD, 0.02, bias))
+    assert accepted_share == share
     assert model.trust.checks < 15, "each costs a step"
 
 
 @pytest.mark.parametrize(("length", "is_followed"), [(0.02, True), (0.05, False)])
-def test_a_persistent_peer_that_hardly_changes_the_loss_is_followed(length: float, is_followed: bool) -> None:
+def test_persistent_peer_that_hardly_changes_the_loss_is_accepted(norm: float, is_followed: bool) -> None:
     """As honest members do once a small model has come to rest: unless this one pulls hard."""
     model = Quadratic()
-    model.trust = trust_by(model.loss, lambda: 2 * model.x)
+    model.trust = make_trust(model.loss, lambda: 2 * model.x)
     for _ in range(30):
         model.trust.on_gradient(2 * model.x, 2.0)
-        assert all(model.let(model.update(peer, 0.02)) == 1.0 for peer in HONEST)
-        found = model.let(model.update(BAD, length, 0.01))
-    assert found == is_followed
+        assert all(model.receive(model.update(peer, 0.02)) == 1.0 for peer in HONEST)
+        accepted_share = model.receive(model.update(BAD, norm, 0.01))
+    assert accepted_share == is_followed
 
 
-def test_a_peer_that_was_honest_for_long_is_soon_found_out() -> None:
+def test_peer_that_turns_harmful_soon_loses_trust() -> None:
     """A good record is forgotten like any other."""
     model = Quadratic()
-    model.trust = trust_by(model.loss, lambda: 2 * model.x)
+    model.trust = make_trust(model.loss, lambda: 2 * model.x)
     shares = []
-    for way in [0.0] * 60 + [0.01] * 30:
+    for bias in [0.0] * 60 + [0.01] * 30:
         model.trust.on_gradient(2 * model.x, 0.1)
-        for peer in model.draw.permutation(5)[: model.draw.integers(3, 6)]:
-            model.let(model.update(HONEST[peer], 0.02))
-        shares.append(model.let(model.update(BAD, 0.02, way)))
+        for peer in model.rng.permutation(5)[: model.rng.integers(3, 6)]:
+            model.receive(model.update(HONEST[peer], 0.02))
+        shares.append(model.receive(model.update(BAD, 0.02, bias)))
     assert min(shares[:60]) == 1.0 and max(shares[75:]) == 0.0
 
 
 def test_a_trial_leaves_a_harmless_update_as_it_was_bit_for_bit() -> None:
     model = Quadratic()
     for peer in HONEST:
-        model.let(model.update(peer, 0.01))
+        model.receive(model.update(peer, 0.01))
     before, trials, update = model.x.copy(), model.trust.trials, model.update(BAD, 0.035)
-    assert model.let(update) == 1.0 and model.trust.trials == trials + 1
+    assert model.receive(update) == 1.0 and model.trust.trials == trials + 1
     assert np.array_equal(model.x, before + update.change.ravel())
 
 
 @pytest.mark.parametrize(("blocks", "share"), [(BLOCKS, 0.0), (1, 1.0)])
-def test_a_wide_update_of_a_peer_in_doubt_is_tried_whatever_the_gradient_says(blocks: int, share: float) -> None:
+def test_suspect_peer_gets_a_trial_when_its_update_covers_the_model(blocks: int, share: float) -> None:
     """In the final averaging, two members with wrong labels took three points that way."""
     model = Quadratic()
-    way, edge = model.x.copy(), [np.inf]
-    model.trust = trust_by(lambda samples: 1.0 + float(model.x @ way > edge[0]), lambda: -way)
+    direction, threshold = model.x.copy(), [np.inf]
+    model.trust = make_trust(lambda samples: 1.0 + float(model.x @ direction > threshold[0]), lambda: -direction)
     model.trust.on_gradient(model.update(BAD, 1.0).change.ravel(), 0.01)
     for _ in range(30):
         for peer in HONEST:
-            model.let(model.update(peer, 0.02))
-        found = model.let(model.update(BAD, 0.02, 0.02))
-    assert found == 1.0
-    edge[0] = model.x @ way + 1e-3
-    assert model.let(update_of(BAD, model.update(BAD, 0.02, 0.02).change[:blocks])) == share
+            model.receive(model.update(peer, 0.02))
+        accepted_share = model.receive(model.update(BAD, 0.02, 0.02))
+    assert accepted_share == 1.0
+    threshold[0] = model.x @ direction + 1e-3
+    assert model.receive(make_update(BAD, model.update(BAD, 0.02, 0.02).change[:blocks])) == share
 
 
-def test_new_keys_have_no_say_in_what_is_usual() -> None:
+def test_new_keys_do_not_shift_the_baseline() -> None:
     """Twenty of them beside seven old peers would make their long updates the usual ones."""
     model, old = Quadratic(), (*HONEST, b"sixth", b"seventh")
     for _ in range(3):
-        assert all(model.let(model.update(peer, 0.01)) == 1.0 for peer in old)
-        assert all(model.let(model.update(bytes([key]), 1.0)) < 0.05 for key in range(20))
+        assert all(model.receive(model.update(peer, 0.01)) == 1.0 for peer in old)
+        assert all(model.receive(model.update(bytes([key]), 1.0)) < 0.05 for key in range(20))
 
 
-def test_the_first_updates_of_a_new_key_are_tried() -> None:
+def test_first_updates_of_a_new_key_get_a_trial() -> None:
     """Else whoever is ignored would come back under another key, with updates of the usual length."""
     model = Quadratic()
     start = model.x.copy()
     for number in range(CONFIG.memory * CONFIG.peers_min):
-        model.let(model.update(HONEST[number % 5], 0.1))
+        model.receive(model.update(HONEST[number % 5], 0.1))
         model.x[:] = start
-    assert model.let(model.update(BAD, 0.0, way=0.1)) == 0.0
-    assert model.let(model.update(b"newcomer", 0.1)) == 1.0
+    assert model.receive(model.update(BAD, 0.0, bias=0.1)) == 0.0
+    assert model.receive(model.update(b"newcomer", 0.1)) == 1.0
 
 
 def test_a_record_of_version_0_4_0_is_restored() -> None:
@@ -224,7 +224,7 @@ def test_a_record_of_version_0_4_0_is_restored() -> None:
     record = {"on_trial": 1, "seen_at": 7, "length": 0.5, "is_suspect": True, "updates": 30, "effect": 0.1}
     record |= {"variance": 0.2, "share": 0.3, "strikes": 4, "ignored": 32, "direction": None}
     record |= {name: {"prior": 0, "value": 0.4, "count": 9} for name in ("persistence", "uphill", "checked")}
-    trust = trust_by()
+    trust = make_trust()
     trust.restore({"updates": 900, "peers": [[BAD.hex(), record | {"is_proven": False}]]})
     assert trust.state() == {"updates": 900, "peers": [[BAD.hex(), record]]} and trust.distrusted == {BAD}
 
@@ -238,6 +238,6 @@ def test_running_statistics_that_lag_behind_do_not_count_as_harm() -> None:
     loss = trainer.common.loss(trainer.x, 32, 128)
     for means, _ in trainer.model.running_variances:
         trainer.x[means] -= 50.0
-    moved = trainer.x.copy()
+    x_before = trainer.x.copy()
     assert trainer.common.loss(trainer.x, 32, 128) == pytest.approx(loss, rel=1e-3)
-    assert np.array_equal(trainer.x, moved)
+    assert np.array_equal(trainer.x, x_before)

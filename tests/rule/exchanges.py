@@ -9,7 +9,7 @@ from gossip.protocol.interface.messages import Header, PayloadKind
 from gossip.training.effect_stages import EffectStages, ends_here
 
 
-def carried_out(trainer: Any, effect: ev.Effect) -> Any:
+def run_effect(trainer: Any, effect: ev.Effect) -> Any:
     value = None
     for stage in EffectStages(trainer).chain(effect):
         if ends_here(value := stage.work(value)):
@@ -18,16 +18,16 @@ def carried_out(trainer: Any, effect: ev.Effect) -> Any:
 
 
 def offer(trainer: Any, share: float, moments: bool = False, projections: bool = True) -> bytes:
-    return carried_out(trainer, ev.PickBlocks(1, share, True, moments, 4, projections, True)).body
+    return run_effect(trainer, ev.PickBlocks(1, share, True, moments, 4, projections, True)).body
 
 
 def respond(trainer: Any, body: bytes) -> Any:
-    return carried_out(trainer, ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body))
+    return run_effect(trainer, ev.Respond(b"i", Header(PayloadKind.OFFER, 0, 1, 0), body))
 
 
 def apply(trainer: Any, body: bytes) -> Any:
-    return carried_out(trainer, ev.Apply(b"j", Header(PayloadKind.ANSWER, 0, 1, 0), body))
+    return run_effect(trainer, ev.Apply(b"j", Header(PayloadKind.ANSWER, 0, 1, 0), body))
 
 
-def exchange(ours: Any, theirs: Any, share: float, moments: bool = False) -> None:
-    assert isinstance(apply(ours, respond(theirs, offer(ours, share, moments)).body), ev.Mixed)
+def exchange(offerer: Any, responder: Any, share: float, moments: bool = False) -> None:
+    assert isinstance(apply(offerer, respond(responder, offer(offerer, share, moments)).body), ev.Mixed)

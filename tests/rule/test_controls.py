@@ -19,71 +19,71 @@ from gossip.rule.candidates import Candidates
 BLOCKS, RULE = 16, Rule()
 
 
-def after(steady: float, steps: int = 200, state: State | None = None, size: float = 1.0) -> State:
+def simulate_updates(bias: float, steps: int = 200, state: State | None = None, size: float = 1.0) -> State:
     """Every fifth step mixes the whole model. An update is noise, plus so many times a fixed direction."""
-    draw, state = np.random.default_rng(1), state or RULE.init(Layout(BLOCKS, is_adam=True))
-    x, direction = draw.standard_normal((2, BLOCKS, BLOCK), np.float32)
+    rng, state = np.random.default_rng(1), state or RULE.init(Layout(BLOCKS, is_adam=True))
+    x, direction = rng.standard_normal((2, BLOCKS, BLOCK), np.float32)
     for step in range(steps):
-        x += draw.standard_normal(x.shape, np.float32)
+        x += rng.standard_normal(x.shape, np.float32)
         RULE.step(state, x, 1)
         if step % 5 == 0:
-            update = size * (steady * direction + draw.standard_normal(x.shape, np.float32))
+            update = size * (bias * direction + rng.standard_normal(x.shape, np.float32))
             RULE.exchange(state, np.arange(BLOCKS, dtype=np.int32), update)
     return state
 
 
 @pytest.mark.parametrize("progress", [0.0, 0.5, 0.99])
-def test_noise_leaves_the_optimizer_and_the_normalisation_alone(progress: float) -> None:
-    controls = RULE.controls(after(0.0), progress)
+def test_unbiased_updates_leave_rate_and_normalisation_unchanged(progress: float) -> None:
+    controls = RULE.controls(simulate_updates(0.0), progress)
     assert (controls.heterogeneity, controls.rate, controls.renormalisation, controls.rank) == (0.0, 1.0, 0.0, 1)
 
 
-def test_everything_grows_with_the_steady_part_and_nothing_jumps() -> None:
-    found = [RULE.controls(after(steady / 50), 0.5) for steady in range(30)]
-    for name, most in ("share", RULE.share_max), ("rate", RULE.adam_rate), ("renormalisation", 1.0):
-        values = np.array([getattr(each, name) for each in found]) / most
+def test_controls_grow_smoothly_with_update_bias() -> None:
+    controls = [RULE.controls(simulate_updates(bias / 50), 0.5) for bias in range(30)]
+    for name, maximum in ("share", RULE.share_max), ("rate", RULE.adam_rate), ("renormalisation", 1.0):
+        values = np.array([getattr(control, name) for control in controls]) / maximum
         assert values[0] < 0.3 and values[-1] == 1.0 and -0.01 < np.diff(values).min() <= np.diff(values).max() < 0.15
 
 
-def test_corrections_fade_when_the_unusual_member_has_left() -> None:
-    assert RULE.heterogeneity(after(0.0, state=after(1.0))) == 0.0
+def test_heterogeneity_fades_when_updates_become_unbiased() -> None:
+    assert RULE.heterogeneity(simulate_updates(0.0, state=simulate_updates(1.0))) == 0.0
 
 
-def test_the_tiny_updates_at_the_end_of_a_schedule_change_no_conclusion() -> None:
-    assert RULE.heterogeneity(after(0.0, 100, after(1.0), size=0.01)) == 1.0
+def test_tiny_updates_do_not_change_heterogeneity() -> None:
+    assert RULE.heterogeneity(simulate_updates(0.0, 100, simulate_updates(1.0), size=0.01)) == 1.0
 
 
 def test_a_run_four_times_as_long_ends_with_half_the_share() -> None:
-    short, long = (RULE.controls(after(0.0, steps), 0.5).share for steps in (200, 800))
+    short, long = (RULE.controls(simulate_updates(0.0, steps), 0.5).share for steps in (200, 800))
     assert long / short == pytest.approx(0.5, rel=0.1)
 
 
-def test_a_member_that_is_cut_off_returns_to_its_own_rate() -> None:
-    state = after(1.0)
+def test_rate_factor_returns_to_one_without_exchanges() -> None:
+    state = simulate_updates(1.0)
     RULE.step(state, np.ones((BLOCKS, BLOCK), np.float32), 10)
     RULE.step(state, np.ones((BLOCKS, BLOCK), np.float32), 200)
     assert RULE.controls(state, 0.5).rate == 1.0
 
 
-def apart(distance: float, is_adam: bool = False) -> State:
-    state = after(0.0, state=RULE.init(Layout(BLOCKS, is_adam=is_adam)))
+def state_at_distance(distance: float, is_adam: bool = False) -> State:
+    state = simulate_updates(0.0, state=RULE.init(Layout(BLOCKS, is_adam=is_adam)))
     state.distance, state.run_steps = distance, 1000
     return state
 
 
-def test_outer_momentum_takes_over_the_rate_of_members_that_are_far_apart() -> None:
-    found = [RULE.controls(apart(distance), 0.5) for distance in (0.05, 0.2, 0.3, 0.9)]
-    assert [each.outer_momentum for each in found] == pytest.approx([0.0, 0.35, 0.7, 0.7])
-    assert [each.rate / (1 - each.outer_momentum) for each in found] == pytest.approx([1.0] * 4)
-    assert RULE.controls(apart(0.9, is_adam=True), 0.5).rate == pytest.approx(0.3**0.5)
-    assert Rule(outer_momentum=0).controls(apart(0.9), 0.5).rate == 1.0
+def test_outer_momentum_compensates_the_lower_rate_of_distant_members() -> None:
+    controls = [RULE.controls(state_at_distance(distance), 0.5) for distance in (0.05, 0.2, 0.3, 0.9)]
+    assert [control.outer_momentum for control in controls] == pytest.approx([0.0, 0.35, 0.7, 0.7])
+    assert [control.rate / (1 - control.outer_momentum) for control in controls] == pytest.approx([1.0] * 4)
+    assert RULE.controls(state_at_distance(0.9, is_adam=True), 0.5).rate == pytest.approx(0.3**0.5)
+    assert Rule(outer_momentum=0).controls(state_at_distance(0.9), 0.5).rate == 1.0
 
 
 def test_outer_momentum_builds_up_over_the_first_periods_while_the_rate_falls_at_once() -> None:
-    state = apart(0.9)
-    found = [RULE.controls(state, periods * state.measured.period / state.run_steps) for periods in (0.5, 1.5, 3.5)]
-    assert [each.outer_momentum for each in found] == pytest.approx([0.0, 0.25, 0.5])
-    assert [each.rate for each in found] == pytest.approx([0.4] * 3)
+    state = state_at_distance(0.9)
+    controls = [RULE.controls(state, periods * state.measured.period / state.run_steps) for periods in (0.5, 1.5, 3.5)]
+    assert [control.outer_momentum for control in controls] == pytest.approx([0.0, 0.25, 0.5])
+    assert [control.rate for control in controls] == pytest.approx([0.4] * 3)
 
 
 @pytest.mark.parametrize(("period", "expected"), [(20, 0.0), (40, 0.35), (120, 0.7)])
@@ -96,34 +96,44 @@ def test_close_members_get_outer_momentum_if_they_mix_rarely(period: int, expect
     assert RULE.controls(state, 0.5).outer_momentum == pytest.approx(expected)
 
 
-def test_the_rate_stays_where_no_exchanges_would_give_it_back() -> None:
-    short, cut_off = apart(0.9), apart(0.9)
+def test_rate_is_not_lowered_in_short_or_disconnected_runs() -> None:
+    short, disconnected = state_at_distance(0.9), state_at_distance(0.9)
     short.run_steps = short.measured.period
-    RULE.step(cut_off, np.ones((BLOCKS, BLOCK), np.float32), 30)
-    assert RULE.controls(short, 0.5).rate == RULE.controls(cut_off, 0.5).rate == 1.0
+    RULE.step(disconnected, np.ones((BLOCKS, BLOCK), np.float32), 30)
+    assert RULE.controls(short, 0.5).rate == RULE.controls(disconnected, 0.5).rate == 1.0
 
 
-def test_members_that_are_far_apart_send_more_where_delay_hides_why() -> None:
-    state = apart(0.9)
+def test_distant_members_offer_more_under_long_delay() -> None:
+    state = state_at_distance(0.9)
     assert RULE.controls(state, 0.5).share < RULE.share_max / 5
     state.round_trip = 32
     assert RULE.controls(state, 0.5).rank == RULE.rank
-    assert RULE.controls(state, 0.5).share == RULE.controls(apart(0.9, is_adam=True), 0.5).share == RULE.share_max
+    assert (
+        RULE.controls(state, 0.5).share
+        == RULE.controls(state_at_distance(0.9, is_adam=True), 0.5).share
+        == RULE.share_max
+    )
 
 
-def test_a_small_budget_goes_to_blocks() -> None:
-    state, found = after(1.0, state=RULE.init(Layout(BLOCKS, tensors=[Tensor(0, 64, 64)], is_adam=True))), []
+def test_small_budget_reduces_projections_and_second_moments() -> None:
+    state, controls = (
+        simulate_updates(1.0, state=RULE.init(Layout(BLOCKS, tensors=[Tensor(0, 64, 64)], is_adam=True))),
+        [],
+    )
     for state.budget in (0.005, 0.2, 1.0, np.inf):
-        found.append(RULE.controls(state, 0.5))
-    assert [each.rank for each in found] == [0, 1, RULE.rank, RULE.rank]
-    assert found[0].second_moments < 0.01 and found[2].second_moments == RULE.second_moments
+        controls.append(RULE.controls(state, 0.5))
+    assert [control.rank for control in controls] == [0, 1, RULE.rank, RULE.rank]
+    assert controls[0].second_moments < 0.01 and controls[2].second_moments == RULE.second_moments
 
 
 def test_each_correction_can_be_switched_off() -> None:
-    state, plain = after(1.0), Rule(rank=0, adam_rate=1, annealing=0, renormalisation=False, second_moments=0)
+    state, plain = (
+        simulate_updates(1.0),
+        Rule(rank=0, adam_rate=1, annealing=0, renormalisation=False, second_moments=0),
+    )
     assert RULE.controls(state, 0.95).rate == pytest.approx(RULE.adam_rate / 5)
-    found = plain.controls(state, 0.95)
-    assert (found.rate, found.rank, found.renormalisation, found.second_moments) == (1.0, 0, 0.0, 0.0)
+    controls = plain.controls(state, 0.95)
+    assert (controls.rate, controls.rank, controls.renormalisation, controls.second_moments) == (1.0, 0, 0.0, 0.0)
     assert Rule(momentum_decay=0).weights(0, 0)[1] == 0.0
 
 
@@ -131,12 +141,12 @@ def test_each_correction_can_be_switched_off() -> None:
     "given",
     [{"rank": -1}, {"share_max": 0}, {"annealing": "no"}, {"adam_rate": np.nan}, {"name": "a b"}, {"codec": "float32"}],
 )
-def test_a_wrong_setting_is_named(given: dict) -> None:
-    with pytest.raises(SpecError, match=rf"Rule\({next(iter(given))}=.*expected"):
-        Rule(**given)
+def test_invalid_setting_raises_with_its_name(settings: dict) -> None:
+    with pytest.raises(SpecError, match=rf"Rule\({next(iter(settings))}=.*expected"):
+        Rule(**settings)
 
 
-def test_the_layout_knows_each_untrained_value() -> None:
+def test_layout_masks_untrained_values() -> None:
     spans, expected = [slice(3, 9), slice(200, 800), slice(800, 801), slice(1024, 1280)], np.ones(6 * BLOCK, bool)
     for span in spans:
         expected[span] = False
@@ -145,13 +155,13 @@ def test_the_layout_knows_each_untrained_value() -> None:
 
 def test_the_manual_gives_every_setting_with_its_default() -> None:
     page = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8")
-    assert not [each.name for each in fields(Rule)[2:] if f"| `{each.name}` | {each.default} |" not in page]
+    assert not [field.name for field in fields(Rule)[2:] if f"| `{field.name}` | {field.default} |" not in page]
 
 
 @pytest.mark.parametrize("wrong", [{"name": "mine"}, {"controls": lambda *_: None}, {"offer": lambda *_: [1.0]}])
-def test_a_mistake_in_a_subclass_is_named(wrong: dict) -> None:
-    with pytest.raises(SpecError, match=rf"Mine.*{next(iter(wrong))}.*expected"):
-        policy = ExchangePolicy(Layout(BLOCKS), PolicyConfig(rule=type("Mine", (Rule,), wrong)()))
+def test_invalid_subclass_raises_with_its_name(overrides: dict) -> None:
+    with pytest.raises(SpecError, match=rf"Mine.*{next(iter(overrides))}.*expected"):
+        policy = ExchangePolicy(Layout(BLOCKS), PolicyConfig(rule=type("Mine", (Rule,), overrides)()))
         policy.scores(np.ones(BLOCKS, np.float32), np.ones(BLOCKS, np.int32), Candidates(*np.zeros((3, BLOCKS), bool)))
 
 

@@ -42,8 +42,8 @@ def member(seed: int, optimizer: str = "sgd", trained: int = SIZE) -> Any:
 
 
 def test_the_kernels_are_matrix_products() -> None:
-    draw, shapes = np.random.default_rng(1), Group([Tensor(0, 5, 7)], 0, 1, 3).shapes
-    x, q, p = (draw.standard_normal(shape, np.float32) for shape in ((5, 7), (3, 7), (3, 5)))
+    rng, shapes = np.random.default_rng(1), Group([Tensor(0, 5, 7)], 0, 1, 3).shapes
+    x, q, p = (rng.standard_normal(shape, np.float32) for shape in ((5, 7), (3, 7), (3, 5)))
     np.testing.assert_allclose(kernels.power_step(shapes, x.ravel(), q.ravel()), (q @ x.T @ x).ravel(), atol=1e-4)
     q[2] = q[0] - q[1]
     kernels.orthonormalise(shapes, q.ravel())
@@ -57,31 +57,31 @@ def test_the_kernels_are_matrix_products() -> None:
 @pytest.mark.parametrize("name", ["x", "momentum"])
 def test_one_direction_removes_most_of_a_difference_and_keeps_the_sum(name: str) -> None:
     i, j = member(1), member(2)
-    ours, theirs = getattr(i, name), getattr(j, name)
-    total, apart = ours + theirs, norm(ours - theirs)
+    i_values, j_values = getattr(i, name), getattr(j, name)
+    total, distance = i_values + j_values, norm(i_values - j_values)
     exchange(i, j, ONE_BLOCK)
-    assert norm(ours - theirs) < 0.4 * apart
-    np.testing.assert_allclose(ours + theirs, total, atol=1e-5)
+    assert norm(i_values - j_values) < 0.4 * distance
+    np.testing.assert_allclose(i_values + j_values, total, atol=1e-5)
 
 
 @pytest.mark.parametrize("round_trip", [2, 32])
 def test_a_delayed_answer_does_not_repeat_a_correction_that_was_made_meanwhile(round_trip: int) -> None:
     i, j = member(1), member(2)
     i.replica.policy.rule_state.round_trip = round_trip
-    peer, apart = j.x.copy(), norm(i.x - j.x)
+    peer, distance = j.x.copy(), norm(i.x - j.x)
     answer = respond(j, offer(i, ONE_BLOCK)).body
     i.x[:] = peer  # as if other exchanges had brought it there
     apply(i, answer)
-    assert (norm(i.x - peer) < 0.2 * apart) == (round_trip == 32)
+    assert (norm(i.x - peer) < 0.2 * distance) == (round_trip == 32)
 
 
-def test_what_the_blocks_have_averaged_is_not_averaged_again() -> None:
+def test_projections_do_not_repeat_the_block_update() -> None:
     i, j = member(1), member(2)
     exchange(i, j, 1.0)
     np.testing.assert_allclose(i.x, j.x, atol=1e-5)
 
 
-def test_a_frozen_tensor_stays() -> None:
+def test_frozen_tensor_is_unchanged() -> None:
     i, j = (member(seed, trained=ROWS * COLUMNS) for seed in (1, 2))
     i.x[-ROWS:] = 5.0
     exchange(i, j, ONE_BLOCK)
@@ -97,41 +97,41 @@ def test_false_projections_move_no_further_than_the_blocks_suggest() -> None:
     assert norm(j.x - before) < 2 * norm(member(1).x - before) and norm(j.momentum) < 1.01 * momentum
 
 
-def test_second_moments_meet_whatever_the_scale_of_each_loss() -> None:
+def test_second_moments_are_averaged_regardless_of_loss_scale() -> None:
     i, j = member(1, "adamw"), member(2, "adamw")
     j.square *= 1e4
-    ours, theirs = i.square[:-ROWS], j.square[:-ROWS]
-    means = ours.mean(), theirs.mean()
+    i_values, j_values = i.square[:-ROWS], j.square[:-ROWS]
+    means = i_values.mean(), j_values.mean()
     exchange(i, j, ONE_BLOCK, moments=True)
-    assert (ours.mean(), theirs.mean()) == pytest.approx(means, rel=1e-3)
-    np.testing.assert_allclose(ours / means[0], theirs / means[1], rtol=0.15)
+    assert (i_values.mean(), j_values.mean()) == pytest.approx(means, rel=1e-3)
+    np.testing.assert_allclose(i_values / means[0], j_values / means[1], rtol=0.15)
 
 
 @pytest.mark.parametrize("optimizers", [("sgd", "adamw"), ("adamw", "sgd")])
 def test_members_with_other_optimizers_average_only_their_models(optimizers: tuple[str, str]) -> None:
     i, j = (member(seed, name) for seed, name in enumerate(optimizers))
-    moments = [each.square if hasattr(each, "square") else each.momentum for each in (i, j)]
-    before, apart = np.array(moments), norm(i.x - j.x)
+    moments = [partner.square if hasattr(partner, "square") else partner.momentum for partner in (i, j)]
+    before, distance = np.array(moments), norm(i.x - j.x)
     exchange(i, j, ONE_BLOCK, moments=optimizers[0] == "adamw")
-    assert np.array_equal(moments, before) and norm(i.x - j.x) < 0.7 * apart
+    assert np.array_equal(moments, before) and norm(i.x - j.x) < 0.7 * distance
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 @pytest.mark.parametrize("is_answer", [False, True])
 def test_damaged_projections_are_refused_or_harmless(optimizer: str, is_answer: bool) -> None:
-    draw, refused = np.random.default_rng(1), 0
+    rng, refused = np.random.default_rng(1), 0
     for number in range(40):
         i, j = member(1, optimizer), member(2, optimizer)
         body = offer(i, ONE_BLOCK, moments=optimizer == "adamw")
         data, blocks = detach(respond(j, body).body if is_answer else body)
-        at = number if number < 14 else draw.integers(1, len(data) - 8)
-        data = data[:at] if number > 30 else data[:at] + draw.bytes(8) + data[at + 8 :]
-        victim, act = (i, apply) if is_answer else (j, respond)
+        offset = number if number < 14 else rng.integers(1, len(data) - 8)
+        data = data[:offset] if number > 30 else data[:offset] + rng.bytes(8) + data[offset + 8 :]
+        victim, receive = (i, apply) if is_answer else (j, respond)
         before = victim.x.copy()
-        is_refused = isinstance(act(victim, attach(data, blocks)), ev.PayloadUnreadable)
+        is_refused = isinstance(receive(victim, attach(data, blocks)), ev.PayloadUnreadable)
         refused += is_refused
         assert norm(victim.x - before) <= (0.0 if is_refused else 3.0), number
-        assert all(np.isfinite(each).all() for each in victim.replica.arrays().values()), number
+        assert all(np.isfinite(array).all() for array in victim.replica.arrays().values()), number
     assert 0 < refused < 40
 
 
@@ -145,5 +145,5 @@ def test_tensors_take_turns_and_one_that_is_too_large_is_left_out() -> None:
     tensors = [*TENSORS, Tensor(SIZE, 4096, 2048), Tensor(SIZE + 2 * PARAMETERS_MAX, 8, 1)]
     low_rank = LowRank(tensors, 1)
     groups = [low_rank.next_group(2, 10**6) for _ in range(4)]
-    assert [each and each.key for each in groups] == [(0, 2, 2), None, (3, 1, 2), (0, 2, 2)]
+    assert [group and group.key for group in groups] == [(0, 2, 2), None, (3, 1, 2), (0, 2, 2)]
     assert not low_rank.fits_all(2)

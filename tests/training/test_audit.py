@@ -29,14 +29,14 @@ TABLE = {
 EXPERIMENT = from_table(TABLE)
 
 
-def a_judge(**changes: Any) -> Judge:
+def make_judge(**changes: Any) -> Judge:
     dataset = load_dataset(EXPERIMENT.recipe)
     return Judge(EXPERIMENT, model_of(EXPERIMENT), dataset, np.random.default_rng(1), AuditConfig(**changes))
 
 
 @pytest.fixture(scope="module")
 def judge() -> Judge:
-    return a_judge()
+    return make_judge()
 
 
 @pytest.fixture(scope="module")
@@ -46,8 +46,8 @@ def work() -> Work:
     indices = EXPERIMENT.indices_of(shard, dataset.train_labels)
     order = int.from_bytes(KEY[:4], "big")
     model = model_of(EXPERIMENT, threads=2)
-    numbers = {"order_seed": order, "shard_number": shard}
-    trainer = Trainer(EXPERIMENT.train, EXPERIMENT.seed, model, dataset, indices, **numbers)
+    options = {"order_seed": order, "shard_number": shard}
+    trainer = Trainer(EXPERIMENT.train, EXPERIMENT.seed, model, dataset, indices, **options)
     assert trainer.show_work(NUMBER) == "NO_STEPS"
     for _ in range(STEPS):
         trainer.step()
@@ -57,7 +57,7 @@ def work() -> Work:
     return work
 
 
-def judged(judge: Judge, work: Work, key: bytes = KEY, **claims: float) -> Verdict:
+def audit(judge: Judge, work: Work, key: bytes = KEY, **claims: float) -> Verdict:
     return judge.judge(key, work, NUMBER, Claims(**({"samples": STEPS * BATCH} | claims)))  # type: ignore[arg-type]
 
 
@@ -65,9 +65,9 @@ def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
     """Also after encoding, in which the parameters lose 8 of their bits."""
     body = encode_work(work)
     assert len(body) < 3 * judge.parameters + 8 * STEPS + 4 * judge.parameters
-    found = judged(judge, decode_work(body, judge.parameters, NUMBER))
-    assert found.found == "sound", found
-    assert found.figures["gradient_cosine"] > 0.9999 and found.figures["loss_correlation"] > 0.5
+    verdict = audit(judge, decode_work(body, judge.parameters, NUMBER))
+    assert verdict.found == "sound", verdict
+    assert verdict.figures["gradient_cosine"] > 0.9999 and verdict.figures["loss_correlation"] > 0.5
 
 
 def test_work_with_deflation_is_sound() -> None:
@@ -80,43 +80,43 @@ def test_work_with_deflation_is_sound() -> None:
         trainer.step()
     work = trainer.show_work(NUMBER)
     assert isinstance(work, Work)
-    found = judged(Judge(experiment, model, dataset, np.random.default_rng(1)), work)
-    assert found.found == "sound" and found.figures["gradient_cosine"] > 0.9999, found
+    verdict = audit(Judge(experiment, model, dataset, np.random.default_rng(1)), work)
+    assert verdict.found == "sound" and verdict.figures["gradient_cosine"] > 0.9999, verdict
 
 
 def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:
     """A copy of another member's: the samples of a step follow from one's own key."""
-    found = judged(judge, work, OTHER_KEY)
-    assert found.found == "unsound" and "its gradient is not" in found.why, found
+    verdict = audit(judge, work, OTHER_KEY)
+    assert verdict.found == "unsound" and "its gradient is not" in verdict.why, verdict
 
 
 def test_invented_losses_are_found_though_the_gradient_is_right(judge: Judge, work: Work) -> None:
     """A member that works only when it is audited. One audit may be unclear, but none finds it sound."""
     losses = np.random.default_rng(2).permutation(work.losses)
     for _ in range(AUDITS):
-        found = judged(judge, replace(work, losses=losses))
-        assert found.found != "sound", found
-        if found.found == "unsound":
+        verdict = audit(judge, replace(work, losses=losses))
+        assert verdict.found != "sound", verdict
+        if verdict.found == "unsound":
             break
-    assert "did not make its steps" in found.why, found
+    assert "did not make its steps" in verdict.why, verdict
 
 
 def test_claims_that_contradict_the_work_are_unsound(judge: Judge, work: Work) -> None:
-    assert judged(judge, work, samples=STEPS * BATCH + 1).found == "unsound"
-    assert judged(judge, replace(work, shard=2)).found == "unsound"
-    assert judged(judge, replace(work, batches=work.batches * 2)).found == "unsound"
+    assert audit(judge, work, samples=STEPS * BATCH + 1).found == "unsound"
+    assert audit(judge, replace(work, shard=2)).found == "unsound"
+    assert audit(judge, replace(work, batches=work.batches * 2)).found == "unsound"
 
 
-def test_what_could_have_been_made_up_is_not_believed(work: Work) -> None:
+def test_work_that_could_be_computed_on_demand_is_unclear(work: Work) -> None:
     """But nobody is accused for being slow, or for a restart."""
-    judge = a_judge(sampled_steps=128)  # enough for honest losses, at a quarter of the cost
+    judge = make_judge(sampled_steps=128)  # enough for honest losses, at a quarter of the cost
     speed = STEPS * BATCH / 24.0  # 10 ms for each step: 6 s for those that are judged
-    assert judged(judge, work, samples_per_s=speed, answer_s=0.4).found == "sound"
-    late = judged(judge, work, samples_per_s=speed, answer_s=0.6)
+    assert audit(judge, work, samples_per_s=speed, answer_s=0.4).found == "sound"
+    late = audit(judge, work, samples_per_s=speed, answer_s=0.6)
     assert late.found == "unclear" and "took 0.6 s to answer" in late.why
-    restarted = judged(judge, replace(work, losses=work.losses[-500:], batches=work.batches[-500:]))
+    restarted = audit(judge, replace(work, losses=work.losses[-500:], batches=work.batches[-500:]))
     assert restarted.found == "unclear" and "restarted 500 steps ago" in restarted.why
-    ahead = judged(judge, work, samples=0, samples_per_s=1.0)
+    ahead = audit(judge, work, samples=0, samples_per_s=1.0)
     assert ahead.found == "unclear" and "reported only 0" in ahead.why
 
 
@@ -128,33 +128,33 @@ def test_what_could_have_been_made_up_is_not_believed(work: Work) -> None:
     ],
 )
 def test_a_stricter_config_leaves_honest_work_unclear(work: Work, changes: dict[str, Any], why: str) -> None:
-    found = judged(a_judge(**changes), work)
-    assert found.found == "unclear" and why in found.why, found
+    verdict = audit(make_judge(**changes), work)
+    assert verdict.found == "unclear" and why in verdict.why, verdict
 
 
 def test_an_untrained_model_is_unsound_once_the_others_have_learned(work: Work) -> None:
     """The limit is lowered here, so that the honest model counts as untrained."""
-    judge = a_judge(sampled_steps=128, untrained_loss_share=0.0)
-    assert judged(judge, work, others_loss=1.0).found == "sound"
-    assert "has learnt nothing" in judged(judge, work, others_loss=0.9).why  # 0.4 * log(10) = 0.92
+    judge = make_judge(sampled_steps=128, untrained_loss_share=0.0)
+    assert audit(judge, work, others_loss=1.0).found == "sound"
+    assert "has learnt nothing" in audit(judge, work, others_loss=0.9).why  # 0.4 * log(10) = 0.92
 
 
 def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
     body, dim = encode_work(work), judge.parameters
     broken = (body[:-1], body + b"x", b"", encode_work(replace(work, steps=len(work.losses) - 1)))
     infinite = replace(work, losses=np.full_like(work.losses, np.inf))
-    for each in (*broken, encode_work(infinite)):
+    for damaged_body in (*broken, encode_work(infinite)):
         with pytest.raises(PeerError):
-            decode_work(each, dim, NUMBER)
+            decode_work(damaged_body, dim, NUMBER)
     with pytest.raises(PeerError):
         decode_work(body, dim + 1, NUMBER)
 
 
 def test_a_large_model_shows_part_of_its_gradient() -> None:
     """A different part in each audit."""
-    seen = [range(1_000_000)[audited_parameters(1_000_000, number)] for number in range(70)]
-    assert max(map(len, seen)) <= 1 << 14
-    assert len(set().union(*seen)) == 1_000_000
+    audited_ranges = [range(1_000_000)[audited_parameters(1_000_000, number)] for number in range(70)]
+    assert max(map(len, audited_ranges)) <= 1 << 14
+    assert len(set().union(*audited_ranges)) == 1_000_000
 
 
 def test_the_log_keeps_the_latest_steps() -> None:

@@ -23,17 +23,17 @@ def glyphs() -> Dataset:
     return load_dataset(RECIPE)
 
 
-def a_trainer(dataset: Dataset, *augment: str) -> Trainer:
+def make_trainer(dataset: Dataset, *augment: str) -> Trainer:
     model = build_model(LAYERS, RECIPE.mean, RECIPE.std)
     return Trainer(TrainSpec(augment=augment), 1, model, dataset, np.arange(300), order_seed=9)
 
 
 def test_without_augmentation_a_batch_is_the_picked_samples(glyphs: Dataset) -> None:
-    own, other = (Batches(glyphs, np.arange(50, 90), 64, 3, Augmentation()) for _ in range(2))
+    batches, reference = (Batches(glyphs, np.arange(50, 90), 64, 3, Augmentation()) for _ in range(2))
     for batch in (64, 7, 33):
-        picked = other.sampler.next_batch(batch)
-        images, labels = own.next(batch, 0)
-        assert (images == glyphs.train_images[picked]).all() and (labels == glyphs.train_labels[picked]).all()
+        indices = reference.sampler.next_batch(batch)
+        images, labels = batches.next(batch, 0)
+        assert (images == glyphs.train_images[indices]).all() and (labels == glyphs.train_labels[indices]).all()
 
 
 def test_padding_has_the_mean_colour(glyphs: Dataset) -> None:
@@ -43,19 +43,19 @@ def test_padding_has_the_mean_colour(glyphs: Dataset) -> None:
     assert 0.25 < (images[:, 0] == mean).all((1, 2)).mean() < 0.65
 
 
-def test_evaluation_sees_images_as_they_are(glyphs: Dataset) -> None:
-    plain, augmented = a_trainer(glyphs), a_trainer(glyphs, "flip", "crop 4")
+def test_evaluation_is_not_augmented(glyphs: Dataset) -> None:
+    plain, augmented = make_trainer(glyphs), make_trainer(glyphs, "flip", "crop 4")
     assert plain.look().loss == augmented.look().loss
     assert [part.loss for part in plain.evaluate_in_slices()] == [p.loss for p in augmented.evaluate_in_slices()]
     assert plain.step() != augmented.step()
 
 
-def test_a_resumed_trainer_draws_what_it_would_have_drawn(glyphs: Dataset) -> None:
-    trainer = a_trainer(glyphs, "flip", "crop 3")
+def test_restored_trainer_draws_the_same_batches(glyphs: Dataset) -> None:
+    trainer = make_trainer(glyphs, "flip", "crop 3")
     for _ in range(7):
         trainer.step()
-    kept = trainer.state()
+    state = trainer.state()
     expected = [trainer.step() for _ in range(15)]
-    again = a_trainer(glyphs, "flip", "crop 3")
-    again.restore(kept)
-    assert [again.step() for _ in range(15)] == expected
+    restored = make_trainer(glyphs, "flip", "crop 3")
+    restored.restore(state)
+    assert [restored.step() for _ in range(15)] == expected

@@ -14,7 +14,7 @@ from gossip.training.building import model_of
 
 
 @pytest.mark.parametrize(("batch", "room"), [("48", 48), ('"auto"', BATCH_MAX)])
-def test_smoothing_and_the_largest_step_reach_the_model(tmp_path: Path, batch: str, room: int) -> None:
+def test_model_gets_label_smoothing_and_maximum_batch_size(tmp_path: Path, batch: str, batch_max: int) -> None:
     """A batch normalisation sees a whole step at once, so there must be room for it, and no more is wasted."""
     path = tmp_path / "small.toml"
     layers = '["conv 4 3x3 stride 2", "batchnorm", "relu", "avgpool all", "dense classes"]'
@@ -22,10 +22,10 @@ def test_smoothing_and_the_largest_step_reach_the_model(tmp_path: Path, batch: s
         f'[data]\nrecipe = "glyphs"\n[model]\nlayers = {layers}\n[train]\nbatch = {batch}\nlabel_smoothing = 0.2\n'
     )
     model = model_of(load(path))
-    assert (model.smoothing, model.batch) == (0.2, room)
-    images, labels = np.zeros((room + 1, 28, 28, 1), np.uint8), np.zeros(room + 1, np.uint8)
+    assert (model.smoothing, model.batch) == (0.2, batch_max)
+    images, labels = np.zeros((batch_max + 1, 28, 28, 1), np.uint8), np.zeros(batch_max + 1, np.uint8)
     x = model.init(1)
     assert np.isfinite(model.loss_and_grad(x, images[1:], labels[1:], np.zeros_like(x)))
-    with pytest.raises(InvariantError, match=f"a batch of {room + 1} for a model built for {room}"):
+    with pytest.raises(InvariantError, match=f"a batch of {batch_max + 1} for a model built for {batch_max}"):
         model.loss_and_grad(x, images, labels, np.zeros_like(x))
-    assert len(model.evaluate(x, images, labels).predictions) == room + 1
+    assert len(model.evaluate(x, images, labels).predictions) == batch_max + 1

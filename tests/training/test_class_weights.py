@@ -34,14 +34,14 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
 
 
-def clinic(every: int = 20) -> tuple[NDArray[np.float64], list[str]]:
+def patient_table(every: int = 20) -> tuple[NDArray[np.float64], list[str]]:
     """One row in so many is ill. The ill have higher values, but with 1 in 20 are the minority nearly everywhere."""
     is_ill = np.arange(2_000) % every == 0
     rows = np.random.RandomState(1).normal(0.7 * is_ill[:, None], 1.0, (len(is_ill), 2))
-    return rows, ["ill" if each else "well" for each in is_ill]
+    return rows, ["ill" if ill else "well" for ill in is_ill]
 
 
-def trained(experiment: Experiment, steps: int) -> Trainer:
+def train(experiment: Experiment, steps: int) -> Trainer:
     dataset = load_dataset(experiment.recipe)
     rows, order = experiment.indices_of(0, dataset.train_labels), int.from_bytes(KEY[:4], "big")
     trainer = Trainer(experiment.train, experiment.seed, model_of(experiment), dataset, rows, order_seed=order)
@@ -51,53 +51,53 @@ def trained(experiment: Experiment, steps: int) -> Trainer:
     return trainer
 
 
-def with_classes(*samples: int, is_own: bool = False) -> Dataset:
+def make_dataset(*samples: int, is_own: bool = False) -> Dataset:
     """Each image is its own row number, as far as a byte holds that."""
     labels = np.repeat(np.arange(len(samples)), samples).astype(np.uint16)
     images = np.arange(len(labels)).astype(np.uint8).reshape(-1, 1, 1, 1)
     return Dataset(images, labels, images, labels, is_own=is_own)
 
 
-def batches_of(dataset: Dataset, choice: str, rows: Any = None) -> Batches:
+def make_batches(dataset: Dataset, choice: str, rows: Any = None) -> Batches:
     rows = np.arange(len(dataset.train_labels)) if rows is None else rows
     return Batches(dataset, rows, 2_000, 3, Augmentation(), choice)
 
 
 def test_an_epoch_has_equally_many_samples_of_each_class() -> None:
     """But for the two with a mistyped label, and with every sample of the rare class."""
-    images, labels = batches_of(with_classes(10, 900, 88, 2), "balanced").next(1_000, 0)
+    images, labels = make_batches(make_dataset(10, 900, 88, 2), "balanced").next(1_000, 0)
     assert np.bincount(labels, minlength=4) == pytest.approx([333, 333, 333, 1], abs=1)
     assert set(images[labels == 0].ravel().tolist()) == set(range(10))
 
 
 def test_a_shard_is_weighted_by_the_whole_data_set() -> None:
     """Its own shares say nothing: here the whole is even, and other shards make up for this one."""
-    _, labels = batches_of(with_classes(500, 500), "balanced", np.arange(510)).next(510, 0)
+    _, labels = make_batches(make_dataset(500, 500), "balanced", np.arange(510)).next(510, 0)
     assert np.bincount(labels).tolist() == [500, 10]
 
 
 @pytest.mark.parametrize("samples", [(200, 0, 0), (0, 120, 80), (200, 200, 2)])
 def test_a_member_without_skew_of_its_own_trains_as_without_weights(samples: tuple[int, ...]) -> None:
     """Also on the few samples of other classes that members share: it would learn them by heart."""
-    dataset = with_classes(*samples, is_own=True)
+    dataset = make_dataset(*samples, is_own=True)
     grown = dataset.with_more(np.zeros((6, 1, 1, 1), np.uint8), np.array([0, 0, 1, 1, 2, 2], np.uint16))
-    ours, plain = batches_of(dataset, "auto"), batches_of(dataset, "none")
-    for each in (ours, plain):
+    weighted, plain = make_batches(dataset, "auto"), make_batches(dataset, "none")
+    for each in (weighted, plain):
         each.take(grown, 6)
-    assert np.array_equal(ours.next(2_000, 0)[0], plain.next(2_000, 0)[0])
+    assert np.array_equal(weighted.next(2_000, 0)[0], plain.next(2_000, 0)[0])
 
 
 def test_by_default_only_a_members_own_data_are_weighted() -> None:
-    shares = [batches_of(with_classes(950, 50, is_own=own), "auto").next(1_000, 0)[1].mean() for own in (True, False)]
+    shares = [make_batches(make_dataset(950, 50, is_own=own), "auto").next(1_000, 0)[1].mean() for own in (True, False)]
     assert shares == pytest.approx([0.5, 0.05], abs=0.01)
 
 
 @pytest.mark.parametrize(
     ("of_swarm", "share"), [({0: 900, 1: 800}, 0.05), ({0: 800, 1: 200}, 0.174), ({0: 999, 1: 9}, 0.5)]
 )
-def test_a_member_repeats_a_class_only_as_far_as_the_swarm_lacks_it(of_swarm: dict[int, int], share: float) -> None:
-    batches = batches_of(with_classes(950, 50, is_own=True), "auto")
-    batches.on_swarm_classes(of_swarm)
+def test_a_member_repeats_a_class_only_as_far_as_the_swarm_lacks_it(swarm_counts: dict[int, int], share: float) -> None:
+    batches = make_batches(make_dataset(950, 50, is_own=True), "auto")
+    batches.on_swarm_classes(swarm_counts)
     batches.next(1_000, 0)  # the epoch that had begun
     assert batches.next(1_000, 1)[1].mean() == pytest.approx(share, abs=0.002)
 
@@ -105,21 +105,21 @@ def test_a_member_repeats_a_class_only_as_far_as_the_swarm_lacks_it(of_swarm: di
 def test_evaluations_during_a_run_see_a_class_of_one_in_a_thousand() -> None:
     labels = (np.arange(5_000) % 1_000 == 1).astype(np.uint16)
     rows = np.zeros((len(labels), 1, 2, 1), np.uint8)
-    experiment = begin_with(Own(data=clinic()))
+    experiment = begin_with(Own(data=patient_table()))
     dataset = Dataset(rows, labels, rows, labels, is_own=True)
-    seen = Trainer(experiment.train, 1, model_of(experiment), dataset, np.arange(len(labels)), order_seed=1).evaluate(
-        full=False
-    )
-    assert [samples for _, _, samples in seen.scores] == [4_995, 5] and seen.balanced == 0.5
-    assert seen.common is not None and seen.common[0] == 0.5, "early stopping watches the balanced accuracy"
+    evaluation = Trainer(
+        experiment.train, 1, model_of(experiment), dataset, np.arange(len(labels)), order_seed=1
+    ).evaluate(full=False)
+    assert [samples for _, _, samples in evaluation.scores] == [4_995, 5] and evaluation.balanced == 0.5
+    assert evaluation.common is not None and evaluation.common[0] == 0.5, "early stopping watches the balanced accuracy"
 
 
 def test_a_sweep_does_not_rank_the_majority_class_first() -> None:
     def score(choice: str) -> float:
-        found: list[TrialEvaluation] = []
-        trainer = trained(experiment_for(*clinic(), nodes=1, changes={"train.class_weights": choice}), 0)
-        run_trial(trainer, 10_000, found.append, lambda: False, is_balanced=True)
-        return found[-1].accuracy
+        evaluations: list[TrialEvaluation] = []
+        trainer = train(experiment_for(*patient_table(), nodes=1, changes={"train.class_weights": choice}), 0)
+        run_trial(trainer, 10_000, evaluations.append, lambda: False, is_balanced=True)
+        return evaluations[-1].accuracy
 
     assert score("balanced") > score("none") + 0.1
 
@@ -128,47 +128,47 @@ def test_only_skewed_data_change_what_is_suggested_and_hashed() -> None:
     """Nodes of 0.3.0 refuse an experiment with a key that they do not know."""
     pictures = np.random.RandomState(1).randint(0, 256, (60, 10, 10, 3), np.uint8)
     assert experiment_for(pictures, np.arange(60) < 6).train.class_weights == "balanced"
-    assert b'"class_weights":"balanced"' in experiment_for(*clinic()).canonical()
-    mild = experiment_for(*clinic(every=3))
+    assert b'"class_weights":"balanced"' in experiment_for(*patient_table()).canonical()
+    mild = experiment_for(*patient_table(every=3))
     assert b"class_weights" not in mild.canonical() and mild.train.weight_decay == 0.003
-    assert b"class_weights" not in begin_with(Own(data=clinic())).canonical()
+    assert b"class_weights" not in begin_with(Own(data=patient_table())).canonical()
 
 
 @pytest.mark.parametrize("is_own", [False, True])
 def test_a_run_that_was_begun_without_weights_is_resumed_by_the_same_command(tmp_path: Path, is_own: bool) -> None:
     rows = np.random.RandomState(1).normal(size=(200, 4)), np.arange(200) < 20
-    now = begin_with(Own(data=rows)) if is_own else experiment_for(*rows)
+    current = begin_with(Own(data=rows)) if is_own else experiment_for(*rows)
     old = msgspec.structs.replace(
-        now, train=msgspec.structs.replace(now.train, class_weights="auto", weight_decay=0.003)
+        current, train=msgspec.structs.replace(current.train, class_weights="auto", weight_decay=0.003)
     )
     stored = tmp_path / "spec.toml"
     stored.write_text(old.to_toml().replace('class_weights = "auto"\n', ""))
-    assert now.hash != old.hash == now.as_begun(stored).hash
-    stored.write_text(now.to_toml())
-    assert now.as_begun(stored) == now
+    assert current.hash != old.hash == current.as_begun(stored).hash
+    stored.write_text(current.to_toml())
+    assert current.as_begun(stored) == current
 
 
 def test_weighted_work_passes_an_audit() -> None:
-    experiment = experiment_for(*clinic(), nodes=1)
-    work = trained(experiment, 600).show_work(5)
+    experiment = experiment_for(*patient_table(), nodes=1)
+    work = train(experiment, 600).show_work(5)
     assert isinstance(work, Work)
     judge = Judge(experiment, model_of(experiment), load_dataset(experiment.recipe), np.random.default_rng(1))
     verdict = judge.judge(KEY, work, 5, Claims(progress=1.0))
     assert verdict.found == "sound", verdict
 
 
-def test_the_rare_class_is_found_and_eval_says_where_it_is_not(
+def test_eval_reports_missed_rare_class_and_best_balanced_model_is_saved(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A mean that has collapsed to the majority class is the most accurate model, and must not be what is saved."""
-    experiment = experiment_for(*clinic(), nodes=1)
-    unweighted = experiment_for(*clinic(), nodes=1, changes={"train.class_weights": "none"})
-    good, majority = trained(experiment, 400), trained(unweighted, 400)
+    experiment = experiment_for(*patient_table(), nodes=1)
+    unweighted = experiment_for(*patient_table(), nodes=1, changes={"train.class_weights": "none"})
+    good, majority = train(experiment, 400), train(unweighted, 400)
     model, dataset, run = good.model, load_dataset(experiment.recipe), RunFolder.create(experiment, tmp_path / "run")
 
     result = mean_model(experiment, run, [majority.x[: model.dim]], model, dataset)
-    told = evaluate_run(str(run.path), "")
-    assert told["accuracy"] == 0.95 and told["class_report"] == result["class_report"]
+    report = evaluate_run(str(run.path), "")
+    assert report["accuracy"] == 0.95 and report["class_report"] == result["class_report"]
     assert "never predicted correctly: ill (0 of 20)" in capsys.readouterr().out
 
     result["nodes"] = [{"id": "n0", "accuracy": good.look().accuracy}]
@@ -178,8 +178,8 @@ def test_the_rare_class_is_found_and_eval_says_where_it_is_not(
 
 
 @pytest.mark.slow
-def test_real_nodes_find_the_rare_class_in_chunks_and_all_results_say_how_well(tmp_path: Path) -> None:
-    run = gossip.train(clinic(), {"train.samples": 30_000}, nodes=2, folder=tmp_path / "run")
+def test_live_run_learns_rare_class_and_reports_balanced_accuracy(tmp_path: Path) -> None:
+    run = gossip.train(patient_table(), {"train.samples": 30_000}, nodes=2, folder=tmp_path / "run")
     assert run.balanced_accuracy is not None and run.balanced_accuracy > 0.6
     assert "the lowest is" in run.class_notes[0]
     for node in run.nodes:

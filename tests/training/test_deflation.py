@@ -25,40 +25,40 @@ SEGMENTS = np.array([(0, MATRIX.end + ROWS, TRAINED)], SEGMENT)  # weights and b
 
 def deflated(gradients: np.ndarray, *matrices: Slot) -> np.ndarray:
     """The gradients of successive steps, [steps, length], after deflation."""
-    link, found = Deflation(matrices), gradients.astype(np.float32)
-    state = link.init()
-    for number, gradient in enumerate(found, 1):
-        link.apply(gradient, state, number, lambda: None)
+    preconditioner, outputs = Deflation(matrices), gradients.astype(np.float32)
+    state = preconditioner.init()
+    for number, gradient in enumerate(outputs, 1):
+        preconditioner.apply(gradient, state, number, lambda: None)
         assert all(np.isfinite(array).all() for array in state.values())
-    return found
+    return outputs
 
 
 def noise(steps: int, length: int = MATRIX.end) -> np.ndarray:
     return np.random.default_rng(1).standard_normal((steps, length), np.float32)
 
 
-def twin(gradients: np.ndarray, rank: int) -> np.ndarray:
+def reference_deflation(gradients: np.ndarray, rank: int) -> np.ndarray:
     """gradients: float64[steps, rows, columns]."""
     start = np.random.default_rng(0).standard_normal((rank, gradients.shape[2]), np.float32)
-    q, total, found = np.linalg.qr(start.T.astype(np.float64))[0].T, 0.0, []
+    q, total, outputs = np.linalg.qr(start.T.astype(np.float64))[0].T, 0.0, []
     q *= np.sign(np.sum(q * start, axis=1, keepdims=True))
     for number, gradient in enumerate(gradients, 1):
         if number <= 8 or number % 4 == 0:
             total = 0.8 * total + q @ gradient.T @ gradient
             basis, triangle = np.linalg.qr(total.T)
             q = (basis * np.sign(np.diag(triangle))).T
-        found.append(gradient - 0.9 * gradient @ q.T @ q)
-    return np.array(found)
+        outputs.append(gradient - 0.9 * gradient @ q.T @ q)
+    return np.array(outputs)
 
 
 @pytest.mark.parametrize(("shape", "rank"), [((20, 30), 8), ((6, 5, 5, 3), 3), ((2, 40), 1), ((40, 3), 1)], ids=str)
-def test_it_agrees_with_its_twin_and_leaves_the_rest_alone(shape: tuple[int, ...], rank: int) -> None:
+def test_deflation_matches_reference_and_changes_only_matrices(shape: tuple[int, ...], rank: int) -> None:
     slot = Slot(7, shape)
-    given = noise(20, slot.end + 5)
-    found, inside = deflated(given, slot), np.s_[:, slot.start : slot.end]
-    expected = given.astype(np.float64)
-    expected[inside] = twin(expected[inside].reshape(20, shape[0], -1), rank).reshape(20, -1)
-    np.testing.assert_allclose(found, expected, atol=1e-4)
+    inputs = noise(20, slot.end + 5)
+    outputs, inside = deflated(inputs, slot), np.s_[:, slot.start : slot.end]
+    expected = inputs.astype(np.float64)
+    expected[inside] = reference_deflation(expected[inside].reshape(20, shape[0], -1), rank).reshape(20, -1)
+    np.testing.assert_allclose(outputs, expected, atol=1e-4)
 
 
 @pytest.mark.parametrize("shape", [(1, 1), (1, 9), (9, 1)], ids=str)
@@ -67,46 +67,46 @@ def test_a_single_row_or_column_is_left_alone(shape: tuple[int, int]) -> None:
 
 
 @pytest.mark.parametrize("first", [0.0, 1.0, 1e-30, 1e12, 1e30, np.inf, np.nan])
-def test_steep_directions_are_found_whatever_came_first(first: float) -> None:
+def test_steep_directions_are_found_after_degenerate_gradients(first: float) -> None:
     """A constant gradient has rank 1 at most, so it leaves the other directions at 0."""
     scales = np.where(np.arange(COLUMNS) < deflation.RANK, 30.0, 1.0)
-    given = noise(1200).reshape(-1, ROWS, COLUMNS) * scales
-    given[:10] = first
-    found = deflated(given.reshape(len(given), -1), MATRIX).reshape(given.shape)
-    kept = np.linalg.norm(found[-20:], axis=(0, 1)) / np.linalg.norm(given[-20:], axis=(0, 1))
-    np.testing.assert_allclose(kept, np.where(scales > 1, 0.1, 1.0), atol=0.05)
+    inputs = noise(1200).reshape(-1, ROWS, COLUMNS) * scales
+    inputs[:10] = first
+    outputs = deflated(inputs.reshape(len(inputs), -1), MATRIX).reshape(inputs.shape)
+    norm_ratios = np.linalg.norm(outputs[-20:], axis=(0, 1)) / np.linalg.norm(inputs[-20:], axis=(0, 1))
+    np.testing.assert_allclose(norm_ratios, np.where(scales > 1, 0.1, 1.0), atol=0.05)
 
 
-def test_large_matrices_give_way_between_bands_with_the_same_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    matrices, turns = [MATRIX, Slot(MATRIX.end, (4, 250))], []
-    given = noise(10, matrices[-1].end)
-    whole = deflated(given, *matrices)
+def test_splitting_into_bands_runs_callback_and_keeps_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    matrices, callbacks = [MATRIX, Slot(MATRIX.end, (4, 250))], []
+    inputs = noise(10, matrices[-1].end)
+    unsplit = deflated(inputs, *matrices)
     monkeypatch.setattr(deflation, "BAND", 7 * COLUMNS)
-    np.testing.assert_allclose(deflated(given, *matrices), whole, atol=1e-4)
-    link = Deflation(matrices)
-    link.apply(given[0], link.init(), 9, lambda: turns.append(1))
-    assert len(turns) == 3 + 4
+    np.testing.assert_allclose(deflated(inputs, *matrices), unsplit, atol=1e-4)
+    preconditioner = Deflation(matrices)
+    preconditioner.apply(inputs[0], preconditioner.init(), 9, lambda: callbacks.append(1))
+    assert len(callbacks) == 3 + 4
 
 
-def test_the_state_of_a_large_matrix_is_a_few_of_its_rows() -> None:
+def test_state_size_is_proportional_to_rank_times_columns() -> None:
     state = Deflation([Slot(0, (10_000, 10_000))]).init()
     assert sum(array.size for array in state.values()) == 2 * deflation.RANK * 10_000
 
 
 @pytest.mark.parametrize(("clip", "share_min"), [(0.0, 1.0), (0.5, 1.0), (0.0, 0.01), (0.5, 0.25)])
 def test_damping_clipping_and_sgd_get_the_deflated_gradient(clip: float, share_min: float) -> None:
-    given = noise(6, MATRIX.end + ROWS)
-    ends = []
-    for name, gradients in (("sgd", deflated(given, MATRIX)), ("deflated", given)):
-        x = np.ones(given.shape[1], np.float32)
+    inputs = noise(6, MATRIX.end + ROWS)
+    results = []
+    for name, gradients in (("sgd", deflated(inputs, MATRIX)), ("deflated", inputs)):
+        x = np.ones(inputs.shape[1], np.float32)
         optimizer = Optimizer(TrainSpec(optimizer=name, clip=clip, weight_decay=0.01), SEGMENTS, x.size, [MATRIX])
         for gradient in gradients:
             optimizer.step(x, gradient, 0.1, loss=2.0, share_min=share_min)
-        ends.append(x)
-    assert np.array_equal(*ends)
+        results.append(x)
+    assert np.array_equal(*results)
 
 
-def a_trainer(optimizer: str = "deflated", **model: object) -> Trainer:
+def make_trainer(optimizer: str = "deflated", **model: object) -> Trainer:
     layers = ["dense 16", "relu", "dense 16", "relu", "dense classes"]
     train = {"optimizer": optimizer, "learning_rate": 0.02, "warmup": 0.0}
     table = {"name": "small", "data": {"recipe": "glyphs"}, "model": {"layers": layers} | model, "train": train}
@@ -116,13 +116,13 @@ def a_trainer(optimizer: str = "deflated", **model: object) -> Trainer:
 
 
 def test_a_model_without_hidden_layers_follows_sgd() -> None:
-    ours, plain = (a_trainer(name, layers=["dense classes"]) for name in ("deflated", "sgd"))
-    assert [ours.step() for _ in range(5)] == [plain.step() for _ in range(5)]
-    assert ours.state().arrays.keys() == plain.state().arrays.keys()
+    with_deflation, plain = (make_trainer(name, layers=["dense classes"]) for name in ("deflated", "sgd"))
+    assert [with_deflation.step() for _ in range(5)] == [plain.step() for _ in range(5)]
+    assert with_deflation.state().arrays.keys() == plain.state().arrays.keys()
 
 
 def test_frozen_layers_have_no_directions_and_do_not_move() -> None:
-    trainer = a_trainer(freeze=["0.*"])
+    trainer = make_trainer(freeze=["0.*"])
     frozen = slice(0, trainer.model.layout["0.dense.bias"].end)
     before = trainer.x.copy()
     trainer.step()
@@ -131,7 +131,7 @@ def test_frozen_layers_have_no_directions_and_do_not_move() -> None:
 
 
 def test_a_newcomer_gets_the_momentum_and_finds_its_own_directions() -> None:
-    donor, newcomer = a_trainer(), a_trainer()
+    donor, newcomer = make_trainer(), make_trainer()
     for _ in range(10):
         donor.step()
     download(newcomer, donor)
@@ -141,7 +141,7 @@ def test_a_newcomer_gets_the_momentum_and_finds_its_own_directions() -> None:
 
 
 def test_resetting_the_momentum_of_blocks_keeps_the_directions() -> None:
-    trainer = a_trainer()
+    trainer = make_trainer()
     trainer.step()
     before = trainer.optimizer.local_arrays["directions"].copy()
     trainer.store.reset_optimizer(range(trainer.store.blocks))

@@ -23,63 +23,65 @@ from gossip.training.trainer import Trainer
 CHANCE_LOSS = math.log(10)
 
 
-def kinds(losses: Iterable[float]) -> list[tuple[int, str]]:
+def loss_findings(losses: Iterable[float]) -> list[tuple[int, str]]:
     watch = LossWatch(CHANCE_LOSS)
     return [(step, finding.kind) for step, loss in enumerate(losses) for finding in watch.on_loss(step, loss)]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_healthy_losses_are_left_alone(seed: int) -> None:
+def test_healthy_losses_are_not_reported(seed: int) -> None:
     """Falling, with the noise of small batches, single bad ones, and a plateau at the end."""
-    draw = random.Random(seed)
-    losses = [2.3 * math.exp(-step / 400) * draw.lognormvariate(0, 0.6) + 0.01 for step in range(4_000)]
+    rng = random.Random(seed)
+    losses = [2.3 * math.exp(-step / 400) * rng.lognormvariate(0, 0.6) + 0.01 for step in range(4_000)]
     losses[1_000] = 9.0
-    assert kinds(losses) == [], f"seed {seed}"
-    assert kinds(losses[2_000:]) == [], f"seed {seed}: a node that comes back, or begins with a trained model"
+    assert loss_findings(losses) == [], f"seed {seed}"
+    assert loss_findings(losses[2_000:]) == [], f"seed {seed}: a node that comes back, or begins with a trained model"
 
 
-def test_a_new_last_layer_begins_above_guessing() -> None:
+def test_falling_loss_above_chance_is_not_reported() -> None:
     """It multiplies large features with random numbers; the loss recovers by itself."""
-    assert kinds(12 * math.exp(-step / 60) + 0.3 for step in range(1_000)) == []
+    assert loss_findings(12 * math.exp(-step / 60) + 0.3 for step in range(1_000)) == []
 
 
 def test_a_loss_that_rises_is_reported_within_fifty_steps() -> None:
     """Once it has stayed for hundreds of steps the finding is certain, and a run may be ended for it."""
-    fallen = [2.3 * math.exp(-step / 100) for step in range(500)]
-    (step, kind), *more = kinds([*fallen, *[3.5] * 100])
+    falling_losses = [2.3 * math.exp(-step / 100) for step in range(500)]
+    (step, kind), *more = loss_findings([*falling_losses, *[3.5] * 100])
     assert kind in ("loss above its start", "loss far above its best") and step < 550
     assert len(more) <= 1, "each kind once"
     watch = LossWatch(CHANCE_LOSS)
-    found = [finding for step, loss in enumerate([*fallen, *[3.5] * 400]) for finding in watch.on_loss(step, loss)]
-    assert [finding.kind for finding in found if finding.is_certain] == ["loss stays high"]
+    findings = [
+        finding for step, loss in enumerate([*falling_losses, *[3.5] * 400]) for finding in watch.on_loss(step, loss)
+    ]
+    assert [finding.kind for finding in findings if finding.is_certain] == ["loss stays high"]
 
 
 def test_a_flat_loss_and_a_nan_are_reported() -> None:
-    assert kinds([2.3] * 1_500) == [(1_000, "no progress")]
-    assert kinds([2.3] * 50 + [math.nan, math.nan]) == [(50, "not finite")]
+    assert loss_findings([2.3] * 1_500) == [(1_000, "no progress")]
+    assert loss_findings([2.3] * 50 + [math.nan, math.nan]) == [(50, "not finite")]
 
 
-def evaluated(loss: float | None, accuracy: float) -> tuple[str, dict[str, Any]]:
+def evaluation_event(loss: float | None, accuracy: float) -> tuple[str, dict[str, Any]]:
     return "evaluated", {"held_out_loss": loss, "accuracy": accuracy, "looked_at": 1_000}
 
 
-def found_in(health: Health) -> list[str]:
-    found = []
+def finding_kinds(health: Health) -> list[str]:
+    findings = []
     while not health.findings.empty():
-        found.append(health.findings.get().kind)
-    return found
+        findings.append(health.findings.get().kind)
+    return findings
 
 
 def test_non_iid_data_are_no_fault() -> None:
     """This node has two of ten classes: its own loss is near 0 until others average with it, and the loss on all
     classes far above it."""
-    health, own, all_classes = Health({}, CHANCE_LOSS), np.arange(2).repeat(50), np.arange(10).repeat(10)
-    health.on_labels(own, all_classes)
+    health, own_labels, all_classes = Health({}, CHANCE_LOSS), np.arange(2).repeat(50), np.arange(10).repeat(10)
+    health.on_labels(own_labels, all_classes)
     for period in range(20):
         for step in range(100):
             health.on_loss(100 * period + step, 0.001 if period < 5 else 0.9)
-        health.on_event(*evaluated(6.0 - 0.2 * period, 0.2 + 0.03 * period))
-    assert found_in(health) == []
+        health.on_event(*evaluation_event(6.0 - 0.2 * period, 0.2 + 0.03 * period))
+    assert finding_kinds(health) == []
 
 
 def test_overfitting_needs_a_falling_accuracy() -> None:
@@ -88,25 +90,25 @@ def test_overfitting_needs_a_falling_accuracy() -> None:
     for step in range(100):
         health.on_loss(step, 0.001)
     for loss in (0.3, 0.5, 0.7, 0.9):
-        health.on_event(*evaluated(loss, 0.93))
-    assert found_in(health) == []
-    health.on_event(*evaluated(1.1, 0.80))
-    health.on_event(*evaluated(1.2, 0.79))
+        health.on_event(*evaluation_event(loss, 0.93))
+    assert finding_kinds(health) == []
+    health.on_event(*evaluation_event(1.1, 0.80))
+    health.on_event(*evaluation_event(1.2, 0.79))
     finding = health.findings.get_nowait()
     assert finding.kind == "overfitting" and "train.augment" in finding.advice
 
 
 def test_a_long_warm_up_is_no_fault() -> None:
     """Random weights give twice the chance loss, and for thousands of steps the rate is too low to change that."""
-    draw = random.Random(1)
+    rng = random.Random(1)
     for first in (2 * CHANCE_LOSS, CHANCE_LOSS):
         watch = LossWatch(CHANCE_LOSS)
-        assert not any(watch.on_loss(step, draw.gauss(first, 0.2), step / 6e6) for step in range(5_000))
+        assert not any(watch.on_loss(step, rng.gauss(first, 0.2), step / 6e6) for step in range(5_000))
 
 
 def test_a_loss_that_never_rose_does_not_blame_a_high_rate() -> None:
     """Nor has the model "lost what it had learned", for which the board would halve a rate that is too low."""
-    assert [kind for _, kind in kinds([2 * CHANCE_LOSS] * 1_500)] == ["no progress"]
+    assert [kind for _, kind in loss_findings([2 * CHANCE_LOSS] * 1_500)] == ["no progress"]
 
 
 @pytest.mark.parametrize(
@@ -115,8 +117,10 @@ def test_a_loss_that_never_rose_does_not_blame_a_high_rate() -> None:
 def test_faults_are_reported_during_a_long_warm_up(later: float, expected: str) -> None:
     watch, warm_up_steps = LossWatch(CHANCE_LOSS), 200_000
     losses = [CHANCE_LOSS] * 100 + [later] * (warm_up_steps // 10)
-    found = [each.kind for step, loss in enumerate(losses) for each in watch.on_loss(step, loss, step / warm_up_steps)]
-    assert found[:1] == [expected]
+    findings = [
+        finding.kind for step, loss in enumerate(losses) for finding in watch.on_loss(step, loss, step / warm_up_steps)
+    ]
+    assert findings[:1] == [expected]
 
 
 @pytest.mark.parametrize(("own_floor", "expected"), [(0.1, []), (2.5, ["strange data"])])
@@ -128,53 +132,53 @@ def test_old_training_losses_are_not_compared_with_a_new_model(own_floor: float,
         falling = 6 * math.exp(-step / 8)
         health.on_loss(step, falling + own_floor)
         if step % 2:
-            health.on_event(*evaluated(falling + 0.1, 0.9))
-    assert found_in(health) == expected
+            health.on_event(*evaluation_event(falling + 0.1, 0.9))
+    assert finding_kinds(health) == expected
 
 
 @pytest.mark.parametrize(
     ("steps", "accuracy", "target", "is_said"),
     [(73, 0.6, 0.0, True), (73, 0.6, 0.9, True), (73, 0.99, 0.0, False), (73, 0.79, 0.8, False), (900, 0.6, 0, False)],
 )
-def test_a_run_that_was_too_short_says_so(steps: int, accuracy: float, target: float, is_said: bool) -> None:
+def test_too_short_run_is_reported(steps: int, accuracy: float, target: float, is_reported: bool) -> None:
     health = Health({}, CHANCE_LOSS)
     health.on_end(steps, accuracy, 1_000, target)
-    assert found_in(health) == ["too few steps"] * is_said
+    assert finding_kinds(health) == ["too few steps"] * is_reported
 
 
-def test_the_trainer_tells_how_far_the_warm_up_is() -> None:
+def test_trainer_reports_nothing_early_in_a_long_warm_up() -> None:
     """The first thousand steps of ten million change nothing, and are not meant to."""
-    draw = np.random.default_rng(1)
-    images, labels = draw.integers(0, 255, (400, 1, 4, 1), np.uint8), draw.integers(0, 10, 400).astype(np.uint16)
+    rng = np.random.default_rng(1)
+    images, labels = rng.integers(0, 255, (400, 1, 4, 1), np.uint8), rng.integers(0, 10, 400).astype(np.uint16)
     model = build_model(resolve_layers(["dense 8", "relu", "dense classes"], (1, 4, 1), 10), (0.5,), (0.1,), batch=32)
     trainer = Trainer(TrainSpec(), 1, model, Dataset(images, labels, images, labels), np.arange(400), order_seed=1)
     trainer.set_progress(0.0, 1e-7)
     assert np.mean([trainer.step() for _ in range(1_100)]) > 1.25 * CHANCE_LOSS
-    assert found_in(trainer.health) == []
+    assert finding_kinds(trainer.health) == []
 
 
-def test_one_node_has_wrong_labels() -> None:
+def test_wrong_labels_on_one_node_are_reported_as_strange_data() -> None:
     """The swarm's model is right about all other samples, so no learning rate is to blame."""
-    right = Evaluation(0.2, 0.95, np.zeros(250, np.uint16))
-    health = Health({}, CHANCE_LOSS, lambda: right)
+    good_evaluation = Evaluation(0.2, 0.95, np.zeros(250, np.uint16))
+    health = Health({}, CHANCE_LOSS, lambda: good_evaluation)
     for step in range(1_000):
         health.on_loss(step, 4.0)
-    assert found_in(health) == ["strange data"]
+    assert finding_kinds(health) == ["strange data"]
 
 
 def test_barely_predictable_labels_are_no_fault() -> None:
     """A loss near chance counts as progress if the accuracy is above chance, or the classes are few."""
-    for classes, accuracy, found in ((2, 0.51, []), (10, 0.16, []), (10, 0.1, ["no progress"])):
+    for classes, accuracy, expected in ((2, 0.51, []), (10, 0.16, []), (10, 0.1, ["no progress"])):
         chance_loss = math.log(classes)
-        seen = Evaluation(0.95 * chance_loss, accuracy, np.zeros(1_000, np.uint16))
-        health = Health({}, chance_loss, lambda seen=seen: seen)
+        evaluation = Evaluation(0.95 * chance_loss, accuracy, np.zeros(1_000, np.uint16))
+        health = Health({}, chance_loss, lambda evaluation=evaluation: evaluation)
         health.on_labels(np.arange(100) % classes, np.arange(100) % classes)
         for step in range(1_100):
             health.on_loss(step, 0.95 * chance_loss)
-        assert found_in(health) == found
+        assert finding_kinds(health) == expected
 
 
-def test_a_layer_is_named() -> None:
+def test_layer_findings_name_the_layer() -> None:
     """The finding says which layer, and what to try."""
     health = Health({'layer 1 "dense 8"': slice(0, 64), 'layer 3 "dense 2"': slice(64, 80)}, CHANCE_LOSS)
     x, gradient = np.ones(256, np.float32), np.full(256, 0.1, np.float32)
@@ -186,15 +190,15 @@ def test_a_layer_is_named() -> None:
     x[:64] += 0.5
     health.on_step(before, x, gradient)
     health.on_step(before, x, gradient)
-    found = {}
+    findings = {}
     while not health.findings.empty():
         finding = health.findings.get()
-        found[finding.kind] = finding.saw
-    assert found["a layer does not learn"].startswith('layer 3 "dense 2"')
-    assert found["updates too large"] == 'one step changes layer 1 "dense 8" by 50% of its weights'
+        findings[finding.kind] = finding.saw
+    assert findings["a layer does not learn"].startswith('layer 3 "dense 2"')
+    assert findings["updates too large"] == 'one step changes layer 1 "dense 8" by 50% of its weights'
 
 
-def test_a_converged_model_need_not_change() -> None:
+def test_zero_gradient_of_a_converged_model_is_not_reported() -> None:
     """Its losses are near 0, and so are its gradients."""
     health = Health({'layer 1 "dense 8"': slice(0, 64)}, CHANCE_LOSS)
     for step in range(400):
@@ -205,7 +209,7 @@ def test_a_converged_model_need_not_change() -> None:
     assert health.findings.empty()
 
 
-def test_a_node_apart_from_the_swarm() -> None:
+def test_large_distance_from_peers_is_reported_once() -> None:
     health = Health({})
     for number in range(4):
         health.on_event("status", {"exchanges": 30 * number, "exchanges_failed": 0, "distance": 2.0})
@@ -224,14 +228,14 @@ def test_one_config_sets_the_checks_of_losses_layers_and_the_swarm() -> None:
             health.on_loss(step, 2.3)
         health.on_step([x * np.float32(0.99)], x, x)
         health.on_event("status", {"exchanges": 30, "exchanges_failed": 0, "distance": 0.5})
-        assert found_in(health) == expected
+        assert finding_kinds(health) == expected
 
 
-def test_tiny_steps_at_the_end_are_intended() -> None:
+def test_tiny_steps_at_the_end_of_the_schedule_are_not_reported() -> None:
     """The learning rate ends at 0, even if the labels are barely predictable and the loss stays high."""
-    draw = np.random.default_rng(1)
-    images, labels = draw.integers(0, 255, (400, 1, 4, 1), np.uint8), draw.integers(0, 2, 400).astype(np.uint16)
-    images[:, 0, 0, 0] = np.where(draw.random(400) < 0.65, 200 * labels, images[:, 0, 0, 0])  # says a little about them
+    rng = np.random.default_rng(1)
+    images, labels = rng.integers(0, 255, (400, 1, 4, 1), np.uint8), rng.integers(0, 2, 400).astype(np.uint16)
+    images[:, 0, 0, 0] = np.where(rng.random(400) < 0.65, 200 * labels, images[:, 0, 0, 0])  # says a little about them
     model = build_model(resolve_layers(["dense 8", "relu", "dense classes"], (1, 4, 1), 2), (0.5,), (0.5,), batch=32)
     data = Dataset(images, labels, images, labels)
     trainer = Trainer(TrainSpec(learning_rate=0.01), 1, model, data, np.arange(400), order_seed=1)
@@ -239,4 +243,4 @@ def test_tiny_steps_at_the_end_are_intended() -> None:
         trainer.set_progress(progress, 0.0)
         for _ in range(500):
             trainer.step()
-    assert found_in(trainer.health) == []
+    assert finding_kinds(trainer.health) == []

@@ -29,41 +29,41 @@ for line in sys.stdin:
 SHARED = ["dense", "conv", "pool", "norm"]
 
 
-def play(folder: Path, steps: list[str], helpers: int) -> tuple[list[str], list[int]]:
+def run_helpers(folder: Path, steps: list[str], helpers: int) -> tuple[list[str], list[int]]:
     """What the helpers have noted, and the numbers of finished steps that were told."""
-    story, told = folder / "story", list[int]()
+    log, progress = folder / "story", list[int]()
 
     def start() -> subprocess.Popen[bytes]:
-        words, pipe = [sys.executable, "-c", HELPER, str(story)], subprocess.PIPE
-        return subprocess.Popen(words, stdin=pipe, stdout=pipe, bufsize=0)
+        command, pipe = [sys.executable, "-c", HELPER, str(log)], subprocess.PIPE
+        return subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0)
 
-    with helper_pool.Helpers(helpers, steps, start) as found:
-        found.wait(lambda done, total, name: told.append(done))
-    return story.read_text().splitlines(), told
+    with helper_pool.Helpers(helpers, steps, start) as pool:
+        pool.wait(lambda done, total, name: progress.append(done))
+    return log.read_text().splitlines(), progress
 
 
-def test_a_step_begins_once_all_that_it_links_is_compiled(tmp_path: Path) -> None:
+def test_warm_up_steps_start_after_their_dependencies(tmp_path: Path) -> None:
     """And what contains its functions comes after it: three helpers once compiled the same ones side by side."""
-    story, told = play(tmp_path, [*SHARED, *helper_pool.LAST], helpers=3)
-    at = story.index("begin a step")
-    assert all(f"end {name}" in story[:at] for name in SHARED)
-    done = story.index("end a step")
-    assert all(f"begin {name}" in story[done:] for name in helper_pool.AFTER_TRAINING_STEP)
-    assert sorted(story) == sorted(
-        f"{what} {name}" for what in ("begin", "end") for name in (*SHARED, *helper_pool.LAST)
+    log, progress = run_helpers(tmp_path, [*SHARED, *helper_pool.LAST], helpers=3)
+    begin_index = log.index("begin a step")
+    assert all(f"end {name}" in log[:begin_index] for name in SHARED)
+    done = log.index("end a step")
+    assert all(f"begin {name}" in log[done:] for name in helper_pool.AFTER_TRAINING_STEP)
+    assert sorted(log) == sorted(
+        f"{event} {name}" for event in ("begin", "end") for name in (*SHARED, *helper_pool.LAST)
     )
-    assert told == list(range(len(SHARED) + len(helper_pool.LAST))), "each count once, at any speed"
+    assert progress == list(range(len(SHARED) + len(helper_pool.LAST))), "each count once, at any speed"
 
 
-def test_a_helper_that_fails_holds_nobody_up(tmp_path: Path) -> None:
+def test_failed_helper_does_not_block_the_others(tmp_path: Path) -> None:
     """One that is killed for its memory, for instance: another helper, or else the caller, does the rest."""
-    story, _ = play(tmp_path, ["bad", *SHARED], helpers=2)
-    assert {f"end {name}" for name in SHARED} <= set(story)
+    log, _ = run_helpers(tmp_path, ["bad", *SHARED], helpers=2)
+    assert {f"end {name}" for name in SHARED} <= set(log)
     (tmp_path / "story").unlink()
-    assert play(tmp_path, ["bad", "bad", *SHARED], helpers=2)[0] == ["begin bad"] * 2
+    assert run_helpers(tmp_path, ["bad", "bad", *SHARED], helpers=2)[0] == ["begin bad"] * 2
 
 
-def test_what_is_in_the_cache_is_not_compiled_again() -> None:
+def test_no_step_is_missing_after_warm_up() -> None:
     """The names are those of `warm_up`: a helper ends at one that it does not know."""
     warm_up()
     names: list[str] = []
@@ -72,13 +72,13 @@ def test_what_is_in_the_cache_is_not_compiled_again() -> None:
     assert set(helper_pool.LAST) <= set(names)
 
 
-def test_a_kernel_counts_as_kept_once_it_is_compiled_for_any_numbers() -> None:
+def test_has_machine_code_is_true_after_compiling_any_signature() -> None:
     """Which numbers it gets, only its callers know."""
 
-    def added(x, y):
+    def add(x, y):
         return x + y
 
-    one = kernel(added)
+    add_kernel = kernel(add)
     assert not helper_pool.has_machine_code(kernel(lambda x: x))
-    one(np.float32(1), np.float32(2))
-    assert helper_pool.has_machine_code(one)
+    add_kernel(np.float32(1), np.float32(2))
+    assert helper_pool.has_machine_code(add_kernel)

@@ -16,7 +16,7 @@ from gossip.training.optimizer import MUON_SIDE_MAX, Optimizer
 pytestmark = pytest.mark.slow  # the kernels compile on first use
 
 
-def twin(matrix: np.ndarray) -> np.ndarray:
+def reference_newton_schulz(matrix: np.ndarray) -> np.ndarray:
     norm = np.linalg.norm(matrix.astype(np.float64))
     x = matrix.astype(np.float64) / norm
     for _ in range(5):
@@ -33,9 +33,9 @@ def orthogonalised(matrix: np.ndarray) -> np.ndarray:
 
 @pytest.mark.parametrize("scale", [1e-25, 1.0, 1e25])
 @pytest.mark.parametrize("shape", [(1, 1), (1, 9), (7, 1), (5, 5), (6, 25), (33, 7), (64, 576)], ids=str)
-def test_it_agrees_with_the_published_iteration(shape: tuple[int, int], scale: float) -> None:
+def test_orthogonalise_matches_the_published_iteration(shape: tuple[int, int], scale: float) -> None:
     matrix = np.random.default_rng(1).standard_normal(shape)
-    assert np.allclose(orthogonalised(scale * matrix) / scale, twin(matrix), atol=1e-3)
+    assert np.allclose(orthogonalised(scale * matrix) / scale, reference_newton_schulz(matrix), atol=1e-3)
 
 
 def test_singular_values_100_times_apart_end_within_a_factor_of_two() -> None:
@@ -54,27 +54,27 @@ def test_matrices_follow_muon_and_all_else_follows_nesterov() -> None:
     segments = np.array([(0, 40, TRAINED), (40, 44, STATISTIC), (50, 62, TRAINED)], SEGMENT)
     hidden = [Slot(0, (2, 2, 2, 1)), Slot(10, (6, 4)), Slot(50, (3, 4))]
     rng = np.random.default_rng(3)
-    first, *gradients = rng.standard_normal((6, 64), np.float32)
-    ends = {}
+    initial_x, *gradients = rng.standard_normal((6, 64), np.float32)
+    results = {}
     for name in ("muon", "nesterov"):
         optimizer = Optimizer(TrainSpec(optimizer=name, weight_decay=0.01, clip=0.0), segments, 64, hidden)
-        ends[name] = first.copy()
+        results[name] = initial_x.copy()
         for gradient in gradients:
-            optimizer.step(ends[name], gradient.copy(), 0.05)
-    expected = ends["nesterov"].astype(np.float64)
+            optimizer.step(results[name], gradient.copy(), 0.05)
+    expected = results["nesterov"].astype(np.float64)
     for slot in hidden:
         part = slice(slot.start, slot.end)
-        x, momentum = first[part], 0.0
+        x, momentum = initial_x[part], 0.0
         for gradient in gradients:
             momentum = 0.9 * momentum + gradient[part]
-            update = twin((gradient[part] + 0.9 * momentum).reshape(slot.shape[0], -1))
+            update = reference_newton_schulz((gradient[part] + 0.9 * momentum).reshape(slot.shape[0], -1))
             x = (1 - 0.05 * 0.01 / 0.1) * x - 0.05 * update.ravel()
         assert not np.allclose(expected[part], x, atol=1e-2)
         expected[part] = x
-    assert np.allclose(ends["muon"], expected, atol=1e-4)
+    assert np.allclose(results["muon"], expected, atol=1e-4)
 
 
-def test_a_matrix_that_would_take_seconds_follows_nesterov() -> None:
+def test_oversized_matrix_falls_back_to_nesterov() -> None:
     side = MUON_SIDE_MAX + 1
     segments, x = np.array([(0, side * side, TRAINED)], SEGMENT), np.zeros(side * side, np.float32)
     gradient = np.random.default_rng(4).standard_normal(x.size, np.float32)
@@ -82,7 +82,7 @@ def test_a_matrix_that_would_take_seconds_follows_nesterov() -> None:
     assert np.allclose(x, -0.1 * 1.9 * gradient)
 
 
-def test_the_output_layer_norms_and_frozen_layers_are_no_hidden_weights() -> None:
+def test_hidden_weights_exclude_output_norm_and_frozen_layers() -> None:
     texts = ("conv 4 3x3", "batchnorm", "relu", "conv 6 3x3", "relu", "avgpool all", "dense 8", "dense classes")
     layers = resolve_layers(texts, (8, 8, 1), 10)
     model = build_model(layers, (0.5,), (0.3,), frozen={"0.conv.weight", "0.conv.bias"})

@@ -31,7 +31,7 @@ LAYERS = resolve_layers(("conv 4 3x3 stride 2", "batchnorm", "relu", "avgpool al
 Gradients = list[np.ndarray]
 
 
-def twin_sgd(spec: TrainSpec, x: np.ndarray, gradients: Gradients) -> np.ndarray:
+def reference_sgd(spec: TrainSpec, x: np.ndarray, gradients: Gradients) -> np.ndarray:
     momentum = np.zeros_like(x)
     for gradient in gradients:
         grad = gradient + spec.weight_decay * x
@@ -40,7 +40,7 @@ def twin_sgd(spec: TrainSpec, x: np.ndarray, gradients: Gradients) -> np.ndarray
     return x
 
 
-def twin_adamw(spec: TrainSpec, x: np.ndarray, gradients: Gradients) -> np.ndarray:
+def reference_adamw(spec: TrainSpec, x: np.ndarray, gradients: Gradients) -> np.ndarray:
     mean, square = np.zeros_like(x), np.zeros_like(x)
     for number, gradient in enumerate(gradients, start=1):
         x = x - RATE * spec.weight_decay * x
@@ -51,24 +51,28 @@ def twin_adamw(spec: TrainSpec, x: np.ndarray, gradients: Gradients) -> np.ndarr
     return x
 
 
-def clipped(gradients: Gradients, longest: float) -> Gradients:
-    return [g * min(1, longest / np.linalg.norm(g[IS_TRAINED])) for g in gradients]
+def clipped(gradients: Gradients, max_norm: float) -> Gradients:
+    return [g * min(1, max_norm / np.linalg.norm(g[IS_TRAINED])) for g in gradients]
 
 
 @pytest.mark.parametrize("longest", [0.0, 1.5])
 @pytest.mark.parametrize(
-    ("optimizer", "twin"), [("sgd", twin_sgd), ("nesterov", twin_sgd), ("adamw", twin_adamw)], ids=lambda p: str(p)[:8]
+    ("optimizer", "twin"),
+    [("sgd", reference_sgd), ("nesterov", reference_sgd), ("adamw", reference_adamw)],
+    ids=lambda p: str(p)[:8],
 )
-def test_ten_steps_go_where_the_formula_goes(optimizer: str, twin: Callable[..., np.ndarray], longest: float) -> None:
+def test_optimizer_matches_reference_over_ten_steps(
+    optimizer: str, reference: Callable[..., np.ndarray], max_norm: float
+) -> None:
     """Trained parameters by the formula; statistics at their own rate, unclipped and undecayed; the rest stays."""
     rng = np.random.default_rng(4)
-    spec = TrainSpec(optimizer=optimizer, weight_decay=0.1, clip=longest)  # type: ignore[arg-type]
+    spec = TrainSpec(optimizer=optimizer, weight_decay=0.1, clip=max_norm)  # type: ignore[arg-type]
     start = rng.normal(size=LENGTH).astype(np.float32)
     x, gradients = start.copy(), [rng.normal(size=LENGTH).astype(np.float32) for _ in range(10)]
-    own = Optimizer(spec, SEGMENTS, LENGTH)
+    opt = Optimizer(spec, SEGMENTS, LENGTH)
     for gradient in gradients:
-        own.step(x, gradient.copy(), RATE)
-    expected = twin(spec, start.astype(np.float64), clipped(gradients, longest) if longest else gradients)
+        opt.step(x, gradient.copy(), RATE)
+    expected = reference(spec, start.astype(np.float64), clipped(gradients, max_norm) if max_norm else gradients)
     np.testing.assert_allclose(x[IS_TRAINED], expected[IS_TRAINED], rtol=2e-5, atol=2e-6)
     statistics = start.astype(np.float64)
     for gradient in gradients:
@@ -76,14 +80,14 @@ def test_ten_steps_go_where_the_formula_goes(optimizer: str, twin: Callable[...,
     np.testing.assert_allclose(x[IS_STATISTIC], statistics[IS_STATISTIC], rtol=1e-5, atol=1e-6)
     others = ~IS_TRAINED & ~IS_STATISTIC
     assert (x[others] == start[others]).all()
-    assert all((array[~IS_TRAINED] == 0).all() for array in own.arrays.values()), "state where nothing is learnt"
+    assert all((array[~IS_TRAINED] == 0).all() for array in opt.arrays.values()), "state where nothing is learnt"
 
 
-def test_a_short_gradient_is_left_alone() -> None:
+def test_gradient_below_the_clip_norm_is_unchanged() -> None:
     """Bit for bit: clipping that does not clip must not cost a rounding."""
     x, gradient = np.zeros(LENGTH, np.float32), np.full(LENGTH, 0.1, np.float32)
-    own = Optimizer(TrainSpec(clip=1.0), SEGMENTS, LENGTH)
-    own.step(x, gradient, RATE)
+    opt = Optimizer(TrainSpec(clip=1.0), SEGMENTS, LENGTH)
+    opt.step(x, gradient, RATE)
     assert (gradient == np.float32(0.1)).all()
 
 
@@ -95,7 +99,7 @@ def glyphs() -> Dataset:
     return load_dataset(RECIPE)
 
 
-def a_trainer(dataset: Dataset, optimizer: str, order_seed: int = 1, **settings: float) -> Trainer:
+def make_trainer(dataset: Dataset, optimizer: str, order_seed: int = 1, **settings: float) -> Trainer:
     spec = TrainSpec(optimizer=optimizer, learning_rate=0.003, warmup=0.0, **settings)  # type: ignore[arg-type]
     model = build_model(LAYERS, RECIPE.mean, RECIPE.std, batch=32)
     trainer = Trainer(spec, 1, model, dataset, np.arange(500), order_seed=order_seed)
@@ -106,81 +110,83 @@ def a_trainer(dataset: Dataset, optimizer: str, order_seed: int = 1, **settings:
 @pytest.mark.parametrize("optimizer", ["sgd", "nesterov", "deflated", "muon", "adamw"])
 def test_a_restored_trainer_continues_bit_for_bit(glyphs: Dataset, optimizer: str) -> None:
     """Moments and their count come back by name; without the count Adam's correction would begin again."""
-    trainer = a_trainer(glyphs, optimizer, clip=0.5)
+    trainer = make_trainer(glyphs, optimizer, clip=0.5)
     for _ in range(5):
         trainer.step()
-    kept = trainer.state()
+    state = trainer.state()
     expected = [trainer.step() for _ in range(5)]
-    again = a_trainer(glyphs, optimizer, clip=0.5)
-    again.restore(kept)
-    assert [again.step() for _ in range(5)] == expected
-    assert (again.x == trainer.x).all()
+    restored = make_trainer(glyphs, optimizer, clip=0.5)
+    restored.restore(state)
+    assert [restored.step() for _ in range(5)] == expected
+    assert (restored.x == trainer.x).all()
 
 
 def test_a_newcomer_starts_with_zero_moments(glyphs: Dataset) -> None:
     """A newcomer takes x, and running statistics in it; its moments begin at 0 with their count."""
-    donor, newcomer = a_trainer(glyphs, "adamw"), a_trainer(glyphs, "adamw", order_seed=2)
-    first = [trainer.step() for trainer in (donor, newcomer) for _ in range(20)]
+    donor, newcomer = make_trainer(glyphs, "adamw"), make_trainer(glyphs, "adamw", order_seed=2)
+    early_losses = [trainer.step() for trainer in (donor, newcomer) for _ in range(20)]
     fragment = donor.replica.fragment(0)
     assert fragment is not None and not fragment.momentum_levels.any()
     download(newcomer, donor)
     newcomer.accept_download()
     assert newcomer.optimizer.updates == 0 and not any(array.any() for array in newcomer.optimizer.arrays.values())
     np.testing.assert_allclose(newcomer.x, donor.x, atol=np.abs(donor.x).max() / 127)
-    own = donor.look(), newcomer.look()
-    assert abs(own[0].loss - own[1].loss) < 0.1
+    evaluations = donor.look(), newcomer.look()
+    assert abs(evaluations[0].loss - evaluations[1].loss) < 0.1
     newcomer.begin(0)
-    assert newcomer.step() < max(first)
+    assert newcomer.step() < max(early_losses)
     assert newcomer.optimizer.updates == 1
 
 
-def test_a_restarted_node_that_drops_the_swarm_s_state_keeps_its_moments(glyphs: Dataset) -> None:
-    donor, back = a_trainer(glyphs, "adamw"), a_trainer(glyphs, "adamw", order_seed=2)
+def test_dropped_download_keeps_the_moments(glyphs: Dataset) -> None:
+    donor, restarted = make_trainer(glyphs, "adamw"), make_trainer(glyphs, "adamw", order_seed=2)
     for _ in range(5):
-        back.step()
-    before = back.state()
-    download(back, donor)
-    back.transfer.drop()
-    after = back.state()
+        restarted.step()
+    before = restarted.state()
+    download(restarted, donor)
+    restarted.transfer.drop()
+    after = restarted.state()
     assert after.counters == before.counters
     assert all((after.arrays[name] == array).all() for name, array in before.arrays.items())
 
 
-def test_adam_s_moments_are_never_shared(glyphs: Dataset) -> None:
+def test_adam_trainer_neither_sends_nor_mixes_momentum(glyphs: Dataset) -> None:
     """Even where a peer sends momentum: spec and trainer agree that there is none."""
-    one, other = a_trainer(glyphs, "adamw"), a_trainer(glyphs, "sgd", order_seed=2)
-    other.step()
-    request = one.replica.offer(7, 1.0, with_moments=True, with_projections=False)
-    assert request is not None and request.part.momentum is None
-    asked = other.replica.offer(8, 1.0, with_moments=True, with_projections=False)
-    assert asked is not None and asked.part.momentum is not None
-    answer, statistics = one.replica.respond(one.replica.decode_offer(other.replica.encode_offer(asked).body))
+    adam_trainer, sgd_trainer = make_trainer(glyphs, "adamw"), make_trainer(glyphs, "sgd", order_seed=2)
+    sgd_trainer.step()
+    adam_offer = adam_trainer.replica.offer(7, 1.0, with_moments=True, with_projections=False)
+    assert adam_offer is not None and adam_offer.part.momentum is None
+    sgd_offer = sgd_trainer.replica.offer(8, 1.0, with_moments=True, with_projections=False)
+    assert sgd_offer is not None and sgd_offer.part.momentum is not None
+    answer, statistics = adam_trainer.replica.respond(
+        adam_trainer.replica.decode_offer(sgd_trainer.replica.encode_offer(sgd_offer).body)
+    )
     assert answer.part.momentum is None and statistics.momentum_mixed == 0
 
 
 def test_a_state_of_another_optimizer_is_refused(glyphs: Dataset) -> None:
     """Someone who edits the spec of a run learns it here."""
-    kept = a_trainer(glyphs, "sgd").state()
+    state = make_trainer(glyphs, "sgd").state()
     with pytest.raises(DataError, match="the state's mean is nothing"):
-        a_trainer(glyphs, "adamw").restore(kept)
+        make_trainer(glyphs, "adamw").restore(state)
 
 
 @pytest.mark.parametrize("part", [7, 40, 64, 1000])
 @pytest.mark.parametrize("spec", [TrainSpec(clip=1.0), TrainSpec(optimizer="adamw")])
-def test_a_long_step_in_parts_is_the_same_step(spec: TrainSpec, part: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_in_parts_equals_unsplit_step(spec: TrainSpec, part: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Exchanges are served between two parts, and never during a step of one part."""
-    whole = Optimizer(spec, SEGMENTS, LENGTH)
+    unsplit = Optimizer(spec, SEGMENTS, LENGTH)
     monkeypatch.setattr(optimizers, "PART", part)
-    in_parts, turns = Optimizer(spec, SEGMENTS, LENGTH), []
+    in_parts, callbacks = Optimizer(spec, SEGMENTS, LENGTH), []
     rng = np.random.default_rng(1)
     x, gradient = rng.standard_normal((2, LENGTH), np.float32)
-    other = x.copy()
+    split_x = x.copy()
     for _ in range(3):
-        whole.step(x, gradient.copy(), 0.1)
-        in_parts.step(other, gradient.copy(), 0.1, lambda: turns.append(1))
-    assert np.array_equal(x, other)
+        unsplit.step(x, gradient.copy(), 0.1)
+        in_parts.step(split_x, gradient.copy(), 0.1, lambda: callbacks.append(1))
+    assert np.array_equal(x, split_x)
     updated = sum(int(row["end"] - row["start"]) for row in SEGMENTS)
-    assert len(turns) == (3 * -(-updated // part) if updated > part else 0)
+    assert len(callbacks) == (3 * -(-updated // part) if updated > part else 0)
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from gossip.training.trainer import Trainer
 RATES = np.array(growing_rates(1e-5, 10, 301))
 
 
-def trainer(tmp_path: Path, rate: float) -> Trainer:
+def make_trainer(tmp_path: Path, rate: float) -> Trainer:
     path = tmp_path / "small.toml"
     path.write_text(f'[data]\nsample = "20%"\n[model]\npreset = "mlp"\n[train]\nlearning_rate = {rate}\n')
     experiment = load(path)
@@ -27,7 +27,7 @@ def trainer(tmp_path: Path, rate: float) -> Trainer:
     return lone_trainer(experiment, dataset, all_of_the_sample(experiment, dataset))
 
 
-def curve_of(losses: list[float], diverged_at: float | None) -> Curve:
+def make_curve(losses: list[float], diverged_at: float | None) -> Curve:
     rates = RATES[: len(losses)]
     return Curve(rates, np.array(losses), smooth(rates, losses), diverged_at)
 
@@ -35,48 +35,50 @@ def curve_of(losses: list[float], diverged_at: float | None) -> Curve:
 def test_the_suggested_rate_trains_and_ten_times_more_does_not_do_better(tmp_path: Path) -> None:
     """The whole point, with a real network."""
     reported: list[int] = []
-    curve = range_test(trainer(tmp_path, 0.1), RATES.tolist(), lambda done, loss: reported.append(done))
-    found = suggest(curve)
-    assert found.rate is not None and curve.diverged_at is not None and 0.02 < found.rate < 0.4
+    curve = range_test(make_trainer(tmp_path, 0.1), RATES.tolist(), lambda done, loss: reported.append(done))
+    suggestion = suggest(curve)
+    assert suggestion.rate is not None and curve.diverged_at is not None and 0.02 < suggestion.rate < 0.4
     assert reported == list(range(1, len(curve.rates) + 1)) and len(reported) < len(RATES)
 
     def accuracy_with(rate: float) -> float:
-        alone = trainer(tmp_path, rate)
+        trainer = make_trainer(tmp_path, rate)
         for step in range(400):
-            alone.progress = step / 400
-            alone.step()
-        return alone.look().accuracy
+            trainer.progress = step / 400
+            trainer.step()
+        return trainer.look().accuracy
 
-    assert accuracy_with(found.rate) > max(0.9, accuracy_with(10 * found.rate), accuracy_with(found.rate / 100))
+    assert accuracy_with(suggestion.rate) > max(
+        0.9, accuracy_with(10 * suggestion.rate), accuracy_with(suggestion.rate / 100)
+    )
 
 
-def test_the_test_leaves_the_schedule_out(tmp_path: Path) -> None:
+def test_range_test_bypasses_the_schedule(tmp_path: Path) -> None:
     """The first step is taken at the first rate, not at the warm-up's zero, so x changes."""
-    alone = trainer(tmp_path, 0.1)
-    before = alone.x.copy()
-    range_test(alone, [1e-3], lambda done, loss: None)
-    assert not np.array_equal(before, alone.x)
+    trainer = make_trainer(tmp_path, 0.1)
+    before = trainer.x.copy()
+    range_test(trainer, [1e-3], lambda done, loss: None)
+    assert not np.array_equal(before, trainer.x)
 
 
-def test_a_tenth_of_where_it_diverges_or_where_it_falls_fastest() -> None:
+def test_suggest_takes_larger_of_steepest_rate_and_tenth_of_diverging_rate() -> None:
     """Whichever is larger: the measured rule."""
-    fall = [2.3 - 2 / (1 + math.exp(-6 * (math.log10(rate) + 2))) for rate in RATES[:250]]  # steepest at 0.01
-    late = suggest(curve_of(fall, 0.5))
+    falling_losses = [2.3 - 2 / (1 + math.exp(-6 * (math.log10(rate) + 2))) for rate in RATES[:250]]  # steepest at 0.01
+    late = suggest(make_curve(falling_losses, 0.5))
     assert late.rate == pytest.approx(0.05) and "a tenth of 0.5" in late.reason
-    early = suggest(curve_of(fall, 0.05))
+    early = suggest(make_curve(falling_losses, 0.05))
     assert early.rate == early.steepest == pytest.approx(0.01, rel=0.2) and "falls fastest" in early.reason
-    never = suggest(curve_of(fall, None))
+    never = suggest(make_curve(falling_losses, None))
     assert never.rate == never.steepest and "higher last one" in never.reason
 
 
 @pytest.mark.parametrize("losses", [[2.3] * 200, [2.3 + 0.01 * k for k in range(200)], [math.nan] * 3, [math.inf]])
 def test_a_loss_that_never_fell_suggests_nothing(losses: list[float]) -> None:
     """A made-up rate would be believed."""
-    found = suggest(curve_of(losses, None))
-    assert found.rate is None and "never fell" in found.reason
+    suggestion = suggest(make_curve(losses, None))
+    assert suggestion.rate is None and "never fell" in suggestion.reason
 
 
-class Playback:
+class ScriptedTrainer:
     """A trainer that only knows its losses."""
 
     peak_at = 0.03
@@ -94,11 +96,11 @@ class Playback:
     ("ending", "is_seen"),
     [([math.nan], True), ([math.inf], True), ([50.0] * 9, True), ([2.3] * 40, True), ([0.9] * 50, False)],
 )
-def test_what_counts_as_diverged(ending: list[float], is_seen: bool) -> None:
+def test_range_test_detects_divergence(ending: list[float], has_diverged: bool) -> None:
     """Not finite, four times the best, or back where it came from, as a net whose units have all died; noise is not."""
     losses = [2.3] * 30 + np.linspace(2.3, 0.8, 100).tolist() + ending
-    curve = range_test(Playback(losses), RATES[: len(losses)].tolist(), lambda done, loss: None)  # type: ignore[arg-type]
-    assert (curve.diverged_at is not None) == is_seen
+    curve = range_test(ScriptedTrainer(losses), RATES[: len(losses)].tolist(), lambda done, loss: None)  # type: ignore[arg-type]
+    assert (curve.diverged_at is not None) == has_diverged
     assert np.isfinite(curve.smoothed).all()
 
 
@@ -106,7 +108,7 @@ def test_the_config_sets_what_counts_as_diverged_and_as_learning() -> None:
     """By default this curve does not diverge, and yields a rate."""
     losses = [2.3] * 30 + np.linspace(2.3, 0.8, 100).tolist() + [1.2] * 50
     for config, is_default in (RangeTestConfig(), True), (RangeTestConfig(diverged_loss_ratio=1.2), False):
-        curve = range_test(Playback(losses), RATES[: len(losses)].tolist(), lambda done, loss: None, config)  # type: ignore[arg-type]
+        curve = range_test(ScriptedTrainer(losses), RATES[: len(losses)].tolist(), lambda done, loss: None, config)  # type: ignore[arg-type]
         assert (curve.diverged_at is None) == is_default
     assert suggest(curve).rate is not None and suggest(curve, RangeTestConfig(gain_share_min=0.9)).rate is None
 

@@ -34,9 +34,9 @@ def test_the_rate_stays_between_zero_and_peak(progress: float, peak: float, warm
 
 
 @given(st.floats(0, 1), st.floats(0, 1), st.floats(0, 0.99))
-def test_the_rate_rises_before_the_peak_and_falls_after(one: float, other: float, warmup: float) -> None:
+def test_the_rate_rises_before_the_peak_and_falls_after(first: float, second: float, warmup: float) -> None:
     """One hill: two nodes at different progress are ordered by which side of the peak they are on."""
-    early, late = sorted((one, other))
+    early, late = sorted((first, second))
     before, after = learning_rate_at(early, 1.0, warmup), learning_rate_at(late, 1.0, warmup)
     if late <= warmup:
         assert before <= after
@@ -46,12 +46,12 @@ def test_the_rate_rises_before_the_peak_and_falls_after(one: float, other: float
 
 def test_a_newcomer_begins_with_small_steps() -> None:
     """It has the swarm's model and no momentum yet: the first of ten steps goes a tenth of the way."""
-    data, went = quadratic_data(2), []
+    data, step_norms = quadratic_data(2), []
     for ramp_steps in (0, 10):
         spec = TrainSpec(learning_rate=0.01, warmup=0.0)
         trainer = Trainer(spec, 1, Quadratic(256, 2), data, np.arange(len(data.train_labels)), order_seed=1)
         trainer.begin(ramp_steps)
         before = trainer.x.copy()
         trainer.step()
-        went.append(np.linalg.norm(trainer.x - before))
-    assert went[1] == pytest.approx(went[0] / 10, rel=0.01)
+        step_norms.append(np.linalg.norm(trainer.x - before))
+    assert step_norms[1] == pytest.approx(step_norms[0] / 10, rel=0.01)

@@ -33,46 +33,47 @@ def glyphs() -> Dataset:
     return load_dataset(RECIPE)
 
 
-def a_trainer(dataset: Dataset, order_seed: int) -> Trainer:
+def make_trainer(dataset: Dataset, order_seed: int) -> Trainer:
     """Odd digits for odd seeds, even ones for even seeds: their batches have different statistics."""
     model = build_model(LAYERS, RECIPE.mean, RECIPE.std, batch=32)
-    mine = np.flatnonzero(dataset.train_labels % 2 == order_seed % 2)
+    shard = np.flatnonzero(dataset.train_labels % 2 == order_seed % 2)
     spec = TrainSpec(learning_rate=0.05, warmup=0.0, weight_decay=0.001, clip=5.0)
-    trainer = Trainer(spec, 1, model, dataset, mine, order_seed=order_seed)
+    trainer = Trainer(spec, 1, model, dataset, shard, order_seed=order_seed)
     trainer.begin(0)
     return trainer
 
 
-def statistics_of(trainer: Trainer) -> np.ndarray:
+def running_statistics(trainer: Trainer) -> np.ndarray:
     assert isinstance(trainer.model, Model)
     parameters = named_parameters(trainer.x, trainer.model.layout)
     return np.concatenate([parameters[name] for name, slot in trainer.model.layout.items() if slot.is_statistic])
 
 
 def trained_pair(dataset: Dataset, with_exchanges: bool) -> tuple[Trainer, Trainer]:
-    one, other = a_trainer(dataset, 1), a_trainer(dataset, 2)
+    first, second = make_trainer(dataset, 1), make_trainer(dataset, 2)
     for step in range(200):
-        one.step(), other.step()
+        first.step(), second.step()
         if with_exchanges and step % 2:
-            asker, asked = (one, other) if step % 4 == 3 else (other, one)
-            assert exchange(asker.replica, asked.replica, 0.5) is not None
-    return one, other
+            offerer, responder = (first, second) if step % 4 == 3 else (second, first)
+            assert exchange(offerer.replica, responder.replica, 0.5) is not None
+    return first, second
 
 
 @pytest.fixture(scope="module")
-def together(glyphs: Dataset) -> tuple[Trainer, Trainer]:
+def mixed_pair(glyphs: Dataset) -> tuple[Trainer, Trainer]:
     """Two trainers that have exchanged. Tests must not change them."""
     return trained_pair(glyphs, True)
 
 
-def test_exchanges_bring_statistics_together_and_leave_them_sane(
-    glyphs: Dataset, together: tuple[Trainer, Trainer]
-) -> None:
+def test_exchanges_average_running_statistics(glyphs: Dataset, mixed_pair: tuple[Trainer, Trainer]) -> None:
     """And momentum that is averaged stays 0 where there is nothing to step."""
-    apart = trained_pair(glyphs, False)
-    gaps = [np.abs(statistics_of(one) - statistics_of(other)).mean() for one, other in (apart, together)]
+    isolated_pair = trained_pair(glyphs, False)
+    gaps = [
+        np.abs(running_statistics(first) - running_statistics(second)).mean()
+        for first, second in (isolated_pair, mixed_pair)
+    ]
     assert gaps[1] < 0.5 * gaps[0]
-    for trainer in together:
+    for trainer in mixed_pair:
         assert isinstance(trainer.model, Model)
         momentum = named_parameters(trainer.optimizer.arrays["momentum"], trainer.model.layout)
         for name, slot in trainer.model.layout.items():
@@ -82,21 +83,21 @@ def test_exchanges_bring_statistics_together_and_leave_them_sane(
         assert math.isfinite(trainer.look().loss)
 
 
-def test_a_joiner_has_the_donor_s_statistics(glyphs: Dataset, together: tuple[Trainer, Trainer]) -> None:
+def test_newcomer_downloads_running_statistics(glyphs: Dataset, mixed_pair: tuple[Trainer, Trainer]) -> None:
     """In 8 bits, without a step of its own: judged on held-out samples it is as good as the donor, or nearly."""
-    donor, _ = together
-    joiner = a_trainer(glyphs, 3)
-    fresh = joiner.look()
-    download(joiner, donor)
-    joiner.accept_download()
-    assert np.abs(statistics_of(joiner) - statistics_of(donor)).max() <= np.abs(donor.x).max() / 127
-    assert joiner.look().loss < donor.look().loss + 0.1 < fresh.loss
+    donor, _ = mixed_pair
+    newcomer = make_trainer(glyphs, 3)
+    untrained = newcomer.look()
+    download(newcomer, donor)
+    newcomer.accept_download()
+    assert np.abs(running_statistics(newcomer) - running_statistics(donor)).max() <= np.abs(donor.x).max() / 127
+    assert newcomer.look().loss < donor.look().loss + 0.1 < untrained.loss
 
 
-def test_a_variance_below_zero_does_no_harm_and_goes_away(glyphs: Dataset, together: tuple[Trainer, Trainer]) -> None:
+def test_negative_variance_is_harmless_and_recovers(glyphs: Dataset, mixed_pair: tuple[Trainer, Trainer]) -> None:
     """Averaging rounds: a variance near 0 may come out of it with the wrong sign."""
-    trainer = a_trainer(glyphs, 1)
-    trainer.restore(together[0].state())
+    trainer = make_trainer(glyphs, 1)
+    trainer.restore(mixed_pair[0].state())
     assert isinstance(trainer.model, Model)
     variance = named_parameters(trainer.x, trainer.model.layout)["1.batchnorm.variance"]
     variance[:2] = -0.01

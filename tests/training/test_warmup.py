@@ -13,7 +13,7 @@ import pytest
 import gossip
 
 # A kernel that an earlier test has left in the disk cache is loaded silently, so signatures are compared.
-CODE = """
+WARM_CACHE_SCRIPT = """
 import gc, os, tempfile
 import numpy as np
 from numba.core.dispatcher import Dispatcher
@@ -55,7 +55,7 @@ print(sorted({name for name, _ in ready() - before}))
 """
 
 
-COLD = """
+COLD_CACHE_SCRIPT = """
 from numba.core import event
 compiled, seen = [], []
 class Listener(event.Listener):
@@ -77,25 +77,25 @@ print(compiled)
 
 
 @pytest.mark.slow
-def test_a_run_compiles_nothing_that_warm_up_left() -> None:
+def test_run_compiles_nothing_after_warm_up() -> None:
     """Else a node would stall silently for seconds, at its start or in its first exchange.
 
     Those seconds count as the run's, and a busy machine multiplies them.
     """
-    run = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True)
+    run = subprocess.run([sys.executable, "-c", WARM_CACHE_SCRIPT], capture_output=True, text=True)
     assert run.returncode == 0, run.stderr
     assert run.stdout.strip() == "[]"
 
 
 @pytest.mark.slow
-def test_on_a_new_machine_helpers_compile_for_us(tmp_path: Path) -> None:
+def test_helpers_compile_everything_when_the_cache_is_empty(tmp_path: Path) -> None:
     """One for each core; we load what they have left, and report every step once. The next time nothing is compiled."""
     for name in ("gossip", "datasets"):
         source = Path(gossip.__file__).parents[1] / name
         shutil.copytree(source, tmp_path / name, ignore=shutil.ignore_patterns("__pycache__"))
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
-    for code in (COLD, CODE):
+    for code in (COLD_CACHE_SCRIPT, WARM_CACHE_SCRIPT):
         command = [sys.executable, "-c", code]
         run = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
         assert run.returncode == 0, run.stderr
-        assert run.stdout.strip() == "[]" or (code == COLD and os.cpu_count() == 1)
+        assert run.stdout.strip() == "[]" or (code == COLD_CACHE_SCRIPT and os.cpu_count() == 1)

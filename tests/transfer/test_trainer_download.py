@@ -39,7 +39,7 @@ def donor() -> Trainer:
     return make_trainer(1, steps=150)
 
 
-def give(donor: Trainer, newcomer: Trainer, half: int, peer: bytes, is_audited: bool, scale: float = 1.0) -> None:
+def send_half(donor: Trainer, newcomer: Trainer, half: int, peer: bytes, is_audited: bool, scale: float = 1.0) -> None:
     """One of HALVES of the donor's model."""
     for index in HALVES[half]:
         fragment = donor.replica.fragment(index)
@@ -48,27 +48,27 @@ def give(donor: Trainer, newcomer: Trainer, half: int, peer: bytes, is_audited: 
         newcomer.transfer.keep(peer, index, encode_fragment(fragment).body, is_audited)
 
 
-def by_peer(compared: DonorsCompared) -> dict[bytes, tuple[float, float]]:
-    return {entry.peer: (entry.loss, entry.loss_without) for entry in compared.losses}
+def losses_by_donor(comparison: DonorsCompared) -> dict[bytes, tuple[float, float]]:
+    return {entry.peer: (entry.loss, entry.loss_without) for entry in comparison.losses}
 
 
 def test_compare_donors_reports_the_accuracy_of_the_download(donor: Trainer) -> None:
     """To hold against what members say of their models: an honest state has about theirs, a spoiled one far less."""
-    honest, spoiled = make_trainer(2), make_trainer(3)
+    honest, corrupted = make_trainer(2), make_trainer(3)
     for half, peer in enumerate((A, B)):
-        give(donor, honest, half, peer, is_audited=False)
-        give(donor, spoiled, half, peer, is_audited=False, scale=0.0)
-    told = [donor.evaluate(full=False).accuracy] * 3
-    assert honest.compare_donors((A, B)).accuracy == pytest.approx(told[0], abs=0.05)
-    assert doubtful(honest.compare_donors((A, B)), told) is None
-    compared = spoiled.compare_donors((A, B))
-    assert liars(compared) == [] and doubtful(compared, told) in (A, B)
+        send_half(donor, honest, half, peer, is_audited=False)
+        send_half(donor, corrupted, half, peer, is_audited=False, scale=0.0)
+    reported_accuracies = [donor.evaluate(full=False).accuracy] * 3
+    assert honest.compare_donors((A, B)).accuracy == pytest.approx(reported_accuracies[0], abs=0.05)
+    assert doubtful(honest.compare_donors((A, B)), reported_accuracies) is None
+    comparison = corrupted.compare_donors((A, B))
+    assert liars(comparison) == [] and doubtful(comparison, reported_accuracies) in (A, B)
 
 
 def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
     """A newcomer on a new machine would sit there for seconds, while its donors wait for it."""
     newcomer = make_trainer(2)
-    give(donor, newcomer, 0, A, is_audited=True)
+    send_half(donor, newcomer, 0, A, is_audited=True)
     next(newcomer.evaluate_in_slices())
     compiled = list(step.evaluate.signatures)
     newcomer.compare_donors((A,))
@@ -79,11 +79,11 @@ def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
 def test_liar_is_found_by_the_loss_without_its_fragments(donor: Trainer, scale: float) -> None:
     """It gave a part that nobody else gave: the untrained model's takes its place, which is still far better."""
     newcomer = make_trainer(2)
-    give(donor, newcomer, 0, A, is_audited=False)
-    give(donor, newcomer, 1, B, is_audited=False, scale=scale)
-    compared = newcomer.compare_donors((A, B))
-    assert liars(compared) == [B]
-    give(donor, newcomer, 1, A, is_audited=False)
+    send_half(donor, newcomer, 0, A, is_audited=False)
+    send_half(donor, newcomer, 1, B, is_audited=False, scale=scale)
+    comparison = newcomer.compare_donors((A, B))
+    assert liars(comparison) == [B]
+    send_half(donor, newcomer, 1, A, is_audited=False)
     assert liars(newcomer.compare_donors((A,))) == []
     newcomer.accept_download()
     assert np.allclose(newcomer.x, donor.x, atol=0.02)
@@ -94,40 +94,43 @@ def test_single_donor_is_compared_with_the_untrained_model(donor: Trainer) -> No
     for scale, expected in ((1.0, []), (1_000.0, [A])):
         newcomer = make_trainer(2)
         for half in (0, 1):
-            give(donor, newcomer, half, A, is_audited=True, scale=scale)
-        compared = newcomer.compare_donors((A,))
-        assert by_peer(compared)[A][1] == pytest.approx(compared.untrained) and compared.untrained > 2
-        assert liars(compared) == expected
+            send_half(donor, newcomer, half, A, is_audited=True, scale=scale)
+        comparison = newcomer.compare_donors((A,))
+        assert losses_by_donor(comparison)[A][1] == pytest.approx(comparison.untrained) and comparison.untrained > 2
+        assert liars(comparison) == expected
 
 
 def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Trainer) -> None:
     """Two honest donors of a small model: each is compared as a whole, and neither is refused."""
     newcomer, other = make_trainer(2), make_trainer(3, steps=60)
     for half in (0, 1):
-        give(donor, newcomer, half, A, is_audited=True)
-        give(other, newcomer, half, B, is_audited=True)
-    compared = newcomer.compare_donors((A, B))
-    assert by_peer(compared)[A][0] < by_peer(compared)[B][0] < compared.untrained and liars(compared) == []
+        send_half(donor, newcomer, half, A, is_audited=True)
+        send_half(other, newcomer, half, B, is_audited=True)
+    comparison = newcomer.compare_donors((A, B))
+    assert (
+        losses_by_donor(comparison)[A][0] < losses_by_donor(comparison)[B][0] < comparison.untrained
+        and liars(comparison) == []
+    )
     newcomer.accept_download()
     assert np.allclose(newcomer.x, donor.x, atol=0.02) and not np.allclose(newcomer.x, other.x, atol=0.02)
-    ours, theirs = (each.optimizer.arrays["momentum"] for each in (newcomer, donor))
-    assert np.abs(ours - theirs).max() <= np.abs(theirs).max() / 253
+    newcomer_momentum, donor_momentum = (trainer.optimizer.arrays["momentum"] for trainer in (newcomer, donor))
+    assert np.abs(newcomer_momentum - donor_momentum).max() <= np.abs(donor_momentum).max() / 253
 
 
 @pytest.mark.parametrize("outcome", ["accepted", "dropped", "pending"])
 def test_checkpoint_holds_the_own_state_unless_a_download_was_accepted(donor: Trainer, outcome: str) -> None:
     """The progress that is noted beside a checkpoint must be that of its model."""
-    back = make_trainer(2, steps=20)
-    own = back.state().arrays
+    restarted = make_trainer(2, steps=20)
+    own_arrays = restarted.state().arrays
     for half in (0, 1):
-        give(donor, back, half, A, is_audited=True)
-    back.compare_donors((A,))
+        send_half(donor, restarted, half, A, is_audited=True)
+    restarted.compare_donors((A,))
     if outcome == "accepted":
-        back.accept_download()
+        restarted.accept_download()
     elif outcome == "dropped":
-        back.transfer.drop()
-    saved = back.state_in_place().arrays
+        restarted.transfer.drop()
+    saved = restarted.state_in_place().arrays
     if outcome == "accepted":
-        assert np.allclose(saved["x"], donor.x, atol=0.02) and not np.array_equal(saved["x"], own["x"])
+        assert np.allclose(saved["x"], donor.x, atol=0.02) and not np.array_equal(saved["x"], own_arrays["x"])
     else:
-        assert all(np.array_equal(saved[name], own[name]) for name in own)
+        assert all(np.array_equal(saved[name], own_arrays[name]) for name in own_arrays)

@@ -23,20 +23,20 @@ from tests.mixing.members import Member, NewStore, array_store, device_store
 
 A, B = b"a" * 32, b"b" * 32
 BLOCKS = 100
-ALL = range(fragment_count(BLOCKS))
-FIRST_HALF, SECOND_HALF = ALL[:2], ALL[2:]
+ALL_FRAGMENTS = range(fragment_count(BLOCKS))
+FIRST_HALF, SECOND_HALF = ALL_FRAGMENTS[:2], ALL_FRAGMENTS[2:]
 START = np.random.default_rng(0).normal(0, 0.1, BLOCKS * BLOCK).astype(np.float32)
-LEARNT = np.random.default_rng(1).normal(0, 0.05, START.size).astype(np.float32)  # from the start to the optimum
+TO_OPTIMUM = np.random.default_rng(1).normal(0, 0.05, START.size).astype(np.float32)  # from the start to the optimum
 ERROR_MAX = 0.005  # of a value, in either encoding
 
 
-def loss_of(model: Fragments) -> float:
+def quadratic_loss(model: Fragments) -> float:
     """1 at the start, and 0 at the optimum."""
     x = assembled(model, np.empty_like(START))
-    return float(np.sum(np.square(x - START - LEARNT)) / np.sum(np.square(LEARNT)))
+    return float(np.sum(np.square(x - START - TO_OPTIMUM)) / np.sum(np.square(TO_OPTIMUM)))
 
 
-class Side:
+class Endpoint:
     """A member that has gone the share `progress` of the way from the start to the optimum."""
 
     def __init__(self, new_store: NewStore, asks_for_differences: bool, folder: Path, progress: float) -> None:
@@ -47,9 +47,11 @@ class Side:
             start = starting_weights(ModelForm(BLOCKS, BLOCKS, False), self.read, folder, 1)
             differences = Differences(start, self.read, is_coarse=self.is_streamed)
         self.transfer = ModelTransfer(self.member.replica, differences)
-        self.x += np.float32(progress) * LEARNT
+        self.x += np.float32(progress) * TO_OPTIMUM
 
-    def fetch(self, donor: Side, key: bytes, fragments: Iterable[int] = ALL, is_audited: bool = False) -> None:
+    def fetch(
+        self, donor: Endpoint, key: bytes, fragments: Iterable[int] = ALL_FRAGMENTS, is_audited: bool = False
+    ) -> None:
         requests = self.transfer.requests(Purpose.JOIN)
         for index in fragments:
             request = requests[index] if self.asks_for_differences else FragmentRequest(index, b"", Purpose.JOIN)
@@ -58,38 +60,38 @@ class Side:
             self.transfer.keep(key, index, body, is_audited)
 
     def compare(self, *donors: bytes) -> DonorsCompared:
-        return self.transfer.compare_donors(donors, loss_of, rows_reader(START))
+        return self.transfer.compare_donors(donors, quadratic_loss, rows_reader(START))
 
     def accept(self) -> None:
         self.transfer.accept(self.read if self.is_streamed else None)
 
 
-NewSide = Callable[[float], Side]
+NewEndpoint = Callable[[float], Endpoint]
 
 
 @pytest.fixture(
     params=[(array_store, False), (array_store, True), (device_store, False), (device_store, True)],
     ids=["array-8 bits", "array-differences", "device-8 bits", "device-differences"],
 )
-def new_side(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NewSide]:
-    sides: list[Side] = []
+def new_endpoint(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NewEndpoint]:
+    endpoints: list[Endpoint] = []
 
-    def new(progress: float) -> Side:
-        sides.append(Side(*request.param, tmp_path, progress))
-        return sides[-1]
+    def new(progress: float) -> Endpoint:
+        endpoints.append(Endpoint(*request.param, tmp_path, progress))
+        return endpoints[-1]
 
     yield new
-    for side in sides:
-        side.transfer.drop()
+    for endpoint in endpoints:
+        endpoint.transfer.drop()
 
 
-def losses_of(compared: DonorsCompared) -> dict[bytes, Any]:
+def losses_by_donor(compared: DonorsCompared) -> dict[bytes, Any]:
     """By donor: the loss with its part, and without it."""
     return {entry.peer: (entry.loss, entry.loss_without) for entry in compared.losses}
 
 
-def test_accepted_download_has_each_donors_fragments(new_side: NewSide) -> None:
-    newcomer, first, second = new_side(0.0), new_side(1.0), new_side(0.8)
+def test_accepted_download_has_each_donors_fragments(new_endpoint: NewEndpoint) -> None:
+    newcomer, first, second = new_endpoint(0.0), new_endpoint(1.0), new_endpoint(0.8)
     newcomer.fetch(first, A, FIRST_HALF)
     newcomer.fetch(second, B, SECOND_HALF)
     newcomer.compare(A, B)
@@ -99,45 +101,43 @@ def test_accepted_download_has_each_donors_fragments(new_side: NewSide) -> None:
     assert np.abs(newcomer.x - expected).max() < ERROR_MAX and np.array_equal(newcomer.x, compared)
 
 
-def test_loss_without_a_donor_has_untrained_values_in_its_fragments(new_side: NewSide) -> None:
-    newcomer, donor = new_side(0.0), new_side(1.0)
+def test_loss_without_a_donor_has_untrained_values_in_its_fragments(new_endpoint: NewEndpoint) -> None:
+    newcomer, donor = new_endpoint(0.0), new_endpoint(1.0)
     newcomer.fetch(donor, A, FIRST_HALF)
     newcomer.fetch(donor, B, SECOND_HALF)
     compared = newcomer.compare(A, B)
     assert compared.untrained == pytest.approx(1.0)
-    assert losses_of(compared) == {A: pytest.approx((0, 0.64), abs=0.02), B: pytest.approx((0, 0.36), abs=0.02)}
+    assert losses_by_donor(compared) == {A: pytest.approx((0, 0.64), abs=0.02), B: pytest.approx((0, 0.36), abs=0.02)}
 
 
 @pytest.mark.parametrize("order", [(A, B), (B, A)], ids=["better first", "better last"])
-def test_audited_fragments_are_compared_by_donor_and_the_better_stay(
-    new_side: NewSide, order: tuple[bytes, bytes]
-) -> None:
-    newcomer, donors = new_side(0.0), {A: new_side(1.0), B: new_side(0.5)}
+def test_better_donor_wins_when_both_send_a_fragment(new_endpoint: NewEndpoint, order: tuple[bytes, bytes]) -> None:
+    newcomer, donors = new_endpoint(0.0), {A: new_endpoint(1.0), B: new_endpoint(0.5)}
     for key in order:
         newcomer.fetch(donors[key], key, is_audited=True)
     compared = newcomer.compare(*order)
-    losses = losses_of(compared)
+    losses = losses_by_donor(compared)
     assert losses[A][0] == losses[B][1] < losses[B][0] == losses[A][1] < compared.untrained
     assert liars(compared) == []
     newcomer.accept()
     assert np.abs(newcomer.x - donors[A].x).max() < ERROR_MAX
 
 
-def test_fragment_that_is_not_audited_replaces_the_earlier_copy(new_side: NewSide) -> None:
-    newcomer, later = new_side(0.0), new_side(0.5)
-    newcomer.fetch(new_side(1.0), A)
+def test_fragment_that_is_not_audited_replaces_the_earlier_copy(new_endpoint: NewEndpoint) -> None:
+    newcomer, later = new_endpoint(0.0), new_endpoint(0.5)
+    newcomer.fetch(new_endpoint(1.0), A)
     newcomer.fetch(later, B)
-    assert losses_of(newcomer.compare(A, B))[B] == pytest.approx((0.25, 1.0), abs=0.01)
+    assert losses_by_donor(newcomer.compare(A, B))[B] == pytest.approx((0.25, 1.0), abs=0.01)
     newcomer.accept()
     assert np.abs(newcomer.x - later.x).max() < ERROR_MAX
 
 
 @pytest.mark.parametrize("progress", [10.0, 1_000.0])
-def test_liar_is_found_and_its_fragments_are_fetched_again(new_side: NewSide, progress: float) -> None:
+def test_liar_is_found_and_its_fragments_are_fetched_again(new_endpoint: NewEndpoint, progress: float) -> None:
     """No other donor gave its fragments: untrained values take their place, which are still far better."""
-    newcomer, donor = new_side(0.0), new_side(1.0)
+    newcomer, donor = new_endpoint(0.0), new_endpoint(1.0)
     newcomer.fetch(donor, A, FIRST_HALF)
-    newcomer.fetch(new_side(progress), B, SECOND_HALF)
+    newcomer.fetch(new_endpoint(progress), B, SECOND_HALF)
     assert liars(newcomer.compare(A, B)) == [B]
     newcomer.fetch(donor, A, SECOND_HALF)
     assert liars(newcomer.compare(A)) == []
@@ -147,18 +147,20 @@ def test_liar_is_found_and_its_fragments_are_fetched_again(new_side: NewSide, pr
 
 @pytest.mark.parametrize(("progress", "expected"), [(1.0, []), (1_000.0, [A])])
 def test_loss_without_the_only_donor_is_the_untrained_loss(
-    new_side: NewSide, progress: float, expected: list[bytes]
+    new_endpoint: NewEndpoint, progress: float, expected: list[bytes]
 ) -> None:
-    newcomer = new_side(0.0)
-    newcomer.fetch(new_side(progress), A, is_audited=True)
+    newcomer = new_endpoint(0.0)
+    newcomer.fetch(new_endpoint(progress), A, is_audited=True)
     compared = newcomer.compare(A)
-    assert losses_of(compared)[A][1] == compared.untrained == pytest.approx(1.0)
+    assert losses_by_donor(compared)[A][1] == compared.untrained == pytest.approx(1.0)
     assert liars(compared) == expected
 
 
 @pytest.mark.parametrize("order", [(A, B), (B, A)], ids=["liar last", "liar first"])
-def test_audited_copy_of_a_distrusted_donor_is_not_loaded(new_side: NewSide, order: tuple[bytes, bytes]) -> None:
-    newcomer, donors = new_side(0.0), {A: new_side(1.0), B: new_side(1_000.0)}
+def test_audited_copy_of_a_distrusted_donor_is_not_loaded(
+    new_endpoint: NewEndpoint, order: tuple[bytes, bytes]
+) -> None:
+    newcomer, donors = new_endpoint(0.0), {A: new_endpoint(1.0), B: new_endpoint(1_000.0)}
     for key in order:
         newcomer.fetch(donors[key], key, is_audited=True)
     assert liars(newcomer.compare(A, B)) == [B]
@@ -167,24 +169,26 @@ def test_audited_copy_of_a_distrusted_donor_is_not_loaded(new_side: NewSide, ord
     assert np.abs(newcomer.x - donors[A].x).max() < ERROR_MAX
 
 
-def test_dropped_download_leaves_the_own_model_untouched(new_side: NewSide) -> None:
+def test_dropped_download_leaves_the_own_model_untouched(new_endpoint: NewEndpoint) -> None:
     """A member that comes back must train neither on half a download, nor on what arrives after it has given up."""
-    back, liar = new_side(0.3), new_side(1_000.0)
-    x, ranges = back.x.copy(), back.member.ranges.copy()
-    back.fetch(liar, A, FIRST_HALF, is_audited=True)
-    back.compare(A)
-    assert np.array_equal(back.x, x)
-    back.transfer.drop()
-    back.fetch(liar, A, SECOND_HALF)
-    assert np.array_equal(back.x, x) and np.array_equal(back.member.ranges, ranges)
-    back.accept()
-    assert np.array_equal(back.x, x), "no donor was compared since the download was dropped"
+    restarted, liar = new_endpoint(0.3), new_endpoint(1_000.0)
+    x, ranges = restarted.x.copy(), restarted.member.ranges.copy()
+    restarted.fetch(liar, A, FIRST_HALF, is_audited=True)
+    restarted.compare(A)
+    assert np.array_equal(restarted.x, x)
+    restarted.transfer.drop()
+    restarted.fetch(liar, A, SECOND_HALF)
+    assert np.array_equal(restarted.x, x) and np.array_equal(restarted.member.ranges, ranges)
+    restarted.accept()
+    assert np.array_equal(restarted.x, x), "no donor was compared since the download was dropped"
 
 
 @pytest.mark.parametrize("is_accepted", [True, False], ids=["accepted", "dropped"])
-def test_finished_download_frees_its_fragments_and_serves_newcomers_again(new_side: NewSide, is_accepted: bool) -> None:
-    newcomer = new_side(0.0)
-    newcomer.fetch(new_side(1.0), A, is_audited=True)
+def test_finished_download_frees_its_fragments_and_serves_newcomers_again(
+    new_endpoint: NewEndpoint, is_accepted: bool
+) -> None:
+    newcomer = new_endpoint(0.0)
+    newcomer.fetch(new_endpoint(1.0), A, is_audited=True)
     newcomer.compare(A)
     request, bodies = newcomer.transfer.requests(Purpose.JOIN)[0], newcomer.transfer._arrived
     assert newcomer.transfer.is_loading and newcomer.transfer.encode(request) is None
@@ -196,28 +200,28 @@ def test_finished_download_frees_its_fragments_and_serves_newcomers_again(new_si
     assert bodies._file.closed
 
 
-def test_donor_withholds_a_fragment_that_is_not_finite(new_side: NewSide) -> None:
-    donor = new_side(1.0)
+def test_donor_withholds_a_fragment_that_is_not_finite(new_endpoint: NewEndpoint) -> None:
+    donor = new_endpoint(1.0)
     donor.x[0] = np.nan
-    given = [donor.transfer.encode(request) is not None for request in donor.transfer.requests(Purpose.JOIN)]
-    assert given == [index > 0 for index in ALL]
+    is_served = [donor.transfer.encode(request) is not None for request in donor.transfer.requests(Purpose.JOIN)]
+    assert is_served == [index > 0 for index in ALL_FRAGMENTS]
 
 
-def test_newcomer_can_exchange_with_its_donor(new_side: NewSide) -> None:
-    newcomer, donor = new_side(0.0), new_side(1.0)
+def test_newcomer_can_exchange_with_its_donor(new_endpoint: NewEndpoint) -> None:
+    newcomer, donor = new_endpoint(0.0), new_endpoint(1.0)
     newcomer.fetch(donor, A)
     newcomer.compare(A)
     newcomer.accept()
     for _ in range(4):
-        for side in (donor, newcomer):
-            side.member.step(1e-3)
-        done = donor.member.exchange_with(newcomer.member).offerer
-    assert done.failed < 0.05 * BLOCKS
-    assert np.linalg.norm(newcomer.x - donor.x) < 0.05 * np.linalg.norm(LEARNT)
+        for endpoint in (donor, newcomer):
+            endpoint.member.step(1e-3)
+        stats = donor.member.exchange_with(newcomer.member).offerer
+    assert stats.failed < 0.05 * BLOCKS
+    assert np.linalg.norm(newcomer.x - donor.x) < 0.05 * np.linalg.norm(TO_OPTIMUM)
 
 
 def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
-    momentum, loaded = LEARNT.copy(), np.zeros_like(START)
+    momentum, loaded = TO_OPTIMUM.copy(), np.zeros_like(START)
     donor = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, 1)
     newcomer = Member(lambda x, *_: ArrayStore(x, PlainMoments(loaded)), np.zeros_like(START), 2)
     peer = Member(array_store, START, 3)
@@ -225,11 +229,11 @@ def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
         member.step(1e-3)
     for _ in range(3):
         donor.exchange_with(peer)
-    giving, taking = ModelTransfer(donor.replica), ModelTransfer(newcomer.replica)
-    for request in taking.requests(Purpose.JOIN):
-        taking.keep(A, request.index, giving.encode(request).body, is_audited=False)
-    taking.compare_donors([A], None, rows_reader(START))
-    taking.accept()
+    sender, receiver = ModelTransfer(donor.replica), ModelTransfer(newcomer.replica)
+    for request in receiver.requests(Purpose.JOIN):
+        receiver.keep(A, request.index, sender.encode(request).body, is_audited=False)
+    receiver.compare_donors([A], None, rows_reader(START))
+    receiver.accept()
     assert np.abs(newcomer.x - donor.x).max() <= np.abs(donor.x).max() / 253
     assert np.abs(loaded - momentum).max() <= np.abs(momentum).max() / 253
     assert np.array_equal(newcomer.replica.store.ref, newcomer.x)
@@ -241,14 +245,14 @@ def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
 
 
 def test_final_model_on_a_slow_link_is_rounded_by_the_distance_between_members(tmp_path: Path) -> None:
-    side, bodies = Side(device_store, True, tmp_path, 1.0), []
-    state, request = side.member.replica.policy.rule_state, side.transfer.requests(Purpose.FINAL)[0]
+    endpoint, bodies = Endpoint(device_store, True, tmp_path, 1.0), []
+    state, request = endpoint.member.replica.policy.rule_state, endpoint.transfer.requests(Purpose.FINAL)[0]
     state.distance = 0.3
     for state.budget in (np.inf, 0.025):
-        side.transfer.on_final_model()
-        bodies.append(side.transfer.encode(request).body)
+        endpoint.transfer.on_final_model()
+        bodies.append(endpoint.transfer.encode(request).body)
     fast, slow = bodies
-    values = side.transfer.decode(0, slow).values.ravel()
-    assert len(slow) < 0.65 * len(fast) and np.std(values - side.x[: values.size]) < 0.03 * np.std(side.x)
+    values = endpoint.transfer.decode(0, slow).values.ravel()
+    assert len(slow) < 0.65 * len(fast) and np.std(values - endpoint.x[: values.size]) < 0.03 * np.std(endpoint.x)
     state.distance = 0.01
-    assert side.transfer.encode(request).body == slow, "every member gets the same values"
+    assert endpoint.transfer.encode(request).body == slow, "every member gets the same values"
