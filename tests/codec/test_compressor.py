@@ -1,4 +1,4 @@
-"""A codec of three pure functions gets all that the default one has, and no peer's bytes can spoil x through it."""
+"""Tests that a custom `Compressor` supports every feature of an exchange, and rejects malformed payloads."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ each_codec = pytest.mark.parametrize("codec", [Lattice(), FLOAT32, SIGNS], ids=l
 
 
 class RecordingPolicy(ExchangePolicy):
-    """Follows a fixed share of every update, and keeps the last one."""
+    """A policy that accepts a fixed share of every update, and records the last update."""
 
     share = 1.0
     judges_by_distance = False
@@ -51,7 +51,7 @@ class RecordingPolicy(ExchangePolicy):
 
 
 class Endpoint:
-    """A model that has moved from 1, and talks in bytes."""
+    """One side of an exchange that sends and receives encoded bodies. Its model is all ones plus a random step."""
 
     def __init__(self, codec: Codec, seed: int, blocks: int = 4, has_momentum: bool = False, **options: Any) -> None:
         self.x = np.ones(blocks * BLOCK, np.float32)
@@ -93,7 +93,7 @@ def test_float32_ends_at_the_mean() -> None:
 @each_codec
 @pytest.mark.parametrize("share", [1.0, 0.5, 0.0])
 def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
-    """Also where the responder's defence drops a part, and a block waits for a crossing offer."""
+    """This also holds if the responder's defence drops a part, and if a block is held by a crossing offer."""
     i, j = pair(codec)
     j.policy.share = share
     j.offer(0.25)
@@ -112,7 +112,7 @@ def test_compressor_keeps_frozen_values_and_widens_variances() -> None:
 
 
 def test_compressor_blocks_fail_independently() -> None:
-    """One is far away, one is NaN at the responder, and one became infinite while the answer was under way."""
+    """One block is far away, one is NaN at the responder, and one became infinite while the answer was under way."""
     i, j = pair(has_momentum=True)
     i.x[0], j.x[BLOCK] = 1e5, np.nan
     answer = j.answer(i.offer())
@@ -124,7 +124,7 @@ def test_compressor_blocks_fail_independently() -> None:
 
 @pytest.mark.parametrize("codec", [FLOAT32, SIGNS])
 def test_large_model_is_split_over_several_bodies(codec: Codec) -> None:
-    """Each leaves room for the bitmap of the largest model, and the final averaging plans for enough of them."""
+    """Each body leaves room for the bitmap of the largest model, and the final averaging plans for enough of them."""
     i, j = pair(codec, blocks=4_000)
     j.policy.share = 0.7  # so the dropped bitmap is random
     offer = i.offer()

@@ -1,4 +1,4 @@
-"""Fragments as differences, and offers of models whose blocks do not fit into one bitmap."""
+"""Tests the difference encoding of fragments, and block indices of models too large for one bitmap."""
 
 from __future__ import annotations
 

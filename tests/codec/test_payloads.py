@@ -1,4 +1,4 @@
-"""What is sent is what arrives; what no honest peer sends is a PeerError("DECODE_FAILED") and nothing else.
+"""Tests that payloads survive encoding, and that malformed ones raise only PeerError("DECODE_FAILED").
 
 Hypothesis prints the failing bytes; other cases are replayed by their id, which holds the seed.
 """
@@ -75,7 +75,7 @@ def random_answer(
 
 
 def offered(n: int = 9, with_momentum: bool = False, lost: int = 0, bits: int = 4) -> Offered:
-    """What an answer is for: n blocks, so many of them asked for whole."""
+    """Return the record of an offer of n blocks, of which the first `lost` request the peer's values."""
     codes = np.where(np.arange(n) < lost, 0, 100).astype(np.uint8)
     return Offered(np.arange(n, dtype=np.int32), codes, bits, with_momentum)
 
@@ -86,7 +86,7 @@ def random_momentum(rng: np.random.Generator, n: int) -> Momentum:
 
 
 def with_momentum(rng: np.random.Generator, message: Any, n: int) -> Any:
-    """The same request or answer, with momentum of its n blocks."""
+    """Return the offer or answer with random momentum for n blocks."""
     return dataclasses.replace(message, momentum=random_momentum(rng, n))
 
 
@@ -99,7 +99,7 @@ def random_fragment(rng: np.random.Generator, n_blocks: int = MODEL_BLOCKS, inde
 
 
 def valid_bodies(seed: int) -> list[tuple[bytes, Callable[[bytes], Any]]]:
-    """An honest body of every kind, and how its receiver reads it."""
+    """Return a valid body of every kind, each with its decoding function."""
     rng = np.random.default_rng(seed)
     offer = with_momentum(rng, random_offer(rng, offered=9), 9)
     answer = random_answer(rng)
@@ -130,7 +130,7 @@ def assert_decodes_or_rejects(decode: Callable[[bytes], Any], body: bytes) -> No
         assert error.code == "DECODE_FAILED"
 
 
-# -- There and back ----------------------------------------------------------------------------------
+# -- Round trips --- ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -145,8 +145,8 @@ def test_offer_round_trip(seed: int, bits: int) -> None:
         assert array.flags.writeable and array.flags.c_contiguous
 
 
-@pytest.mark.parametrize("failing", [0.0, 0.3, 1.0])
-@pytest.mark.parametrize("still", [0.0, 0.69, 1.0])
+@pytest.mark.parametrize("failed_share", [0.0, 0.3, 1.0])
+@pytest.mark.parametrize("zero_share", [0.0, 0.69, 1.0])
 @pytest.mark.parametrize("bits", BITS)
 def test_answer_round_trip(zero_share: float, failed_share: float, bits: int) -> None:
     answer = random_answer(np.random.default_rng(1), zero_share=zero_share, failed_share=failed_share, bits=bits)
@@ -175,7 +175,7 @@ def test_copies_of_lost_blocks_round_trip() -> None:
 
 
 def test_offer_requesting_too_many_lost_blocks_is_refused() -> None:
-    """Each block asked for costs four times as many bytes to give as one that is mixed."""
+    """A requested block costs the responder four times as many bytes as a mixed one."""
     n = LOST_MAX + 1
     offer = random_offer(np.random.default_rng(1), n, offered=n)
     offer.range_codes[:] = 0
@@ -184,7 +184,7 @@ def test_offer_requesting_too_many_lost_blocks_is_refused() -> None:
 
 
 def test_answer_may_omit_requested_momentum() -> None:
-    """A peer that could read nothing, or keeps no momentum, has none to give: its displacement still counts."""
+    """A peer that decoded nothing, or has no momentum, sends none. Its update is still valid."""
     for failed_share in (0.2, 1.0):
         answer = random_answer(np.random.default_rng(2), failed_share=failed_share)
         assert_equal(decode_answer(encode_answer(answer).body, offered(with_momentum=True)), answer)
@@ -201,7 +201,7 @@ def test_fragment_round_trip(index: int) -> None:
 
 @pytest.mark.parametrize(("n_blocks", "count"), [(1, 1), (398, 13), (64 * 256, 64), (MODEL_BLOCKS_MAX, 4_096)])
 def test_fragments_cover_the_model_within_the_size_limit(n_blocks: int, count: int) -> None:
-    """What a fragment takes is what a probe waits behind: half a second for a small model on 256 kbit/s."""
+    """A liveness probe may queue behind one fragment: half a second for a small model at 256 kbit/s."""
     assert fragment_count(n_blocks) == count
     spans = [fragment_span(n_blocks, index) for index in range(count)]
     assert sum(size for _, size in spans) == n_blocks and max(size for _, size in spans) <= BLOCKS_MAX
@@ -232,7 +232,7 @@ def test_answer_bit_planes_are_compressed_and_sizes_reported() -> None:
     assert parts["signs"].wire_bytes == parts["signs"].raw_bytes
 
 
-# -- What no honest peer sends ----------------------------------------------------------------------
+# -- Malformed payloads ------- ----------------------------------------------------------------------
 
 
 @settings(max_examples=60)
@@ -266,7 +266,7 @@ def test_changed_bytes_are_read_or_refused_but_never_crash(kind: int, changes: l
 @settings(max_examples=100)
 @given(st.lists(st.tuples(st.booleans(), st.binary(max_size=40)), max_size=6))
 def test_random_parts_with_valid_framing_never_crash(parts: list[tuple[bool, bytes]]) -> None:
-    """Lengths and flags are right, what they hold is not: gets past the frame, into lz4 and the arrays."""
+    """Valid lengths and flags let random contents reach lz4 and the array decoders."""
     body = b"".join(struct.pack("<I", len(p) | (LZ4_FLAG if is_lz4 else 0)) + p for is_lz4, p in parts)
     for _, decode in valid_bodies(3):
         assert_decodes_or_rejects(decode, body)
@@ -288,7 +288,7 @@ def test_a_body_above_the_limit_is_refused_unread() -> None:
 
 
 def replace_part(encoded: Encoded, body: bytes, kind: str, raw: bytes) -> bytes:
-    """The same body, with one part replaced by these raw bytes."""
+    """Return the body with one part replaced by these raw bytes."""
     out, offset = b"", 0
     for part in encoded.parts:
         stored = body[offset : offset + 4 + part.wire_bytes]
@@ -298,7 +298,7 @@ def replace_part(encoded: Encoded, body: bytes, kind: str, raw: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("kind", "raw", "complaint"),
+    ("kind", "raw", "error_text"),
     [
         ("block_bitmap", bytes(3), "0 blocks offered"),
         ("block_bitmap", b"\xff\xff\xff", "beyond the 21 expected"),
@@ -313,7 +313,7 @@ def test_offer_with_a_malformed_part_is_refused(kind: str, raw: bytes, error_tex
 
 
 @pytest.mark.parametrize(
-    ("kind", "raw", "complaint"),
+    ("kind", "raw", "error_text"),
     [
         ("momentum_key", bytes(7), "momentum_key: 7 raw bytes, expected 8"),
         ("momentum_scales", b"\x00\x00\x00\xc9", "momentum_scales: codes 0..201"),

@@ -1,4 +1,4 @@
-"""The stores on which the tests of the exchange run. tests/torch/test_exchange.py runs them on PyTorch's tensors."""
+"""Parameter store fixtures for the exchange tests. tests/torch/test_exchange.py substitutes PyTorch stores."""
 
 from __future__ import annotations
 
@@ -19,5 +19,5 @@ def new_device_store() -> NewStore:
 
 @pytest.fixture
 def new_bounding_store() -> NewStore:
-    """A store that has Adam's first moments too, and so can bound its steps. An `ArrayModel` has none."""
+    """Return a store factory with access to Adam's first moments, which bounding the step size requires."""
     return array_store

@@ -32,7 +32,7 @@ class Adam(NamedTuple):
 
     @classmethod
     def of(cls, seed: int, sizes: np.ndarray) -> Adam:
-        """From random gradients, with a size for each value."""
+        """Accumulate moments from random gradients. `sizes` holds the gradient scale of each parameter."""
         rng = np.random.default_rng(seed)
         means, squares = np.zeros((2, sizes.size), np.float32)
         for gradient in (sizes * rng.normal(0.3, 1.0, (STEPS, sizes.size))).astype(np.float32):
@@ -41,7 +41,7 @@ class Adam(NamedTuple):
         return cls(means, squares)
 
     def step_lengths(self) -> np.ndarray:
-        """In learning rates."""
+        """Return the size of each parameter's next step, as a multiple of the learning rate."""
         return np.abs(self.means / (1 - BETAS[0] ** STEPS)) / np.sqrt(self.squares / (1 - BETAS[1] ** STEPS))
 
 
@@ -115,7 +115,7 @@ def pair(
     other_store: NewStore | None = None,
     blocks: int = BLOCKS,
 ) -> tuple[Member, Member]:
-    """Two members that have each made a `sign_step` from the same start."""
+    """Return two members that have each made a `sign_step` from the same start."""
     start = np.random.default_rng(seed).normal(size=blocks * BLOCK)
     members = Member(new_store, start, 2 * seed), Member(other_store or new_store, start, 2 * seed + 1)
     for member in members:
@@ -124,5 +124,5 @@ def pair(
 
 
 def total(*members: Member) -> np.ndarray:
-    """The sum of their models, in float64."""
+    """Return the sum of the members' models, in float64."""
     return np.sum([member.x for member in members], 0, np.float64)

@@ -1,4 +1,4 @@
-"""What only `ArrayStore` does: it surveys a large model in parts, and gives fragments with momentum and ranges."""
+"""Tests behaviour specific to `ArrayStore`: measuring a large model's drift in parts (surveys), and fragments."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ def test_array_store_needs_whole_blocks_of_float32(x: np.ndarray) -> None:
 
 @pytest.mark.usefixtures("surveyed_in_parts")
 def test_partial_surveys_reach_every_block() -> None:
-    """Each offer measures some blocks anew: all get their turn, and whatever is sent is as it is now."""
+    """Each offer measures the drift of only some blocks. All are reached in turn, and offers use current values."""
     i, j = pair(array_store, 3, movement=0.1)
     for _ in range(30):
         i.exchange_with(j, 0.25)
         j.exchange_with(i, 0.25)
-    assert np.abs(i.x - j.x).max() < 0.05, "a tenth of what it was, in every block"
+    assert np.abs(i.x - j.x).max() < 0.05, "every block should have converged"
     i.x += np.float32(0.01)
     i.offer(0.1)
     i.x[:] = np.nan
-    assert i.offer(exchange_id=2) is None, "the last survey saw most of it while it was finite"
+    assert i.offer(exchange_id=2) is None, "stale drift must not let NaN blocks be offered"
 
 
 @pytest.mark.usefixtures("surveyed_in_parts")
@@ -57,7 +57,7 @@ def test_model_that_is_not_finite_gives_no_fragment(bad: float) -> None:
 
 
 def test_offers_of_a_quarter_cover_a_resting_model_in_four_exchanges() -> None:
-    """An offer chooses among all blocks, where a device store's chooses within a slice."""
+    """An offer chooses among all blocks, where a device store chooses within a slice."""
     i, j = pair(array_store, movement=0.0)
     offered_blocks: set[int] = set()
     for _ in range(4):

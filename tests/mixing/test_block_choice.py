@@ -1,4 +1,4 @@
-"""Which blocks an offer prefers, beside those that have moved most."""
+"""Tests the criteria other than drift by which an offer chooses its blocks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members with data of their own judge each other by what they share, and only where that is fair."""
+"""Tests how members with private data build a representative set of shared samples, and judge updates on it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gossip.training.trainer import Trainer
 
 
 def shared_by(classes: int, *members: list[int]) -> SharedSamples:
-    """members: the labels that each gives. An image is one pixel, the number of its member."""
+    """Return shared samples, given each member's labels. Each image is one pixel that holds the member's index."""
     shared = SharedSamples(classes)
     for number, labels in enumerate(members):
         images = np.full((len(labels), 1, 1, 1), number, np.uint8)
@@ -31,13 +31,13 @@ def shared_by(classes: int, *members: list[int]) -> SharedSamples:
 @pytest.mark.parametrize(
     "members",
     [[[0, 1, 2] * 99], [[0, 1, 2] * 99] * 2, [[0, 1] * 99] * 4, [[0, 1, 2] * 99, *[[0, 1, 2]] * 5]],
-    ids=["ours", "two members", "a class lacks", "a handful"],
+    ids=["one member", "two members", "missing class", "a handful"],
 )
 def test_fair_returns_none_with_too_few_shared_samples(members: list[list[int]]) -> None:
     assert shared_by(3, *members).fair() is None
 
 
-@pytest.mark.parametrize("usual", [30, 1_000])
+@pytest.mark.parametrize("typical_count", [30, 1_000])
 def test_fair_takes_equally_many_samples_from_each_member(typical_count: int) -> None:
     images, labels = shared_by(
         4, [0] * 20_000, [1] * typical_count, [2] * typical_count, [3] * typical_count, [3] * typical_count
@@ -45,7 +45,7 @@ def test_fair_takes_equally_many_samples_from_each_member(typical_count: int) ->
     counts = np.bincount(images.ravel())
     assert counts.tolist() == [min(SAMPLES_MAX // 5, typical_count)] * 5
     assert (labels == np.minimum(images.ravel(), 3)).all()
-    assert len(set(labels[:12].tolist())) > 2, "a batch is of several members"
+    assert len(set(labels[:12].tolist())) > 2, "a batch should mix several members"
 
 
 def test_fair_includes_rare_classes() -> None:

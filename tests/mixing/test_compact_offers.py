@@ -18,7 +18,10 @@ from tests.mixing.members import Member, NewStore, array_store, pair, total
 
 
 def restore_blocks(symbols: np.ndarray, own_values: np.ndarray, bits: int) -> tuple[np.ndarray, np.ndarray]:
-    """Which blocks are restored correctly, and which keep their check. symbols, own: [blocks, BLOCK], in steps."""
+    """Return masks of the blocks that are restored correctly, and of those that pass their checksum.
+
+    Both arrays are [blocks, BLOCK], in lattice steps.
+    """
     count, highest = len(symbols), 2 ** (bits - 1)
     parities, received = np.empty(count, np.uint32), symbols.ravel() % np.uint8(highest)
     checks = np.zeros(count, np.uint16)
@@ -50,7 +53,7 @@ def test_a_block_that_cannot_be_corrected_fails_its_check() -> None:
 
 
 def run_exchanges(members: tuple[Member, Member], **options: object) -> tuple[int, float]:
-    """After 15 steps and exchanges: the bytes of the last one, and the share of the squared distance that it left."""
+    """Run 15 steps and exchanges. Return the last one's bytes, and the share of the squared distance that remains."""
     i, j = members
     for _ in range(15):
         i.step(0.01)

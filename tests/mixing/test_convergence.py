@@ -75,7 +75,7 @@ def test_swarm_converges_to_the_optimum_of_all_data(
 
 
 def test_swarm_converges_when_every_fifth_answer_is_lost() -> None:
-    """A lost answer leaves one of two displaced: the mean wanders a little, and the swarm still agrees."""
+    """A lost answer moves only one partner: the mean wanders a little, and the swarm still agrees."""
     swarm = Swarm(array_store, seed=4, answer_loss_rate=0.2)
     swarm.train(800, every=4, fraction=0.5, rate=0.1)
     assert swarm.distance() < 0.03

@@ -1,4 +1,4 @@
-"""What is not learnt costs no bytes and is moved by nobody."""
+"""Tests that frozen parameters are neither sent nor changed by exchanges."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DATASET = load_dataset(RECIPE)
 
 
 def make_trainer(*freeze: str, order_seed: int = 1, knows_start: bool = True) -> Trainer:
-    """13,248 parameters of convolutions, 5,130 of a dense layer."""
+    """Return a trainer with these layers frozen. It has 13,248 convolution parameters, and 5,130 dense ones."""
     frozen = frozen_parameters(LAYERS, freeze)
     model = build_model(LAYERS, RECIPE.mean, RECIPE.std, frozen=frozen, start={} if knows_start else None)
     spec = TrainSpec(batch=16, learning_rate=0.05)
@@ -38,7 +38,7 @@ def make_trainer(*freeze: str, order_seed: int = 1, knows_start: bool = True) ->
 
 
 def exchange(offerer: Trainer, peer: Trainer, number: int, fraction: float = 1.0) -> tuple[np.ndarray, int]:
-    """(blocks offered, bytes both ways)."""
+    """Run one exchange, and return the offered blocks and the total bytes in both directions."""
     offer = offerer.replica.offer(number, fraction, with_moments=True, with_projections=False)
     assert offer is not None
     offer_body = offerer.replica.encode_offer(offer).body
@@ -49,7 +49,7 @@ def exchange(offerer: Trainer, peer: Trainer, number: int, fraction: float = 1.0
 
 
 def test_frozen_tracks_whole_blocks_and_partly_frozen_ones() -> None:
-    """Three blocks, the middle one frozen, the ends of the others too."""
+    """Of three blocks, the middle one is entirely frozen, and the other two partly."""
     segments = np.array([(0, 200, TRAINED), (600, 700, STATISTIC)], SEGMENT)
     frozen = Frozen(segments, 710)
     assert frozen.blocks.tolist() == [False, True, False] and frozen.exchanged == 2 * BLOCK and frozen.any
@@ -58,7 +58,7 @@ def test_frozen_tracks_whole_blocks_and_partly_frozen_ones() -> None:
         x += 1
     unchanged = np.flatnonzero(x == np.arange(x.size))
     assert unchanged.tolist() == [*range(200, 256), *range(512, 600), *range(700, 710)], (
-        "a block that is never mixed aside"
+        "only partly frozen blocks are restored"
     )
     frozen.copy(np.full(710, -1, np.float32), x)
     assert np.flatnonzero(x == -1).tolist() == [*range(200, 600), *range(700, 710)]
@@ -67,7 +67,7 @@ def test_frozen_tracks_whole_blocks_and_partly_frozen_ones() -> None:
 
 @pytest.mark.parametrize("fraction", [0.1, 0.5, 1.0])
 def test_offers_never_hold_frozen_blocks(fraction: float) -> None:
-    """Nor while everything is offered, nor when nothing has moved and the longest unmixed go first."""
+    """This includes offers of the whole model, and offers that choose by age because nothing has moved."""
     offerer, peer = make_trainer("conv"), make_trainer("conv", order_seed=2)
     offered_blocks: set[int] = set()
     for number in range(30):
@@ -77,16 +77,16 @@ def test_offers_never_hold_frozen_blocks(fraction: float) -> None:
         blocks, _ = exchange(offerer, peer, number, fraction)
         assert not offerer.store.frozen.blocks[blocks].any()
         assert len(blocks) == np.ceil(fraction * np.count_nonzero(~offerer.store.frozen.blocks)), (
-            "a share of what is learnt"
+            "the fraction refers to the trainable blocks"
         )
         offered_blocks.update(blocks.tolist())
     assert (
         sorted(offered_blocks) == np.flatnonzero(~offerer.store.frozen.blocks).tolist()
-    )  # all that is learnt had its turn
+    )  # every trainable block was offered
 
 
 def test_frozen_layers_cost_no_bytes() -> None:
-    """A whole exchange costs what the layers weigh that are learnt: 21 of 72 blocks."""
+    """A full exchange costs bytes only for the trainable layers: 21 of 72 blocks."""
     sizes = {}
     for freeze in ((), ("conv",)):
         offerer, peer = make_trainer(*freeze), make_trainer(*freeze, order_seed=2)
@@ -99,10 +99,10 @@ def test_frozen_layers_cost_no_bytes() -> None:
 
 
 def test_exchanges_leave_frozen_values_unchanged() -> None:
-    """Also where it shares a block with what is learnt, and the peer has other numbers there."""
+    """This includes frozen values that share a block with trainable ones, and that differ at the peer."""
     offerer, peer = make_trainer("conv"), make_trainer("conv", order_seed=2)
     end = offerer.model.layout["3.conv.bias"].end
-    assert end % BLOCK, "a block is shared, or nothing is tried"
+    assert end % BLOCK, "the test needs a partly frozen block"
     peer.x[:end] += 1e-3
     before = offerer.x[:end].copy(), peer.x[:end].copy()
     for number in range(10):

@@ -1,4 +1,4 @@
-"""Momentum averaged along with the blocks it belongs to: in kind, on average right, and never at x's expense."""
+"""Tests that exchanges average the momentum of their blocks without bias, and without affecting the parameters."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ START = np.random.default_rng(0).normal(size=DIM)
 
 
 def member(seed: int, has_momentum: bool = True) -> Member:
-    """On an array store, since a device store shares no momentum."""
+    """Return a member on an array store, since a device store shares no momentum."""
     momentum = np.random.default_rng([2, seed]).normal(size=DIM).astype(np.float32) if has_momentum else None
     new_member = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, seed)
     new_member.step(0.01)
@@ -40,7 +40,7 @@ def member_momentum(member: Member) -> np.ndarray:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_momentum_moves_to_the_midpoint_on_average(seed: int) -> None:
-    """Right on average: over many pairs with the same momentum the mean of either side is the midpoint."""
+    """Quantisation is unbiased: over many pairs with the same momenta, each side's mean result is the midpoint."""
     first_momentum, second_momentum = (
         np.random.default_rng(seed + n).normal(size=DIM).astype(np.float32) for n in (0, 100)
     )
@@ -55,7 +55,7 @@ def test_momentum_moves_to_the_midpoint_on_average(seed: int) -> None:
         results[0].append(member_momentum(i))
         results[1].append(member_momentum(j))
     peaks = [np.repeat(np.abs(m).reshape(-1, BLOCK).max(1), BLOCK) for m in (first_momentum, second_momentum)]
-    # Half of an error that is uniform in +- step / 2; where that may reach beyond our largest coordinate it is cut.
+    # The result has half of a rounding error that is uniform in +- step / 2. It is clipped at the block's peak.
     for side, own_peak, peer_peak in ((0, *peaks), (1, *peaks[::-1])):
         error_max = peer_peak * 2**0.25 / 6
         is_unclipped = np.abs(middle) + error_max < own_peak
@@ -65,7 +65,7 @@ def test_momentum_moves_to_the_midpoint_on_average(seed: int) -> None:
 
 
 def test_momentum_does_not_change_the_update() -> None:
-    """The displacement is owed, and the sum over the pair kept: whatever momentum does must not touch it."""
+    """The parameter update must preserve the pair's sum, whether or not momentum is averaged."""
     results = []
     for has_momentum in (True, False):
         i, j = member(1, has_momentum), member(2, has_momentum)
@@ -77,20 +77,20 @@ def test_momentum_does_not_change_the_update() -> None:
 
 
 def test_answer_holds_the_momentum_from_before_mixing() -> None:
-    """Had it mixed first, the offerer would get a quarter of its own momentum back."""
+    """If the responder mixed first, the offerer would get a quarter of its own momentum back."""
     i, j = member(1), member(2)
     member_momentum(i)[:], member_momentum(j)[:] = 1.0, -1.0
     answer, _ = j.respond(i.offer(with_moments=True))
     assert answer.momentum is not None
     positive_share = np.unpackbits(answer.momentum.signs).mean()
-    assert positive_share == 0.0, "all of it negative, as before; after mixing it is around 0"
+    assert positive_share == 0.0, "the momentum before mixing is entirely negative"
     assert np.abs(member_momentum(j).mean()) < 0.1
 
 
 def test_failed_blocks_keep_their_momentum_on_both_sides() -> None:
     i, j = member(1), member(2)
     offer = i.offer(with_moments=True)
-    offer.checks[[3, 8]] ^= 1  # misread on the way
+    offer.checks[[3, 8]] ^= 1  # corrupt two checksums
     before = [member_momentum(partner).copy().reshape(-1, BLOCK) for partner in (i, j)]
     answer, statistics = j.respond(offer)
     assert (statistics.failed, statistics.momentum_mixed) == (2, BLOCKS - 2)
@@ -101,7 +101,7 @@ def test_failed_blocks_keep_their_momentum_on_both_sides() -> None:
 
 
 def test_late_answer_drops_its_momentum() -> None:
-    """Its displacement is owed, at any age. Momentum is not, and forgets in ten steps."""
+    """The parameter update applies however late it is, but momentum is stale after about ten steps."""
     i, j = member(1), member(2)
     offer = i.offer(with_moments=True)
     answer, _ = j.respond(offer)
@@ -121,7 +121,7 @@ def test_peer_without_momentum_answers_without_it() -> None:
 
 
 def test_the_same_seeds_send_the_same_bytes() -> None:
-    """A run can be played again, random numbers and all; and no two bodies share theirs."""
+    """Runs are reproducible, and every message has its own random seed."""
     runs = []
     for _ in range(2):
         i, j, bodies = member(1), member(2), []
@@ -140,7 +140,7 @@ def test_the_same_seeds_send_the_same_bytes() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_forged_momentum_never_raises_a_blocks_peak(seed: int) -> None:
-    """Any scale, any plane, any key, as responder and as offerer: what our own gradients built is the limit."""
+    """Whatever a peer sends in an offer or an answer, momentum stays within the peak from our own gradients."""
     rng = np.random.default_rng(seed)
     victim, liar = member(seed), member(seed + 50)
     peaks = np.abs(member_momentum(victim)).reshape(-1, BLOCK).max(1)
@@ -176,7 +176,7 @@ def make_trainer(dataset: Dataset, order_seed: int, momentum: float = 0.9) -> Tr
 
 
 def run_effect(trainer: Trainer, effect: ev.Effect) -> ev.Input:
-    """Every stage of an effect, one after the other."""
+    """Run all stages of an effect in order, and return its result."""
     value = None
     for stage in EffectStages(trainer).chain(effect):
         value = stage.work(value)
@@ -211,7 +211,7 @@ def test_an_exchange_averages_momentum_when_the_offer_says_so(glyphs: Dataset) -
 
 
 def test_a_trainer_without_momentum_neither_sends_nor_uses_it(glyphs: Dataset) -> None:
-    """Its buffer then holds the last gradient, which is nobody's business."""
+    """With momentum 0 the buffer holds the last gradient, which must not be shared."""
     offerer, responder = make_trainer(glyphs, 1, momentum=0.0), make_trainer(glyphs, 2)
     offer = offerer.replica.offer(7, 0.5, with_moments=True, with_projections=False)
     assert offer is not None and offer.part.momentum is None

@@ -1,4 +1,4 @@
-"""Which peers a member without common samples ignores, and which models a mean leaves out."""
+"""Tests outlier detection by distance: which peers are ignored, and which models are left out of a mean."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def accepts(outliers: Outliers, key: bytes, distance: float, norm: float = 1e3, 
 
 
 def run_rounds(outliers: Outliers, healthy: float, other: float, count: int = 30, norm: float = 1e3) -> list[bool]:
-    """Two peers take turns. Returns the verdicts on the other one."""
+    """Alternate updates from HEALTHY and OTHER at these distances. Return whether each of OTHER's was accepted."""
     verdicts = []
     for _ in range(count):
         assert accepts(outliers, HEALTHY, healthy, norm)

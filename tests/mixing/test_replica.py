@@ -72,7 +72,7 @@ def test_exchange_of_some_blocks_leaves_the_others_unchanged(new_store: NewStore
     assert np.abs(total(i, j) - before).max() <= ROUNDING
 
 
-@pytest.mark.parametrize(("bits", "left"), [(3, 0.7), (4, 0.4), (8, 0.12)])
+@pytest.mark.parametrize(("bits", "residual"), [(3, 0.7), (4, 0.4), (8, 0.12)])
 @pytest.mark.parametrize("offers", [True, False], ids=["offers", "answers"])
 def test_device_store_exchanges_with_array_store(
     new_device_store: NewStore, offers: bool, bits: int, residual: float
@@ -86,7 +86,7 @@ def test_device_store_exchanges_with_array_store(
 
 
 def test_blocks_with_larger_gradients_are_offered_first(new_store: NewStore) -> None:
-    """Adam moves all blocks alike."""
+    """Adam moves all blocks equally far, so drift alone cannot rank them."""
     sizes = np.repeat(np.where(ALL_BLOCKS % 3 == 1, 30.0, 1.0), BLOCK)
     member = Member(new_store, np.zeros(DIM), adam=Adam.of(0, sizes))
     member.sign_step(0.01)
@@ -103,7 +103,7 @@ def test_offer_avoids_blocks_last_mixed_with_the_same_peer(new_store: NewStore) 
 
 
 def test_exchanges_without_training_converge(new_store: NewStore) -> None:
-    """The end of a run: ranges follow the disagreement down until float32 has nothing left to tell apart."""
+    """As at the end of a run, the ranges shrink with the distance, down to the resolution of float32."""
     i, j = pair(new_store, 7)
     assert converges(i, j, 1.0, rounds=60, distance=1e-5)
 
@@ -147,7 +147,7 @@ def test_offer_holds_the_free_blocks_that_moved_most(new_store: NewStore) -> Non
 
 
 def test_offers_hold_the_requested_share_of_the_model(new_store: NewStore) -> None:
-    """Also where the model is not a whole number of slices."""
+    """This also holds if the model is not a whole number of slices."""
     i, j = pair(new_store, blocks=100)
     assert [i.exchange_with(j, 0.3).offerer.blocks for _ in range(4)] == [30] * 4
 
@@ -174,7 +174,7 @@ def test_device_store_slices_give_every_block_its_turn(new_device_store: NewStor
 
 
 def test_device_store_offers_moved_blocks_from_outside_the_current_slice(new_device_store: NewStore) -> None:
-    """All that move are in one of four slices, as with an output layer beside a large embedding."""
+    """All moving blocks are in one of four slices, as with an output layer beside a large embedding."""
     blocks, moved = 8 * SLICE_OFFERS, np.arange(10)
     i, _ = pair(new_device_store, 1, 0.0, blocks=blocks)
     i.rows[moved] += np.random.default_rng(1).normal(0, 0.1, (moved.size, BLOCK)).astype(np.float32)
@@ -213,7 +213,7 @@ def test_give_up_frees_the_blocks_once(new_store: NewStore) -> None:
 
 
 def test_late_answer_keeps_the_sum(new_store: NewStore) -> None:
-    """The peer has moved long ago. The step size is the old offer's, whatever has happened to our ranges since."""
+    """A late answer is scaled by its own offer's ranges, even if our ranges have changed since."""
     i, j = pair(new_store, 2)
     before = total(i, j)
     answer, _ = j.respond(i.offer(exchange_id=1))
@@ -337,7 +337,7 @@ DIVERGED_BLOCK = 3
 
 
 def swarm(new_store: NewStore, size: int = 5, diverged: int = 1, noise_rms: float = 12.0) -> list[Member]:
-    """Members that know each other's ranges. Then one block of the first `diverged` gets the same noise of rms `noise_rms`."""
+    """Return members with adapted ranges. The first `diverged` members get identical noise in DIVERGED_BLOCK."""
     start = np.random.default_rng(0).normal(0, 0.1, DIM)
     members = [Member(new_store, start, seed) for seed in range(size)]
     for _ in range(3):
@@ -351,7 +351,7 @@ def swarm(new_store: NewStore, size: int = 5, diverged: int = 1, noise_rms: floa
 
 
 def offer_to_malicious_peer(member: Member, fraction: float = 1.0) -> MixStatistics:
-    """The liar fails every block, and gives a million where it is asked for its values."""
+    """Exchange with a peer that fails every block, and sends 1e6 for any requested values."""
     offer = member.offer(fraction)
     n, requested = offer.blocks.size, offer.offered.lost
     copies = (
@@ -397,7 +397,7 @@ def test_lost_block_is_replaced_when_offers_hold_a_part_of_the_model(new_store: 
 
 
 def test_block_is_found_lost_although_one_peer_shares_it(new_store: NewStore) -> None:
-    """Two members with the same strayed block can read each other's, however often they meet."""
+    """Two members with the same diverged block can read each other's, however often they meet."""
     subject, twin, *others = swarm(new_store, diverged=2)
     for _ in range(3):
         subject.ranges[DIVERGED_BLOCK] = twin.ranges[DIVERGED_BLOCK] = 0.5
@@ -421,13 +421,16 @@ def test_peer_that_has_lost_a_block_gives_no_copy(new_store: NewStore) -> None:
 
 @pytest.mark.parametrize("fraction", [1.0, 0.25])
 def test_pair_with_a_diverged_block_converges_without_repair(new_store: NewStore, fraction: float) -> None:
-    """Neither can know which of them strayed: they widen their ranges and meet in the middle."""
+    """Neither can know which of them diverged: they widen their ranges and meet in the middle."""
     subject, other = swarm(new_store, 2, noise_rms=0.3)
     assert converges(subject, other, fraction, rounds=100, distance=1e-3)
 
 
 def max_weight_with_malicious_peer(new_store: NewStore, seed: int, rounds: int) -> float:
-    """The liar fails whatever it is offered, so often that honest failures beside its own are to be expected."""
+    """Train beside a peer that fails every block, and return the largest absolute weight.
+
+    The run is long enough for that peer's failures to coincide with honest ones.
+    """
     rng, members = np.random.default_rng(seed), swarm(new_store, 3, diverged=0)
     for _ in range(rounds):
         for member in members:
@@ -464,14 +467,14 @@ def test_unreadable_offers_never_make_a_block_lost(new_store: NewStore) -> None:
 
 
 def accept_only(member: Member, share: float) -> None:
-    """Its defence has common samples, and allows this share of every update."""
+    """Make the member's defence accept only this share of every update."""
     policy = member.replica.policy
     policy.judge_by(lambda samples: 1.0, None)
     policy.trust.share_of = lambda update: share
 
 
 def add_near_peers(member: Member) -> None:
-    """Three peers have each shown a small distance."""
+    """Record a small distance for three peers, so that a more distant one is an outlier."""
     for number in range(3):
         member.replica.policy.is_near(bytes([number]), Distance(1e-4), lambda: 1.0)
 
@@ -562,14 +565,14 @@ def test_coarse_block_is_averaged_once_it_has_moved_further_than_its_error(new_s
 
 
 def adam_member(new_store: NewStore, seed: int, sizes: np.ndarray) -> Member:
-    """A member with gradients of these sizes, after a step from the common start."""
+    """Return a member with gradients of these sizes, after a step from the common start."""
     member = Member(new_store, np.random.default_rng(0).normal(size=DIM), seed, Adam.of(seed, sizes))
     member.sign_step(0.01)
     return member
 
 
 def exchange_moments(subject: Member, other: Member) -> int:
-    """Returns the number of blocks whose moments were averaged."""
+    """Run an exchange, and return the number of blocks whose moments were averaged."""
     stats = subject.exchange_with(other, with_square_means=True)
     assert stats.offerer.momentum_mixed == stats.responder.momentum_mixed
     return stats.offerer.momentum_mixed
@@ -617,7 +620,7 @@ def test_square_means_convert_to_the_levels_of_version_0_5_and_back() -> None:
 
 @pytest.mark.parametrize("scale", [1.0, 1e-3])
 def test_second_moments_reach_a_member_without_gradients(new_store: NewStore, scale: float) -> None:
-    """Also where its loss is a thousandth of the peer's, since it is an average there and a sum here."""
+    """This also holds if its loss is a thousandth of the peer's, as with mean instead of sum reduction."""
     member = adam_member(new_store, 1, scale * FIRST_HALF_TINY)
     other = adam_member(new_store, 2, FIRST_HALF_TINY[::-1])
     before = member.adam.squares.copy()

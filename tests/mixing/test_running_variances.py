@@ -1,4 +1,4 @@
-"""Members with non-IID samples end with the variance of everybody's, not with the average of their own."""
+"""Tests that non-IID members end with the variance of their pooled samples, not the mean of their variances."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ SAMPLES = _random.normal(_random.normal(0, 3, (4, 1, CHANNELS)), 0.5, (4, 500, C
 
 
 def assert_variances_of_all_samples(replicas: list[Replica], variances: list[np.ndarray]) -> None:
-    """Exchange in pairs, as the final averaging does. variances: share the memory of each member's."""
-    assert np.mean(variances, axis=0) == pytest.approx(0.25, rel=0.2), "what plain averages would be"
+    """Average in pairs, as at the end of a run, and check `variances`, which are views of the members' models."""
+    assert np.mean(variances, axis=0) == pytest.approx(0.25, rel=0.2), "plain averaging would give 0.25"
     for replica in replicas:
         replica.coder.ranges[:] = 16.0
     for offerer, responder in [(0, 1), (2, 3), (0, 2), (1, 3)] * 3:

@@ -1,4 +1,4 @@
-"""Finding the highest scores among many."""
+"""Tests the selection of the highest scores."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gossip.mixing import selection
 
 @pytest.mark.parametrize("count", [1, 40, 99])
 def test_histogram_selection_matches_exact_partitioning(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Equal scores, of which there are many at the end of a run, are taken until there are enough."""
+    """Ties, which are common at the end of a run, must still yield exactly `count` indices."""
     scores = np.random.default_rng(1).integers(0, 9, 100).astype(np.float32)
     partitioned = selection.highest(scores, count)
     monkeypatch.setattr(selection, "EXACT_MAX", 5)

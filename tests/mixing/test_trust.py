@@ -1,4 +1,4 @@
-"""What peers may do to a model, told by what they have done: honest ones everything, harmful ones less and less."""
+"""Tests that `Trust` accepts honest peers' updates, and progressively rejects harmful ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CONFIG = TrustConfig()
 
 
 def make_trust(loss=None, gradient=None, statistics=()) -> Trust:
-    """loss, gradient: on common samples, if there are any."""
+    """Return a `Trust` that uses `loss` and `gradient` as its functions of the common samples, if given."""
     trust = Trust(CONFIG, statistics)
     if loss is not None:
         trust.judge_by(loss, gradient)
@@ -29,7 +29,7 @@ def make_trust(loss=None, gradient=None, statistics=()) -> Trust:
 
 
 def make_update(peer: bytes, change: np.ndarray) -> Update:
-    """Of the first blocks. change: float32[n, BLOCK], which is rounded to levels."""
+    """Quantise `change`, float32[n, BLOCK], into an update of the first n blocks."""
     scales = (np.abs(change).max(axis=1) / 127).astype(np.float32)
     levels = np.rint(change / scales[:, None]).astype(np.int8)
     return Update(peer, np.arange(len(scales), dtype=np.int32), levels, scales, float(np.sqrt(np.mean(change**2))))
@@ -37,7 +37,7 @@ def make_update(peer: bytes, change: np.ndarray) -> Update:
 
 @dataclass
 class Quadratic:
-    """A loss that is lowest at 0: 1 + |x|^2, of a model that begins at a distance of 1."""
+    """A model with the loss 1 + |x|^2, which starts at |x| = 1."""
 
     rng: np.random.Generator = field(default_factory=lambda: np.random.default_rng(1))
 
@@ -50,13 +50,13 @@ class Quadratic:
         return 1.0 + float(np.dot(self.x, self.x))
 
     def update(self, peer: bytes, norm: float, bias: float = 0.0) -> Update:
-        """Noise of this length over the whole model, and `bias` times x."""
+        """Return an update of the whole model: noise of this norm, plus `bias` times x. A positive bias is harmful."""
         noise = self.rng.normal(size=self.x.size).astype(np.float32)
         change = noise * np.float32(norm / np.linalg.norm(noise)) + np.float32(bias) * self.x
         return make_update(peer, change.reshape(BLOCKS, BLOCK))
 
     def receive(self, update: Update) -> float:
-        """Make an update as a replica does, but for rounding; the share of it that is left."""
+        """Apply an update through the defence, much as a replica does, and return the accepted share."""
         share = self.trust.share_of(update)
         scaled_update = update._replace(by=np.float32(share) * update.by)
         scaled_update.add_to(self.x)
@@ -83,7 +83,7 @@ def test_large_update_is_reverted_only_if_it_raises_the_loss() -> None:
 
 
 def test_an_update_after_which_our_own_loss_jumps_is_reverted() -> None:
-    """One that is as long as any other, and too clever for the first look."""
+    """The harmful update has an ordinary norm, so it is accepted at first."""
     model = Quadratic()
     for _ in range(20):
         model.receive(model.update(HONEST[model.rng.integers(5)], 0.3))
@@ -96,9 +96,9 @@ def test_an_update_after_which_our_own_loss_jumps_is_reverted() -> None:
     assert model.trust.reverted == 1
 
 
-@pytest.mark.parametrize(("loss", "named"), [(0.2, set()), (0.02, {BAD})])
+@pytest.mark.parametrize(("loss", "reported"), [(0.2, set()), (0.02, {BAD})])
 def test_steadily_harmful_peer_loses_trust(loss: float, reported: set[bytes]) -> None:
-    """It is named only where that is much, beside the loss: honest members that had just joined were named."""
+    """The peer is reported only if the harm is large relative to the loss, or honest newcomers would be too."""
     model = Quadratic()
     shares = []
     for _ in range(60):
@@ -112,7 +112,7 @@ def test_steadily_harmful_peer_loses_trust(loss: float, reported: set[bytes]) ->
 
 @pytest.mark.parametrize(("statistics", "is_followed"), [((slice(10, 20),), True), ((), False)])
 def test_running_statistics_do_not_affect_trust(statistics: tuple[slice, ...], is_followed: bool) -> None:
-    """Their gradient is a difference from the batch's, and an honest peer's may lie on one side of ours for long."""
+    """Their "gradient" is the difference from the batch statistics, and an honest peer's may be biased for long."""
     model = Quadratic()
     model.trust = make_trust(lambda samples: 1.0, statistics=statistics)
     gradient = model.x.copy()
@@ -124,12 +124,12 @@ def test_running_statistics_do_not_affect_trust(statistics: tuple[slice, ...], i
         change = model.update(BAD, 0.05).change
         change[0, 10:20] = 0.01
         share = model.trust.share_of(make_update(BAD, change))
-    assert share == is_followed
+    assert share == (1.0 if is_followed else 0.0)
 
 
 @pytest.mark.parametrize("others", range(CONFIG.peers_min - 1))
 def test_small_swarm_rejects_only_gross_harm(others: int) -> None:
-    """Among so few, one with non-IID data looks like one that does harm. Every node has so few at first."""
+    """With few peers, as at every node's start, a peer with non-IID data cannot be told from a harmful one."""
     model = Quadratic()
     for peer in HONEST[:others]:
         model.receive(model.update(peer, 0.01))
@@ -137,9 +137,9 @@ def test_small_swarm_rejects_only_gross_harm(others: int) -> None:
     assert model.receive(model.update(BAD, 0.01, bias=2.0)) == 0.0
 
 
-@pytest.mark.parametrize(("way", "share"), [(0.02, 0.0), (-0.02, 1.0)], ids=["an aim of its own", "unusual data"])
+@pytest.mark.parametrize(("bias", "share"), [(0.02, 0.0), (-0.02, 1.0)], ids=["malicious", "unusual data"])
 def test_persistent_peer_is_accepted_only_if_it_lowers_the_loss(bias: float, share: float) -> None:
-    """The gradient that we have anyway is too old to tell: here it is noise."""
+    """This needs a fresh gradient, since the stored one is stale. Here the stored one is pure noise."""
     model = Quadratic()
     model.trust = make_trust(model.loss, lambda: 2 * model.x)
     model.trust.on_gradient(model.update(BAD, 1.0).change.ravel(), 1.0)
@@ -147,19 +147,19 @@ def test_persistent_peer_is_accepted_only_if_it_lowers_the_loss(bias: float, sha
         assert all(model.receive(model.update(peer, 0.02)) > 0.5 for peer in HONEST)
         accepted_share = model.receive(model.update(BAD, 0.02, bias))
     assert accepted_share == share
-    assert model.trust.checks < 15, "each costs a step"
+    assert model.trust.checks < 15, "each fresh gradient costs a step"
 
 
-@pytest.mark.parametrize(("length", "is_followed"), [(0.02, True), (0.05, False)])
+@pytest.mark.parametrize(("norm", "is_followed"), [(0.02, True), (0.05, False)])
 def test_persistent_peer_that_hardly_changes_the_loss_is_accepted(norm: float, is_followed: bool) -> None:
-    """As honest members do once a small model has come to rest: unless this one pulls hard."""
+    """Honest members behave like this once a small model has converged. Large updates are not exempt."""
     model = Quadratic()
     model.trust = make_trust(model.loss, lambda: 2 * model.x)
     for _ in range(30):
         model.trust.on_gradient(2 * model.x, 2.0)
         assert all(model.receive(model.update(peer, 0.02)) == 1.0 for peer in HONEST)
         accepted_share = model.receive(model.update(BAD, norm, 0.01))
-    assert accepted_share == is_followed
+    assert accepted_share == (1.0 if is_followed else 0.0)
 
 
 def test_peer_that_turns_harmful_soon_loses_trust() -> None:
@@ -186,7 +186,7 @@ def test_a_trial_leaves_a_harmless_update_as_it_was_bit_for_bit() -> None:
 
 @pytest.mark.parametrize(("blocks", "share"), [(BLOCKS, 0.0), (1, 1.0)])
 def test_suspect_peer_gets_a_trial_when_its_update_covers_the_model(blocks: int, share: float) -> None:
-    """In the final averaging, two members with wrong labels took three points that way."""
+    """Without this trial, two members with wrong labels cost three points of accuracy in the final averaging."""
     model = Quadratic()
     direction, threshold = model.x.copy(), [np.inf]
     model.trust = make_trust(lambda samples: 1.0 + float(model.x @ direction > threshold[0]), lambda: -direction)
@@ -201,7 +201,7 @@ def test_suspect_peer_gets_a_trial_when_its_update_covers_the_model(blocks: int,
 
 
 def test_new_keys_do_not_shift_the_baseline() -> None:
-    """Twenty of them beside seven old peers would make their long updates the usual ones."""
+    """Otherwise, twenty new keys beside seven old peers would make their large updates the norm."""
     model, old = Quadratic(), (*HONEST, b"sixth", b"seventh")
     for _ in range(3):
         assert all(model.receive(model.update(peer, 0.01)) == 1.0 for peer in old)
@@ -209,7 +209,7 @@ def test_new_keys_do_not_shift_the_baseline() -> None:
 
 
 def test_first_updates_of_a_new_key_get_a_trial() -> None:
-    """Else whoever is ignored would come back under another key, with updates of the usual length."""
+    """Otherwise an ignored peer could return under another key, with harmful updates of ordinary norm."""
     model = Quadratic()
     start = model.x.copy()
     for number in range(CONFIG.memory * CONFIG.peers_min):
@@ -230,7 +230,7 @@ def test_a_record_of_version_0_4_0_is_restored() -> None:
 
 
 def test_running_statistics_that_lag_behind_do_not_count_as_harm() -> None:
-    """They fit no average of two models. Two honest nodes refused each other for it, and their mean only guessed."""
+    """They are stale after averaging two models, which would make honest nodes reject each other."""
     layers = ["conv 4 3x3", "batchnorm", "relu", "dense classes"]
     spec = {"data": {"recipe": "glyphs"}, "model": {"layers": layers}, "train": {"samples": 1_000}}
     workload = WORKLOADS["real"](gossip.experiment(spec))

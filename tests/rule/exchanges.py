@@ -12,7 +12,8 @@ from gossip.training.effect_stages import EffectStages, ends_here
 def run_effect(trainer: Any, effect: ev.Effect) -> Any:
     value = None
     for stage in EffectStages(trainer).chain(effect):
-        if ends_here(value := stage.work(value)):
+        value = stage.work(value)
+        if ends_here(value):
             break
     return value
 
@@ -30,4 +31,5 @@ def apply(trainer: Any, body: bytes) -> Any:
 
 
 def exchange(offerer: Any, responder: Any, share: float, moments: bool = False) -> None:
-    assert isinstance(apply(offerer, respond(responder, offer(offerer, share, moments)).body), ev.Mixed)
+    answer = respond(responder, offer(offerer, share, moments))
+    assert isinstance(apply(offerer, answer.body), ev.Mixed)

@@ -1,4 +1,4 @@
-"""What a member measures in its updates, and what the rule makes of that."""
+"""Tests how the update rule turns measured disagreement into its controls."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BLOCKS, RULE = 16, Rule()
 
 
 def simulate_updates(bias: float, steps: int = 200, state: State | None = None, size: float = 1.0) -> State:
-    """Every fifth step mixes the whole model. An update is noise, plus so many times a fixed direction."""
+    """Return the rule's state after mixing every fifth step. Updates are noise plus `bias` times a fixed direction."""
     rng, state = np.random.default_rng(1), state or RULE.init(Layout(BLOCKS, is_adam=True))
     x, direction = rng.standard_normal((2, BLOCKS, BLOCK), np.float32)
     for step in range(steps):
@@ -88,7 +88,7 @@ def test_outer_momentum_builds_up_over_the_first_periods_while_the_rate_falls_at
 
 @pytest.mark.parametrize(("period", "expected"), [(20, 0.0), (40, 0.35), (120, 0.7)])
 def test_close_members_get_outer_momentum_if_they_mix_rarely(period: int, expected: float) -> None:
-    """As those do that fine-tune a pretrained model."""
+    """Members that fine-tune a pretrained model are an example."""
     state, x = RULE.init(Layout(BLOCKS)), np.ones((BLOCKS, BLOCK), np.float32)
     state.distance, state.run_steps = 0.001, 10_000
     RULE.exchange(state, np.arange(BLOCKS, dtype=np.int32), x)
@@ -138,7 +138,7 @@ def test_each_correction_can_be_switched_off() -> None:
 
 
 @pytest.mark.parametrize(
-    "given",
+    "settings",
     [{"rank": -1}, {"share_max": 0}, {"annealing": "no"}, {"adam_rate": np.nan}, {"name": "a b"}, {"codec": "float32"}],
 )
 def test_invalid_setting_raises_with_its_name(settings: dict) -> None:
@@ -158,7 +158,7 @@ def test_the_manual_gives_every_setting_with_its_default() -> None:
     assert not [field.name for field in fields(Rule)[2:] if f"| `{field.name}` | {field.default} |" not in page]
 
 
-@pytest.mark.parametrize("wrong", [{"name": "mine"}, {"controls": lambda *_: None}, {"offer": lambda *_: [1.0]}])
+@pytest.mark.parametrize("overrides", [{"name": "mine"}, {"controls": lambda *_: None}, {"offer": lambda *_: [1.0]}])
 def test_invalid_subclass_raises_with_its_name(overrides: dict) -> None:
     with pytest.raises(SpecError, match=rf"Mine.*{next(iter(overrides))}.*expected"):
         policy = ExchangePolicy(Layout(BLOCKS), PolicyConfig(rule=type("Mine", (Rule,), overrides)()))

@@ -1,4 +1,4 @@
-"""Low-rank averaging and factored second moments, from one replica's arrays through bytes to another's."""
+"""Tests low-rank averaging and factored second moments, in encoded exchanges between two replicas."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ norm = np.linalg.norm
 
 
 def member(seed: int, optimizer: str = "sgd", trained: int = SIZE) -> Any:
-    """After one step. All members' gradients have the same inputs, and their own errors at the outputs."""
+    """Return a member after one step. All members' gradients share their inputs, but differ in their output errors."""
     x, segments = np.ones(SIZE, np.float32), np.array([(0, trained, TRAINED)], SEGMENT)
     state = Optimizer(TrainSpec(optimizer=optimizer, weight_decay=0.0), segments, SIZE)
     store = ArrayStore(x, state, Frozen(segments, SIZE), shares_momentum=optimizer == "sgd", tensors=TENSORS)
@@ -129,7 +129,8 @@ def test_damaged_projections_are_refused_or_harmless(optimizer: str, is_answer: 
         victim, receive = (i, apply) if is_answer else (j, respond)
         before = victim.x.copy()
         is_refused = isinstance(receive(victim, attach(data, blocks)), ev.PayloadUnreadable)
-        refused += is_refused
+        if is_refused:
+            refused += 1
         assert norm(victim.x - before) <= (0.0 if is_refused else 3.0), number
         assert all(np.isfinite(array).all() for array in victim.replica.arrays().values()), number
     assert 0 < refused < 40

@@ -1,4 +1,4 @@
-"""What an audit says of one member's work. Whole swarms are audited in tests/sim/test_lazy_members.py."""
+"""Tests the audit of one member's work. Whole swarms are audited in tests/sim/test_lazy_members.py."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gossip.training.work_log import WorkLog
 
 KEY, OTHER_KEY = b"\x01" * 32, b"\x02" * 32
 STEPS, BATCH, NUMBER = 2_400, 16, 5
-AUDITS = 20  # within which a cheater is caught
+AUDITS = 20  # a cheater must be caught within this many audits
 TABLE = {
     "data": {"recipe": "glyphs", "shards": 2},
     "model": {"layers": ["dense 64", "relu", "dense classes"]},
@@ -62,7 +62,7 @@ def audit(judge: Judge, work: Work, key: bytes = KEY, **claims: float) -> Verdic
 
 
 def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
-    """Also after encoding, in which the parameters lose 8 of their bits."""
+    """This also holds after encoding, in which the parameters lose 8 of their bits."""
     body = encode_work(work)
     assert len(body) < 3 * judge.parameters + 8 * STEPS + 4 * judge.parameters
     verdict = audit(judge, decode_work(body, judge.parameters, NUMBER))
@@ -85,7 +85,7 @@ def test_work_with_deflation_is_sound() -> None:
 
 
 def test_work_on_other_samples_is_unsound(judge: Judge, work: Work) -> None:
-    """A copy of another member's: the samples of a step follow from one's own key."""
+    """Copying another member's work fails, because each step's samples follow from the member's own key."""
     verdict = audit(judge, work, OTHER_KEY)
     assert verdict.found == "unsound" and "its gradient is not" in verdict.why, verdict
 
@@ -108,7 +108,7 @@ def test_claims_that_contradict_the_work_are_unsound(judge: Judge, work: Work) -
 
 
 def test_work_that_could_be_computed_on_demand_is_unclear(work: Work) -> None:
-    """But nobody is accused for being slow, or for a restart."""
+    """A slow answer or a restart makes the verdict "unclear", never "unsound"."""
     judge = make_judge(sampled_steps=128)  # enough for honest losses, at a quarter of the cost
     speed = STEPS * BATCH / 24.0  # 10 ms for each step: 6 s for those that are judged
     assert audit(judge, work, samples_per_s=speed, answer_s=0.4).found == "sound"
@@ -151,7 +151,7 @@ def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
 
 
 def test_a_large_model_shows_part_of_its_gradient() -> None:
-    """A different part in each audit."""
+    """Each audit checks a different part."""
     audited_ranges = [range(1_000_000)[audited_parameters(1_000_000, number)] for number in range(70)]
     assert max(map(len, audited_ranges)) <= 1 << 14
     assert len(set().union(*audited_ranges)) == 1_000_000

@@ -1,4 +1,4 @@
-"""What a step sees: augmented in training and nowhere else, and the same again after a restart."""
+"""Tests that batches are augmented only in training, and are reproducible after a restart."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_without_augmentation_a_batch_is_the_picked_samples(glyphs: Dataset) -> 
 
 
 def test_padding_has_the_mean_colour(glyphs: Dataset) -> None:
-    """So that the model, which subtracts it, sees about 0 there. Four images in nine are shifted down."""
+    """The model subtracts the mean, so it sees about 0 there. Four images in nine are shifted down."""
     images, _ = Batches(glyphs, np.arange(100), 64, 3, Augmentation(margin=4)).next(64, 0)
     mean = round(255 * RECIPE.mean[0])
     assert 0.25 < (images[:, 0] == mean).all((1, 2)).mean() < 0.65

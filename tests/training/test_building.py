@@ -13,9 +13,9 @@ from gossip.spec import load
 from gossip.training.building import model_of
 
 
-@pytest.mark.parametrize(("batch", "room"), [("48", 48), ('"auto"', BATCH_MAX)])
+@pytest.mark.parametrize(("batch", "batch_max"), [("48", 48), ('"auto"', BATCH_MAX)])
 def test_model_gets_label_smoothing_and_maximum_batch_size(tmp_path: Path, batch: str, batch_max: int) -> None:
-    """A batch normalisation sees a whole step at once, so there must be room for it, and no more is wasted."""
+    """Batch normalisation needs a whole batch at once, so the model allocates memory for exactly the largest one."""
     path = tmp_path / "small.toml"
     layers = '["conv 4 3x3 stride 2", "batchnorm", "relu", "avgpool all", "dense classes"]'
     path.write_text(

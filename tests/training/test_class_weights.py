@@ -1,4 +1,4 @@
-"""Skewed classes, from the suggested experiment to the result: the rare class is trained on, found and reported."""
+"""Tests class weighting on skewed data, from the suggested experiment to the reported result."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def patient_table(every: int = 20) -> tuple[NDArray[np.float64], list[str]]:
-    """One row in so many is ill. The ill have higher values, but with 1 in 20 are the minority nearly everywhere."""
+    """Return a table in which one row in `every` is "ill". Those have higher values, but the classes overlap widely."""
     is_ill = np.arange(2_000) % every == 0
     rows = np.random.RandomState(1).normal(0.7 * is_ill[:, None], 1.0, (len(is_ill), 2))
     return rows, ["ill" if ill else "well" for ill in is_ill]
@@ -52,7 +52,7 @@ def train(experiment: Experiment, steps: int) -> Trainer:
 
 
 def make_dataset(*samples: int, is_own: bool = False) -> Dataset:
-    """Each image is its own row number, as far as a byte holds that."""
+    """Return a data set with these sample counts per class. Each image is its row index, modulo 256."""
     labels = np.repeat(np.arange(len(samples)), samples).astype(np.uint16)
     images = np.arange(len(labels)).astype(np.uint8).reshape(-1, 1, 1, 1)
     return Dataset(images, labels, images, labels, is_own=is_own)
@@ -64,21 +64,21 @@ def make_batches(dataset: Dataset, choice: str, rows: Any = None) -> Batches:
 
 
 def test_an_epoch_has_equally_many_samples_of_each_class() -> None:
-    """But for the two with a mistyped label, and with every sample of the rare class."""
+    """The class with two samples counts as mislabelled and is not weighted. Every sample of the rare class appears."""
     images, labels = make_batches(make_dataset(10, 900, 88, 2), "balanced").next(1_000, 0)
     assert np.bincount(labels, minlength=4) == pytest.approx([333, 333, 333, 1], abs=1)
     assert set(images[labels == 0].ravel().tolist()) == set(range(10))
 
 
 def test_a_shard_is_weighted_by_the_whole_data_set() -> None:
-    """Its own shares say nothing: here the whole is even, and other shards make up for this one."""
+    """The whole data set is balanced, so other shards make up for this shard's skew."""
     _, labels = make_batches(make_dataset(500, 500), "balanced", np.arange(510)).next(510, 0)
     assert np.bincount(labels).tolist() == [500, 10]
 
 
 @pytest.mark.parametrize("samples", [(200, 0, 0), (0, 120, 80), (200, 200, 2)])
 def test_a_member_without_skew_of_its_own_trains_as_without_weights(samples: tuple[int, ...]) -> None:
-    """Also on the few samples of other classes that members share: it would learn them by heart."""
+    """The few shared samples of other classes are not repeated either, since the model would memorise them."""
     dataset = make_dataset(*samples, is_own=True)
     grown = dataset.with_more(np.zeros((6, 1, 1, 1), np.uint8), np.array([0, 0, 1, 1, 2, 2], np.uint16))
     weighted, plain = make_batches(dataset, "auto"), make_batches(dataset, "none")
@@ -93,7 +93,7 @@ def test_by_default_only_a_members_own_data_are_weighted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("of_swarm", "share"), [({0: 900, 1: 800}, 0.05), ({0: 800, 1: 200}, 0.174), ({0: 999, 1: 9}, 0.5)]
+    ("swarm_counts", "share"), [({0: 900, 1: 800}, 0.05), ({0: 800, 1: 200}, 0.174), ({0: 999, 1: 9}, 0.5)]
 )
 def test_a_member_repeats_a_class_only_as_far_as_the_swarm_lacks_it(swarm_counts: dict[int, int], share: float) -> None:
     batches = make_batches(make_dataset(950, 50, is_own=True), "auto")

@@ -1,4 +1,4 @@
-"""Deflation: against a twin in float64, which parameters it takes, and gradients that could spoil its directions."""
+"""Tests deflation against a float64 reference, with degenerate gradients, and in a trainer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SEGMENTS = np.array([(0, MATRIX.end + ROWS, TRAINED)], SEGMENT)  # weights and b
 
 
 def deflated(gradients: np.ndarray, *matrices: Slot) -> np.ndarray:
-    """The gradients of successive steps, [steps, length], after deflation."""
+    """Return the gradients of successive steps, [steps, length], after deflation."""
     preconditioner, outputs = Deflation(matrices), gradients.astype(np.float32)
     state = preconditioner.init()
     for number, gradient in enumerate(outputs, 1):
@@ -38,7 +38,7 @@ def noise(steps: int, length: int = MATRIX.end) -> np.ndarray:
 
 
 def reference_deflation(gradients: np.ndarray, rank: int) -> np.ndarray:
-    """gradients: float64[steps, rows, columns]."""
+    """Deflate gradients, float64[steps, rows, columns], with plain NumPy."""
     start = np.random.default_rng(0).standard_normal((rank, gradients.shape[2]), np.float32)
     q, total, outputs = np.linalg.qr(start.T.astype(np.float64))[0].T, 0.0, []
     q *= np.sign(np.sum(q * start, axis=1, keepdims=True))

@@ -30,7 +30,7 @@ def loss_findings(losses: Iterable[float]) -> list[tuple[int, str]]:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_healthy_losses_are_not_reported(seed: int) -> None:
-    """Falling, with the noise of small batches, single bad ones, and a plateau at the end."""
+    """The loss falls, with the noise of small batches, one bad batch, and a plateau at the end."""
     rng = random.Random(seed)
     losses = [2.3 * math.exp(-step / 400) * rng.lognormvariate(0, 0.6) + 0.01 for step in range(4_000)]
     losses[1_000] = 9.0
@@ -39,7 +39,7 @@ def test_healthy_losses_are_not_reported(seed: int) -> None:
 
 
 def test_falling_loss_above_chance_is_not_reported() -> None:
-    """It multiplies large features with random numbers; the loss recovers by itself."""
+    """A new last layer multiplies large features with random numbers; the loss recovers by itself."""
     assert loss_findings(12 * math.exp(-step / 60) + 0.3 for step in range(1_000)) == []
 
 
@@ -107,7 +107,7 @@ def test_a_long_warm_up_is_no_fault() -> None:
 
 
 def test_a_loss_that_never_rose_does_not_blame_a_high_rate() -> None:
-    """Nor has the model "lost what it had learned", for which the board would halve a rate that is too low."""
+    """A "loss stays high" finding would make the dashboard halve a rate that is already too low."""
     assert [kind for _, kind in loss_findings([2 * CHANCE_LOSS] * 1_500)] == ["no progress"]
 
 
@@ -137,13 +137,13 @@ def test_old_training_losses_are_not_compared_with_a_new_model(own_floor: float,
 
 
 @pytest.mark.parametrize(
-    ("steps", "accuracy", "target", "is_said"),
+    ("steps", "accuracy", "target", "is_reported"),
     [(73, 0.6, 0.0, True), (73, 0.6, 0.9, True), (73, 0.99, 0.0, False), (73, 0.79, 0.8, False), (900, 0.6, 0, False)],
 )
 def test_too_short_run_is_reported(steps: int, accuracy: float, target: float, is_reported: bool) -> None:
     health = Health({}, CHANCE_LOSS)
     health.on_end(steps, accuracy, 1_000, target)
-    assert finding_kinds(health) == ["too few steps"] * is_reported
+    assert finding_kinds(health) == (["too few steps"] if is_reported else [])
 
 
 def test_trainer_reports_nothing_early_in_a_long_warm_up() -> None:
@@ -235,7 +235,8 @@ def test_tiny_steps_at_the_end_of_the_schedule_are_not_reported() -> None:
     """The learning rate ends at 0, even if the labels are barely predictable and the loss stays high."""
     rng = np.random.default_rng(1)
     images, labels = rng.integers(0, 255, (400, 1, 4, 1), np.uint8), rng.integers(0, 2, 400).astype(np.uint16)
-    images[:, 0, 0, 0] = np.where(rng.random(400) < 0.65, 200 * labels, images[:, 0, 0, 0])  # says a little about them
+    # One weakly predictive feature.
+    images[:, 0, 0, 0] = np.where(rng.random(400) < 0.65, 200 * labels, images[:, 0, 0, 0])
     model = build_model(resolve_layers(["dense 8", "relu", "dense classes"], (1, 4, 1), 2), (0.5,), (0.5,), batch=32)
     data = Dataset(images, labels, images, labels)
     trainer = Trainer(TrainSpec(learning_rate=0.01), 1, model, data, np.arange(400), order_seed=1)

@@ -1,4 +1,4 @@
-"""Helpers compile side by side, each function once, and what one of them cannot do is left to the caller."""
+"""Tests that helper processes compile each function once, in parallel, and leave failed steps to the caller."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from gossip.kernels.compiling import kernel
 from gossip.training import helper_pool
 from gossip.training.warmup import warm_up
 
-# Notes when each step begins and ends; "bad" ends the helper.
+# A fake helper that logs when each step begins and ends. The step "bad" makes it exit.
 HELPER = """
 import sys
 def note(text):
@@ -30,8 +30,8 @@ SHARED = ["dense", "conv", "pool", "norm"]
 
 
 def run_helpers(folder: Path, steps: list[str], helpers: int) -> tuple[list[str], list[int]]:
-    """What the helpers have noted, and the numbers of finished steps that were told."""
-    log, progress = folder / "story", list[int]()
+    """Run fake helpers, and return their log lines and the reported counts of finished steps."""
+    log, progress = folder / "log", list[int]()
 
     def start() -> subprocess.Popen[bytes]:
         command, pipe = [sys.executable, "-c", HELPER, str(log)], subprocess.PIPE
@@ -43,7 +43,7 @@ def run_helpers(folder: Path, steps: list[str], helpers: int) -> tuple[list[str]
 
 
 def test_warm_up_steps_start_after_their_dependencies(tmp_path: Path) -> None:
-    """And what contains its functions comes after it: three helpers once compiled the same ones side by side."""
+    """Otherwise several helpers would compile the same functions at the same time."""
     log, progress = run_helpers(tmp_path, [*SHARED, *helper_pool.LAST], helpers=3)
     begin_index = log.index("begin a step")
     assert all(f"end {name}" in log[:begin_index] for name in SHARED)
@@ -52,19 +52,19 @@ def test_warm_up_steps_start_after_their_dependencies(tmp_path: Path) -> None:
     assert sorted(log) == sorted(
         f"{event} {name}" for event in ("begin", "end") for name in (*SHARED, *helper_pool.LAST)
     )
-    assert progress == list(range(len(SHARED) + len(helper_pool.LAST))), "each count once, at any speed"
+    assert progress == list(range(len(SHARED) + len(helper_pool.LAST))), "each count is reported once"
 
 
 def test_failed_helper_does_not_block_the_others(tmp_path: Path) -> None:
-    """One that is killed for its memory, for instance: another helper, or else the caller, does the rest."""
+    """A helper may be killed for lack of memory. Another helper, or else the caller, does the remaining steps."""
     log, _ = run_helpers(tmp_path, ["bad", *SHARED], helpers=2)
     assert {f"end {name}" for name in SHARED} <= set(log)
-    (tmp_path / "story").unlink()
+    (tmp_path / "log").unlink()
     assert run_helpers(tmp_path, ["bad", "bad", *SHARED], helpers=2)[0] == ["begin bad"] * 2
 
 
 def test_no_step_is_missing_after_warm_up() -> None:
-    """The names are those of `warm_up`: a helper ends at one that it does not know."""
+    """The pool's step names must match those of `warm_up`, since a helper exits on an unknown name."""
     warm_up()
     names: list[str] = []
     warm_up(lambda done, total, name: names.append(name))
@@ -73,7 +73,7 @@ def test_no_step_is_missing_after_warm_up() -> None:
 
 
 def test_has_machine_code_is_true_after_compiling_any_signature() -> None:
-    """Which numbers it gets, only its callers know."""
+    """Only a kernel's callers know its argument types."""
 
     def add(x, y):
         return x + y

@@ -1,4 +1,4 @@
-"""Muon: against the published iteration in float64, and which parameters it takes."""
+"""Tests Muon against the published iteration in float64, and which parameters it applies to."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Optimizers: against NumPy twins in float64, what they never touch, and what becomes of their state elsewhere."""
+"""Tests the optimizers against float64 references, and their state in checkpoints, downloads and exchanges."""
 
 from __future__ import annotations
 
@@ -55,16 +55,16 @@ def clipped(gradients: Gradients, max_norm: float) -> Gradients:
     return [g * min(1, max_norm / np.linalg.norm(g[IS_TRAINED])) for g in gradients]
 
 
-@pytest.mark.parametrize("longest", [0.0, 1.5])
+@pytest.mark.parametrize("max_norm", [0.0, 1.5])
 @pytest.mark.parametrize(
-    ("optimizer", "twin"),
+    ("optimizer", "reference"),
     [("sgd", reference_sgd), ("nesterov", reference_sgd), ("adamw", reference_adamw)],
     ids=lambda p: str(p)[:8],
 )
 def test_optimizer_matches_reference_over_ten_steps(
     optimizer: str, reference: Callable[..., np.ndarray], max_norm: float
 ) -> None:
-    """Trained parameters by the formula; statistics at their own rate, unclipped and undecayed; the rest stays."""
+    """Running statistics move at their own rate, without clipping or decay. Frozen values and padding stay."""
     rng = np.random.default_rng(4)
     spec = TrainSpec(optimizer=optimizer, weight_decay=0.1, clip=max_norm)  # type: ignore[arg-type]
     start = rng.normal(size=LENGTH).astype(np.float32)
@@ -80,11 +80,11 @@ def test_optimizer_matches_reference_over_ten_steps(
     np.testing.assert_allclose(x[IS_STATISTIC], statistics[IS_STATISTIC], rtol=1e-5, atol=1e-6)
     others = ~IS_TRAINED & ~IS_STATISTIC
     assert (x[others] == start[others]).all()
-    assert all((array[~IS_TRAINED] == 0).all() for array in opt.arrays.values()), "state where nothing is learnt"
+    assert all((array[~IS_TRAINED] == 0).all() for array in opt.arrays.values()), "untrained values have no state"
 
 
 def test_gradient_below_the_clip_norm_is_unchanged() -> None:
-    """Bit for bit: clipping that does not clip must not cost a rounding."""
+    """Clipping must not even introduce a rounding error."""
     x, gradient = np.zeros(LENGTH, np.float32), np.full(LENGTH, 0.1, np.float32)
     opt = Optimizer(TrainSpec(clip=1.0), SEGMENTS, LENGTH)
     opt.step(x, gradient, RATE)
@@ -151,7 +151,7 @@ def test_dropped_download_keeps_the_moments(glyphs: Dataset) -> None:
 
 
 def test_adam_trainer_neither_sends_nor_mixes_momentum(glyphs: Dataset) -> None:
-    """Even where a peer sends momentum: spec and trainer agree that there is none."""
+    """This holds even if a peer sends momentum."""
     adam_trainer, sgd_trainer = make_trainer(glyphs, "adamw"), make_trainer(glyphs, "sgd", order_seed=2)
     sgd_trainer.step()
     adam_offer = adam_trainer.replica.offer(7, 1.0, with_moments=True, with_projections=False)
@@ -165,7 +165,7 @@ def test_adam_trainer_neither_sends_nor_mixes_momentum(glyphs: Dataset) -> None:
 
 
 def test_a_state_of_another_optimizer_is_refused(glyphs: Dataset) -> None:
-    """Someone who edits the spec of a run learns it here."""
+    """This error is what a user sees after changing the optimizer of an existing run."""
     state = make_trainer(glyphs, "sgd").state()
     with pytest.raises(DataError, match="the state's mean is nothing"):
         make_trainer(glyphs, "adamw").restore(state)
@@ -193,7 +193,7 @@ def test_step_in_parts_equals_unsplit_step(spec: TrainSpec, part: int, monkeypat
     ("name", "loss", "share"), [("sgd", 1e9, 1.0), ("sgd", 1.5, 0.5), ("sgd", 1e-3, 0.25), ("adamw", 1e-3, 1.0)]
 )
 def test_a_gradient_is_damped_by_how_steep_the_loss_is(name: str, loss: float, share: float) -> None:
-    """The squared length of the trained part is 30, so a step at a rate of 0.1 promises to gain 3."""
+    """The squared norm of the trained part is 30, so a step at a rate of 0.1 is predicted to gain 3."""
     gradient = np.ones(LENGTH, np.float32)
     Optimizer(TrainSpec(optimizer=name), SEGMENTS, LENGTH).damp(gradient, loss, 0.1, share_min=0.25)
     assert gradient == pytest.approx(np.where(IS_TRAINED, share, 1.0))

@@ -33,7 +33,7 @@ def make_curve(losses: list[float], diverged_at: float | None) -> Curve:
 
 
 def test_the_suggested_rate_trains_and_ten_times_more_does_not_do_better(tmp_path: Path) -> None:
-    """The whole point, with a real network."""
+    """This is an end-to-end check with a real network."""
     reported: list[int] = []
     curve = range_test(make_trainer(tmp_path, 0.1), RATES.tolist(), lambda done, loss: reported.append(done))
     suggestion = suggest(curve)
@@ -61,7 +61,6 @@ def test_range_test_bypasses_the_schedule(tmp_path: Path) -> None:
 
 
 def test_suggest_takes_larger_of_steepest_rate_and_tenth_of_diverging_rate() -> None:
-    """Whichever is larger: the measured rule."""
     falling_losses = [2.3 - 2 / (1 + math.exp(-6 * (math.log10(rate) + 2))) for rate in RATES[:250]]  # steepest at 0.01
     late = suggest(make_curve(falling_losses, 0.5))
     assert late.rate == pytest.approx(0.05) and "a tenth of 0.5" in late.reason
@@ -73,13 +72,13 @@ def test_suggest_takes_larger_of_steepest_rate_and_tenth_of_diverging_rate() -> 
 
 @pytest.mark.parametrize("losses", [[2.3] * 200, [2.3 + 0.01 * k for k in range(200)], [math.nan] * 3, [math.inf]])
 def test_a_loss_that_never_fell_suggests_nothing(losses: list[float]) -> None:
-    """A made-up rate would be believed."""
+    """Users would trust an arbitrary suggestion."""
     suggestion = suggest(make_curve(losses, None))
     assert suggestion.rate is None and "never fell" in suggestion.reason
 
 
 class ScriptedTrainer:
-    """A trainer that only knows its losses."""
+    """A fake trainer that returns a fixed sequence of losses."""
 
     peak_at = 0.03
 
@@ -93,11 +92,11 @@ class ScriptedTrainer:
 
 
 @pytest.mark.parametrize(
-    ("ending", "is_seen"),
+    ("ending", "has_diverged"),
     [([math.nan], True), ([math.inf], True), ([50.0] * 9, True), ([2.3] * 40, True), ([0.9] * 50, False)],
 )
 def test_range_test_detects_divergence(ending: list[float], has_diverged: bool) -> None:
-    """Not finite, four times the best, or back where it came from, as a net whose units have all died; noise is not."""
+    """A loss has diverged if it is not finite, four times its best, or back at its start, as with dead units."""
     losses = [2.3] * 30 + np.linspace(2.3, 0.8, 100).tolist() + ending
     curve = range_test(ScriptedTrainer(losses), RATES[: len(losses)].tolist(), lambda done, loss: None)  # type: ignore[arg-type]
     assert (curve.diverged_at is not None) == has_diverged

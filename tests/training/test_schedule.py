@@ -13,7 +13,7 @@ from gossip.training.trainer import Trainer, learning_rate_at
 
 
 def test_the_rate_climbs_peaks_and_ends_at_zero() -> None:
-    """The four points a reader of a learning-rate plot looks for."""
+    """Check the start, the peak, the end, and the midpoints between them."""
     assert learning_rate_at(0.0, peak=0.1, warmup=0.2) == 0.0
     assert learning_rate_at(0.1, peak=0.1, warmup=0.2) == pytest.approx(0.05)
     assert learning_rate_at(0.2, peak=0.1, warmup=0.2) == pytest.approx(0.1)
@@ -35,7 +35,7 @@ def test_the_rate_stays_between_zero_and_peak(progress: float, peak: float, warm
 
 @given(st.floats(0, 1), st.floats(0, 1), st.floats(0, 0.99))
 def test_the_rate_rises_before_the_peak_and_falls_after(first: float, second: float, warmup: float) -> None:
-    """One hill: two nodes at different progress are ordered by which side of the peak they are on."""
+    """The schedule is monotonic on each side of its peak."""
     early, late = sorted((first, second))
     before, after = learning_rate_at(early, 1.0, warmup), learning_rate_at(late, 1.0, warmup)
     if late <= warmup:

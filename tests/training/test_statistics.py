@@ -1,6 +1,6 @@
-"""Running statistics travel in the vector: exchanges mix them, joiners get them, and no optimizer steps them.
+"""Tests that running statistics are averaged by exchanges and downloaded by newcomers.
 
-What the optimizers leave alone is in test_optimizer.py; here two nodes really exchange.
+test_optimizer.py checks that optimizers do not train them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def glyphs() -> Dataset:
 
 
 def make_trainer(dataset: Dataset, order_seed: int) -> Trainer:
-    """Odd digits for odd seeds, even ones for even seeds: their batches have different statistics."""
+    """Return a trainer on odd digits for an odd seed, or else on even digits, so that batch statistics differ."""
     model = build_model(LAYERS, RECIPE.mean, RECIPE.std, batch=32)
     shard = np.flatnonzero(dataset.train_labels % 2 == order_seed % 2)
     spec = TrainSpec(learning_rate=0.05, warmup=0.0, weight_decay=0.001, clip=5.0)
@@ -52,7 +52,8 @@ def running_statistics(trainer: Trainer) -> np.ndarray:
 def trained_pair(dataset: Dataset, with_exchanges: bool) -> tuple[Trainer, Trainer]:
     first, second = make_trainer(dataset, 1), make_trainer(dataset, 2)
     for step in range(200):
-        first.step(), second.step()
+        first.step()
+        second.step()
         if with_exchanges and step % 2:
             offerer, responder = (first, second) if step % 4 == 3 else (second, first)
             assert exchange(offerer.replica, responder.replica, 0.5) is not None
@@ -66,7 +67,7 @@ def mixed_pair(glyphs: Dataset) -> tuple[Trainer, Trainer]:
 
 
 def test_exchanges_average_running_statistics(glyphs: Dataset, mixed_pair: tuple[Trainer, Trainer]) -> None:
-    """And momentum that is averaged stays 0 where there is nothing to step."""
+    """The momentum of running statistics must also stay 0."""
     isolated_pair = trained_pair(glyphs, False)
     gaps = [
         np.abs(running_statistics(first) - running_statistics(second)).mean()
@@ -84,7 +85,7 @@ def test_exchanges_average_running_statistics(glyphs: Dataset, mixed_pair: tuple
 
 
 def test_newcomer_downloads_running_statistics(glyphs: Dataset, mixed_pair: tuple[Trainer, Trainer]) -> None:
-    """In 8 bits, without a step of its own: judged on held-out samples it is as good as the donor, or nearly."""
+    """After an 8-bit download and no training, the newcomer's held-out loss is close to the donor's."""
     donor, _ = mixed_pair
     newcomer = make_trainer(glyphs, 3)
     untrained = newcomer.look()
@@ -95,7 +96,7 @@ def test_newcomer_downloads_running_statistics(glyphs: Dataset, mixed_pair: tupl
 
 
 def test_negative_variance_is_harmless_and_recovers(glyphs: Dataset, mixed_pair: tuple[Trainer, Trainer]) -> None:
-    """Averaging rounds: a variance near 0 may come out of it with the wrong sign."""
+    """Rounding in an exchange can make a variance near 0 negative."""
     trainer = make_trainer(glyphs, 1)
     trainer.restore(mixed_pair[0].state())
     assert isinstance(trainer.model, Model)

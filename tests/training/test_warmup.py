@@ -1,4 +1,4 @@
-"""What is compiled beforehand is all that a run compiles."""
+"""Tests that `warm_up` compiles every kernel that a run needs."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from gossip.models.model import build_model
 from gossip.spec import from_table
 from gossip.spec.own_data import experiment_for
 from gossip.training.warmup import warm_up
-def ready():
-    kernels = [each for each in gc.get_objects() if issubclass(type(each), Dispatcher)]
-    return {(each.__name__, signature) for each in kernels for signature in each.signatures}
-seen = []
-warm_up(lambda done, total, name: seen.append((done, total)))
-assert [done for done, _ in seen] == list(range(seen[-1][1] + 1)), seen
-assert float("1e-310") * 1.0 > 0, "our own thread takes denormals as zero now"
-before = ready()
+def compiled_signatures():
+    kernels = [obj for obj in gc.get_objects() if issubclass(type(obj), Dispatcher)]
+    return {(kernel.__name__, signature) for kernel in kernels for signature in kernel.signatures}
+progress = []
+warm_up(lambda done, total, name: progress.append((done, total)))
+assert [done for done, _ in progress] == list(range(progress[-1][1] + 1)), progress
+assert float("1e-310") * 1.0 > 0, "warm_up must not flush denormals in the calling thread"
+before = compiled_signatures()
 for name, shape, threads in (("mlp", (28, 28, 1), 1), ("resnet20", (32, 32, 3), 3)):
     model = build_model(resolve_layers(preset_layers(name), shape, 10), (0.5,) * shape[2], (1.0,) * shape[2],
                         threads=threads)
@@ -45,19 +45,19 @@ for name in ("sgd", "adamw"):
     table["train"] = {"samples": 2000, "optimizer": name, "learning_rate": 0.01, "augment": ["crop 1"]}
     with tempfile.TemporaryDirectory() as folder:
         gossip.simulate(from_table(table), nodes=3, step_s=0.05, together=True, folder=folder)
-draw = np.random.default_rng(1)
-for samples in (draw.integers(0, 255, (60, 12, 12, 3), np.uint8), draw.normal(size=(60, 4))):  # pictures; a table
+rng = np.random.default_rng(1)
+for samples in (rng.integers(0, 255, (60, 12, 12, 3), np.uint8), rng.normal(size=(60, 4))):  # pictures; a table
     with tempfile.TemporaryDirectory() as folder:
         os.environ["GOSSIP_CACHE"] = folder
-        own = experiment_for(samples, np.arange(60) % 3, 2, {"train.samples": 1000})
-        gossip.simulate(own, nodes=2, step_s=0.05, together=True, folder=folder + "/run")
-print(sorted({name for name, _ in ready() - before}))
+        experiment = experiment_for(samples, np.arange(60) % 3, 2, {"train.samples": 1000})
+        gossip.simulate(experiment, nodes=2, step_s=0.05, together=True, folder=folder + "/run")
+print(sorted({name for name, _ in compiled_signatures() - before}))
 """
 
 
 COLD_CACHE_SCRIPT = """
 from numba.core import event
-compiled, seen = [], []
+compiled, progress = [], []
 class Listener(event.Listener):
     def on_start(self, event): compiled.append(event.data["dispatcher"].__name__)
     def on_end(self, event): pass
@@ -68,19 +68,19 @@ helpers, start = [], helper_pool.start_helper
 helper_pool.start_helper = lambda: helpers.append(start()) or helpers[-1]
 assert not is_kept()
 with event.install_listener("numba:compile", Listener()):
-    warm_up(lambda done, total, name: seen.append((done, total)))
+    warm_up(lambda done, total, name: progress.append((done, total)))
 assert is_kept()
 assert {helper.wait() for helper in helpers} <= {0, -9}, "a helper died, and left its work to the others"
-assert [done for done, _ in seen] == list(range(seen[-1][1] + 1)), seen
+assert [done for done, _ in progress] == list(range(progress[-1][1] + 1)), progress
 print(compiled)
 """
 
 
 @pytest.mark.slow
 def test_run_compiles_nothing_after_warm_up() -> None:
-    """Else a node would stall silently for seconds, at its start or in its first exchange.
+    """Otherwise a node would stall silently for seconds, at its start or in its first exchange.
 
-    Those seconds count as the run's, and a busy machine multiplies them.
+    Those seconds count towards the run's time, and a busy machine multiplies them.
     """
     run = subprocess.run([sys.executable, "-c", WARM_CACHE_SCRIPT], capture_output=True, text=True)
     assert run.returncode == 0, run.stderr
@@ -89,7 +89,7 @@ def test_run_compiles_nothing_after_warm_up() -> None:
 
 @pytest.mark.slow
 def test_helpers_compile_everything_when_the_cache_is_empty(tmp_path: Path) -> None:
-    """One for each core; we load what they have left, and report every step once. The next time nothing is compiled."""
+    """The main process only loads the helpers' results, and reports each step once. A later run compiles nothing."""
     for name in ("gossip", "datasets"):
         source = Path(gossip.__file__).parents[1] / name
         shutil.copytree(source, tmp_path / name, ignore=shutil.ignore_patterns("__pycache__"))

@@ -23,7 +23,7 @@ DATASET = load_dataset(RECIPE)
 
 
 def make_trainer(order_seed: int, steps: int = 0) -> Trainer:
-    """An MLP of 398 blocks: 13 fragments."""
+    """Return a trainer for an MLP of 398 blocks, which makes 13 fragments."""
     layers = resolve_layers(preset_layers("mlp"), RECIPE.shape, len(RECIPE.classes))
     model = build_model(layers, RECIPE.mean, RECIPE.std)
     spec = TrainSpec(samples=10**6, batch=32, learning_rate=0.05)
@@ -40,7 +40,7 @@ def donor() -> Trainer:
 
 
 def send_half(donor: Trainer, newcomer: Trainer, half: int, peer: bytes, is_audited: bool, scale: float = 1.0) -> None:
-    """One of HALVES of the donor's model."""
+    """Send the fragments in `HALVES[half]` to the newcomer, with their values multiplied by `scale`."""
     for index in HALVES[half]:
         fragment = donor.replica.fragment(index)
         assert isinstance(fragment, Fragment)
@@ -53,7 +53,7 @@ def losses_by_donor(comparison: DonorsCompared) -> dict[bytes, tuple[float, floa
 
 
 def test_compare_donors_reports_the_accuracy_of_the_download(donor: Trainer) -> None:
-    """To hold against what members say of their models: an honest state has about theirs, a spoiled one far less."""
+    """An honest download has about the accuracy that members report, and a corrupted one far less."""
     honest, corrupted = make_trainer(2), make_trainer(3)
     for half, peer in enumerate((A, B)):
         send_half(donor, honest, half, peer, is_audited=False)
@@ -66,7 +66,7 @@ def test_compare_donors_reports_the_accuracy_of_the_download(donor: Trainer) -> 
 
 
 def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
-    """A newcomer on a new machine would sit there for seconds, while its donors wait for it."""
+    """A newcomer on a new machine would stall for seconds, while its donors wait for it."""
     newcomer = make_trainer(2)
     send_half(donor, newcomer, 0, A, is_audited=True)
     next(newcomer.evaluate_in_slices())
@@ -77,7 +77,7 @@ def test_compare_donors_compiles_nothing(donor: Trainer) -> None:
 
 @pytest.mark.parametrize("scale", [10.0, 1_000.0])
 def test_liar_is_found_by_the_loss_without_its_fragments(donor: Trainer, scale: float) -> None:
-    """It gave a part that nobody else gave: the untrained model's takes its place, which is still far better."""
+    """Only the liar sent these fragments. Untrained values replace them, and still give a far lower loss."""
     newcomer = make_trainer(2)
     send_half(donor, newcomer, 0, A, is_audited=False)
     send_half(donor, newcomer, 1, B, is_audited=False, scale=scale)
@@ -119,7 +119,7 @@ def test_accepted_download_has_the_better_donors_model_and_momentum(donor: Train
 
 @pytest.mark.parametrize("outcome", ["accepted", "dropped", "pending"])
 def test_checkpoint_holds_the_own_state_unless_a_download_was_accepted(donor: Trainer, outcome: str) -> None:
-    """The progress that is noted beside a checkpoint must be that of its model."""
+    """The progress that is stored with a checkpoint must be that of its model."""
     restarted = make_trainer(2, steps=20)
     own_arrays = restarted.state().arrays
     for half in (0, 1):

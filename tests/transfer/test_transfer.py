@@ -27,11 +27,11 @@ ALL_FRAGMENTS = range(fragment_count(BLOCKS))
 FIRST_HALF, SECOND_HALF = ALL_FRAGMENTS[:2], ALL_FRAGMENTS[2:]
 START = np.random.default_rng(0).normal(0, 0.1, BLOCKS * BLOCK).astype(np.float32)
 TO_OPTIMUM = np.random.default_rng(1).normal(0, 0.05, START.size).astype(np.float32)  # from the start to the optimum
-ERROR_MAX = 0.005  # of a value, in either encoding
+ERROR_MAX = 0.005  # largest rounding error of a value, in either encoding
 
 
 def quadratic_loss(model: Fragments) -> float:
-    """1 at the start, and 0 at the optimum."""
+    """Return a loss that is 1 at the start, and 0 at the optimum."""
     x = assembled(model, np.empty_like(START))
     return float(np.sum(np.square(x - START - TO_OPTIMUM)) / np.sum(np.square(TO_OPTIMUM)))
 
@@ -86,7 +86,7 @@ def new_endpoint(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[New
 
 
 def losses_by_donor(compared: DonorsCompared) -> dict[bytes, Any]:
-    """By donor: the loss with its part, and without it."""
+    """Map each donor to the loss with its fragments, and the loss without them."""
     return {entry.peer: (entry.loss, entry.loss_without) for entry in compared.losses}
 
 
