@@ -59,7 +59,8 @@ def encode_answer(answer: Answer) -> Encoded:
 
 
 def _plane_parts(levels: np.ndarray, bits: int) -> tuple[Part, ...]:
-    magnitudes, signs = np.empty((bits - 1, levels.size // 8), np.uint8), np.empty(levels.size // 8, np.uint8)
+    magnitudes = np.empty((bits - 1, levels.size // 8), np.uint8)
+    signs = np.empty(levels.size // 8, np.uint8)
     signs_bytes = bytes_for_bits(bit_packing.pack(levels, magnitudes, signs))
     planes = (Part(f"plane_{bit}", plane.tobytes()) for bit, plane in enumerate(magnitudes))
     return *planes, Part("signs", signs[:signs_bytes].tobytes(), is_uniform=True)
@@ -81,10 +82,8 @@ def _huffman_parts(levels: np.ndarray) -> tuple[Part, ...]:
 
 
 def _take_huffman(reader: Reader, count: int, bits: int) -> np.ndarray:
-    coded, decompressor = (
-        reader.take("levels", min(reader.next_bytes, BODY_BYTES_MAX)),
-        zlib.decompressobj(-zlib.MAX_WBITS),
-    )
+    coded = reader.take("levels", min(reader.next_bytes, BODY_BYTES_MAX))
+    decompressor = zlib.decompressobj(-zlib.MAX_WBITS)
     try:
         levels = np.frombuffer(bytearray(decompressor.decompress(coded, count + 1)), np.int8)
     except zlib.error as error:
@@ -108,7 +107,8 @@ def decode_answer(body: bytes, offered: Offered) -> Answer:
 
     A peer may leave momentum out, but must not send it unasked.
     """
-    reader, blocks_offered = Reader(body).expect_codec(), offered.blocks.size
+    reader = Reader(body).expect_codec()
+    blocks_offered = offered.blocks.size
     failed = take_bits(reader, "failed_bitmap", blocks_offered)
     range_codes = take_range_codes(reader, blocks_offered, code_min=1)
     lost_count = offered.lost
@@ -121,6 +121,7 @@ def decode_answer(body: bytes, offered: Offered) -> Answer:
     momentum = take_momentum(reader, coordinates // BLOCK) if offered.with_momentum else None
     reader.end()
     if coordinates < blocks_offered * BLOCK:
-        mixed_levels, levels = levels, np.zeros(blocks_offered * BLOCK, np.int8)
+        mixed_levels = levels
+        levels = np.zeros(blocks_offered * BLOCK, np.int8)
         levels.reshape(-1, BLOCK)[~failed] = mixed_levels.reshape(-1, BLOCK)
     return Answer(range_codes, failed, levels, momentum, copies, offered.bits, offered.is_compact)

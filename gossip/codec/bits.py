@@ -27,7 +27,7 @@ def take_bits(reader: Reader, kind: str, count: int) -> np.ndarray:
 
 
 def take_packed_bits(reader: Reader, kind: str, count: int) -> bytearray:
-    """Read the next part without unpacking: ceil(count / 8) bytes. Raises PeerError, also for a set bit beyond count."""
+    """Read the next part, still packed: ceil(count / 8) bytes. Raises PeerError, also for a set bit beyond count."""
     packed = reader.take(kind, bytes_for_bits(count))
     if count % 8 and packed[-1] >> (count % 8):
         raise malformed(f"{kind}: a bit beyond the {count} expected is set")

@@ -72,7 +72,8 @@ class Compressor(Codec):
             SpecError: If the name or `bits` is invalid, or the trial fails. In a swarm, such a mistake would look like
                 a bad peer.
         """
-        class_name, name = type(self).__name__, getattr(self, "name", None)
+        class_name = type(self).__name__
+        name = getattr(self, "name", None)
         if not is_rule_name(name) or name == DEFAULT_CODEC:
             raise SpecError(f"{class_name}.name = {name!r}: expected {RULE_NAME_FORM}, and not {DEFAULT_CODEC!r}")
         if not isinstance(self.bits, int | float) or not 0 < self.bits <= BITS_MAX:
@@ -101,7 +102,8 @@ class Compressor(Codec):
 class Float32(Compressor):
     """No compression: both sides end at their mean."""
 
-    name, bits = "float32", 32
+    name = "float32"
+    bits = 32
 
     def offer(self, values: Rows, rng: np.random.Generator) -> bytes:
         return values.astype("<f4").tobytes()
@@ -141,7 +143,9 @@ class _Coder(Coder):
     """Frames a compressor's payloads, validates the updates that it decodes, and applies them to x."""
 
     def __init__(self, codec: Compressor, ref: Vector, seed: int) -> None:
-        self._codec, self._ref, self._n_blocks = codec, ref, ref.size // BLOCK
+        self._codec = codec
+        self._ref = ref
+        self._n_blocks = ref.size // BLOCK
         self._block_bytes = math.ceil(codec.bits * BLOCK / 8)
         self._rng = np.random.default_rng([seed, 1])
 
@@ -180,7 +184,8 @@ class _Coder(Coder):
         peaks = np.abs(values).max(1)
         refused = ~failed & (np.abs(update).max(1) > UPDATE_MULTIPLE_MAX * np.maximum(peaks, 1.0, dtype=np.float64))
         failed = failed | refused | ~(np.abs(values + update).max(1) <= MAGNITUDE_MAX)
-        values, gap_squares = values[~failed], 4 * _sum_of_squares(update[~failed])
+        values = values[~failed]
+        gap_squares = 4 * _sum_of_squares(update[~failed])
         update[failed | unmoved] = 0.0
         mixed = blocks[~failed]
         x.reshape(-1, BLOCK)[mixed] = self._ref.reshape(-1, BLOCK)[mixed] = values + update[~failed]
@@ -223,7 +228,8 @@ class _Coder(Coder):
         return self._body(offer, blocks_part(offer.blocks, self._n_blocks))
 
     def encode_answer(self, answer: _Answer) -> Encoded:
-        failed, dropped = pack_bits(answer.failed), pack_bits(answer.dropped)
+        failed = pack_bits(answer.failed)
+        dropped = pack_bits(answer.dropped)
         return self._body(answer, Part("failed_bitmap", failed), Part("dropped_bitmap", dropped))
 
     def _body(self, message: _Offer | _Answer, *bitmaps: Part) -> Encoded:
@@ -233,14 +239,16 @@ class _Coder(Coder):
     def decode_offer(self, body: bytes, closed: Mask | None = None) -> _Offer:
         reader = Reader(body).expect_codec(self._codec.name)
         blocks = take_blocks(reader, self._n_blocks, self.blocks_max(0, False), closed)
-        payload, momentum = self._take_payload(reader, blocks.size), take_momentum(reader, blocks.size)
+        payload = self._take_payload(reader, blocks.size)
+        momentum = take_momentum(reader, blocks.size)
         reader.end()
         if blocks.size > self.blocks_max(0, momentum is not None):
             raise malformed(f"{blocks.size} blocks offered: their answer would not fit into a body")
         return _Offer(blocks, payload, momentum)
 
     def decode_answer(self, body: bytes, offered: _Offered) -> _Answer:
-        reader, n = Reader(body).expect_codec(self._codec.name), offered.blocks.size
+        reader = Reader(body).expect_codec(self._codec.name)
+        n = offered.blocks.size
         failed = take_bits(reader, "failed_bitmap", n)
         dropped = take_bits(reader, "dropped_bitmap", n * BLOCK).reshape(n, BLOCK)
         payload = self._take_payload(reader, n)

@@ -17,7 +17,8 @@ from gossip.codec.body import Encoded, Part, Reader, join, malformed, name_parts
 from gossip.codec.interface import Vector
 from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 
-NAME, BITS_MAX = "difference", 16
+NAME = "difference"
+BITS_MAX = 16
 EXACT = 32  # this bit width means plain float32, with no limit on the magnitude
 _PREFIX = join(*name_parts(NAME)).body
 
@@ -41,7 +42,8 @@ def encode_difference(values: Vector, bits: int, is_from_start: bool) -> Encoded
     header = *name_parts(NAME), Part("form", bytes([bits, is_from_start]), is_uniform=True)
     if bits == EXACT:
         return join(*header, Part("difference", values.astype("<f4").tobytes()))
-    half, peaks = 2 ** (bits - 1), np.abs(values).max(1)
+    half = 2 ** (bits - 1)
+    peaks = np.abs(values).max(1)
     scaled = values * (half / np.maximum(peaks, np.float32(1e-30)))[:, None]
     levels = np.floor(scaled).clip(-half, half - 1) + np.float32(0.5)
     squares, products = (np.einsum("ij,ij->i", scaled, other) for other in (scaled, levels))

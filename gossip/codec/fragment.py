@@ -19,7 +19,8 @@ from gossip.kernels.blocks import BLOCK, MAGNITUDE_MAX
 # before it has been sent: with 134 kB for every model, three nodes whose donor had an uplink of 256 kbit/s were
 # declared dead before they had their first fragment, again and again.
 FRAGMENTS = 64
-BLOCKS_MIN, BLOCKS_MAX = 32, 256
+BLOCKS_MIN = 32
+BLOCKS_MAX = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +80,8 @@ def quantised(x: NDArray[np.float32]) -> tuple[NDArray[np.float32], NDArray[np.i
 
     No other thread may change x meanwhile, or a value could exceed its block's peak.
     """
-    peaks, levels = np.empty(x.size // BLOCK, np.float32), np.empty(x.size, np.int8)
+    peaks = np.empty(x.size // BLOCK, np.float32)
+    levels = np.empty(x.size, np.int8)
     absmax.quantise(x, peaks, levels)
     return peaks, levels
 

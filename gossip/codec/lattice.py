@@ -53,8 +53,10 @@ class LatticeCoder(Coder):
 
     def __init__(self, ref: Vector, blocks: int = 0, rows_of: Callable[[Blocks], Blocks] = np.asarray) -> None:
         """If x and ref hold only part of the model, pass its total `blocks`, and `rows_of` to map blocks to rows."""
-        self._ref, self._rows_of = ref, rows_of
-        self.ranges, self.median = np.zeros(blocks or ref.size // BLOCK, np.float32), 0.0
+        self._ref = ref
+        self._rows_of = rows_of
+        self.ranges = np.zeros(blocks or ref.size // BLOCK, np.float32)
+        self.median = 0.0
         self._unreadable = UnreadableBlocks(self.ranges.size)
 
     blocks_max = staticmethod(offer_blocks_max)
@@ -75,7 +77,8 @@ class LatticeCoder(Coder):
         nonzero_ranges = sampled_ranges[sampled_ranges > 0.0]
         middle = nonzero_ranges.size // 2
         nonzero_ranges.partition(middle)
-        self.median, self.needs_survey = float(nonzero_ranges[middle]) if nonzero_ranges.size else RANGE_FIRST, False
+        self.median = float(nonzero_ranges[middle]) if nonzero_ranges.size else RANGE_FIRST
+        self.needs_survey = False
 
     def lost_blocks(self) -> NDArray[np.int64]:
         return self._unreadable.blocks()
@@ -90,19 +93,27 @@ class LatticeCoder(Coder):
         return replace(self._offer(x, blocks, ranges, bits, momentum), is_compact=True)
 
     def _offer(self, x: Vector, blocks: Blocks, ranges: Vector, bits: int, momentum: BlockMoments | None) -> Offer:
-        codes, checks = np.empty(blocks.size, np.uint8), np.empty(blocks.size, np.uint16)
-        symbols, positions = np.empty(blocks.size * BLOCK, np.uint8), np.arange(blocks.size, dtype=np.int32)
+        codes = np.empty(blocks.size, np.uint8)
+        checks = np.empty(blocks.size, np.uint16)
+        symbols = np.empty(blocks.size * BLOCK, np.uint8)
+        positions = np.arange(blocks.size, dtype=np.int32)
         exchange.encode(x, self._rows_of(blocks), ranges, bits, positions, codes, checks, symbols)
         if (lost := self.lost_blocks()).size:
             codes[np.isin(blocks, lost)] = ASKS_FOR_VALUES
         return Offer(blocks, codes, checks, symbols, momentum, bits)
 
     def respond(self, x: Vector, offer: Offer, unmoved: Mask) -> Applied:
-        n, ranges_before = offer.blocks.size, self.ranges.take(offer.blocks)
-        levels, codes, failed = np.empty(n * BLOCK, np.int8), np.empty(n, np.uint8), np.empty(n, np.bool_)
-        rows, checks, symbols = self._rows_of(offer.blocks), offer.checks, offer.symbols
+        n = offer.blocks.size
+        ranges_before = self.ranges.take(offer.blocks)
+        levels = np.empty(n * BLOCK, np.int8)
+        codes = np.empty(n, np.uint8)
+        failed = np.empty(n, np.bool_)
+        rows = self._rows_of(offer.blocks)
+        checks = offer.checks
+        symbols = offer.symbols
         if offer.syndromes is not None:
-            checks, symbols = checks.copy(), symbols.copy()
+            checks = checks.copy()
+            symbols = symbols.copy()
             syndromes.restore(x, rows, offer.bits, offer.range_codes, offer.syndromes, checks, symbols)
         sums = exchange.answer(
             x, self._ref, rows, self.ranges, self.median, offer.bits,
@@ -120,7 +131,8 @@ class LatticeCoder(Coder):
         return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits, offer.is_compact)
 
     def apply(self, x: Vector, offered: Offered, answer: Answer) -> Applied:
-        ranges_before, levels = self.ranges.take(offered.blocks), answer.levels.copy()
+        ranges_before = self.ranges.take(offered.blocks)
+        levels = answer.levels.copy()
         sums = exchange.apply(
             x, self._ref, self._rows_of(offered.blocks), self.ranges, self.median or RANGE_FIRST, offered.bits,
             offered.blocks, offered.range_codes, levels, answer.range_codes, answer.failed,
@@ -141,17 +153,16 @@ class LatticeCoder(Coder):
             self._unreadable.on_failed(offered.blocks[:0], peer)  # registers a new peer
             self._unreadable.on_read_by(offered.blocks, peer)
             return ()
-        blocks, is_requested, failed, replaced_blocks = (
-            offered.blocks,
-            offered.range_codes == ASKS_FOR_VALUES,
-            answer.failed,
-            [],
-        )
+        blocks = offered.blocks
+        is_requested = offered.range_codes == ASKS_FOR_VALUES
+        failed = answer.failed
+        replaced_blocks = []
         if answer.copies is not None and is_trusted:
             rows = self._rows_of(blocks)
             positions = self._unreadable.take(x, self._ref, rows, blocks, answer, np.flatnonzero(is_requested))
             self.ranges[blocks[positions]] = RANGES[answer.range_codes[positions]]
-            replaced_blocks, failed = blocks[positions].tolist(), failed.copy()
+            replaced_blocks = blocks[positions].tolist()
+            failed = failed.copy()
             failed[positions] = False
         self._unreadable.on_failed(blocks[failed & ~is_requested], peer)
         self._unreadable.on_read_by(blocks[~failed], peer)
@@ -170,7 +181,8 @@ class LatticeCoder(Coder):
     def on_loaded(self, blocks: slice, range_codes: NDArray[np.uint8]) -> None:
         self.ranges[blocks] = np.where(range_codes > 0, RANGES[range_codes], 0.0)
         self._unreadable.on_read(blocks)
-        self.median, self.needs_survey = 0.0, True
+        self.median = 0.0
+        self.needs_survey = True
 
     def arrays(self) -> dict[str, NDArray[Any]]:
         return {"ranges": self.ranges}

@@ -1,7 +1,7 @@
 """Encodes an offer, the first half of an exchange: blocks of a node's parameters, to be averaged with a peer's.
 
-A block takes 131 bytes at 4 bits per parameter, and up to 65 more with momentum. A bitmap has one bit for every block of
-the model. The number of bits per parameter follows from the length of the symbols.
+A block takes 131 bytes at 4 bits per parameter, and up to 65 more with momentum. A bitmap has one bit for each block
+of the model. The number of bits per parameter follows from the length of the symbols.
 
 A *compact* offer replaces the highest bit of all symbols by 4 bytes for each block
 (kernels/syndromes.py), and gets a Huffman-coded answer. That saves a fifth of the bytes, for more CPU time. An empty
@@ -117,7 +117,9 @@ def encode_offer(offer: Offer, n_blocks: int) -> Encoded:
 
 def _symbol_parts(offer: Offer) -> tuple[Part, ...]:
     """Encode the checksums, the syndromes of a compact offer, and the symbols."""
-    checks, symbols, wire_bits = offer.checks.copy(), offer.symbols, offer.bits
+    checks = offer.checks.copy()
+    symbols = offer.symbols
+    wire_bits = offer.bits
     syndrome_parts: list[Part] = []
     if offer.is_compact:
         parities = np.empty(offer.blocks.size, np.uint32)
@@ -158,10 +160,8 @@ def decode_offer(body: bytes, n_blocks: int, closed: np.ndarray | None = None) -
     wire_bits, remainder = divmod(8 * reader.next_bytes, blocks.size * BLOCK)
     if wire_bits not in expected or remainder:
         raise malformed(f"symbols: {reader.next_bytes} bytes for {blocks.size} blocks, expected {expected} bits each")
-    symbols, bits = (
-        take_symbols(reader, "symbols", blocks.size * BLOCK, wire_bits),
-        wire_bits + 1 if is_compact else wire_bits,
-    )
+    symbols = take_symbols(reader, "symbols", blocks.size * BLOCK, wire_bits)
+    bits = wire_bits + 1 if is_compact else wire_bits
     momentum = take_momentum(reader, blocks.size)
     reader.end()
     if blocks.size > offer_blocks_max(bits, momentum is not None):

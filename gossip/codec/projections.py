@@ -27,7 +27,8 @@ from gossip.kernels.blocks import MAGNITUDE_MAX
 MARK = b"\xff\xff\xff\xff"  # no codec's body begins with it: it would announce a part of 2 GiB
 # The first tensor, how many, the rank, the mixing weights of x and of the momentum, and whether factors follow.
 HEADER = struct.Struct("<IHBee?")
-BYTES_MAX, RANK_MAX = 1 << 17, 16
+BYTES_MAX = 1 << 17
+RANK_MAX = 16
 PARAMETERS_MAX = 1 << 22  # most parameters in the tensors of one offer: projecting them takes about 10 ms
 BLOCKS_SHARE = 0.75  # share of a body that blocks may fill, to leave BYTES_MAX for projections
 
@@ -65,13 +66,15 @@ class Group:
         sizes = [tensor.rows * tensor.columns for tensor in group_tensors]
         if sum(sizes) > PARAMETERS_MAX or sum(tensor.offer_bytes(rank) for tensor in group_tensors) > BYTES_MAX:
             raise malformed(f"projections of rank {rank} for {sum(sizes)} parameters are too large")
-        self.key, self.span = (first, count, rank), slice(group_tensors[0].start, group_tensors[-1].start + sizes[-1])
+        self.key = (first, count, rank)
+        self.span = slice(group_tensors[0].start, group_tensors[-1].start + sizes[-1])
         self.shapes = np.array(
             [(start - self.span.start, *shape, min(rank, *shape)) for start, *shape in group_tensors], np.int64
         )
         self._rows, self._columns = (np.repeat(self.shapes[:, axis], self.shapes[:, 3]) for axis in (1, 2))
         self.projections, self.directions = int(self._rows.sum()), int(self._columns.sum())  # numbers of values
-        self.direction_bytes, self.rounded_bytes = (self.directions + 1) // 2, 4 * self._rows.size + self.projections
+        self.direction_bytes = (self.directions + 1) // 2
+        self.rounded_bytes = 4 * self._rows.size + self.projections
         self.factor_bytes = int(self.shapes[:, 1:3].sum())
 
     def encode_directions(self, directions: Vector) -> bytes:
@@ -81,8 +84,10 @@ class Group:
 
     def decode_directions(self, data: bytes) -> Vector:
         """Decode directions. The result is orthonormal or 0 for any input."""
-        packed, values = np.frombuffer(data, np.uint8), np.empty(2 * len(data), np.float32)
-        values[::2], values[1::2] = packed & 15, packed >> 4
+        packed = np.frombuffer(data, np.uint8)
+        values = np.empty(2 * len(data), np.float32)
+        values[::2] = packed & 15
+        values[1::2] = packed >> 4
         directions = values[: self.directions] - np.float32(8)
         kernels.orthonormalise(self.shapes, directions)
         return directions

@@ -54,7 +54,8 @@ class PlainMoments:
     """The `OptimizerState` of an external optimizer. Holds only the moments that exchanges may average."""
 
     def __init__(self, momentum: Vector | None = None, squares: Vector | None = None) -> None:
-        self.momentum, self.has_second_moments = momentum, squares is not None
+        self.momentum = momentum
+        self.has_second_moments = squares is not None
         self.second_moments = None if squares is None else SecondMoments(squares)
         self.arrays: dict[str, Vector] = {} if momentum is None else {"momentum": momentum}
 
@@ -92,9 +93,12 @@ class ArrayStore(ParameterStore):
         """
         if x.dtype != np.float32 or x.ndim != 1 or x.size % BLOCK or not 0 < x.size <= MODEL_BLOCKS_MAX * BLOCK:
             raise InvariantError(f"a store of {x.dtype}{x.shape}: expected float32[n * {BLOCK}]")
-        self.x, self.ref, self.blocks = x, x.copy(), x.size // BLOCK
+        self.x = x
+        self.ref = x.copy()
+        self.blocks = x.size // BLOCK
         self.frozen = frozen = frozen or Frozen(np.array([(0, x.size, TRAINED)], SEGMENT), x.size)
-        self.exchanged, self.frozen_blocks = frozen.exchanged, frozen.blocks
+        self.exchanged = frozen.exchanged
+        self.frozen_blocks = frozen.blocks
         self.variances = RunningVariances(running_variances)
         self.statistics = [span for mean_and_variance in running_variances for span in mean_and_variance]
         self._optimizer = optimizer = optimizer or PlainMoments()

@@ -43,7 +43,8 @@ class CommonSamples:
             return float(self._model.evaluate(x, self._images[:samples], self._labels[:samples]).loss)
         # Use batch statistics, as in training. Running statistics are stale right after an update: with them, the mean
         # of two good models may be no better than chance, and honest nodes would reject each other forever.
-        size, unused_gradient = min(batch, len(self._labels)), np.zeros_like(x)
+        size = min(batch, len(self._labels))
+        unused_gradient = np.zeros_like(x)
         batch_starts = range(0, max(1, min(samples, len(self._labels)) - size + 1), size)
         return sum(self._loss_and_grad(slice(first, first + size), x, unused_gradient) for first in batch_starts) / len(
             batch_starts

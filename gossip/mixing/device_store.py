@@ -46,7 +46,9 @@ class DeviceStore(ParameterStore):
     def __init__(self, model: DeviceModel, seed: int) -> None:
         """Read the whole model once, to sketch it. `seed` is for stochastic rounding, and picks the first slice."""
         model.begin(seed)
-        self.model, self.blocks, self.exchanged = model, model.blocks, model.blocks * BLOCK
+        self.model = model
+        self.blocks = model.blocks
+        self.exchanged = model.blocks * BLOCK
         self.frozen_blocks = np.zeros(model.blocks, np.bool_)
         self.has_second_moments = model.has_second_moments
         self.gradient_squares = np.zeros(model.blocks, np.float32)

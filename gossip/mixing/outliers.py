@@ -56,8 +56,10 @@ class Distance(NamedTuple):
     @classmethod
     def of(cls, applied: Applied, is_judged: Mask) -> Distance | None:
         """Measure the distance in the blocks marked by `is_judged`. Return None if none of them moved or failed."""
-        has_moved, has_failed = applied.levels.any(1) & is_judged, applied.failed & is_judged
-        moved, failed = np.count_nonzero(has_moved), np.count_nonzero(has_failed)
+        has_moved = applied.levels.any(1) & is_judged
+        has_failed = applied.failed & is_judged
+        moved = np.count_nonzero(has_moved)
+        failed = np.count_nonzero(has_failed)
         squares = applied.moved_squares
         if not is_judged.all():
             squares = float(np.square(applied.levels[has_moved] * applied.by[has_moved, None], dtype=np.float64).sum())
@@ -121,10 +123,12 @@ class Outliers:
 
     def on_steps(self, key: bytes, steps: int, own_steps: int) -> None:
         """Record how many steps a peer claims to have made by now, and how many we have."""
-        peer, decay = self._peer(key), 1 - 1 / self._config.known_from
+        peer = self._peer(key)
+        decay = 1 - 1 / self._config.known_from
         peer.recent_steps = decay * peer.recent_steps + max(0, steps - peer.steps)
         peer.recent_own_steps = decay * peer.recent_own_steps + own_steps - peer.own_steps
-        peer.steps, peer.own_steps = steps, own_steps
+        peer.steps = steps
+        peer.own_steps = own_steps
 
     def accepts(self, key: bytes, distance: Distance | None, own_norm: Callable[[], float], is_training: bool) -> bool:
         """Record an update, and return whether to accept it.
@@ -147,7 +151,8 @@ class Outliers:
         if not is_training:
             return not (is_far and others)
 
-        peer.mean, peer.distance = mean, current
+        peer.mean = mean
+        peer.distance = current
         if not is_far:
             self._accepted_updates += 1
         peer.seen_at = self._accepted_updates
@@ -215,7 +220,8 @@ class Outliers:
         return [other_peer for other_peer in active if other_peer is not without][: self._config.baseline_peers - 1]
 
     def _count_strike(self, key: bytes, is_far: bool, has_majority: bool) -> None:
-        peer, strikes_max = self._peers[key], self._config.report_from
+        peer = self._peers[key]
+        strikes_max = self._config.report_from
         forgiven = 2 if peer.is_reported else 1  # a member that is fixed should not wait long
         peer.strikes = min(strikes_max, peer.strikes + 1) if is_far else max(0, peer.strikes - forgiven)
         peer.is_reported = peer.strikes > 0 if peer.is_reported else peer.strikes == strikes_max
@@ -244,7 +250,8 @@ def unrelated_models(samples: Mapping[bytes, Vector], config: TrustConfig, norms
         key: median_low(rms(values - samples[other]) for other in samples if other != key)
         for key, values in samples.items()
     }
-    central, typical = samples[min(distances, key=distances.__getitem__)], median_low(distances.values())
+    central = samples[min(distances, key=distances.__getitem__)]
+    typical = median_low(distances.values())
 
     def limit_for(values: Vector) -> float:
         """Return a model's distance limit. One measurement is noisy, so a similar model gets the wider limit."""

@@ -101,10 +101,8 @@ class PeerBaseline:
         established_peers = [peer for peer in peers if peer.updates >= config.known_from]
         if len(established_peers) < config.peers_min:
             return cls(norm, persistence, uphill=uphill)
-        effect, variance = (
-            median_low(peer.effect for peer in established_peers),
-            median_low(peer.variance for peer in established_peers),
-        )
+        effect = median_low(peer.effect for peer in established_peers)
+        variance = median_low(peer.variance for peer in established_peers)
         return cls(norm, persistence, effect, variance, uphill)
 
 

@@ -38,14 +38,18 @@ class ExchangePolicy:
 
     def __init__(self, layout: Layout, config: PolicyConfig, statistics: Sequence[slice] = ()) -> None:
         """Create the policy. `statistics` lists the spans of x that hold running statistics."""
-        self.config, self.layout, self._rule = config, layout, config.rule
+        self.config = config
+        self.layout = layout
+        self._rule = config.rule
         self.trust = Trust(config.trust, statistics)
         self.forget_distances()
         # Low-rank updates have other norms and effects than those of blocks, so they are compared among themselves.
-        self._low_rank_trust, self._has_samples = Trust(config.trust, statistics), False
+        self._low_rank_trust = Trust(config.trust, statistics)
+        self._has_samples = False
         self.rule_state = self._rule.init(layout)
         self.controls = self._controls_at(0.0)  # for the next step
-        self.steps, self._is_paused = 0, False
+        self.steps = 0
+        self._is_paused = False
         self._run_start: tuple[int, float] | None = None  # steps and progress when we began to train, or resumed
 
     # -- For the replica -----------------------------------------------------------------------------
@@ -90,7 +94,8 @@ class ExchangePolicy:
 
     def forget_distances(self) -> None:
         """Discard all recorded distances, for example after a download has replaced the model."""
-        self.outliers, self._low_rank_outliers = Outliers(self.config.trust), Outliers(self.config.trust)
+        self.outliers = Outliers(self.config.trust)
+        self._low_rank_outliers = Outliers(self.config.trust)
 
     def is_near(self, peer: bytes, distance: Distance | None, own_norm: Callable[[], float]) -> bool:
         """Return whether a peer is near enough to accept its update. See `Outliers.accepts`."""
@@ -113,7 +118,7 @@ class ExchangePolicy:
             self._low_rank_outliers.on_steps(peer, steps, own_steps)
 
     def share_of(self, update: Update) -> float:
-        """Return the share of an update to keep, 0 to 1. Call it once per update, after adding the update to x."""
+        """Return the share of an update to keep, 0 to 1. Call it once per update, after adding it to x."""
         return self.trust.share_of(update) if self.config.trust.enabled else 1.0
 
     def accepts(self, update: Update, *vectors: Vector) -> bool:
@@ -135,9 +140,11 @@ class ExchangePolicy:
         """Pass the accepted part of an update to the rule. `failed`, bool[n], marks blocks that were not mixed."""
         if self._is_paused:
             return
-        blocks, change = update.blocks, update.change
+        blocks = update.blocks
+        change = update.change
         if np.count_nonzero(failed):
-            blocks, change = blocks[~failed], change[~failed]
+            blocks = blocks[~failed]
+            change = change[~failed]
         if not self.layout.is_all_trained:
             change *= self.layout.trained(blocks)
         self._rule.exchange(self.rule_state, blocks, change)
@@ -216,7 +223,8 @@ class ExchangePolicy:
         self.trust.forget_updates()
         self._low_rank_trust.forget_updates()
         self._rule.reset(self.rule_state)
-        self._is_paused, self._run_start = False, None
+        self._is_paused = False
+        self._run_start = None
 
     def on_pause(self) -> None:
         """Stop passing updates to the rule: without training steps, they say nothing about the data."""

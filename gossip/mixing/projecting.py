@@ -29,7 +29,9 @@ class Projecting:
     def __init__(self, store: ParameterStore, policy: ExchangePolicy, seed: int) -> None:
         """Set up low-rank averaging. It stays inactive if the store's layout lists no tensors."""
         self.low_rank = LowRank(policy.layout.tensors, seed)
-        self._x, self._store, self._policy = store.x, store, policy
+        self._x = store.x
+        self._store = store
+        self._policy = policy
         moments = store.moments
         self._momentum = moments if isinstance(moments, np.ndarray) else None
         # For each tensor, whether its next projections carry the factors of Adam's second moments.
@@ -56,7 +58,9 @@ class Projecting:
             pending_offers: The number of our other offers that are unanswered.
             with_momentum: Whether the momentum may be projected too.
         """
-        policy, x, momentum = self._policy, self._x, self._momentum
+        policy = self._policy
+        x = self._x
+        momentum = self._momentum
         if policy.steps < self._next_allowed_step:
             return b""
         if (group := self.low_rank.next_group(policy.controls.rank, max(BUDGET_MIN, blocks * BLOCK))) is None:
@@ -111,7 +115,8 @@ class Projecting:
             projections, weight = sent_offer
             movement = answer.subspace.project(self._x) - projections
             answer = answer._replace(of_x=answer.of_x + np.float32(weight) * movement)
-        max_norm, momentum = self._max_norm(block_stats), None if is_late else self._momentum
+        max_norm = self._max_norm(block_stats)
+        momentum = None if is_late else self._momentum
         if max_norm and self.low_rank.apply(momentum, answer, max_norm, partial(self._apply_update, peer)):
             self._average_factors(answer)
 
@@ -139,8 +144,11 @@ class Projecting:
         return block_stats.displacement_rms * math.sqrt(self._store.exchanged)
 
     def _apply_update(self, peer: bytes, subspace: Subspace, update: Vector) -> bool:
-        x, policy, span = self._x, self._policy, subspace.group.span
-        first, end = span.start // BLOCK, -(-span.stop // BLOCK)
+        x = self._x
+        policy = self._policy
+        span = subspace.group.span
+        first = span.start // BLOCK
+        end = -(-span.stop // BLOCK)
         rows = x.reshape(-1, BLOCK)[first:end]
         before = rows.copy() if policy.judges_low_rank else None
         with policy.rule_state.measured.watching(x):
@@ -148,7 +156,8 @@ class Projecting:
                 subspace.add(x, update)
             if before is None:
                 return True
-            blocks, norm = np.arange(first, end, dtype=np.int32), math.sqrt(update @ update / rows.size)
+            blocks = np.arange(first, end, dtype=np.int32)
+            norm = math.sqrt(update @ update / rows.size)
             block_update = Update(
                 peer, blocks, np.subtract(rows, before, out=before), np.ones(end - first, np.float32), norm
             )

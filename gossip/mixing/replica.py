@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.body import Encoded, malformed
-from gossip.codec.fragment import Fragment, fragment_count, make_fragment, fragment_span
+from gossip.codec.fragment import Fragment, fragment_count, fragment_span, make_fragment
 from gossip.codec.interface import AnyAnswer, AnyOffer, AnyOffered, Applied, Blocks, Mask, Vector
 from gossip.codec.momentum import BlockMoments, Momentum, SquareMeans
 from gossip.codec.projections import BLOCKS_SHARE, attach_to, detach
@@ -84,7 +84,9 @@ class Replica:
     """
 
     def __init__(self, store: ParameterStore, seed: int = 0, config: PolicyConfig = DEFAULT_POLICY) -> None:
-        self.store, self.rule, self.fragments = store, config.rule, fragment_count(store.blocks)
+        self.store = store
+        self.rule = config.rule
+        self.fragments = fragment_count(store.blocks)
         self.policy = ExchangePolicy(store.layout, config, store.statistics)
         self.coder = store.coder(config.rule.codec, seed)
         self.projecting = Projecting(store, self.policy, seed)
@@ -101,7 +103,8 @@ class Replica:
         for span in store.statistics:
             self.has_statistics[span.start // BLOCK : -(-span.stop // BLOCK)] = True
         self._download_error: Vector | None = None  # squared rounding error of each block of a download: see `load`
-        self._seed, self._defence_rng = np.uint64(seed), np.random.default_rng(seed)
+        self._seed = np.uint64(seed)
+        self._defence_rng = np.random.default_rng(seed)
 
     # -- 1. The offer --------------------------------------------------------------------------------
 
@@ -183,7 +186,8 @@ class Replica:
         drift = self._drift[span]
         # Clip at 0: a checkpoint may write a large array a few exchanges after it has recorded their count.
         ages = np.maximum(self.counts.exchanges - self._mixed_at[span], 0)
-        squares, last_partners = self.store.gradient_squares[span], self._mixed_with[span]
+        squares = self.store.gradient_squares[span]
+        last_partners = self._mixed_with[span]
         candidates = Candidates.of(span, squares, last_partners, count * BLOCK / self.store.exchanged, peer, turn)
         candidates = candidates._replace(has_statistics=self.has_statistics[span])
         scores = self.policy.scores(drift, ages, candidates)
@@ -235,7 +239,8 @@ class Replica:
         Raises:
             PeerError: If the codec cannot read the offer. The model is then unchanged.
         """
-        blocks, peer_projections = offer.part.blocks, offer.projections
+        blocks = offer.part.blocks
+        peer_projections = offer.projections
         if self.coder.needs_survey:
             self.store.survey(self.coder, self._drift, 0)
         crossing_blocks = [
@@ -255,7 +260,8 @@ class Replica:
     def _answer_blocks(
         self, offer: AnyOffer, unmoved: Mask, moments: Moments, peer: bytes
     ) -> tuple[AnyAnswer, MixStatistics]:
-        x, blocks = self.store.x, offer.blocks
+        x = self.store.x
+        blocks = offer.blocks
         is_coarse = self._are_coarse(blocks)
         if self.policy.judges_by_distance and self.policy.steps and not self.counts.offers:
             self.coder.measure(x, self._drift, blocks)
@@ -272,7 +278,9 @@ class Replica:
                 Update(peer, rows, update.levels[is_coarse], update.by[is_coarse], 0.0).add_to(x, self.store.ref)
                 peer_update.levels[is_coarse] = 0
                 self.outer.forget(blocks[is_coarse])
-        mixed, own_moments, averaged = _successful_blocks(blocks, applied.failed), None, 0
+        mixed = _successful_blocks(blocks, applied.failed)
+        own_moments = None
+        averaged = 0
         if offer.momentum is not None and is_followed and mixed.size:
             own_moments = self._quantise_moments(moments, mixed, isinstance(offer.momentum, SquareMeans))
             averaged = self._average_moments(moments, mixed, offer.momentum, ~applied.failed)
@@ -308,7 +316,8 @@ class Replica:
         Raises:
             InvariantError: If the exchange is not open, or the answer belongs to another offer.
         """
-        offered, is_late = self.offered(exchange_id), self._open[exchange_id].is_given_up
+        offered = self.offered(exchange_id)
+        is_late = self._open[exchange_id].is_given_up
         if offered.blocks.size != answer.part.failed.size:
             raise InvariantError(f"an answer for {answer.part.failed.size} blocks to an offer of {offered.blocks.size}")
         self.give_up(exchange_id)
@@ -321,14 +330,16 @@ class Replica:
         return stats
 
     def _apply_blocks(self, offered: AnyOffered, answer: AnyAnswer, moments: Moments, peer: bytes) -> MixStatistics:
-        x, blocks = self.store.x, offered.blocks
+        x = self.store.x
+        blocks = offered.blocks
         with self.store.variances.widened(x):
             applied = self.coder.apply(x, offered, answer)
             update, is_followed = self._follow(blocks, applied, peer)
         replaced_blocks = self.coder.finish(x, offered, answer, peer, is_followed)  # repair: codec/unreadable_blocks.py
         if not is_followed and update.length > 0.0:
             self.applied_in_part += 1
-        mixed, averaged = _successful_blocks(blocks, applied.failed), 0
+        mixed = _successful_blocks(blocks, applied.failed)
+        averaged = 0
         if answer.momentum is not None and is_followed:
             averaged = self._average_moments(moments, mixed, answer.momentum, ~applied.failed[~answer.failed])
         stats = MixStatistics.of(applied, averaged, is_followed, replaced_blocks)
@@ -359,7 +370,9 @@ class Replica:
 
     def _follow(self, blocks: Blocks, applied: Applied, peer: bytes) -> tuple[Update, bool]:
         """Revert the part of an update that the defence rejects. Return the rest, and whether all was accepted."""
-        x, ref, levels = self.store.x, self.store.ref, applied.levels
+        x = self.store.x
+        ref = self.store.ref
+        levels = applied.levels
         update = Update(peer, blocks, levels, applied.by, (applied.moved_squares / levels.size) ** 0.5)
         store_update = update._replace(blocks=self.store.rows_of(blocks))
         if self.policy.judges_by_distance:
@@ -386,10 +399,8 @@ class Replica:
 
         def own_norm() -> float:
             """Return the weights' magnitude in these blocks, or in the model if larger: some tensors start at 0."""
-            before, model_values = (
-                self.store.x.reshape(-1, BLOCK)[store_update.blocks] - store_update.change,
-                self.store.rule_values,
-            )
+            before = self.store.x.reshape(-1, BLOCK)[store_update.blocks] - store_update.change
+            model_values = self.store.rule_values
             return max(
                 rms(before[is_judged]), float(np.median(np.abs(model_values[:: model_values.size // NORM_SAMPLE | 1])))
             )
@@ -405,7 +416,8 @@ class Replica:
             self.policy.outliers.on_own_drift(math.sqrt(max(0.0, drift.mean()) / BLOCK))
 
     def _on_mixed(self, mixed: Blocks, update: Update, failed: Mask) -> None:
-        self._mixed_at[mixed], self._drift[mixed] = self.counts.exchanges, 0.0
+        self._mixed_at[mixed] = self.counts.exchanges
+        self._drift[mixed] = 0.0
         self._mixed_with[mixed] = tag_of(update.peer)
         self.outer.on_update(update.blocks, update.levels, update.by)
         if self._download_error is not None:
@@ -414,12 +426,14 @@ class Replica:
 
     def _step_outer(self, blocks: Blocks) -> None:
         """Apply the outer momentum to open blocks that are about to be averaged. It counts as their drift."""
-        store, momentum = self.store, self.policy.outer_momentum
+        store = self.store
+        momentum = self.policy.outer_momentum
         if not momentum:
             self.outer.forget(blocks)
             return
         blocks = blocks[self.in_flight[blocks] == 0]  # blocks in flight made their outer step when they were offered
-        x, rows = store.x.reshape(-1, BLOCK), store.rows_of(blocks)
+        x = store.x.reshape(-1, BLOCK)
+        rows = store.rows_of(blocks)
         values = x[rows]
         change = self.outer.step(blocks, values, momentum)
         change *= store.trained(blocks)

@@ -43,7 +43,8 @@ class RunningVariances:
 
     @contextlib.contextmanager
     def _widened(self, x: Vector) -> Iterator[None]:
-        self._means_before, self._correction = x[self._means], np.zeros(self._means.size, np.float32)
+        self._means_before = x[self._means]
+        self._correction = np.zeros(self._means.size, np.float32)
         self._variances_min = x[self._variances] / 2
         yield
         self.widen(x)

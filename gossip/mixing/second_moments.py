@@ -59,10 +59,12 @@ class SecondMoments(NamedTuple):
         model_mean, ceiling = self._mean_and_max()
         if model_mean == 0.0:
             return 0
-        groups, peer_means = self._groups()[blocks], model_mean * np.square(RANGES[peer_moments.codes])
+        groups = self._groups()[blocks]
+        peer_means = model_mean * np.square(RANGES[peer_moments.codes])
         own_means = _means(groups)
         is_negligible = ~(own_means > NEGLIGIBLE_SHARE * peer_means)  # such a group is refilled with equal values
-        groups[is_negligible], own_means[is_negligible] = model_mean, model_mean
+        groups[is_negligible] = model_mean
+        own_means[is_negligible] = model_mean
         target_means = np.minimum((np.where(is_negligible, 0.0, own_means) + peer_means) / 2, ceiling)
         groups *= (target_means / own_means).astype(np.float32)[:, :, None]
         np.minimum(groups, ceiling, out=groups)

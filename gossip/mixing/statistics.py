@@ -27,7 +27,8 @@ class MixStatistics:
     @classmethod
     def of(cls, applied: Applied, momentum_mixed: int, is_followed: bool, taken: tuple[int, ...] = ()) -> Self:
         """Compute the statistics from the update that the coder has applied."""
-        blocks, failed = applied.failed.size, applied.failures - len(taken)
+        blocks = applied.failed.size
+        failed = applied.failures - len(taken)
         displacement_rms = (applied.moved_squares / (max(1, blocks - failed) * BLOCK)) ** 0.5
         distance = (applied.gap_squares / applied.squares) ** 0.5 if applied.squares > 0.0 else 0.0
         return cls(blocks, failed, applied.refusals, displacement_rms, distance, momentum_mixed, taken, is_followed)

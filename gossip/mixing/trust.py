@@ -68,7 +68,8 @@ class Trust:
 
     def judge_by(self, loss: Callable[[int], float], gradient: Callable[[], Vector] | None = None) -> None:
         """Use common samples from now on. Both functions evaluate the current x; `loss` takes a number of samples."""
-        self._common_loss, self._common_gradient = loss, gradient
+        self._common_loss = loss
+        self._common_gradient = gradient
 
     @property
     def distrusted(self) -> set[bytes]:
@@ -109,7 +110,9 @@ class Trust:
         peers = {bytes.fromhex(key): msgspec.convert(peer, PeerStats) for key, peer in state["peers"][:PEERS_MAX]}
         for peer in peers.values():
             peer.seen_at = min(peer.seen_at, updates - self._horizon)
-        self._peers, self._updates, self._baseline = peers, updates, PeerBaseline()
+        self._peers = peers
+        self._updates = updates
+        self._baseline = PeerBaseline()
 
     # -- Our own steps -------------------------------------------------------------------------------
 
@@ -175,7 +178,8 @@ class Trust:
 
     def _record(self, key: bytes, norm: float) -> tuple[PeerStats, float]:
         """Count an update. Return its peer's record and the baseline norm (with one peer, its previous norm)."""
-        config, peer = self._config, self._peers.get(key)
+        config = self._config
+        peer = self._peers.get(key)
         is_large = norm > config.length_ratio_max * self._baseline.length
         is_due = peer is None or is_large or self._updates % config.memory == 0
         if peer is None:
@@ -183,7 +187,8 @@ class Trust:
                 del self._peers[min(self._peers, key=lambda other: self._peers[other].seen_at)]
             peer = self._peers[key] = PeerStats(on_trial=config.probation if self._updates >= self._horizon else 0)
         self._updates = peer.seen_at = self._updates + 1
-        previous_norm, peer.length = peer.length, norm
+        previous_norm = peer.length
+        peer.length = norm
         if is_due:
             active = [stats for stats in self._peers.values() if stats.seen_at > self._updates - self._horizon]
             self._baseline = PeerBaseline.of(active[: config.baseline_peers], config)
@@ -194,7 +199,8 @@ class Trust:
     def _fails_trial(self, update: Update, vectors: tuple[Vector, ...]) -> bool:
         """Test an applied update. If it raises the loss, revert it, give its peer a strike, and return True."""
         self.trials += 1
-        config, peer = self._config, self._peers[update.peer]
+        config = self._config
+        peer = self._peers[update.peer]
         if self._relative_loss_increase(update, vectors[0]) <= 1.0:
             peer.strikes = max(0, peer.strikes - 1)
             return False
@@ -207,7 +213,9 @@ class Trust:
     def _relative_loss_increase(self, update: Update, x: Vector) -> float:
         """Return how much an applied update raises the loss on common samples, as a multiple of the tolerance."""
         assert self._common_loss is not None
-        config, blocks, loss = self._config, x.reshape(-1, BLOCK), self._common_loss(self._config.trial_samples)
+        config = self._config
+        blocks = x.reshape(-1, BLOCK)
+        loss = self._common_loss(self._config.trial_samples)
         updated = blocks[update.blocks]
         blocks[update.blocks] = updated - update.change
         loss_without = self._common_loss(config.trial_samples)
@@ -256,14 +264,16 @@ class Trust:
 
     def _persistence_score(self, peer: PeerStats) -> float:
         """Return a score from 0 to 1 for how consistently a peer's updates point the same way."""
-        config, baseline = self._config, self._baseline.persistence
+        config = self._config
+        baseline = self._baseline.persistence
         if peer.updates < config.known_from or baseline is None:
             return 0.0
         return _ramp(peer.persistence.value - max(baseline, config.ordinary_ratio * baseline), config.persistence)
 
     def _harm_score(self, peer: PeerStats) -> float:
         """Return a score from 0 to 1 for how much a peer's updates raise the loss on average."""
-        config, baseline = self._config, self._baseline.effect
+        config = self._config
+        baseline = self._baseline.effect
         if peer.updates < config.known_from or peer.effect <= 0.0 or baseline is None:
             return 0.0
         error = math.sqrt(self._baseline.variance / min(peer.updates, config.memory))

@@ -17,9 +17,11 @@ from gossip.rule.outer_momentum import OuterMomentum
 def warm_up() -> None:
     """Run every kernel once, in exchanges between two one-block models: with momentum, and in the compact form."""
     low_rank.warm_up()
-    ones, trust = np.ones(BLOCK, np.float32), Trust(TrustConfig())
+    ones = np.ones(BLOCK, np.float32)
+    trust = Trust(TrustConfig())
     trust.on_gradient(ones, 1.0)
-    outer, block = OuterMomentum(1), np.zeros(1, np.int32)
+    outer = OuterMomentum(1)
+    block = np.zeros(1, np.int32)
     outer.step(block, ones[None], 0.5)
     for dtype in (np.int8, np.float32):
         outer.on_update(block, np.ones((1, BLOCK), dtype), np.ones(1, np.float32))

@@ -38,7 +38,9 @@ class Disagreement:
         """`window_steps` is the minimum window length, and `memory` the span of moving averages, in windows."""
         self.persistence = 0.0
         self.spread: float | None = None
-        self._exchanged, self._window_steps, self._weight = layout.exchanged, window_steps, 1 / memory
+        self._exchanged = layout.exchanged
+        self._window_steps = window_steps
+        self._weight = 1 / memory
         # An odd stride: with a power of two, all samples could belong to a few units of a layer.
         self._columns = slice(0, None, min(BLOCK - 1, layout.exchanged * BLOCK // SAMPLED) | 1)
         self._trained = layout.trained(slice(None), self._columns)
@@ -88,7 +90,8 @@ class Disagreement:
             self._end_window(_norm((x[:, self._columns] - self._start) * self._trained))
 
     def _end_window(self, distance_from_start: float) -> None:
-        norm, older_norm = _norm(self._current), _norm(self._older)
+        norm = _norm(self._current)
+        older_norm = _norm(self._older)
         self._period = self._steps * self._exchanged / self._mixed
         if distance_from_start > 0.0:
             self.spread = norm / math.sqrt(self._steps) / distance_from_start
@@ -98,7 +101,8 @@ class Disagreement:
             cosine = float(np.multiply(self._current, self._older, dtype=np.float64).sum()) / (norm * older_norm)
             self.persistence += norm * norm / self._total_weight * (cosine - self.persistence)
         self._older += np.float32(self._weight) * (self._previous - self._older)
-        self._previous, self._current = self._current, np.zeros_like(self._current)
+        self._previous = self._current
+        self._current = np.zeros_like(self._current)
         self._steps = self._mixed = 0
 
 

@@ -38,7 +38,8 @@ def average(squares: Floats, group: Group, factors: bytes) -> None:
     for matrix in _matrices(squares, group):
         row_codes, column_codes, codes = np.split(codes, [len(matrix), sum(matrix.shape)])
         if row_codes.any():
-            rows, columns = _VALUES[row_codes], _VALUES[column_codes]
+            rows = _VALUES[row_codes]
+            columns = _VALUES[column_codes]
             matrix += np.outer(rows / rows.mean() * matrix.mean(), columns / columns.mean())
             matrix *= np.float32(0.5)
 

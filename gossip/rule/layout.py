@@ -35,7 +35,9 @@ class Layout:
         is_adam: bool = False,
     ) -> None:
         self.tensors = tensors
-        self.blocks, self.exchanged, self.is_adam = blocks, exchanged or blocks, is_adam
+        self.blocks = blocks
+        self.exchanged = exchanged or blocks
+        self.is_adam = is_adam
         self.direction_bytes = sum(tensor.offer_bytes(1) for tensor in tensors)  # size of rank-1 projections
         # Only a block at the edge of a span needs a mask of its own.
         masks = [np.ones(BLOCK, np.bool_), np.zeros(BLOCK, np.bool_)]
@@ -43,7 +45,8 @@ class Layout:
         for span in untrained:
             if span.start >= span.stop:
                 continue
-            first, last = span.start // BLOCK, (span.stop - 1) // BLOCK
+            first = span.start // BLOCK
+            last = (span.stop - 1) // BLOCK
             self._mask_index[first + 1 : last] = 1
             for block in (first, last):
                 mask = masks[self._mask_index[block]].copy()

@@ -72,7 +72,8 @@ class LowRank:
 
     def __init__(self, tensors: Sequence[Tensor], seed: int) -> None:
         """`tensors` lists the tensors that are not frozen, in vector order. It must be equal on all members."""
-        self._tensors, self._rng = tensors, np.random.default_rng(seed)
+        self._tensors = tensors
+        self._rng = np.random.default_rng(seed)
         self._group = functools.lru_cache(maxsize=64)(functools.partial(Group, tensors))
         self._directions: dict[int, Floats] = {}  # Q, by tensor
         self._next = 0  # index of the next tensor; they take turns if one offer cannot hold all
@@ -100,7 +101,8 @@ class LowRank:
         Returns:
             The encoded offer, which is empty if x is not finite, and the subspace that `decode_answer` needs.
         """
-        first, sizes = group.key[0], (group.shapes[:, 2] * group.shapes[:, 3]).tolist()
+        first = group.key[0]
+        sizes = (group.shapes[:, 2] * group.shapes[:, 3]).tolist()
         stored_directions = [self._tensor_directions(number, size) for number, size in enumerate(sizes, first)]
         directions = kernels.power_step(group.shapes, movement, np.concatenate(stored_directions))
         kernels.orthonormalise(group.shapes, directions)
@@ -126,7 +128,8 @@ class LowRank:
 
         `before` holds the projections of x from before its blocks were exchanged. `max_norm` limits |D|.
         """
-        subspace, group = offer.subspace, offer.subspace.group
+        subspace = offer.subspace
+        group = offer.subspace.group
         # The blocks have moved us by (now - before), and will move the peer back by as much.
         update = np.float32(offer.weights[0]) * (offer.of_x + before - 2 * subspace.project(x))
         if not is_bounded(update):
@@ -161,9 +164,13 @@ class LowRank:
 
     def next_group(self, rank: int, budget: int) -> Group | None:
         """Return the next tensors that fit into `budget` bytes. If the first does not fit, skip it and return None."""
-        first, count, bytes_left, parameters = self._next, 0, min(budget, BYTES_MAX), PARAMETERS_MAX
+        first = self._next
+        count = 0
+        bytes_left = min(budget, BYTES_MAX)
+        parameters = PARAMETERS_MAX
         for tensor in self._tensors[first:]:
-            bytes_left, parameters = bytes_left - tensor.offer_bytes(rank), parameters - tensor.rows * tensor.columns
+            bytes_left = bytes_left - tensor.offer_bytes(rank)
+            parameters = parameters - tensor.rows * tensor.columns
             if min(bytes_left, parameters) < 0:
                 break
             count += 1
@@ -193,7 +200,8 @@ class LowRank:
     @staticmethod
     def decode_answer(data: bytes, subspace: Subspace) -> Projections:
         """Decode an answer, given the subspace of our offer. Raises PeerError if it is malformed."""
-        decode, update_end = subspace.group.decode_rounded, subspace.group.rounded_bytes
+        decode = subspace.group.decode_rounded
+        update_end = subspace.group.rounded_bytes
         return Projections(subspace, decode(data[:update_end]), *_decode_moments(data[update_end:], subspace))
 
     def _tensor_directions(self, tensor: int, size: int) -> Floats:
@@ -210,7 +218,8 @@ class LowRank:
         squares = float(np.einsum("i,i", momentum, momentum))
         self._peak_momentum_squares = max(self._peak_momentum_squares, squares)
         # The largest t with squares + 2 t b + t^2 a <= the peak.
-        a, b = float(update @ update), float(update @ own_projections)
+        a = float(update @ update)
+        b = float(update @ own_projections)
         share = (math.sqrt(b * b + a * (self._peak_momentum_squares - squares)) - b) / a if a > 0.0 else 0.0
         return update * np.float32(min(1.0, share))
 
@@ -231,7 +240,8 @@ def _clip_norm(update: Floats, max_norm: float) -> Floats:
 
 def warm_up() -> None:
     """Compile the kernels, or load them from the cache."""
-    x, member = np.ones(1, np.float32), LowRank([Tensor(0, 1, 1)], 0)
+    x = np.ones(1, np.float32)
+    member = LowRank([Tensor(0, 1, 1)], 0)
     group = member.next_group(1, BYTES_MAX)
     assert group is not None
     member.offer(x, x, None, group, (0.0, 0.0))[1].add(x, x)

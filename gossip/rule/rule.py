@@ -217,7 +217,9 @@ class Rule:
 
     def controls(self, state: State, progress: float) -> Controls:
         """Return the settings for the next step, at the run's `progress`, 0 to 1."""
-        h, separation, measured = self.heterogeneity(state), self.separation(state), state.measured
+        h = self.heterogeneity(state)
+        separation = self.separation(state)
+        measured = state.measured
         # Use the separation where the other measures fail. Delay hides h, and the spread underestimates how much mixing
         # Adam needs, since its steps stay large however noisy they are.
         effective_heterogeneity = max(h, separation) if self.is_delayed(state.round_trip) else h

@@ -81,7 +81,9 @@ class Judge:
     ) -> None:
         """`rng` chooses the steps to recompute. Audited members must not be able to predict it."""
         self.learning_rate = 0.0  # the peak learning rate, if the run's owner has raised it
-        self._experiment, self._model, self._dataset = experiment, model, dataset
+        self._experiment = experiment
+        self._model = model
+        self._dataset = dataset
         self._config = config
         self._rng = rng or np.random.default_rng()
         self._gradient = np.zeros(model.dim, np.float32)
@@ -110,7 +112,8 @@ class Judge:
             "gradient_length": round(norm_ratio, 5),
             "loss": round(loss, 5),
         }
-        config, ratio_max = self._config, self._config.gradient_norm_ratio_max
+        config = self._config
+        ratio_max = self._config.gradient_norm_ratio_max
         agrees = cosine >= config.gradient_cosine_min and 1 / ratio_max <= norm_ratio <= ratio_max
         if loss > config.gradient_loss_min and not agrees:
             reason = (
@@ -138,10 +141,8 @@ class Judge:
     def _compare_gradient(self, steps: _Steps, work: Work, number: int) -> tuple[float, float, float]:
         """Return the cosine and the norm ratio of the reported and recomputed gradients, and the batch's loss."""
         loss = self._model.loss_and_grad(work.x, *steps.batch(len(work.losses) - 1), self._gradient)
-        recomputed, reported = (
-            self._gradient[audited_parameters(self._model.dim, number)].astype(np.float64),
-            work.gradient,
-        )
+        recomputed = self._gradient[audited_parameters(self._model.dim, number)].astype(np.float64)
+        reported = work.gradient
         norms = float(np.linalg.norm(recomputed)), float(np.linalg.norm(reported.astype(np.float64)))
         if norms[0] <= self._config.gradient_shown_share_min * float(np.linalg.norm(self._gradient)):
             return 1.0, 1.0, loss  # a part of the model that learns nothing from these samples
@@ -151,7 +152,8 @@ class Judge:
 
     def _judge_losses(self, steps: _Steps, work: Work, claims: Claims, figures: dict[str, Any]) -> tuple[Outcome, str]:
         """Compare reported losses with ours. Returns a verdict and its reason, and adds measurements to `figures`."""
-        config, ratio_max = self._config, self._config.loss_level_ratio_max
+        config = self._config
+        ratio_max = self._config.loss_level_ratio_max
         trend = _moving_average(work.losses, config.trend_window_steps)
         recent = np.arange(len(trend)) >= len(trend) - _judged_steps(work, config)
         comparable = recent & (trend <= ratio_max * trend[-1]) & (trend >= trend[-1] / ratio_max)
@@ -216,7 +218,8 @@ class Judge:
 
     def _trained_further(self, work: Work, progress: float) -> NDArray[np.float32]:
         """Return the member's parameters after some more steps, at the run's learning rate."""
-        experiment, dataset = self._experiment, self._dataset
+        experiment = self._experiment
+        dataset = self._dataset
         indices = experiment.indices_of(work.shard, dataset.train_labels)
         order = int(self._rng.integers(2**32))
         trainer = Trainer(experiment.train, experiment.seed, self._model, dataset, indices, order_seed=order)
@@ -275,7 +278,8 @@ class _Steps:
     """The batches of a member's latest steps, drawn as it draws them."""
 
     def __init__(self, experiment: Experiment, dataset: Dataset, key: bytes, work: Work) -> None:
-        order_seed, train = int.from_bytes(key[:4], "big"), experiment.train
+        order_seed = int.from_bytes(key[:4], "big")
+        train = experiment.train
         indices = experiment.indices_of(work.shard, dataset.train_labels)
         self._batches = Batches(dataset, indices, train.batch_max, order_seed, train.augmentation, train.class_weights)
         self._sizes = work.batches.tolist()

@@ -13,7 +13,7 @@ from gossip.data.chunks import Inputs
 from gossip.data.sampler import Sampler, shuffled
 from gossip.data.store import Dataset
 from gossip.kernels.augment import augment
-from gossip.training.class_weights import weighted_resample, weights_for, limit_weights_by_swarm
+from gossip.training.class_weights import limit_weights_by_swarm, weighted_resample, weights_for
 
 
 class Batches:
@@ -54,7 +54,8 @@ class Batches:
         self._augmentation = augmentation
         self._seed = np.uint64(order_seed)
         channels = dataset.train_images.shape[-1]
-        mean, dtype = np.array(dataset.mean or [0.0] * channels), dataset.train_images.dtype
+        mean = np.array(dataset.mean or [0.0] * channels)
+        dtype = dataset.train_images.dtype
         self._border = (np.rint(255 * mean) if dtype == np.uint8 else mean).astype(dtype).view(np.uint8)
         self._images = np.empty((batch_max, *dataset.train_images.shape[1:]), dtype)
         self._labels = np.empty(batch_max, np.uint16)
@@ -91,7 +92,9 @@ class Batches:
         `step`, the number of steps made so far, seeds the random augmentation.
         """
         indices = self.sampler.next_batch(batch)
-        images, labels, source = self._images[:batch], self._labels[:batch], self._dataset.train_images
+        images = self._images[:batch]
+        labels = self._labels[:batch]
+        source = self._dataset.train_images
         # "clip" because the sampler's indices are in range: with "raise" NumPy would write to a temporary copy first.
         self._dataset.train_labels.take(indices, 0, labels, "clip")
         if self._augmentation.is_none:

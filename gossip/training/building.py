@@ -25,7 +25,8 @@ def model_of(experiment: Experiment, threads: int = 1) -> Model:
     Raises:
         SpecError: If the file of initial weights has changed since the experiment was read.
     """
-    train, recipe = experiment.train, experiment.recipe
+    train = experiment.train
+    recipe = experiment.recipe
     return build_model(
         experiment.layers,
         recipe.mean,

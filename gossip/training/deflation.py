@@ -101,7 +101,8 @@ def _split_into_bands(shapes: NDArray[np.int64]) -> Iterator[_Band]:
     """Split each matrix into bands of at most BAND parameters, or of one row."""
     offset = 0
     for start, rows, columns, rank in shapes.tolist():
-        span, height = slice(offset, offset + rank * columns), max(1, BAND // columns)
+        span = slice(offset, offset + rank * columns)
+        height = max(1, BAND // columns)
         for first in range(0, rows, height):
             count = min(height, rows - first)
             shape = np.array([(start + first * columns, count, columns, rank)], np.int64)

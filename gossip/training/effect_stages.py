@@ -69,7 +69,9 @@ class EffectStages:
         save: Save = skip_save,
     ) -> None:
         """`save` is called on the saver's thread with a copy of the state, or the original above COPIED_BYTES_MAX."""
-        self._trainer, self._on_part, self._save = trainer, on_part, save
+        self._trainer = trainer
+        self._on_part = on_part
+        self._save = save
         self._replica = replica = trainer.replica
         self.fingerprint = b""  # the encoded fingerprint of a user's model
         # Allocated and written now, so that training does not wait for the memory at the first checkpoint.
@@ -144,7 +146,8 @@ class EffectStages:
             answer, stats = mixed
             mixed_blocks = stats.blocks - stats.failed if stats.is_followed else 0
             measured = self._model_share(mixed_blocks), stats.relative_distance, self._model_share(stats.blocks)
-            body, counts = self._body(replica.encode_answer(answer)), (stats.blocks, stats.failed, stats.momentum_mixed)
+            body = self._body(replica.encode_answer(answer))
+            counts = (stats.blocks, stats.failed, stats.momentum_mixed)
             return ev.AnswerReady(effect.peer, effect.header.number, body, *counts, *measured)
 
         return [
@@ -154,7 +157,8 @@ class EffectStages:
         ]
 
     def _apply(self, effect: ev.Apply) -> list[Stage]:
-        exchange_id, has_begun = effect.header.number, False
+        exchange_id = effect.header.number
+        has_begun = False
 
         def mix(answer: Incoming[AnyAnswer]) -> ev.Mixed:
             nonlocal has_begun
@@ -190,7 +194,8 @@ class EffectStages:
         return [Stage(Where.CODEC, read)]
 
     def _load_fragment(self, effect: ev.LoadFragment) -> list[Stage]:
-        transfer, index = self._trainer.transfer, effect.header.number
+        transfer = self._trainer.transfer
+        index = effect.header.number
 
         def keep(_: object) -> ev.FragmentLoaded:
             transfer.keep(effect.peer, index, effect.body, effect.keep)

@@ -63,7 +63,9 @@ class Health:
         self.findings: queue.SimpleQueue[Finding] = queue.SimpleQueue()
         self._config = config
         self._losses = LossWatch(chance_loss, config)
-        self._chance_loss, self._evaluate, self._can_augment = chance_loss, evaluate, can_augment
+        self._chance_loss = chance_loss
+        self._evaluate = evaluate
+        self._can_augment = can_augment
         self._learned_loss = config.near_chance_share * chance_loss  # below it the model has learned something
         self._layers = [Layer(name, _sampled(part, config.sampled_weights)) for name, part in layers.items()]
         self._suspected: dict[tuple[str, str], int] = {}  # by kind and layer: consecutive checks that found it
@@ -71,7 +73,8 @@ class Health:
         self._knows_others = True
         self._chance_accuracy = 0.0  # the accuracy of always predicting the most frequent class
         self._label_entropy = math.inf  # the loss of a model that knows only this node's label frequencies
-        self._step, self._has_high_loss = 0, False
+        self._step = 0
+        self._has_high_loss = False
         self._best_held_out = math.inf  # the lowest held-out loss
         self._best_accuracy = 0.0
         self._interval: _Interval | None = None
@@ -94,7 +97,8 @@ class Health:
 
     def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> None:
         """Check a training loss. `rate_share` is the step's learning rate divided by the peak rate."""
-        self._step, was_stuck = step, self._losses.is_stuck
+        self._step = step
+        was_stuck = self._losses.is_stuck
         for finding in self._losses.on_loss(step, loss, rate_share):
             self._on_loss_finding(finding)
         if self._losses.is_stuck and not was_stuck and self._evaluate is not None:
@@ -180,7 +184,8 @@ class Health:
         Training losses are older than the evaluation that follows them, and while a model learns fast they are far
         higher for that reason alone. So they are compared with the evaluation before them too.
         """
-        totals, interval = self._losses.totals, self._interval
+        totals = self._losses.totals
+        interval = self._interval
         if interval is None:
             self._interval = _Interval(totals, held_out)
             return None
@@ -232,7 +237,8 @@ class Health:
 
     def _on_exchanges(self, completed: int, failed: int, distance: float) -> None:
         """Check the exchange counts since the last status, and the relative distance to the peers' models."""
-        config, total = self._config, completed + failed
+        config = self._config
+        total = completed + failed
         are_failing = total >= config.judged_exchanges_min and failed > config.failed_exchanges_share_max * total
         self._report_if_confirmed(are_failing, "", Finding(
             "exchanges fail",
@@ -251,8 +257,10 @@ class Health:
         self, layer: Layer, weights: float, gradient: float, update: float, largest_gradient: float
     ) -> None:
         """Check one layer, given the RMS of its weights, gradient and update, and the largest layer's gradient RMS."""
-        config, name = self._config, layer.name
-        share, is_near_chance = update / max(weights, 1e-12), self._losses.is_near_chance
+        config = self._config
+        name = layer.name
+        share = update / max(weights, 1e-12)
+        is_near_chance = self._losses.is_near_chance
         self._report_if_confirmed(gradient == 0.0 and is_near_chance, name, Finding(
             "a layer does not learn",
             f"{name} gets no gradient",
@@ -272,7 +280,8 @@ class Health:
             "the learning rate is far too low",
             "ten times the learning rate: gossip lr-find",
         ))  # fmt: skip
-        self._report_if_confirmed(0 < gradient < config.vanishing_gradient_ratio * largest_gradient and is_near_chance, name, Finding(
+        has_vanished = 0 < gradient < config.vanishing_gradient_ratio * largest_gradient
+        self._report_if_confirmed(has_vanished and is_near_chance, name, Finding(
             "vanishing gradients",
             f"the gradient of {name} is {gradient / max(largest_gradient, 1e-30):.1g} times the largest layer gradient",
             "the gradient of the last layers does not reach this one",
@@ -280,7 +289,8 @@ class Health:
         ))  # fmt: skip
         history_size = len(layer.gradients)
         median_gradient = sorted(layer.gradients)[history_size // 2] if history_size >= GRADIENTS_KEPT_MIN else math.inf
-        self._report_if_confirmed(gradient > config.exploding_gradient_ratio * median_gradient and is_near_chance, name, Finding(
+        has_exploded = gradient > config.exploding_gradient_ratio * median_gradient
+        self._report_if_confirmed(has_exploded and is_near_chance, name, Finding(
             "exploding gradients",
             f"the gradient of {name} is {gradient / max(median_gradient, 1e-30):.0f} times its usual norm",
             "a step has taken the model to a steep region of the loss",

@@ -44,7 +44,8 @@ class Helpers:
         self, count: int, steps: Sequence[str], start: Callable[[], subprocess.Popen[bytes]] | None = None
     ) -> None:
         """Launch up to `count` helpers with `start`, for the named warm-up `steps` in order of priority."""
-        self._waiting, self.total = list(steps), len(steps)
+        self._waiting = list(steps)
+        self.total = len(steps)
         self._busy: list[str] = []
         self._changed = threading.Condition()
         count = min(count, self.total)

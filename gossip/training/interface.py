@@ -144,6 +144,7 @@ def steps_done(trainer: NodeTrainer, loss: float, step_s: float, step_cpu_s: flo
     exchange_cpu_s = trainer.exchange_cpu.trainer_s + trainer.exchange_cpu.codec_s
     step_fields = (trainer.steps, trainer.samples, loss, step_s, trainer.longest_gap_s)
     cost_fields = step_cpu_s, exchange_cpu_s, trainer.replica.counts.relative_distance
-    controls, outliers = trainer.replica.policy.controls, trainer.replica.policy.outliers
+    controls = trainer.replica.policy.controls
+    outliers = trainer.replica.policy.outliers
     control_fields = controls.share, controls.heterogeneity, controls.second_moments
     return ev.StepsDone(*step_fields, *cost_fields, *control_fields, outliers.ignored, outliers.disputed)

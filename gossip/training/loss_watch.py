@@ -109,7 +109,9 @@ class LossWatch:
 
     def _limit(self) -> float:
         """Return the average above which the loss is too high."""
-        config, best, start = self._config, self._best_loss, self._start_loss
+        config = self._config
+        best = self._best_loss
+        start = self._start_loss
         above_chance = config.above_chance_ratio * self._chance_loss + self._spread
         if self.is_non_iid or self._has_learned_nothing():
             return above_chance
@@ -122,16 +124,19 @@ class LossWatch:
         return self._best_loss < self._chance_loss or self.mean > limit
 
     def _on_high(self, step: int) -> list[Finding]:
-        config, now = self._config, self._full_steps
+        config = self._config
+        now = self._full_steps
         high = self._high = self._high or _HighLoss(step, now, now, self.mean)
         if now - high.checked_at < config.high_loss_steps:
             return []
         if self.mean < config.recovering_ratio * high.checked_loss:
             self._high = None
             return []
-        high.checked_at, high.checked_loss = now, self.mean
+        high.checked_at = now
+        high.checked_loss = self.mean
         if not self._has_risen():
-            self.is_stuck, self._high = True, None
+            self.is_stuck = True
+            self._high = None
             return self._check_progress(step)
         if now - high.since >= config.certain_after_steps:
             return self._report_once(_stays_high(step, step - high.since_step, self.mean, self._best_loss))

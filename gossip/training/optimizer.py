@@ -189,9 +189,11 @@ def split_into_parts(segments: NDArray[np.void]) -> list[NDArray[np.void]]:
         while start < end:
             count = min(capacity, end - start)
             parts[-1].append((start, start + count, kind))
-            start, capacity = start + count, capacity - count
+            start = start + count
+            capacity = capacity - count
             if capacity == 0:
-                parts, capacity = [*parts, []], PART
+                parts = [*parts, []]
+                capacity = PART
     return [np.array(rows, segments.dtype) for rows in parts if rows]
 
 
@@ -208,9 +210,11 @@ class Optimizer:
         """`length` is the padded size of x. `hidden` lists the hidden layers' weights, for Muon and deflation."""
         matrices = [slot for slot in hidden if spec.optimizer == "muon" and min(_matrix_shape(slot)) <= MUON_SIDE_MAX]
         self._chain = build_chain(spec, matrices)
-        self._segments, self._parts = segments, split_into_parts(remove_slots(segments, matrices))
+        self._segments = segments
+        self._parts = split_into_parts(remove_slots(segments, matrices))
         self._preconditioner = deflate(hidden) if spec.optimizer == "deflated" and hidden else chain()
-        self.arrays, self.local_arrays = self._chain.init(length), self._preconditioner.init(length)
+        self.arrays = self._chain.init(length)
+        self.local_arrays = self._preconditioner.init(length)
         self.updates = 0
 
     def step(

@@ -97,7 +97,8 @@ class _LossMonitor:
     def has_diverged(self, loss: float) -> bool:
         if not math.isfinite(loss):
             return True
-        config, decay = self._config, self._config.mean_decay
+        config = self._config
+        decay = self._config.mean_decay
         self._sum = decay * self._sum + (1 - decay) * loss
         self._weight = decay * self._weight + (1 - decay)
         mean = self._sum / self._weight

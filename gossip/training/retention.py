@@ -41,7 +41,9 @@ class Retention:
 
     def __init__(self, model: FlatModel, config: RetentionConfig = RETENTION, decay: float = 0.0) -> None:
         """`decay` is the weight decay that the optimizer adds to the gradient."""
-        self._model, self.config, self._decay = model, config, np.float32(decay)
+        self._model = model
+        self.config = config
+        self._decay = np.float32(decay)
         biases = model.output_biases if isinstance(model, Classifying) else None
         self._biases = np.arange(0) if biases is None else np.arange(biases.start, biases.end)
         layers = model.weights.values() if isinstance(model, Layered) else ()
@@ -59,14 +61,16 @@ class Retention:
         """Copy the average of x. This confirms the previous snapshot: every class was trained on when it was taken."""
         if self._average is None:
             self._average = Snapshot(x.copy(), np.zeros(len(self._biases), np.float32))
-        self._confirmed, self._latest = self._latest, self._average.copy()
+        self._confirmed = self._latest
+        self._latest = self._average.copy()
 
     def on_step(self, x: Vector, gradient: Vector) -> None:
         """Update the moving average of x. With non-IID data, each exchange moves x towards other classes."""
         self._steps += 1
         if self._average is None or self._steps % self.config.average_every_steps:
             return
-        weight, (mean, probabilities) = np.float32(self.config.average_weight), self._average
+        weight = np.float32(self.config.average_weight)
+        mean, probabilities = self._average
         mean += weight * (x - mean)
         if self._biases.size and isinstance(self._model, Classifying):
             # The gradient of a class's bias is its mean probability less its mean target.
@@ -81,7 +85,8 @@ class Retention:
         """
         is_new = not np.isin(labels, self.labels).all()
         snapshot = self._confirmed or self._latest
-        self.labels, self._bias_gradient = np.array(labels, np.int64), np.zeros(len(labels), np.float32)
+        self.labels = np.array(labels, np.int64)
+        self._bias_gradient = np.zeros(len(labels), np.float32)
         if not labels:
             self._anchor = None
         elif is_new and snapshot is None:
@@ -134,7 +139,8 @@ class Retention:
     def _calibration(self, x: Vector, images: NDArray[np.uint8], anchor_probabilities: Vector) -> Vector:
         """Return the bias gradient that moves the retained classes towards their mean probabilities at the anchor."""
         assert isinstance(self._model, Classifying)
-        config, logits = self.config, self._model.logits(x, images)
+        config = self.config
+        logits = self._model.logits(x, images)
         exponentials = np.exp(logits - logits.max(1, keepdims=True))
         batch_probabilities = (exponentials / exponentials.sum(1, keepdims=True))[:, self.labels].mean(0)
         probability_max = min(config.probability_max, config.probability_sum_max / len(self.labels))

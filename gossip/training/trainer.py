@@ -122,7 +122,8 @@ class Trainer:
             tensors=[Tensor.of(slot.start, slot.shape) for slot in slots_of(model)],
         )
         self.replica = new_replica(self.store, order_seed, policy)
-        self.policy, self.transfer = self.replica.policy, ModelTransfer(self.replica)
+        self.policy = self.replica.policy
+        self.transfer = ModelTransfer(self.replica)
         self._renormalising = model if variances_of(model) and isinstance(model, Renormalising) else None
         self.batch = spec.batch_first
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
@@ -139,7 +140,8 @@ class Trainer:
         self._times = _StepTimes()
         self.broke_at = ""  # after a loss that was not finite: the layer where it went wrong, in words
         self._ramp_from = self._ramp_steps = 0
-        self._order_seed, self._shard_number = order_seed, shard_number
+        self._order_seed = order_seed
+        self._shard_number = shard_number
         self._log = WorkLog()
         self.retention = Retention(model, decay=0.0 if spec.optimizer == "adamw" else spec.weight_decay)
         self._absent: tuple[int, ...] = ()  # classes whose members have gone
@@ -160,7 +162,8 @@ class Trainer:
         self.evaluated_max = self._probe_size  # most probe samples that `look` evaluates
         self.common: CommonSamples | None = None
         self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
-        images, labels = dataset.train_images, dataset.train_labels
+        images = dataset.train_images
+        labels = dataset.train_labels
         if isinstance(shard, ChunkSampler):  # the first chunks: each is a fair sample of the whole
             self._use_common_samples(spread(images, labels, shard.here()))
         elif dataset.is_own:
@@ -194,12 +197,14 @@ class Trainer:
             self.retention.start_over(self.x)
         self.policy.on_new_state()
         if ramp_steps:
-            self._ramp_from, self._ramp_steps = self.steps, ramp_steps
+            self._ramp_from = self.steps
+            self._ramp_steps = ramp_steps
         self._times.restart()
 
     def advance(self) -> ev.StepsDone | ev.TrainingFailed | None:
         """Make a step and measure it. Returns a report after every `period` steps, or earlier where steps are long."""
-        started_at, exchanged_s = thread_time(), self.exchange_cpu.trainer_s
+        started_at = thread_time()
+        exchanged_s = self.exchange_cpu.trainer_s
         loss = self.step()
         exchanged_s = self.exchange_cpu.trainer_s - exchanged_s
         gap_s = self._times.on_step(loss, thread_time() - started_at - exchanged_s)
@@ -327,7 +332,8 @@ class Trainer:
         return rate * min(1.0, (ramp_steps_done + 1) / self._ramp_steps) if self._ramp_steps else rate
 
     def _choose_probe(self) -> None:
-        images, labels = self._dataset.test_images, self._dataset.test_labels
+        images = self._dataset.test_images
+        labels = self._dataset.test_labels
         stride = max(1, len(labels) // self._probe_size)
         self._probe_images = np.ascontiguousarray(images[::stride][: self._probe_size])
         self._probe_labels = np.ascontiguousarray(labels[::stride][: self._probe_size])
@@ -338,13 +344,15 @@ class Trainer:
         """Evaluate on the probe, a small held-out subset that is fixed once enough samples have arrived."""
         if len(self._probe_labels) < min(self._probe_size, len(self._dataset.test_labels)):
             self._choose_probe()
-        images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
+        images = self._probe_images[: self.evaluated_max]
+        labels = self._probe_labels[: self.evaluated_max]
         evaluation = _with_class_scores(self.model.evaluate(self.x, images, labels), labels)
         return evaluation if self._dataset.is_own and not self._dataset.is_given else replace(evaluation, scores=())
 
     def evaluate_in_slices(self) -> Iterator[Evaluation]:
         """Evaluate all held-out samples in slices, so that the caller can stop in between."""
-        images, labels = self._dataset.test_images, self._dataset.test_labels
+        images = self._dataset.test_images
+        labels = self._dataset.test_labels
         for first in range(0, len(labels), SLICE_SAMPLES):
             part = slice(first, first + SLICE_SAMPLES)
             yield self.model.evaluate(self.x, images[part], labels[part])
@@ -360,7 +368,8 @@ class Trainer:
         if not self._spec.early_stop_after:
             return evaluation
         if self._dataset.is_own or self.policy.is_non_iid:  # our steps since the last exchanges favour our own classes
-            images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
+            images = self._probe_images[: self.evaluated_max]
+            labels = self._probe_labels[: self.evaluated_max]
             common = _with_class_scores(self.model.evaluate(self.store.ref, images, labels), labels)
         return replace(
             evaluation, common=(common.accuracy if common.balanced is None else common.balanced, common.loss)
@@ -387,7 +396,8 @@ class Trainer:
     def _evaluate_download(self, x: NDArray[np.float32]) -> Evaluation:
         stride = max(1, len(self._probe_labels) // COMPARE_SAMPLES)
         # Contiguous: for other arrays Numba compiles the kernel once more, which takes seconds.
-        images, labels = self._probe_images[::stride], self._probe_labels[::stride]
+        images = self._probe_images[::stride]
+        labels = self._probe_labels[::stride]
         return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels))
 
     def take_shared(self, parcel: bytes) -> None:
@@ -443,7 +453,8 @@ class Trainer:
 
         With an automatic batch size the last one is used until the machine's speed has been measured again.
         """
-        arrays, counters = self._arrays(), state.counters
+        arrays = self._arrays()
+        counters = state.counters
         if "mixed_with" not in state.arrays:  # up to version 0.5.0
             del arrays["mixed_with"]
         for name, array in arrays.items():
@@ -458,7 +469,8 @@ class Trainer:
         try:
             self.batches.sampler.restore(counters["sampler"])
             self.replica.restore_counters(counters["mixer"])
-            self.steps, self.samples = counters["steps"], counters["samples"]
+            self.steps = counters["steps"]
+            self.samples = counters["samples"]
             self._steps_reported = self.steps
             self.progress = counters["progress"]
             self._ramp_from, self._ramp_steps = counters["ramp"]
@@ -541,7 +553,8 @@ class _StepTimes:
     def on_step(self, loss: float, cpu_s: float) -> float:
         """Record a step, and return the time since the last step."""
         now = time.perf_counter()
-        gap, self._last = now - self._last, now
+        gap = now - self._last
+        self._last = now
         self.seconds += gap
         self._gaps.append(gap)
         self._losses.append(loss)

@@ -92,7 +92,8 @@ class _TinyModel:
     """A minimal model, with one method for each warm-up step."""
 
     def __init__(self) -> None:
-        self._images, self._labels = np.zeros((1, 1, 1, 1), np.uint8), np.zeros(1, np.uint16)
+        self._images = np.zeros((1, 1, 1, 1), np.uint8)
+        self._labels = np.zeros(1, np.uint16)
 
     def step(self) -> None:
         model, x, gradient = self._model()

@@ -18,7 +18,8 @@ class WorkLog:
     """Losses and batch sizes of the last STEPS_MAX steps since the node was started, or a few more."""
 
     def __init__(self) -> None:
-        self._losses, self._batches = array("f"), array("I")
+        self._losses = array("f")
+        self._batches = array("I")
 
     def on_step(self, loss: float, batch: int) -> None:
         self._losses.append(loss)

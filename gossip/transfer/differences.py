@@ -56,7 +56,9 @@ class Differences:
     """
 
     def __init__(self, start: Snapshot, read: Callable[[Blocks], Vector | None], is_coarse: bool) -> None:
-        self.start, self.read, self.is_coarse = start, read, is_coarse
+        self.start = start
+        self.read = read
+        self.is_coarse = is_coarse
         self.digests = tuple(map(start.digest, start.form.fragments()))
         self.final_distance = 0.0  # relative distance between members; if above 0, the final mean uses fewer bits
 

@@ -42,7 +42,9 @@ class Snapshot:
 
     def __init__(self, form: ModelForm, read: Read, path: Path) -> None:
         """Write the file, unless a complete one exists. Raises SpecError if it cannot be written."""
-        self.form, self.path, self._item_bytes = form, path, 2 if form.is_bfloat16 else 4
+        self.form = form
+        self.path = path
+        self._item_bytes = 2 if form.is_bfloat16 else 4
         size = form.blocks * BLOCK * self._item_bytes
         self.is_new = not (path.exists() and path.stat().st_size == size)  # if so, it is filled from `read`
         if not self.is_new:
@@ -77,12 +79,13 @@ class Bodies:
 
     def __init__(self, folder: Path | None) -> None:
         self._locations: dict[int, dict[bytes, tuple[int, int]]] = {}  # offset and length, by fragment and member
-        self._folder, self._lock = folder, threading.Lock()
+        self._folder = folder
+        self._lock = threading.Lock()
         with _writing(folder):
             self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder) if folder else io.BytesIO()  # noqa: SIM115
 
     def put(self, member: bytes, fragment: int, body: bytes, *, replaces: bool = False) -> None:
-        """Store a member's fragment. `replaces` discards other members' copies. Raises SpecError if the disk is full."""
+        """Store a fragment. `replaces` discards other members' copies. Raises SpecError if the disk is full."""
         with self._lock, _writing(self._folder):
             if replaces:
                 self._locations.pop(fragment, None)

@@ -53,7 +53,8 @@ class ModelTransfer:
     """
 
     def __init__(self, replica: Replica, differences: Differences | None = None) -> None:
-        self.replica, self.differences = replica, differences
+        self.replica = replica
+        self.differences = differences
         self.is_final = False  # the model no longer changes, so it may be sent for the final mean
         self.served = 0  # number of fragments served
         self._expects_download = True  # every member starts as a newcomer
@@ -86,7 +87,8 @@ class ModelTransfer:
 
     def encode(self, request: FragmentRequest) -> Encoded | None:
         """Encode a requested fragment. Return None if it is not finite or not ready."""
-        differences, blocks = self.differences, self._blocks_in(request.index)
+        differences = self.differences
+        blocks = self._blocks_in(request.index)
         if self.is_loading:
             return None
         if differences is None or not (request.start or differences.is_coarse):
@@ -156,7 +158,8 @@ class ModelTransfer:
         def donors_except(donor: bytes) -> list[bytes]:
             return [other for other in reversed(donors) if other != donor]
 
-        loss_untrained, losses = loss_with(), []
+        loss_untrained = loss_with()
+        losses = []
         for donor in donors:
             other_donors = donors_except(donor)
             losses.append(
@@ -197,7 +200,9 @@ class ModelTransfer:
         """End the download, and forget what has arrived."""
         if self._arrived is not None:
             self._arrived.close()
-        self._arrived, self._donors, self._expects_download = None, (), False
+        self._arrived = None
+        self._donors = ()
+        self._expects_download = False
 
     def _preferred_fragments(self, donors: Sequence[bytes]) -> Iterator[tuple[Blocks, Received | None]]:
         """Yield each fragment from the first of these donors that has sent it."""
@@ -226,7 +231,8 @@ class ModelTransfer:
         Returns:
             The keys of the outliers.
         """
-        config, last = self.replica.policy.config.trust, self.replica.fragments - 1
+        config = self.replica.policy.config.trust
+        last = self.replica.fragments - 1
         if not config.enabled or len(members) + len(local) < MAJORITY_FROM:
             return []
         indices = sorted({last * n // (COMPARED_FRAGMENTS - 1) for n in range(COMPARED_FRAGMENTS)})

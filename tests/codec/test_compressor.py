@@ -32,7 +32,8 @@ from gossip.training.interface import Where
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "compressor.py"
 example = runpy.run_path(str(EXAMPLE))
-FLOAT32, SIGNS = Float32(), example["Signs"]()
+FLOAT32 = Float32()
+SIGNS = example["Signs"]()
 DIGITS = {"data": {"recipe": "glyphs"}, "model": {"preset": "mlp"}, "train": {"samples": 6_000}}
 each_codec = pytest.mark.parametrize("codec", [Lattice(), FLOAT32, SIGNS], ids=lambda codec: codec.name)
 
@@ -61,7 +62,8 @@ class Endpoint:
         self.replica: Any = Replica(self.store, seed, config)
         self.policy = self.replica.policy = RecordingPolicy(self.store.layout, config)
         self.x += step
-        self.coder, self.before = self.replica.coder, self.x.copy()
+        self.coder = self.replica.coder
+        self.before = self.x.copy()
 
     def offer(self, fraction: float = 1.0) -> bytes:
         self.replica.forget(1)
@@ -106,7 +108,8 @@ def test_updates_are_exactly_opposite(codec: Codec, share: float) -> None:
 def test_compressor_keeps_frozen_values_and_widens_variances() -> None:
     frozen = Frozen(np.array([(300, 4 * BLOCK, TRAINED)], SEGMENT), 4 * BLOCK)
     i, j = pair(frozen=frozen, running_variances=[(slice(400, 401), slice(900, 901))])
-    i.x[[400, 900]], j.x[[400, 900]] = (0, 1), (4, 1)
+    i.x[[400, 900]] = (0, 1)
+    j.x[[400, 900]] = (4, 1)
     i.apply(j.answer(i.offer()))
     assert all(np.array_equal(endpoint.x[:300], endpoint.before[:300]) and endpoint.x[900] == 5 for endpoint in (i, j))
 
@@ -114,7 +117,8 @@ def test_compressor_keeps_frozen_values_and_widens_variances() -> None:
 def test_compressor_blocks_fail_independently() -> None:
     """One block is far away, one is NaN at the responder, and one became infinite while the answer was under way."""
     i, j = pair(has_momentum=True)
-    i.x[0], j.x[BLOCK] = 1e5, np.nan
+    i.x[0] = 1e5
+    j.x[BLOCK] = np.nan
     answer = j.answer(i.offer())
     i.x[2 * BLOCK] = np.inf
     stats = i.apply(answer)
@@ -137,7 +141,8 @@ def test_large_model_is_split_over_several_bodies(codec: Codec) -> None:
     ("size", "value"), [(1024, np.nan), (1024, np.inf), (1024, 3e38), (0, 0), (1023, 0), (2048, 0)]
 )
 def test_malformed_payload_leaves_the_model_unchanged(size: int, value: float) -> None:
-    (i, j), payload = pair(), np.full(size, value, "<f4").tobytes()
+    i, j = pair()
+    payload = np.full(size, value, "<f4").tobytes()
     j.answer(i.offer())
     with pytest.raises(PeerError):
         i.answer(j.coder.encode_offer(i.last_offer._replace(payload=payload)).body)
@@ -173,7 +178,8 @@ def test_offer_that_fails_in_respond_is_reported_as_unreadable() -> None:
 
 @pytest.mark.parametrize(("theirs", "ours"), [(Lattice(), FLOAT32), (FLOAT32, Lattice()), (SIGNS, FLOAT32)])
 def test_messages_of_another_codec_are_refused_by_name(peer_codec: Codec, own_codec: Codec) -> None:
-    (i, j), reader = pair(peer_codec), Endpoint(own_codec, 3)
+    i, j = pair(peer_codec)
+    reader = Endpoint(own_codec, 3)
     reader.offer()
     for body, read in ((i.offer(), reader.answer), (j.answer(i.offer()), reader.apply)):
         with pytest.raises(PeerError, match=f"codec '{peer_codec.name}', expected '{own_codec.name}'"):

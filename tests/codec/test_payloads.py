@@ -64,7 +64,8 @@ def random_offer(
 def random_answer(
     rng: np.random.Generator, n: int = 9, zero_share: float = 0.69, failed_share: float = 0.2, bits: int = 4
 ) -> Answer:
-    failed, level_max = rng.uniform(size=n) < failed_share, 2 ** (bits - 1) - 1
+    failed = rng.uniform(size=n) < failed_share
+    level_max = 2 ** (bits - 1) - 1
     levels = (
         rng.integers(-level_max, level_max + 1, (n, BLOCK))
         * (rng.uniform(size=(n, BLOCK)) > zero_share)
@@ -210,7 +211,8 @@ def test_fragments_cover_the_model_within_the_size_limit(n_blocks: int, count: i
 @pytest.mark.parametrize("bits", BITS)
 @pytest.mark.parametrize("has_momentum", [False, True])
 def test_largest_offer_and_answer_fit_into_a_body(bits: int, has_momentum: bool) -> None:
-    n, rng = offer_blocks_max(bits, has_momentum), np.random.default_rng(1)
+    n = offer_blocks_max(bits, has_momentum)
+    rng = np.random.default_rng(1)
     offer = random_offer(rng, MODEL_BLOCKS_MAX, n, bits)
     answer = random_answer(rng, n, zero_share=0, failed_share=0, bits=bits)
     if has_momentum:
@@ -289,7 +291,8 @@ def test_a_body_above_the_limit_is_refused_unread() -> None:
 
 def replace_part(encoded: Encoded, body: bytes, kind: str, raw: bytes) -> bytes:
     """Return the body with one part replaced by these raw bytes."""
-    out, offset = b"", 0
+    out = b""
+    offset = 0
     for part in encoded.parts:
         stored = body[offset : offset + 4 + part.wire_bytes]
         out += join(Part(kind, raw, is_uniform=True)).body if part.kind == kind else stored

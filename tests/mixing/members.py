@@ -21,7 +21,8 @@ from gossip.sim.array_model import ArrayModel
 
 BLOCKS = 12
 DIM = BLOCKS * BLOCK
-BETAS, STEPS = (0.9, 0.999), 50
+BETAS = (0.9, 0.999)
+STEPS = 50
 
 
 class Adam(NamedTuple):
@@ -71,7 +72,8 @@ class Member:
         adam: Adam | None = None,
         config: PolicyConfig = DEFAULT_POLICY,
     ) -> None:
-        self.x, self.adam = start.astype(np.float32), adam
+        self.x = start.astype(np.float32)
+        self.adam = adam
         self.rows = self.x.reshape(-1, BLOCK)
         self.replica: Any = Replica(new_store(self.x, seed, adam), seed, config)
         self.key = bytes([16 * seed % 256]) * 32  # all keys have the same four low bits

@@ -22,11 +22,14 @@ def restore_blocks(symbols: np.ndarray, own_values: np.ndarray, bits: int) -> tu
 
     Both arrays are [blocks, BLOCK], in lattice steps.
     """
-    count, highest = len(symbols), 2 ** (bits - 1)
-    parities, received = np.empty(count, np.uint32), symbols.ravel() % np.uint8(highest)
+    count = len(symbols)
+    highest = 2 ** (bits - 1)
+    parities = np.empty(count, np.uint32)
+    received = symbols.ravel() % np.uint8(highest)
     checks = np.zeros(count, np.uint16)
     syndromes.compute(symbols.ravel(), bits, parities, checks)
-    rows, codes = np.arange(count, dtype=np.int32), np.full(count, CODE_OF_ONE, np.uint8)
+    rows = np.arange(count, dtype=np.int32)
+    codes = np.full(count, CODE_OF_ONE, np.uint8)
     syndromes.restore((own_values / highest).astype(np.float32).ravel(), rows, bits, codes, parities, checks, received)
     return (received.reshape(symbols.shape) == symbols).all(1), checks == 0
 
@@ -58,7 +61,8 @@ def run_exchanges(members: tuple[Member, Member], **options: object) -> tuple[in
     for _ in range(15):
         i.step(0.01)
         j.step(0.01)
-        before, squared_distance = total(i, j), np.square(i.x - j.x).sum()
+        before = total(i, j)
+        squared_distance = np.square(i.x - j.x).sum()
         result = i.exchange_with(j, **options)
         assert np.abs(total(i, j) - before).max() < 1e-5
     assert result.offerer.failed == 0

@@ -38,7 +38,8 @@ class Swarm:
         return history
 
     def exchange(self, number: int, fraction: float) -> MixStatistics:
-        member, peer = self.members[number], self.members[self.rng.choice([n for n in range(4) if n != number])]
+        member = self.members[number]
+        peer = self.members[self.rng.choice([n for n in range(4) if n != number])]
         answer, stats = peer.respond(member.offer(fraction), member.key)
         if self.rng.random() < self.answer_loss_rate:
             member.replica.forget(1)

@@ -44,11 +44,13 @@ def test_momentum_moves_to_the_midpoint_on_average(seed: int) -> None:
     first_momentum, second_momentum = (
         np.random.default_rng(seed + n).normal(size=DIM).astype(np.float32) for n in (0, 100)
     )
-    middle, pairs = (first_momentum + second_momentum) / 2, 60
+    middle = (first_momentum + second_momentum) / 2
+    pairs = 60
     results: list[list[np.ndarray]] = [[], []]
     for pair in range(pairs):
         i, j = member(1_000 * seed + pair), member(1_000 * seed + pair + 500)
-        member_momentum(i)[:], member_momentum(j)[:] = first_momentum, second_momentum
+        member_momentum(i)[:] = first_momentum
+        member_momentum(j)[:] = second_momentum
         offer = i.offer(with_moments=True)
         answer, statistics = j.respond(offer)
         assert statistics.momentum_mixed == i.apply(answer).momentum_mixed == BLOCKS
@@ -79,7 +81,8 @@ def test_momentum_does_not_change_the_update() -> None:
 def test_answer_holds_the_momentum_from_before_mixing() -> None:
     """If the responder mixed first, the offerer would get a quarter of its own momentum back."""
     i, j = member(1), member(2)
-    member_momentum(i)[:], member_momentum(j)[:] = 1.0, -1.0
+    member_momentum(i)[:] = 1.0
+    member_momentum(j)[:] = -1.0
     answer, _ = j.respond(i.offer(with_moments=True))
     assert answer.momentum is not None
     positive_share = np.unpackbits(answer.momentum.signs).mean()
@@ -124,7 +127,9 @@ def test_the_same_seeds_send_the_same_bytes() -> None:
     """Runs are reproducible, and every message has its own random seed."""
     runs = []
     for _ in range(2):
-        i, j, bodies = member(1), member(2), []
+        i = member(1)
+        j = member(2)
+        bodies = []
         for _ in range(4):
             offer = i.offer(with_moments=True)
             answer, _ = j.respond(offer)

@@ -47,7 +47,8 @@ def test_pair_mean_takes_a_momentum_step(new_store: NewStore) -> None:
 @pytest.mark.parametrize("count", [4, 16])
 def test_outer_momentum_amplifies_common_movement_more_than_differences(count: int) -> None:
     def movement_and_spread(momentum: float) -> tuple[float, float]:
-        swarm, rng = members(array_store, count, momentum), np.random.default_rng(1)
+        swarm = members(array_store, count, momentum)
+        rng = np.random.default_rng(1)
         for _ in range(50):
             step_all(swarm, 0.001)
             for first, second in rng.permutation(count).reshape(-1, 2):
@@ -61,7 +62,9 @@ def test_outer_momentum_amplifies_common_movement_more_than_differences(count: i
 
 
 def test_movements_below_the_anchors_resolution_add_up() -> None:
-    outer, blocks, values = OuterMomentum(1), np.zeros(1, np.int32), np.float32([[1.0] + [0.0] * (BLOCK - 1)])
+    outer = OuterMomentum(1)
+    blocks = np.zeros(1, np.int32)
+    values = np.float32([[1.0] + [0.0] * (BLOCK - 1)])
     total_change = np.zeros((1, BLOCK))
     for step in range(201):
         values[0, 1:] = step * 2e-6

@@ -9,7 +9,8 @@ from gossip.mixing.config import PEERS_MAX, TrustConfig
 from gossip.mixing.outliers import Distance, Outliers, unrelated_models
 
 CONFIG = TrustConfig()
-HEALTHY, OTHER = b"healthy", b"other"
+HEALTHY = b"healthy"
+OTHER = b"other"
 
 
 def accepts(outliers: Outliers, key: bytes, distance: float, norm: float = 1e3, is_training: bool = True) -> bool:

@@ -18,21 +18,25 @@ from gossip.sim.quadratic import Quadratic, quadratic_data
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer, TrainerState
 
-BLOCKS, CLASSES = 8, 4
+BLOCKS = 8
+CLASSES = 4
 DATA = quadratic_data(CLASSES)
-HONEST, BAD = [bytes([number]) * 32 for number in range(5)], b"b" * 32
+HONEST = [bytes([number]) * 32 for number in range(5)]
+BAD = b"b" * 32
 
 
 def make_trainer(label: int = 0, policy: PolicyConfig = DEFAULT_POLICY, is_own: bool = False, **train: str) -> Trainer:
     """Return a trainer that has the samples of one class."""
     spec = TrainSpec(batch=8, learning_rate=0.01, warmup=0.0, momentum=0.0, **train)
-    shard, data = np.flatnonzero(DATA.train_labels == label), replace(DATA, is_own=is_own)
+    shard = np.flatnonzero(DATA.train_labels == label)
+    data = replace(DATA, is_own=is_own)
     return Trainer(spec, 1, Quadratic(BLOCKS * BLOCK, CLASSES), data, shard, order_seed=label, policy=policy)
 
 
 def receive(trainer: Trainer, peer: bytes, distance: float) -> float:
     """Answer an offer that is `distance` away in every coordinate. Returns the share of the update that stays."""
-    peer_x, before = trainer.x + np.float32(distance), trainer.x.copy()
+    peer_x = trainer.x + np.float32(distance)
+    before = trainer.x.copy()
     replica = Replica(ArrayStore(peer_x))
     replica.coder.ranges[:] = trainer.replica.coder.ranges[:] = 2 * distance
     exchange(replica, trainer.replica, 1.0, keys=(peer, b"us"))
@@ -41,7 +45,8 @@ def receive(trainer: Trainer, peer: bytes, distance: float) -> float:
 
 def restarted(trainer: Trainer, change=lambda counters: None, **options: bool) -> Trainer:
     """Return a new trainer restored from this one's state, after passing its counters through JSON."""
-    state, restored = trainer.state(), make_trainer(**options)
+    state = trainer.state()
+    restored = make_trainer(**options)
     counters = json.loads(json.dumps(state.counters, allow_nan=False))
     change(counters)
     restored.restore(TrainerState(state.arrays, counters))
@@ -81,7 +86,8 @@ def test_malformed_peer_record_is_refused(attacked: Trainer) -> None:
 
 def test_infinite_update_does_not_break_checkpoints(attacked: Trainer) -> None:
     """JSON has no infinity, and a checkpoint's metadata is strict JSON."""
-    levels, scales = np.ones((1, BLOCK), np.int8), np.full(1, np.inf, np.float32)
+    levels = np.ones((1, BLOCK), np.int8)
+    scales = np.full(1, np.inf, np.float32)
     attacked.policy.share_of(Update(BAD, np.zeros(1, np.int32), levels, scales, np.inf))
     assert restarted(attacked).policy.trust.distrusted == {BAD}
 

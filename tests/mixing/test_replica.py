@@ -45,7 +45,8 @@ def converges(i: Member, j: Member, fraction: float, rounds: int, distance: floa
 @pytest.mark.parametrize("seed", range(6))
 def test_exchange_keeps_the_sum_and_halves_the_distance(new_store: NewStore, seed: int) -> None:
     i, j = pair(new_store, seed)
-    before, distance = total(i, j), norm(i.x - j.x)
+    before = total(i, j)
+    distance = norm(i.x - j.x)
     stats = i.exchange_with(j).responder
     assert np.abs(total(i, j) - before).max() <= ROUNDING
     assert stats.failed == 0
@@ -63,7 +64,8 @@ def test_first_exchange_after_a_normally_distributed_step_fails_few_blocks(new_s
 
 def test_exchange_of_some_blocks_leaves_the_others_unchanged(new_store: NewStore) -> None:
     i, j = pair(new_store)
-    before, rows = total(i, j), (i.rows.copy(), j.rows.copy())
+    before = total(i, j)
+    rows = (i.rows.copy(), j.rows.copy())
     offer = i.offer(1 / 3)
     i.apply(j.respond(offer)[0])
     assert offer.blocks.size == BLOCKS // 3
@@ -79,7 +81,8 @@ def test_device_store_exchanges_with_array_store(
 ) -> None:
     on_device, in_array = pair(new_device_store, other_store=array_store, blocks=300)
     i, j = (on_device, in_array) if offers else (in_array, on_device)
-    before, distance = total(i, j), norm(i.x - j.x)
+    before = total(i, j)
+    distance = norm(i.x - j.x)
     assert i.exchange_with(j, bits=bits).offerer.failed < 6
     assert np.abs(total(i, j) - before).max() <= ROUNDING
     assert norm(i.x - j.x) < residual * distance
@@ -175,7 +178,8 @@ def test_device_store_slices_give_every_block_its_turn(new_device_store: NewStor
 
 def test_device_store_offers_moved_blocks_from_outside_the_current_slice(new_device_store: NewStore) -> None:
     """All moving blocks are in one of four slices, as with an output layer beside a large embedding."""
-    blocks, moved = 8 * SLICE_OFFERS, np.arange(10)
+    blocks = 8 * SLICE_OFFERS
+    moved = np.arange(10)
     i, _ = pair(new_device_store, 1, 0.0, blocks=blocks)
     i.rows[moved] += np.random.default_rng(1).normal(0, 0.1, (moved.size, BLOCK)).astype(np.float32)
     for _ in range(8):  # the first pass begins anywhere
@@ -229,7 +233,9 @@ def test_late_answer_keeps_the_sum(new_store: NewStore) -> None:
 @pytest.mark.parametrize("is_late", [True, False], ids=["late", "in time"])
 def test_late_answer_applies_its_update_and_drops_its_moments(new_store: NewStore, is_late: bool) -> None:
     i, j = adam_member(new_store, 1, np.ones(DIM)), adam_member(new_store, 2, np.linspace(0.1, 2, DIM))
-    before, distance, squares = total(i, j), norm(i.x - j.x), i.adam.squares.copy()
+    before = total(i, j)
+    distance = norm(i.x - j.x)
+    squares = i.adam.squares.copy()
     answer, _ = j.respond(i.offer(with_square_means=True))
     assert answer.momentum is not None
     if is_late:
@@ -264,7 +270,9 @@ def test_answer_to_another_offer_raises(new_store: NewStore) -> None:
 def test_crossing_offers_average_each_block_once(new_store: NewStore) -> None:
     """If both exchanges moved a block half way, the members would swap their values."""
     i, j = pair(new_store)
-    before, distances, rows = total(i, j), norm(i.rows - j.rows, axis=1), i.rows.copy()
+    before = total(i, j)
+    distances = norm(i.rows - j.rows, axis=1)
+    rows = i.rows.copy()
     i_offer, j_offer = i.offer(0.5), j.offer()
     answer_to_j, _ = i.respond(j_offer, crossing=[1, 99])  # an id that is not open is ignored
     assert np.flatnonzero((i.rows == rows).all(1)).tolist() == i_offer.blocks.tolist()
@@ -304,7 +312,8 @@ def test_block_that_was_not_finite_is_mixed_once_its_owner_restores_it(new_store
 
 def test_offer_with_a_far_wider_range_is_refused(new_store: NewStore) -> None:
     i, j = pair(new_store, 5)
-    offer, before = i.offer(), j.x.copy()
+    offer = i.offer()
+    before = j.x.copy()
     _, stats = j.respond(replace(offer, range_codes=offer.range_codes + np.uint8(40)))
     assert stats.refused == stats.failed == BLOCKS
     assert np.array_equal(j.x, before)
@@ -353,7 +362,8 @@ def swarm(new_store: NewStore, size: int = 5, diverged: int = 1, noise_rms: floa
 def offer_to_malicious_peer(member: Member, fraction: float = 1.0) -> MixStatistics:
     """Exchange with a peer that fails every block, and sends 1e6 for any requested values."""
     offer = member.offer(fraction)
-    n, requested = offer.blocks.size, offer.offered.lost
+    n = offer.blocks.size
+    requested = offer.offered.lost
     copies = (
         Copies(np.full(requested, 1e6, np.float32), np.full(requested * BLOCK, 127, np.int8)) if requested else None
     )
@@ -381,7 +391,8 @@ def test_lost_block_is_replaced_in_the_next_exchange(new_store: NewStore) -> Non
         subject.replica.coder.lost_blocks().tolist() == [DIVERGED_BLOCK]
         and np.abs(subject.rows[DIVERGED_BLOCK]).max() > 5
     )
-    stats, peer_values = subject.exchange_with(others[0]).offerer, others[0].rows[DIVERGED_BLOCK]
+    stats = subject.exchange_with(others[0]).offerer
+    peer_values = others[0].rows[DIVERGED_BLOCK]
     assert stats.taken == (DIVERGED_BLOCK,) and stats.failed == 0
     assert np.abs(subject.rows[DIVERGED_BLOCK] - peer_values).max() < np.abs(peer_values).max() / 250
     assert all(np.abs(peer.rows[DIVERGED_BLOCK] - old).max() < 0.1 for peer, old in zip(others, before, strict=True))
@@ -431,7 +442,8 @@ def max_weight_with_malicious_peer(new_store: NewStore, seed: int, rounds: int) 
 
     The run is long enough for that peer's failures to coincide with honest ones.
     """
-    rng, members = np.random.default_rng(seed), swarm(new_store, 3, diverged=0)
+    rng = np.random.default_rng(seed)
+    members = swarm(new_store, 3, diverged=0)
     for _ in range(rounds):
         for member in members:
             member.step(1e-3)
@@ -483,7 +495,8 @@ def add_near_peers(member: Member) -> None:
 def test_outlier_is_ignored_and_still_moves_towards_us(new_store: NewStore, outlier_offers: bool) -> None:
     outlier, healthy = pair(new_store, 2)
     add_near_peers(healthy)
-    before, distance = healthy.x.copy(), norm(outlier.x - healthy.x)
+    before = healthy.x.copy()
+    distance = norm(outlier.x - healthy.x)
     stats = outlier.exchange_with(healthy).responder if outlier_offers else healthy.exchange_with(outlier).offerer
     assert not stats.is_followed and np.abs(healthy.x - before).max() <= ROUNDING
     assert norm(outlier.x - healthy.x) < 0.7 * distance
@@ -505,7 +518,9 @@ def test_responder_that_drops_part_of_an_update_keeps_the_sum(new_store: NewStor
     """Its answer says what is left of the update, so both sides move by the same amount."""
     i, j = pair(new_store, 2)
     accept_only(j, 0.1)
-    before, j_before, distance = total(i, j), j.x.copy(), norm(i.x - j.x)
+    before = total(i, j)
+    j_before = j.x.copy()
+    distance = norm(i.x - j.x)
     stats = i.exchange_with(j, fraction).responder
     assert not stats.is_followed and stats.failed == 0
     assert 0 < norm(j.x - j_before) < 0.1 * distance
@@ -517,7 +532,8 @@ def test_offerer_that_drops_part_of_an_update_changes_the_sum(new_store: NewStor
     i, j = pair(new_store, 2, movement=0.0)
     accept_only(i, 0.6)
     i.x += np.float32(0.01)
-    before, i_before = total(i, j), i.x.copy()
+    before = total(i, j)
+    i_before = i.x.copy()
     assert not i.exchange_with(j).offerer.is_followed
     cancels, stays = (np.abs(residual) < 1e-6 for residual in (total(i, j) - before, i.x - i_before))
     assert (cancels | stays).all() and 0.1 < cancels.mean() < 0.9
@@ -604,7 +620,8 @@ def test_second_moments_are_averaged_in_groups_and_keep_their_shape_within_each(
 
 def test_second_moments_of_version_0_5_are_averaged_and_answered_in_its_form(new_store: NewStore) -> None:
     i, j = adam_member(new_store, 1, np.ones(DIM)), adam_member(new_store, 2, FIRST_HALF_TINY)
-    mean, highest = j.adam.squares.mean(), np.full(BLOCKS * BLOCK_BYTES, 255, np.uint8)
+    mean = j.adam.squares.mean()
+    highest = np.full(BLOCKS * BLOCK_BYTES, 255, np.uint8)
     all_at_the_mean = Momentum(0, np.full(BLOCKS, 120, np.uint8), highest, highest)
     answer, stats = j.respond(replace(i.offer(), momentum=all_at_the_mean))
     assert isinstance(answer.momentum, Momentum) and stats.momentum_mixed == BLOCKS

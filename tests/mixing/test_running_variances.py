@@ -31,7 +31,8 @@ def assert_variances_of_all_samples(replicas: list[Replica], variances: list[np.
 def test_running_variances_become_those_of_all_samples() -> None:
     means, variances = slice(0, CHANNELS), slice(100, 100 + CHANNELS)
     members = np.zeros((4, BLOCK), np.float32)
-    members[:, means], members[:, variances] = SAMPLES.mean(axis=1), SAMPLES.var(axis=1)
+    members[:, means] = SAMPLES.mean(axis=1)
+    members[:, variances] = SAMPLES.var(axis=1)
     replicas = [Replica(ArrayStore(x, running_variances=[(means, variances)])) for x in members]
     assert_variances_of_all_samples(replicas, list(members[:, variances]))
 

@@ -179,7 +179,9 @@ def test_a_trial_leaves_a_harmless_update_as_it_was_bit_for_bit() -> None:
     model = Quadratic()
     for peer in HONEST:
         model.receive(model.update(peer, 0.01))
-    before, trials, update = model.x.copy(), model.trust.trials, model.update(BAD, 0.035)
+    before = model.x.copy()
+    trials = model.trust.trials
+    update = model.update(BAD, 0.035)
     assert model.receive(update) == 1.0 and model.trust.trials == trials + 1
     assert np.array_equal(model.x, before + update.change.ravel())
 
@@ -188,7 +190,8 @@ def test_a_trial_leaves_a_harmless_update_as_it_was_bit_for_bit() -> None:
 def test_suspect_peer_gets_a_trial_when_its_update_covers_the_model(blocks: int, share: float) -> None:
     """Without this trial, two members with wrong labels cost three points of accuracy in the final averaging."""
     model = Quadratic()
-    direction, threshold = model.x.copy(), [np.inf]
+    direction = model.x.copy()
+    threshold = [np.inf]
     model.trust = make_trust(lambda samples: 1.0 + float(model.x @ direction > threshold[0]), lambda: -direction)
     model.trust.on_gradient(model.update(BAD, 1.0).change.ravel(), 0.01)
     for _ in range(30):
@@ -202,7 +205,8 @@ def test_suspect_peer_gets_a_trial_when_its_update_covers_the_model(blocks: int,
 
 def test_new_keys_do_not_shift_the_baseline() -> None:
     """Otherwise, twenty new keys beside seven old peers would make their large updates the norm."""
-    model, old = Quadratic(), (*HONEST, b"sixth", b"seventh")
+    model = Quadratic()
+    old = (*HONEST, b"sixth", b"seventh")
     for _ in range(3):
         assert all(model.receive(model.update(peer, 0.01)) == 1.0 for peer in old)
         assert all(model.receive(model.update(bytes([key]), 1.0)) < 0.05 for key in range(20))

@@ -16,12 +16,14 @@ from gossip.mixing.policy import ExchangePolicy
 from gossip.rule import Layout, Rule, State
 from gossip.rule.candidates import Candidates
 
-BLOCKS, RULE = 16, Rule()
+BLOCKS = 16
+RULE = Rule()
 
 
 def simulate_updates(bias: float, steps: int = 200, state: State | None = None, size: float = 1.0) -> State:
     """Return the rule's state after mixing every fifth step. Updates are noise plus `bias` times a fixed direction."""
-    rng, state = np.random.default_rng(1), state or RULE.init(Layout(BLOCKS, is_adam=True))
+    rng = np.random.default_rng(1)
+    state = state or RULE.init(Layout(BLOCKS, is_adam=True))
     x, direction = rng.standard_normal((2, BLOCKS, BLOCK), np.float32)
     for step in range(steps):
         x += rng.standard_normal(x.shape, np.float32)
@@ -67,7 +69,8 @@ def test_rate_factor_returns_to_one_without_exchanges() -> None:
 
 def state_at_distance(distance: float, is_adam: bool = False) -> State:
     state = simulate_updates(0.0, state=RULE.init(Layout(BLOCKS, is_adam=is_adam)))
-    state.distance, state.run_steps = distance, 1000
+    state.distance = distance
+    state.run_steps = 1000
     return state
 
 
@@ -89,8 +92,10 @@ def test_outer_momentum_builds_up_over_the_first_periods_while_the_rate_falls_at
 @pytest.mark.parametrize(("period", "expected"), [(20, 0.0), (40, 0.35), (120, 0.7)])
 def test_close_members_get_outer_momentum_if_they_mix_rarely(period: int, expected: float) -> None:
     """Members that fine-tune a pretrained model are an example."""
-    state, x = RULE.init(Layout(BLOCKS)), np.ones((BLOCKS, BLOCK), np.float32)
-    state.distance, state.run_steps = 0.001, 10_000
+    state = RULE.init(Layout(BLOCKS))
+    x = np.ones((BLOCKS, BLOCK), np.float32)
+    state.distance = 0.001
+    state.run_steps = 10_000
     RULE.exchange(state, np.arange(BLOCKS, dtype=np.int32), x)
     RULE.step(state, x, period)
     assert RULE.controls(state, 0.5).outer_momentum == pytest.approx(expected)
@@ -116,10 +121,8 @@ def test_distant_members_offer_more_under_long_delay() -> None:
 
 
 def test_small_budget_reduces_projections_and_second_moments() -> None:
-    state, controls = (
-        simulate_updates(1.0, state=RULE.init(Layout(BLOCKS, tensors=[Tensor(0, 64, 64)], is_adam=True))),
-        [],
-    )
+    state = simulate_updates(1.0, state=RULE.init(Layout(BLOCKS, tensors=[Tensor(0, 64, 64)], is_adam=True)))
+    controls = []
     for state.budget in (0.005, 0.2, 1.0, np.inf):
         controls.append(RULE.controls(state, 0.5))
     assert [control.rank for control in controls] == [0, 1, RULE.rank, RULE.rank]
@@ -127,10 +130,8 @@ def test_small_budget_reduces_projections_and_second_moments() -> None:
 
 
 def test_each_correction_can_be_switched_off() -> None:
-    state, plain = (
-        simulate_updates(1.0),
-        Rule(rank=0, adam_rate=1, annealing=0, renormalisation=False, second_moments=0),
-    )
+    state = simulate_updates(1.0)
+    plain = Rule(rank=0, adam_rate=1, annealing=0, renormalisation=False, second_moments=0)
     assert RULE.controls(state, 0.95).rate == pytest.approx(RULE.adam_rate / 5)
     controls = plain.controls(state, 0.95)
     assert (controls.rate, controls.rank, controls.renormalisation, controls.second_moments) == (1.0, 0, 0.0, 0.0)
@@ -147,7 +148,8 @@ def test_invalid_setting_raises_with_its_name(settings: dict) -> None:
 
 
 def test_layout_masks_untrained_values() -> None:
-    spans, expected = [slice(3, 9), slice(200, 800), slice(800, 801), slice(1024, 1280)], np.ones(6 * BLOCK, bool)
+    spans = [slice(3, 9), slice(200, 800), slice(800, 801), slice(1024, 1280)]
+    expected = np.ones(6 * BLOCK, bool)
     for span in spans:
         expected[span] = False
     assert np.array_equal(Layout(6, spans).trained(slice(None)).ravel(), expected)
@@ -167,7 +169,8 @@ def test_invalid_subclass_raises_with_its_name(overrides: dict) -> None:
 
 @pytest.mark.slow
 def test_the_rule_in_the_manual_learns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page, names = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8"), {}
+    page = Path(__file__).parents[2].joinpath("docs/algorithm.md").read_text(encoding="utf-8")
+    names = {}
     monkeypatch.chdir(tmp_path)
     exec(page.split("```python")[1].split("```")[0], names)
     assert names["run"].result["accuracy_mean"] > 0.7

@@ -24,15 +24,18 @@ from gossip.training.interface import Where
 from gossip.training.optimizer import Optimizer
 from tests.rule.exchanges import apply, exchange, offer, respond
 
-ROWS, COLUMNS = 64, 99
-SIZE, ONE_BLOCK = ROWS * (COLUMNS + 1), 0.01
+ROWS = 64
+COLUMNS = 99
+SIZE = ROWS * (COLUMNS + 1)
+ONE_BLOCK = 0.01
 TENSORS = [Tensor(0, ROWS, COLUMNS), Tensor(ROWS * COLUMNS, ROWS, 1)]
 norm = np.linalg.norm
 
 
 def member(seed: int, optimizer: str = "sgd", trained: int = SIZE) -> Any:
     """Return a member after one step. All members' gradients share their inputs, but differ in their output errors."""
-    x, segments = np.ones(SIZE, np.float32), np.array([(0, trained, TRAINED)], SEGMENT)
+    x = np.ones(SIZE, np.float32)
+    segments = np.array([(0, trained, TRAINED)], SEGMENT)
     state = Optimizer(TrainSpec(optimizer=optimizer, weight_decay=0.0), segments, SIZE)
     store = ArrayStore(x, state, Frozen(segments, SIZE), shares_momentum=optimizer == "sgd", tensors=TENSORS)
     replica = Replica(store, seed, PolicyConfig(rule=Rule(codec=Float32())))
@@ -42,7 +45,8 @@ def member(seed: int, optimizer: str = "sgd", trained: int = SIZE) -> Any:
 
 
 def test_the_kernels_are_matrix_products() -> None:
-    rng, shapes = np.random.default_rng(1), Group([Tensor(0, 5, 7)], 0, 1, 3).shapes
+    rng = np.random.default_rng(1)
+    shapes = Group([Tensor(0, 5, 7)], 0, 1, 3).shapes
     x, q, p = (rng.standard_normal(shape, np.float32) for shape in ((5, 7), (3, 7), (3, 5)))
     np.testing.assert_allclose(kernels.power_step(shapes, x.ravel(), q.ravel()), (q @ x.T @ x).ravel(), atol=1e-4)
     q[2] = q[0] - q[1]
@@ -58,7 +62,8 @@ def test_the_kernels_are_matrix_products() -> None:
 def test_one_direction_removes_most_of_a_difference_and_keeps_the_sum(name: str) -> None:
     i, j = member(1), member(2)
     i_values, j_values = getattr(i, name), getattr(j, name)
-    total, distance = i_values + j_values, norm(i_values - j_values)
+    total = i_values + j_values
+    distance = norm(i_values - j_values)
     exchange(i, j, ONE_BLOCK)
     assert norm(i_values - j_values) < 0.4 * distance
     np.testing.assert_allclose(i_values + j_values, total, atol=1e-5)
@@ -68,7 +73,8 @@ def test_one_direction_removes_most_of_a_difference_and_keeps_the_sum(name: str)
 def test_a_delayed_answer_does_not_repeat_a_correction_that_was_made_meanwhile(round_trip: int) -> None:
     i, j = member(1), member(2)
     i.replica.policy.rule_state.round_trip = round_trip
-    peer, distance = j.x.copy(), norm(i.x - j.x)
+    peer = j.x.copy()
+    distance = norm(i.x - j.x)
     answer = respond(j, offer(i, ONE_BLOCK)).body
     i.x[:] = peer  # as if other exchanges had brought it there
     apply(i, answer)
@@ -92,7 +98,8 @@ def test_false_projections_move_no_further_than_the_blocks_suggest() -> None:
     liar, j = member(1), member(2)
     liar.x *= 1000
     liar.momentum *= 1000
-    before, momentum = j.x.copy(), norm(j.momentum)
+    before = j.x.copy()
+    momentum = norm(j.momentum)
     respond(j, attach(detach(offer(liar, ONE_BLOCK))[0], offer(member(1), ONE_BLOCK, projections=False)))
     assert norm(j.x - before) < 2 * norm(member(1).x - before) and norm(j.momentum) < 1.01 * momentum
 
@@ -100,7 +107,8 @@ def test_false_projections_move_no_further_than_the_blocks_suggest() -> None:
 def test_second_moments_are_averaged_regardless_of_loss_scale() -> None:
     i, j = member(1, "adamw"), member(2, "adamw")
     j.square *= 1e4
-    i_values, j_values = i.square[:-ROWS], j.square[:-ROWS]
+    i_values = i.square[:-ROWS]
+    j_values = j.square[:-ROWS]
     means = i_values.mean(), j_values.mean()
     exchange(i, j, ONE_BLOCK, moments=True)
     assert (i_values.mean(), j_values.mean()) == pytest.approx(means, rel=1e-3)
@@ -111,7 +119,8 @@ def test_second_moments_are_averaged_regardless_of_loss_scale() -> None:
 def test_members_with_other_optimizers_average_only_their_models(optimizers: tuple[str, str]) -> None:
     i, j = (member(seed, name) for seed, name in enumerate(optimizers))
     moments = [partner.square if hasattr(partner, "square") else partner.momentum for partner in (i, j)]
-    before, distance = np.array(moments), norm(i.x - j.x)
+    before = np.array(moments)
+    distance = norm(i.x - j.x)
     exchange(i, j, ONE_BLOCK, moments=optimizers[0] == "adamw")
     assert np.array_equal(moments, before) and norm(i.x - j.x) < 0.7 * distance
 
@@ -119,7 +128,8 @@ def test_members_with_other_optimizers_average_only_their_models(optimizers: tup
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 @pytest.mark.parametrize("is_answer", [False, True])
 def test_damaged_projections_are_refused_or_harmless(optimizer: str, is_answer: bool) -> None:
-    rng, refused = np.random.default_rng(1), 0
+    rng = np.random.default_rng(1)
+    refused = 0
     for number in range(40):
         i, j = member(1, optimizer), member(2, optimizer)
         body = offer(i, ONE_BLOCK, moments=optimizer == "adamw")

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip.codec.work import STEPS_MAX, Work, decode_work, encode_work, audited_parameters
+from gossip.codec.work import STEPS_MAX, Work, audited_parameters, decode_work, encode_work
 from gossip.data.store import load_dataset
 from gossip.errors import PeerError
 from gossip.spec import from_table
@@ -18,8 +18,11 @@ from gossip.training.config import AuditConfig
 from gossip.training.trainer import Trainer
 from gossip.training.work_log import WorkLog
 
-KEY, OTHER_KEY = b"\x01" * 32, b"\x02" * 32
-STEPS, BATCH, NUMBER = 2_400, 16, 5
+KEY = b"\x01" * 32
+OTHER_KEY = b"\x02" * 32
+STEPS = 2_400
+BATCH = 16
+NUMBER = 5
 AUDITS = 20  # a cheater must be caught within this many audits
 TABLE = {
     "data": {"recipe": "glyphs", "shards": 2},
@@ -42,7 +45,8 @@ def judge() -> Judge:
 @pytest.fixture(scope="module")
 def work() -> Work:
     """The work of a member that has trained alone, with two threads; the judge uses one."""
-    dataset, shard = load_dataset(EXPERIMENT.recipe), 1
+    dataset = load_dataset(EXPERIMENT.recipe)
+    shard = 1
     indices = EXPERIMENT.indices_of(shard, dataset.train_labels)
     order = int.from_bytes(KEY[:4], "big")
     model = model_of(EXPERIMENT, threads=2)
@@ -73,8 +77,10 @@ def test_honest_work_is_sound(judge: Judge, work: Work) -> None:
 def test_work_with_deflation_is_sound() -> None:
     """The judge lacks the member's directions, so the gradient that is shown must be the plain one."""
     experiment = from_table(TABLE, {"train.optimizer": "deflated"})
-    dataset, model = load_dataset(experiment.recipe), model_of(experiment)
-    indices, order = experiment.indices_of(0, dataset.train_labels), int.from_bytes(KEY[:4], "big")
+    dataset = load_dataset(experiment.recipe)
+    model = model_of(experiment)
+    indices = experiment.indices_of(0, dataset.train_labels)
+    order = int.from_bytes(KEY[:4], "big")
     trainer = Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=order)
     for _ in range(STEPS):
         trainer.step()
@@ -140,7 +146,8 @@ def test_an_untrained_model_is_unsound_once_the_others_have_learned(work: Work) 
 
 
 def test_damaged_work_is_refused(judge: Judge, work: Work) -> None:
-    body, dim = encode_work(work), judge.parameters
+    body = encode_work(work)
+    dim = judge.parameters
     broken = (body[:-1], body + b"x", b"", encode_work(replace(work, steps=len(work.losses) - 1)))
     infinite = replace(work, losses=np.full_like(work.losses, np.inf))
     for damaged_body in (*broken, encode_work(infinite)):

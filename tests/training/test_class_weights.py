@@ -43,7 +43,8 @@ def patient_table(every: int = 20) -> tuple[NDArray[np.float64], list[str]]:
 
 def train(experiment: Experiment, steps: int) -> Trainer:
     dataset = load_dataset(experiment.recipe)
-    rows, order = experiment.indices_of(0, dataset.train_labels), int.from_bytes(KEY[:4], "big")
+    rows = experiment.indices_of(0, dataset.train_labels)
+    order = int.from_bytes(KEY[:4], "big")
     trainer = Trainer(experiment.train, experiment.seed, model_of(experiment), dataset, rows, order_seed=order)
     for step in range(steps):
         trainer.progress = step / steps
@@ -82,8 +83,8 @@ def test_a_member_without_skew_of_its_own_trains_as_without_weights(samples: tup
     dataset = make_dataset(*samples, is_own=True)
     grown = dataset.with_more(np.zeros((6, 1, 1, 1), np.uint8), np.array([0, 0, 1, 1, 2, 2], np.uint16))
     weighted, plain = make_batches(dataset, "auto"), make_batches(dataset, "none")
-    for each in (weighted, plain):
-        each.take(grown, 6)
+    for batches in (weighted, plain):
+        batches.take(grown, 6)
     assert np.array_equal(weighted.next(2_000, 0)[0], plain.next(2_000, 0)[0])
 
 
@@ -164,7 +165,9 @@ def test_eval_reports_missed_rare_class_and_best_balanced_model_is_saved(
     experiment = experiment_for(*patient_table(), nodes=1)
     unweighted = experiment_for(*patient_table(), nodes=1, changes={"train.class_weights": "none"})
     good, majority = train(experiment, 400), train(unweighted, 400)
-    model, dataset, run = good.model, load_dataset(experiment.recipe), RunFolder.create(experiment, tmp_path / "run")
+    model = good.model
+    dataset = load_dataset(experiment.recipe)
+    run = RunFolder.create(experiment, tmp_path / "run")
 
     result = mean_model(experiment, run, [majority.x[: model.dim]], model, dataset)
     report = evaluate_run(str(run.path), "")

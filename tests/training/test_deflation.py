@@ -18,14 +18,16 @@ from gossip.training.optimizer import Optimizer
 from gossip.training.trainer import Trainer
 from tests.training.downloading import download
 
-ROWS, COLUMNS = 20, 30
+ROWS = 20
+COLUMNS = 30
 MATRIX = Slot(0, (ROWS, COLUMNS))
 SEGMENTS = np.array([(0, MATRIX.end + ROWS, TRAINED)], SEGMENT)  # weights and biases
 
 
 def deflated(gradients: np.ndarray, *matrices: Slot) -> np.ndarray:
     """Return the gradients of successive steps, [steps, length], after deflation."""
-    preconditioner, outputs = Deflation(matrices), gradients.astype(np.float32)
+    preconditioner = Deflation(matrices)
+    outputs = gradients.astype(np.float32)
     state = preconditioner.init()
     for number, gradient in enumerate(outputs, 1):
         preconditioner.apply(gradient, state, number, lambda: None)
@@ -40,7 +42,9 @@ def noise(steps: int, length: int = MATRIX.end) -> np.ndarray:
 def reference_deflation(gradients: np.ndarray, rank: int) -> np.ndarray:
     """Deflate gradients, float64[steps, rows, columns], with plain NumPy."""
     start = np.random.default_rng(0).standard_normal((rank, gradients.shape[2]), np.float32)
-    q, total, outputs = np.linalg.qr(start.T.astype(np.float64))[0].T, 0.0, []
+    q = np.linalg.qr(start.T.astype(np.float64))[0].T
+    total = 0.0
+    outputs = []
     q *= np.sign(np.sum(q * start, axis=1, keepdims=True))
     for number, gradient in enumerate(gradients, 1):
         if number <= 8 or number % 4 == 0:
@@ -55,7 +59,8 @@ def reference_deflation(gradients: np.ndarray, rank: int) -> np.ndarray:
 def test_deflation_matches_reference_and_changes_only_matrices(shape: tuple[int, ...], rank: int) -> None:
     slot = Slot(7, shape)
     inputs = noise(20, slot.end + 5)
-    outputs, inside = deflated(inputs, slot), np.s_[:, slot.start : slot.end]
+    outputs = deflated(inputs, slot)
+    inside = np.s_[:, slot.start : slot.end]
     expected = inputs.astype(np.float64)
     expected[inside] = reference_deflation(expected[inside].reshape(20, shape[0], -1), rank).reshape(20, -1)
     np.testing.assert_allclose(outputs, expected, atol=1e-4)
@@ -78,7 +83,8 @@ def test_steep_directions_are_found_after_degenerate_gradients(first: float) -> 
 
 
 def test_splitting_into_bands_runs_callback_and_keeps_the_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    matrices, callbacks = [MATRIX, Slot(MATRIX.end, (4, 250))], []
+    matrices = [MATRIX, Slot(MATRIX.end, (4, 250))]
+    callbacks = []
     inputs = noise(10, matrices[-1].end)
     unsplit = deflated(inputs, *matrices)
     monkeypatch.setattr(deflation, "BAND", 7 * COLUMNS)

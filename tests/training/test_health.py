@@ -75,7 +75,9 @@ def finding_kinds(health: Health) -> list[str]:
 def test_non_iid_data_are_no_fault() -> None:
     """This node has two of ten classes: its own loss is near 0 until others average with it, and the loss on all
     classes far above it."""
-    health, own_labels, all_classes = Health({}, CHANCE_LOSS), np.arange(2).repeat(50), np.arange(10).repeat(10)
+    health = Health({}, CHANCE_LOSS)
+    own_labels = np.arange(2).repeat(50)
+    all_classes = np.arange(10).repeat(10)
     health.on_labels(own_labels, all_classes)
     for period in range(20):
         for step in range(100):
@@ -115,7 +117,8 @@ def test_a_loss_that_never_rose_does_not_blame_a_high_rate() -> None:
     ("later", "expected"), [(CHANCE_LOSS, "no progress"), (4 * CHANCE_LOSS, "loss above its start")]
 )
 def test_faults_are_reported_during_a_long_warm_up(later: float, expected: str) -> None:
-    watch, warm_up_steps = LossWatch(CHANCE_LOSS), 200_000
+    watch = LossWatch(CHANCE_LOSS)
+    warm_up_steps = 200_000
     losses = [CHANCE_LOSS] * 100 + [later] * (warm_up_steps // 10)
     findings = [
         finding.kind for step, loss in enumerate(losses) for finding in watch.on_loss(step, loss, step / warm_up_steps)
@@ -149,7 +152,8 @@ def test_too_short_run_is_reported(steps: int, accuracy: float, target: float, i
 def test_trainer_reports_nothing_early_in_a_long_warm_up() -> None:
     """The first thousand steps of ten million change nothing, and are not meant to."""
     rng = np.random.default_rng(1)
-    images, labels = rng.integers(0, 255, (400, 1, 4, 1), np.uint8), rng.integers(0, 10, 400).astype(np.uint16)
+    images = rng.integers(0, 255, (400, 1, 4, 1), np.uint8)
+    labels = rng.integers(0, 10, 400).astype(np.uint16)
     model = build_model(resolve_layers(["dense 8", "relu", "dense classes"], (1, 4, 1), 10), (0.5,), (0.1,), batch=32)
     trainer = Trainer(TrainSpec(), 1, model, Dataset(images, labels, images, labels), np.arange(400), order_seed=1)
     trainer.set_progress(0.0, 1e-7)
@@ -181,7 +185,8 @@ def test_barely_predictable_labels_are_no_fault() -> None:
 def test_layer_findings_name_the_layer() -> None:
     """The finding says which layer, and what to try."""
     health = Health({'layer 1 "dense 8"': slice(0, 64), 'layer 3 "dense 2"': slice(64, 80)}, CHANCE_LOSS)
-    x, gradient = np.ones(256, np.float32), np.full(256, 0.1, np.float32)
+    x = np.ones(256, np.float32)
+    gradient = np.full(256, 0.1, np.float32)
     gradient[64:80] = 0.0
     health.on_loss(0, 2.3)
     assert health.before(0, x) is None
@@ -223,7 +228,8 @@ def test_one_config_sets_the_checks_of_losses_layers_and_the_swarm() -> None:
         (HealthConfig(), []),
         (strict, ["no progress", "updates too large", "apart from the swarm"]),
     ):
-        health, x = Health({"layer": slice(0, 8)}, CHANCE_LOSS, config=config), np.ones(8, np.float32)
+        health = Health({"layer": slice(0, 8)}, CHANCE_LOSS, config=config)
+        x = np.ones(8, np.float32)
         for step in range(100):
             health.on_loss(step, 2.3)
         health.on_step([x * np.float32(0.99)], x, x)
@@ -234,7 +240,8 @@ def test_one_config_sets_the_checks_of_losses_layers_and_the_swarm() -> None:
 def test_tiny_steps_at_the_end_of_the_schedule_are_not_reported() -> None:
     """The learning rate ends at 0, even if the labels are barely predictable and the loss stays high."""
     rng = np.random.default_rng(1)
-    images, labels = rng.integers(0, 255, (400, 1, 4, 1), np.uint8), rng.integers(0, 2, 400).astype(np.uint16)
+    images = rng.integers(0, 255, (400, 1, 4, 1), np.uint8)
+    labels = rng.integers(0, 2, 400).astype(np.uint16)
     # One weakly predictive feature.
     images[:, 0, 0, 0] = np.where(rng.random(400) < 0.65, 200 * labels, images[:, 0, 0, 0])
     model = build_model(resolve_layers(["dense 8", "relu", "dense classes"], (1, 4, 1), 2), (0.5,), (0.5,), batch=32)

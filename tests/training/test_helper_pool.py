@@ -31,10 +31,12 @@ SHARED = ["dense", "conv", "pool", "norm"]
 
 def run_helpers(folder: Path, steps: list[str], helpers: int) -> tuple[list[str], list[int]]:
     """Run fake helpers, and return their log lines and the reported counts of finished steps."""
-    log, progress = folder / "log", list[int]()
+    log = folder / "log"
+    progress = list[int]()
 
     def start() -> subprocess.Popen[bytes]:
-        command, pipe = [sys.executable, "-c", HELPER, str(log)], subprocess.PIPE
+        command = [sys.executable, "-c", HELPER, str(log)]
+        pipe = subprocess.PIPE
         return subprocess.Popen(command, stdin=pipe, stdout=pipe, bufsize=0)
 
     with helper_pool.Helpers(helpers, steps, start) as pool:

@@ -64,7 +64,8 @@ def test_matrices_follow_muon_and_all_else_follows_nesterov() -> None:
     expected = results["nesterov"].astype(np.float64)
     for slot in hidden:
         part = slice(slot.start, slot.end)
-        x, momentum = initial_x[part], 0.0
+        x = initial_x[part]
+        momentum = 0.0
         for gradient in gradients:
             momentum = 0.9 * momentum + gradient[part]
             update = reference_newton_schulz((gradient[part] + 0.9 * momentum).reshape(slot.shape[0], -1))
@@ -76,7 +77,8 @@ def test_matrices_follow_muon_and_all_else_follows_nesterov() -> None:
 
 def test_oversized_matrix_falls_back_to_nesterov() -> None:
     side = MUON_SIDE_MAX + 1
-    segments, x = np.array([(0, side * side, TRAINED)], SEGMENT), np.zeros(side * side, np.float32)
+    segments = np.array([(0, side * side, TRAINED)], SEGMENT)
+    x = np.zeros(side * side, np.float32)
     gradient = np.random.default_rng(4).standard_normal(x.size, np.float32)
     Optimizer(TrainSpec(optimizer="muon"), segments, x.size, [Slot(0, (side, side))]).step(x, gradient.copy(), 0.1)
     assert np.allclose(x, -0.1 * 1.9 * gradient)

@@ -68,7 +68,8 @@ def test_optimizer_matches_reference_over_ten_steps(
     rng = np.random.default_rng(4)
     spec = TrainSpec(optimizer=optimizer, weight_decay=0.1, clip=max_norm)  # type: ignore[arg-type]
     start = rng.normal(size=LENGTH).astype(np.float32)
-    x, gradients = start.copy(), [rng.normal(size=LENGTH).astype(np.float32) for _ in range(10)]
+    x = start.copy()
+    gradients = [rng.normal(size=LENGTH).astype(np.float32) for _ in range(10)]
     opt = Optimizer(spec, SEGMENTS, LENGTH)
     for gradient in gradients:
         opt.step(x, gradient.copy(), RATE)
@@ -85,7 +86,8 @@ def test_optimizer_matches_reference_over_ten_steps(
 
 def test_gradient_below_the_clip_norm_is_unchanged() -> None:
     """Clipping must not even introduce a rounding error."""
-    x, gradient = np.zeros(LENGTH, np.float32), np.full(LENGTH, 0.1, np.float32)
+    x = np.zeros(LENGTH, np.float32)
+    gradient = np.full(LENGTH, 0.1, np.float32)
     opt = Optimizer(TrainSpec(clip=1.0), SEGMENTS, LENGTH)
     opt.step(x, gradient, RATE)
     assert (gradient == np.float32(0.1)).all()
@@ -177,7 +179,8 @@ def test_step_in_parts_equals_unsplit_step(spec: TrainSpec, part: int, monkeypat
     """Exchanges are served between two parts, and never during a step of one part."""
     unsplit = Optimizer(spec, SEGMENTS, LENGTH)
     monkeypatch.setattr(optimizers, "PART", part)
-    in_parts, callbacks = Optimizer(spec, SEGMENTS, LENGTH), []
+    in_parts = Optimizer(spec, SEGMENTS, LENGTH)
+    callbacks = []
     rng = np.random.default_rng(1)
     x, gradient = rng.standard_normal((2, LENGTH), np.float32)
     split_x = x.copy()

@@ -46,7 +46,8 @@ def test_the_rate_rises_before_the_peak_and_falls_after(first: float, second: fl
 
 def test_a_newcomer_begins_with_small_steps() -> None:
     """It has the swarm's model and no momentum yet: the first of ten steps goes a tenth of the way."""
-    data, step_norms = quadratic_data(2), []
+    data = quadratic_data(2)
+    step_norms = []
     for ramp_steps in (0, 10):
         spec = TrainSpec(learning_rate=0.01, warmup=0.0)
         trainer = Trainer(spec, 1, Quadratic(256, 2), data, np.arange(len(data.train_labels)), order_seed=1)

@@ -16,7 +16,8 @@ from gossip.protocol.newcomers.donor_check import doubtful, liars
 from gossip.spec.sections import TrainSpec
 from gossip.training.trainer import Trainer
 
-A, B = b"a" * 32, b"b" * 32
+A = b"a" * 32
+B = b"b" * 32
 HALVES = range(8), range(8, 13)  # fragments
 RECIPE = find_recipe("glyphs")
 DATASET = load_dataset(RECIPE)

@@ -21,10 +21,12 @@ from gossip.transfer.files import ModelForm
 from gossip.transfer.transfer import Fragments, ModelTransfer, assembled, rows_reader
 from tests.mixing.members import Member, NewStore, array_store, device_store
 
-A, B = b"a" * 32, b"b" * 32
+A = b"a" * 32
+B = b"b" * 32
 BLOCKS = 100
 ALL_FRAGMENTS = range(fragment_count(BLOCKS))
-FIRST_HALF, SECOND_HALF = ALL_FRAGMENTS[:2], ALL_FRAGMENTS[2:]
+FIRST_HALF = ALL_FRAGMENTS[:2]
+SECOND_HALF = ALL_FRAGMENTS[2:]
 START = np.random.default_rng(0).normal(0, 0.1, BLOCKS * BLOCK).astype(np.float32)
 TO_OPTIMUM = np.random.default_rng(1).normal(0, 0.05, START.size).astype(np.float32)  # from the start to the optimum
 ERROR_MAX = 0.005  # largest rounding error of a value, in either encoding
@@ -40,9 +42,12 @@ class Endpoint:
     """A member that has gone the share `progress` of the way from the start to the optimum."""
 
     def __init__(self, new_store: NewStore, asks_for_differences: bool, folder: Path, progress: float) -> None:
-        self.member, self.asks_for_differences = Member(new_store, START), asks_for_differences
-        self.x, self.read = self.member.x, rows_reader(self.member.x)
-        self.is_streamed, differences = new_store is device_store, None
+        self.member = Member(new_store, START)
+        self.asks_for_differences = asks_for_differences
+        self.x = self.member.x
+        self.read = rows_reader(self.member.x)
+        self.is_streamed = new_store is device_store
+        differences = None
         if asks_for_differences or self.is_streamed:  # a streamed model always keeps its starting weights
             start = starting_weights(ModelForm(BLOCKS, BLOCKS, False), self.read, folder, 1)
             differences = Differences(start, self.read, is_coarse=self.is_streamed)
@@ -91,7 +96,9 @@ def losses_by_donor(compared: DonorsCompared) -> dict[bytes, Any]:
 
 
 def test_accepted_download_has_each_donors_fragments(new_endpoint: NewEndpoint) -> None:
-    newcomer, first, second = new_endpoint(0.0), new_endpoint(1.0), new_endpoint(0.8)
+    newcomer = new_endpoint(0.0)
+    first = new_endpoint(1.0)
+    second = new_endpoint(0.8)
     newcomer.fetch(first, A, FIRST_HALF)
     newcomer.fetch(second, B, SECOND_HALF)
     newcomer.compare(A, B)
@@ -112,7 +119,8 @@ def test_loss_without_a_donor_has_untrained_values_in_its_fragments(new_endpoint
 
 @pytest.mark.parametrize("order", [(A, B), (B, A)], ids=["better first", "better last"])
 def test_better_donor_wins_when_both_send_a_fragment(new_endpoint: NewEndpoint, order: tuple[bytes, bytes]) -> None:
-    newcomer, donors = new_endpoint(0.0), {A: new_endpoint(1.0), B: new_endpoint(0.5)}
+    newcomer = new_endpoint(0.0)
+    donors = {A: new_endpoint(1.0), B: new_endpoint(0.5)}
     for key in order:
         newcomer.fetch(donors[key], key, is_audited=True)
     compared = newcomer.compare(*order)
@@ -160,7 +168,8 @@ def test_loss_without_the_only_donor_is_the_untrained_loss(
 def test_audited_copy_of_a_distrusted_donor_is_not_loaded(
     new_endpoint: NewEndpoint, order: tuple[bytes, bytes]
 ) -> None:
-    newcomer, donors = new_endpoint(0.0), {A: new_endpoint(1.0), B: new_endpoint(1_000.0)}
+    newcomer = new_endpoint(0.0)
+    donors = {A: new_endpoint(1.0), B: new_endpoint(1_000.0)}
     for key in order:
         newcomer.fetch(donors[key], key, is_audited=True)
     assert liars(newcomer.compare(A, B)) == [B]
@@ -190,7 +199,8 @@ def test_finished_download_frees_its_fragments_and_serves_newcomers_again(
     newcomer = new_endpoint(0.0)
     newcomer.fetch(new_endpoint(1.0), A, is_audited=True)
     newcomer.compare(A)
-    request, bodies = newcomer.transfer.requests(Purpose.JOIN)[0], newcomer.transfer._arrived
+    request = newcomer.transfer.requests(Purpose.JOIN)[0]
+    bodies = newcomer.transfer._arrived
     assert newcomer.transfer.is_loading and newcomer.transfer.encode(request) is None
     if is_accepted:
         newcomer.accept()
@@ -221,7 +231,8 @@ def test_newcomer_can_exchange_with_its_donor(new_endpoint: NewEndpoint) -> None
 
 
 def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
-    momentum, loaded = TO_OPTIMUM.copy(), np.zeros_like(START)
+    momentum = TO_OPTIMUM.copy()
+    loaded = np.zeros_like(START)
     donor = Member(lambda x, *_: ArrayStore(x, PlainMoments(momentum)), START, 1)
     newcomer = Member(lambda x, *_: ArrayStore(x, PlainMoments(loaded)), np.zeros_like(START), 2)
     peer = Member(array_store, START, 3)
@@ -245,8 +256,10 @@ def test_download_in_8_bits_brings_momentum_and_ranges() -> None:
 
 
 def test_final_model_on_a_slow_link_is_rounded_by_the_distance_between_members(tmp_path: Path) -> None:
-    endpoint, bodies = Endpoint(device_store, True, tmp_path, 1.0), []
-    state, request = endpoint.member.replica.policy.rule_state, endpoint.transfer.requests(Purpose.FINAL)[0]
+    endpoint = Endpoint(device_store, True, tmp_path, 1.0)
+    bodies = []
+    state = endpoint.member.replica.policy.rule_state
+    request = endpoint.transfer.requests(Purpose.FINAL)[0]
     state.distance = 0.3
     for state.budget in (np.inf, 0.025):
         endpoint.transfer.on_final_model()
