@@ -109,8 +109,8 @@ class Float32(Compressor):
         return values.astype("<f4").tobytes()
 
     def answer(self, offer: bytes, values: Rows, rng: np.random.Generator) -> bytes:
-        theirs = np.frombuffer(offer, "<f4").reshape(values.shape)
-        return ((theirs - values) / 2).astype("<f4").tobytes()
+        offered_values = np.frombuffer(offer, "<f4").reshape(values.shape)
+        return ((offered_values - values) / 2).astype("<f4").tobytes()
 
     def apply(self, answer: bytes, blocks: int) -> Rows:
         return np.frombuffer(answer, "<f4").reshape(blocks, BLOCK)

@@ -89,7 +89,9 @@ def test_a_member_without_skew_of_its_own_trains_as_without_weights(samples: tup
 
 
 def test_by_default_only_a_members_own_data_are_weighted() -> None:
-    shares = [make_batches(make_dataset(950, 50, is_own=own), "auto").next(1_000, 0)[1].mean() for own in (True, False)]
+    shares = [
+        make_batches(make_dataset(950, 50, is_own=is_own), "auto").next(1_000, 0)[1].mean() for is_own in (True, False)
+    ]
     assert shares == pytest.approx([0.5, 0.05], abs=0.01)
 
 
