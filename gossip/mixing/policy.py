@@ -79,7 +79,8 @@ class ExchangePolicy:
 
     def on_distance(self, distance: float) -> None:
         """Record the distance between a peer's offer and our blocks, relative to the norm of our blocks."""
-        state, distance = self.rule_state, min(distance, 1.0)  # unrelated models are about that far apart
+        state = self.rule_state
+        distance = min(distance, 1.0)  # unrelated models are about that far apart
         state.distance += (DISTANCE_RISE if distance > state.distance else DISTANCE_FALL) * (distance - state.distance)
 
     @property
@@ -103,7 +104,10 @@ class ExchangePolicy:
 
     def are_projections_near(self, peer: bytes, peer_projections: Vector, own_projections: Vector) -> bool:
         """Return whether a peer's low-rank projections are near enough to ours to be averaged."""
-        if not self.judges_by_distance or not (distance := rms(peer_projections - own_projections)):
+        if not self.judges_by_distance:
+            return True
+        distance = rms(peer_projections - own_projections)
+        if not distance:
             return True
         is_near = self._low_rank_outliers.accepts(
             peer, Distance(distance), lambda: rms(own_projections), not self._is_paused
@@ -152,7 +156,7 @@ class ExchangePolicy:
     # -- For the trainer -----------------------------------------------------------------------------
 
     def on_steps(self, x: Vector, steps: int, progress: float) -> None:
-        """Run the rule after `steps` more optimizer steps. The rule may change x, and `controls` is recomputed."""
+        """Run the rule after `steps` more optimizer steps. It may change x, and `controls` is recomputed."""
         self.steps += steps
         self._rule.step(self.rule_state, x.reshape(-1, BLOCK), steps)
         self._measure_run(progress)
@@ -186,7 +190,7 @@ class ExchangePolicy:
         return max(rate, scale * min(1.0, rate))
 
     def on_own_loss(self, loss: float, x: Vector, ref: Vector) -> bool:
-        """Record a training loss, and return whether recent updates were reverted in x and the store's `ref`."""
+        """Record a training loss, and return whether recent updates were reverted in x and `ref`."""
         has_reverted = self._low_rank_trust.on_own_loss(loss, x) | self.trust.on_own_loss(loss, x, ref)
         if has_reverted:
             self._rule.reset(self.rule_state)

@@ -129,7 +129,8 @@ class Projecting:
         return factored_moments.encode(moments.squares, group) if isinstance(moments, SecondMoments) else b""
 
     def _average_factors(self, received: Projections) -> None:
-        if received.factors and isinstance(moments := self._store.moments, SecondMoments):
+        moments = self._store.moments
+        if received.factors and isinstance(moments, SecondMoments):
             factored_moments.average(moments.squares, received.subspace.group, received.factors)
             moments.bound_steps(received.subspace.group.span)
 

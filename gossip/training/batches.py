@@ -101,10 +101,9 @@ class Batches:
             source.take(indices, 0, images, "clip")
         else:
             augmentation = self._augmentation
-            source, destination = (
-                source.view(np.uint8),
-                images.view(np.uint8),
-            )  # a float32 feature is treated as a pixel of four byte channels
+            # A float32 feature is treated as a pixel of four one-byte channels.
+            source = source.view(np.uint8)
+            destination = images.view(np.uint8)
             augment(
                 source,
                 indices,

@@ -377,7 +377,8 @@ class Trainer:
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
         """Judge the donors of the model that has arrived, on some held-out samples."""
-        scratch, initial = self.gradient, np.zeros_like(self.x)  # the gradient is free: no steps are made meanwhile
+        scratch = self.gradient  # unused for now, since no steps are made during a download
+        initial = np.zeros_like(self.x)
         initial[: self.model.dim] = self.model.init(self._seed)
 
         def evaluate(model: Fragments) -> Evaluation:

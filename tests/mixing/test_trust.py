@@ -224,7 +224,7 @@ def test_first_updates_of_a_new_key_get_a_trial() -> None:
 
 
 def test_a_record_of_version_0_4_0_is_restored() -> None:
-    """It has one field more, `is_proven`."""
+    """That version stored one more field, `is_proven`."""
     record = {"on_trial": 1, "seen_at": 7, "length": 0.5, "is_suspect": True, "updates": 30, "effect": 0.1}
     record |= {"variance": 0.2, "share": 0.3, "strikes": 4, "ignored": 32, "direction": None}
     record |= {name: {"prior": 0, "value": 0.4, "count": 9} for name in ("persistence", "uphill", "checked")}
@@ -234,7 +234,7 @@ def test_a_record_of_version_0_4_0_is_restored() -> None:
 
 
 def test_running_statistics_that_lag_behind_do_not_count_as_harm() -> None:
-    """They are stale after averaging two models, which would make honest nodes reject each other."""
+    """Statistics are stale after averaging two models, which would make honest nodes reject each other."""
     layers = ["conv 4 3x3", "batchnorm", "relu", "dense classes"]
     spec = {"data": {"recipe": "glyphs"}, "model": {"layers": layers}, "train": {"samples": 1_000}}
     workload = WORKLOADS["real"](gossip.experiment(spec))

@@ -45,7 +45,7 @@ def test_the_rate_rises_before_the_peak_and_falls_after(first: float, second: fl
 
 
 def test_a_newcomer_begins_with_small_steps() -> None:
-    """It has the swarm's model and no momentum yet: the first of ten steps goes a tenth of the way."""
+    """A newcomer has no momentum yet, so its rate ramps up: the first of ten steps goes a tenth of the way."""
     data = quadratic_data(2)
     step_norms = []
     for ramp_steps in (0, 10):
