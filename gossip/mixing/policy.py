@@ -176,8 +176,8 @@ class ExchangePolicy:
         is_valid = isinstance(controls, Controls) and controls.share > 0 and controls.rate >= 0
         if not (is_valid and 0 <= controls.rank <= RANK_MAX and 0 <= controls.outer_momentum < 1):
             raise SpecError(
-                f"{type(self._rule).__name__}.controls returned {controls!r}: expected Controls with a share above 0, a "
-                f"rate of 0 or more, a rank from 0 to {RANK_MAX}, and an outer momentum from 0 to below 1"
+                f"{type(self._rule).__name__}.controls returned {controls!r}: expected Controls with a share above 0, "
+                f"a rate of 0 or more, a rank from 0 to {RANK_MAX}, and an outer momentum from 0 to below 1"
             )
         return controls
 

@@ -230,7 +230,7 @@ class Trust:
     # -- Rules 2 and 3: a peer's record --------------------------------------------------------------
 
     def _share_by_record(self, peer: PeerStats, update: Update) -> float:
-        """Return the share of an update to keep. A poor record triggers fresh gradients, and trials of large offers."""
+        """Return the share of an update to keep. A poor record triggers fresh gradients, and trials of wide updates."""
         config = self._config
         if not (self._persistence_score(peer) or self._harm_score(peer)) or self._is_exempt(peer):
             return 1.0

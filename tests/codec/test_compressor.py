@@ -176,7 +176,7 @@ def test_offer_that_fails_in_respond_is_reported_as_unreadable() -> None:
     assert isinstance(mix.work(decode.work(None)), ev.PayloadUnreadable)
 
 
-@pytest.mark.parametrize(("theirs", "ours"), [(Lattice(), FLOAT32), (FLOAT32, Lattice()), (SIGNS, FLOAT32)])
+@pytest.mark.parametrize(("peer_codec", "own_codec"), [(Lattice(), FLOAT32), (FLOAT32, Lattice()), (SIGNS, FLOAT32)])
 def test_messages_of_another_codec_are_refused_by_name(peer_codec: Codec, own_codec: Codec) -> None:
     i, j = pair(peer_codec)
     reader = Endpoint(own_codec, 3)
@@ -187,7 +187,7 @@ def test_messages_of_another_codec_are_refused_by_name(peer_codec: Codec, own_co
 
 
 @pytest.mark.parametrize(
-    ("mistake", "why"),
+    ("mistake", "message"),
     [
         ({"name": "two words"}, "1 to 24 letters"),
         ({"name": "lattice"}, "and not 'lattice'"),
