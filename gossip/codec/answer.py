@@ -23,41 +23,44 @@ from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
 @dataclass(frozen=True, slots=True)
 class Copies:
-    """The responder's values of blocks that the offering node has lost, in 8 bits: level * peak / 127 each."""
+    """The responder's values of blocks that the offerer asks to replace (unreadable_blocks.py).
 
-    peaks: np.ndarray  # float32[n], finite; 0: nothing to give
+    They are quantised to 8 bits: each value is level * peak / 127.
+    """
+
+    peaks: np.ndarray  # float32[n], finite; 0 if the responder has no usable copy
     levels: np.ndarray  # int8[n * BLOCK], -127..127
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What the responder added to its own values, for the blocks of one offer, in the offer's order."""
+    """The update that the responder added to its own values, for the blocks of one offer, in the offer's order."""
 
     range_codes: np.ndarray  # uint8[n], 1..RANGE_CODE_MAX: the responder's own ranges
     failed: np.ndarray  # bool[n]: refused or not readable; both sides leave these blocks as they are
-    levels: np.ndarray  # int8[n * BLOCK], half steps of the offer, |level| < 2^(bits - 1); 0 on failed blocks
-    momentum: BlockMoments | None = (
-        None  # if asked for: the responder's before it was mixed, for blocks that did not fail
-    )
-    copies: Copies | None = None  # of the blocks that the offer asks for, which count as failed; None if there are none
-    bits: int = 4  # the offer's
-    is_compact: bool = False  # likewise
+    levels: np.ndarray  # int8[n * BLOCK], in half lattice steps, |level| < 2^(bits - 1); 0 on failed blocks
+    # If requested: the responder's moments before mixing, for the blocks that did not fail.
+    momentum: BlockMoments | None = None
+    copies: Copies | None = None  # values of the blocks that the offer asks for, if any; these count as failed
+    bits: int = 4  # as in the offer
+    is_compact: bool = False  # as in the offer
 
 
 def encode_answer(answer: Answer) -> Encoded:
-    """Answer -> body."""
+    """Encode an answer as a message body."""
     levels = answer.levels.reshape(-1, BLOCK).compress(~answer.failed, axis=0).ravel()
     return join(
         Part("failed_bitmap", pack_bits(answer.failed)),
         Part("ranges", answer.range_codes.tobytes()),
-        *(_coded_parts(levels) if answer.is_compact else _plane_parts(levels, answer.bits)),
+        *(_huffman_parts(levels) if answer.is_compact else _plane_parts(levels, answer.bits)),
         *_copied_parts(answer.copies),
         *momentum_parts(answer.momentum),
     )
 
 
 def _plane_parts(levels: np.ndarray, bits: int) -> tuple[Part, ...]:
-    magnitudes, signs = np.empty((bits - 1, levels.size // 8), np.uint8), np.empty(levels.size // 8, np.uint8)
+    magnitudes = np.empty((bits - 1, levels.size // 8), np.uint8)
+    signs = np.empty(levels.size // 8, np.uint8)
     signs_bytes = bytes_for_bits(bit_packing.pack(levels, magnitudes, signs))
     planes = (Part(f"plane_{bit}", plane.tobytes()) for bit, plane in enumerate(magnitudes))
     return *planes, Part("signs", signs[:signs_bytes].tobytes(), is_uniform=True)
@@ -72,23 +75,24 @@ def _take_planes(reader: Reader, count: int, bits: int) -> np.ndarray:
     return levels
 
 
-def _coded_parts(levels: np.ndarray) -> tuple[Part, ...]:
-    """Raw deflate (RFC 1951) without repeated strings, which random levels do not have."""
-    coder = zlib.compressobj(wbits=-zlib.MAX_WBITS, memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
-    return (Part("levels", coder.compress(levels.tobytes()) + coder.flush(), is_uniform=True),)
+def _huffman_parts(levels: np.ndarray) -> tuple[Part, ...]:
+    """Encode levels with raw deflate (RFC 1951), Huffman only: random levels have no repeated strings."""
+    compressor = zlib.compressobj(wbits=-zlib.MAX_WBITS, memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
+    return (Part("levels", compressor.compress(levels.tobytes()) + compressor.flush(), is_uniform=True),)
 
 
-def _take_coded(reader: Reader, count: int, bits: int) -> np.ndarray:
-    coded, decoder = reader.take("levels", min(reader.next_bytes, BODY_BYTES_MAX)), zlib.decompressobj(-zlib.MAX_WBITS)
+def _take_huffman(reader: Reader, count: int, bits: int) -> np.ndarray:
+    coded = reader.take("levels", min(reader.next_bytes, BODY_BYTES_MAX))
+    decompressor = zlib.decompressobj(-zlib.MAX_WBITS)
     try:
-        levels = np.frombuffer(bytearray(decoder.decompress(coded, count + 1)), np.int8)
+        levels = np.frombuffer(bytearray(decompressor.decompress(coded, count + 1)), np.int8)
     except zlib.error as error:
         raise malformed(f"levels: not deflate ({error})") from error
-    if levels.size != count or not decoder.eof or decoder.unused_data:
+    if levels.size != count or not decompressor.eof or decompressor.unused_data:
         raise malformed(f"levels: expected exactly {count}")
-    most = 2 ** (bits - 1) - 1
-    if not -most <= levels.min(initial=0) <= levels.max(initial=0) <= most:
-        raise malformed(f"levels: expected -{most} to {most}")
+    level_max = 2 ** (bits - 1) - 1
+    if not -level_max <= levels.min(initial=0) <= levels.max(initial=0) <= level_max:
+        raise malformed(f"levels: expected -{level_max} to {level_max}")
     return levels
 
 
@@ -99,21 +103,25 @@ def _copied_parts(copies: Copies | None) -> tuple[Part, ...]:
 
 
 def decode_answer(body: bytes, offered: Offered) -> Answer:
-    """Body -> the peer's answer to what we offered. Raises PeerError("DECODE_FAILED").
+    """Decode a peer's answer to our offer. Raises PeerError("DECODE_FAILED") if it is malformed.
 
     A peer may leave momentum out, but must not send it unasked.
     """
-    reader, blocks_offered = Reader(body).of_codec(), offered.blocks.size
+    reader = Reader(body).expect_codec()
+    blocks_offered = offered.blocks.size
     failed = take_bits(reader, "failed_bitmap", blocks_offered)
-    range_codes = take_range_codes(reader, blocks_offered, least=1)
-    if (lost := offered.lost) and not failed[offered.range_codes == 0].all():
+    range_codes = take_range_codes(reader, blocks_offered, code_min=1)
+    lost_count = offered.lost
+    if lost_count and not failed[offered.range_codes == 0].all():
         raise malformed("failed_bitmap: a block that was asked for whole cannot have been mixed")
     coordinates = (blocks_offered - int(np.count_nonzero(failed))) * BLOCK
-    levels = (_take_coded if offered.is_compact else _take_planes)(reader, coordinates, offered.bits)
-    copies = Copies(*take_quantised(reader, "copied", lost)) if lost else None
+    take_levels = _take_huffman if offered.is_compact else _take_planes
+    levels = take_levels(reader, coordinates, offered.bits)
+    copies = Copies(*take_quantised(reader, "copied", lost_count)) if lost_count else None
     momentum = take_momentum(reader, coordinates // BLOCK) if offered.with_momentum else None
     reader.end()
     if coordinates < blocks_offered * BLOCK:
-        mixed, levels = levels, np.zeros(blocks_offered * BLOCK, np.int8)
-        levels.reshape(-1, BLOCK)[~failed] = mixed.reshape(-1, BLOCK)
+        mixed_levels = levels
+        levels = np.zeros(blocks_offered * BLOCK, np.int8)
+        levels.reshape(-1, BLOCK)[~failed] = mixed_levels.reshape(-1, BLOCK)
     return Answer(range_codes, failed, levels, momentum, copies, offered.bits, offered.is_compact)

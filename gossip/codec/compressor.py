@@ -31,7 +31,7 @@ from gossip.protocol.interface.messages import DEFAULT_CODEC, RULE_NAME_FORM, is
 Rows = NDArray[np.float32]  # [blocks, BLOCK]
 
 BITS_MAX = 64
-SPARE_BYTES = 64  # that a payload may have beyond its `bits`, for a seed or a header
+SPARE_BYTES = 64  # bytes that a payload may use beyond its `bits`, for a seed or a header
 # A block is refused if its update exceeds this multiple of its largest value, or of 1 if that is more. The defence
 # takes an update back by subtracting it, and after a much larger one float32 would have lost the values themselves.
 UPDATE_MULTIPLE_MAX = 64.0
@@ -40,8 +40,8 @@ UPDATE_MULTIPLE_MAX = 64.0
 class Compressor(Codec):
     """A codec without state. Set `name` and `bits`, and write `offer`, `answer` and `apply`.
 
-    name: 1 to 24 letters, digits and "._+-". Change it with every change of the format.
-    bits: per parameter in an offer or an answer, at most. Each may have 64 bytes more.
+    `name` has 1 to 24 letters, digits and "._+-". Change it with every change of the format.
+    `bits` is the most bits per parameter in an offer or an answer. Each message may have 64 bytes more.
 
     `values` is a finite float32[blocks, 256] that may be overwritten. An exception on a peer's bytes rejects that
     message, and so does an update that is not finite. Several threads may call these methods at once.
@@ -49,30 +49,36 @@ class Compressor(Codec):
 
     @abstractmethod
     def offer(self, values: Rows, rng: np.random.Generator) -> bytes:
-        """Describe the offerer's values."""
+        """Encode the offerer's values."""
 
     @abstractmethod
     def answer(self, offer: bytes, values: Rows, rng: np.random.Generator) -> bytes:
-        """Describe the update: about (the offerer's values - the responder's `values`) / 2.
+        """Encode the update: about (the offerer's values - the responder's `values`) / 2.
 
         What is left out stays a difference between the models for later exchanges, so no error feedback is needed.
         """
 
     @abstractmethod
     def apply(self, answer: bytes, blocks: int) -> Rows:
-        """The update in an answer, [blocks, 256], the same on every machine.
+        """Decode the update in an answer, [blocks, 256]. The result must be the same on every machine.
 
         Both sides call this with the same bytes. The responder adds the result, and the offerer subtracts it.
         """
 
     def coder(self, ref: Vector, seed: int) -> Coder:
-        """Raises SpecError unless a trial exchange works: in a swarm, a mistake here would look like a bad peer."""
-        kind, name = type(self).__name__, getattr(self, "name", None)
+        """Validate the compressor with a trial exchange, and return one node's coder.
+
+        Raises:
+            SpecError: If the name or `bits` is invalid, or the trial fails. In a swarm, such a mistake would look like
+                a bad peer.
+        """
+        class_name = type(self).__name__
+        name = getattr(self, "name", None)
         if not is_rule_name(name) or name == DEFAULT_CODEC:
-            raise SpecError(f"{kind}.name = {name!r}: expected {RULE_NAME_FORM}, and not {DEFAULT_CODEC!r}")
+            raise SpecError(f"{class_name}.name = {name!r}: expected {RULE_NAME_FORM}, and not {DEFAULT_CODEC!r}")
         if not isinstance(self.bits, int | float) or not 0 < self.bits <= BITS_MAX:
             raise SpecError(
-                f"{kind}.bits = {self.bits!r}: expected the bits per parameter, above 0 and up to {BITS_MAX}"
+                f"{class_name}.bits = {self.bits!r}: expected the bits per parameter, above 0 and up to {BITS_MAX}"
             )
         x = np.random.default_rng(0).standard_normal(8 * BLOCK, np.float32)
         x[-BLOCK:] = 0.0
@@ -80,28 +86,31 @@ class Compressor(Codec):
         offer = trial.offer(x * np.float32(1.01), np.arange(8, dtype=np.int32), 0, None)
         try:
             applied = trial.respond(x, offer, np.zeros(8, np.bool_))
-            again = trial.decode_answer(
+            decoded = trial.decode_answer(
                 trial.encode_answer(trial.answer(x, offer, applied, None, b"")).body, offer.offered
             )
         except PeerError as error:
-            why = f"{kind} fails in a trial exchange of random numbers and a block of zeros: {error.__cause__!r}"
-            raise SpecError(why) from error
-        if not np.array_equal(again.update, applied.levels):
-            raise SpecError(f"{kind}.apply gave two updates for one answer; put any seed into the answer")
+            message = (
+                f"{class_name} fails in a trial exchange of random numbers and a block of zeros: {error.__cause__!r}"
+            )
+            raise SpecError(message) from error
+        if not np.array_equal(decoded.update, applied.levels):
+            raise SpecError(f"{class_name}.apply gave two updates for one answer; put any seed into the answer")
         return _Coder(self, ref, seed)
 
 
 class Float32(Compressor):
     """No compression: both sides end at their mean."""
 
-    name, bits = "float32", 32
+    name = "float32"
+    bits = 32
 
     def offer(self, values: Rows, rng: np.random.Generator) -> bytes:
         return values.astype("<f4").tobytes()
 
     def answer(self, offer: bytes, values: Rows, rng: np.random.Generator) -> bytes:
-        theirs = np.frombuffer(offer, "<f4").reshape(values.shape)
-        return ((theirs - values) / 2).astype("<f4").tobytes()
+        offered_values = np.frombuffer(offer, "<f4").reshape(values.shape)
+        return ((offered_values - values) / 2).astype("<f4").tobytes()
 
     def apply(self, answer: bytes, blocks: int) -> Rows:
         return np.frombuffer(answer, "<f4").reshape(blocks, BLOCK)
@@ -131,35 +140,37 @@ class _Answer(NamedTuple):
 
 
 class _Coder(Coder):
-    """Frames a compressor's payloads, checks what it makes of a peer's, and moves x."""
+    """Frames a compressor's payloads, validates the updates that it decodes, and applies them to x."""
 
     def __init__(self, codec: Compressor, ref: Vector, seed: int) -> None:
-        self._codec, self._ref, self._n_blocks = codec, ref, ref.size // BLOCK
+        self._codec = codec
+        self._ref = ref
+        self._n_blocks = ref.size // BLOCK
         self._block_bytes = math.ceil(codec.bits * BLOCK / 8)
         self._rng = np.random.default_rng([seed, 1])
 
     def blocks_max(self, bits: int, with_momentum: bool) -> int:
-        each = self._block_bytes + BLOCK // 8 + with_momentum * MOMENTUM_BLOCK_BYTES
-        return (BYTES_FOR_BLOCKS - 2 * SPARE_BYTES) // each  # twice: for the name too
+        bytes_per_block = self._block_bytes + BLOCK // 8 + (MOMENTUM_BLOCK_BYTES if with_momentum else 0)
+        return (BYTES_FOR_BLOCKS - 2 * SPARE_BYTES) // bytes_per_block  # spare bytes for the payload and the name
 
     def measure(self, x: Vector, drift: Vector, blocks: Blocks) -> None:
         exchange.measure(x, self._ref, blocks, np.zeros_like(drift), drift, blocks)
 
     def offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> _Offer:
         payload = self._codec.offer(x.reshape(-1, BLOCK)[blocks], self._rng)
-        return _Offer(blocks, self._checked("offer", payload, blocks.size), momentum)
+        return _Offer(blocks, self._check_payload("offer", payload, blocks.size), momentum)
 
     def respond(self, x: Vector, offer: _Offer, unmoved: Mask) -> Applied:
         values = x.reshape(-1, BLOCK)[offer.blocks]
         failed = ~(np.abs(values).max(1) <= MAGNITUDE_MAX)
         values[failed] = 0.0
-        with self._reading():
-            payload = self._checked("answer", self._codec.answer(offer.payload, values, self._rng), len(values))
-        update = self._update_in(payload, len(values))
-        return self._add(x, offer.blocks, update.copy(), failed, unmoved)._replace(notes=(payload, update))
+        with self._as_peer_error():
+            payload = self._check_payload("answer", self._codec.answer(offer.payload, values, self._rng), len(values))
+        update = self._decode_update(payload, len(values))
+        return self._add(x, offer.blocks, update.copy(), failed, unmoved)._replace(context=(payload, update))
 
     def answer(self, x: Vector, offer: _Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> _Answer:
-        payload, update = applied.notes
+        payload, update = applied.context
         dropped = applied.levels != update
         dropped[~applied.levels.any(1)] = True  # whole blocks compress better
         return _Answer(applied.failed, dropped, payload, momentum, applied.levels)
@@ -173,15 +184,16 @@ class _Coder(Coder):
         peaks = np.abs(values).max(1)
         refused = ~failed & (np.abs(update).max(1) > UPDATE_MULTIPLE_MAX * np.maximum(peaks, 1.0, dtype=np.float64))
         failed = failed | refused | ~(np.abs(values + update).max(1) <= MAGNITUDE_MAX)
-        values, gap_squares = values[~failed], 4 * _squares(update[~failed])
+        values = values[~failed]
+        gap_squares = 4 * _sum_of_squares(update[~failed])
         update[failed | unmoved] = 0.0
         mixed = blocks[~failed]
         x.reshape(-1, BLOCK)[mixed] = self._ref.reshape(-1, BLOCK)[mixed] = values + update[~failed]
-        sums = int(failed.sum()), int(refused.sum()), gap_squares, _squares(values), _squares(update)
+        sums = int(failed.sum()), int(refused.sum()), gap_squares, _sum_of_squares(values), _sum_of_squares(update)
         return Applied(update, np.ones(blocks.size, np.float32), failed, None, *sums)
 
-    def _update_in(self, payload: bytes, n: int) -> Rows:
-        with self._reading():
+    def _decode_update(self, payload: bytes, n: int) -> Rows:
+        with self._as_peer_error():
             update = np.array(self._codec.apply(payload, n), np.float32, order="C")
             if update.shape != (n, BLOCK):
                 raise ValueError(f"an update of shape {update.shape}, expected {(n, BLOCK)}")
@@ -190,20 +202,20 @@ class _Coder(Coder):
         return update
 
     @contextmanager
-    def _reading(self) -> Iterator[None]:
-        """Whatever a compressor raises on a peer's bytes becomes a PeerError."""
+    def _as_peer_error(self) -> Iterator[None]:
+        """Convert any exception that a compressor raises on a peer's bytes into a PeerError."""
         try:
             with np.errstate(all="ignore"):
                 yield
         except Exception as error:
             raise malformed(f"codec {self._codec.name}: {error!r:.200}") from error
 
-    def _checked(self, method: str, payload: bytes, n: int) -> bytes:
+    def _check_payload(self, method: str, payload: bytes, n: int) -> bytes:
         if isinstance(payload, bytes) and len(payload) <= self._bytes_max(n):
             return payload
-        given = f"{len(payload)} bytes" if isinstance(payload, bytes) else type(payload).__name__
+        description = f"{len(payload)} bytes" if isinstance(payload, bytes) else type(payload).__name__
         raise SpecError(
-            f"{type(self._codec).__name__}.{method} returned {given} for {n} blocks: expected bytes, at most "
+            f"{type(self._codec).__name__}.{method} returned {description} for {n} blocks: expected bytes, at most "
             f"{self._bytes_max(n)} with bits = {self._codec.bits}"
         )
 
@@ -216,7 +228,8 @@ class _Coder(Coder):
         return self._body(offer, blocks_part(offer.blocks, self._n_blocks))
 
     def encode_answer(self, answer: _Answer) -> Encoded:
-        failed, dropped = pack_bits(answer.failed), pack_bits(answer.dropped)
+        failed = pack_bits(answer.failed)
+        dropped = pack_bits(answer.dropped)
         return self._body(answer, Part("failed_bitmap", failed), Part("dropped_bitmap", dropped))
 
     def _body(self, message: _Offer | _Answer, *bitmaps: Part) -> Encoded:
@@ -224,22 +237,24 @@ class _Coder(Coder):
         return join(*name_parts(self._codec.name), *bitmaps, *payload, *momentum_parts(message.momentum))
 
     def decode_offer(self, body: bytes, closed: Mask | None = None) -> _Offer:
-        reader = Reader(body).of_codec(self._codec.name)
+        reader = Reader(body).expect_codec(self._codec.name)
         blocks = take_blocks(reader, self._n_blocks, self.blocks_max(0, False), closed)
-        payload, momentum = self._take_payload(reader, blocks.size), take_momentum(reader, blocks.size)
+        payload = self._take_payload(reader, blocks.size)
+        momentum = take_momentum(reader, blocks.size)
         reader.end()
         if blocks.size > self.blocks_max(0, momentum is not None):
             raise malformed(f"{blocks.size} blocks offered: their answer would not fit into a body")
         return _Offer(blocks, payload, momentum)
 
     def decode_answer(self, body: bytes, offered: _Offered) -> _Answer:
-        reader, n = Reader(body).of_codec(self._codec.name), offered.blocks.size
+        reader = Reader(body).expect_codec(self._codec.name)
+        n = offered.blocks.size
         failed = take_bits(reader, "failed_bitmap", n)
         dropped = take_bits(reader, "dropped_bitmap", n * BLOCK).reshape(n, BLOCK)
         payload = self._take_payload(reader, n)
         momentum = take_momentum(reader, n - int(failed.sum())) if offered.with_momentum else None
         reader.end()
-        return _Answer(failed, dropped, payload, momentum, self._update_in(payload, n) * ~dropped)
+        return _Answer(failed, dropped, payload, momentum, self._decode_update(payload, n) * ~dropped)
 
     def _take_payload(self, reader: Reader, n: int) -> bytes:
         length = int.from_bytes(reader.take("length", 4), "little")
@@ -248,5 +263,5 @@ class _Coder(Coder):
         return bytes(reader.take("payload", length))
 
 
-def _squares(values: Rows) -> float:
+def _sum_of_squares(values: Rows) -> float:
     return float(np.square(values).sum())

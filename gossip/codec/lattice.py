@@ -1,6 +1,6 @@
 """The default codec: the lowest bits of each value's lattice point, which a peer reads relative to its own value.
 
-Keeps the range of each block: how far apart two nodes may be and still read each other. kernels/exchange.py has the
+Each block has a range: how far apart two nodes' values may be for decoding to succeed. kernels/exchange.py has the
 arithmetic, offer.py and answer.py the bytes.
 """
 
@@ -24,14 +24,15 @@ from gossip.kernels.blocks import BLOCK
 from gossip.kernels.ranges import DRIFT_MULTIPLE, RANGE_FIRST, RANGE_MAX, RANGES, range_codes
 from gossip.protocol.interface.messages import COMPACT_BITS, DEFAULT_CODEC
 
-# Of the ranges in a compact offer that sends 3 bits, which can be read only within about 0.7 of its range.
-WIDER = np.float32(2**0.5)
-FAILED_DISTANCE = 0.25  # of the range: the root mean square of a block's differences at which the largest exceeds it
+# Widens the ranges of a compact offer that sends 3 bits, which can be decoded only within about 0.7 of its range.
+COMPACT_RANGE_FACTOR = np.float32(2**0.5)
+# The rms difference, as a share of the range, at which a block's largest difference exceeds the range.
+FAILED_DISTANCE = 0.25
 
 
 @dataclass(frozen=True)
 class Lattice(Codec):
-    """3, 4 or 8 bits per parameter in an offer, as the experiment says, and fewer in its answer."""
+    """The default codec. Offers take 3, 4 or 8 bits per parameter, as configured, and answers take fewer."""
 
     name = DEFAULT_CODEC
 
@@ -43,12 +44,19 @@ LATTICE = Lattice()
 
 
 class LatticeCoder(Coder):
-    """ranges: float32[blocks], 0 where a block never moved. median: of the other ranges; 0 while it is unknown."""
+    """One node's state of the lattice codec.
+
+    Attributes:
+        ranges: float32[blocks], 0 for a block that has never moved.
+        median: The median of the non-zero ranges, or 0 while it is unknown.
+    """
 
     def __init__(self, ref: Vector, blocks: int = 0, rows_of: Callable[[Blocks], Blocks] = np.asarray) -> None:
-        """Where x and ref hold only a part of the model, give its number of `blocks`, and where these are in x."""
-        self._ref, self._rows_of = ref, rows_of
-        self.ranges, self.median = np.zeros(blocks or ref.size // BLOCK, np.float32), 0.0
+        """If x and ref hold only part of the model, pass its total `blocks`, and `rows_of` to map blocks to rows."""
+        self._ref = ref
+        self._rows_of = rows_of
+        self.ranges = np.zeros(blocks or ref.size // BLOCK, np.float32)
+        self.median = 0.0
         self._unreadable = UnreadableBlocks(self.ranges.size)
 
     blocks_max = staticmethod(offer_blocks_max)
@@ -65,11 +73,12 @@ class LatticeCoder(Coder):
         exchange.measure(x, self._ref, self._rows_of(blocks), self.ranges, drift, blocks)
 
     def on_surveyed(self) -> None:
-        some = self.ranges[:: -(-self.ranges.size // MODEL_BLOCKS_MAX)]
-        known = some[some > 0.0]
-        middle = known.size // 2
-        known.partition(middle)
-        self.median, self.needs_survey = float(known[middle]) if known.size else RANGE_FIRST, False
+        sampled_ranges = self.ranges[:: -(-self.ranges.size // MODEL_BLOCKS_MAX)]
+        nonzero_ranges = sampled_ranges[sampled_ranges > 0.0]
+        middle = nonzero_ranges.size // 2
+        nonzero_ranges.partition(middle)
+        self.median = float(nonzero_ranges[middle]) if nonzero_ranges.size else RANGE_FIRST
+        self.needs_survey = False
 
     def lost_blocks(self) -> NDArray[np.int64]:
         return self._unreadable.blocks()
@@ -80,71 +89,86 @@ class LatticeCoder(Coder):
     def compact_offer(self, x: Vector, blocks: Blocks, bits: int, momentum: BlockMoments | None) -> Offer:
         if bits not in COMPACT_BITS:
             return self.offer(x, blocks, bits, momentum)
-        ranges = self.ranges[blocks] * WIDER if bits == COMPACT_BITS[0] else self.ranges[blocks]
+        ranges = self.ranges[blocks] * COMPACT_RANGE_FACTOR if bits == COMPACT_BITS[0] else self.ranges[blocks]
         return replace(self._offer(x, blocks, ranges, bits, momentum), is_compact=True)
 
     def _offer(self, x: Vector, blocks: Blocks, ranges: Vector, bits: int, momentum: BlockMoments | None) -> Offer:
-        codes, checks = np.empty(blocks.size, np.uint8), np.empty(blocks.size, np.uint16)
-        symbols, places = np.empty(blocks.size * BLOCK, np.uint8), np.arange(blocks.size, dtype=np.int32)
-        exchange.encode(x, self._rows_of(blocks), ranges, bits, places, codes, checks, symbols)
+        codes = np.empty(blocks.size, np.uint8)
+        checks = np.empty(blocks.size, np.uint16)
+        symbols = np.empty(blocks.size * BLOCK, np.uint8)
+        positions = np.arange(blocks.size, dtype=np.int32)
+        exchange.encode(x, self._rows_of(blocks), ranges, bits, positions, codes, checks, symbols)
         if (lost := self.lost_blocks()).size:
             codes[np.isin(blocks, lost)] = ASKS_FOR_VALUES
         return Offer(blocks, codes, checks, symbols, momentum, bits)
 
     def respond(self, x: Vector, offer: Offer, unmoved: Mask) -> Applied:
-        n, before = offer.blocks.size, self.ranges.take(offer.blocks)
-        levels, codes, failed = np.empty(n * BLOCK, np.int8), np.empty(n, np.uint8), np.empty(n, np.bool_)
-        rows, checks, symbols = self._rows_of(offer.blocks), offer.checks, offer.symbols
+        n = offer.blocks.size
+        ranges_before = self.ranges.take(offer.blocks)
+        levels = np.empty(n * BLOCK, np.int8)
+        codes = np.empty(n, np.uint8)
+        failed = np.empty(n, np.bool_)
+        rows = self._rows_of(offer.blocks)
+        checks = offer.checks
+        symbols = offer.symbols
         if offer.syndromes is not None:
-            checks, symbols = checks.copy(), symbols.copy()
+            checks = checks.copy()
+            symbols = symbols.copy()
             syndromes.restore(x, rows, offer.bits, offer.range_codes, offer.syndromes, checks, symbols)
         sums = exchange.answer(
             x, self._ref, rows, self.ranges, self.median, offer.bits,
             offer.blocks, offer.range_codes, checks, symbols, unmoved, levels, codes, failed, offer.is_compact,
         )  # fmt: skip
-        by = displacement(offer.range_codes, offer.bits, 1)
-        return Applied(levels.reshape(n, BLOCK), by, failed, (before, codes), *sums)._replace(
+        scales = displacement(offer.range_codes, offer.bits, 1)
+        return Applied(levels.reshape(n, BLOCK), scales, failed, (ranges_before, codes), *sums)._replace(
             failure_levels=FAILED_DISTANCE * 2**offer.bits
         )
 
     def answer(self, x: Vector, offer: Offer, applied: Applied, momentum: BlockMoments | None, peer: bytes) -> Answer:
         self._unreadable.on_read_by(offer.blocks[~applied.failed] if applied.failures else offer.blocks, peer)
-        _, codes = applied.notes
+        _, codes = applied.context
         copies = self._unreadable.copies(x, self._rows_of(offer.blocks), offer)
         return Answer(codes, applied.failed, applied.levels.ravel(), momentum, copies, offer.bits, offer.is_compact)
 
     def apply(self, x: Vector, offered: Offered, answer: Answer) -> Applied:
-        before, levels = self.ranges.take(offered.blocks), answer.levels.copy()
+        ranges_before = self.ranges.take(offered.blocks)
+        levels = answer.levels.copy()
         sums = exchange.apply(
             x, self._ref, self._rows_of(offered.blocks), self.ranges, self.median or RANGE_FIRST, offered.bits,
             offered.blocks, offered.range_codes, levels, answer.range_codes, answer.failed,
         )  # fmt: skip
-        by = displacement(offered.range_codes, offered.bits, -1)
-        return Applied(levels.reshape(-1, BLOCK), by, answer.failed, (before, None), *sums)._replace(
+        scales = displacement(offered.range_codes, offered.bits, -1)
+        return Applied(levels.reshape(-1, BLOCK), scales, answer.failed, (ranges_before, None), *sums)._replace(
             failure_levels=FAILED_DISTANCE * 2**offered.bits
         )
 
     def on_followed(self, blocks: Blocks, applied: Applied, share: float) -> None:
-        before, _ = applied.notes
-        if share < 1.0:  # otherwise the next update could be that much longer
-            self.ranges[blocks] = before + np.float32(share) * (self.ranges[blocks] - before)
+        ranges_before, _ = applied.context
+        if share < 1.0:  # undo the ranges' growth too, or the peer's next update could be that much larger
+            self.ranges[blocks] = ranges_before + np.float32(share) * (self.ranges[blocks] - ranges_before)
 
     def finish(self, x: Vector, offered: Offered, answer: Answer, peer: bytes, is_trusted: bool) -> tuple[int, ...]:
-        if not np.count_nonzero(answer.failed):  # so none was asked for
-            self._unreadable.on_failed(offered.blocks[:0], peer)  # gives a new peer its bit
+        # Then no block was requested either, since requested blocks count as failed.
+        if not np.count_nonzero(answer.failed):
+            self._unreadable.on_failed(offered.blocks[:0], peer)  # registers a new peer
             self._unreadable.on_read_by(offered.blocks, peer)
             return ()
-        blocks, asked, failed, taken = offered.blocks, offered.range_codes == ASKS_FOR_VALUES, answer.failed, []
+        blocks = offered.blocks
+        is_requested = offered.range_codes == ASKS_FOR_VALUES
+        failed = answer.failed
+        replaced_blocks = []
         if answer.copies is not None and is_trusted:
             rows = self._rows_of(blocks)
-            places = self._unreadable.take(x, self._ref, rows, blocks, answer, np.flatnonzero(asked))
-            self.ranges[blocks[places]] = RANGES[answer.range_codes[places]]
-            taken, failed = blocks[places].tolist(), failed.copy()
-            failed[places] = False
-        self._unreadable.on_failed(blocks[failed & ~asked], peer)
+            positions = self._unreadable.take(x, self._ref, rows, blocks, answer, np.flatnonzero(is_requested))
+            self.ranges[blocks[positions]] = RANGES[answer.range_codes[positions]]
+            replaced_blocks = blocks[positions].tolist()
+            failed = failed.copy()
+            failed[positions] = False
+        self._unreadable.on_failed(blocks[failed & ~is_requested], peer)
         self._unreadable.on_read_by(blocks[~failed], peer)
-        self._unreadable.on_read(blocks[asked])  # one that was asked for in vain is offered as usual again
-        return tuple(taken)
+        # A block that was requested but not replaced is offered normally again.
+        self._unreadable.on_read(blocks[is_requested])
+        return tuple(replaced_blocks)
 
     def allow(self, blocks: Blocks, distances: Vector) -> None:
         self.ranges[blocks] = np.fmax(self.ranges[blocks], np.minimum(DRIFT_MULTIPLE * distances, RANGE_MAX))
@@ -157,7 +181,8 @@ class LatticeCoder(Coder):
     def on_loaded(self, blocks: slice, range_codes: NDArray[np.uint8]) -> None:
         self.ranges[blocks] = np.where(range_codes > 0, RANGES[range_codes], 0.0)
         self._unreadable.on_read(blocks)
-        self.median, self.needs_survey = 0.0, True
+        self.median = 0.0
+        self.needs_survey = True
 
     def arrays(self) -> dict[str, NDArray[Any]]:
         return {"ranges": self.ranges}
@@ -171,5 +196,8 @@ class LatticeCoder(Coder):
 
 
 def displacement(codes: NDArray[np.uint8], bits: int, sign: int) -> Vector:
-    """What one level adds to a block, float32[n]. codes: uint8[n], of the offer. sign: 1 for the responder, else -1."""
+    """Return the value of one level in each block, float32[n].
+
+    `codes` are the offer's range codes. `sign` is 1 for the responder, and -1 for the offerer.
+    """
     return (RANGES.take(codes) * (sign / 2.0**bits)).astype(np.float32)

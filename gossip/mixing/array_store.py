@@ -1,6 +1,7 @@
-"""A parameter store of one NumPy vector: the built-in trainer's parameters, or the copy of a user's model.
+"""A parameter store backed by one NumPy vector: the built-in trainer's parameters, or a copy of a user's model.
 
-All blocks are always at hand, so opening some costs nothing. Beside the model it keeps `ref`, 4 bytes for each value.
+All blocks are always in memory, so `open` costs nothing. The store also keeps `ref`, the value of each parameter after
+its last exchange, which takes 4 bytes per parameter.
 """
 
 from __future__ import annotations
@@ -31,34 +32,35 @@ SURVEYED_MAX = 16_384
 
 
 class OptimizerState(Protocol):
-    """An optimizer's state, as far as exchanges and newcomers need it. Its arrays are as long as x."""
+    """The part of an optimizer's state that exchanges and downloads need. Its arrays have the same size as x."""
 
     @property
     def arrays(self) -> dict[str, Vector]: ...
     @property
     def momentum(self) -> Vector | None:
-        """The state that newcomers are given; None if this optimizer has none."""
+        """The momentum buffer, which newcomers download with the model; None if the optimizer has none."""
 
     @property
     def has_second_moments(self) -> bool: ...
     @property
     def second_moments(self) -> SecondMoments | None:
-        """Adam's, which exchanges may average, but newcomers are not given; None before the first step."""
+        """Adam's second moments, or None before the first step. Exchanges may average them; downloads omit them."""
 
     def on_foreign_x(self) -> None:
-        """Part of x was loaded from another node: reset the state that it does not send."""
+        """Reset the state that downloads omit, after part of x was loaded from another node."""
 
 
 class PlainMoments:
-    """The `OptimizerState` of an optimizer that is not ours: only the moments that exchanges may average."""
+    """The `OptimizerState` of an external optimizer. Holds only the moments that exchanges may average."""
 
     def __init__(self, momentum: Vector | None = None, squares: Vector | None = None) -> None:
-        self.momentum, self.has_second_moments = momentum, squares is not None
+        self.momentum = momentum
+        self.has_second_moments = squares is not None
         self.second_moments = None if squares is None else SecondMoments(squares)
         self.arrays: dict[str, Vector] = {} if momentum is None else {"momentum": momentum}
 
     def on_foreign_x(self) -> None:
-        """That optimizer keeps its state."""
+        """Do nothing: an external optimizer keeps its state."""
 
 
 class ArrayStore(ParameterStore):
@@ -79,23 +81,26 @@ class ArrayStore(ParameterStore):
 
         Args:
             x: float32[n * BLOCK], padded with zeros. It is changed in place, and never replaced.
-            optimizer: The state of what trains it.
+            optimizer: The state of the optimizer that trains x.
             frozen: Parameters that exchanges must not change.
             shares_momentum: Whether exchanges may average the optimizer's momentum, if it has any.
-            running_variances: Where x has the means and the variances of each batch normalisation.
+            running_variances: The spans of x that hold the means and the variances of each batch normalisation.
             tensors: The model's arrays, for low-rank averaging. Without them only blocks are exchanged.
-            buffers: Where x has other values that no optimizer trains.
+            buffers: The spans of x that hold other values that no optimizer trains.
 
         Raises:
             InvariantError: If x is not of that form, or too large.
         """
         if x.dtype != np.float32 or x.ndim != 1 or x.size % BLOCK or not 0 < x.size <= MODEL_BLOCKS_MAX * BLOCK:
             raise InvariantError(f"a store of {x.dtype}{x.shape}: expected float32[n * {BLOCK}]")
-        self.x, self.ref, self.blocks = x, x.copy(), x.size // BLOCK
+        self.x = x
+        self.ref = x.copy()
+        self.blocks = x.size // BLOCK
         self.frozen = frozen = frozen or Frozen(np.array([(0, x.size, TRAINED)], SEGMENT), x.size)
-        self.exchanged, self.frozen_blocks = frozen.exchanged, frozen.blocks
+        self.exchanged = frozen.exchanged
+        self.frozen_blocks = frozen.blocks
         self.variances = RunningVariances(running_variances)
-        self.statistics = [span for both in running_variances for span in both]
+        self.statistics = [span for mean_and_variance in running_variances for span in mean_and_variance]
         self._optimizer = optimizer = optimizer or PlainMoments()
         self.shares_momentum = shares_momentum and optimizer.momentum is not None
         self.has_second_moments = optimizer.has_second_moments
@@ -113,24 +118,24 @@ class ArrayStore(ParameterStore):
         )
         self.gradient_squares = np.zeros(self.blocks, np.float32)
         self._every_block = np.arange(self.blocks, dtype=np.int32)
-        self._surveyed = 0  # blocks measured since `survey` last began with the first
+        self._surveyed = 0  # the block at which the next survey begins
 
     def coder(self, codec: Codec, seed: int) -> Coder:
         return codec.coder(self.ref, seed)
 
     def survey(self, coder: Coder, drift: Vector, offered: int) -> slice:
-        """Measures all blocks at first, and later the next SURVEYED_MAX. An offer chooses among all."""
-        due = self._every_block
+        """Measure the drift of all blocks at first, and later of the next SURVEYED_MAX. Any block may be offered."""
+        blocks = self._every_block
         if not coder.needs_survey:
-            due = due[self._surveyed : self._surveyed + SURVEYED_MAX]
-        coder.measure(self.x, drift, due)
-        span = slice(due[0], due[-1] + 1)
+            blocks = blocks[self._surveyed : self._surveyed + SURVEYED_MAX]
+        coder.measure(self.x, drift, blocks)
+        span = slice(blocks[0], blocks[-1] + 1)
         if (moments := self._optimizer.second_moments) is not None:
             self.gradient_squares[span] = np.einsum("ij->i", moments.squares.reshape(-1, BLOCK)[span])
         elif self.momentum is not None:
             rows = self.momentum.reshape(-1, BLOCK)[span]
             self.gradient_squares[span] = np.einsum("ij,ij->i", rows, rows)
-        self._surveyed = (self._surveyed + due.size) % self.blocks
+        self._surveyed = (self._surveyed + blocks.size) % self.blocks
         if not self._surveyed:
             coder.on_surveyed()
         return slice(0, self.blocks)
@@ -145,8 +150,8 @@ class ArrayStore(ParameterStore):
             self._optimizer.on_foreign_x()
         span = slice(int(blocks[0]) * BLOCK, (int(blocks[-1]) + 1) * BLOCK)
         self.x[span] = self.ref[span] = values.ravel()
-        if (own := self.momentum) is not None:
-            own[span] = 0.0 if momentum is None else momentum.ravel()
+        if (own_momentum := self.momentum) is not None:
+            own_momentum[span] = 0.0 if momentum is None else momentum.ravel()
         self._surveyed = 0
 
     def is_finite(self) -> bool:

@@ -1,4 +1,4 @@
-"""Compiles every kernel of an exchange, or loads it from the cache, so that the first exchange takes no seconds."""
+"""Compiles every kernel of an exchange, or loads it from the cache, so that the first exchange does not stall."""
 
 from __future__ import annotations
 
@@ -15,15 +15,17 @@ from gossip.rule.outer_momentum import OuterMomentum
 
 
 def warm_up() -> None:
-    """Let two models of one block exchange, with momentum, and in the compact form."""
+    """Run every kernel once, in exchanges between two one-block models: with momentum, and in the compact form."""
     low_rank.warm_up()
-    ones, trust = np.ones(BLOCK, np.float32), Trust(TrustConfig())
+    ones = np.ones(BLOCK, np.float32)
+    trust = Trust(TrustConfig())
     trust.on_gradient(ones, 1.0)
-    outer, block = OuterMomentum(1), np.zeros(1, np.int32)
+    outer = OuterMomentum(1)
+    block = np.zeros(1, np.int32)
     outer.step(block, ones[None], 0.5)
-    for kind in (np.int8, np.float32):
-        outer.on_update(block, np.ones((1, BLOCK), kind), np.ones(1, np.float32))
-        trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), kind), np.ones(1, np.float32), 1.0))
+    for dtype in (np.int8, np.float32):
+        outer.on_update(block, np.ones((1, BLOCK), dtype), np.ones(1, np.float32))
+        trust.share_of(Update(b"", np.zeros(1, np.int32), np.ones((1, BLOCK), dtype), np.ones(1, np.float32), 1.0))
     first, second = (Replica(ArrayStore(np.ones(BLOCK, np.float32), PlainMoments(ones))) for _ in range(2))
     exchange(first, second, 1.0, with_moments=True)
     exchange(first, second, 1.0, is_compact=True)

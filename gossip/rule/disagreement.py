@@ -1,6 +1,6 @@
 """Measures how a member's model disagrees with its peers', from the updates that exchanges make to it.
 
-Time is cut into windows. One ends when it has enough steps, and as many blocks were mixed in it as the model has. With
+Time is divided into windows. A window ends once it has enough steps and as many mixed blocks as the model has. With
 u_k the sum of all updates in window k, W its steps, and x_0 the model at the member's first step:
 
     period       tau = W * (blocks of the model) / (blocks mixed)
@@ -23,24 +23,31 @@ import numpy as np
 from gossip.kernels.blocks import BLOCK
 from gossip.rule.layout import Blocks, Floats, Layout
 
-SAMPLED = 8192  # values that are watched, or two in each block: the cosine then has a sampling error of about 0.01
+SAMPLED = 8192  # number of tracked values (at least two per block); the cosine's sampling error is then about 0.01
 
 
 class Disagreement:
-    """persistence: -1 to 1, a moving average; 0 until three windows have ended. spread: None until one has."""
+    """Tracks the period, spread and persistence of the updates to one model.
+
+    Attributes:
+        persistence: A moving average from -1 to 1. It is 0 until three windows have ended.
+        spread: None until the first window has ended.
+    """
 
     def __init__(self, layout: Layout, window_steps: int, memory: float) -> None:
-        """window_steps: the shortest window. memory: of moving averages, in windows."""
+        """`window_steps` is the minimum window length, and `memory` the span of moving averages, in windows."""
         self.persistence = 0.0
         self.spread: float | None = None
-        self._exchanged, self._window_steps, self._weight = layout.exchanged, window_steps, 1 / memory
+        self._exchanged = layout.exchanged
+        self._window_steps = window_steps
+        self._weight = 1 / memory
         # An odd stride: with a power of two, all samples could belong to a few units of a layer.
         self._columns = slice(0, None, min(BLOCK - 1, layout.exchanged * BLOCK // SAMPLED) | 1)
         self._trained = layout.trained(slice(None), self._columns)
         self._current, self._previous, self._older = np.zeros((3, *self._trained.shape), np.float32)
         self._start: Floats | None = None
         self._steps = self._mixed = 0  # in the current window
-        self._evidence = 0.0  # the weight of the cosines in `persistence`
+        self._total_weight = 0.0  # the weight of the cosines in `persistence`
         self._period = math.inf
         self._idle_steps = 0  # since the last update
 
@@ -53,48 +60,51 @@ class Disagreement:
     def recent_period(self) -> float:
         """`period`, or the steps so far in the first window. Infinite before any update, and once they have stopped."""
         is_first = self._period == math.inf
-        usual = self._steps - self._idle_steps if is_first else self._period
-        if self._idle_steps > usual + self._window_steps or (is_first and not self._mixed):
+        expected_period = self._steps - self._idle_steps if is_first else self._period
+        if self._idle_steps > expected_period + self._window_steps or (is_first and not self._mixed):
             return math.inf
         return self._steps if is_first else self.period
 
     def on_update(self, blocks: Blocks, update: Floats) -> None:
-        """An exchange has added update, float32[n, BLOCK], to these blocks, int32[n]."""
+        """Record that an exchange has added `update`, float32[n, BLOCK], to `blocks`, int32[n]."""
         self._current[blocks] += update[:, self._columns]
         self._mixed += blocks.size
-        self._idle_steps *= not blocks.size
+        if blocks.size:
+            self._idle_steps = 0
 
     @contextmanager
     def watching(self, x: Floats) -> Iterator[None]:
-        """What happens to the flat vector x within this context counts as an update."""
+        """Record any change of the flat vector x within this context as an update."""
         sample = x.reshape(-1, BLOCK)[:, self._columns]
         before = sample.copy()
         yield
         self._current += (sample - before) * self._trained
 
     def on_steps(self, x: Floats, steps: int) -> None:
-        """x, float32[blocks, BLOCK], has made so many more steps."""
+        """Record `steps` more optimizer steps on x, float32[blocks, BLOCK], and end the window if it is complete."""
         if self._start is None:
             self._start = x[:, self._columns].copy()
         self._steps += steps
         self._idle_steps += steps
         if self._steps >= self._window_steps and self._mixed >= self._exchanged:
-            self._end_window(_length((x[:, self._columns] - self._start) * self._trained))
+            self._end_window(_norm((x[:, self._columns] - self._start) * self._trained))
 
-    def _end_window(self, travelled: float) -> None:
-        length, older = _length(self._current), _length(self._older)
+    def _end_window(self, distance_from_start: float) -> None:
+        norm = _norm(self._current)
+        older_norm = _norm(self._older)
         self._period = self._steps * self._exchanged / self._mixed
-        if travelled > 0.0:
-            self.spread = length / math.sqrt(self._steps) / travelled
-        if 0.0 < length * older < math.inf:
-            # Weighted by length: as the learning rate falls to 0, updates say less and less about the data.
-            self._evidence = (1 - self._weight) * self._evidence + length * length
-            cosine = float(np.multiply(self._current, self._older, dtype=np.float64).sum()) / (length * older)
-            self.persistence += length * length / self._evidence * (cosine - self.persistence)
+        if distance_from_start > 0.0:
+            self.spread = norm / math.sqrt(self._steps) / distance_from_start
+        if 0.0 < norm * older_norm < math.inf:
+            # Weighted by norm: as the learning rate falls to 0, updates say less and less about the data.
+            self._total_weight = (1 - self._weight) * self._total_weight + norm * norm
+            cosine = float(np.multiply(self._current, self._older, dtype=np.float64).sum()) / (norm * older_norm)
+            self.persistence += norm * norm / self._total_weight * (cosine - self.persistence)
         self._older += np.float32(self._weight) * (self._previous - self._older)
-        self._previous, self._current = self._current, np.zeros_like(self._current)
+        self._previous = self._current
+        self._current = np.zeros_like(self._current)
         self._steps = self._mixed = 0
 
 
-def _length(values: Floats) -> float:
+def _norm(values: Floats) -> float:
     return math.sqrt(np.square(values, dtype=np.float64).sum())

@@ -1,7 +1,7 @@
 """Detects from one node's training losses that its run is going wrong.
 
 Losses are compared with the chance loss, log(number of classes), and not with the first ones. The chance loss is the
-same for a node that starts, restarts, joins late or fine-tunes a trained model. Knows numbers only.
+same for a node that starts, restarts, joins late or fine-tunes a trained model.
 
 Two rules keep the schedule of the learning rate from causing alarms. A loss is given time to fall in *full steps*: a
 step at a tenth of the peak rate counts as a tenth, so the warm-up of a long run is not taken for a stall. And the rate
@@ -20,9 +20,14 @@ MEAN_RATE_SHARE = 0.5  # of the peak, over a whole run: both the linear warm-up 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What was seen, what it usually means, and one thing to try.
+    """A detected training problem.
 
-    is_certain: beyond doubt, so that a run may be changed or ended for it.
+    Attributes:
+        kind: A short name for the problem.
+        saw: The observation.
+        means: Its usual cause.
+        advice: One thing to try.
+        is_certain: Whether the evidence is strong enough to change or end the run.
     """
 
     kind: str
@@ -32,9 +37,9 @@ class Finding:
     is_certain: bool = False
 
     def told(self) -> dict[str, str | bool]:
-        """As the fields of a `finding` event."""
-        told: dict[str, str | bool] = {"kind": self.kind, "saw": self.saw, "means": self.means, "try": self.advice}
-        return told | ({"is_certain": True} if self.is_certain else {})
+        """Return the fields of a `finding` event."""
+        fields: dict[str, str | bool] = {"kind": self.kind, "saw": self.saw, "means": self.means, "try": self.advice}
+        return fields | ({"is_certain": True} if self.is_certain else {})
 
 
 @dataclass(slots=True)
@@ -42,7 +47,7 @@ class _HighLoss:
     """Consecutive steps with a loss above the limit."""
 
     since_step: int
-    since: float  # in full steps, like the next
+    since: float  # this and `checked_at` are in full steps
     checked_at: float
     checked_loss: float  # the average at that time
 
@@ -51,7 +56,7 @@ class LossWatch:
     """Call `on_loss` with each loss, which takes about a microsecond. Each kind of finding is reported once."""
 
     def __init__(self, chance_loss: float, config: HealthConfig = HEALTH_DEFAULTS) -> None:
-        """chance_loss: of a model that gives every class the same probability; infinite where there is none."""
+        """`chance_loss` is the loss of uniform predictions, or infinity if there is no such loss."""
         self.mean = 0.0  # moving average of the losses
         self.totals = 0, 0.0  # number and sum of all losses; one tuple, so that another thread reads a matching pair
         self.is_non_iid = False  # if so, the loss may rise with each exchange
@@ -59,18 +64,18 @@ class LossWatch:
         self._config = config
         self._chance_loss = chance_loss
         self._start_loss = chance_loss  # or the first average, if the model starts untrained and that is lower
-        self._first = math.inf  # the only loss that no step has influenced
+        self._first_loss = math.inf  # the only loss that no step has influenced
         self._spread = 0.0
         self._full_steps = 0.0
         self._high: _HighLoss | None = None
-        self._best = math.inf  # the lowest average
+        self._best_loss = math.inf  # the lowest average
         self._is_untrained = False
         self._reported: set[str] = set()
 
     def on_loss(self, step: int, loss: float, rate_share: float = 1.0) -> list[Finding]:
-        """The findings that this loss leads to, mostly none. rate_share: the step's learning rate over its peak."""
+        """Record a loss, and return any new findings. `rate_share` is the learning rate divided by its peak."""
         if not math.isfinite(loss):
-            return self._once(not_finite(step, loss))
+            return self._report_once(not_finite(step, loss))
         config = self._config
         count = self.totals[0] + 1
         self.totals = count, self.totals[1] + loss
@@ -78,9 +83,9 @@ class LossWatch:
         if count <= config.settling_steps:
             self.mean += (loss - self.mean) / count
             self._spread += (abs(loss - self.mean) - self._spread) / count
-            self._best = self.mean
+            self._best_loss = self.mean
             if count == 1:
-                self._first = loss
+                self._first_loss = loss
             if count == config.initial_steps:
                 self._is_untrained = self.is_near_chance
             if count == config.settling_steps and self._is_untrained:
@@ -88,7 +93,7 @@ class LossWatch:
             return []
         self._spread += config.loss_spread_weight * (abs(loss - self.mean) - self._spread)
         self.mean += config.loss_average_weight * (loss - self.mean)
-        self._best = min(self._best, self.mean)
+        self._best_loss = min(self._best_loss, self.mean)
         if self.mean > self._limit():
             return self._on_high(step)
         self._high = None
@@ -100,11 +105,13 @@ class LossWatch:
         return self.mean > self._config.near_chance_share * self._chance_loss
 
     def _has_learned_nothing(self) -> bool:
-        return self._best > self._config.no_progress_share * self._chance_loss
+        return self._best_loss > self._config.no_progress_share * self._chance_loss
 
     def _limit(self) -> float:
-        """The average above which the loss is too high."""
-        config, best, start = self._config, self._best, self._start_loss
+        """Return the average above which the loss is too high."""
+        config = self._config
+        best = self._best_loss
+        start = self._start_loss
         above_chance = config.above_chance_ratio * self._chance_loss + self._spread
         if self.is_non_iid or self._has_learned_nothing():
             return above_chance
@@ -113,34 +120,37 @@ class LossWatch:
 
     def _has_risen(self) -> bool:
         """Whether a high loss was clearly lower before, or below chance."""
-        limit = self._config.above_chance_ratio * min(self._first, self._best) + self._spread
-        return self._best < self._chance_loss or self.mean > limit
+        limit = self._config.above_chance_ratio * min(self._first_loss, self._best_loss) + self._spread
+        return self._best_loss < self._chance_loss or self.mean > limit
 
     def _on_high(self, step: int) -> list[Finding]:
-        config, now = self._config, self._full_steps
+        config = self._config
+        now = self._full_steps
         high = self._high = self._high or _HighLoss(step, now, now, self.mean)
         if now - high.checked_at < config.high_loss_steps:
             return []
         if self.mean < config.recovering_ratio * high.checked_loss:
             self._high = None
             return []
-        high.checked_at, high.checked_loss = now, self.mean
+        high.checked_at = now
+        high.checked_loss = self.mean
         if not self._has_risen():
-            self.is_stuck, self._high = True, None
+            self.is_stuck = True
+            self._high = None
             return self._check_progress(step)
         if now - high.since >= config.certain_after_steps:
-            return self._once(_stays_high(step, step - high.since_step, self.mean, self._best))
+            return self._report_once(_stays_high(step, step - high.since_step, self.mean, self._best_loss))
         if self.mean > config.above_chance_ratio * self._chance_loss:
-            return self._once(_above_chance(step, self.mean, self._chance_loss))
-        return self._once(far_above_best(step, self.mean, self._best))
+            return self._report_once(_above_chance(step, self.mean, self._chance_loss))
+        return self._report_once(far_above_best(step, self.mean, self._best_loss))
 
     def _check_progress(self, step: int) -> list[Finding]:
         steps = min(self.totals[0], self._full_steps / MEAN_RATE_SHARE)
         if steps > self._config.no_progress_steps and self._has_learned_nothing():
-            return self._once(_no_progress(step, self.mean, self._chance_loss))
+            return self._report_once(_no_progress(step, self.mean, self._chance_loss))
         return []
 
-    def _once(self, finding: Finding) -> list[Finding]:
+    def _report_once(self, finding: Finding) -> list[Finding]:
         if finding.kind in self._reported:
             return []
         self._reported.add(finding.kind)

@@ -20,7 +20,7 @@ from gossip.training.trainer import Trainer
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Curve:
-    """Result of the test, float64[steps] each. losses: before the step at that rate. smoothed: see `smooth`."""
+    """The result of the test, as float64[steps] arrays. Each loss is measured before the step at its rate."""
 
     rates: NDArray[np.float64]
     losses: NDArray[np.float64]
@@ -30,7 +30,7 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class Suggestion:
-    """rate: to train with. steepest: at which the loss fell fastest. Both are None if it never fell."""
+    """The suggested `rate`, and the `steepest` rate, at which the loss fell fastest. Both are None if it never fell."""
 
     rate: float | None
     steepest: float | None
@@ -38,7 +38,7 @@ class Suggestion:
 
 
 def growing_rates(lowest: float, highest: float, steps: int) -> list[float]:
-    """`steps` rates in geometric progression. Raises SpecError for impossible limits."""
+    """Return `steps` rates in geometric progression. Raises SpecError for impossible limits."""
     if not 0 < lowest < highest or not math.isfinite(highest):
         raise SpecError(f"rates from {lowest:g} to {highest:g}: expected the first above 0 and below the last")
     return [lowest * (highest / lowest) ** (step / (steps - 1)) for step in range(steps)]
@@ -50,7 +50,17 @@ def range_test(
     on_step: Callable[[int, float], None],
     config: RangeTestConfig = RANGE_TEST_DEFAULTS,
 ) -> Curve:
-    """Train one step at each rate, in order, until the loss diverges. on_step(steps done, loss): called after each."""
+    """Train one step at each rate, in order, until the loss diverges.
+
+    Args:
+        trainer: The trainer. Its model is changed.
+        rates: The learning rates to try.
+        on_step: Called after each step with the number of steps done and the loss.
+        config: The thresholds for divergence.
+
+    Returns:
+        The losses at the rates that were tried.
+    """
     losses: list[float] = []
     monitor = _LossMonitor(config)
     has_diverged = False
@@ -59,8 +69,13 @@ def range_test(
         on_step(len(losses), loss)
         if has_diverged := monitor.has_diverged(loss):
             break
-    done = np.array(rates[: len(losses)])
-    return Curve(done, np.array(losses), smooth(done, losses, config), float(done[-1]) if has_diverged else None)
+    tested_rates = np.array(rates[: len(losses)])
+    return Curve(
+        tested_rates,
+        np.array(losses),
+        smooth(tested_rates, losses, config),
+        float(tested_rates[-1]) if has_diverged else None,
+    )
 
 
 def _losses(trainer: Trainer, rates: Sequence[float]) -> Iterator[float]:
@@ -82,7 +97,8 @@ class _LossMonitor:
     def has_diverged(self, loss: float) -> bool:
         if not math.isfinite(loss):
             return True
-        config, decay = self._config, self._config.mean_decay
+        config = self._config
+        decay = self._config.mean_decay
         self._sum = decay * self._sum + (1 - decay) * loss
         self._weight = decay * self._weight + (1 - decay)
         mean = self._sum / self._weight
@@ -98,33 +114,33 @@ class _LossMonitor:
 def smooth(
     rates: NDArray[np.float64], losses: Sequence[float], config: RangeTestConfig = RANGE_TEST_DEFAULTS
 ) -> NDArray[np.float64]:
-    """float64[steps]: each loss averaged with neighbours on both sides, so that the curve does not lag behind the rate.
+    """Smooth the losses with a centred Gaussian window, so that the curve does not lag behind the rate.
 
     Losses are clipped at twice the first one: those after divergence would drown their neighbours.
     """
     ceiling = 2 * losses[0] if math.isfinite(losses[0]) else 1.0
-    bounded = np.nan_to_num(np.array(losses), nan=ceiling, posinf=ceiling).clip(max=ceiling)
-    at = np.log10(rates)
-    weights = np.exp(-0.5 * ((at[:, None] - at[None, :]) / config.smoothing_decades) ** 2)
-    return (weights @ bounded) / weights.sum(axis=1)
+    clipped_losses = np.nan_to_num(np.array(losses), nan=ceiling, posinf=ceiling).clip(max=ceiling)
+    log_rates = np.log10(rates)
+    weights = np.exp(-0.5 * ((log_rates[:, None] - log_rates[None, :]) / config.smoothing_decades) ** 2)
+    return (weights @ clipped_losses) / weights.sum(axis=1)
 
 
 def suggest(curve: Curve, config: RangeTestConfig = RANGE_TEST_DEFAULTS) -> Suggestion:
-    """A rate to train with, and the reason for it."""
-    lowest = int(curve.smoothed.argmin())
-    gain = float(curve.smoothed[0] - curve.smoothed[lowest])
-    if lowest < 2 or gain < config.gain_share_min * curve.smoothed[0]:
+    """Return a rate to train with, and the reason for it."""
+    best_index = int(curve.smoothed.argmin())
+    gain = float(curve.smoothed[0] - curve.smoothed[best_index])
+    if best_index < 2 or gain < config.gain_share_min * curve.smoothed[0]:
         return Suggestion(None, None, "the loss never fell: try more steps, a lower first rate, or another model")
-    slopes = np.gradient(curve.smoothed, np.log10(curve.rates))[: lowest + 1]
+    slopes = np.gradient(curve.smoothed, np.log10(curve.rates))[: best_index + 1]
     steepest = float(curve.rates[int(slopes.argmin())])
-    fell = "where the loss falls fastest"
+    reason = "where the loss falls fastest"
     if curve.diverged_at is None:
-        highest = f"no rate up to {curve.rates[-1]:.3g} was too high, so try a higher last one"
-        return Suggestion(steepest, steepest, f"{fell}; {highest}")
+        advice = f"no rate up to {curve.rates[-1]:.3g} was too high, so try a higher last one"
+        return Suggestion(steepest, steepest, f"{reason}; {advice}")
     # The larger of the steepest rate and a tenth of the diverging one. In each of nine runs (MNIST and glyphs, mlp
     # and lenet, momentum 0.9 and 0; AdamW) it was within a factor of 2.4 of the best of seven rates. The steepest rate
     # alone was up to 8 times too low.
     tenth = curve.diverged_at / 10
     if tenth > steepest:
         return Suggestion(tenth, steepest, f"a tenth of {curve.diverged_at:.3g}, where the loss diverges")
-    return Suggestion(steepest, steepest, f"{fell}; it diverges at {curve.diverged_at:.3g}")
+    return Suggestion(steepest, steepest, f"{reason}; it diverges at {curve.diverged_at:.3g}")

@@ -1,4 +1,4 @@
-"""Keeps what a departed member has taught the model, without any of its samples.
+"""Prevents the model from forgetting the classes of a member that has left, without any of its samples.
 
 Training without a class makes a model forget it within tens of steps. So the model is set back to the anchor, a
 snapshot from when the class was still trained on. From there on each way of forgetting has its remedy:
@@ -40,13 +40,15 @@ class Retention:
     """The classes that one trainer retains, and up to four copies of its model."""
 
     def __init__(self, model: FlatModel, config: RetentionConfig = RETENTION, decay: float = 0.0) -> None:
-        """decay: the factor of x that the optimizer adds to the gradient."""
-        self._model, self.config, self._decay = model, config, np.float32(decay)
+        """`decay` is the weight decay that the optimizer adds to the gradient."""
+        self._model = model
+        self.config = config
+        self._decay = np.float32(decay)
         biases = model.output_biases if isinstance(model, Classifying) else None
         self._biases = np.arange(0) if biases is None else np.arange(biases.start, biases.end)
         layers = model.weights.values() if isinstance(model, Layered) else ()
-        # The output layer's weights, if they learn: a row for each class.
-        self._rows = next((span for span in layers if biases is not None and span.stop == biases.start), None)
+        # The output layer's weights, unless they are frozen: a row for each class.
+        self._output_weights = next((span for span in layers if biases is not None and span.stop == biases.start), None)
         self.labels = np.zeros(0, np.int64)  # of the retained classes
         self._average: Snapshot | None = None
         self._latest: Snapshot | None = None
@@ -59,29 +61,32 @@ class Retention:
         """Copy the average of x. This confirms the previous snapshot: every class was trained on when it was taken."""
         if self._average is None:
             self._average = Snapshot(x.copy(), np.zeros(len(self._biases), np.float32))
-        self._confirmed, self._latest = self._latest, self._average.copy()
+        self._confirmed = self._latest
+        self._latest = self._average.copy()
 
     def on_step(self, x: Vector, gradient: Vector) -> None:
-        """Updates the moving average: with non-IID data, each exchange moves x towards other classes."""
+        """Update the moving average of x. With non-IID data, each exchange moves x towards other classes."""
         self._steps += 1
         if self._average is None or self._steps % self.config.average_every_steps:
             return
-        weight, (mean, probabilities) = np.float32(self.config.average_weight), self._average
+        weight = np.float32(self.config.average_weight)
+        mean, probabilities = self._average
         mean += weight * (x - mean)
         if self._biases.size and isinstance(self._model, Classifying):
             # The gradient of a class's bias is its mean probability less its mean target.
-            found = gradient[self._biases] + np.float32(self._model.smoothing / len(self._biases))
-            found[self.labels] = probabilities[self.labels]
-            probabilities += weight * (found - probabilities)
+            batch_probabilities = gradient[self._biases] + np.float32(self._model.smoothing / len(self._biases))
+            batch_probabilities[self.labels] = probabilities[self.labels]
+            probabilities += weight * (batch_probabilities - probabilities)
 
     def retain(self, labels: Sequence[int], x: Vector) -> bool:
-        """From now on these classes are absent; none ends the retention. Returns whether x was set back to a snapshot.
+        """Set the absent classes (empty to stop retaining), and return whether x was reset to a snapshot.
 
-        Without a snapshot, as on a newcomer, x as it is becomes the anchor.
+        Without a snapshot, as on a newcomer, the current x becomes the anchor.
         """
         is_new = not np.isin(labels, self.labels).all()
         snapshot = self._confirmed or self._latest
-        self.labels, self._bias_gradient = np.array(labels, np.int64), np.zeros(len(labels), np.float32)
+        self.labels = np.array(labels, np.int64)
+        self._bias_gradient = np.zeros(len(labels), np.float32)
         if not labels:
             self._anchor = None
         elif is_new and snapshot is None:
@@ -94,7 +99,7 @@ class Retention:
         return False
 
     def start_over(self, x: Vector) -> None:
-        """The model has been replaced by x, which also becomes the anchor."""
+        """Discard the snapshots after the model was replaced, and make x the anchor."""
         self._confirmed = self._latest = self._average = None
         self._anchor = Snapshot(x.copy(), np.zeros(0, np.float32)) if self.labels.size else None
 
@@ -106,36 +111,43 @@ class Retention:
         labels: NDArray[np.uint16],
         gradient: Vector,
     ) -> float:
-        """Calls `compute`, a model's `loss_and_grad`, with the remedies. The loss lacks the proximal term."""
+        """Call `compute`, a model's `loss_and_grad`, with the remedies above. The loss excludes the proximal term."""
         if self._anchor is None:
             return compute(x, images, labels, gradient)
-        places = self._biases[self.labels] if self._biases.size else self._biases
-        biases = x[places]
-        x[places] -= MASK
+        bias_indices = self._biases[self.labels] if self._biases.size else self._biases
+        biases = x[bias_indices]
+        x[bias_indices] -= MASK
         loss = compute(x, images, labels, gradient)
-        x[places] = biases
+        x[bias_indices] = biases
         for start, end, kind in segments_of(self._model).tolist():
-            away = x[start:end] - self._anchor.x[start:end]
-            if kind == STATISTIC:  # those of our batches lack the class
-                gradient[start:end] = away
+            offset = x[start:end] - self._anchor.x[start:end]
+            if kind == STATISTIC:  # keep the anchor's running statistics, since our batches lack the class
+                gradient[start:end] = offset
             else:
-                gradient[start:end] += np.float32(self.config.pull) * away
-        if self._rows is not None:
-            rows, anchored = (each[self._rows].reshape(len(self._biases), -1) for each in (gradient, self._anchor.x))
-            rows[self.labels] -= self._decay * anchored[self.labels]
-        if places.size:
+                gradient[start:end] += np.float32(self.config.pull) * offset
+        if self._output_weights is not None:
+            rows, anchor_rows = (
+                vector[self._output_weights].reshape(len(self._biases), -1) for vector in (gradient, self._anchor.x)
+            )
+            rows[self.labels] -= self._decay * anchor_rows[self.labels]
+        if bias_indices.size:
             if self._steps % self.config.check_every_steps == 0:
                 self._bias_gradient = self._calibration(x, images, self._anchor.probabilities)
-            gradient[places] = self._bias_gradient
+            gradient[bias_indices] = self._bias_gradient
         return loss
 
-    def _calibration(self, x: Vector, images: NDArray[np.uint8], before: Vector) -> Vector:
-        """The gradient that leads the retained classes' biases to the mean probabilities `before`, if there are any."""
+    def _calibration(self, x: Vector, images: NDArray[np.uint8], anchor_probabilities: Vector) -> Vector:
+        """Return the bias gradient that moves the retained classes towards their mean probabilities at the anchor."""
         assert isinstance(self._model, Classifying)
-        config, logits = self.config, self._model.logits(x, images)
-        powers = np.exp(logits - logits.max(1, keepdims=True))
-        found = (powers / powers.sum(1, keepdims=True))[:, self.labels].mean(0)
-        most = min(config.probability_max, config.probability_sum_max / len(self.labels))
-        wanted = np.clip(before[self.labels], config.probability_min, most) if before.size else np.minimum(found, most)
-        error = (found - wanted) / np.maximum(wanted, config.probability_min)
+        config = self.config
+        logits = self._model.logits(x, images)
+        exponentials = np.exp(logits - logits.max(1, keepdims=True))
+        batch_probabilities = (exponentials / exponentials.sum(1, keepdims=True))[:, self.labels].mean(0)
+        probability_max = min(config.probability_max, config.probability_sum_max / len(self.labels))
+        target = (
+            np.clip(anchor_probabilities[self.labels], config.probability_min, probability_max)
+            if anchor_probabilities.size
+            else np.minimum(batch_probabilities, probability_max)
+        )
+        error = (batch_probabilities - target) / np.maximum(target, config.probability_min)
         return np.asarray(np.minimum(config.bias_gain * error, 1.0), np.float32)

@@ -1,6 +1,6 @@
 """Trains one model on one shard: batches, gradients, optimizer steps, and the learning rate at the swarm's progress.
 
-What exchanges do with the parameters is in mixing/replica.py; what a node asks of a trainer, in interface.py. One
+It implements `NodeTrainer` (interface.py), and leaves the exchanges to its replica (mixing/replica.py). A single
 thread trains and serves exchanges between two steps, so nothing here locks.
 """
 
@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip.codec.projections import Tensor
-from gossip.codec.work import PARAMETERS_MAX, Work, shown_of
+from gossip.codec.work import PARAMETERS_MAX, Work, audited_parameters
 from gossip.data.arriving import ArrivingData, ChunkSampler
 from gossip.data.chunks import Inputs, are_bounded, dtype_of, samples_in
 from gossip.data.sampler import Sampler
@@ -50,7 +50,7 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.class_balance import balanced_if_skewed
 from gossip.spec.sections import TrainSpec
 from gossip.training.batches import Batches
-from gossip.training.class_weights import evened
+from gossip.training.class_weights import balance_if_skewed
 from gossip.training.health import Health
 from gossip.training.interface import ExchangeCpu, TrainerState, Where, steps_done
 from gossip.training.optimizer import Optimizer
@@ -58,16 +58,15 @@ from gossip.training.retention import Retention
 from gossip.training.work_log import WorkLog
 from gossip.transfer.transfer import Fragments, ModelTransfer, assembled, rows_reader
 
-PROBE_SAMPLES = 1_000  # held-out samples of an evaluation during training: about 20 ms for the MNIST MLP
-PROBE_ROWS_WEIGHTED = 10_000  # the same for a table with class weights: a thousand rows may lack the rare class
-# As many of these are used to compare donors. Held-out samples contain every class, while a joining node's own shard
-# may hold a few only, and would judge donors by those. All that this decides is whether a state is nonsense.
+# Size of the probe, the held-out subset that is evaluated during training: about 20 ms for the MNIST MLP.
+PROBE_SAMPLES = 1_000
+PROBE_ROWS_WEIGHTED = 10_000  # probe size for a table with class weights: 1,000 rows may lack the rare class
+# Probe samples that are used to compare donors. Held-out samples contain every class, while a newcomer's own shard may
+# hold only a few. The comparison only has to detect a broken model.
 COMPARE_SAMPLES = 250
-ACCURACY_FROM = 100  # held-out samples: on fewer, a good model may look poor by chance
-LABELS_READ = 10_000  # of this node's samples, to know whether they have the same classes as the held-out ones
-HEALTH_RATE_MIN = (
-    0.05  # of the learning rate's peak: with less than that a step says nothing about the training's health
-)
+ACCURACY_FROM = 100  # fewest held-out samples for judging accuracy: on fewer, a good model may look poor by chance
+LABELS_READ = 10_000  # training labels that are read to compare this node's classes with the held-out ones
+HEALTH_RATE_MIN = 0.05  # share of the peak learning rate below which a step says nothing about the run's health
 SLICE_SAMPLES = 100  # samples between two points at which a full evaluation can be interrupted
 LINEAR_MAX = 4.0  # the rate grows linearly up to this multiple of the usual batch, beyond it with the square root
 
@@ -75,10 +74,9 @@ NewReplica = Callable[[ParameterStore, int, PolicyConfig], Replica]  # takes the
 
 
 class Trainer:
-    """Local training on one shard.
+    """The built-in trainer: local training on one shard.
 
-    x, gradient: float32[padded], the model's dim rounded up to whole blocks; the padding stays 0. The optimizer's
-    arrays are as long.
+    `x`, `gradient` and the optimizer's arrays are float32 vectors, padded with zeros to a whole number of blocks.
     """
 
     store_thread = loss_thread = Where.TRAINER
@@ -96,16 +94,22 @@ class Trainer:
         policy: PolicyConfig = DEFAULT_POLICY,
         new_replica: NewReplica = Replica,
     ) -> None:
-        """shard: int64[m], indices of this node's training samples, or who deals them out as they arrive.
+        """Initialise the parameters, the optimizer and the replica.
 
-        seed: for the initial parameters, the same on all nodes.
-        order_seed: 0 to 2**32 - 1, the node's own, so that two nodes on one shard see different batches.
-        shard_number: what others are told, who compute the same indices from it.
-        new_replica: makes it; the simulator's bad members have their own.
+        Args:
+            spec: The experiment's `train` section.
+            seed: Seeds the initial parameters. It is the same on all nodes.
+            model: The model.
+            dataset: The training and held-out samples.
+            shard: The indices of this node's training samples, int64[m], or a sampler over arriving chunks.
+            order_seed: This node's own seed, 0 to 2**32 - 1, so that two nodes on one shard see different batches.
+            shard_number: The shard's index, from which auditors compute the same sample indices.
+            policy: The update rule and the defence.
+            new_replica: Creates the replica. The simulator replaces it for malicious members.
         """
         padded = -(-model.dim // BLOCK) * BLOCK
         self.model = model
-        self.x = np.zeros(padded, np.float32)  # the replica's, changed in place
+        self.x = np.zeros(padded, np.float32)  # shared with the replica, and changed in place
         self.x[: model.dim] = model.init(seed)
         self.gradient = np.zeros(padded, np.float32)
         self.optimizer = Optimizer(spec, segments_of(model), padded, hidden_weights_of(model))
@@ -118,13 +122,14 @@ class Trainer:
             tensors=[Tensor.of(slot.start, slot.shape) for slot in slots_of(model)],
         )
         self.replica = new_replica(self.store, order_seed, policy)
-        self.policy, self.transfer = self.replica.policy, ModelTransfer(self.replica)
+        self.policy = self.replica.policy
+        self.transfer = ModelTransfer(self.replica)
         self._renormalising = model if variances_of(model) and isinstance(model, Renormalising) else None
         self.batch = spec.batch_first
         self.batches = Batches(dataset, shard, spec.batch_max, order_seed, spec.augmentation, spec.class_weights)
         self.steps = 0
         self.samples = 0
-        self.progress = self._progress_told = self._progress_per_step = 0.0
+        self.progress = self._swarm_progress = self._progress_per_step = 0.0
         self.step_s_min = spec.step_s_min  # for the workers, which call `advance` or `step`
         self.period = 1  # steps between two reports, as the node's pace asks
         self.exchange_cpu = ExchangeCpu()
@@ -135,32 +140,36 @@ class Trainer:
         self._times = _StepTimes()
         self.broke_at = ""  # after a loss that was not finite: the layer where it went wrong, in words
         self._ramp_from = self._ramp_steps = 0
-        self._order_seed, self._shard_number = order_seed, shard_number
+        self._order_seed = order_seed
+        self._shard_number = shard_number
         self._log = WorkLog()
         self.retention = Retention(model, decay=0.0 if spec.optimizer == "adamw" else spec.weight_decay)
         self._absent: tuple[int, ...] = ()  # classes whose members have gone
         self.learning_rate = spec.learning_rate  # at the schedule's peak; the swarm's owner may change it
-        self.rate_scale = 1.0  # factor on it, with `train.scaling = "members"`
+        self.rate_scale = 1.0  # factor on the learning rate, with `train.scaling = "members"`
         self._spec = spec
         self._seed = seed
         self._dataset = dataset
         self.health = self._new_health()
         # Chunks are fair samples of the whole.
-        own = dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
-        self._own_labels = own
+        own_labels = (
+            dataset.train_labels[shard[:: len(shard) // LABELS_READ + 1]] if isinstance(shard, np.ndarray) else None
+        )
+        self._own_labels = own_labels
         is_weighted_table = self.batches.weights is not None and dataset.train_images.shape[1] == 1
         self._probe_size = PROBE_ROWS_WEIGHTED if is_weighted_table else PROBE_SAMPLES
         self._choose_probe()
-        self.evaluated_max = self._probe_size  # of the probe's samples, in `look`
+        self.evaluated_max = self._probe_size  # most probe samples that `look` evaluates
         self.common: CommonSamples | None = None
         self._shared = SharedSamples(model.classes if isinstance(model, Layered) else 0)
-        images, labels = dataset.train_images, dataset.train_labels
+        images = dataset.train_images
+        labels = dataset.train_labels
         if isinstance(shard, ChunkSampler):  # the first chunks: each is a fair sample of the whole
-            self._judge_by(spread(images, labels, shard.here()))
+            self._use_common_samples(spread(images, labels, shard.here()))
         elif dataset.is_own:
-            self._shared.add(images, labels, self.batches.as_trained_on(shard))
+            self._shared.add(images, labels, self.batches.resample_by_weight(shard))
         else:
-            self._judge_by(spread(images, labels, self.batches.as_trained_on(np.arange(len(labels)))))
+            self._use_common_samples(spread(images, labels, self.batches.resample_by_weight(np.arange(len(labels)))))
 
     def _new_health(self) -> Health:
         if not isinstance(self.model, Layered):
@@ -184,42 +193,44 @@ class Trainer:
         """
         if self.store.frozen.any and knows_start(self.model):
             self.store.frozen.copy(self.model.init(self._seed), self.x, self.store.ref)
-        if ramp_steps:  # the model is the swarm's, not the one of our snapshots
+        if ramp_steps:  # the model was just downloaded, so our snapshots are stale
             self.retention.start_over(self.x)
         self.policy.on_new_state()
         if ramp_steps:
-            self._ramp_from, self._ramp_steps = self.steps, ramp_steps
+            self._ramp_from = self.steps
+            self._ramp_steps = ramp_steps
         self._times.restart()
 
     def advance(self) -> ev.StepsDone | ev.TrainingFailed | None:
         """Make a step and measure it. Returns a report after every `period` steps, or earlier where steps are long."""
-        began, exchanged_s = thread_time(), self.exchange_cpu.trainer_s
+        started_at = thread_time()
+        exchanged_s = self.exchange_cpu.trainer_s
         loss = self.step()
         exchanged_s = self.exchange_cpu.trainer_s - exchanged_s
-        gap_s = self._times.on_step(loss, thread_time() - began - exchanged_s)
+        gap_s = self._times.on_step(loss, thread_time() - started_at - exchanged_s)
         self.longest_gap_s = max(self.longest_gap_s, gap_s)
         if not math.isfinite(loss):
             return ev.TrainingFailed(self.steps, loss, self.broke_at)
         return self.report(*self._times.take()) if self.report_is_due(self._times.seconds) else None
 
     def pause(self) -> ev.StepsDone:
-        """Returns the last report: steps are made by `advance` only."""
+        """Pause the update rule, and return a report of the unreported steps."""
         self.policy.on_pause()
         return self.report(*self._times.take())
 
     def wake(self) -> None:
-        """A step ends by itself, and `meanwhile` serves those who cannot wait for that."""
+        """Do nothing: `advance` never waits, and `meanwhile` serves exchanges during a long step."""
 
     def report_is_due(self, seconds: float) -> bool:
-        """Whether the core should hear of the steps since the last report, which took so long.
+        """Return whether to report to the core, given the `seconds` of training since the last report.
 
-        That is so too where the run has ended since `set_progress`, by our own estimate.
+        A report is also due if, by our own estimate, the run has ended since the last `set_progress`.
         """
-        is_at_the_end = self._progress_told < 1.0 <= self.progress
+        is_at_the_end = self._swarm_progress < 1.0 <= self.progress
         return is_at_the_end or report_is_due(self.steps - self._steps_reported, seconds, self.period)
 
     def report(self, loss: float, step_s: float, step_cpu_s: float) -> ev.StepsDone:
-        """The steps since the last report, with what was measured of them: see `steps_done`."""
+        """Return a report of the steps since the last one. See `steps_done`."""
         self._steps_reported = self.steps
         return steps_done(self, loss, step_s, step_cpu_s)
 
@@ -230,11 +241,11 @@ class Trainer:
         of 400 steps with an exchange every 32 began with 32 steps at a rate of 0, and their momentum threw the nodes
         apart. With non-IID shards that cost 5 points of accuracy.
         """
-        self.progress = self._progress_told = progress
+        self.progress = self._swarm_progress = progress
         self._progress_per_step = per_step
 
     def step(self) -> float:
-        """One step on the next batch, in place. Returns the batch's mean loss.
+        """Make one step on the next batch, in place. Returns the batch's mean loss.
 
         If that is not finite, x is overwritten with NaN, and `broke_at` says where it went wrong, if the model can
         tell.
@@ -265,7 +276,7 @@ class Trainer:
         return loss
 
     def _loss_and_grad(self, images: Inputs, labels: NDArray[np.uint16]) -> float:
-        """Of our own batch, renormalised as far as the rule asks, and fully while absent classes are retained."""
+        """Compute the loss and gradient, with batch renormalisation as the rule asks, or fully during retention."""
         compute = self.model.loss_and_grad
         strength = 1.0 if self.retention.labels.size else self.policy.controls.renormalisation
         if strength and self._renormalising is not None:
@@ -273,11 +284,11 @@ class Trainer:
         return self.retention.loss_and_grad(compute, self.x, images, labels, self.gradient)
 
     def take_snapshot(self) -> None:
-        """Of each block as it was after its last exchange: our steps since then favour our own classes."""
+        """Snapshot each block as of its last exchange, since our later steps favour our own classes."""
         self.retention.take_snapshot(self.store.ref)
 
     def retain(self, labels: tuple[int, ...]) -> None:
-        """Keep what the model knows of these classes, but for those of which we have samples, shared ones included."""
+        """Protect these classes from being forgotten, except those for which we have own or shared samples."""
         self._absent = labels
         classes = self.model.classes if isinstance(self.model, Layered) else 0
         absent = np.setdiff1d([label for label in labels if label < classes], self._dataset.train_labels)
@@ -292,17 +303,18 @@ class Trainer:
             return
         loss = self.common.next_batch(self.x, self.batch, self.gradient)
         self.policy.on_gradient(self.gradient, loss)
-        if not self._dataset.is_own:  # all learn shared samples by heart: a loss near 0 accuses honest members
+        # Members memorise shared samples, and at a loss near 0 honest members would be reported.
+        if not self._dataset.is_own:
             self.health.on_harmful(self.policy.trust.distrusted)
 
-    def _judge_by(self, samples: Samples) -> None:
-        """From now on, updates of peers are tried on these."""
+    def _use_common_samples(self, samples: Samples) -> None:
+        """Judge peers' updates on these samples from now on."""
         common = self.common = CommonSamples(self.model, samples)
 
         def gradient() -> NDArray[np.float32]:
-            found = np.zeros_like(self.gradient)  # not ours: exchanges may come while the optimizer reads that
-            common.next_batch(self.x, self.batch, found)
-            return found
+            buffer = np.zeros_like(self.gradient)  # not self.gradient, which the optimizer may be reading
+            common.next_batch(self.x, self.batch, buffer)
+            return buffer
 
         self.policy.judge_by(lambda samples: common.loss(self.x, self.batch, samples), gradient)
 
@@ -313,55 +325,64 @@ class Trainer:
         self.x[: self.model.dim] = np.nan
 
     def _learning_rate(self) -> float:
-        """The rate at the swarm's progress. After joining it ramps up to that, while the momentum builds up."""
+        """Return the rate at the swarm's progress. After joining, it ramps up while the momentum builds up."""
         rate = learning_rate_at(self.progress, self.learning_rate, self._spec.warmup)
-        rate *= self.policy.rate_factor(self.rate_scale) * scale_of_batch(self.batch, self._spec.batch_first)
-        done = self.steps - self._ramp_from
-        return rate * min(1.0, (done + 1) / self._ramp_steps) if self._ramp_steps else rate
+        rate *= self.policy.rate_factor(self.rate_scale) * batch_rate_factor(self.batch, self._spec.batch_first)
+        ramp_steps_done = self.steps - self._ramp_from
+        return rate * min(1.0, (ramp_steps_done + 1) / self._ramp_steps) if self._ramp_steps else rate
 
     def _choose_probe(self) -> None:
-        images, labels = self._dataset.test_images, self._dataset.test_labels
+        images = self._dataset.test_images
+        labels = self._dataset.test_labels
         stride = max(1, len(labels) // self._probe_size)
         self._probe_images = np.ascontiguousarray(images[::stride][: self._probe_size])
         self._probe_labels = np.ascontiguousarray(labels[::stride][: self._probe_size])
-        own = self._probe_labels if self._own_labels is None else self._own_labels
-        self.health.on_labels(own, self._probe_labels, knows_others=not self._dataset.is_own)
+        own_labels = self._probe_labels if self._own_labels is None else self._own_labels
+        self.health.on_labels(own_labels, self._probe_labels, knows_others=not self._dataset.is_own)
 
     def look(self) -> Evaluation:
-        """Loss and accuracy on a small part of the held-out samples, which is fixed once enough of them are here."""
+        """Evaluate on the probe, a small held-out subset that is fixed once enough samples have arrived."""
         if len(self._probe_labels) < min(self._probe_size, len(self._dataset.test_labels)):
             self._choose_probe()
-        images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
-        found = _by_class(self.model.evaluate(self.x, images, labels), labels)
-        return found if self._dataset.is_own and not self._dataset.is_given else replace(found, scores=())
+        images = self._probe_images[: self.evaluated_max]
+        labels = self._probe_labels[: self.evaluated_max]
+        evaluation = _with_class_scores(self.model.evaluate(self.x, images, labels), labels)
+        return evaluation if self._dataset.is_own and not self._dataset.is_given else replace(evaluation, scores=())
 
     def evaluate_in_slices(self) -> Iterator[Evaluation]:
         """Evaluate all held-out samples in slices, so that the caller can stop in between."""
-        images, labels = self._dataset.test_images, self._dataset.test_labels
+        images = self._dataset.test_images
+        labels = self._dataset.test_labels
         for first in range(0, len(labels), SLICE_SAMPLES):
             part = slice(first, first + SLICE_SAMPLES)
             yield self.model.evaluate(self.x, images[part], labels[part])
 
     def evaluate(self, *, full: bool) -> Evaluation:
-        """Loss and accuracy on all held-out samples, or as `look` finds them."""
+        """Return the loss and accuracy on all held-out samples if `full`, otherwise on the probe."""
         if full:
-            found = Evaluation.of_all(list(self.evaluate_in_slices()))
-            return replace(_by_class(found, self._dataset.test_labels[: len(found.predictions)]), scores=())
-        found = common = self.look()
+            evaluation = Evaluation.of_all(list(self.evaluate_in_slices()))
+            return replace(
+                _with_class_scores(evaluation, self._dataset.test_labels[: len(evaluation.predictions)]), scores=()
+            )
+        evaluation = common = self.look()
         if not self._spec.early_stop_after:
-            return found
+            return evaluation
         if self._dataset.is_own or self.policy.is_non_iid:  # our steps since the last exchanges favour our own classes
-            images, labels = self._probe_images[: self.evaluated_max], self._probe_labels[: self.evaluated_max]
-            common = _by_class(self.model.evaluate(self.store.ref, images, labels), labels)
-        return replace(found, common=(common.accuracy if common.balanced is None else common.balanced, common.loss))
+            images = self._probe_images[: self.evaluated_max]
+            labels = self._probe_labels[: self.evaluated_max]
+            common = _with_class_scores(self.model.evaluate(self.store.ref, images, labels), labels)
+        return replace(
+            evaluation, common=(common.accuracy if common.balanced is None else common.balanced, common.loss)
+        )
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
-        """Judge the donors of the model that has arrived, by some held-out samples."""
-        scratch, initial = self.gradient, np.zeros_like(self.x)  # the gradient is free: no steps are made meanwhile
+        """Judge the donors of the model that has arrived, on some held-out samples."""
+        scratch = self.gradient  # unused for now, since no steps are made during a download
+        initial = np.zeros_like(self.x)
         initial[: self.model.dim] = self.model.init(self._seed)
 
         def evaluate(model: Fragments) -> Evaluation:
-            return self._comparable(assembled(model, scratch))
+            return self._evaluate_download(assembled(model, scratch))
 
         untrained = rows_reader(initial)
         compared = self.transfer.compare_donors(donors, lambda model: float(evaluate(model).loss), untrained)
@@ -370,31 +391,35 @@ class Trainer:
         return replace(compared, accuracy=float(evaluate(self.transfer.compared_model(untrained)).accuracy))
 
     def accept_download(self) -> None:
-        """Replace the model by the one that was compared."""
+        """Replace the model by the download that `compare_donors` has checked."""
         self.transfer.accept()
 
-    def _comparable(self, x: NDArray[np.float32]) -> Evaluation:
+    def _evaluate_download(self, x: NDArray[np.float32]) -> Evaluation:
         stride = max(1, len(self._probe_labels) // COMPARE_SAMPLES)
         # Contiguous: for other arrays Numba compiles the kernel once more, which takes seconds.
-        images, labels = self._probe_images[::stride], self._probe_labels[::stride]
+        images = self._probe_images[::stride]
+        labels = self._probe_labels[::stride]
         return self.model.evaluate(x, np.ascontiguousarray(images), np.ascontiguousarray(labels))
 
     def take_shared(self, parcel: bytes) -> None:
-        """Train on these samples too, which another member shares, and judge peers by them: as in a chunk."""
-        own = self._dataset.train_images
-        images, labels = samples_in(parcel, own.shape[1:], dtype_of(own))
+        """Use samples that a peer shares, for training and for judging peers. `parcel` is encoded like a chunk."""
+        own_images = self._dataset.train_images
+        images, labels = samples_in(parcel, own_images.shape[1:], dtype_of(own_images))
         classes = self.model.classes if isinstance(self.model, Layered) else 0
         if isinstance(self._dataset, Dataset) and len(labels) and labels.max() < classes and are_bounded(images):
             self._dataset = self._dataset.with_more(images, labels)
             self.batches.take(self._dataset, len(labels))
-            rows = np.arange(len(labels))  # as their member trains on them, or its updates would seem to do harm
-            self._shared.add(images, labels, rows if self._spec.class_weights == "none" else evened(rows, labels))
+            # Balance the classes as their owner does in training, or its updates would seem harmful.
+            rows = np.arange(len(labels))
+            self._shared.add(
+                images, labels, rows if self._spec.class_weights == "none" else balance_if_skewed(rows, labels)
+            )
             self.retain(self._absent)
-            if self._dataset.is_own and not self._dataset.is_given and (fair := self._shared.fair()):
-                self._judge_by(fair)
+            if self._dataset.is_own and not self._dataset.is_given and (common_samples := self._shared.fair()):
+                self._use_common_samples(common_samples)
 
     def show_work(self, number: int) -> Work | str:
-        """What an audit with this number is shown, or a word of `WorkReady` that says why not. Takes a step's time."""
+        """Return the evidence for audit `number`, or a `WorkReady` refusal code. Takes about as long as a step."""
         losses, batches = self._log.latest()
         if self._dataset.is_own:
             return "OWN_DATA"
@@ -404,15 +429,16 @@ class Trainer:
             return "TOO_LARGE"
         if not len(losses) or not self.store.is_finite():
             return "NO_STEPS"
-        self.model.loss_and_grad(self.x, *self.batches.last(int(batches[-1])), self.gradient)  # free between two steps
-        gradient = self.gradient[: self.model.dim][shown_of(self.model.dim, number)].copy()
+        # The gradient buffer is unused between steps.
+        self.model.loss_and_grad(self.x, *self.batches.last(int(batches[-1])), self.gradient)
+        gradient = self.gradient[: self.model.dim][audited_parameters(self.model.dim, number)].copy()
         x = self.x[: self.model.dim].copy()
         return Work(self._shard_number, self.steps, self.samples, losses, batches, x, gradient)
 
     # -- State ---------------------------------------------------------------------------------------
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
-        """A copy of everything a checkpoint needs. into: an earlier copy, whose arrays are overwritten and reused."""
+        """Return a copy of the state for a checkpoint. The arrays of `into`, an earlier copy, are reused."""
         arrays = self._arrays()
         copies = into.arrays if into is not None else {name: np.empty_like(array) for name, array in arrays.items()}
         for name, array in arrays.items():
@@ -420,7 +446,7 @@ class Trainer:
         return TrainerState(copies, self._counters())
 
     def state_in_place(self) -> TrainerState:
-        """The same without copying: later steps and exchanges change the arrays, block by block."""
+        """Return the state without copying it. Later steps and exchanges change the arrays, block by block."""
         return TrainerState(self._arrays(), self._counters())
 
     def restore(self, state: TrainerState) -> None:
@@ -428,14 +454,15 @@ class Trainer:
 
         With an automatic batch size the last one is used until the machine's speed has been measured again.
         """
-        arrays, counters = self._arrays(), state.counters
+        arrays = self._arrays()
+        counters = state.counters
         if "mixed_with" not in state.arrays:  # up to version 0.5.0
             del arrays["mixed_with"]
         for name, array in arrays.items():
-            found = state.arrays.get(name)
-            if found is None or found.shape != array.shape or found.dtype != array.dtype:
-                shown = "nothing" if found is None else f"{found.dtype}{list(found.shape)}"
-                raise DataError(f"the state's {name} is {shown}, expected {array.dtype}{list(array.shape)}")
+            saved = state.arrays.get(name)
+            if saved is None or saved.shape != array.shape or saved.dtype != array.dtype:
+                description = "nothing" if saved is None else f"{saved.dtype}{list(saved.shape)}"
+                raise DataError(f"the state's {name} is {description}, expected {array.dtype}{list(array.shape)}")
         if not math.isfinite(float(np.sum(state.arrays["x"], dtype=np.float64))):
             raise DataError("the state's x is not finite")
         if counters.get("order_seed") != self._order_seed:
@@ -443,7 +470,8 @@ class Trainer:
         try:
             self.batches.sampler.restore(counters["sampler"])
             self.replica.restore_counters(counters["mixer"])
-            self.steps, self.samples = counters["steps"], counters["samples"]
+            self.steps = counters["steps"]
+            self.samples = counters["samples"]
             self._steps_reported = self.steps
             self.progress = counters["progress"]
             self._ramp_from, self._ramp_steps = counters["ramp"]
@@ -474,17 +502,17 @@ class Trainer:
         }
 
 
-def _by_class(found: Evaluation, labels: NDArray[np.uint16]) -> Evaluation:
-    """The evaluation with its scores and its balanced accuracy. labels: uint16[n], of its samples."""
+def _with_class_scores(evaluation: Evaluation, labels: NDArray[np.uint16]) -> Evaluation:
+    """Add per-class scores and the balanced accuracy to an evaluation, given its samples' labels."""
     samples = np.bincount(labels)
-    right = np.bincount(labels[found.predictions == labels], minlength=len(samples))
-    counts = list(zip(right.tolist(), samples.tolist(), strict=True))
-    scores = tuple((label, right, samples) for label, (right, samples) in enumerate(counts) if samples)
-    return replace(found, scores=scores, balanced=balanced_if_skewed(counts))
+    correct = np.bincount(labels[evaluation.predictions == labels], minlength=len(samples))
+    counts = list(zip(correct.tolist(), samples.tolist(), strict=True))
+    scores = tuple((label, correct, samples) for label, (correct, samples) in enumerate(counts) if samples)
+    return replace(evaluation, scores=scores, balanced=balanced_if_skewed(counts))
 
 
-def scale_of_batch(batch: int, usual: int) -> float:
-    """Factor of the learning rate for a batch that differs from the usual size.
+def batch_rate_factor(batch: int, usual: int) -> float:
+    """Return the factor on the learning rate for a batch that differs from the usual size.
 
     Linear (Goyal et al. 2017, arXiv 1706.02677), so that a sample has the same weight in a batch of any size.
     """
@@ -493,13 +521,15 @@ def scale_of_batch(batch: int, usual: int) -> float:
 
 
 def learning_rate_at(progress: float, peak: float, warmup: float) -> float:
-    """The learning rate after this share of the run: a linear warm-up to `peak`, then half a cosine down to 0.
+    """Return the scheduled learning rate: a linear warm-up to `peak`, then half a cosine down to 0.
 
     The cosine is the one of Loshchilov & Hutter, "SGDR: Stochastic Gradient Descent with Warm Restarts" (ICLR 2017,
     arXiv 1608.03983), without restarts. Progress is the swarm's, so a latecomer has the same rate as everybody else.
 
-    progress: 0 to 1; a swarm's estimate may run a little past either end and is clipped.
-    warmup: share of the run spent climbing, 0 <= warmup < 1; with 0 the run starts at `peak`.
+    Args:
+        progress: The run's progress. It is clipped to [0, 1], since a swarm's estimate may run a little past that.
+        peak: The highest learning rate.
+        warmup: The share of the run spent warming up, 0 <= warmup < 1; with 0 the run starts at `peak`.
     """
     progress = min(max(progress, 0.0), 1.0)
     if progress < warmup:
@@ -508,23 +538,24 @@ def learning_rate_at(progress: float, peak: float, warmup: float) -> float:
 
 
 class _StepTimes:
-    """Measures steps: time from one to the next, with what came between, CPU time, and losses."""
+    """Records each step's loss, CPU time and wall time, including any work between steps."""
 
     def __init__(self) -> None:
-        self.seconds = 0.0  # that the steps since the last `take` took
+        self.seconds = 0.0  # wall time of the steps since the last `take`
         self._last = time.perf_counter()
         self._gaps: list[float] = []
         self._losses: list[float] = []
-        self._loss = 0.0  # the last that was told
+        self._loss = 0.0  # the last reported mean loss
         self._cpu_s = 0.0
 
     def restart(self) -> None:
         self._last = time.perf_counter()
 
     def on_step(self, loss: float, cpu_s: float) -> float:
-        """Returns the time since the last step."""
+        """Record a step, and return the time since the last step."""
         now = time.perf_counter()
-        gap, self._last = now - self._last, now
+        gap = now - self._last
+        self._last = now
         self.seconds += gap
         self._gaps.append(gap)
         self._losses.append(loss)
@@ -532,15 +563,15 @@ class _StepTimes:
         return gap
 
     def take(self) -> tuple[float, float, float]:
-        """Mean loss, median step, and mean CPU time of a step since the last call.
+        """Return the mean loss, median wall time, and mean CPU time of a step since the last call.
 
         Without a step in between, the loss is that of the last call, and the times are 0.
         """
         if not self._gaps:
             return self._loss, 0.0, 0.0
         self._loss = statistics.fmean(self._losses)
-        taken = self._loss, statistics.median(self._gaps), self._cpu_s / len(self._gaps)
+        summary = self._loss, statistics.median(self._gaps), self._cpu_s / len(self._gaps)
         self._gaps.clear()
         self._losses.clear()
         self._cpu_s = self.seconds = 0.0
-        return taken
+        return summary

@@ -18,7 +18,8 @@ class WorkLog:
     """Losses and batch sizes of the last STEPS_MAX steps since the node was started, or a few more."""
 
     def __init__(self) -> None:
-        self._losses, self._batches = array("f"), array("I")
+        self._losses = array("f")
+        self._batches = array("I")
 
     def on_step(self, loss: float, batch: int) -> None:
         self._losses.append(loss)
@@ -27,5 +28,5 @@ class WorkLog:
             del self._losses[:STEPS_MAX], self._batches[:STEPS_MAX]
 
     def latest(self) -> tuple[NDArray[np.float32], NDArray[np.uint32]]:
-        """(losses, batch sizes) of at most STEPS_MAX steps, the oldest first."""
+        """Return (losses, batch sizes) of at most STEPS_MAX steps, the oldest first."""
         return np.array(self._losses[-STEPS_MAX:], np.float32), np.array(self._batches[-STEPS_MAX:], np.uint32)

@@ -21,7 +21,8 @@ from gossip.sim.array_model import ArrayModel
 
 BLOCKS = 12
 DIM = BLOCKS * BLOCK
-BETAS, STEPS = (0.9, 0.999), 50
+BETAS = (0.9, 0.999)
+STEPS = 50
 
 
 class Adam(NamedTuple):
@@ -32,7 +33,7 @@ class Adam(NamedTuple):
 
     @classmethod
     def of(cls, seed: int, sizes: np.ndarray) -> Adam:
-        """From random gradients, with a size for each value."""
+        """Accumulate moments from random gradients. `sizes` holds the gradient scale of each parameter."""
         rng = np.random.default_rng(seed)
         means, squares = np.zeros((2, sizes.size), np.float32)
         for gradient in (sizes * rng.normal(0.3, 1.0, (STEPS, sizes.size))).astype(np.float32):
@@ -41,7 +42,7 @@ class Adam(NamedTuple):
         return cls(means, squares)
 
     def step_lengths(self) -> np.ndarray:
-        """In learning rates."""
+        """Return the size of each parameter's next step, as a multiple of the learning rate."""
         return np.abs(self.means / (1 - BETAS[0] ** STEPS)) / np.sqrt(self.squares / (1 - BETAS[1] ** STEPS))
 
 
@@ -71,7 +72,8 @@ class Member:
         adam: Adam | None = None,
         config: PolicyConfig = DEFAULT_POLICY,
     ) -> None:
-        self.x, self.adam = start.astype(np.float32), adam
+        self.x = start.astype(np.float32)
+        self.adam = adam
         self.rows = self.x.reshape(-1, BLOCK)
         self.replica: Any = Replica(new_store(self.x, seed, adam), seed, config)
         self.key = bytes([16 * seed % 256]) * 32  # all keys have the same four low bits
@@ -95,17 +97,17 @@ class Member:
 
     def respond(self, offer: Offer | None, peer: bytes = b"?", **options: Any) -> tuple[Answer, MixStatistics]:
         body = self.replica.encode_offer(Outgoing(offer)).body
-        answer, done = self.replica.respond(self.replica.decode_offer(body), peer, **options)
-        return answer.part, done
+        answer, result = self.replica.respond(self.replica.decode_offer(body), peer, **options)
+        return answer.part, result
 
     def apply(self, answer: Answer, exchange_id: int = 1, peer: bytes = b"?") -> MixStatistics:
         body = self.replica.encode_answer(Outgoing(answer)).body
         return self.replica.apply(exchange_id, self.replica.decode_answer(exchange_id, body), peer)
 
     def exchange_with(self, other: Member, fraction: float = 1.0, **options: Any) -> Exchanged:
-        done = exchange(self.replica, other.replica, fraction, (self.key, other.key), **options)
-        assert done is not None
-        return done
+        result = exchange(self.replica, other.replica, fraction, (self.key, other.key), **options)
+        assert result is not None
+        return result
 
 
 def pair(
@@ -115,7 +117,7 @@ def pair(
     other_store: NewStore | None = None,
     blocks: int = BLOCKS,
 ) -> tuple[Member, Member]:
-    """Two members that have each made a `sign_step` from the same start."""
+    """Return two members that have each made a `sign_step` from the same start."""
     start = np.random.default_rng(seed).normal(size=blocks * BLOCK)
     members = Member(new_store, start, 2 * seed), Member(other_store or new_store, start, 2 * seed + 1)
     for member in members:
@@ -124,5 +126,5 @@ def pair(
 
 
 def total(*members: Member) -> np.ndarray:
-    """The sum of their models, in float64."""
+    """Return the sum of the members' models, in float64."""
     return np.sum([member.x for member in members], 0, np.float64)

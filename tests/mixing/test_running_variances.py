@@ -1,4 +1,4 @@
-"""Members with non-IID samples end with the variance of everybody's, not with the average of their own."""
+"""Tests that non-IID members end with the variance of their pooled samples, not the mean of their variances."""
 
 from __future__ import annotations
 
@@ -19,24 +19,25 @@ SAMPLES = _random.normal(_random.normal(0, 3, (4, 1, CHANNELS)), 0.5, (4, 500, C
 
 
 def assert_variances_of_all_samples(replicas: list[Replica], variances: list[np.ndarray]) -> None:
-    """Exchange in pairs, as the final averaging does. variances: share the memory of each member's."""
-    assert np.mean(variances, axis=0) == pytest.approx(0.25, rel=0.2), "what plain averages would be"
+    """Average in pairs, as at the end of a run, and check `variances`, which are views of the members' models."""
+    assert np.mean(variances, axis=0) == pytest.approx(0.25, rel=0.2), "plain averaging would give 0.25"
     for replica in replicas:
         replica.coder.ranges[:] = 16.0
-    for own, other in [(0, 1), (2, 3), (0, 2), (1, 3)] * 3:
-        assert not exchange(replicas[own], replicas[other], 1.0, bits=8).offerer.failed
+    for offerer, responder in [(0, 1), (2, 3), (0, 2), (1, 3)] * 3:
+        assert not exchange(replicas[offerer], replicas[responder], 1.0, bits=8).offerer.failed
     assert np.array(variances) == pytest.approx(np.tile(SAMPLES.var(axis=(0, 1)), (4, 1)), rel=0.1, abs=0.2)
 
 
 def test_running_variances_become_those_of_all_samples() -> None:
     means, variances = slice(0, CHANNELS), slice(100, 100 + CHANNELS)
     members = np.zeros((4, BLOCK), np.float32)
-    members[:, means], members[:, variances] = SAMPLES.mean(axis=1), SAMPLES.var(axis=1)
+    members[:, means] = SAMPLES.mean(axis=1)
+    members[:, variances] = SAMPLES.var(axis=1)
     replicas = [Replica(ArrayStore(x, running_variances=[(means, variances)])) for x in members]
     assert_variances_of_all_samples(replicas, list(members[:, variances]))
 
 
-def test_where_a_model_has_them() -> None:
+def test_model_lists_its_running_means_and_variances() -> None:
     recipe = find_recipe("glyphs")
     layers = resolve_layers(
         ("conv 16 3x3", "batchnorm", "relu", "conv 8 3x3", "batchnorm", "dense classes"), recipe.shape, 10
