@@ -1,1 +1,1 @@
-"""What a node is told and what it does: events and messages."""
+"""The protocol's interface: a node's inputs and effects, and the messages between nodes."""

@@ -1,4 +1,4 @@
-"""What several parts of a node keep for each peer: a back-off, a smoothed answer time, a place in a bounded table."""
+"""Helpers for per-peer state: exponential back-off, smoothed response times and size-limited tables."""
 
 from __future__ import annotations
 
@@ -23,18 +23,24 @@ def put_newest(table: dict[K, V], key: K, value: V, limit: int) -> None:
 class Backoff:
     """Exponential back-off: the wait before the next attempt doubles with each failure."""
 
-    wait_s: float  # after the next failure
+    wait_s: float  # the wait that the next failure will cause
     until: float = -math.inf  # no attempt before then
 
     def fail(self, now: float, wait_max_s: float, jitter: random.Random | None = None) -> None:
-        """jitter: keeps nodes that have failed together from returning at the same moment."""
+        """Record a failure: postpone the next attempt, and double the wait.
+
+        Args:
+            now: The current time in seconds.
+            wait_max_s: Upper limit of the doubled wait.
+            jitter: If given, randomises the wait, so that nodes that failed together do not retry together.
+        """
         self.until = now + self.wait_s * (jitter.uniform(0.5, 1.5) if jitter else 1.0)
         self.wait_s = min(wait_max_s, 2 * self.wait_s)
 
 
 @dataclass(slots=True)
 class SmoothedTime:
-    """How long answers take, estimated as TCP estimates a round trip (RFC 6298); 0 before the first measurement."""
+    """A response time, smoothed as TCP smooths round-trip times (RFC 6298). It is 0 before the first measurement."""
 
     mean_s: float = 0.0
     deviation_s: float = 0.0

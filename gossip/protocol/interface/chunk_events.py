@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class PieceRead:
-    """Input: what a ReadPiece asked for. body: None where the chunk is not there, or damaged."""
+    """Input: the result of a ReadPiece. `body` is None if the chunk is missing or damaged."""
 
     peer: bytes
     number: int
@@ -17,12 +17,12 @@ class PieceRead:
 
 @dataclass(frozen=True, slots=True)
 class ChunkChecked:
-    """Input: a chunk has arrived and is what the manifest says; or it is not there, and `why` says what is wrong."""
+    """Input: the result of checking a chunk against the manifest. `why` holds the error, or "" on success."""
 
     chunk: int
     why: str = ""
-    is_damaged: bool = False  # it came whole, with another SHA-256
-    kept: int = 0  # bytes of it that are on the disk, to go on from
+    is_damaged: bool = False  # the download was complete, but its SHA-256 is wrong
+    kept: int = 0  # bytes already on disk, from which the download can resume
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class DownloadChunk:
 
 @dataclass(frozen=True, slots=True)
 class DeleteChunk:
-    """Effect: free the disk of a chunk that others have."""
+    """Effect: delete a chunk that other members also hold, to free disk space."""
 
     chunk: int
 

@@ -1,33 +1,39 @@
-"""Whether classes are skewed, and the accuracy that counts each of them equally."""
+"""Detects class imbalance, and computes the balanced accuracy."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-# Classes are skewed where the largest has so many times the samples of the smallest: from 80 to 20 on, a model that
-# always answers the larger one looks good. Weighting milder differences costs accuracy, and no class is lost without.
+# Classes count as skewed if the largest has this many times the samples of the smallest. From a ratio of 80:20 on, a
+# model that always predicts the majority class looks good. With a milder imbalance, class weights cost accuracy, and
+# the model learns every class without them.
 SKEWED_FROM = 4.0
-# A class with fewer samples to train on keeps the weight 1. They may be typing errors, and would be learnt by heart.
+# Minimum number of training samples for a class to be weighted. A smaller class keeps the weight 1, because its label
+# may be a typing error, and the model would memorise its samples.
 WEIGHTED_FROM = 4
 
 
 def is_skewed(samples: Iterable[int]) -> bool:
-    """samples: how many each class has. Classes without any do not count."""
+    """Return whether the classes are imbalanced, given the sample count of each. Empty classes are ignored."""
     present = [count for count in samples if count]
     return bool(present) and max(present) >= SKEWED_FROM * min(present)
 
 
 def needs_weights(samples: Iterable[int]) -> bool:
-    """Whether the classes that can be weighted are skewed. samples: how many of each class there are to train on."""
+    """Return whether training needs class weights, given the number of training samples of each class."""
     return is_skewed(count for count in samples if count >= WEIGHTED_FROM)
 
 
 def balanced_accuracy(counts: Collection[tuple[int, int]]) -> float:
-    """The mean of the classes' accuracies, 0 to 1. counts: (right, samples) by class, at least one with samples."""
+    """Return the mean of the per-class accuracies, from 0 to 1.
+
+    Args:
+        counts: (correct predictions, samples) for each class. At least one class must have samples.
+    """
     shares = [right / samples for right, samples in counts if samples]
     return sum(shares) / len(shares)
 
 
 def balanced_if_skewed(counts: Collection[tuple[int, int]]) -> float | None:
-    """`balanced_accuracy` where plain accuracy would favour a model that ignores the rare classes; else None."""
+    """Return the balanced accuracy if the classes are skewed, which makes plain accuracy misleading; else None."""
     return balanced_accuracy(counts) if is_skewed(samples for _, samples in counts) else None

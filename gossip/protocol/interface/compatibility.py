@@ -1,13 +1,13 @@
-"""How messages grow, and how they are translated for nodes of version 0.3.0 and older.
+"""Explains how to extend messages, and translates them for nodes of version 0.3.0 and older.
 
 When a link opens, each end sends a `Greeting` with its version and its features (net/security.py). From 0.4.0 on, a
 node ignores fields, kinds and features that it does not know. Older nodes send no greeting, and refuse all of these.
 
-To add a field, append it to its dataclass in messages.py, with a default that means "not told". It is sent only where
+To add a field, append it to its dataclass in messages.py, with a default that means "unknown". It is sent only where
 it differs from the default, and the engine removes it for older peers (`for_older`); a client has to call that itself.
 A node that does not know a field of `Status` drops it when it passes the status on. Use numbers, strings, bytes and
-tuples, within the limits in net/wire.py. Nested tuples, enums and the bodies of payloads do not grow: add a field or a
-kind instead.
+tuples, within the limits in net/wire.py. Nested tuples, enums and the bodies of payloads cannot be extended: add a
+field or a kind instead.
 
 To add a kind of control message, add its dataclass to `Message`, append it to `_KINDS` in net/wire.py, and handle it in
 `Node._on_message`. For a kind of payload, use `PayloadKind` and `Node._on_payload`. Send it only to peers that announce
@@ -46,13 +46,13 @@ _SPEED_FOR_SECOND_MOMENTS = 1
 
 
 def for_older(message: Message) -> Message:
-    """`message` as a node of version 0.3.0 reads it: without the fields that were added since."""
+    """Convert `message` for a node of version 0.3.0, by removing the fields that were added since."""
     updates: tuple[Update, ...] = getattr(message, "updates", ())
     return _without_added(_with_updates(message, [_update_for_older(update) for update in updates]))
 
 
 def from_older_loop(message: Message) -> Message:
-    """What a node of version 0.3.0 means by `message`, in a swarm whose members have their own training loops."""
+    """Convert a message from a node of version 0.3.0, in a swarm whose members run their own training loops."""
     updates: tuple[Update, ...] = getattr(message, "updates", ())
     return _with_updates(message, [_update_from_older_loop(update) for update in updates])
 

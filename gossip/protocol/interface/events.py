@@ -64,7 +64,8 @@ class AllAreReady:
 
 # -- Inputs: from the workers ---------------------------------------------------------------------
 
-USUAL_SHARE = 0.05  # of the model per step, where no rule says more: in estimates, and in simulations without a model
+# Default fraction of the model that is exchanged per step. Used in estimates, and in simulations without a model.
+USUAL_SHARE = 0.05
 NON_IID_FROM = 0.5  # the heterogeneity from which data are reported as non-IID
 
 
@@ -72,18 +73,20 @@ NON_IID_FROM = 0.5  # the heterogeneity from which data are reported as non-IID
 class StepsDone:
     """The trainer's report: another period of local steps is done, or training has stopped."""
 
-    steps: int  # own steps so far, those before a restart included
-    samples: int  # own samples so far, likewise
+    steps: int  # this node's steps so far, including those before a restart
+    samples: int  # this node's samples so far, including those before a restart
     loss: float  # mean over the steps since the last report
     step_s: float  # median duration of these steps, with the work between them
     longest_gap_s: float  # longest time between two steps so far
     step_cpu_s: float = 0.0  # mean CPU time of a step, without the work between steps
     exchange_cpu_s: float = 0.0  # total CPU time that the worker threads have spent on exchanges
     distance: float = 0.0  # |peer - own| / |own|, recent average over the peers that made us offers
-    share: float = USUAL_SHARE  # this and the next two: what the update rule asks for, see `gossip.rule.Controls`
+    # Requests of the update rule; see `gossip.rule.Controls`.
+    share: float = USUAL_SHARE
     heterogeneity: float = 0.0
     second_moments: float = 0.0
-    ignored: tuple[bytes, ...] = ()  # this and the next: keys of peers, see `mixing.outliers.Outliers`
+    # Keys of peers whose models are outliers; see `mixing.outliers.Outliers`.
+    ignored: tuple[bytes, ...] = ()
     disputed: tuple[bytes, ...] = ()
 
     @property
@@ -93,7 +96,7 @@ class StepsDone:
 
 @dataclass(frozen=True, slots=True)
 class OfferReady:
-    """The offer of `exchange_id` is encoded. body: None if there was nothing to offer."""
+    """The offer of `exchange_id` is encoded. `body` is None if there was nothing to offer."""
 
     exchange_id: int
     body: bytes | None
@@ -106,10 +109,10 @@ class AnswerReady:
     peer: bytes
     exchange_id: int
     body: bytes
-    blocks: int  # in the offer
-    failed: int  # of these, not averaged
+    blocks: int  # number of blocks in the offer
+    failed: int  # offered blocks that could not be averaged
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
-    share: float = 0.0  # of the model that was averaged; 0 where we did not follow the peer in full
+    share: float = 0.0  # fraction of the model that was averaged; 0 if the update was not applied in full
     distance: float = 0.0  # |peer - own| / |own| before the exchange, over the averaged blocks
     offered: float = 1.0  # `blocks` as a share of the model
 
@@ -119,8 +122,8 @@ class Mixed:
     """The answer to an offer of ours is applied: the exchange is complete."""
 
     exchange_id: int
-    blocks: int  # in the offer
-    failed: int  # of these, not averaged
+    blocks: int  # number of blocks in the offer
+    failed: int  # offered blocks that could not be averaged
     momentum_mixed: int = 0  # blocks whose momentum was averaged too
     distance: float = 0.0  # |peer - own| / |own| before the exchange, over the averaged blocks
     offered: float = 1.0  # `blocks` as a share of the model
@@ -138,7 +141,7 @@ class PayloadUnreadable:
 
 @dataclass(frozen=True, slots=True)
 class FragmentReady:
-    """A fragment of our model is encoded for a newcomer. body: None if our model holds invalid numbers."""
+    """A fragment of our model is encoded for a newcomer. `body` is None if our model holds invalid numbers."""
 
     peer: bytes
     index: int
@@ -168,8 +171,8 @@ class DonorsCompared:
 
     losses: tuple[DonorLoss, ...]
     untrained: float  # loss of the untrained model
-    are_own: bool = False  # losses on samples of this node's own: of classes that the swarm may never have seen
-    accuracy: float = -1.0  # of the model as it is now, on held-out samples of the common data; -1 without enough
+    are_own: bool = False  # the losses are on this node's local data, whose classes may be new to the swarm
+    accuracy: float = -1.0  # current accuracy on held-out samples of the common data; -1 if there are too few
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,15 +182,15 @@ class Evaluated:
     accuracy: float  # fraction, 0 to 1
     loss: float
     samples: int  # how many held-out samples were evaluated
-    scores: tuple[Score, ...] = ()  # the same by class, where these are samples that only this node has
-    seconds: float = 0.0  # that it took; 0 in a simulation
+    scores: tuple[Score, ...] = ()  # results per class, if only this node has these samples
+    seconds: float = 0.0  # duration of the evaluation; 0 in a simulation
     common: tuple[float, float] | None = None  # accuracy and loss of the common model, in a run that may end early
     balanced: float | None = None  # the balanced accuracy, where the classes of these samples are skewed
 
 
 @dataclass(frozen=True, slots=True)
 class WorkReady:
-    """What an audit is shown of our work is encoded. body: None if nothing can be shown; `why` is then a code."""
+    """The evidence of our training is encoded for an auditor. If there is none, `body` is None and `why` is set."""
 
     peer: bytes
     number: int
@@ -251,7 +254,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Vouch:
-    """Sign what this node vouches for, and send it."""
+    """Sign this node's statement of its partners' contributions, and send it to `peer`."""
 
     peer: bytes
     thanks: Thanks
@@ -321,8 +324,8 @@ class SetBatch:
 class Turn:
     """A peer's place in the cycle of a node's partners (exchanging/partners.py)."""
 
-    cycle: tuple[bytes, ...]  # their keys
-    place: int  # from 0
+    cycle: tuple[bytes, ...]  # the partners' keys
+    place: int  # the peer's index in `cycle`
     is_first: bool  # our key is lower than the peer's
 
 
@@ -336,11 +339,11 @@ class PickBlocks:
     with_momentum: bool = False  # send the momentum of these blocks too, and ask for the peer's
     bits: int = 4  # per parameter
     with_projections: bool = False  # add the low-rank part, if the rule has one
-    projects_momentum: bool = False  # that may include the momentum
+    projects_momentum: bool = False  # the low-rank part may include the momentum
     peer: bytes = b"?"  # who will get the offer
     budget: float = math.inf  # see `gossip.rule.State`
     turn: Turn | None = None
-    with_square_means: bool = False  # the peer has Adam too, and reads them
+    with_square_means: bool = False  # send the means of Adam's second moments, which the peer supports
     is_compact: bool = False  # in the codec's form that takes fewer bytes and more CPU time
 
 
@@ -352,7 +355,7 @@ class Respond:
     header: Header
     body: bytes
     crossing: tuple[int, ...] = ()  # our own offers that crossed this one: their blocks are not changed
-    with_momentum: bool = True  # average what the offer brings of it
+    with_momentum: bool = True  # also average the momentum, if the offer includes it
 
 
 @dataclass(frozen=True, slots=True)
@@ -384,8 +387,8 @@ class ReadFragment:
 
     peer: bytes
     index: int
-    start: bytes = b""  # and purpose: as in the FragmentRequest
-    purpose: int = 0
+    start: bytes = b""  # see `FragmentRequest.start`
+    purpose: int = 0  # a `Purpose`
 
 
 @dataclass(frozen=True, slots=True)
@@ -427,43 +430,46 @@ class RevertToCommon:
 
 @dataclass(frozen=True, slots=True)
 class Evaluate:
-    """Evaluate our own model. full: on all held-out samples, not only a part. Answered by Evaluated."""
+    """Evaluate our model on all held-out samples if `full`, else on a subset. Answered by Evaluated."""
 
     full: bool
 
 
 @dataclass(frozen=True, slots=True)
 class TakeShared:
-    """Train on these samples too, which another member shares: images, then labels, as in a chunk of a data set."""
+    """Add samples shared by another member to the training data.
+
+    `parcel` holds images, then labels, as a chunk does.
+    """
 
     parcel: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class TakeSnapshot:
-    """Copy our model. Every class was still trained on when the previous copy was made."""
+    """Copy our model as a reference for RetainClasses. Also confirms that no class was absent at the previous copy."""
 
 
 @dataclass(frozen=True, slots=True)
 class RetainClasses:
-    """Keep what the model knows of these classes, whose members have gone; () if there are no such classes any more."""
+    """Keep the model from forgetting these classes, whose members have left. An empty tuple ends the retention."""
 
     labels: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ShowWork:
-    """Encode what `peer`, who audits us, is shown of our work. Answered by WorkReady."""
+    """Encode evidence of our training for the auditor `peer`. Answered by WorkReady."""
 
     peer: bytes
-    number: int  # of the audit
+    number: int  # identifies the audit
 
 
 @dataclass(frozen=True, slots=True)
 class SaveCheckpoint:
-    """Write a checkpoint of the trainer with these notes. Answered by CheckpointSaved or CheckpointFailed."""
+    """Write a checkpoint of the trainer and the protocol's state. Answered by CheckpointSaved or CheckpointFailed."""
 
-    notes: dict[str, Any]
+    notes: dict[str, Any]  # the protocol's state; see resume_state.py
 
 
 # -- Effects: on everything else ------------------------------------------------------------------
@@ -483,7 +489,7 @@ class Emit:
 
     @classmethod
     def finding(cls, kind: str, saw: str, means: str, advice: str) -> Emit:
-        """An event that the user should act on: what was seen, what it means, and what to try."""
+        """Create an event that the user should act on, from an observation, its interpretation and advice."""
         return cls("finding", {"kind": kind, "saw": saw, "means": means, "try": advice})
 
 

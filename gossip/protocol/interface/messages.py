@@ -17,31 +17,37 @@ VERSION = 6
 KEY_BYTES = 32
 ADDRESS_CHARS_MAX = 128  # everywhere: on the command line, in tickets, in hellos, in updates
 SIGNATURE_BYTES = 64
-UPDATES_MAX = 8  # in a probe, of about 100 bytes each
+UPDATES_MAX = 8  # member records per probe, about 100 bytes each
 MEMBERS_MAX = 224  # in a Members reply: at most 287 bytes each, so 64,294 of the 65,536 bytes of a control message
-SCORES_MAX = 12  # classes of which a status tells: at most 17 bytes each
+SCORES_MAX = 12  # per-class scores in a status: at most 17 bytes each
 MEMBERS_WITH_SCORES_MAX = 130  # in a Members reply, at most 493 bytes each
 COUNT_MAX = 2**62
-COOLDOWN_UNITS = 60_000  # of a run's length: as fine as 3 bytes allow
+COOLDOWN_UNITS = 60_000  # the cooldown's start is sent in units of 1/60,000 of the run, which fits 3 bytes
 CONTROL_BYTES_MAX = 65_536
 HEADER_BYTES_MAX = 256
 BODY_BYTES_MAX = 1 << 20
-# Length of a link's send queue. libzmq counts messages instead of bytes, so this limits the memory that one link
-# can take: so many bodies. When the queue is full, `send` returns False. 32 lets a burst of small messages through.
+# Length of a link's send queue. libzmq counts messages instead of bytes, so a link buffers at most this many bodies.
+# When the queue is full, `send` returns False. 32 lets a burst of small messages through.
 QUEUE_MESSAGES = 32
-CHUNKS_MAX = 100_000  # of a data set
-UNFROZEN_BYTES_MAX, FROZEN_SKETCH_BYTES_MAX, BUFFER_SKETCH_BYTES_MAX = 64, 17, 96  # in a status
-SCALES_BYTES_MAX = 16  # likewise
-SHORT_KEY_BYTES, IGNORED_MAX = 4, 6  # a status names so many ignored members, each by the beginning of its key
-PIECE_BYTES = 1 << 15  # of a chunk, in one payload: an exchange that waits behind it loses 26 ms at 10 mbit/s
-SHARED_BYTES_MAX = 16 << 20  # of the samples that a member shares
+CHUNKS_MAX = 100_000  # chunks per data set
+# Size limits of the fields of `Status` that describe a user's model.
+UNFROZEN_BYTES_MAX = 64
+FROZEN_SKETCH_BYTES_MAX = 17
+BUFFER_SKETCH_BYTES_MAX = 96
+SCALES_BYTES_MAX = 16
+SHORT_KEY_BYTES = 4  # length of the key prefix that identifies an ignored member
+IGNORED_MAX = 6  # ignored members listed in a status
+PIECE_BYTES = 1 << 15  # chunk data per payload: an exchange that waits behind it loses 26 ms at 10 mbit/s
+SHARED_BYTES_MAX = 16 << 20  # size of a parcel: the serialised samples that one member shares with the others
 SHARED_MAX = 224  # members that share samples
 DIGEST_BYTES = 16
-START_DIGEST_BYTES = 8  # of a fragment's starting weights, and of the members in a final mean
+START_DIGEST_BYTES = 8  # size of the digests in `FragmentRequest.start` and `Status.final_mean`
 HELPERS_MAX = 224  # in a Thanks message: at most 226 bytes each, so 50,624 of the 65,536 bytes of a control message
 NAME_CHARS_MAX = 40  # of the name that a person chooses
 VERSION_CHARS_MAX = 16  # of a version of gossip, such as 0.4.0
-DEFAULT_RULE, DEFAULT_CODEC = "gossip", "lattice"  # what a node runs that names none, as up to version 0.4.0
+# Assumed for a node whose greeting names no rule or codec (version 0.4.0 and older).
+DEFAULT_RULE = "gossip"
+DEFAULT_CODEC = "lattice"
 RULE_NAME_CHARS_MAX = 24  # of a rule's or a codec's name: both must fit into a routing id, with the rest of a greeting
 RULE_NAME_FORM = f"1 to {RULE_NAME_CHARS_MAX} letters, digits and '._+-'"
 GREETINGS_MAX = 224  # in a Greetings message: at most 214 bytes each
@@ -51,7 +57,7 @@ E = TypeVar("E", bound=enum.Enum)
 
 
 def fingerprint_index(fragments: int) -> int:
-    """The fragment index that asks for the fingerprint (loop/fingerprint.py) of a model with so many fragments.
+    """Return the reserved fragment index that requests a model's fingerprint (loop/fingerprint.py).
 
     Members up to version 0.5.0 refuse it. Up to 0.4.0, they cannot read an index above 65,535.
     """
@@ -92,35 +98,35 @@ class Phase(enum.IntEnum):
 class Purpose(enum.IntEnum):
     """Why a fragment is asked for. Version 0.4.0 ignores it."""
 
-    JOIN = 0
-    MEAN = 1  # more precisely
-    FINAL = 2  # the same, but only once the model no longer changes
+    JOIN = 0  # a newcomer downloads the model
+    MEAN = 1  # to compute the mean of the members' models; sent with higher precision
+    FINAL = 2  # like MEAN, but served only once the model no longer changes
     FROZEN = 3  # version 0.5.0 asks for digests of frozen tensors; it gets the fingerprint, and ignores that
 
 
 class Feature(enum.IntEnum):
     """Something that a node supports and others may not. The value is the number of its bit in a greeting."""
 
-    IGNORES_UNKNOWN = 0  # fields and kinds of messages that it does not know
-    LISTS_GREETINGS = 1  # it answers a GreetingsRequest
-    INTRODUCES = 2  # it makes introductions, and follows them
-    PROJECTIONS = 3  # it reads them in front of an offer (codec/projections.py)
-    ENDS_IN_PIECES = 4  # it follows `Status.has_slow_link`
-    SQUARE_MEANS = 5  # it reads them behind an offer (codec/momentum.py)
-    COMPACT_OFFERS = 6  # it reads them (codec/offer.py)
+    IGNORES_UNKNOWN = 0  # ignores unknown fields and kinds of messages
+    LISTS_GREETINGS = 1  # answers a GreetingsRequest
+    INTRODUCES = 2  # introduces peers to each other, and acts on introductions
+    PROJECTIONS = 3  # decodes low-rank projections at the start of an offer (codec/projections.py)
+    ENDS_IN_PIECES = 4  # splits final averaging into pieces if a member sets `Status.has_slow_link`
+    SQUARE_MEANS = 5  # decodes means of Adam's second moments at the end of an offer (codec/momentum.py)
+    COMPACT_OFFERS = 6  # decodes compact offers (codec/offer.py)
 
 
-COMPACT_BITS = (4, 5)  # per parameter in a compact offer, which sends one less
-FEATURES = sum(1 << feature for feature in Feature)  # those of this version
+COMPACT_BITS = (4, 5)  # bits per parameter that compact offers support; they transmit one bit fewer
+FEATURES = sum(1 << feature for feature in Feature)  # bit mask of this version's features
 
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """What each end says about itself when a link opens. Nobody verifies it."""
+    """A node's description of itself, sent when a link opens. It is not verified."""
 
     features: int = FEATURES  # a bit for each Feature
-    version: str = ""  # of gossip
-    name: str = ""  # that its user chose
+    version: str = ""  # version of the gossip package
+    name: str = ""  # display name chosen by the user
     rule: str = DEFAULT_RULE  # the name of its update rule; "" for a client, which does not train
     codec: str = DEFAULT_CODEC
 
@@ -136,13 +142,14 @@ class Greeting:
 Score = tuple[int, int, int]
 """A class, how many held-out samples of it a member's model gets right, and how many there are."""
 
-_STATES, _PHASES = frozenset(State), frozenset(Phase)
+_STATES = frozenset(State)
+_PHASES = frozenset(Phase)
 _VERSION_CHARS = frozenset(string.ascii_letters + string.digits + ".+-")
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What a member says about itself; the higher `sequence` wins. Counts are totals since the run began."""
+    """A member's report on itself. The higher `sequence` wins. Counts are totals since the run began."""
 
     sequence: int = 0
     phase: int = Phase.JOINING
@@ -160,28 +167,28 @@ class Status:
     members: int = 0  # how many members are alive, itself included, by what this member knows
     command: int = 0  # sequence number of the latest command of the owner that this member knows
     speed: int = 0  # log2 of its samples per second, where living members divide the data (readers.py); else 0
-    scores: tuple[Score, ...] = ()  # where members hold out samples of their own (scores.py)
-    has_last_scores: bool = False  # of the model after the final averaging
+    scores: tuple[Score, ...] = ()  # per-class results on the member's own held-out samples, if any (scores.py)
+    has_last_scores: bool = False  # `scores` were measured after the final averaging
     has_second_moments: bool = False  # its own training loop uses Adam, so exchanges average these instead of momentum
     is_clearly_non_iid: bool = False  # only nodes of version 0.4.0 set it, and only they read it
     is_on_plateau: bool = False  # the common model no longer improves on this member's samples (early_stopping.py)
     cooldown_from: int = 0  # the share of the run's limit at which its cooldown began, in COOLDOWN_UNITS; 0 before
-    # Of a user's own model: which frozen parameters it exchanges by now, the others (loop/frozen_part.py), its buffers.
-    unfrozen: bytes = b""
-    frozen_sketch: bytes = b""
-    buffer_sketch: bytes = b""
+    # For a user's own model (loop/frozen_part.py):
+    unfrozen: bytes = b""  # which initially frozen parameters are now exchanged
+    frozen_sketch: bytes = b""  # a short summary of the parameters that are still frozen
+    buffer_sketch: bytes = b""  # a short summary of the model's buffers
     awaits_newcomer: bool = False  # a node that has joined through this one still prepares its data (early_stopping.py)
-    relayed_links: int = 0  # those of `links` whose bytes a meeting point copies
-    cut_off_from: int = 0  # members that it has lost with its last link (isolation.py)
+    relayed_links: int = 0  # how many of `links` are relayed by a meeting point
+    cut_off_from: int = 0  # number of members that became unreachable when its last link closed (isolation.py)
     reads_differences: bool = False  # it keeps its starting weights, and can end its run by download
     final_mean: bytes = b""  # a digest of the members whose models it has downloaded (loop/means.py)
-    is_spent: bool = False  # its loop has made all the steps that it may, and waits for the final model
+    is_spent: bool = False  # its training loop has used up its step budget, and waits for the final model
     has_slow_link: bool = False  # too slow for offers of the whole model (ending/final_averaging.py)
-    # Of members whose models are far from the others' (exchanging/ignored_members.py):
-    ignores: bytes = b""  # their short keys
-    disputes: bytes = b""  # that of its only peer, which it follows all the same
+    # Outliers, that is members whose models are far from the others' (exchanging/ignored_members.py):
+    ignores: bytes = b""  # concatenated key prefixes of the outliers that this member ignores
+    disputes: bytes = b""  # key prefix of its only peer, if that is an outlier; the two still exchange
     is_ignored: bool = False  # most of its own peers ignore it
-    scales: bytes = b""  # of a user's loop: its learning rate and its inputs, roughly (loop/scales.py)
+    scales: bytes = b""  # approximate learning rate and input scale of a user's loop (loop/scales.py)
 
     @property
     def ignored_names(self) -> list[str]:
@@ -189,7 +196,7 @@ class Status:
         return self.ignores.hex(" ", -SHORT_KEY_BYTES).split()
 
     def is_ignoring(self, key: bytes) -> bool:
-        """Whether it ignores the member with this key."""
+        """Return whether the sender of this status ignores the member with this key."""
         return bool(self.ignores) and key[:SHORT_KEY_BYTES].hex() in self.ignored_names
 
     def __post_init__(self) -> None:
@@ -230,7 +237,7 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """What the sender knows of one member, perhaps itself."""
+    """A membership record: the sender's view of one member, possibly itself."""
 
     key: bytes
     address: str  # HOST:PORT, or several with commas between, best first; "" where it cannot be dialed
@@ -283,7 +290,7 @@ class Ack:
 
 @dataclass(frozen=True, slots=True)
 class News:
-    """Tells of changes that should not wait for the next probe, such as joining, finishing and leaving."""
+    """Announces changes that should not wait for the next probe, such as joining, finishing and leaving."""
 
     updates: tuple[Update, ...]
 
@@ -361,9 +368,9 @@ class Command:
 class SwarmKey:
     """The swarm's new secret key, made by its owner with a ban. Sent only to members, after the ban itself."""
 
-    sequence: int  # of the ban
+    sequence: int  # sequence number of the ban command
     key: bytes = field(repr=False)
-    signature: bytes = field(repr=False)  # of `as_command`
+    signature: bytes = field(repr=False)  # the owner's signature of `as_command()`
 
     def __post_init__(self) -> None:
         _require(1 <= self.sequence <= COUNT_MAX, "a key's sequence number is out of range")
@@ -371,7 +378,10 @@ class SwarmKey:
         _require(len(self.signature) == SIGNATURE_BYTES, f"a signature has {SIGNATURE_BYTES} bytes")
 
     def as_command(self) -> Command:
-        """What the owner signs. It is never sent in this form: members log commands, and older versions any."""
+        """Return the key as a Command, the form that the owner signs.
+
+        It is never sent in this form, because members log commands, and older versions log even unknown ones.
+        """
         return Command(self.sequence, "swarm key", self.key.hex(), self.signature)
 
 
@@ -401,10 +411,10 @@ class PieceRequest:
 
 @dataclass(frozen=True, slots=True)
 class SharedList:
-    """Lists parcels of samples that the sender has, each with its digest and its size in bytes."""
+    """Lists the sender's parcels (serialised sets of shared samples), each with its digest and its size in bytes."""
 
     parcels: tuple[tuple[bytes, int], ...]
-    class_sums: bytes = b""  # the digest of the one that holds the sender's own noised class sums
+    class_sums: bytes = b""  # digest of the parcel that holds the sender's own noised class sums
 
     def __post_init__(self) -> None:
         _require(len(self.class_sums) in (0, DIGEST_BYTES), "no such parcel")
@@ -427,12 +437,12 @@ class SharedRequest:
 
 @dataclass(frozen=True, slots=True)
 class WorkRequest:
-    """Asks for PIECE_BYTES of the receiver's work, for an audit. Answered by a WORK payload or a Refusal.
+    """Asks for PIECE_BYTES of the evidence of the receiver's training. Answered by a WORK payload or a Refusal.
 
     The first request of an audit, with the offset 0, is answered once there is something to show.
     """
 
-    number: int  # of the audit, chosen by the sender
+    number: int  # identifies the audit; chosen by the sender
     offset: int
 
     def __post_init__(self) -> None:
@@ -441,7 +451,7 @@ class WorkRequest:
 
 @dataclass(frozen=True, slots=True)
 class ThanksRequest:
-    """Asks for the receiver's name, and whom it has to thank. Answered by Thanks, from version 0.3.0 on."""
+    """Asks for the receiver's name and its partners' contributions. Answered by Thanks, from version 0.3.0 on."""
 
 
 Helper = tuple[bytes, str, int, int, int]
@@ -450,7 +460,7 @@ Helper = tuple[bytes, str, int, int, int]
 
 @dataclass(frozen=True, slots=True)
 class Thanks:
-    """The name that the sender's person chose, and what the sender vouches for: the work of those it exchanged with."""
+    """The sender's display name, and its statement of how much work each of its partners (`helpers`) has done."""
 
     name: str
     helpers: tuple[Helper, ...]
@@ -469,7 +479,7 @@ class Thanks:
 
 @dataclass(frozen=True, slots=True)
 class GreetingsRequest:
-    """Asks which versions and names the receiver's peers have told it. Answered by Greetings."""
+    """Asks for the versions and names of the receiver's peers. Answered by Greetings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -542,7 +552,7 @@ class IntroductionRequest:
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """Tells the receiver to punch a link to `peer`, which the sender sees at `address` and has told the same."""
+    """Tells the receiver to hole-punch a link to `peer` at `address`. The peer gets a matching Introduction."""
 
     peer: bytes
     address: str  # IP:PORT
@@ -591,8 +601,8 @@ class PayloadKind(enum.IntEnum):
     ANSWER = 2
     FRAGMENT = 3
     PIECE = 4  # of a chunk of the data set
-    SHARED = 5  # a piece of a parcel of shared samples, after its digest
-    WORK = 6  # a piece of what an audit is shown, after the size of the whole
+    SHARED = 5  # the digest of a parcel of shared samples, followed by a part of the parcel
+    WORK = 6  # the total size of the evidence for an audit, followed by a part of the evidence
 
 
 @dataclass(frozen=True, slots=True)
@@ -614,7 +624,7 @@ class Header:
 
 
 def is_name(text: str) -> bool:
-    """Is this a valid name? Short text on one line, without control characters or marks that reverse its direction."""
+    """Return whether `text` is a valid name: one short line, without control characters or text direction marks."""
     if len(text) > NAME_CHARS_MAX:
         return False
     # Characters that are new in Unicode (Cn) are let through: not every member's Python knows them yet.
@@ -622,7 +632,7 @@ def is_name(text: str) -> bool:
 
 
 def is_rule_name(text: object) -> bool:
-    """Whether a rule or a codec may have this name."""
+    """Return whether a rule or a codec may have this name."""
     is_short = isinstance(text, str) and 0 < len(text) <= RULE_NAME_CHARS_MAX
     return is_short and _VERSION_CHARS.issuperset(str(text).replace("_", ""))
 
@@ -647,4 +657,4 @@ def _require(holds: bool, text: str) -> None:
         raise ValueError(text)
 
 
-NO_GREETING = Greeting(features=0)  # stands for that of a peer of version 0.3.0 or older, which sends none
+NO_GREETING = Greeting(features=0)  # placeholder for peers of version 0.3.0 or older, which send no greeting

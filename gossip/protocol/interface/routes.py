@@ -1,4 +1,4 @@
-"""The ways in which a link can run, and the form of an address that leads through a meeting point.
+"""Kinds of links, and the address format for nodes that are reached through a meeting point (a rendezvous server).
 
 A node that waits at a meeting point advertises that as one of its addresses: the point's HOST:PORT, with SUFFIX after
 the host. So it travels wherever addresses do, in tickets, member lists and run folders, and `Dial` takes it like any
@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 
 SUFFIX = ".meet.invalid"
-_IPV6 = ".ipv6"  # after an IPv6 host, whose colons are written as hyphens: a host name has none
+_IPV6 = ".ipv6"  # marks an IPv6 host; its colons are written as hyphens, since host names cannot contain colons
 
 
 class Route(enum.StrEnum):
@@ -22,7 +22,7 @@ class Route(enum.StrEnum):
 
 
 def through(point: str) -> str:
-    """The address of a node that waits at the meeting point HOST:PORT."""
+    """Return the address of a node that waits at the meeting point HOST:PORT."""
     host, _, port = point.rpartition(":")
     if host.startswith("["):
         host = f"x{host.strip('[]').replace(':', '-')}x{_IPV6}"  # a label neither begins nor ends with a hyphen
@@ -30,7 +30,7 @@ def through(point: str) -> str:
 
 
 def meeting_point_of(address: str) -> str:
-    """HOST:PORT of the meeting point that one address leads through; "" for an ordinary address."""
+    """Return HOST:PORT of the meeting point in `address`, or "" for an ordinary address."""
     name, _, port = address.rpartition(":")
     if not name.endswith(SUFFIX):
         return ""
@@ -41,18 +41,19 @@ def meeting_point_of(address: str) -> str:
 
 
 def meeting_points_in(addresses: str) -> list[str]:
-    """The meeting points that comma-separated addresses lead through, each once."""
+    """Return the distinct meeting points in a comma-separated list of addresses."""
     return list(dict.fromkeys(filter(None, map(meeting_point_of, addresses.split(",")))))
 
 
 def direct_in(addresses: str) -> list[str]:
-    """Those of the comma-separated addresses that lead through no meeting point."""
+    """Return the addresses in a comma-separated list that do not use a meeting point."""
     return [address for address in addresses.split(",") if address and not meeting_point_of(address)]
 
 
 def described(addresses: str) -> str:
-    """Comma-separated addresses for a person, who has typed a meeting point as HOST:PORT."""
-    return ",".join(
-        f"meeting point {point}" if (point := meeting_point_of(address)) else address
-        for address in addresses.split(",")
-    )
+    """Format comma-separated addresses for display, with meeting points shown as the user typed them."""
+    labels = []
+    for address in addresses.split(","):
+        point = meeting_point_of(address)
+        labels.append(f"meeting point {point}" if point else address)
+    return ",".join(labels)

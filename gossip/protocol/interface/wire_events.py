@@ -11,8 +11,8 @@ from gossip.protocol.interface.messages import Greeting
 from gossip.protocol.interface.routes import Route
 
 REPLACED = "replaced by a newer connection"  # reason of a LinkDown: the same key has connected again
-DIAL_PATIENCE_S = 3.0  # timeout of a dial, up to the peer's welcome
-PUNCH_S = 1.5  # for which both ends of a Punch try to connect
+DIAL_PATIENCE_S = 3.0  # time allowed from the start of a dial until the handshake is complete
+PUNCH_S = 1.5  # how long both ends of a Punch try to connect
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class LinkUp:
     peer: bytes
     dialed: bool
     address: str  # where it was dialed, or where it says it listens; "" for one that only dials out
-    # The default is a simulated peer's: it has the features of this version.
+    # The default, used for simulated peers, announces all features of this version.
     greeting: Greeting = field(default=Greeting(), compare=False)
     route: Route = field(default=Route.DIALED, compare=False)
     seen: str = field(default="", compare=False)  # IP:PORT of the connection's other end; "" if relayed or unknown
