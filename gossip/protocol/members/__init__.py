@@ -1,1 +1,1 @@
-"""Who takes part, and who is alive."""
+"""Membership and failure detection: tracks which nodes belong to the swarm and which are alive."""

@@ -22,7 +22,7 @@ class PeerGreetings:
         self._earlier: dict[bytes, Greeting] = {}  # oldest first
 
     def supports(self, peer: bytes, feature: Feature) -> bool:
-        """Is `peer` linked, and has it announced `feature`?"""
+        """Return whether `peer` is linked and has announced `feature`."""
         return self._linked.get(peer, NO_GREETING).supports(feature)
 
     def on_link_up(self, peer: bytes, greeting: Greeting) -> None:
@@ -35,7 +35,11 @@ class PeerGreetings:
             put_newest(self._earlier, peer, greeting, GREETINGS_MAX)
 
     def listed(self, thanks: Mapping[bytes, Thanks]) -> Greetings:
-        """The reply to a GreetingsRequest. thanks: by peer; version 0.3.0 tells its name only there."""
+        """Build the reply to a GreetingsRequest.
+
+        Args:
+            thanks: Each peer's Thanks message. Nodes of version 0.3.0 send their name only in that message.
+        """
         entries = [
             (peer, greeting.version, thanks[peer].name if not greeting.version and peer in thanks else greeting.name)
             for peer, greeting in (self._earlier | self._linked).items()

@@ -1,8 +1,8 @@
-"""Keeps a living member from being declared dead where its refutation comes late.
+"""Keeps a suspected member from being declared dead when its refutation (its claim to be alive) spreads slowly.
 
-In a large swarm a refutation competes with each join for room in messages, and behind routers a leaf (member.py) hears
-of the swarm by one way only. So there a node names its suspects to a few neighbours, which correct it, and a leaf gets
-time to dial again when its link breaks.
+In a large swarm, refutations compete with join announcements for space in messages. Behind NAT, a leaf (a member with
+only one or two links, see member.py) has few paths for news. In both cases a node sends its list of suspects to a few
+neighbours, which reply with any refutation that they know. A leaf also gets time to reconnect when its link breaks.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class LateRefutations:
     """Asks neighbours about our suspects, corrects theirs, and waits for leaves. It changes no member's state."""
 
     def __init__(self, members: MemberTable, rng: random.Random) -> None:
-        self.has_routers = False  # members of this swarm need introductions
+        self.has_routers = False  # some members are behind NAT routers, and need introductions
         self._members = members
         self._rng = rng
         self._redialing: dict[bytes, tuple[float, str]] = {}  # leaf -> when to suspect it, and why
@@ -36,13 +36,13 @@ class LateRefutations:
         self._redialing.pop(peer, None)
 
     def take_overdue_leaves(self, now: float) -> list[tuple[Member, str]]:
-        """The leaves that have not come back in time and are not suspected yet, each with how it was lost."""
+        """Remove and return (member, reason) for each unsuspected leaf that did not reconnect in time."""
         overdue = [peer for peer, (due_at, _) in self._redialing.items() if now >= due_at]
         lost = [(self._members.get(peer), self._redialing.pop(peer)[1]) for peer in overdue]
         return [(member, why) for member, why in lost if member is not None and member.state == State.ALIVE]
 
     def ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """Name our oldest suspects to a few neighbours, one of which may know of a refutation."""
+        """Send our oldest suspects to a few neighbours, one of which may know of a refutation."""
         if not self._may_miss_news():
             return []
         members = self._members

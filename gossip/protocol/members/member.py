@@ -9,14 +9,14 @@ from gossip.protocol.interface.messages import SCORES_MAX, Phase, Score, State, 
 from gossip.protocol.interface.routes import direct_in
 
 TRAINED = (Phase.TRAINING, Phase.PAUSED, Phase.SETTLING)
-# A member with at most so many links depends on each. Not 1: two neighbours may close theirs at the same time, or its
-# other link may lead to a flatmate that has no other either.
+# A member with at most this many links depends on each of them. One would be too low: two neighbours may close their
+# links at the same time, or the second link may lead to an equally isolated node behind the same router.
 LINKS_FEW = 2
 
 
 @dataclass(slots=True)
 class Member:
-    """What we believe of one other node."""
+    """This node's view of another member."""
 
     key: bytes
     address: str
@@ -29,10 +29,10 @@ class Member:
     cleared_at: float = -math.inf  # when we last heard from it while it was suspect
     sends_left: int = 0  # how many more times its last change is sent to others
     report: Status | None = None  # the last status it sent to us itself; None once it has left before its run was over
-    report_at: float = 0.0  # when that came
+    report_at: float = 0.0  # when `report` arrived
     has_trained: bool = False  # it has itself sent us a status with one of the phases in TRAINED
-    first_address: str = ""  # its addresses before it withdrew some: a member in the same home can still dial those
-    told: Update | None = None  # the last result of `update`, reused until something changes
+    first_address: str = ""  # its addresses before it withdrew some; members on its LAN can still dial them
+    told: Update | None = None  # cached result of `update()`
 
     def __post_init__(self) -> None:
         if self.is_first_hand:
@@ -44,29 +44,34 @@ class Member:
         return self.state <= State.SUSPECT
 
     def set_address(self, address: str) -> None:
-        """address: also "", where the member has found out that nobody can dial it."""
+        """Update the member's comma-separated addresses. "" means that nobody can dial it."""
         if address != self.address:
             known = self.first_address or self.address
             is_withdrawal = not address or set(address.split(",")) < set(known.split(","))
-            self.address, self.first_address = address, known if is_withdrawal else ""
+            self.address = address
+            self.first_address = known if is_withdrawal else ""
 
     def hear(self, update: Update, now: float, first_hand: bool) -> bool:
-        """Take a status that came from the member itself, or a later one through others. True if `status` changed."""
+        """Store the status in `update` if it is first-hand or newer than ours. Return whether `status` changed."""
         if first_hand:
             self._take_report(update, now)
         is_later = first_hand or update.status.sequence > self.status.sequence
         if not is_later or update.status == self.status:
             return False
-        self.status, self.heard_at, self.is_first_hand, self.told = update.status, now, first_hand, update
+        self.status = update.status
+        self.heard_at = now
+        self.is_first_hand = first_hand
+        self.told = update
         return True
 
     def _take_report(self, update: Update, now: float) -> None:
         has_gone_early = update.state == State.LEFT and update.status.phase != Phase.DONE
-        self.report, self.report_at = None if has_gone_early else update.status, now
+        self.report = None if has_gone_early else update.status
+        self.report_at = now
         self.has_trained |= update.status.phase in TRAINED
 
     def update(self) -> Update:
-        """The record of this member that is sent to others."""
+        """Return the record of this member that is sent to others."""
         told = self.told
         if (
             told is None
@@ -81,14 +86,15 @@ class Member:
 
 @dataclass(slots=True)
 class ToldScores:
-    """A member's counts of held-out samples by class, collected from its statuses, each of which has room for a few."""
+    """A member's per-class evaluation results, collected over several statuses because each holds only a few."""
 
-    rows: dict[int, Score] = field(default_factory=dict)  # the latest of each class
-    last: dict[int, Score] = field(default_factory=dict)  # those of the model after the final averaging
+    rows: dict[int, Score] = field(default_factory=dict)  # the latest score of each class
+    last: dict[int, Score] = field(default_factory=dict)  # the scores measured after the final averaging
 
     def hear(self, status: Status) -> None:
+        """Merge the scores in `status`."""
         told = {row[0]: row for row in status.scores}
-        if len(told) < SCORES_MAX:  # all that it has: it may have come back with other data
+        if len(told) < SCORES_MAX:  # this is the full list; drop older classes, since its data may have changed
             self.rows.clear()
         self.rows |= told
         if status.has_last_scores:
@@ -102,18 +108,18 @@ class ToldScores:
 
 
 def is_trained(member: Member) -> bool:
-    """Is it alive, with a trained model? Only such members exchange, and give their state to newcomers."""
+    """Return whether the member is alive and has a trained model, so that it can exchange and serve newcomers."""
     return member.state <= State.SUSPECT and member.status.phase in TRAINED
 
 
 def is_leaf(address: str, status: Status) -> bool:
-    """Is it a member that cannot be dialed, and is linked to only one or two of several others?
+    """Return whether a member cannot be dialed, and is linked to only one or two of several other members.
 
-    All that it hears of the swarm, and the swarm of it, passes over those links. Routers with random ports cause this.
+    All its traffic with the swarm passes over those links. NAT routers that assign random ports cause this.
     """
     return status.links <= LINKS_FEW and status.links < status.members - 1 and not direct_in(address)
 
 
 def is_stepping(member: Member) -> bool:
-    """Is it alive and training now?"""
+    """Return whether the member is alive and currently training."""
     return member.state <= State.SUSPECT and member.status.phase == Phase.TRAINING

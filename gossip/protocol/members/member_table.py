@@ -1,4 +1,4 @@
-"""The member table, with indices for what is asked of it many times a second.
+"""The member table, with indices for frequent queries.
 
 The number of living members, the suspects, the changes still to be sent and the members silent for longest are found
 without a scan of the table. In a swarm of a thousand such scans would take most of a node's time.
@@ -15,8 +15,8 @@ from gossip.protocol.interface.messages import Phase, State, Update
 from gossip.protocol.members.member import Member, ToldScores
 
 ENDING = (Phase.SETTLING, Phase.DONE)
-# Dead and departed members that are kept, or else the table would grow for months: the samples that they trained on
-# count, they may come back, and a peer that still believes one of them alive has to be corrected.
+# Dead and departed members are kept because their samples still count, they may come back, and a peer that believes
+# them alive has to be corrected. To bound the table, all but the newest GONE_KEPT are dropped after KEPT_S.
 GONE_KEPT = 1_024
 KEPT_S = 3_600.0
 
@@ -29,7 +29,7 @@ class MemberTable(dict[bytes, Member]):
         self.pending = PendingChanges()
         self.suspects: dict[bytes, Member] = {}
         self.enders: dict[bytes, None] = {}  # members that want the run to end, or have ended it
-        self.scorers: dict[bytes, ToldScores] = {}  # of members that have told scores
+        self.scorers: dict[bytes, ToldScores] = {}  # per-class scores of the members that report any
         self.changed: dict[bytes, None] = {}  # added, updated or removed since the swarm's clock last read this
         self._living: OrderedDict[bytes, Member] = OrderedDict()  # oldest status first
         self._gone: dict[bytes, Member] = {}
@@ -53,7 +53,7 @@ class MemberTable(dict[bytes, Member]):
     # -- Changes -------------------------------------------------------------------------------------
 
     def hear(self, member: Member, update: Update, now: float, first_hand: bool) -> None:
-        """Take a status of `member`, from itself or through others; the later one stays."""
+        """Record a status of `member`, received directly (`first_hand`) or through others, and update the indices."""
         if member.hear(update, now, first_hand):
             self._mark_changed(member)
             if member.is_alive:
@@ -67,7 +67,7 @@ class MemberTable(dict[bytes, Member]):
         self.changed[member.key] = None
 
     def on_stall(self, seconds: float) -> None:
-        """This process stood still for so long, and the others perhaps too: their statuses are no older for that."""
+        """Exclude a pause of this process from the age of all statuses, since the others may have been paused too."""
         for member in self.values():
             member.heard_at += seconds
 
@@ -95,35 +95,35 @@ class MemberTable(dict[bytes, Member]):
 
     @property
     def living(self) -> int:
-        """How many are alive, suspects included."""
+        """The number of living members, including suspects."""
         return len(self._living)
 
     def state_of(self, key: bytes) -> State | None:
-        """None for a peer that is no member."""
+        """Return the state of the member with this key, or None if there is no such member."""
         return self[key].state if key in self else None
 
     def alive(self) -> Iterable[Member]:
-        """Living members, oldest status first."""
+        """Return the living members, oldest status first."""
         return self._living.values()
 
     def silent_since(self, moment: float) -> list[Member]:
-        """Members in state ALIVE without a new status since `moment`."""
+        """Return the members in state ALIVE without a new status since `moment`."""
         silent = takewhile(lambda member: member.heard_at < moment, self._living.values())
         return [member for member in silent if member.state == State.ALIVE]
 
     def gone(self) -> Iterable[Member]:
-        """Members that are dead or have left."""
+        """Return the members that are dead or have left."""
         return self._gone.values()
 
     def panel(self, rng: random.Random, count: int) -> list[Member]:
-        """All members where there are at most `count`, else about `count` random living ones."""
+        """Return a random sample of about `count` living members, or all members if there are at most `count`."""
         if len(self) <= count:
             return list(self.values())
         living = self._drawable[True].keys
         return [self[key] for key in dict.fromkeys(rng.choices(living, k=count))] if living else []
 
     def draw(self, rng: random.Random, count: int, but: Iterable[bytes] = ()) -> list[Member]:
-        """Up to `count` random members other than `but`.
+        """Return up to `count` random members other than `but`.
 
         Gone members are drawn no more often than living ones, although an old swarm has far more of them.
         """
@@ -153,9 +153,11 @@ class IndexedSet:
 
     def discard(self, key: bytes) -> None:
         """Remove `key`; the last one takes its place, so nothing else moves."""
-        place, last = self._places.pop(key), self.keys.pop()
+        place = self._places.pop(key)
+        last = self.keys.pop()
         if last != key:
-            self.keys[place], self._places[last] = last, place
+            self.keys[place] = last
+            self._places[last] = place
 
 
 class PendingChanges:
@@ -176,7 +178,7 @@ class PendingChanges:
             self._by_times.setdefault(times, {})[member.key] = member
 
     def least_told(self, count: int, but: bytes) -> list[Member]:
-        """Up to `count` members, those with the most sendings left first; never `but`."""
+        """Return up to `count` members other than `but`, those whose change has been sent least often first."""
         found: list[Member] = []
         for times in sorted(self._by_times, reverse=True) if self._by_times else ():
             for member in self._by_times[times].values():
@@ -188,9 +190,14 @@ class PendingChanges:
 
 
 def forgettable(members: Iterable[Member], now: float, room_for: int = 0) -> list[bytes]:
-    """Keys of the dead and departed beyond the newest GONE_KEPT that have been gone for longer than KEPT_S.
+    """Return the keys of the dead and departed members that can be dropped from the table.
 
-    room_for: return at least this many, oldest first, as far as there are dead and departed members.
+    These are the members beyond the newest GONE_KEPT that have been gone for longer than KEPT_S.
+
+    Args:
+        members: All members in the table.
+        now: The current time in seconds.
+        room_for: Return at least this many if possible, by including the oldest entries that have not expired.
     """
     gone = sorted((member for member in members if not member.is_alive), key=lambda member: (-member.since, member.key))
     old = [member.key for member in gone[GONE_KEPT:] if now - member.since > KEPT_S]

@@ -46,10 +46,10 @@ SILENT_S_PER_MEMBER = 4.0
 INCARNATION_JUMP_MAX = 1_000  # reports that raise a known incarnation by more are errors or malice, and are ignored
 INCARNATION_MAX = 2**32 - 1  # the largest that an update can carry
 REFUTED_MAX = INCARNATION_MAX - 2**20  # false reports can raise our incarnation up to here; the rest is for restarts
-REFUTE_EVERY_S = 0.1  # shortest time between refutations: peers ignore an incarnation that outruns them
+REFUTE_EVERY_S = 0.1  # shortest time between refutations: peers ignore an incarnation that rises too fast
 MEMBERS_KNOWN_MAX = 4_096
 STATES = tuple(State)
-STATUSES_PER_MESSAGE = 3  # of other members, where there are fewer changes to tell: 0.9 kB/s per node at 64 nodes
+STATUSES_PER_MESSAGE = 3  # messages are filled up to this many statuses of others: 0.9 kB/s per node at 64 nodes
 STATUSES_PER_LIFE = 2**28  # status numbers start at incarnation * this: above all numbers from before a restart
 RETELL_FACTOR = 3  # a change is sent to others this many times log2(members)
 
@@ -68,7 +68,7 @@ class Membership:
         self.members = MemberTable()
         self.banned: dict[bytes, None] = {}  # keys that the owner has banned; ours too, if it is one of them
         self.rolled_back = 0  # sequence number of the owner's latest command to go back to an earlier state
-        self.cut_off_from = 0  # members that we have lost with our last link; see protocol/isolation.py
+        self.cut_off_from = 0  # members that became unreachable when our last link closed; see isolation.py
         self.late_refutations = LateRefutations(self.members, rng)
         self._rng = rng
         self._has_left = False
@@ -76,14 +76,14 @@ class Membership:
         self._contact_at: dict[bytes, float] = {}  # linked peer -> when it last sent something, or was probed
         self._listed_at: dict[bytes, float] = {}  # linked peer -> when it last got a member list
         self._next_probe_at = 0.0
-        self._has_new_suspicion = False  # a new suspicion is to be told at the next tick
+        self._has_new_suspicion = False  # a new suspicion must be announced at the next tick
         self._refute_again_at = -math.inf
 
     # -- Queries -------------------------------------------------------------------------------------
 
     @property
     def probes(self) -> int:
-        """Probes under way, including those on behalf of others."""
+        """The number of probes in flight, including those on behalf of others."""
         return len(self._probes)
 
     @property
@@ -93,21 +93,23 @@ class Membership:
 
     @property
     def heard(self) -> int:
-        """How many other members are alive, as far as news of them can reach us."""
+        """The number of other living members, or 0 while this node is cut off from all of them."""
         return 0 if self.cut_off_from else self.members.living
 
     def alive(self) -> list[Member]:
         return list(self.members.alive())
 
     def panel(self, count: int) -> list[Member]:
-        """All members where there are at most `count`, else about `count` random living ones."""
+        """Return a random sample of about `count` living members, or all members if there are at most `count`."""
         return self.members.panel(self._rng, count)
 
     def is_alive(self, peer: bytes) -> bool:
         return peer in self.members and self.members[peer].is_alive
 
     def own_update(self) -> Update:
-        status, own = self.status, self._own
+        """Return this node's own membership record."""
+        status = self.status
+        own = self._own
         state = State.LEFT if self._has_left else State.ALIVE
         told = None if own is None else (own.status, own.state, own.incarnation, own.address)
         if own is None or told != (status, state, self.incarnation, self.address):
@@ -129,10 +131,10 @@ class Membership:
         self._changes.update(changes)
 
     def set_cut_off(self, members: int) -> None:
-        """We have no link to any of so many members; 0 once we have one again."""
+        """Record from how many members this node is cut off. Pass 0 once it has a link again."""
         self.cut_off_from = members
         self.set_status(cut_off_from=members)
-        self.members.changed |= dict.fromkeys(self.members)  # the swarm's clock counts them anew
+        self.members.changed |= dict.fromkeys(self.members)  # makes the swarm clock recount every member
 
     def set_address(self, address: str) -> None:
         """Change our own address ("" if nobody can dial us). The higher incarnation spreads it beyond linked peers."""
@@ -140,9 +142,11 @@ class Membership:
         self.incarnation = min(self.incarnation + 1, INCARNATION_MAX)
 
     def sample(self, count: int, since: float = -math.inf) -> msg.Members:
-        """Our own record, then up to `count` others, living ones first.
+        """Build a member list: our own record, then up to `count` others, living ones first.
 
-        since: leave out members without a model whose state has not changed since then.
+        Args:
+            count: The maximum number of other members.
+            since: Members without a model are left out unless their state has changed since this time.
         """
         own = self.status
         is_long = bool(own.scores or own.unfrozen or own.frozen_sketch or own.buffer_sketch or own.scales)
@@ -212,9 +216,9 @@ class Membership:
         return self._suspect(member, now, f"link lost: {reason}")
 
     def on_members_request(self, peer: bytes, now: float) -> list[Effect]:
-        """A newcomer that asks again looks for donors, and gets only those and what has changed.
+        """Reply with a member list. A newcomer that asks again gets only possible donors and changed members.
 
-        Whole lists for a burst of newcomers would fill the connection of the one member that they can all reach.
+        Full lists for a burst of newcomers would saturate the connection of the one member that they can all reach.
         """
         is_newcomer = peer in self.members and self.members[peer].status.phase == Phase.JOINING
         since = self._listed_at.get(peer, -math.inf) if is_newcomer else -math.inf
@@ -252,11 +256,11 @@ class Membership:
         if member is None:
             return []
         self._probes.forget(key)
-        member.report = None  # its vote on the end of the run
+        member.report = None  # discards its vote on ending the run
         return self._change(member, State.LEFT, now, "banned by the owner")
 
     def on_updates(self, peer: bytes, updates: Sequence[Update], now: float) -> list[Effect]:
-        """Merge what `peer` says of itself (taken as it is) and of others (a hint)."""
+        """Merge the records sent by `peer`. Its own record is trusted; those of other members are only hints."""
         effects: list[Effect] = []
         for update in map(self._as_of_now, updates) if self.rolled_back else updates:
             if update.key == self.key:
@@ -273,9 +277,10 @@ class Membership:
         return effects if said_goodbye else effects + self._on_contact(peer, now)
 
     def _as_of_now(self, update: Update) -> Update:
-        """What a member says, which counts for nothing while its state is one that the owner has undone.
+        """Return `update`, with a blank status if the member has not applied the owner's latest rollback yet.
 
-        It then passes for a newcomer: it neither exchanges nor gives its state, and its samples and clock do not count.
+        Such a member is treated as a newcomer: it neither exchanges nor serves its model, and its samples and clock do
+        not count.
         """
         status = update.status
         if status.command >= self.rolled_back:
@@ -292,9 +297,9 @@ class Membership:
         return [effect for peer in linked for effect in self.on_link_up(peer)]
 
     def tell_status(self, linked: Collection[bytes]) -> list[Effect]:
-        """As `tell_now`, but without news of others where all can tell each other their own.
+        """Send our record to all neighbours now. Records of others are included unless the swarm is fully connected.
 
-        That is taken to be so if we are linked with every member, and at most one of them cannot be dialed.
+        It counts as fully connected if we are linked with every member, and at most one of them cannot be dialed.
         """
         if len(linked) < self.members.living or self.members.suspects:
             return self.tell_now(linked)
@@ -325,7 +330,8 @@ class Membership:
         if len(self.members) >= MEMBERS_KNOWN_MAX:
             return [Emit("members_full", {"peer": update.key.hex()[:8]})]
         # Members that are dead or have left are added too: the swarm's clock counts their samples.
-        identity, state = (update.key, update.address, update.incarnation), State(update.state)
+        identity = (update.key, update.address, update.incarnation)
+        state = State(update.state)
         member = Member(*identity, state, update.status, now, is_first_hand=first_hand, since=now, told=update)
         self.members[update.key] = member
         self.members.pending.set_remaining(member, self._retellings())
@@ -383,7 +389,10 @@ class Membership:
         return [Emit("member_" + state.name.lower(), {"peer": member.key.hex()[:8], "why": why})]
 
     def _suspect(self, member: Member, now: float, why: str) -> list[Effect]:
-        """Suspect on our own evidence. Linked peers are told at once: timeouts start together, and it can refute."""
+        """Suspect a member on our own evidence.
+
+        Neighbours are notified at once, so that their timeouts start together and the suspect can refute early.
+        """
         self._has_new_suspicion = True
         return self._change(member, State.SUSPECT, now, why)
 
@@ -402,7 +411,8 @@ class Membership:
         silent = self.members.silent_since(now - patience_s)
         for member in silent:
             member.heard_at = now  # one suspicion per silence
-        return [e for m in silent for e in self._suspect(m, now, f"nothing new of it for {patience_s:.0f} s")]
+        why = f"no new status for {patience_s:.0f} s"
+        return [effect for member in silent for effect in self._suspect(member, now, why)]
 
     # -- Probing -------------------------------------------------------------------------------------
 
@@ -442,9 +452,9 @@ class Membership:
         return [Send(peer, msg.PingRequest(number, probe.target, self._updates_for(peer))) for peer in probe.helpers]
 
     def _updates_for(self, peer: bytes) -> tuple[Update, ...]:
-        """Our own record, then changes still to be told (least told first), then statuses of other members.
+        """Return the records to attach to a message: our own, pending changes (least sent first), then other members'.
 
-        These are drawn at random: in any fixed order the same members would go to the same neighbours each time.
+        The other members are drawn at random. In a fixed order, each neighbour would always get the same ones.
         """
         members = self.members
         told = members.pending.least_told(UPDATES_MAX - 1, but=peer)

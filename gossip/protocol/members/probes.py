@@ -1,4 +1,4 @@
-"""Probes under way, our own and those on behalf of others, and how long to wait for their answers.
+"""Tracks the liveness probes in flight, both our own and those on behalf of others, and their timeouts.
 
 The timeout follows the round trips measured for each peer.
 """
@@ -14,13 +14,13 @@ from gossip.protocol.interface.bookkeeping import put_newest
 PROBE_INTERVAL_S = 1.0
 INDIRECT_PROBES = 3  # members asked to probe a peer that did not answer us
 PROBE_TIMEOUT_S = 0.6  # shortest timeout: a direct probe and then an indirect one fit into two probe intervals
-# Timeout in round trips, where that is longer: satellite links, queues of seconds. With 0.6 s for every peer, eight
-# nodes whose messages take that long suspect each other in turn, and each sends 35 kB of such news per second.
+# The timeout is at least this many round trips, for satellite links and long queues. With a fixed 0.6 s, eight nodes
+# whose messages take that long keep suspecting each other, and each sends 35 kB of suspicions per second.
 PATIENCE = 2
-ROUND_TRIP_MAX_S = 5.0  # measurements are cut to this: a longer one means that a machine was suspended
+ROUND_TRIP_MAX_S = 5.0  # measurements are clipped to this: a longer one means that a machine was suspended
 ROUND_TRIPS = 3  # measurements kept per peer: their median ignores one slow answer of a machine that was busy starting
 PROBES_MAX = 64  # including those on behalf of others
-REMEMBERED_MAX = 1_024  # probes whose answer may still come; also peers whose round trips are known
+REMEMBERED_MAX = 1_024  # size limit of the tables of sent probes and of round-trip times
 
 Asker = tuple[bytes, int] | None  # the peer that asked us to probe, and its own probe number; None for our own probes
 
@@ -34,7 +34,7 @@ class Probe:
 
 
 class Probes(dict[int, Probe]):
-    """Probes by number. The caller of `begin` keeps to PROBES_MAX."""
+    """The probes in flight, by number. The caller of `begin` must enforce PROBES_MAX."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,7 +46,11 @@ class Probes(dict[int, Probe]):
     def begin(self, target: bytes, now: float, on_behalf_of: Asker, is_member: bool = True) -> int:
         """Register a probe and return its number.
 
-        is_member: its round trip is measured. A peer that is no member yet may take seconds to start, and is left out.
+        Args:
+            target: The peer to probe.
+            now: The current time in seconds.
+            on_behalf_of: The requesting peer and its probe number, or None for our own probe.
+            is_member: Whether to measure the round trip. A peer that is not a member yet may take seconds to start.
         """
         self._number = (self._number + 1) % 2**32
         self[self._number] = Probe(target, now + self.patience_s(target), on_behalf_of)
@@ -55,7 +59,7 @@ class Probes(dict[int, Probe]):
         return self._number
 
     def patience_s(self, target: bytes) -> float:
-        """Timeout for an answer of `target`.
+        """Return the timeout for a probe of `target`.
 
         With fewer than two measurements, the quickest peer's round trip is used: our own connection delays all answers.
         """
