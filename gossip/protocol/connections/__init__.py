@@ -1,1 +1,1 @@
-"""Which links a node holds, and what their ends say about the network."""
+"""Manages a node's links: opening and closing them, NAT traversal, and detection of network partitions."""

@@ -10,7 +10,7 @@ from collections import deque
 
 from gossip.protocol.interface.events import Effect, Emit
 
-REPLACED_MAX = 3  # replaced links within WITHIN_S that are reported: restarts and bad networks cause fewer
+REPLACED_MAX = 3  # warn at this many replaced links within WITHIN_S: restarts and bad networks cause fewer
 WITHIN_S = 60.0
 TELL_AGAIN_S = 600.0
 REMEMBERED_MAX = 64
@@ -25,6 +25,7 @@ class DuplicateKeys:
         self._told: dict[bytes, float] = {}
 
     def on_replaced(self, peer: bytes, now: float) -> list[Effect]:
+        """Record that a new link of `peer` has replaced its old one, and warn if that happens too often."""
         self._replaced.append((peer, now))
         count = sum(key == peer and now - at <= WITHIN_S for key, at in self._replaced)
         self._told = {key: at for key, at in self._told.items() if now - at < TELL_AGAIN_S}

@@ -1,13 +1,13 @@
-"""Opens links between members that cannot dial each other: a common neighbour introduces them, and both punch.
+"""Opens links between members behind NAT: a common neighbour introduces them, and both use TCP hole punching.
 
 A node asks its neighbours whom they can introduce (`Neighbours`), and chooses among those, so the swarm's size does not
-matter. The introducer tells both ends the address from which it sees the other connect, and never one that it was told.
-Both then connect at once, which opens a way through most routers (TCP simultaneous open; Ford et al. 2005).
-An introducer with an open port sees its flatmates at private addresses. To outsiders it names its own public IP address
-with the flatmate's source port, which most routers keep.
+matter. The introducer sends each end the source address that it observes for the other, never a self-reported one. Both
+then connect at once, which opens a way through most routers (TCP simultaneous open; Ford et al. 2005). An introducer
+with an open port sees nodes on its own LAN at private addresses. To outsiders it reports its own public IP address with
+that node's source port, which most routers preserve.
 
-An introduction makes its receiver connect to an address at another member's word. So the receiver follows only a few,
-by introducer and in all, and refuses the addresses that dial-back refuses. Which links are wanted is links.py's matter.
+An introduction makes its receiver connect to an address chosen by another member. So introductions are rate-limited,
+per introducer and in total, and addresses are filtered as in reachability.py. links.py decides which links are wanted.
 """
 
 from __future__ import annotations
@@ -29,24 +29,30 @@ from gossip.protocol.members.membership import Membership
 
 ANSWER_WITHIN_S = 2.0  # timeout of a request to a neighbour
 # Wait before a neighbour is asked for its list again, while links are wanted: doubles each time, up to the maximum.
-LIST_FIRST_S, LIST_MAX_S = 1.0, 30.0
-# Wait after a pair has failed: doubles each time, up to the maximum.
-RETRY_FIRST_S, RETRY_MAX_S = 5.0, 600.0
-ATTEMPTS_MAX = 4  # under way at once, of those that we have asked for
-# After so many failures in a row our own router is the likely cause, and we ask only once in the time that follows.
-FAILURES_IN_A_ROW, RARELY_S = 12, 30.0
-PUNCHES_MAX = 8  # under way at once
-# Introductions within LIMIT_S: followed from one introducer, followed in all, and made for one asker. A newcomer gets
-# all its links, 16 at most, through its first neighbour.
-FROM_ONE_MAX, FOLLOWED_MAX, FOR_ONE_MAX, LIMIT_S = 24, 48, 24, 60.0
-PUBLIC_IPV4, PRIVATE_IPV4 = scope_of("192.0.2.1:1"), scope_of("192.168.0.1:1")
+LIST_FIRST_S = 1.0
+LIST_MAX_S = 30.0
+# Wait after a failed attempt to reach a peer: doubles each time, up to the maximum.
+RETRY_FIRST_S = 5.0
+RETRY_MAX_S = 600.0
+ATTEMPTS_MAX = 4  # concurrent introductions requested by this node
+# After this many failures in a row our own router is the likely cause, so we ask only once per THROTTLED_INTERVAL_S.
+FAILURES_IN_A_ROW = 12
+RARELY_S = 30.0
+PUNCHES_MAX = 8  # concurrent hole punches
+# Rate limits on introductions. A newcomer gets all its links, 16 at most, through its first neighbour.
+LIMIT_S = 60.0  # the window in which introductions are counted
+FROM_ONE_MAX = 24  # accepted from one introducer
+FOLLOWED_MAX = 48  # accepted in total
+FOR_ONE_MAX = 24  # made for one requester
+PUBLIC_IPV4 = scope_of("192.0.2.1:1")
+PRIVATE_IPV4 = scope_of("192.168.0.1:1")
 
 IntroductionMessage = msg.NeighboursRequest | msg.Neighbours | msg.IntroductionRequest | msg.Introduction
 
 
 @dataclass(slots=True)
 class _Neighbour:
-    """A peer with a direct link, which knows introductions."""
+    """A directly linked peer that supports introductions."""
 
     seen: str  # IP:PORT of its end of the link
     ip: Ip
@@ -54,13 +60,13 @@ class _Neighbour:
     listens_there: bool  # we have dialed it, so `seen` is not the port from which it connects
     listed: tuple[bytes, ...] = ()  # members to which it can introduce us
     at_our_ip: tuple[bytes, ...] = ()
-    answer_due_at: float = -math.inf  # of our request for its list, until it has come
-    asking: Backoff = field(default_factory=lambda: Backoff(LIST_FIRST_S))  # for its list
+    answer_due_at: float = -math.inf  # deadline of our pending request for its neighbour list
+    asking: Backoff = field(default_factory=lambda: Backoff(LIST_FIRST_S))  # between requests for its list
 
 
 @dataclass(slots=True)
 class _Attempt:
-    """An introduction that we have asked for, or follow."""
+    """An introduction in progress, requested by us or by the other end."""
 
     introducer: bytes
     until: float
@@ -69,7 +75,7 @@ class _Attempt:
 
 
 class _Recent:
-    """Counts by peer what has happened within the last LIMIT_S."""
+    """Counts the events of the last LIMIT_S seconds, per peer or in total."""
 
     def __init__(self) -> None:
         self._events: deque[tuple[float, bytes]] = deque()
@@ -84,7 +90,7 @@ class _Recent:
 
 
 class Introductions:
-    """Asks for introductions, makes them for neighbours, and follows them."""
+    """Requests introductions, makes them for neighbours, and follows (acts on) those that it receives."""
 
     def __init__(self, membership: Membership, rng: random.Random, own_addresses: Callable[[], str]) -> None:
         self._membership = membership
@@ -96,7 +102,8 @@ class Introductions:
         self._failed: dict[bytes, Backoff] = {}  # peers that our last attempt did not reach
         self._failures_in_a_row = 0
         self._ask_at = -math.inf
-        self._followed, self._made = _Recent(), _Recent()
+        self._followed = _Recent()
+        self._made = _Recent()
 
     # -- Queries -------------------------------------------------------------------------------------
 
@@ -106,36 +113,36 @@ class Introductions:
 
     @property
     def has_outside_neighbour(self) -> bool:
-        """Does the swarm reach beyond our private network? Then a member's private address is likely in another one."""
+        """Whether a neighbour has a public address. If so, members' private addresses are probably on other LANs."""
         return not all(is_private(neighbour.seen) for neighbour in self._neighbours.values())
 
     def is_under_way(self, peer: bytes) -> bool:
         return peer in self._attempts
 
     def is_hopeless(self, peer: bytes) -> bool:
-        """Has our last attempt to reach `peer` failed, or a whole round of attempts to reach others?"""
+        """Return whether our last attempt to reach `peer` failed, or the last ATTEMPTS_MAX attempts all did."""
         return peer in self._failed or self._failures_in_a_row >= ATTEMPTS_MAX
 
     def is_punching(self, peer: bytes, address: str) -> bool:
         return peer in self._attempts and self._attempts[peer].address == address
 
     def listed(self) -> set[bytes]:
-        """Members to which some neighbour can introduce us."""
+        """Return the members to which some neighbour can introduce us."""
         return {peer for neighbour in self._neighbours.values() for peer in neighbour.listed}
 
     def shares_our_router(self, peer: bytes) -> bool:
-        """Does a neighbour see `peer` at our own IP address? Few routers let two such nodes punch."""
+        """Return whether a neighbour sees `peer` at our IP address. Few routers allow hole punching in that case."""
         return any(peer in neighbour.at_our_ip for neighbour in self._neighbours.values())
 
     def is_unlisted(self, peer: bytes, now: float) -> bool:
-        """Have all neighbours been asked for their lists, and has none named `peer`, not even at our IP address?"""
+        """Return whether all neighbours were asked for their lists and none named `peer`, even at our IP address."""
         asked = (each for key, each in self._neighbours.items() if self._membership.is_alive(key))
         if any(each.asking.until == -math.inf or now < each.answer_due_at for each in asked):
             return False
         return peer not in self._attempts and peer not in self.listed() and not self.shares_our_router(peer)
 
     def may_reach(self, peer: bytes, now: float) -> bool:
-        """Is an introduction to `peer` still to be expected? Not if one has failed, or no neighbour lists it."""
+        """Return whether an introduction to `peer` may still come: none has failed, and a neighbour may list it."""
         if peer in self._attempts:
             return True
         if peer in self._failed or now < self._ask_at:
@@ -145,14 +152,15 @@ class Introductions:
     # -- Inputs --------------------------------------------------------------------------------------
 
     def on_link_up(self, link: LinkUp) -> bytes | None:
-        """Returns the introducer, if an introduction to this peer was under way."""
+        """Register a new link. Return the introducer if an introduction to this peer was in progress."""
         self._linked.add(link.peer)
         if link.greeting.supports(msg.Feature.INTRODUCES) and (ip := ip_of(link.seen)) is not None:
             listens_there = link.dialed and link.route == Route.DIALED
             self._neighbours[link.peer] = _Neighbour(link.seen, ip, scope_of(link.seen), listens_there)
         if link.route == Route.PUNCHED:
             self._failed.pop(link.peer, None)
-            self._failures_in_a_row, self._ask_at = 0, -math.inf
+            self._failures_in_a_row = 0
+            self._ask_at = -math.inf
         attempt = self._attempts.pop(link.peer, None)
         return None if attempt is None else attempt.introducer
 
@@ -161,9 +169,10 @@ class Introductions:
         self._neighbours.pop(peer, None)
 
     def on_moved(self) -> None:
-        """This machine is in another network, perhaps behind another router: earlier failures say nothing."""
+        """Forget earlier failures, because this machine has moved to another network."""
         self._failed.clear()
-        self._failures_in_a_row, self._ask_at = 0, -math.inf
+        self._failures_in_a_row = 0
+        self._ask_at = -math.inf
 
     def on_tick(self, now: float) -> list[Effect]:
         overdue = [peer for peer, attempt in self._attempts.items() if now >= attempt.until]
@@ -171,16 +180,18 @@ class Introductions:
 
     def on_failed(self, peer: bytes, now: float) -> list[Effect]:
         """The attempt to reach `peer` has ended without a link: back off."""
-        attempt, members = self._attempts.pop(peer), self._membership.members
+        attempt = self._attempts.pop(peer)
+        members = self._membership.members
         self._failed.setdefault(peer, Backoff(RETRY_FIRST_S)).fail(now, RETRY_MAX_S)
         self._failed = {each: failed for each, failed in self._failed.items() if each in members}
         if not attempt.address:
             return []
-        self._failures_in_a_row += attempt.is_ours
+        if attempt.is_ours:
+            self._failures_in_a_row += 1
         return [Emit("punch_failed", {"peer": peer.hex()[:8], "address": attempt.address})]
 
     def on_message(self, peer: bytes, message: IntroductionMessage, now: float) -> list[Effect]:
-        """A client, which is no member, may ask for introductions too. Only a member is followed."""
+        """Handle an introduction message. Clients may request introductions too, but only members may make them."""
         if peer not in self._neighbours:
             return [Send(peer, msg.Neighbours())] if isinstance(message, msg.NeighboursRequest) else []
         match message:
@@ -197,17 +208,18 @@ class Introductions:
     # -- Asking --------------------------------------------------------------------------------------
 
     def ask_for_lists(self, now: float) -> list[Effect]:
-        """A link is wanted to a member that cannot be dialed: ask the neighbours whose lists are old."""
+        """Request a new neighbour list from each neighbour whose last one is out of date."""
         effects: list[Effect] = []
         for peer, neighbour in self._neighbours.items():
             if now >= neighbour.asking.until and self._membership.is_alive(peer):
-                neighbour.listed, neighbour.answer_due_at = (), now + ANSWER_WITHIN_S
+                neighbour.listed = ()
+                neighbour.answer_due_at = now + ANSWER_WITHIN_S
                 neighbour.asking.fail(now, LIST_MAX_S)
                 effects.append(Send(peer, msg.NeighboursRequest()))
         return effects
 
     def draw(self, is_wanted: Callable[[bytes], bool], now: float) -> list[bytes]:
-        """The wanted members to which we could be introduced now, in random order.
+        """Return the wanted members to which we could be introduced now, in random order.
 
         Those with few links come last, since they may be the ones that cannot punch.
         """
@@ -242,10 +254,12 @@ class Introductions:
 
     def _on_list(self, peer: bytes, message: msg.Neighbours) -> None:
         neighbour = self._neighbours[peer]
-        neighbour.listed, neighbour.at_our_ip, neighbour.answer_due_at = message.members, message.at_your_ip, -math.inf
+        neighbour.listed = message.members
+        neighbour.at_our_ip = message.at_your_ip
+        neighbour.answer_due_at = -math.inf
         for wanted, attempt in list(self._attempts.items()):
             if attempt.introducer == peer and not attempt.address and wanted not in message.members:
-                del self._attempts[wanted]  # declined, which says nothing about the pair
+                del self._attempts[wanted]  # the introducer declined, so this does not count as a failed punch
 
     # -- Introducing ---------------------------------------------------------------------------------
 
@@ -266,7 +280,7 @@ class Introductions:
         return bool(self._address_for(one, other) and self._address_for(other, one))
 
     def _address_for(self, viewer: _Neighbour, target: _Neighbour) -> str:
-        """Where `viewer` should punch to reach `target`; "" if we cannot tell."""
+        """Return the address at which `viewer` can hole-punch to `target`, or "" if it is unknown."""
         if viewer.scope == target.scope or (viewer.scope, target.scope) == (PRIVATE_IPV4, PUBLIC_IPV4):
             return target.seen
         if (viewer.scope, target.scope) != (PUBLIC_IPV4, PRIVATE_IPV4) or target.listens_there:
@@ -295,7 +309,8 @@ class Introductions:
     # -- Following -----------------------------------------------------------------------------------
 
     def _follow(self, introducer: bytes, message: msg.Introduction, now: float) -> list[Effect]:
-        peer, attempt = message.peer, self._attempts.get(message.peer)
+        peer = message.peer
+        attempt = self._attempts.get(peer)
         if peer in self._linked or (attempt is not None and attempt.address):
             return []  # both ends have asked
         fields = {"peer": peer.hex()[:8], "address": message.address, "by": introducer.hex()[:8]}

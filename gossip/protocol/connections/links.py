@@ -49,7 +49,7 @@ LOST_EVERY_S = 2.0  # time between two dials to lost peers, however many there a
 RESEED_EVERY_S = 180.0  # wait between dials to a seed that left: it may be started again, and has to be found
 # Timeout of the TCP connection where there is another address to try, or the same one is dialed again soon.
 CONNECT_QUICKLY_S = 1.0
-# The same refusal by the same peer is logged again after this long. So many refusals are remembered.
+# A repeated refusal by the same peer is logged again only after this long.
 TELL_REFUSAL_AGAIN_S = 600.0
 REFUSALS_TOLD_MAX = 1_024
 NOT_THERE = ("UNREACHABLE", "NO_HANDSHAKE")  # nothing answers at the address, or another machine does
@@ -72,13 +72,13 @@ class _LoggedRefusal:
 
 
 class Links:
-    """Which peers we are connected to, and whom to dial next."""
+    """Tracks the open links, and decides which peer to dial next."""
 
     def __init__(self, membership: Membership, rng: random.Random) -> None:
         self._membership = membership
         self._rng = rng
         self.up: dict[bytes, float] = {}  # peer -> when the link opened; without links that we have closed
-        self.spared: Callable[[], list[bytes]] = list  # peers that a state is sent to or received from: never rotated
+        self.spared: Callable[[], list[bytes]] = list  # returns the peers in a model download, whose links are kept
         self._routes: dict[bytes, Route] = {}  # of open links
         self._parting: dict[bytes, None] = {}  # peers that have announced the end of their link
         self._seeds: dict[bytes, str] = {}
@@ -91,7 +91,7 @@ class Links:
         self.introductions = Introductions(membership, rng, lambda: self.reachability.addresses)
         self._failed: dict[bytes, set[str]] = {}  # member -> its addresses at which our dials have failed
         self._full_until: dict[bytes, float] = {}  # peers that have closed our link to make room
-        self._last_peer: bytes | None = None  # of the link that ended last
+        self._last_peer: bytes | None = None  # the peer whose link ended last
         self._replacement: bytes | None = None  # once the link to this peer is up, rotation closes an old one
         self._rotates_by_introduction = False  # a replacement is still to be asked for
         self._logged_refusals: dict[tuple[bytes, str], _LoggedRefusal] = {}
@@ -105,7 +105,7 @@ class Links:
         return sum(self._routes[peer] == Route.RELAYED for peer in self.up)
 
     def is_out_of_reach(self, peer: bytes, now: float) -> bool:
-        """Is neither a punch nor a dial to this member likely to work, and has it no meeting point left to try?"""
+        """Return whether hole punching and dialing are unlikely to reach `peer`, and no meeting point is left."""
         if not self._needs_introduction(peer):
             return False
         untried = set(self._membership.members[peer].address.split(",")) - self._failed.get(peer, set())
@@ -158,7 +158,8 @@ class Links:
         self._logged_refusals = {place: logged for place, logged in self._logged_refusals.items() if place[0] != peer}
         if peer in self.up:
             return []
-        self.up[peer], self._routes[peer] = now, link.route
+        self.up[peer] = now
+        self._routes[peer] = link.route
         fields = {"peer": peer.hex()[:8], "dialed": link.dialed, "route": link.route.value}
         effects: list[Effect] = [Emit("link_up", fields), *self.reachability.on_link_up(link, now)]
         introducer = self.introductions.on_link_up(link)
@@ -174,12 +175,12 @@ class Links:
         return self.introductions.on_message(peer, message, now)
 
     def on_moved(self, address: str, now: float) -> list[Effect]:
-        """This machine has other addresses."""
+        """Handle a change of this machine's addresses."""
         self.introductions.on_moved()
         return self.reachability.on_moved(address, now)
 
     def on_parting(self, peer: bytes) -> None:
-        """`peer` announces that it will close our link: that is no crash."""
+        """Record that `peer` will close our link on purpose, so that it is not suspected of a crash."""
         if peer in self.up:
             self._parting[peer] = None
 
@@ -199,18 +200,19 @@ class Links:
         return effects + self._duplicate_keys.on_replaced(peer, now) if reason == REPLACED else effects
 
     def is_surprise(self, peer: bytes) -> bool:
-        """Would the end of our link to `peer` be unannounced? Call this before `on_link_down`."""
+        """Return whether `peer` is linked and has not announced a disconnect. Call this before `on_link_down`."""
         return peer in self.up and peer not in self._parting
 
     def on_link_refused(self, peer: bytes, address: str, code: str, reason: str, now: float) -> list[Effect]:
         if self.introductions.is_punching(peer, address) and self._dialing.get(peer) != address:
             return self.introductions.on_failed(peer, now)
-        if (dialed := self._dialing.pop(peer, None)) is not None:
+        dialed = self._dialing.pop(peer, None)
+        if dialed is not None:
             self._back_off(peer, now)
             self._failed.setdefault(peer, set()).add(dialed)
         logged = self._logged_refusals.get((peer, address))
         if logged is not None and logged.code == code and now < logged.at + TELL_REFUSAL_AGAIN_S:
-            logged.repeats += 1  # lost peers are dialed without end: one line in the log is enough
+            logged.repeats += 1  # lost peers are redialed indefinitely: one line in the log is enough
             return []
         fields: dict[str, object] = {"peer": peer.hex()[:8], "address": address, "code": code, "reason": reason}
         if self._may_be_another_home(peer, address, code):
@@ -261,12 +263,12 @@ class Links:
     # -- Decisions -----------------------------------------------------------------------------------
 
     def _useful_links(self) -> int:
-        """Our links, without those to peers that only we connect to the swarm."""
+        """Count our links, except those to peers that only we connect to the swarm."""
         linked = map(self._membership.members.get, self.up)
         return sum(member is None or not depends_on_us(member) or bool(direct_in(member.address)) for member in linked)
 
     def _dial_last_peer(self, now: float) -> list[Effect]:
-        """Without links, dial the last peer again: where few can be dialed, a random draw seldom finds one."""
+        """Redial the last peer if no link is left. If few members can be dialed, a random draw seldom finds one."""
         if self.up or self._last_peer is None or not self._membership.is_alive(self._last_peer):
             return []
         return self.seek([self._last_peer], now) if self._are_some_hidden() else []
@@ -275,11 +277,11 @@ class Links:
         return any(self._needs_introduction(member.key) for member in self._membership.members.alive())
 
     def _dial_some(self, missing: int, shall_rotate: bool, now: float) -> list[Effect]:
-        """Dial random members, and ask for introductions beside that: most dials to home addresses fail."""
+        """Dial random members. Also request introductions, since most dials to members behind NAT fail."""
         effects = self._ask_for_introductions(missing, now)
         panel = [member for member in self._membership.panel(ASKED) if member.is_alive]
         hidden = sum(self._needs_introduction(member.key) for member in panel)
-        # Where few can be dialed, those are soon full. If all came back at once, they would push each other out.
+        # If few members can be dialed, they soon run out of links. Redialing them at once would only evict other peers.
         is_patient = hidden > 0 and len(self.up) >= LINKS_FEW
         able = [m for m in panel if not (is_patient and now < self._full_until.get(m.key, now))]
         may_relay = missing > 0 and (len(self.up) < LINKS_FEW or not self.introductions.under_way)
@@ -292,19 +294,20 @@ class Links:
 
     def _ask_for_introductions(self, missing: int, now: float) -> list[Effect]:
         introductions = self.introductions
-        count = max(missing - introductions.under_way, self._rotates_by_introduction)
+        count = max(missing - introductions.under_way, 1 if self._rotates_by_introduction else 0)
         if not count or not self._are_some_hidden():
             return []
         effects = introductions.ask_for_lists(now)
         for peer in introductions.draw(self._needs_introduction, now)[:count]:
             request = introductions.ask_for(peer, now)
             if request and self._rotates_by_introduction:
-                self._rotates_by_introduction, self._replacement = False, peer
+                self._rotates_by_introduction = False
+                self._replacement = peer
             effects += request
         return effects
 
     def _needs_introduction(self, peer: bytes) -> bool:
-        """Is it a living member without a link to us, and without an address at which a dial is likely to work?"""
+        """Return whether `peer` is alive and unlinked, and has no address at which a dial is likely to work."""
         member = self._membership.members[peer]
         if member.state != State.ALIVE or peer in self.up:
             return False
@@ -312,7 +315,7 @@ class Links:
         return not untried or (all(map(is_private, untried)) and self.introductions.has_outside_neighbour)
 
     def _may_be_another_home(self, peer: bytes, address: str, code: str) -> bool:
-        """Was `peer` not found at a private address, while there are other ways to it? Between homes that is usual."""
+        """Return whether a failed dial was to be expected, because the private address may belong to another LAN."""
         if code not in NOT_THERE or not is_private(address):
             return False
         member = self._membership.members.get(peer)
@@ -321,7 +324,7 @@ class Links:
         return is_outside or self.introductions.has_outside_neighbour
 
     def _addresses(self, member: Member, now: float, may_relay: bool = True) -> str:
-        """Where to dial a living member. Its meeting points are left out while an introduction may still come."""
+        """Return the addresses at which to dial a member, without meeting points while an introduction may come."""
         is_beside = member.first_address and self.introductions.shares_our_router(member.key)
         addresses = member.first_address if is_beside else member.address
         direct = ",".join(direct_in(addresses))
@@ -330,7 +333,7 @@ class Links:
         return direct
 
     def _dial(self, peer: bytes, addresses: str, connect_s: float = DIAL_PATIENCE_S) -> Effect:
-        """Dial one of the comma-separated addresses, after each refusal the next. connect_s: if there is only one."""
+        """Dial the next of the comma-separated addresses. The timeout `connect_s` applies if there is only one."""
         choices = addresses.split(",")
         failures = self._retry[peer].failures if peer in self._retry else 0
         address = choices[failures % len(choices)]
@@ -340,7 +343,7 @@ class Links:
         return Dial(peer, address, CONNECT_QUICKLY_S if len(choices) > 1 else connect_s)
 
     def _lost(self) -> list[tuple[bytes, str]]:
-        """Members declared dead, which may only be out of reach, and seeds that are unknown or have left."""
+        """Return (key, address) of dead members, which may only be unreachable, and of unknown or departed seeds."""
         members = self._membership.members
         dead = [(m.key, m.address) for m in members.gone() if m.state == State.DEAD]
         gone = (peer for peer in self._seeds if members.state_of(peer) in (None, State.LEFT))
@@ -354,7 +357,7 @@ class Links:
         return peer not in self.up and not is_under_way and peer not in self._membership.banned
 
     def _due(self, known: Iterable[tuple[bytes, str]], now: float) -> list[tuple[bytes, str]]:
-        """The peers without a link whose wait is over, in random order."""
+        """Return the unlinked peers whose back-off has expired, in random order."""
         found = []
         for peer, address in self._undialed(known):
             retry = self._retry.setdefault(peer, self._first_retry(peer, now))
@@ -391,11 +394,14 @@ class Links:
         self._failed = {p: self._failed[p] & addresses for p, addresses in known.items()}
 
     def _begin_rotation(self, fresh: list[tuple[bytes, str]], hidden: int) -> list[Effect]:
-        """Open a link in place of an old one, where there are more members than links.
+        """Open a link that will replace an old one, if there are more members than links.
 
-        fresh: candidates for a dial. hidden: how many of the members drawn need an introduction.
+        Args:
+            candidates: (key, address) of the members that could be dialed.
+            undialable_count: How many of the sampled members need an introduction.
         """
-        self._replacement, self._rotates_by_introduction = None, False
+        self._replacement = None
+        self._rotates_by_introduction = False
         if len(self.up) < LINKS_WANTED:
             return []
         fresh = [(peer, address) for peer, address in fresh if not self._needs_introduction(peer)]

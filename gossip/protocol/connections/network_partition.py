@@ -14,10 +14,10 @@ from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import State
 from gossip.protocol.members.membership import Membership
 
-TOGETHER_S = 10.0  # deaths within this time belong together
-GROUP_MIN = 2  # smallest number of them that is a partition; 1 for a node that is left alone
-GROUP_SHARE = 0.25  # smallest share of the members that were alive before
-PATIENCE_S = 600.0  # how long they are dialed in turn
+TOGETHER_S = 10.0  # deaths within this time count as one group
+GROUP_MIN = 2  # smallest group that indicates a partition; 1 is enough if no other member is left
+GROUP_SHARE = 0.25  # the group must also be this fraction of the members that were alive before
+PATIENCE_S = 600.0  # how long the lost members are dialed in turn
 
 
 @dataclass(slots=True)
@@ -33,7 +33,7 @@ class NetworkPartition:
         self._membership = membership
         self._lost: dict[bytes, _Lost] = {}
         self._began_at = 0.0
-        self._given_up = 0  # of the members lost in this partition
+        self._given_up = 0  # members lost in this partition that never came back
 
     def on_tick(self, now: float) -> list[Effect]:
         """Look for members that died together. Emits an event when a partition is suspected, and when it is over.
@@ -45,7 +45,8 @@ class NetworkPartition:
         for peer, lost in list(self._lost.items()):
             if members.state_of(peer) != State.DEAD or now >= lost.until:
                 del self._lost[peer]
-                self._given_up += members.state_of(peer) in (None, State.DEAD)
+                if members.state_of(peer) in (None, State.DEAD):
+                    self._given_up += 1
                 if not self._lost:
                     fields = {"after_s": round(now - self._began_at, 2), "given_up": self._given_up}
                     effects.append(Emit("partition_over", fields))
@@ -61,11 +62,11 @@ class NetworkPartition:
         return effects
 
     def addresses(self) -> list[tuple[bytes, str]]:
-        """(peer, addresses) of the lost members."""
+        """Return (key, addresses) for each lost member."""
         return [(peer, self._membership.members[peer].address) for peer in self._lost]
 
     def next_to_dial(self, able: Sequence[tuple[bytes, str]], now: float) -> Sequence[tuple[bytes, str]]:
-        """The one of `able` that was dialed longest ago, as a list of at most one. able: from `addresses`."""
+        """Pick the candidate from `addresses()` that was dialed longest ago. Return a list of at most one entry."""
         if not able:
             return []
         chosen = min(able, key=lambda one: self._lost[one[0]].dialed_at)

@@ -30,11 +30,11 @@ ANSWER_WITHIN_S = 6.0  # timeout of a request; the peer's attempt takes 3 s at m
 AGAIN_S = 5.0  # wait before the next request for the same address
 WITNESSES = 2  # failed attempts after which an address is no longer advertised
 RETEST_S = 600.0  # time between tests of an address that could not be reached
-TRIALS_MAX = 4  # attempts for others under way at once
+TRIALS_MAX = 4  # concurrent dial-backs on behalf of others
 TRIALS_PER_PEER_MAX = 8  # within TRIALS_WITHIN_S
 TRIALS_WITHIN_S = 60.0
 TRIALS_REMEMBERED_MAX = 256
-USUAL_PORT = 7700  # advised in place of a port that the system has chosen, which changes with every start
+USUAL_PORT = 7700  # suggested instead of an ephemeral port, which changes with every start
 CHOSEN_PORTS_FROM = 32_768
 INCONCLUSIVE = ("BUSY", "NOT_YOURS", "CANNOT_DIAL")  # answers that do not tell whether we can be reached
 
@@ -50,7 +50,7 @@ class _AddressTest:
 
 
 class Reachability:
-    """Has our own addresses tested by linked members, and tests theirs."""
+    """Asks neighbours to test our addresses, and tests theirs."""
 
     def __init__(self, membership: Membership, rng: random.Random) -> None:
         self._membership = membership
@@ -63,11 +63,14 @@ class Reachability:
 
     @property
     def addresses(self) -> str:
-        """All that this machine calls its own, whether or not others can reach it there."""
+        """All addresses of this machine, comma-separated, whether or not others can reach them."""
         return ",".join(self._tests)
 
     def on_link_up(self, link: LinkUp, now: float) -> list[Effect]:
-        """A peer that has dialed our only listening address has tested it. A punched or relayed link proves nothing."""
+        """Register a link, and schedule the first tests.
+
+        An incoming link to our only listening address proves it reachable. A punched or relayed link proves nothing.
+        """
         self._links[link.peer] = None if link.dialed else link.address
         self._has_punched |= link.route == Route.PUNCHED
         own = [address for address in self._tests if not meeting_point_of(address)]
@@ -80,8 +83,9 @@ class Reachability:
         return []
 
     def on_moved(self, address: str, now: float) -> list[Effect]:
-        """This machine has other addresses: advertise them, and have those tested that are new."""
-        before, self._tests = self._tests, {}
+        """Advertise this machine's changed addresses, and schedule tests of the new ones."""
+        before = self._tests
+        self._tests = {}
         for each in _split(address):
             self._tests[each] = before.get(each) or _test_of(each, now + FIRST_TEST_S)
         left = self._reachable()
@@ -133,7 +137,8 @@ class Reachability:
         return [Send(test.asked_peer, DialBackRequest(address))]
 
     def _conclude(self, address: str, test: _AddressTest, code: str, now: float) -> list[Effect]:
-        is_known, test.code = test.code == code, code
+        is_known = test.code == code
+        test.code = code
         test.asked_peer = b""
         test.failed_peers.clear()
         test.next_at = now + RETEST_S if code else math.inf
@@ -144,7 +149,7 @@ class Reachability:
         return [Emit("reachability", {"address": address, "code": code, "advertised": left, "advice": advice})]
 
     def _reachable(self) -> str:
-        """Our addresses but those that others could not reach."""
+        """Return our addresses, except those that others could not reach."""
         return ",".join(address for address, test in self._tests.items() if not test.code)
 
     # -- Addresses of others -------------------------------------------------------------------------

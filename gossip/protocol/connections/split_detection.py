@@ -1,7 +1,7 @@
 """Detects a swarm that has split unnoticed: we count 3 living members, and a linked peer counts 6.
 
-A peer whose count differs from ours for PATIENCE_S is asked for its member list. Members that are alive there and not
-here are dialed. Short differences are normal, because news takes time to travel.
+A peer whose count differs from ours for MISMATCH_TIMEOUT_S is asked for its member list. Members that are alive in its
+list but not in ours are dialed. Short differences are normal, because news takes time to travel.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ class SplitDetection:
         return effects
 
     def on_members(self, peer: bytes, updates: Iterable[Update]) -> list[bytes]:
-        """Members to dial: alive for `peer` and not for us. None if the list was not requested because of a split."""
+        """Return the members that `peer` lists as alive and we do not. Empty unless this class requested the list."""
         if peer not in self._asked_at:
             return []
         alive = (update.key for update in updates if update.state == State.ALIVE)
         return [key for key in alive if key != self._membership.key and not self._membership.is_alive(key)]
 
     def _count_of(self, peer: bytes) -> int:
-        """How many living members `peer` counts; 0 where it has not said, or is not alive itself."""
+        """Return how many living members `peer` reports, or 0 if it has not reported or is not alive."""
         member = self._membership.members.get(peer)
         return member.status.members if member is not None and member.state == State.ALIVE else 0
 

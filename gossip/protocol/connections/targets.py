@@ -1,4 +1,4 @@
-"""What can be told from an address alone: whether we may connect to it at a peer's word, and who else can reach it."""
+"""Classifies addresses (local, private or public), and decides which ones a peer may ask us to connect to."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import ipaddress
 from functools import lru_cache
 
 Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
-Scope = tuple[bool, bool, str]
+Scope = tuple[bool, bool, str]  # (is IPv6, is local, name of the private range or "")
 _LANS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
-# Not routed on the internet either, but no home's network: carrier-grade NAT and Tailscale (RFC 6598), 464XLAT
-# (RFC 7335), proxies' tunnels (RFC 2544), and the reserved and site-local ranges, which some sites use.
+# Other ranges that are not routed on the internet: carrier-grade NAT and Tailscale (RFC 6598), 464XLAT (RFC 7335),
+# proxies' tunnels (RFC 2544), and the reserved and site-local ranges, which some sites use.
 _OTHER_PRIVATE = tuple(
     map(ipaddress.ip_network, ("100.64.0.0/10", "192.0.0.0/24", "198.18.0.0/15", "240.0.0.0/4", "fec0::/10"))
 )
@@ -18,7 +18,7 @@ _BROADCAST = ipaddress.ip_address("255.255.255.255")
 
 @lru_cache(maxsize=4_096)
 def ip_of(address: str) -> Ip | None:
-    """The IP address in HOST:PORT; None for a host name."""
+    """Return the IP address in HOST:PORT, or None if HOST is a name."""
     try:
         ip = ipaddress.ip_address(_host(address))
     except ValueError:
@@ -27,7 +27,7 @@ def ip_of(address: str) -> Ip | None:
 
 
 def is_numeric(address: str) -> bool:
-    """Is it exactly IP:PORT, with an IPv6 address in brackets and without an interface?"""
+    """Return whether `address` is exactly IP:PORT. An IPv6 address must be in brackets and name no interface."""
     host, _, port = address.rpartition(":")
     if ip_of(address) is None or not (port.isascii() and port.isdigit() and 0 < int(port) < 2**16):
         return False
@@ -35,7 +35,7 @@ def is_numeric(address: str) -> bool:
 
 
 def is_local(address: str) -> bool:
-    """Is HOST:PORT loopback, link-local or unspecified? Names other than localhost are looked up elsewhere."""
+    """Return whether HOST:PORT is loopback, link-local or unspecified. Of host names, only localhost counts."""
     ip = ip_of(address)
     if ip is None:
         return _host(address) == "localhost" or _host(address).endswith(".localhost")
@@ -43,9 +43,13 @@ def is_local(address: str) -> bool:
 
 
 def is_forbidden(address: str, own: str) -> bool:
-    """Must we refuse to connect to `address` when a peer asks? own: our addresses, with commas between.
+    """Return whether we must refuse a peer's request to connect to `address`.
 
     A local address leads back to this machine or its network. It is allowed only if we have such an address ourselves.
+
+    Args:
+        address: The requested HOST:PORT.
+        own_addresses: This node's addresses, comma-separated.
     """
     ip = ip_of(address)
     if ip is not None and (ip.is_multicast or ip == _BROADCAST):
@@ -54,20 +58,23 @@ def is_forbidden(address: str, own: str) -> bool:
 
 
 def is_private(address: str) -> bool:
-    """Is HOST:PORT valid only within one home, site, provider or VPN?"""
+    """Return whether HOST:PORT is valid only within one LAN, site, provider or VPN."""
     return bool(_private_range(address))
 
 
 def scope_of(address: str) -> Scope:
-    """Equal for two numeric addresses that may reach each other: of one IP version, and local or private alike."""
+    """Return the network scope of a numeric address. Two addresses with the same scope may reach each other."""
     return isinstance(ip_of(address), ipaddress.IPv6Address), is_local(address), _private_range(address)
 
 
 @lru_cache(maxsize=4_096)
 def _private_range(address: str) -> str:
-    if (ip := ip_of(address)) is None:
+    ip = ip_of(address)
+    if ip is None:
         return ""
-    return "LAN" if any(ip in lan for lan in _LANS) else next((str(each) for each in _OTHER_PRIVATE if ip in each), "")
+    if any(ip in lan for lan in _LANS):
+        return "LAN"
+    return next((str(network) for network in _OTHER_PRIVATE if ip in network), "")
 
 
 def _host(address: str) -> str:
