@@ -1,1 +1,1 @@
-"""Which part of a large data set each member holds and trains on."""
+"""Distributes the chunks of a large data set among the members."""

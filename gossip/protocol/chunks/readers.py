@@ -1,4 +1,4 @@
-"""Divides the chunks of a data set among the living members: each chunk has one reader, and nobody assigns it.
+"""Assigns each chunk of a data set to one living member, its reader, without a coordinator.
 
 Weighted rendezvous hashing (Thaler and Ravishankar 1998; with weights: Schindelhauer and Schomaker 2005). For each
 chunk every member draws a waiting time from its key, exponentially distributed with its weight as the rate, and the
@@ -18,27 +18,38 @@ from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.members.member import is_trained
 from gossip.protocol.members.membership import Membership
 
-SPEED_KEPT = 0.75  # a told speed is kept until it is wrong by more, in powers of two: each change moves chunks
+SPEED_KEPT = 0.75  # log2 of the change in speed that is not reported, because each new report moves chunks
 _MASK = 2**64 - 1
 
 
 def speed_to_tell(told: int, samples_per_s: float) -> int:
-    """A node's speed as others are told: the binary logarithm of its samples per second, at least 1.
+    """Return the speed to report to others: the rounded log2 of the samples per second, at least 1.
 
-    told: what it has told so far; 0 for nothing yet.
+    Args:
+        reported: The speed reported so far, or 0 for none. It is kept while it is within SPEED_TOLERANCE.
+        samples_per_s: The measured throughput.
     """
     exact = math.log2(max(2.0, samples_per_s))
     return told if told and abs(exact - told) <= SPEED_KEPT else round(exact)
 
 
 class ChunkAssignment:
-    """This node's part of the data.
+    """Tracks which chunks are assigned to this node.
 
-    own: chunks whose reader it is. wanted: chunks that it needs: those it trains on, and all held-out ones.
+    Attributes:
+        own: Bit set of the chunks whose reader is this node.
+        wanted: Bit set of the chunks that it needs: those it trains on, and all held-out ones.
     """
 
     def __init__(self, membership: Membership, count: int, to_train_on: int, are_divided: bool) -> None:
-        """count: of all chunks. to_train_on: so many of them, the first. are_divided: else every node trains on all."""
+        """Start with no chunks assigned.
+
+        Args:
+            membership: The member table.
+            count: The total number of chunks.
+            train_chunk_count: The number of training chunks, which come before the held-out ones.
+            are_divided: Whether members divide the training chunks. Otherwise every node trains on all of them.
+        """
         self.own = self.wanted = 0
         self._membership = membership
         self._count = count
@@ -48,7 +59,8 @@ class ChunkAssignment:
 
     def update(self) -> list[Effect]:
         """Report our speed, and assign the chunks again if anything has changed."""
-        status, key = self._membership.status, self._membership.key
+        status = self._membership.status
+        key = self._membership.key
         speed = speed_to_tell(status.speed, status.samples_per_s) if status.samples_per_s else status.speed
         if speed != status.speed:
             self._membership.set_status(speed=speed)
@@ -61,13 +73,14 @@ class ChunkAssignment:
         to_train_on = range(self._to_train_on)
         mine = self.readers.read_by(key, to_train_on) if self._are_divided else to_train_on
         held_out = (1 << self._count) - (1 << self._to_train_on)
-        before, self.wanted = self.wanted, set_of(mine) | held_out
+        before = self.wanted
+        self.wanted = set_of(mine) | held_out
         if before == self.wanted:
             return []
         return [AssignChunks(tuple(mine)), Emit("chunks_dealt", {"chunks": len(mine), "readers": len(speeds)})]
 
     def likely_to_have(self, chunk: int) -> tuple[bytes, bytes]:
-        """Members that should have a chunk, according to the assignment; b"" for nobody."""
+        """Return the chunk's reader, and its reader if this node were absent. b"" stands for no member."""
         return self.readers.reader_of(chunk), self.readers.before(chunk, self._membership.key)
 
 
@@ -75,14 +88,14 @@ Dealing = ChunkAssignment  # its name up to version 0.3.0
 
 
 class Readers:
-    """Who reads which of the chunks 0 to count - 1."""
+    """Maps each of the chunks 0 to count - 1 to its reader."""
 
     def __init__(self, count: int) -> None:
         self._weights: dict[bytes, float] = {}
         self._best: list[tuple[float, bytes]] = [(math.inf, b"")] * count
 
     def set_weights(self, weights: Mapping[bytes, float]) -> bool:
-        """weights: of all living members, by key, each above 0. Returns whether they have changed."""
+        """Reassign the chunks, given a positive weight for each living member. Return whether any weight changed."""
         changed = {key for key in {**self._weights, **weights} if self._weights.get(key) != weights.get(key)}
         if not changed:
             return False
@@ -96,16 +109,16 @@ class Readers:
         return True
 
     def reader_of(self, chunk: int) -> bytes:
-        """The key of the chunk's reader; b"" where there is no member."""
+        """Return the key of the chunk's reader; b"" where there is no member."""
         return self._best[chunk][1]
 
     def before(self, chunk: int, key: bytes) -> bytes:
-        """Who would read the chunk if `key` were not there: before it joined, that member did. b"" for nobody."""
+        """Return the member that would read the chunk without `key`, as before `key` joined; b"" if there is none."""
         others = (other for other in self._weights if other != key)
         return min(self._waits(others, chunk), default=(math.inf, b""))[1]
 
     def read_by(self, key: bytes, chunks: Iterable[int]) -> list[int]:
-        """The chunks that a member reads, of these. It always has one, even where others win all of them."""
+        """Return which of `chunks` a member reads. It gets at least one, even if others win all of them."""
         chunks = list(chunks)
         won = [chunk for chunk in chunks if self._best[chunk][1] == key]
         return won or sorted(chunks, key=lambda chunk: next(self._waits([key], chunk)))[:1]
@@ -115,7 +128,7 @@ class Readers:
 
 
 def _draw(key: bytes, chunk: int) -> float:
-    """An exponentially distributed number with mean 1, from a key and a chunk (Steele et al. 2014, SplitMix)."""
+    """Hash a key and a chunk to an exponentially distributed number with mean 1 (SplitMix, Steele et al. 2014)."""
     z = (int.from_bytes(key[:8], "big") + chunk * 0x9E3779B97F4A7C15) & _MASK
     z = ((z ^ z >> 30) * 0xBF58476D1CE4E5B9) & _MASK
     z = ((z ^ z >> 27) * 0x94D049BB133111EB) & _MASK

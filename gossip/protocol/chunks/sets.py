@@ -1,4 +1,4 @@
-"""Sets of chunks as whole numbers, with a bit for each chunk: 100,000 of them take 12.5 kB, and one step to compare."""
+"""Sets of chunk indices, stored as the bits of an integer. 100,000 chunks take 12.5 kB, and set operations are fast."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ from collections.abc import Iterable, Iterator
 
 
 def set_of(chunks: Iterable[int]) -> int:
-    """A whole number with a bit for each chunk."""
-    bits = bytearray((max(chunks := list(chunks), default=-1) + 8) // 8)
+    """Return the bit set that contains the given chunk indices."""
+    chunks = list(chunks)
+    bits = bytearray((max(chunks, default=-1) + 8) // 8)
     for chunk in chunks:
         bits[chunk // 8] |= 1 << chunk % 8
     return int.from_bytes(bits, "little")
 
 
 def members(chunks: int) -> Iterator[int]:
-    """The chunks of a set, in order."""
+    """Yield the chunk indices in a bit set, in ascending order."""
     return (number for number, bit in enumerate(reversed(f"{chunks:b}")) if bit == "1")
 
 
 def pick(chunks: int, rng: random.Random) -> int:
-    """One of the chunks, none of which has to be: the next from a random number on."""
+    """Return a random chunk of a non-empty bit set: the first at or after a random index, so not uniformly."""
     start = rng.randrange(chunks.bit_length())
     from_there = chunks >> start << start or chunks
-    return (from_there & -from_there).bit_length() - 1
+    return (from_there & -from_there).bit_length() - 1  # index of the lowest set bit

@@ -1,8 +1,8 @@
 """Spreads the samples that members share on purpose, in swarms where all other data stay on their owners' machines.
 
 A few samples of each class for everybody are the best remedy where members hold non-IID data (Zhao et al., "Federated
-Learning with Non-IID Data", 2018, arXiv:1806.00582). What a member shares is one parcel, known by its digest. Whoever
-has a parcel gives it on, so it reaches members that have no link with its owner.
+Learning with Non-IID Data", 2018, arXiv:1806.00582). A member's shared samples are serialised into one *parcel*,
+identified by its digest. Every node serves the parcels that it has, so they reach members without a link to the owner.
 
 Parcels pass through here unread. They are few and small, and stay in memory.
 """
@@ -18,8 +18,8 @@ from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload, TakeShared
 from gossip.protocol.interface.messages import DIGEST_BYTES, PIECE_BYTES, SHARED_BYTES_MAX, SHARED_MAX
 
-ALL_BYTES_MAX = 4 * SHARED_BYTES_MAX  # of all parcels that a node takes
-PATIENCE_S = 3.0  # for a piece; a busy member does not answer, and is asked again later
+ALL_BYTES_MAX = 4 * SHARED_BYTES_MAX  # total size of the parcels that a node accepts
+PATIENCE_S = 3.0  # a busy member does not answer, and is asked again later
 
 
 def digest_of(parcel: bytes) -> bytes:
@@ -35,20 +35,26 @@ class _Arriving:
 
 
 class SharedSamples:
-    """The parcels that this node has, and the one that it is getting."""
+    """Stores and serves parcels of shared samples, and downloads missing ones one at a time."""
 
     def __init__(self, here: Iterable[bytes], incarnation: int, is_private: bool = False) -> None:
-        """here: parcels to begin with, such as this node's own. is_private: the first holds its class sums."""
+        """Start with the parcels that are available locally.
+
+        Args:
+            parcels: The initial parcels, such as this node's own.
+            incarnation: This node's incarnation, for payload headers.
+            is_private: Whether the first parcel holds this node's differentially private per-class sums.
+        """
         self._incarnation = incarnation
         self._here = {digest_of(parcel): parcel for parcel in here}
         self._sizes: dict[bytes, int] = {digest: len(parcel) for digest, parcel in self._here.items()}
-        self._sources: dict[bytes, dict[bytes, None]] = {}  # of missing parcels: who has them, whom to ask first
+        self._sources: dict[bytes, dict[bytes, None]] = {}  # missing digest -> peers that have it, in request order
         self._arriving: _Arriving | None = None
         self._own_sums = next(iter(self._here), b"") if is_private else b""
-        self._sums: dict[bytes, bytes] = {}  # digests, by the peer that has called them its own
+        self._sums: dict[bytes, bytes] = {}  # peer -> digest of the parcel with its class sums
 
     def class_sums(self, members: Iterable[bytes]) -> list[bytes]:
-        """Ours, and at most one parcel of each of these members, however many it has sent."""
+        """Return the parcels with class sums: ours, and at most one for each of `members`."""
         digests = [self._own_sums, *map(self._sums.get, members)]
         return [parcel for digest, parcel in sorted(self._here.items()) if digest in digests]
 
@@ -95,7 +101,8 @@ class SharedSamples:
         arriving.asked_at = now
         if len(arriving.content) < self._sizes[digest]:
             return [Send(peer, msg.SharedRequest(digest, len(arriving.content)))]
-        self._arriving, parcel = None, bytes(arriving.content)
+        self._arriving = None
+        parcel = bytes(arriving.content)
         if len(parcel) > self._sizes[digest] or digest_of(parcel) != digest:
             self._sources[digest].pop(peer, None)
             return [Emit("shared_refused", {"peer": peer.hex()[:8]}), *self._ask(now)]
@@ -109,13 +116,14 @@ class SharedSamples:
         if arriving is None or now < arriving.asked_at + PATIENCE_S:
             return []
         self._arriving = None
-        if (sources := self._sources.get(arriving.digest)) and arriving.peer in sources:
+        sources = self._sources.get(arriving.digest)
+        if sources and arriving.peer in sources:
             del sources[arriving.peer]
-            sources[arriving.peer] = None  # last
+            sources[arriving.peer] = None  # move this peer to the end of the order
         return self._ask(now)
 
     def _ask(self, now: float) -> list[Effect]:
-        """Begin with the next missing parcel that somebody has, unless one is arriving."""
+        """Request the next missing parcel that a peer has, unless a download is in progress."""
         if self._arriving is not None:
             return []
         for digest, sources in self._sources.items():

@@ -1,13 +1,14 @@
-"""Gets the chunks of the data set that this node needs, from members and from web servers, and gives them to others.
+"""Downloads the chunks of the data set that this node needs, from members and web servers, and serves them to others.
 
-A node needs the chunks that it trains on (readers.py) and all held-out ones. A chunk comes from one source at a
-time, several chunks at once. Its SHA-256 is checked once it is whole: before that it is neither used nor given. A
-member whose chunk is damaged is not asked again.
+A node needs the chunks that it trains on (readers.py) and all held-out ones. Several chunks download at once, each from
+one source at a time. A chunk is neither used nor served until it is complete and its SHA-256 is verified. A member that
+sends a damaged chunk is not asked again.
 
-Members are asked first. Of those chunks that no linked member has, each is fetched from the web by one node, its
-reader, so a server sends the data set about once however many nodes want all of it.
+Members are asked first. A chunk that no neighbour has is fetched from the web only by its reader, the node to which it
+is assigned. So a server sends the data set about once, however many nodes want all of it.
 
-Exchanges come first: while they wait for the connection, pieces only trickle.
+Exchanges have priority: while they wait for bandwidth, chunks are served at a low rate. Sets of chunks are integers
+with one bit per chunk (sets.py).
 """
 
 from __future__ import annotations
@@ -39,27 +40,28 @@ DOWNLOADS_MAX = 3  # chunks from web servers at the same time
 WINDOW = 8  # open requests for pieces of one chunk: 256 kB in a round trip
 SERVING_MAX = 32  # pieces being read for others, of 32 kB each
 TRICKLE_S = 0.5  # time between two pieces while exchanges wait for the connection: 64 kB/s
-PATIENCE_S = 15.0  # for a source's next piece: 1 mbit/s needs 1 s
+PATIENCE_S = 15.0  # timeout for a source's next piece: 1 mbit/s needs 1 s
 # Wait before a source that refused or was late is asked again: doubles each time, up to the maximum.
-REST_FIRST_S, REST_MAX_S = 0.25, 10.0
+REST_FIRST_S = 0.25
+REST_MAX_S = 10.0
 WEB_REST_MAX_S = 60.0
-STARVED_S = 20.0  # without any arriving chunk for this long, all are fetched from the web, whoever should have them
+STARVED_S = 20.0  # if nothing arrives for this long, chunks assigned to others are fetched from the web too
 DISK_PAUSE_S = 30.0  # wait after a chunk could not be written
-WEB = b""  # stands for web servers where a member's key could stand
-SOUGHT = 2  # members dialed at once because they have what no linked member has
+WEB = b""  # used in place of a member's key when the source is a web server
+SOUGHT = 2  # members dialed at once to get chunks that no neighbour has
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChunkSettings:
-    """The data set as the protocol knows it, and what of it is on this machine."""
+    """Describes the chunks of a data set, and which of them are already on this machine."""
 
-    sizes: tuple[int, ...]  # of the chunks, in bytes; those to train on first, then the held-out ones
-    to_train_on: int  # how many of them are to train on
+    sizes: tuple[int, ...]  # bytes per chunk; training chunks first, then the held-out ones
+    to_train_on: int  # number of training chunks
     are_divided: bool = True  # living members divide them; else every node trains on all
     has_urls: bool = False
     held: Collection[int] = ()
     begun: dict[int, int] = field(default_factory=dict)  # chunk -> bytes of it that an earlier process has stored
-    disk_bytes: float = math.inf  # as much as this node may keep
+    disk_bytes: float = math.inf  # disk quota for chunks
 
 
 NO_CHUNKS = ChunkSettings(sizes=(), to_train_on=0)
@@ -84,7 +86,7 @@ class _Source:
 
 
 class ChunkTransfer:
-    """Which chunks this node needs, has, asks for and gives."""
+    """Tracks this node's chunks, requests the missing ones, and serves requests from peers."""
 
     def __init__(self, settings: ChunkSettings, membership: Membership, rng: random.Random) -> None:
         self._settings = settings
@@ -94,8 +96,8 @@ class ChunkTransfer:
         self.held = set_of(settings.held)
         self._incoming: dict[int, _Incoming] = {}
         self._downloading = 0
-        self._stored = dict(settings.begun)  # chunk -> bytes of it that are here
-        # Arriving chunk -> where its pieces came from: members, WEB, or an earlier process, which stands there too.
+        self._stored = dict(settings.begun)  # chunk -> bytes stored so far
+        # Arriving chunk -> the sources of its pieces. Data stored by an earlier process is attributed to WEB.
         self._givers: dict[int, dict[bytes, None]] = {chunk: {WEB: None} for chunk in settings.begun}
         self._sources: dict[bytes, _Source] = {}
         self._distrusted: dict[bytes, None] = {}
@@ -110,7 +112,7 @@ class ChunkTransfer:
 
     @property
     def missing(self) -> int:
-        """The wanted chunks that are not here."""
+        """The bit set of the chunks that this node needs and does not have."""
         return self._assignment.wanted & ~self.held
 
     def next_deadline(self) -> float:
@@ -131,7 +133,7 @@ class ChunkTransfer:
         return effects + self._ask(now, linked)
 
     def sought(self, now: float) -> list[bytes]:
-        """Members to dial: those that should have a chunk which no linked member has, and no server."""
+        """Return members to dial because they may have a chunk that no neighbour or web server offers."""
         lacking = self.missing & ~self._at_hand() & ~set_of(self._incoming)
         if not lacking or self._settings.has_urls:
             return []
@@ -162,10 +164,10 @@ class ChunkTransfer:
         source.held = source.held & ~covered | int.from_bytes(told.bits, "little") << told.first
         return self._ask(now, linked)
 
-    # -- Giving --------------------------------------------------------------------------------------
+    # -- Serving -------------------------------------------------------------------------------------
 
     def on_request(self, peer: bytes, request: msg.PieceRequest, is_busy: bool, now: float) -> list[Effect]:
-        """is_busy: bytes of ours wait for the connection already."""
+        """Serve or refuse a request for a piece. `is_busy` means that our connection has a backlog."""
         chunk, number = request.chunk, request.number
         has_it = chunk == msg.MANIFEST or (chunk < len(self._settings.sizes) and self.held >> chunk & 1)
         if not self._settings.sizes or not has_it:
@@ -187,16 +189,17 @@ class ChunkTransfer:
     def _refuse(peer: bytes, number: int, code: str) -> Send:
         return Send(peer, msg.Refusal(PayloadKind.PIECE, number, code))
 
-    # -- Getting -------------------------------------------------------------------------------------
+    # -- Downloading ---------------------------------------------------------------------------------
 
     def on_piece(self, peer: bytes, number: int, body: bytes, now: float) -> list[Effect]:
         found = self._request(peer, number)
         if found is None:
             return []
         chunk, incoming = found
-        offset, size = incoming.open.pop(number), self._settings.sizes[chunk]
+        offset = incoming.open.pop(number)
+        size = self._settings.sizes[chunk]
         if len(body) != min(PIECE_BYTES, size - offset):
-            return self._drop(chunk, "another piece than asked for", now)
+            return self._drop(chunk, "a piece has the wrong size", now)
         if offset != self._stored.get(chunk, 0):  # the one before was lost: ask again from there
             incoming.open.clear()
             incoming.next_offset = self._stored.get(chunk, 0)
@@ -215,35 +218,40 @@ class ChunkTransfer:
         return self._drop(found[0], "", now) + self._ask(now, linked)
 
     def on_checked(self, event: ChunkChecked, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """A chunk has arrived, or a try to get one has failed, or one that was here is gone."""
-        chunk, linked = event.chunk, list(linked)
+        """Handle a completed download, a failed download, or the loss of a stored chunk."""
+        chunk = event.chunk
+        linked = list(linked)
         was_download = bool(self._downloading >> chunk & 1)
         self._downloading &= ~(1 << chunk)
-        incoming, givers = self._incoming.pop(chunk, None), self._givers.pop(chunk, {})
+        incoming = self._incoming.pop(chunk, None)
+        givers = self._givers.pop(chunk, {})
         self._stored.pop(chunk, None)
         if not event.why:
-            source = self._web if was_download else self._sources.get(incoming.peer if incoming else WEB)
+            peer = incoming.peer if incoming else WEB
+            source = self._web if was_download else self._sources.get(peer)
             if source is not None:
                 source.backoff.wait_s = REST_FIRST_S
             self._arrived_at = now
             self.held |= 1 << chunk
             return [*self._tell(chunk, linked), *self._ask(now, linked)]
         if event.kept:
-            self._stored[chunk], self._givers[chunk] = event.kept, {WEB: None}
+            self._stored[chunk] = event.kept
+            self._givers[chunk] = {WEB: None}
         fields = {"chunk": chunk, "why": event.why}
         if was_download:
             self._web.backoff.fail(now, WEB_REST_MAX_S, self._rng)
         elif not event.is_damaged and incoming is not None:
             self._pause_until = now + DISK_PAUSE_S
-        elif len(givers) == 1:  # with more than one nobody knows whose piece it was
+        elif len(givers) == 1:  # with several suppliers, the damage cannot be attributed
             (liar,) = givers
-            self._distrusted |= {} if liar == WEB else {liar: None}
+            if liar != WEB:
+                self._distrusted[liar] = None
             fields["peer"] = liar.hex()[:8]
         lost = self._lose(chunk) if self.held >> chunk & 1 else []
         return [Emit("chunk_failed", fields), *lost, *self._ask(now, linked)]
 
     def _ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """Ask for as much as may arrive at the same time."""
+        """Request missing chunks, up to the limits on concurrent downloads."""
         missing = self.missing & ~self._downloading & ~set_of(self._incoming)
         if not missing or now < self._pause_until:
             return []
@@ -264,7 +272,8 @@ class ChunkTransfer:
         if not self._settings.has_urls or now < self._web.backoff.until:
             return effects
         is_starved = not self._incoming and now - self._arrived_at > STARVED_S
-        missing &= missing if is_starved else self._assignment.own & ~self._at_hand()
+        if not is_starved:
+            missing &= self._assignment.own & ~self._at_hand()
         while missing and self._downloading.bit_count() < DOWNLOADS_MAX:
             chunk = pick(missing, self._rng)
             if not self._has_room(chunk, effects):
@@ -284,30 +293,30 @@ class ChunkTransfer:
         return effects
 
     def _request(self, peer: bytes, number: int) -> tuple[int, _Incoming] | None:
-        """The arriving chunk that a request belongs to."""
+        """Return the arriving chunk that a request belongs to."""
         for chunk, incoming in self._incoming.items():
             if incoming.peer == peer and number in incoming.open:
                 return chunk, incoming
         return None
 
     def _drop(self, chunk: int, why: str, now: float) -> list[Effect]:
-        """Ask this source no more for now. What has come of the chunk is kept, and another goes on from there."""
+        """Back off from the chunk's current source. The received part is kept, so another source can resume."""
         peer = self._incoming.pop(chunk).peer
         if peer in self._sources:
             self._sources[peer].backoff.fail(now, REST_MAX_S, self._rng)
         return [Emit("chunk_delayed", {"chunk": chunk, "peer": peer.hex()[:8], "why": why})] if why else []
 
-    # -- Who has what --------------------------------------------------------------------------------
+    # -- Availability of chunks ----------------------------------------------------------------------
 
     def _at_hand(self) -> int:
-        """Chunks that a linked member has."""
+        """Return the chunks that a trusted neighbour has."""
         held = 0
         for peer, source in self._sources.items():
             held |= 0 if peer in self._distrusted else source.held
         return held
 
     def _held_by_one(self) -> int:
-        """Chunks that exactly one linked member has: they come first, lest they be lost with it."""
+        """Return the chunks that exactly one neighbour has. They are fetched first, in case that neighbour leaves."""
         once = often = 0
         for source in self._sources.values():
             often |= once & source.held
@@ -320,7 +329,7 @@ class ChunkTransfer:
         return [Send(peer, told) for peer in linked]
 
     def _lose(self, chunk: int) -> list[Effect]:
-        """A chunk is no longer there as it was."""
+        """Record that a chunk was deleted or damaged, and notify the neighbours."""
         self.held &= ~(1 << chunk)
         return self._tell(chunk, self._sources)
 
@@ -331,8 +340,12 @@ class ChunkTransfer:
         return reader in self._sources and bool(self._sources[reader].held >> chunk & 1)
 
     def _has_room(self, chunk: int, effects: list[Effect]) -> bool:
-        """Make room for one more chunk on the disk. Only what its reader has is deleted: that one keeps it."""
-        sizes, most = self._settings.sizes, self._settings.disk_bytes
+        """Free disk space for `chunk`, and return whether it fits. Deletions are appended to `effects`.
+
+        A chunk is deleted only if its reader has a copy, since the reader keeps it.
+        """
+        sizes = self._settings.sizes
+        most = self._settings.disk_bytes
         if most == math.inf:
             return True
         taken = sum(sizes[each] for each in members(self.held | self._downloading | set_of(self._incoming)))
