@@ -1,1 +1,1 @@
-"""With whom, how often and how much a node exchanges."""
+"""Schedules exchanges: chooses the partner, the frequency and the size."""

@@ -23,14 +23,15 @@ class BatchSize:
     """One node's batch size, from its own samples per second and the rates that other members report."""
 
     def __init__(self, membership: Membership, batch: int, config: BatchConfig = DEFAULTS.batch) -> None:
-        """batch: the batch size of a node of median speed; every node starts with it."""
+        """Start with `batch`, the batch size for a node of median speed."""
         self.batch = batch
-        self._typical, self._config = batch, config
+        self._typical = batch
+        self._config = config
         self._membership = membership
         self._reassess_at = math.inf
 
     def on_steps(self, now: float) -> list[Effect]:
-        """Decides anew every `reassess_s`."""
+        """Recompute the batch size if `reassess_s` has passed since the last decision."""
         if self._reassess_at == math.inf:
             self._reassess_at = now + self._config.reassess_s
         if now < self._reassess_at:
@@ -46,8 +47,9 @@ class BatchSize:
         batch = _rounded(wanted)
         if batch == self.batch or max(wanted, self.batch) <= self._config.change_min * min(wanted, self.batch):
             return []
-        before, self.batch = self.batch, batch
-        why = f"{own:,.0f} samples a second here, {median:,.0f} in the middle of the swarm: as many steps for everybody"
+        before = self.batch
+        self.batch = batch
+        why = f"{own:,.0f} samples a second here, swarm median {median:,.0f}: this batch evens out the step rates"
         return [SetBatch(batch), Emit("batch", {"batch": batch, "before": before, "why": why})]
 
 

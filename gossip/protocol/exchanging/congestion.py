@@ -1,14 +1,13 @@
-"""Congestion windows: how many bytes may be under way over connections of unknown speed.
+"""Congestion windows, which limit the bytes in flight over connections of unknown speed.
 
 A window is small enough that a probe never waits behind seconds of payload, and large enough that the connection is
-never idle. What we have under way in all follows the queue in our own connection only, so each node fills its own
+never idle. The window for our total traffic reacts only to the queue in our own connection, so each node fills its own
 connection.
 
-A second window for each peer follows the queue in that peer's connection. Without it a peer that only answers could be
-overloaded with answers to give. This window allows a longer queue, so that the connection's owner is the first to send
-less.
+A second window for each peer reacts to the queue in that peer's connection. Without it, a peer that only answers could
+be overloaded. This window tolerates a longer queue, so that the connection's owner is the first to slow down.
 
-The windows only say how much fits; pacing.py decides what to send.
+The windows only set limits; pacing.py decides what to send.
 """
 
 from __future__ import annotations
@@ -28,43 +27,52 @@ class CongestionWindow:
     """The number of bytes that may be under way, adjusted to the queueing delay."""
 
     def __init__(self, target_s: float, config: CongestionConfig = DEFAULTS.congestion) -> None:
-        """target_s: the queueing delay to aim at."""
+        """Create a window that aims at a queueing delay of `target_s`."""
         self.bytes = float(config.window_first_bytes)
-        self.has_queued = False  # the connection counts as slow: there was a queue, and no long calm since
-        self._target_s, self._config = target_s, config
+        self.has_queued = False  # the connection counts as slow, because it had a queue recently
+        self._target_s = target_s
+        self._config = config
         self._busy_at = 0.0  # when there last was a queue, or more than half of the window was in use
         self._recent: deque[float] = deque(maxlen=config.recent_trips)
 
     def on_slow_link(self, window_bytes: float, now: float) -> None:
         """Ends the slow start at the size that suits the link's measured speed."""
         self.bytes = max(self._config.window_min_bytes, window_bytes)
-        self.has_queued, self._busy_at = True, now
+        self.has_queued = True
+        self._busy_at = now
 
     def on_trip(self, queue_s: float, size: float, under_way: float, now: float, cut_to: float = 0.0) -> None:
-        """Adjusts the window after an exchange of `size` bytes, offer and answer, that met a queue of `queue_s`.
-
-        under_way: bytes of all open exchanges, this one included. An unused window does not grow (RFC 7661).
-        cut_to: where the window has limited the size of exchanges, the bytes of as many as may be open at once. They
-        count as use of the window, however few are open.
+        """Adjust the window after a completed exchange.
 
         The window doubles per round trip until there is a queue. From then on all windows grow by the same number of
         bytes and shrink by the same share, so that the larger one gives up more (Chiu and Jain 1989): two nodes on one
         connection end with half of it each. Growth in proportion to the room left in the queue would preserve any
         unequal split (LEDBAT's latecomer problem).
+
+        Args:
+            queue_s: The queueing delay that the exchange met.
+            size: Bytes of the offer and its answer.
+            in_flight: Bytes of all open exchanges, including this one. An unused window does not grow (RFC 7661).
+            now: The current time in seconds.
+            reserved: If the window has limited the size of exchanges, that size times the number that may be open at
+                once. These bytes count as used even if fewer exchanges are open.
         """
         config = self._config
         self._recent.append(queue_s)
         if not self.has_queued and len(self._recent) == config.recent_trips and min(self._recent) > self._target_s:
             self.has_queued = True
             self.bytes /= 2
-        is_full, is_used = (self.bytes < 2 * used for used in (under_way, max(under_way, cut_to)))
+        is_full = self.bytes < 2 * under_way
+        is_used = self.bytes < 2 * max(under_way, cut_to)
         if self.has_queued:
             is_clear = max(self._recent) < config.clear_share * self._target_s
             self._busy_at = self._busy_at if is_clear and not is_full else now
             self.has_queued = now - self._busy_at < config.memory_s
             growth = self.bytes if is_clear else config.window_min_bytes
+            if not is_used:
+                growth = 0.0
             excess = min(1.0, max(0.0, queue_s / self._target_s - 1))
-            change = config.gain * (growth * is_used * (1 - excess) - excess * self.bytes)
+            change = config.gain * (growth * (1 - excess) - excess * self.bytes)
             self.bytes += min(1.0, size / self.bytes) * change
         elif is_used and queue_s < self._target_s:
             self.bytes += size
@@ -78,11 +86,11 @@ class CongestionWindows:
         self._config = config
         self.queues = QueueingDelay(config)
         self.train = PacketTrain()
-        self._path_s = math.inf  # the shortest round trip to any peer; 0 where it is mostly the time to send
+        self._path_s = math.inf  # over all peers; 0 if it is mostly transmission time
         self.burst_s = 0.0  # queueing delay that does not count, because we send a step's messages all at its end
         self.ours = CongestionWindow(config.ours_target_s, config)
         self._theirs: dict[bytes, CongestionWindow] = {}
-        self._initial = CongestionWindow(config.theirs_target_s, config)  # of a peer without a round trip
+        self._initial = CongestionWindow(config.theirs_target_s, config)  # for peers not measured yet
 
     @property
     def total_bytes(self) -> float:
@@ -91,7 +99,7 @@ class CongestionWindows:
 
     @property
     def has_queued(self) -> bool:
-        """Is our own connection slow, or every peer's? Then only sending less helps."""
+        """Whether our own connection is congested, or every peer's is. Then only sending less helps."""
         return self.ours.has_queued or (bool(self._theirs) and all(w.has_queued for w in self._theirs.values()))
 
     @property
@@ -99,7 +107,7 @@ class CongestionWindows:
         return len(self._theirs)
 
     def with_peer(self, peer: bytes) -> CongestionWindow:
-        """The window of that peer's connection."""
+        """Return the window of that peer's connection."""
         return self._theirs.get(peer, self._initial)
 
     def on_trip(
@@ -112,13 +120,18 @@ class CongestionWindows:
         now: float,
         cut_to: tuple[float, float] = (0.0, 0.0),
     ) -> None:
-        """Adjusts both windows after an answer from `peer`.
+        """Adjust our window and the peer's after an answer.
 
-        lags: raw one-way delays, there and back, in ticks of queueing_delay.py. size: bytes of the offer and its
-        answer. under_way, cut_to: as in `CongestionWindow.on_trip`, of all exchanges and of those with `peer`.
+        A peer with impossible time stamps is treated as congested, which slows only the exchanges with that peer.
 
-        A peer with impossible time stamps is treated as one with a full connection: that slows only exchanges with
-        itself.
+        Args:
+            peer: The peer that answered.
+            lags: Raw one-way delays of the offer and of the answer, in ticks of queueing_delay.py.
+            round_trip_s: Time from sending the offer to receiving the answer.
+            size: Bytes of the offer and its answer.
+            in_flight: See `CongestionWindow.on_trip`; a pair of (all peers, this peer).
+            now: The current time in seconds.
+            reserved: See `CongestionWindow.on_trip`; a pair of (all peers, this peer).
         """
         config = self._config
         is_plausible = self.queues.on_trip(peer, *lags, round_trip_s, now)
@@ -131,11 +144,12 @@ class CongestionWindows:
         window.on_trip(theirs_s, size, under_way[1], now, cut_to[1])
         if is_plausible:
             self.ours.on_trip(max(0.0, self.queues.ours_s(now) - ignored_s), size, under_way[0], now, cut_to[0])
-        if (offer_s := self.train.add(Arrival(peer, now - round_trip_s, lags[0]))) and is_plausible:
+        offer_s = self.train.add(Arrival(peer, now - round_trip_s, lags[0]))
+        if offer_s and is_plausible:
             self._on_train(size, offer_s, now)
 
     def _on_train(self, size: float, offer_s: float, now: float) -> None:
-        """Replaces a first window that is far too large. size: bytes of an exchange, whose offer took `offer_s`."""
+        """Shrink a far too large initial window, given an exchange of `size` bytes whose offer took `offer_s`."""
         bytes_per_s = size / 2 / offer_s  # an offer is at least half of an exchange
         window_bytes = bytes_per_s * (self._path_s + self._config.ours_target_s)
         if window_bytes < self._config.window_first_bytes / 2:
@@ -143,6 +157,6 @@ class CongestionWindows:
             self._path_s = 0.0
 
     def forget(self, peer: bytes) -> None:
-        """The link to `peer` is gone."""
+        """Drop the state of `peer`, whose link has closed."""
         self.queues.forget(peer)
         self._theirs.pop(peer, None)

@@ -26,7 +26,7 @@ from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import Header, PayloadKind, Refusal
 
 OPEN_MAX = 4  # exchanges that a node may have open at once
-OPEN_MIN = 2  # that share a congestion window: one can be sent while the other waits for its answer
+OPEN_MIN = 2  # fewest exchanges per congestion window: one can be sent while the other waits for its answer
 LATE_MAX = 64  # late exchanges that are remembered
 SERVED_MAX = 512  # answered ids that are remembered, so that a duplicated offer does not move our model twice
 ANSWERING_MAX = 8  # offers that are answered at once; further ones are refused as BUSY
@@ -67,12 +67,17 @@ class Exchanges:
         key: bytes = b"",
         config: DeadlineConfig = DEFAULTS.deadlines,
     ) -> None:
-        """first_id: random, so that a restarted node does not use the ids of its earlier exchanges again.
+        """Start with no open exchanges.
 
-        bits: per parameter, in our offers; peers choose for their own. key: this node's.
+        Args:
+            incarnation: This node's incarnation, for payload headers.
+            first_id: The first exchange id. Should be random, so that a restarted node does not reuse ids.
+            bits: Bits per parameter in our offers. Peers choose their own.
+            key: This node's public key.
+            config: Timeouts and back-off.
         """
-        self.completed = 0  # late ones too
-        self.failed = 0  # given up, refused or undecodable: one that is answered late counts twice
+        self.completed = 0  # including those answered late
+        self.failed = 0  # given up, refused or undecodable; one that is answered late also counts as completed
         self.answered = 0
         self.blocks_offered = 0  # in completed exchanges
         self._incarnation = incarnation
@@ -83,12 +88,12 @@ class Exchanges:
         self._begun: dict[int, _Begun] = {}  # by exchange id, in the order they began
         self._served: dict[tuple[bytes, int, int], None] = {}
         self._answering: dict[tuple[bytes, int], tuple[Header, int]] = {}  # the offer's header, and its `lag`
-        self._trips: dict[bytes, SmoothedTime] = {}  # by peer: a slow one answers between slow steps
+        self._trips: dict[bytes, SmoothedTime] = {}  # per peer, since a peer with slow steps answers later
         self._any_trip = SmoothedTime()  # over all peers, for one that has not been measured
         # Time from choosing an offer's blocks to applying its answer, for a typical peer; 0 if unknown. It is read a
         # dozen times for each exchange.
         self.round_trip_s = 0.0
-        self._overdue_s = math.inf  # of a typical peer
+        self._overdue_s = math.inf  # time after which a typical peer's answer is overdue
         self._backoffs: dict[bytes, Backoff] = {}  # of peers that refused
 
     # -- Queries -------------------------------------------------------------------------------------
@@ -100,21 +105,21 @@ class Exchanges:
 
     @property
     def share_preparing(self) -> float:
-        """Shares of the model, added up, in offers that are being encoded. Their bytes are not counted as sent yet."""
+        """The total model fraction in offers that are being encoded. Their bytes are not counted as sent yet."""
         return sum(begun.fraction for begun in self._begun.values() if not begun.sent and not begun.given_up)
 
     @property
     def share_under_way(self) -> float:
-        """Shares of the model, added up, in all open exchanges."""
+        """The total model fraction in all open exchanges."""
         return sum(begun.fraction for begun in self._begun.values() if not begun.given_up)
 
     def longest_wait_s(self, now: float) -> float:
-        """Returns the usual round trip, or if that is longer, for how long all open offers have been unanswered."""
+        """Returns the typical round-trip time or the age of the newest unanswered offer, whichever is longer."""
         waits = [now - begun.sent_at for begun in self._begun.values() if begun.sent and not begun.given_up]
         return max(self.round_trip_s, min(waits, default=0.0))
 
     def share_under_way_with(self, peer: bytes) -> float:
-        """Returns the shares of the model, added up, in open exchanges with `peer`."""
+        """Returns the total model fraction in open exchanges with `peer`."""
         return sum(begun.fraction for begun in self._begun.values() if not begun.given_up and begun.peer == peer)
 
     def share_of(self, exchange_id: int) -> float | None:
@@ -139,7 +144,9 @@ class Exchanges:
         return {"completed": self.completed, "failed": self.failed, "answered": self.answered}
 
     def restore(self, notes: Mapping[str, int]) -> None:
-        self.completed, self.failed, self.answered = notes["completed"], notes["failed"], notes["answered"]
+        self.completed = notes["completed"]
+        self.failed = notes["failed"]
+        self.answered = notes["answered"]
 
     def open_partners(self) -> list[bytes]:
         return [begun.peer for begun in self._begun.values() if not begun.given_up]
@@ -164,10 +171,17 @@ class Exchanges:
         bits: int | None = None,
         **form: Any,
     ) -> list[Effect]:
-        """Offers `fraction` of the model to `peer` if a slot is free.
+        """Starts an exchange if a slot is free.
 
-        every_s: time between two exchanges. slots: how many may be open.
-        bits: per parameter; None for as many as usual. form: other fields of `PickBlocks`.
+        Args:
+            peer: The partner.
+            fraction: The fraction of the model to offer.
+            every_s: The time between two exchanges.
+            now: The current time in seconds.
+            with_momentum: Whether to average the momentum too.
+            slots: How many exchanges may be open at once.
+            bits: Bits per parameter, or None for this node's default.
+            **offer_options: Other fields of `PickBlocks`.
         """
         # An exchange with a slow peer does not count, so it cannot block the others.
         slots_in_use = sum(not o.given_up and now - o.began_at <= self._overdue_s for o in self._begun.values())
@@ -198,7 +212,8 @@ class Exchanges:
             del self._begun[exchange_id]
             why = "its deadline passed before it was sent" if begun.given_up else "no block is free to be offered"
             return [ev.Forget(exchange_id), Emit("exchange_skipped", {"why": why})]
-        begun.sent, begun.sent_at = True, now
+        begun.sent = True
+        begun.sent_at = now
         header = Header(PayloadKind.OFFER, self._incarnation, exchange_id, step, stamp(now))
         return [ev.SendPayload(begun.peer, header, body)]
 
@@ -213,7 +228,8 @@ class Exchanges:
             # It answers an offer from before our restart, with other blocks and ranges than the one we remember.
             return [self._dropped("answer of a former start", peer, header.number)]
         begun = self._begun[header.number]
-        begun.mixing, begun.deadline = True, math.inf
+        begun.mixing = True
+        begun.deadline = math.inf
         return [ev.Apply(peer, header, body)]
 
     def on_mixed(self, event: ev.Mixed, now: float) -> list[Effect]:
@@ -228,7 +244,7 @@ class Exchanges:
         return [Emit("exchange_mixed", fields | {"seconds": round(now - begun.began_at, 4), "late": begun.given_up})]
 
     def is_backing_off(self, peer: bytes, now: float) -> bool:
-        """Has `peer` refused an offer so recently that another one would be wasted?"""
+        """Returns whether `peer` has refused an offer so recently that another one would be wasted."""
         return peer in self._backoffs and now < self._backoffs[peer].until
 
     def on_refusal(self, peer: bytes, exchange_id: int, code: str, now: float) -> list[Effect]:
@@ -268,11 +284,18 @@ class Exchanges:
         is_busy: bool = False,
         with_momentum: bool = True,
     ) -> list[Effect]:
-        """Answers an offer once.
+        """Answers or refuses an offer. A duplicate is dropped.
 
-        able: this node has a trained model. is_busy: an answer would have to wait, for example for the upload cap.
-        with_momentum: the peer's may be averaged with ours.
-        Blocks that we are offering ourselves are no reason to refuse: nodes that refused for them would starve.
+        An overlap with blocks that we are offering ourselves is no reason to refuse, since nodes would then starve.
+
+        Args:
+            peer: The sender.
+            header: The offer's header.
+            body: The encoded offer.
+            now: The current time in seconds.
+            is_ready: Whether this node has a trained model.
+            is_busy: Whether an answer would have to wait, for example for the upload cap.
+            with_momentum: Whether the peer's momentum may be averaged with ours.
         """
         key = (peer, header.incarnation, header.number)
         if key in self._served or (peer, header.number) in self._answering:
@@ -318,7 +341,8 @@ class Exchanges:
     def _give_up(self, exchange_id: int, why: str) -> list[Effect]:
         """Frees the slot and the blocks of an exchange; a late answer is still applied."""
         begun = self._begun[exchange_id]
-        begun.given_up, begun.deadline = True, math.inf
+        begun.given_up = True
+        begun.deadline = math.inf
         self.failed += 1
         fields = {"id": exchange_id, "peer": begun.peer.hex()[:8], "why": why}
         return [ev.GiveUp(exchange_id), Emit("exchange_failed", fields)]
@@ -345,7 +369,7 @@ class Exchanges:
         return Emit("exchange_dropped", {"what": what, "peer": peer.hex()[:8], "id": exchange_id})
 
     def _measure(self, peer: bytes, seconds: float) -> None:
-        """Takes a round trip. After the first one its effect is limited, because the peer may have been paused."""
+        """Records a round-trip time. All but the first are clipped, because the peer may have been paused."""
         put_newest(self._trips, peer, self._trips.get(peer) or SmoothedTime(), ROUND_TRIPS_MAX)
         for trip in (self._any_trip, self._trips[peer]):
             trip.measure(min(seconds, 2 * self._timeout_s(trip)) if trip.mean_s else seconds)

@@ -16,25 +16,26 @@ from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.momentum import ALWAYS
 from gossip.protocol.interface.events import USUAL_SHARE
 
-BODY_BYTES, OFFER_SHARE = 1_000_000, 0.7  # the largest offer; and the share of offers in all bytes of exchanges
+BODY_BYTES = 1_000_000  # the largest offer
+OFFER_SHARE = 0.7  # the offer's fraction of an exchange's bytes; the rest is the answer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurements:
-    """What a node has measured; 0 for what is not known yet."""
+    """The measurements from which a node's exchange schedule is decided. 0 means not measured yet."""
 
     step_s: float = 0.0
-    step_cpu_s: float = 0.0  # of the trainer's thread
-    exchange_cpu_s: float = 0.0  # of both worker threads, for one side of an exchange of the whole model, no momentum
+    step_cpu_s: float = 0.0  # CPU time of a step, on the trainer's thread
+    exchange_cpu_s: float = 0.0  # worker CPU time for one side of a whole-model exchange, without momentum
     round_trip_s: float = 0.0  # of a typical peer, without queueing delay
     whole_bytes: float = 0.0  # offer and answer of an exchange of the whole model, without momentum
     cap_bytes_per_s: float = math.inf  # upload cap
-    burst_s: float = 0.0  # seconds of it that are sent at once, by a node that can send only between steps
+    burst_s: float = 0.0  # seconds' worth of the cap sent in one burst, by a node that can send only between steps
     window_bytes: float = math.inf  # congestion window
     is_link_slow: bool = False  # the congestion window has met a queue
-    share: float = USUAL_SHARE  # of the model to offer per step, as the update rule asks
-    share_wanted: float = 0.0  # a higher one that pays only where CPU time and delay allow it
-    cpu_share: float = DEFAULTS.pace.cpu_share  # of a core, for exchanges
+    share: float = USUAL_SHARE  # fraction of the model to offer per step, as the update rule asks
+    share_wanted: float = 0.0  # a higher `share`, used only as far as CPU time and delay allow
+    cpu_share: float = DEFAULTS.pace.cpu_share  # fraction of a core that exchanges may use
     slots_max: int = OPEN_MAX  # exchanges that may be open at once; they share the congestion window
     momentum_steps_max: int = 0  # exchanges average momentum up to this period, in steps
 
@@ -47,7 +48,7 @@ class Decision:
     blocks: float  # share of the model in one exchange
     slots: int  # exchanges that may be open at once
     with_momentum: bool = False
-    by_bytes: bool = False  # bytes set the pace: an exchange begins as soon as cap and window allow one
+    by_bytes: bool = False  # limited by bandwidth: an exchange begins as soon as cap and window allow one
     why: str = ""
 
 
@@ -57,21 +58,26 @@ def decide(
     blocks: float | None = None,
     config: PaceConfig = DEFAULTS.pace,
 ) -> Decision:
-    """Returns how often and how much to exchange.
-
-    every_steps, blocks: the values that the experiment fixes; None for those that are chosen here.
+    """Decide how often and how much to exchange.
 
     The steps between two exchanges, H, are as few as possible. An exchange offers H x `share` of the model, but at most
-    half of it, so that other blocks can be offered while these are in flight. Two things make H larger, by at most
-    the factor `slack`:
+    half of it, so that other blocks can be offered while these are in flight. Two things make H larger, by at most the
+    factor `slack`:
     - Delay: H is at least half of the one-way delay in steps. Fresher answers are impossible.
     - CPU time: exchanges take at most `cpu_share` of a core.
 
-    One more exchange may be open than begin in a round trip. An upload cap or a congestion window limits the bytes of
-    one exchange here; token_bucket.py and congestion.py limit their sum.
+    The number of slots is the number of exchanges that begin in a round trip, plus one. An upload cap or a congestion
+    window limits the bytes of one exchange here; token_bucket.py and congestion.py limit their sum.
+
+    Args:
+        measurements: The node's current measurements.
+        every_steps: H, if the experiment fixes it; None to choose it here.
+        blocks: The fraction of the model per exchange, if the experiment fixes it; None to choose it here.
+        config: The limits of both.
     """
     wanted = min(figures.share_wanted, config.blocks_max / config.every_min)
-    needed, figures = figures.share, replace(figures, share=max(figures.share, wanted))
+    needed = figures.share
+    figures = replace(figures, share=max(figures.share, wanted))
     step_s = max(figures.step_s, 1e-9)
     delay_steps = figures.round_trip_s / 2 / step_s
     by_delay = delay_steps / 2
@@ -80,18 +86,20 @@ def decide(
     if every_steps is None:
         usual = max(config.every_min, (blocks or min(config.blocks_min, largest)) / figures.share)
         rarest = config.slack * (blocks or largest) / needed
-        affordable, fresh = (min(limit, rarest) for limit in (by_cpu, by_delay))
+        affordable = min(by_cpu, rarest)
+        fresh = min(by_delay, rarest)
         every = max(config.every_min, min(config.every_max, math.ceil(max(usual, affordable, fresh))))
-        why = _why(figures, every, *(limit if limit > usual else 0.0 for limit in (fresh, affordable)))
+        why = _why(figures, every, fresh if fresh > usual else 0.0, affordable if affordable > usual else 0.0)
     else:
-        every, why = every_steps, f"every {every_steps} steps as the experiment says"
+        every = every_steps
+        why = f"every {every_steps} steps as the experiment says"
     share = blocks or min(largest, max(config.blocks_min, figures.share * every))
     # One more slot, because some messages take longer than others.
     slots = min(figures.slots_max, 1 + math.ceil(2 * delay_steps / every))
     pace = Decision(every_steps=every, blocks=share, slots=slots, why=why)
     pace = _within_cap(pace, figures, every_steps, blocks, config)
     pace = _within_window(pace, figures, every_steps, blocks, config)
-    # Where bytes set the pace they go to parameters, unless the experiment asks for momentum.
+    # When bandwidth is the limit, all of it goes to parameters, unless the experiment asks for momentum.
     steps_max = 0 if pace.by_bytes and figures.momentum_steps_max < ALWAYS else figures.momentum_steps_max
     return replace(pace, with_momentum=pace.every_steps <= steps_max)
 
@@ -107,7 +115,7 @@ def every_by_cpu(
 ) -> float:
     """Returns the fewest steps between exchanges at which they take at most `cpu_share` of a core.
 
-    blocks: the fixed share of the model; None where an exchange may be smaller the more often it happens.
+    `blocks` is the fixed fraction of the model per exchange, or None if more frequent exchanges may be smaller.
     """
     step = cpu_share * figures.step_cpu_s
     cost = 2 * config.loop_factor * figures.exchange_cpu_s / (1 + config.fixed_share)
@@ -122,20 +130,22 @@ def every_by_cpu(
 
 
 def _why(figures: Measurements, every: int, fresh: float, affordable: float) -> str:
-    """Returns the reason for `every` in words. fresh, affordable: the limits by delay and by CPU time, 0 for none."""
-    step, cost = f"a step of {_ms(figures.step_s)}", _ms(figures.exchange_cpu_s)
+    """Returns a log message that explains `every`. A limit of 0 means that it does not apply."""
+    step = f"a step of {_ms(figures.step_s)}"
+    cost = _ms(figures.exchange_cpu_s)
     if math.ceil(fresh) >= every:
         return f"every {every} steps: the round trip takes {_ms(figures.round_trip_s)}, {step}"
     if math.ceil(affordable) >= every:
-        return f"every {every} steps: a side of a whole exchange costs {cost} of CPU, {step}"
-    return f"every {every} steps, as accuracy asks: a round trip of {_ms(figures.round_trip_s)} is no limit"
+        return f"every {every} steps: exchanging the whole model costs each side {cost} of CPU, {step}"
+    return f"every {every} steps, as the update rule asks: a round trip of {_ms(figures.round_trip_s)} is no limit"
 
 
 def _within_cap(
     pace: Decision, figures: Measurements, pinned: int | None, pinned_blocks: float | None, config: PaceConfig
 ) -> Decision:
-    """Where `pace` would exceed the upload cap: small exchanges, begun whenever the token bucket allows one."""
-    cap, size = figures.cap_bytes_per_s, pace.blocks * figures.whole_bytes
+    """Shrinks exchanges that would exceed the upload cap. Each then begins when the token bucket allows it."""
+    cap = figures.cap_bytes_per_s
+    size = pace.blocks * figures.whole_bytes
     every_s = pace.every_steps * figures.step_s
     exchange_s = max(config.capped_exchange_s, figures.burst_s)
     if size <= 0 or size <= min(exchange_s, every_s) * cap:
@@ -156,7 +166,7 @@ def _within_cap(
 def _within_window(
     pace: Decision, figures: Measurements, pinned: int | None, pinned_blocks: float | None, config: PaceConfig
 ) -> Decision:
-    """Where open exchanges would exceed the congestion window: more and smaller ones, each begun when one completes."""
+    """Shrinks exchanges that would exceed the congestion window. Each then begins when another one completes."""
     size = pace.blocks * figures.whole_bytes
     slots = figures.slots_max if figures.is_link_slow else pace.slots
     if slots * size <= figures.window_bytes:
@@ -172,9 +182,9 @@ def _within_window(
 
 
 def _steps_between(wanted: Decision, blocks: float, most: int, figures: Measurements, config: PaceConfig) -> int:
-    """For exchanges that are cut down to `blocks`: they offer no more per step than `wanted` would.
+    """Returns the interval for exchanges shrunk to `blocks`, so that they offer no more per step than `wanted`.
 
-    most: the steps up to which CPU time makes them rarer still.
+    Their CPU time may lengthen the interval further, up to `most`.
     """
     by_cpu = math.ceil(every_by_cpu(figures, blocks, config.cpu_share_max, config))
     return max(config.every_min, int(wanted.every_steps * blocks / wanted.blocks), min(most, by_cpu))

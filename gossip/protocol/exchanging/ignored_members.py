@@ -1,8 +1,9 @@
-"""Tells members and their users whom the defence ignores (mixing/outliers.py), and when to replace an ignored model.
+"""Publishes which members the outlier defence ignores (mixing/outliers.py), and recovers an ignored model.
 
-Each member names its outliers in its status. One that most of its peers name is *ignored*: it gives newcomers no model,
-and counts in no mean. Exchanges cannot repair a model that is too far away to be read, so it downloads the swarm's: at
-once, then from time to time, and before the run ends. If its fault is gone, it stays near and is followed again.
+Each member lists its outliers in its status. A member that most of its peers list is *ignored*: it does not serve
+newcomers, and is left out of all means. Exchanges cannot repair a model that is too far away to decode offers, so such
+a member downloads the swarm's model: at once, then periodically, and before the run ends. Once the cause is fixed, its
+model stays close to the others and its updates are accepted again.
 """
 
 from __future__ import annotations
@@ -15,11 +16,16 @@ from gossip.protocol.interface.messages import IGNORED_MAX, SHORT_KEY_BYTES, Sta
 from gossip.protocol.members.membership import Membership, is_trained
 
 CAUSES = "a wrong learning rate, inputs that are not normalised, or weights that were loaded during the run"
-DOWNLOAD_EVERY = 0.2  # of the run: each download takes some of the healthy members' upload
+DOWNLOAD_EVERY = 0.2  # fraction of the run between downloads, which use the healthy members' bandwidth
 
 
 class IgnoredMembers:
-    """keys: of the peers that we ignore. is_ignored: most of our peers ignore us."""
+    """Tracks which peers this node ignores, and whether its peers ignore it.
+
+    Attributes:
+        keys: The keys of the peers that we ignore.
+        is_ignored: Whether most of our peers ignore us.
+    """
 
     def __init__(self, membership: Membership, is_restarted: bool = False) -> None:
         self._has_old_votes = is_restarted  # the others' verdicts may be about the model before the restart
@@ -28,14 +34,15 @@ class IgnoredMembers:
         self._membership = membership
         self._named = b"", b""  # `ignores` and `disputes` in our status
         self._has_warned_of_dispute = False
-        self._downloaded_at = -math.inf  # the run's progress
+        self._downloaded_at = -math.inf  # the run's progress at the last download
 
     def on_steps(self, done: StepsDone, linked: Collection[bytes]) -> list[Effect]:
         """Publish the trainer's verdicts, and read those of the linked members."""
-        members, own = self._membership.members, self._membership.key
+        members = self._membership.members
+        own = self._membership.key
         peers = {key: members[key].status for key in linked if key in members and is_trained(members[key])}
         effects = self._on_votes(peers.values())
-        if not self.is_ignored:  # else all others look far away
+        if not self.is_ignored:  # to an ignored member, all others look like outliers
             effects += self._on_outliers(done.ignored)
         disputed = [key for key in peers if key in done.disputed or peers[key].disputes == own[:SHORT_KEY_BYTES]]
         if disputed and len(peers) == 1 and not self._has_warned_of_dispute:
@@ -49,7 +56,7 @@ class IgnoredMembers:
         return effects + self._membership.tell_now(linked)
 
     def begins_download(self, progress: float, is_run_over: bool) -> bool:
-        """Decide whether to replace our model by the swarm's now. progress: of the run, 0 to 1."""
+        """Decide whether to replace our model by the swarm's now, given the run's `progress` from 0 to 1."""
         is_due = self._downloaded_at < math.inf if is_run_over else progress >= self._downloaded_at + DOWNLOAD_EVERY
         if not (self.is_ignored and is_due):
             return False
@@ -57,7 +64,8 @@ class IgnoredMembers:
         return True
 
     def _on_outliers(self, keys: tuple[bytes, ...]) -> list[Effect]:
-        previous, self.keys = self.keys, keys
+        previous = self.keys
+        self.keys = keys
         effects: list[Effect] = [_outlier(key) for key in keys if key not in previous]
         return effects + [Emit("accepted_again", {"peer": _name(key)}) for key in previous if key not in keys]
 
@@ -75,7 +83,7 @@ class IgnoredMembers:
 
 
 def is_outvoted(key: bytes, others: Collection[Status]) -> bool:
-    """Whether most of these other members ignore this one, and at least two."""
+    """Return whether a majority of `others`, and at least two of them, ignore the member `key`."""
     return _votes_against(key, others) > max(1, len(others) // 2)
 
 

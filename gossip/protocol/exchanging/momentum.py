@@ -1,7 +1,8 @@
 """Decides whether an exchange averages the optimizer's momentum along with the parameters.
 
-By default it does so only with a scaled learning rate. Otherwise its projections (rule/low_rank.py) are enough.
-Momentum covers about the last 1 / (1 - coefficient) steps, so it pays only where exchanges are frequent.
+By default it does so only with a scaled learning rate. Otherwise it is enough to average low-rank projections of the
+momentum (rule/low_rank.py). Momentum reflects about the last 1 / (1 - coefficient) steps, so averaging it helps only
+if exchanges are frequent.
 """
 
 from __future__ import annotations
@@ -19,8 +20,11 @@ def momentum_steps_max(
 ) -> int:
     """Returns the longest period between exchanges, in local steps, at which they average momentum; 0 for never.
 
-    setting: `exchange.momentum` of the experiment: "auto", "on" or "off". momentum: the optimizer's coefficient, 0 for
-    an optimizer without momentum.
+    Args:
+        setting: The experiment's `exchange.momentum`: "auto", "on" or "off".
+        momentum: The optimizer's momentum coefficient, or 0 if it has none.
+        scales_rate: Whether the learning rate is scaled with the number of members.
+        config: Provides the period for "auto".
     """
     if momentum <= 0.0 or setting == "off" or (setting == "auto" and not scales_rate):
         return 0
@@ -28,10 +32,10 @@ def momentum_steps_max(
 
 
 def momentum_refusal(setting: str, momentum: float, optimizer: str = "sgd") -> str:
-    """Returns why `setting` is impossible with this optimizer, as the end of an error message; "" where it is possible.
+    """Returns the end of an error message if `setting` is invalid for this optimizer, or "" if it is valid.
 
-    Of AdamW's moments "auto" averages the second one. Averaging the first one too destroyed training in three of three
-    runs.
+    With AdamW, "auto" averages only the second moment. Averaging the first moment too destroyed training in three of
+    three runs.
     """
     if setting != "on" or momentum > 0.0:
         return ""

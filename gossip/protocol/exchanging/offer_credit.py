@@ -1,9 +1,9 @@
-"""How many of a peer's offers are answered: little more than its fair share, however many it sends.
+"""Rate-limits each peer's offers to little more than its fair share.
 
-Each offer moves our model, so whoever sent most would decide what everybody learns. Fair is what the median peer sends
-for each step that it makes: fast nodes may send more. Offers beyond that are refused as if we were busy. An offer that
-is much larger than usual counts as several, since it moves as much more of the model. Its size is its number of
-blocks: in bytes, one without momentum and with few bits would pass for a third of what it moves.
+Each offer moves our model, so without a limit the peer that sends most would decide what everybody learns. The fair
+share is the median number of offers per training step, so fast nodes may send more. Offers beyond that are refused as
+if we were busy. An unusually large offer counts as several, since it moves more of the model. Size is measured in
+blocks: measured in bytes, an offer without momentum and with few bits would count for only a third of its effect.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ PEERS_MAX = 256
 
 @dataclass(slots=True)
 class _Peer:
-    step: int  # its last known one
+    step: int  # the peer's last reported step
     credit: float
-    steps: float = 0.0  # and offers: both of about the last `memory_steps` steps
+    steps: float = 0.0  # steps and offers are counted over about the last `memory_steps` steps
     offers: float = 0.0
     blocks: int = 0  # in its last offer that was answered
 
 
 class OfferCredit:
-    """The credit that each peer has with this node."""
+    """Tracks each peer's credit, which it earns by training steps and spends on offers."""
 
     def __init__(self, membership: Membership, config: CreditConfig = DEFAULTS.credit) -> None:
         self._config = config
@@ -44,22 +44,27 @@ class OfferCredit:
         config = self._config
         peer = self._peers.get(key) or _Peer(member.status.step, config.burst)
         put_newest(self._peers, key, peer, PEERS_MAX)
-        made, peer.step = max(0, member.status.step - peer.step), member.status.step
-        peer.steps, peer.offers = peer.steps + made, peer.offers + 1
+        made = max(0, member.status.step - peer.step)
+        peer.step = member.status.step
+        peer.steps += made
+        peer.offers += 1
         if peer.steps > config.memory_steps:
-            peer.steps, peer.offers = peer.steps / 2, peer.offers / 2
+            peer.steps /= 2
+            peer.offers /= 2
         rates = [each.offers / each.steps for each in self._peers.values() if each.steps]
         is_known = len(rates) >= config.peers_min  # until then, only large offers use up credit
         earned = made * config.share_max * statistics.median_low(rates) if is_known else made
         peer.credit = min(config.burst, peer.credit + earned)
         if peer.credit < 1.0:
             return False
-        peer.credit -= is_known
+        if is_known:
+            peer.credit -= 1
         return True
 
     def on_answered(self, key: bytes, blocks: int) -> None:
-        """An offer of this peer had so many blocks. It may go into debt for them: rare offers may be large."""
-        if (peer := self._peers.get(key)) is None:
+        """Charges a peer extra for an oversized offer. Its credit may become negative, so rare offers may be large."""
+        peer = self._peers.get(key)
+        if peer is None:
             return
         peer.blocks = blocks
         sizes = [each.blocks for each in self._peers.values() if each.blocks]
@@ -68,5 +73,5 @@ class OfferCredit:
             peer.credit -= max(0.0, blocks / largest - 1.0)
 
     def on_own_offer(self, blocks: float) -> None:
-        """Ours have so many where the partner's connection does not make them smaller."""
+        """Records the size of our own offers, in blocks, before any reduction for the partner's slow connection."""
         self._own_blocks = blocks

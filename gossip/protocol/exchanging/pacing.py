@@ -1,7 +1,7 @@
-"""Decides when an exchange begins: measures what `frequency.decide` needs, and follows its decision.
+"""Decides when an exchange begins: collects the measurements for `frequency.decide`, and applies its decision.
 
-The pace changes only where that is markedly different, and the log says why. Values that the experiment
-fixes stay as they are. Every node has a pace of its own.
+Every node has its own pace, that is frequency and size of exchanges. The pace changes only if a new decision differs
+markedly from the current one, and the reason is logged. Values that the experiment fixes are never changed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ REPORT_S = 0.5  # the trainer reports at least this often, because the swarm's c
 LONG_STEP_S = 0.1  # several small exchanges fit into a step that takes longer
 WEIGHT_MIN = 1e-6  # the weight of a peer whose connection is full of our exchanges
 RETRY_S = 0.001  # the shortest wait before the token bucket is asked again
-# Steps that are so many times shorter than their average replace it. A loop's first step includes its start-up.
+# The average step time is reset if steps become this many times faster. A loop's first step includes its start-up.
 STEP_TIME_DROP = 3.0
 # An offer counts as at most this multiple of its blocks' bytes. Projections and headers do not shrink with its share,
 # so without a limit each smaller offer would make the model seem larger, and the next offer smaller still.
@@ -41,14 +41,14 @@ OVERHEAD_MAX = 4.0
 PACED = (ev.Traffic, LinkDown, ev.PayloadReceived, ev.Mixed)  # the inputs that `Pacing.on_input` measures
 
 
-@dataclass(frozen=True, kw_only=True)  # as NodeSettings is, so that it fits
+@dataclass(frozen=True, kw_only=True)  # must match NodeSettings for the type checker
 class PaceSettings(Protocol):
     """The part of NodeSettings that pacing needs."""
 
-    every_steps: int  # fixed, or the initial value for "auto"; blocks likewise
+    every_steps: int  # like `blocks`, either fixed or the initial value for "auto"
     blocks: float
-    is_every_free: bool
-    are_blocks_free: bool
+    is_every_free: bool  # every_steps is "auto"
+    are_blocks_free: bool  # blocks is "auto"
     average_momentum: str  # "auto", "on" or "off"
     momentum: float  # the optimizer's coefficient
     has_second_moments: bool  # the optimizer is Adam
@@ -65,15 +65,15 @@ def first_period(every_steps: int) -> int:
 
 
 def report_is_due(steps: int, seconds: float, every_steps: int) -> bool:
-    """Should the trainer report, so many steps and seconds after its last report?
+    """Returns whether the trainer should report, given the steps and seconds since its last report.
 
-    Where steps are long each of them counts: eight steps of a minute would be news too late for the swarm's clock.
+    Long steps are reported one by one: a report after eight one-minute steps would be too late for the swarm's clock.
     """
     return steps >= every_steps or seconds >= REPORT_S
 
 
 class Pacing:
-    """The pace of one node, and whether an exchange is due."""
+    """Tracks a node's exchange schedule, and decides whether an exchange is due."""
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class Pacing:
             settings.average_momentum, settings.momentum, self._scale is not None, self._config
         )
         self.shares_second_moments = settings.has_second_moments and settings.average_momentum != "off"
-        self._since_moments = 0  # offers since one carried them
+        self._since_moments = 0  # offers sent since the last one with optimizer moments
         self.decision = Decision(
             every_steps=settings.every_steps,
             blocks=settings.blocks,
@@ -108,8 +108,8 @@ class Pacing:
             with_momentum=settings.every_steps <= self._momentum_steps_max,
         )
         self._exchanges = exchanges
-        self._least_bytes = settings.bits / 8 * settings.parameters  # at least, for an offer of the whole model
-        self._offer_bytes = self._least_bytes  # of an offer of the whole model, as measured; the answer likewise
+        self._least_bytes = settings.bits / 8 * settings.parameters  # lower bound for a whole-model offer
+        self._offer_bytes = self._least_bytes  # measured size of an offer, scaled to the whole model
         self._answer_bytes = self._offer_bytes / 2
         self._failed_share = 0.0
         self._parameters = settings.parameters
@@ -118,14 +118,14 @@ class Pacing:
         self._knew_link = False  # in the last decision
         self._period = first_period(settings.every_steps)  # steps between the trainer's reports
         self._begun_at_step = 0
-        self._at_once = 0  # exchanges begun since enough steps were done last
+        self._at_once = 0  # exchanges begun since one last became due
         self.is_wanted = False  # enough steps are done for another exchange
         self._reassess_at = -math.inf
         self._retry_at = math.inf
 
     @property
     def every_s(self) -> float:
-        """Time between two exchanges, by their number of steps."""
+        """The time between two exchanges: their interval in steps times the step time."""
         return self.decision.every_steps * self.figures.step_s
 
     @property
@@ -136,12 +136,13 @@ class Pacing:
     @property
     def budget(self) -> float:
         """Bits per parameter and step that the cap and the congestion windows allow; infinite without a limit."""
-        step_s, bytes_per_s = self.figures.step_s, self._bytes_per_s(self.decision.by_bytes)
+        step_s = self.figures.step_s
+        bytes_per_s = self._bytes_per_s(self.decision.by_bytes)
         return 8 * bytes_per_s * step_s / self._parameters if step_s * self._parameters > 0 else math.inf
 
     @property
     def is_measuring_link(self) -> bool:
-        """Are offers still those of packet_train.py: small, to one peer, and without projections?"""
+        """Whether offers still form the initial packet train: small, to one peer, and without projections."""
         return self._sends_train and not self._knew_link
 
     @property
@@ -151,12 +152,15 @@ class Pacing:
 
     @property
     def saves_bytes(self) -> bool:
-        """Are our exchanges so few bytes a second that compact offers cost little CPU time?"""
+        """Whether to send compact offers. They are used if traffic is so low that they cost little CPU time."""
         wanted = self.decision.blocks * self._whole_bytes / self.every_s if self.every_s else math.inf
         return min(wanted, self.link_bytes_per_s) < self._config.compact_below_bytes_per_s
 
     def _bytes_per_s(self, is_window_full: bool) -> float:
-        """Our offers and their answers are as many bytes as we send, since peers begin as many exchanges with us."""
+        """Returns the upload rate that the cap allows and, if they are full, the congestion windows.
+
+        A window counts our offers and their answers. That equals our upload, since peers begin as many exchanges.
+        """
         if not (is_window_full and self._exchanges.round_trip_s):
             return self.bucket.bytes_per_s
         return min(self.bucket.bytes_per_s, self.windows.total_bytes / self._exchanges.round_trip_s)
@@ -164,9 +168,10 @@ class Pacing:
     # -- Inputs --------------------------------------------------------------------------------------
 
     def on_steps(self, done: ev.StepsDone, now: float) -> list[Effect]:
-        """Takes a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
+        """Handles a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
         if done.steps - self._begun_at_step >= self.decision.every_steps:
-            self.is_wanted, self._at_once = True, 0
+            self.is_wanted = True
+            self._at_once = 0
         if self.is_measuring_link and self._is_train_overdue(now):
             self._sends_train = False
         is_first_trip = self._is_link_known and not self._knew_link
@@ -194,7 +199,7 @@ class Pacing:
             self._failed_share += (event.failed / max(1, event.blocks) - self._failed_share) / self._config.memory
 
     def on_effects(self, effects: list[Effect], now: float) -> None:
-        """Counts the bytes of payloads that are sent, and learns what an offer of the whole model takes."""
+        """Charges sent payloads to the upload cap, and updates the estimated size of a whole-model offer."""
         for effect in effects:
             if type(effect) is ev.SendPayload:
                 self.bucket.spend(len(effect.body), now)
@@ -209,7 +214,7 @@ class Pacing:
     # -- Decisions -------------------------------------------------------------------------------------
 
     def is_due(self, now: float) -> bool:
-        """Should an exchange that `is_wanted` begin now? Where bytes set the pace, it waits for them and for a slot."""
+        """Returns whether a wanted exchange may begin now. With limited bandwidth, it waits for tokens and a slot."""
         self._retry_at = math.inf
         is_train_arriving = self.is_measuring_link and self._exchanges.round_trip_s > 0
         if is_train_arriving and (self._exchanges.open_partners() or self._is_link_known):
@@ -226,7 +231,7 @@ class Pacing:
         return True
 
     def is_link_busy(self, now: float) -> bool:
-        """Would anything else that we send now delay exchanges?"""
+        """Returns whether sending anything else now would delay exchanges."""
         return self.bucket.is_in_debt(now, is_deep=False) or self.windows.queues.ours_s(now) > self._busy_queue_s
 
     def share_with(self, peer: bytes) -> float:
@@ -234,7 +239,8 @@ class Pacing:
 
         On a slow connection it follows the congestion windows at once, without waiting for a decision.
         """
-        blocks, window = self.decision.blocks, self.windows.with_peer(peer)
+        blocks = self.decision.blocks
+        window = self.windows.with_peer(peer)
         if self._pinned_blocks is not None:
             return blocks
         if self.is_measuring_link:
@@ -247,7 +253,7 @@ class Pacing:
         return min(blocks, window.bytes / self._open_per_peer / self._whole_bytes)
 
     def sends_moments(self, done: ev.StepsDone) -> bool:
-        """Should the next offer carry momentum, or the factors of second moments? done: the trainer's last report."""
+        """Returns whether the next offer should carry momentum, or the factors of Adam's second moments."""
         are_due = self.shares_second_moments and (self._since_moments + 1) * done.second_moments >= 1.0
         return are_due or self.decision.with_momentum
 
@@ -264,10 +270,10 @@ class Pacing:
         return max(WEIGHT_MIN, min(1.0, self._config.slow_periods * self.every_s / round_trip_s))
 
     def on_tried(self, effects: list[Effect], steps: int) -> list[Effect]:
-        """Takes the effects of an attempt to begin an exchange; the next attempt follows a later report of the trainer.
+        """Records an attempt to begin an exchange at step `steps`, and returns its `effects` unchanged.
 
-        Where steps are long and bytes make exchanges small, the next one follows at once, until they have offered as
-        much of the model as one large exchange would. steps: the trainer's steps in its last report.
+        The next attempt normally follows a later report of the trainer. If steps are long and bandwidth keeps exchanges
+        small, it follows at once, until they have offered as much of the model as one large exchange would.
         """
         self.is_wanted = False
         for offer in (effect for effect in effects if isinstance(effect, ev.PickBlocks)):
@@ -285,7 +291,7 @@ class Pacing:
 
     @property
     def _window_slots(self) -> int:
-        """How many exchanges share the congestion window. Few do where their headers or fixed CPU time weigh much."""
+        """The number of exchanges that share the congestion window. It is low if their fixed overhead is large."""
         if self._is_streamed:
             return OPEN_MIN
         return max(OPEN_MIN, min(OPEN_MAX, int(self.windows.ours.bytes / self._small_bytes)))
@@ -300,12 +306,13 @@ class Pacing:
         return self._momentum_cost * (self._offer_bytes + self._answer_bytes)
 
     def _is_train_overdue(self, now: float) -> bool:
-        """Was one of its messages lost? Each answer follows the one before within a round trip."""
+        """Returns whether a message of the packet train was lost. Answers come at most a round trip apart."""
         return 0 < (TRAIN_LENGTH + 1) * self._exchanges.round_trip_s < self._exchanges.longest_wait_s(now)
 
     def _exchanges_in_a_period(self) -> float:
-        """More than one where steps are long and bytes make exchanges small, as far as their CPU time allows."""
-        pace, figures = self.decision, self.figures
+        """Returns 1, or more if steps are long and bandwidth keeps exchanges small, as far as CPU time allows."""
+        pace = self.decision
+        figures = self.figures
         if self.is_measuring_link:
             return TRAIN_LENGTH
         if not pace.by_bytes or figures.step_s <= LONG_STEP_S:
@@ -316,7 +323,7 @@ class Pacing:
 
     @property
     def _open_per_peer(self) -> int:
-        """How many of the open exchanges are with one peer, if all peers are chosen alike."""
+        """The number of open exchanges per peer, if peers are chosen uniformly."""
         return math.ceil(self._window_slots / max(1, self.windows.peers))
 
     @property
@@ -334,7 +341,7 @@ class Pacing:
         self.windows.on_trip(event.peer, lags, now - sent_at, size, (in_total, to_peer), now, cut_to)
 
     def _is_first_cost_known(self) -> bool:
-        """Have enough exchanges ended by now to tell for the first time what one costs?"""
+        """Returns whether enough exchanges have just finished for a first estimate of their CPU time."""
         ended = self._exchanges.completed + self._exchanges.answered
         return self._cpu_before is not None and self._cpu_before[1] < self._config.memory <= ended
 
@@ -372,8 +379,9 @@ class Pacing:
         )
 
     def _reassess(self, now: float) -> list[Effect]:
-        """Decides anew: the pace changes only if the difference is marked, the number of slots always."""
-        wanted, before = decide(self.figures, self._pinned_every, self._pinned_blocks, self._config), self.decision
+        """Makes a new decision. The number of slots is always updated, the pace only if it differs markedly."""
+        wanted = decide(self.figures, self._pinned_every, self._pinned_blocks, self._config)
+        before = self.decision
         is_same = (
             (wanted.by_bytes, wanted.with_momentum) == (before.by_bytes, before.with_momentum)
             and self._are_close(wanted.every_steps, before.every_steps)
@@ -402,7 +410,7 @@ class Pacing:
         return [*effects, Emit("pacing", fields)]
 
     def _set_period(self) -> list[Effect]:
-        """Has the trainer report after every_steps, and in between as often as REPORT_S demands."""
+        """Sets the trainer's report interval: `every_steps`, subdivided so that reports come about every REPORT_S."""
         every = self.decision.every_steps
         times = max(1, min(every, math.ceil(self.every_s / REPORT_S)))
         period = math.ceil(every / times)

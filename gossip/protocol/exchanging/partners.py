@@ -16,7 +16,8 @@ from gossip.protocol.interface.events import Turn
 from gossip.protocol.interface.messages import State
 from gossip.protocol.members.membership import Membership, is_trained
 
-# Multiplicative hashing (Knuth). In their own order, three XORs in a row would often mix only four members.
+# Multiplicative hashing (Knuth) shuffles the cycle. In numerical order, three consecutive XOR values would often mix
+# only four members.
 SHUFFLE = 0x9E3779B1
 
 
@@ -34,18 +35,24 @@ class Partners:
     def choose(
         self, linked: Iterable[bytes], busy: Iterable[bytes] = (), weight: Callable[[bytes], float] = lambda peer: 1.0
     ) -> bytes | None:
-        """Returns a linked member that holds a trained model and is not suspected of being dead; None without any.
+        """Draws a neighbour that has a trained model and is not suspected of being dead.
 
-        busy: peers with an open exchange; one of them is chosen only if no other peer is able. weight: how often a
-        peer is chosen compared with others; above 0.
+        Args:
+            linked: The neighbours to choose from.
+            busy: Peers with an open exchange. They are chosen only if no other peer is eligible.
+            weight: Returns a peer's relative probability, which must be positive.
+
+        Returns:
+            The partner's key, or None if no peer is eligible.
         """
-        able, taken = self._able(linked), list(busy)
+        able = self._able(linked)
+        taken = list(busy)
         free = [peer for peer in able if peer not in taken]
         among = free or able
         return self._rng.choices(among, [weight(peer) for peer in among])[0] if among else None
 
     def turn_of(self, peer: bytes, linked: Iterable[bytes]) -> Turn:
-        """Returns the place of a chosen peer in the cycle of all that could be chosen."""
+        """Returns the position of `peer` in the cycle of all eligible partners."""
         own = self._membership.key
         keys = sorted([own, *(member.key for member in self._membership.alive() if is_trained(member))])
         number = bisect_left(keys, own)

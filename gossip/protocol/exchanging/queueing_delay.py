@@ -55,7 +55,9 @@ class _RecentMinimum:
 
     def take(self, seconds: float, now: float) -> float:
         if now >= self.renew_at:
-            self.before_s, self.current_s, self.renew_at = self.current_s, math.inf, now + self.period_s
+            self.before_s = self.current_s
+            self.current_s = math.inf
+            self.renew_at = now + self.period_s
         self.current_s = min(self.current_s, seconds)
         return min(self.before_s, self.current_s)
 
@@ -66,7 +68,8 @@ class _PeerDelays:
     def __init__(self, first: tuple[int, int], config: CongestionConfig) -> None:
         self.first = first  # raw delays of the first round trip; the later ones are taken relative to them
         self.least_s = math.inf  # minimum of both ways together, since the link is up
-        self.there, self.back = _RecentMinimum(config.base_delay_s), _RecentMinimum(config.base_delay_s)
+        self.there = _RecentMinimum(config.base_delay_s)
+        self.back = _RecentMinimum(config.base_delay_s)
         self.recent: deque[tuple[float, float]] = deque(maxlen=config.recent_trips)
         self.heard_at = -math.inf
 
@@ -74,8 +77,9 @@ class _PeerDelays:
         """Returns the queueing delay in our connection and in the peer's, in seconds, from a round trip's delays."""
         there_s, back_s = (signed_s(raw - first) for raw, first in zip((there, back), self.first, strict=True))
         self.least_s = min(self.least_s, there_s + back_s)
-        there_min_s, back_min_s = self.there.take(there_s, now), self.back.take(back_s, now)
-        # What the two minima hide may stand in either connection: half of it is added to each.
+        there_min_s = self.there.take(there_s, now)
+        back_min_s = self.back.take(back_s, now)
+        # A standing queue that has raised the minima may be in either connection, so half is attributed to each.
         hidden_s = (there_min_s + back_min_s - self.least_s) / 2
         return max(0.0, there_s - there_min_s + hidden_s), max(0.0, back_s - back_min_s + hidden_s)
 
@@ -88,9 +92,17 @@ class QueueingDelay:
         self._peers: dict[bytes, _PeerDelays] = {}  # the peer heard last comes last
 
     def on_trip(self, peer: bytes, there: int, back: int, round_trip_s: float, now: float) -> bool:
-        """Takes the raw delays of an answer. Returns False, and forgets the peer, if its stamps are impossible.
+        """Records the delays of an exchange.
 
-        there, back: ticks, from `lag`. round_trip_s: how long we waited for the answer, by our own clock.
+        Args:
+            peer: The peer that answered.
+            outbound: The offer's raw delay in ticks, from `lag`.
+            inbound: The answer's raw delay in ticks, from `lag`.
+            round_trip_s: How long we waited for the answer, by our own clock.
+            now: The current time in seconds.
+
+        Returns:
+            False if the time stamps are impossible. The peer's measurements are then discarded.
         """
         if not -ROUNDING_S <= signed_s(there + back) <= round_trip_s + ROUNDING_S:
             self.forget(peer)
@@ -110,7 +122,7 @@ class QueueingDelay:
         heard = [delays.recent for delays in self._peers.values() if now - delays.heard_at <= self._config.memory_s]
         if not heard:
             return 0.0
-        # The median of three or more peers rejects an outlier; with fewer, each peer's least recent delay is used.
+        # The median of three or more peers rejects an outlier; with fewer, each peer's smallest recent delay is used.
         votes = [min(recent) if len(heard) < 3 else recent[-1] for recent in heard]
         return statistics.median_high(ours_s for ours_s, _ in votes)
 
@@ -124,5 +136,5 @@ class QueueingDelay:
         return statistics.median_low([self.theirs_s(peer) for peer in self._peers]) if self._peers else 0.0
 
     def forget(self, peer: bytes) -> None:
-        """The link to `peer` is gone; the next one may take another route."""
+        """Discards the measurements of a closed link, since the next one may take another route."""
         self._peers.pop(peer, None)

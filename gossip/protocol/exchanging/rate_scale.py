@@ -1,14 +1,15 @@
-"""Turns more members into less time: the factor on the learning rate with `train.scaling = "members"`.
+"""Scales the learning rate with the number of members, for `train.scaling = "members"`.
 
-Averaging removes the noise of n members' steps, but makes no step longer. So the learning rate has to grow with n, as
-it does with the batch size in data-parallel training. That pays only while the models stay close: a member far from the
-others has the noise of its own steps only (Vogels et al. 2022, arXiv 2301.02151; Kong et al. 2021, arXiv 2102.04828).
+Averaging n members' models reduces gradient noise, but does not increase the step size. So to train faster, the
+learning rate has to grow with n, as it does with the batch size in data-parallel training. That helps only while the
+models stay close: a member far from the others gets no noise reduction (Vogels et al. 2022, arXiv 2301.02151; Kong et
+al. 2021, arXiv 2102.04828).
 
-The distance between models is measured in every exchange. It contains all that decides how well a swarm mixes: the
-connections, the members' speeds and CPU time, lost messages, and how much their data differ. It is used twice:
+The distance between models is measured in every exchange. It reflects everything that affects mixing: the connections,
+the members' speeds and CPU time, lost messages, and how much their data differ. It is used twice:
 
-- The factor falls from its ceiling towards 1 as the distance grows.
-- Exchanges become as dense as it takes to keep the distance small at the ceiling. frequency.py says what is affordable.
+- The factor on the learning rate falls from its ceiling towards 1 as the distance grows.
+- The exchange rate rises until the distance stays small at the ceiling, as far as frequency.py allows.
 """
 
 from __future__ import annotations
@@ -19,25 +20,26 @@ from collections.abc import Callable
 from gossip.protocol.exchanging.config import DEFAULTS, ScalingConfig
 from gossip.protocol.interface.events import Effect, SetRateScale
 
-SUGGESTED_FROM = 3  # members, in a run without scaling
+SUGGESTED_FROM = 3  # in a run without scaling, it is suggested to the user from this many members on
 COUNT_EVERY_S = 0.25  # counting the members that train takes a scan of the member table
 
 
 def ceiling(members: float, config: ScalingConfig = DEFAULTS.scaling) -> float:
-    """The factor for members whose models are equal: 1 for one member, and below 1 + `critical_members` for any number.
+    """Returns the largest learning rate factor, which applies when all models are equal.
 
-    It is that of a batch `members` times as large (McCandlish et al. 2018, arXiv 1812.06162, equation 2.6).
+    It is 1 for one member, and always below 1 + `critical_members`. It equals the factor for a batch `members` times as
+    large (McCandlish et al. 2018, arXiv 1812.06162, equation 2.6).
     """
     return members * (1 + config.critical_members) / (members + config.critical_members)
 
 
 def scale_at(distance: float, members: float, config: ScalingConfig = DEFAULTS.scaling) -> float:
-    """The factor for models that are this far apart, relative to their length: between 1 and the ceiling."""
+    """Returns the factor, between 1 and the ceiling, for models at this distance relative to their norm."""
     return 1 + (ceiling(members, config) - 1) / (1 + (distance / config.distance_half) ** config.distance_power)
 
 
 class RateScale:
-    """One node's factor. It begins at 1, and rises only by exchanges: it cannot run ahead of what is measured."""
+    """A node's learning rate factor. It starts at 1, and rises only when exchanges show that models are close."""
 
     def __init__(
         self,
@@ -46,24 +48,34 @@ class RateScale:
         warmup: float = 0.0,
         config: ScalingConfig = DEFAULTS.scaling,
     ) -> None:
-        """count_members: those that train now, this node included. is_applied: else the factor is only measured.
+        """Starts with the factor 1.
 
-        warmup: the share of the run in which the learning rate rises to its peak.
+        Args:
+            count_members: Returns the number of members that are training, including this node.
+            is_applied: Whether the trainer uses the factor. Otherwise it is only computed.
+            warmup: The fraction of the run in which the learning rate rises to its peak.
+            config: The parameters of the scaling rule.
         """
-        self._warmup, self._progress = warmup, 0.0
-        self.is_applied, self._config = is_applied, config
+        self._warmup = warmup
+        self._progress = 0.0
+        self.is_applied = is_applied
+        self._config = config
         self.value = 1.0
-        self.members, self._count_members, self._count_at = 1, count_members, -math.inf
-        self._steps: int | None = None  # the trainer's, at its last report
-        self._quiet_steps = 0  # since the last measurement
-        self._unmixed_steps = 0  # since the last exchange, whoever began it
+        self.members = 1
+        self._count_members = count_members
+        self._count_at = -math.inf
+        self._steps: int | None = None  # the trainer's step count at its last report
+        self._quiet_steps = 0
+        self._unmixed_steps = 0  # whichever side began the exchange
         self._measurements = 0
-        self._gap_steps = self._share = 0.0  # means of the recent ones: steps between two, and share of the model
-        self._weight = self._squares = 0.0  # sums of shares and of squared distances times shares; they fade by mixing
+        self._gap_steps = 0.0  # moving average of the steps between two measurements
+        self._share = 0.0  # moving average of the model fraction per measurement
+        self._weight = 0.0  # decaying sum of model fractions
+        self._squares = 0.0  # decaying sum of fraction * distance**2
 
     @property
     def distance(self) -> float:
-        """To the peers' models, relative to the length of ours; 0 until it is measured.
+        """The RMS distance to the peers' models, relative to the norm of ours; 0 until it is measured.
 
         During the warm-up it is the distance to expect at the peak. Otherwise the factor would be highest when the
         learning rate is low, and make the warm-up steeper than the swarm can follow.
@@ -72,7 +84,12 @@ class RateScale:
         return measured * max(1.0, self._warmup / max(self._progress, 1e-6))
 
     def on_answered(self, share: float, distance: float) -> None:
-        """Takes a peer's offer that was averaged. share: of the model, 0 to 1. distance: before that, in its blocks."""
+        """Updates the factor after we have answered an offer.
+
+        Args:
+            share: The fraction of the model that was averaged, from 0 to 1.
+            distance: The relative distance between the two models in those blocks, before averaging.
+        """
         config = self._config
         distance = min(distance, 1.0)  # unrelated models are about that far apart
         kept = math.exp(-share / config.memory_models)
@@ -86,26 +103,28 @@ class RateScale:
         self._approach(scale_at(self.distance, self.members, config), share / config.memory_models)
 
     def on_mixed(self) -> None:
-        """An offer of ours was averaged. Its answer does not hold the peer's values, so it measures no distance."""
+        """Records that our own offer was averaged. Answers lack the peer's values, so no distance is measured."""
         self._unmixed_steps = 0
 
     def on_steps(self, steps: int, progress: float, now: float) -> list[Effect]:
-        """Takes a report of the trainer, and tells it the factor. steps: all that it has made. progress: 0 to 1."""
+        """Updates the factor for the trainer's total `steps` and the run's `progress`, and sends it to the trainer."""
         self._progress = progress
         if now >= self._count_at:
-            self.members, self._count_at = self._count_members(), now + COUNT_EVERY_S
+            self.members = self._count_members()
+            self._count_at = now + COUNT_EVERY_S
         config = self._config
         made = 0 if self._steps is None else max(0, steps - self._steps)
         self._steps = steps
         self._quiet_steps += made
         self._unmixed_steps += made
         is_cut_off = self._unmixed_steps > config.memory_offers * (self._gap_steps + 1)
-        if self.value > (most := 1.0 if is_cut_off else ceiling(self.members, config)):
+        most = 1.0 if is_cut_off else ceiling(self.members, config)
+        if self.value > most:
             self._approach(most, made / config.fall_steps)
         return [SetRateScale(self.value)] if self.is_applied else []
 
     def share_per_step(self) -> float:
-        """The share of the model to offer per step, so that models stay close enough for the ceiling.
+        """Returns the share of the model to offer per step, so that models stay close enough for the ceiling.
 
         The squared distance grows with the square of the learning rate, and falls in proportion to the mixing (Gu et
         al. 2024, arXiv 2310.14423). Infinite until both are measured.

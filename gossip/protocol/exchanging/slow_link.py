@@ -1,7 +1,7 @@
-"""Tells a member early if its link is too slow for joining to help, and what would.
+"""Warns the user early if their link is too slow to benefit from the swarm, and suggests remedies.
 
-What counts is how often the link can average the whole model in the whole run. With IID data, members that do so only
-once or twice end about where one machine alone would (analysis/bench/bandwidth.py --bits 0.005).
+The criterion is how many times the link can average the whole model during the run. With IID data, members that do so
+only once or twice end up about as good as a single machine (analysis/bench/bandwidth.py --bits 0.005).
 """
 
 from __future__ import annotations
@@ -11,21 +11,30 @@ import math
 from gossip.protocol.interface.events import Effect, Emit
 
 KIND = "link too slow"
-BITS = 3.5  # that a member sends for each parameter that it averages: the mean of an offer and an answer
-TOO_FEW, ENOUGH = 2, 8  # averagings of the whole model in a run
-LASTING_S = 5.0  # a congestion window undershoots for a moment when it first meets a queue
-TOO_LATE = 0.5  # progress from which the advice is of no use
+BITS = 3.5  # sent per averaged parameter: the mean of an offer and an answer
+TOO_FEW = 2  # warn if the whole model can be averaged fewer times in a run
+ENOUGH = 8  # the number of averagings that the advice aims at
+LASTING_S = 5.0  # the link must be slow for this long: a congestion window briefly undershoots at its first queue
+TOO_LATE = 0.5  # from this point in the run on, a warning would come too late
 
 
 class SlowLinkWatch:
-    """Reports at most once."""
+    """Monitors the link speed, and warns at most once per run."""
 
     def __init__(self, parameters: int) -> None:
         self._has_reported = False
-        self._model_bytes, self._slow_since = parameters * BITS / 8, math.inf
+        self._model_bytes = parameters * BITS / 8
+        self._slow_since = math.inf
 
     def check(self, bytes_per_s: float, run_s: float, progress: float, now: float) -> list[Effect]:
-        """bytes_per_s: that the link allows; infinite if unknown. run_s: of the whole run, at its present speed."""
+        """Return a warning event if the link has been too slow for a while.
+
+        Args:
+            bytes_per_s: The link speed, or infinity if it is unknown.
+            run_s: The expected duration of the whole run at its current speed.
+            progress: The completed fraction of the run.
+            now: The current time in seconds.
+        """
         is_slow = bytes_per_s * run_s < TOO_FEW * self._model_bytes
         self._slow_since = min(self._slow_since, now) if is_slow else math.inf
         if self._has_reported or now < self._slow_since + LASTING_S or progress >= TOO_LATE:
@@ -43,5 +52,6 @@ class SlowLinkWatch:
 
 
 def _speed(bytes_per_s: float) -> str:
-    """With two digits, as `--upload` takes it."""
-    return f"{float(f'{8e-6 * bytes_per_s:.2g}'):g} mbit/s"
+    """Format a speed with two significant digits, in the form that `--upload` accepts."""
+    mbit_per_s = float(f"{8e-6 * bytes_per_s:.2g}")
+    return f"{mbit_per_s:g} mbit/s"

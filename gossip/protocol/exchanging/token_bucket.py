@@ -10,7 +10,8 @@ import math
 
 from gossip.protocol.exchanging.config import DEFAULTS, CongestionConfig
 
-# Estimated header frame, encryption (CURVE) and framing of a payload. The ledger's count corrects it each second.
+# Estimated header frame, encryption (CURVE) and framing of a payload. The exact traffic count of the ledger
+# (net/ledger.py) corrects the estimate each second.
 PAYLOAD_OVERHEAD_BYTES = 150
 
 
@@ -18,10 +19,10 @@ class TokenBucket:
     """Counts the bytes that may still be sent. Control messages and answers never wait, but may leave a debt."""
 
     def __init__(self, bytes_per_s: float, config: CongestionConfig = DEFAULTS.congestion) -> None:
-        """bytes_per_s: math.inf for no cap."""
+        """Creates an empty bucket that refills at `bytes_per_s`. Pass math.inf for no cap."""
         self.bytes_per_s = bytes_per_s
         self._config = config
-        self.depth_s = config.bucket_s  # seconds of the cap that it holds, and that it may owe
+        self.depth_s = config.bucket_s  # capacity, and tolerated debt, in seconds of the cap
         self._refill_bytes_per_s = bytes_per_s
         self._balance = 0.0
         self._at: float | None = None  # the time of `_balance`
@@ -33,7 +34,7 @@ class TokenBucket:
         return self.bytes_per_s < math.inf
 
     def allow_bursts(self, every_s: float) -> None:
-        """Saves up for a sender that sends only so often. It then fills more slowly, so that the cap still holds."""
+        """Enlarges the bucket for a sender that sends only every `every_s`. It refills more slowly, to keep the cap."""
         config = self._config
         self.depth_s = max(config.bucket_s, min(config.bucket_max_s, every_s))
         share = (config.memory_s + 2 * config.bucket_s) / (config.memory_s + 2 * self.depth_s)
@@ -55,7 +56,7 @@ class TokenBucket:
         return now if balance >= 0 else now - balance / self._refill_bytes_per_s
 
     def is_in_debt(self, now: float, *, is_deep: bool = True) -> bool:
-        """Is the balance negative? With `is_deep`: by more than `depth_s` of the cap?"""
+        """Returns whether the balance is negative; with `is_deep`, whether the debt exceeds the bucket's capacity."""
         return self.has_cap and self.balance(now) < (-self.depth_s * self._refill_bytes_per_s if is_deep else 0.0)
 
     def spend(self, body_bytes: int, now: float) -> None:
@@ -74,4 +75,5 @@ class TokenBucket:
         if self.has_cap and self._ledger_bytes is not None:
             balance = self.balance(now) - (bytes_sent - self._ledger_bytes - self._since_ledger)
             self._balance = max(balance, -self._config.memory_s * self.bytes_per_s)
-        self._ledger_bytes, self._since_ledger = bytes_sent, 0
+        self._ledger_bytes = bytes_sent
+        self._since_ledger = 0
