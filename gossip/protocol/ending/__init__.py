@@ -1,1 +1,1 @@
-"""When a run ends, and how the models become one."""
+"""Ends a run: stopping criteria, the final averaging of all models, and the final evaluation."""

@@ -17,7 +17,14 @@ class DimensionExchange:
     """The partners of one node, round by round. All nodes must be linked with each other, to agree on the numbers."""
 
     def __init__(self, own: bytes, others: Iterable[bytes], exchanges: int = 1, rounds_min: int = ROUNDS_MIN) -> None:
-        """own, others: keys. exchanges: how many exchanges the whole model takes."""
+        """Plans the rounds for this node.
+
+        Args:
+            own_key: This node's key.
+            peer_keys: The keys of all other nodes.
+            exchanges: The number of exchanges needed to average the whole model once.
+            rounds_min: The minimum number of rounds.
+        """
         self._keys = sorted({own, *others})
         self._number = self._keys.index(own)
         self._exchanges = self._left = exchanges
@@ -32,7 +39,7 @@ class DimensionExchange:
 
     @property
     def is_exact(self) -> bool:
-        """Do all nodes hold the mean at the end? Otherwise some of them had no partner in some round."""
+        """Whether all nodes end with the exact mean, which requires their number to be a power of two."""
         return len(self._keys).bit_count() == 1
 
     @property
@@ -40,16 +47,16 @@ class DimensionExchange:
         """The partner of this round; None if there is none."""
         if self.is_over:
             return None
-        other = self._number ^ 1 << self.round % self._digits
+        other = self._number ^ (1 << (self.round % self._digits))
         return self._keys[other] if other < len(self._keys) else None
 
     @property
     def is_first(self) -> bool:
-        """Is it our turn to begin the exchange, and not the partner's?"""
-        return self.is_over or not self._number >> self.round % self._digits & 1
+        """Whether this node, and not its partner, begins the exchange of this round."""
+        return self.is_over or not (self._number >> (self.round % self._digits)) & 1
 
     def on_averaged(self, peer: bytes) -> None:
-        """An exchange with `peer` has changed our model, whichever side began it."""
+        """Records a completed exchange with `peer`, whichever side began it."""
         if peer != self.partner:
             return
         self._left -= 1

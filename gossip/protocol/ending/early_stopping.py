@@ -1,13 +1,14 @@
 """Ends a run once the common model has stopped improving, after a cooldown of the learning rate.
 
-A member's own copy soon scores 99 % on that member's classes, whatever the common model knows. So each member tests the
-model as it was right after its last exchanges, in which its own classes have no advantage over the partner's, and
-watches the loss as well as the accuracy. Its status says whether these are on a plateau. Every arrival begins the watch
-anew, and no cooldown begins while a newcomer still prepares its data, which may take minutes for photos.
+A member's local model soon scores 99 % on that member's classes, however poor the common (averaged) model is. So each
+member evaluates the model as it was right after its last exchanges, when its own classes have no advantage over the
+partner's. It tracks both loss and accuracy, and reports in its status whether they have reached a plateau. The history
+is reset whenever a member joins. No cooldown begins while a newcomer still prepares its data, which may take minutes
+for photos.
 
-When more than two thirds of the members are on a plateau, the rest of the schedule is run through in a third of the
-time that the run has taken so far: much of a model's accuracy comes from the last steps, at a small learning rate.
-Members that still improve follow once half of the others have begun.
+When more than two thirds of the members are on a plateau, the rest of the learning rate schedule is compressed into a
+third of the time that the run has taken so far: much of a model's accuracy comes from the last steps, at a small
+learning rate. Members that still improve start their cooldown once half of the others have.
 """
 
 from __future__ import annotations
@@ -24,19 +25,21 @@ from gossip.protocol.members.member import is_trained
 from gossip.protocol.members.membership import Membership
 
 CONVERGED = "the common model has stopped improving"
-COOLDOWN = 1 / 3  # its length, as a share of the run before it
-SPEED_UP_MIN = 2.0  # of the schedule, for a cooldown that begins late in the run
-WINDOW_MIN = 3  # evaluations: the latest quarter of all, and at least so many, is compared with as many before
-WINDOW_STEPS_MIN = 100  # in both windows together: fewer say nothing of what more steps would bring
+COOLDOWN = 1 / 3  # length of the cooldown, as a fraction of the run before it
+SPEED_UP_MIN = 2.0  # minimum speed-up of the schedule, for a cooldown that begins late in the run
+WINDOW_MIN = 3  # minimum window size; the latest quarter of the evaluations is compared with the quarter before
+WINDOW_STEPS_MIN = 100  # both windows together must span this many steps to show a trend
 EVALUATIONS_KEPT = 60
-# The smallest gains between two windows that are progress. The loss must fall by both amounts: where classes can be
-# separated, it approaches 0 for ever.
-ACCURACY_GAIN_MIN, LOSS_SHARE_MIN, LOSS_GAIN_MIN = 0.003, 0.02, 0.005
+# The smallest improvements between two windows that count as progress. The loss must fall by both the relative and the
+# absolute amount, because with separable classes it keeps approaching 0.
+ACCURACY_GAIN_MIN = 0.003
+LOSS_SHARE_MIN = 0.02
+LOSS_GAIN_MIN = 0.005
 COUNT_EVERY_S = 0.5  # between two passes over the member table
 
 
 class Measured(NamedTuple):
-    """An evaluation of the common model on our held-out samples, after so many steps of our own."""
+    """An evaluation of the common model on our held-out samples, after `steps` local steps."""
 
     accuracy: float
     loss: float
@@ -44,9 +47,9 @@ class Measured(NamedTuple):
 
 
 def is_plateau(history: Sequence[Measured]) -> bool:
-    """Are the latest evaluations no better than those before them? history: oldest first.
+    """Returns whether the latest evaluations in `history` (oldest first) are no better than those before them.
 
-    Neither on average nor at their best: where data are non-IID, one bad evaluation can hide the gain of several.
+    Both the mean and the best value are compared: with non-IID data, one bad evaluation can hide the gain of several.
     """
     size = max(WINDOW_MIN, len(history) // 4)
     before, latest = history[-2 * size : -size], history[-size:]
@@ -65,18 +68,18 @@ def _is_no_lower(loss: float, before: float) -> bool:
 
 
 class EarlyStopping:
-    """This member's vote, the count of all votes, and the progress of a run that ends early."""
+    """Detects a plateau, counts the members' votes to stop early, and computes the progress during the cooldown."""
 
     def __init__(self, membership: Membership, after_s: float = math.inf) -> None:
-        """after_s: the run time before which no cooldown begins; inf for a run that never ends early."""
+        """Allows a cooldown from the run time `after_s` on. Infinity disables early stopping."""
         self._membership = membership
         self._after_s = after_s
         self._history: deque[Measured] = deque(maxlen=EVALUATIONS_KEPT)
-        self._plateaus = 0  # evaluations in a row that showed one: a single one may be noise
+        self._plateaus = 0  # consecutive evaluations that showed a plateau: a single one may be noise
         self._present: dict[bytes, bool] = {}  # living members, and whether they have a model
         self._newcomers: set[bytes] = set()  # linked nodes that are no members yet
         self._count_at = -math.inf
-        self._from = 0  # the share of the run's limit at which the cooldown began, in COOLDOWN_UNITS; 0 before
+        self._from = 0  # fraction of the run's limit, in COOLDOWN_UNITS; 0 before the cooldown
 
     @property
     def is_cooling_down(self) -> bool:
@@ -84,7 +87,7 @@ class EarlyStopping:
 
     @property
     def speed_up(self) -> float:
-        """How many times as fast as the share of the run's limit its progress grows now."""
+        """The factor by which the schedule is accelerated: 1 before the cooldown."""
         began = self._from / COOLDOWN_UNITS
         return max(SPEED_UP_MIN, (1 - began) / (COOLDOWN * began)) if began else 1.0
 
@@ -94,7 +97,7 @@ class EarlyStopping:
         return min(1.0, share if share <= began else began + (share - began) * self.speed_up)
 
     def on_link_up(self, link: LinkUp) -> None:
-        """A node that dials us and listens itself will be a member; one that only asks for a status does not listen."""
+        """Registers a peer that dialed us as a newcomer if it has a listening address, which clients do not."""
         if link.address and not link.dialed and self._after_s < math.inf:
             self._newcomers.add(link.peer)
 
@@ -107,7 +110,7 @@ class EarlyStopping:
         self._tell()
 
     def count(self, share: float, run_s: float, now: float) -> None:
-        """Counts the votes if it is time to, which may begin the cooldown. share: of the run's limit, 0 to 1."""
+        """Counts the votes if due, and may begin the cooldown. `share` is the used fraction of the run's limit."""
         if self._after_s == math.inf or self._from or now < self._count_at:
             return
         self._count_at = now + COUNT_EVERY_S

@@ -9,8 +9,8 @@ An offer holds the whole model, or as much as a message can. On a slow link that
 probes go unanswered, and several rounds would send as much as a short run does. So if one member's link is slow, all
 average *in pieces* of the size that they used in training, and make only the rounds that the mean needs.
 
-Dead members are not waited for, and living ones that have not finished for at most PATIENCE_S. A trainer in the middle
-of a step answers at its end, so that the time of a step comes on top.
+Dead members are not waited for. Living ones that still train are waited for at most PATIENCE_S, plus the duration of a
+step, because a trainer answers only between steps.
 """
 
 from __future__ import annotations
@@ -25,38 +25,43 @@ from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.members.membership import Member, Membership, is_trained
 
 BODY_BYTES = 890_000  # bytes of parameters in one exchange
-FINE_BITS = 8  # per parameter, where the usual grid would leave models apart
+FINE_BITS = 8  # bits per parameter where the usual quantisation would be too coarse for models to agree
 EXCHANGE_EVERY_S = 0.05  # between two checks whether an exchange should begin
 # Average time between the exchanges that a node begins, in round trips, and its maximum in seconds. An exchange that
 # overlaps with others of its two nodes halves a difference that no longer exists. Spaced like this, eight nodes need
 # half as many exchanges to agree.
-APART, APART_MAX_S = 3.0, 0.5
-# How many times a node offers its whole model after the last member has stopped training: at least, and at most. It
-# goes on beyond the minimum while the last exchange showed a distance above AGREED. Others begin as many exchanges.
-# Eight nodes that exchanged little and often in training are 0.1 point of accuracy apart after one; but where messages
-# are lost, some nodes leave before they had any. Nodes that exchanged every 32 steps are 0.3 point apart after two, and
-# 0.1 after ten.
-EXCHANGES, EXCHANGES_MAX = 2, 10
-# Relative distance |x - y| / |x| below which two models agree. Members with non-IID data are further from the mean in
-# what their models say: three with other digits each ended up to 5 points apart at 0.1, and lose 1 point at 0.04.
+APART = 3.0
+APART_MAX_S = 0.5
+# Minimum and maximum number of times that a node offers its whole model after the last member has stopped training. It
+# continues beyond the minimum while the last exchange showed a distance above AGREEMENT_DISTANCE. Eight nodes with
+# small, frequent exchanges in training are 0.1 point of accuracy apart after one offer each; but if messages are lost,
+# some nodes would leave without any exchange. Nodes that exchanged every 32 steps are 0.3 point apart after two offers,
+# and 0.1 after ten.
+EXCHANGES = 2
+EXCHANGES_MAX = 10
+# Relative distance |x - y| / |x| below which two models agree. With non-IID data, predictions are more sensitive to it:
+# three members with different digits ended up to 5 points apart at 0.1, and lose 1 point at 0.04.
 AGREED = 0.03
 FAILED_SHARE_MAX = 0.1  # the distance is unknown where this share of an exchange's blocks has failed
-# With random partners a node goes on while this share fails. One block that has run away can cost 14 points, and it is
-# replaced only after three partners have failed to read it (codec/unreadable_blocks.py).
+# With random partners, a node continues while more than this fraction of blocks fails. One diverged block can cost 14
+# points, and it is replaced only after three partners have failed to decode it (codec/unreadable_blocks.py).
 STRAY_SHARE_MAX = 0.002
-LONELY_S = 1.0  # how long to wait without any partner: members that still seem to be there have left
-OVERDUE_S = 1.0  # and three round trips: then we begin in the partner's turn; it may have no plan, or another one
-LINGER_S = 0.3  # and two round trips: how long to stay after our last answer, which may have to be repeated
+LONELY_S = 1.0  # after this long without a partner, the remaining members are assumed to have left
+# After this time plus three round trips, we begin an exchange that the partner should have begun. The partner may have
+# no plan, or a different one.
+OVERDUE_S = 1.0
+LINGER_S = 0.3  # we stay this long, plus two round trips, after our last answer, which may have to be repeated
 PATIENCE_S = 8.0  # time limit: a member that needs longer for its last period of training is not waited for
 EXCHANGE_S = 1.0  # added to the time limit for each further exchange that a large model takes
-DOWNLOADING_MAX = 4  # members that end by downloading each other's models; more send less by averaging in pairs
+DOWNLOADING_MAX = 4  # up to this many members download each other's models; for more, pairwise averaging is cheaper
 SLOW_OFFER_S = 0.5  # a link is slow if an offer of the whole model takes longer: a probe behind it would time out
-FAILED_PART = 0.25  # of a piece's failed blocks, so many count as done: the others are offered again
+FAILED_PART = 0.25  # fraction of a piece's failed blocks that count as done; the rest is offered again
 # The side that answers pieces goes on to its next round after this share. Otherwise it would wait in vain where its
 # partner has counted one more piece, such as an exchange from the end of training.
 ANSWERED_SHARE = 0.9
-FINE_SHARE = 0.05  # of the model, at the start of a round of pieces: running statistics come first, and need more bits
-ROUNDING = 1e-9  # of a sum of shares
+# The first pieces of a round, up to this fraction of the model, get more bits because they hold running statistics.
+FINE_SHARE = 0.05
+ROUNDING = 1e-9  # tolerance for rounding errors in a sum of fractions
 SLOWER_MAX = 10.0  # a partner's step is waited for if it is at most so many times as long as ours
 
 
@@ -64,13 +69,20 @@ class FinalAveraging:
     """Decides when to exchange and with whom, and when the models agree well enough."""
 
     def __init__(self, membership: Membership, exchanges: int = 1, is_streamed: bool = False) -> None:
-        """exchanges: how many the whole model takes. is_streamed: it always ends by download."""
+        """Prepares the final averaging, which starts with `begin`.
+
+        Args:
+            membership: The member table.
+            exchanges: The number of exchanges needed to average the whole model once.
+            is_streamed: Whether the model is a large one, for which members always download each other's models.
+        """
         self.averaged = 0  # exchanges so far
         self.is_cut_short = False  # it has ended at its time limit, with models that differ
         self.by_download = is_streamed  # the trainer computes the mean (loop/means.py), and then calls `release`
         self.is_in_pieces = False
         self._is_complete = False
-        self._is_released, self._averaged_at = False, -math.inf
+        self._is_released = False
+        self._averaged_at = -math.inf
         self.exchanges = exchanges
         self._membership = membership
         self.began_at = math.inf
@@ -82,8 +94,8 @@ class FinalAveraging:
         self._exchange_at: float | None = None  # when the next exchange may begin
         self._lonely_since = math.inf  # since when there has been no partner
         self._distance = 0.0  # between our model and a partner's, in the last exchange; infinite if unknown
-        self._has_strays = False  # blocks that failed in it
-        self._shares: defaultdict[bytes, float] = defaultdict(float)  # of the model, in pieces, by partner
+        self._has_strays = False  # in the last exchange
+        self._shares: defaultdict[bytes, float] = defaultdict(float)  # fraction averaged in pieces, by partner
         self._unreadable: set[bytes] = set()  # partners with which many blocks have failed, and some still do
         self._plan: DimensionExchange | None = None  # None: partners are random
         self._round = 0  # of the plan
@@ -108,7 +120,7 @@ class FinalAveraging:
         return self._next_at
 
     def begin(self, now: float, step_s: float = 0.0) -> None:
-        """step_s: how long one of our own steps takes."""
+        """Starts the final averaging. `step_s` is the duration of one of our training steps."""
         self.began_at = self._next_at = now
         trained = [member.status for member in self._membership.alive() if is_trained(member)]
         self.by_download = self.would_download()
@@ -116,23 +128,23 @@ class FinalAveraging:
         self._step_s = max(step_s, min(SLOWER_MAX * step_s, max(theirs, default=0.0)))
 
     def would_download(self) -> bool:
-        """Whether the present members end by downloading each other's models, and not with exchanges."""
+        """Returns whether the present members end by downloading each other's models, and not with exchanges."""
         trained = [member.status for member in self._membership.alive() if is_trained(member)]
         all_can = all(status.reads_differences for status in (self._membership.status, *trained))
         return self.by_download or (all_can and len(trained) < DOWNLOADING_MAX)
 
     def release(self) -> None:
-        """The trainer needs the other members no longer."""
+        """Allows this node to leave: the trainer has computed the mean, and no longer needs the other members."""
         self._is_released = True
 
     def choose_form(self, all_know_pieces: bool) -> None:
-        """Go on in pieces if a member's link is slow. The form is fixed once all have stopped training."""
+        """Switches to averaging in pieces if a member's link is slow. The choice is final once nobody trains."""
         if self._completed_before is None:
             statuses = (self._membership.status, *(member.status for member in self._membership.alive()))
             self.is_in_pieces = all_know_pieces and any(status.has_slow_link for status in statuses)
 
     def on_exchanged(self, peer: bytes, done: AnswerReady | Mixed, now: float) -> None:
-        """Takes the result of a peer's offer, or of one that we have made for the final averaging."""
+        """Records the result of a peer's offer, or of one that we have made for the final averaging."""
         has_answered = isinstance(done, AnswerReady)
         if self.is_in_pieces and self.has_begun:
             self._on_piece(peer, done.offered * (1 - (1 - FAILED_PART) * done.failed / done.blocks), now, has_answered)
@@ -144,19 +156,20 @@ class FinalAveraging:
             self.on_mixed(done.distance, done.blocks, done.failed)
 
     def _on_piece(self, peer: bytes, share: float, now: float, has_answered: bool) -> None:
-        """Both sides count the pieces between them, also before either has a plan, or has reached their round."""
+        """Counts a piece. Both sides do so even before they have a plan, or have reached the round with `peer`."""
         self.averaged += 1
         self._completed += 0.0 if has_answered else share * self.exchanges
         member = self._membership.members.get(peer)
-        # The offers of a member that still trains are no pieces, and nobody keeps us here for ever.
+        # Offers from a member that still trains are not pieces. The limit keeps a peer from delaying us indefinitely.
         if member is not None and member.status.phase == Phase.SETTLING and self._shares[peer] < EXCHANGES_MAX:
             self._shares[peer] += share
             self._averaged_at = now
             self._answered_at = now if has_answered else self._answered_at
 
     def on_averaged(self, peer: bytes, now: float, has_answered: bool) -> None:
-        """An exchange with `peer` has changed our model. has_answered: the peer began it, and we answered."""
-        self.averaged += self.has_begun
+        """Records an exchange with `peer` that changed our model. `has_answered` means that the peer began it."""
+        if self.has_begun:
+            self.averaged += 1
         if self._plan and peer == self._plan.partner:
             self._averaged_at = now
             self._plan.on_averaged(peer)
@@ -164,10 +177,10 @@ class FinalAveraging:
                 self._answered_at = now
 
     def on_read(self, peer: bytes, blocks: int, failed: int) -> None:
-        """Takes the number of failed blocks in an exchange with `peer`, whichever side began it.
+        """Records the number of failed blocks in an exchange with `peer`, whichever side began it.
 
-        Ranges shrink as models meet, so a member that has missed a round cannot be read by the others. Each failure
-        widens the ranges again, and the others stay until that has worked.
+        Quantisation ranges shrink as models converge, so the others cannot decode the offers of a member that has
+        missed a round. Each failure widens the ranges again, and the others stay until decoding succeeds.
         """
         if not self.has_begun or 2 * blocks <= self._largest:
             return
@@ -177,18 +190,22 @@ class FinalAveraging:
             self._unreadable.add(peer)
 
     def on_mixed(self, distance: float, blocks: int, failed: int) -> None:
-        """Takes the result of an exchange that we began, with an offer of the whole model.
+        """Records the result of an exchange that we began, with an offer of the whole model.
 
-        distance: of the peer's model from ours, relative, over the blocks that were averaged. Failed blocks are those
-        that differ most, so `distance` counts only if few have failed.
-
-        Where several exchanges run at once, the later ones hold the few blocks that the first left over. These are
+        If several exchanges run at once, the later ones hold the few blocks that the first left over. These are
         ignored. An exchange in which all blocks failed does not count either.
+
+        Args:
+            distance: The relative distance to the peer's model over the averaged blocks. Failed blocks are those that
+                differ most, so it is used only if few have failed.
+            blocks: The number of offered blocks.
+            failed: The number of blocks that could not be averaged.
         """
         self._largest = max(self._largest, blocks)
         if 2 * blocks <= self._largest:
             return
-        self._completed += failed < blocks
+        if failed < blocks:
+            self._completed += 1
         self._distance = distance if failed < FAILED_SHARE_MAX * blocks else math.inf
         self._has_strays = failed > STRAY_SHARE_MAX * blocks
 
@@ -200,17 +217,19 @@ class FinalAveraging:
         return True
 
     def should_exchange(self, round_trip_s: float, chance: float, now: float) -> bool:
-        """Should an exchange begin now? chance: a random number from 0 to below 1."""
+        """Returns whether an exchange should begin now. `chance` is a random number in [0, 1)."""
         if self.by_download or self._is_complete:
             return False
-        apart_s, self._round_trip_s = min(APART * round_trip_s, APART_MAX_S), round_trip_s
+        apart_s = min(APART * round_trip_s, APART_MAX_S)
+        self._round_trip_s = round_trip_s
         if self._exchange_at is None:  # by then most swarms have stopped training, and have a plan
             self._exchange_at = now + APART_MAX_S * (0.5 + chance)
         if self.is_in_pieces:
             return self._is_piece_due(now)
         if self._plan:
             if self._round < self._plan.round:
-                self._round, self._exchange_at = self._plan.round, self._exchange_at + apart_s
+                self._round = self._plan.round
+                self._exchange_at += apart_s
             wait_s = 0.0 if self._plan.is_first else self._overdue_s
             return not self._plan.is_over and now >= self._exchange_at + wait_s
         if now < self._exchange_at:
@@ -219,7 +238,7 @@ class FinalAveraging:
         return True
 
     def _is_piece_due(self, now: float) -> bool:
-        """None is while we wait for others to stop training, since their steps would undo it."""
+        """Returns whether to offer a piece now. Never while others still train, since their steps would undo it."""
         if self._plan is None:
             return self._completed_before is not None
         is_overdue = now - max(self._averaged_at, self._exchange_at or 0.0) >= self._overdue_s
@@ -227,26 +246,26 @@ class FinalAveraging:
         return self._takes_turn and not self._plan.is_over
 
     def piece(self, usual: float, under_way: float) -> float:
-        """The share of the model for the next piece: the `usual` one, or what the round lacks; 0 if it lacks nothing.
+        """Returns the model fraction for the next piece: `usual`, or less at the end of a round, possibly 0.
 
-        under_way: the shares of our open offers.
+        `under_way` is the total fraction in our open offers.
         """
         left = 1.0 - self._shares[self.partner] if self.partner else 1.0
         return max(0.0, min(usual, left - under_way))
 
     def is_piece_fine(self, under_way: float) -> bool:
-        """May the next piece hold running statistics? under_way: the shares of our open offers."""
+        """Returns whether the next piece may hold running statistics, and therefore needs more bits."""
         return self.partner is None or self._shares[self.partner] + under_way < FINE_SHARE
 
     def is_over(self, linked: Collection[bytes], now: float) -> bool:
-        """May this node leave? A linked newcomer has until PATIENCE_S to download the model."""
+        """Returns whether this node may leave. A linked newcomer has until PATIENCE_S to download the model."""
         if not self._is_complete:
             self._is_complete = self._do_models_agree(linked, now)
         joining = (member.key for member in self._membership.alive() if member.status.phase == Phase.JOINING)
         return self._is_complete and (now - self.began_at > PATIENCE_S or not any(key in linked for key in joining))
 
     def _do_models_agree(self, linked: Iterable[bytes], now: float) -> bool:
-        """Have all partners stopped training, and do our models agree? Also True if there is nobody to wait for."""
+        """Returns whether all partners have stopped training and agree with our model, or waiting is pointless."""
         if not self.has_begun or self.by_download:
             return self.has_begun and self._is_released
         others = self._membership.alive()
@@ -256,7 +275,9 @@ class FinalAveraging:
         if all(member.status.phase == Phase.DONE for member in others):
             return True
         if self.is_in_pieces and self._completed_before is None and now - self.began_at > patience_s:
-            self._completed_before, self._averaged_at = self._completed, now  # begin without those that still train
+            # Begin without the members that still train.
+            self._completed_before = self._completed
+            self._averaged_at = now
         # A plan has a fixed number of exchanges. Where the model takes several, it goes on as long as they succeed.
         is_single = self.exchanges == 1 and not self.is_in_pieces
         if now - self.began_at > patience_s and (is_single or now - self._averaged_at > patience_s):
@@ -292,19 +313,26 @@ class FinalAveraging:
         return self._completed - self._completed_before >= rounds * self.exchanges
 
     def _takes_part(self, member: Member) -> bool:
-        """Nobody waits to agree with a member that is ignored. It makes offers of its own, which are answered."""
+        """Returns whether we must agree with `member`. Ignored members are not waited for, but are still answered."""
         is_ignored = member.status.is_ignored or self._membership.status.is_ignoring(member.key)
         return is_trained(member) and not is_ignored
 
     def _are_pieces_done(self, partners: Collection[bytes], now: float) -> bool:
-        """One pass over the model with each partner of the plan; where that is not exact, more with random ones."""
-        while (plan := self._plan) and (partner := plan.partner):
-            share, is_here = self._shares[partner], partner in partners
+        """Advances the plan, and returns whether averaging in pieces is complete.
+
+        That takes one pass over the model with each planned partner, and more with random ones if the plan is inexact.
+        """
+        while self._plan and self._plan.partner:
+            plan = self._plan
+            partner = self._plan.partner
+            share = self._shares[partner]
+            is_here = partner in partners
             if is_here and share < (1.0 - ROUNDING if plan.is_first else ANSWERED_SHARE):
                 return False
             # A partner that is gone may have counted a few pieces more than we have.
             self._plan = plan if is_here or share > 0.5 else None
-            self._takes_turn, self._exchange_at = False, now
+            self._takes_turn = False
+            self._exchange_at = now
             plan.next_round()
         if self._plan and self._plan.is_exact:
             return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
@@ -313,7 +341,7 @@ class FinalAveraging:
 
 
 def is_link_slow(bytes_per_s: float, parameters: int, bits: int) -> bool:
-    """Is it too slow for offers of the whole model, with so many bits per parameter?"""
+    """Returns whether a link is too slow for offers of the whole model at `bits` per parameter."""
     return min(BODY_BYTES, parameters * bits / 8) > SLOW_OFFER_S * bytes_per_s
 
 

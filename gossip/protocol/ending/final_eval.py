@@ -1,6 +1,6 @@
-"""Tests the common model once more after the final averaging, where members hold out samples of their own.
+"""Evaluates the common model after the final averaging, in swarms whose members have their own held-out samples.
 
-Before a member leaves, it waits for the others' counts: then all end with the same accuracy.
+Each member waits for the others' per-class results before it leaves, so that all report the same accuracy.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.member import Member, is_trained
 from gossip.protocol.members.membership import Membership
 
-WAIT_S = 10.0  # at most, for our own evaluation and those of the others
+WAIT_S = 10.0  # longest wait for our own evaluation and those of the others
 ASK_EVERY_S = 0.1
 
 
@@ -24,19 +24,22 @@ class FinalEvaluation:
         self.has_begun = False
 
     def begin(self, now: float) -> None:
-        self.has_begun, self._until, self._ask_at = True, now + WAIT_S, now + ASK_EVERY_S
+        self.has_begun = True
+        self._until = now + WAIT_S
+        self._ask_at = now + ASK_EVERY_S
 
     def next_deadline(self) -> float:
         return self._ask_at
 
     def is_over(self, now: float) -> bool:
-        """Whether everybody who is here has told all of its counts, or has had its time."""
+        """Return whether all living members have reported their final results, or the wait has timed out."""
         self._ask_at = now + ASK_EVERY_S
         if now >= self._until:
             return True
         return self._membership.status.has_last_scores and not any(map(self._is_awaited, self._membership.alive()))
 
     def _is_awaited(self, member: Member) -> bool:
-        if (told := self._membership.members.scorers.get(member.key)) is not None:
+        told = self._membership.members.scorers.get(member.key)
+        if told is not None:
             return is_trained(member) and not told.are_all_final
         return member.status.phase == Phase.SETTLING and not member.status.has_last_scores

@@ -21,15 +21,21 @@ from gossip.protocol.members.member import TRAINED, Member, is_trained
 from gossip.protocol.members.membership import Membership
 
 FOLLOWED = "most members have ended the run"
-VOTE_S = 60.0  # how long a vote counts that a member told us itself; over a link it is renewed at least every 16 s
+VOTE_S = 60.0  # how long a directly received vote counts; over a link it is renewed at least every 16 s
 PROGRESS_MIN = 0.001  # the smallest gain of accuracy that is progress: one of the thousand samples of an evaluation
 
 
 class Stopping:
-    """This node's own vote, and the count of all votes."""
+    """Decides this node's vote on ending the run, and counts the votes of all members."""
 
     def __init__(self, membership: Membership, target_accuracy: float = 0.0, plateau: int = 0) -> None:
-        """target_accuracy: 0 for none. plateau: evaluations in a row without progress that end a run; 0 for never."""
+        """Sets the stopping criteria.
+
+        Args:
+            membership: The member table, which holds the others' votes.
+            target_accuracy: Vote to end at this accuracy; 0 disables it.
+            plateau: Vote to end after this many evaluations in a row without progress; 0 disables it.
+        """
         self._membership = membership
         self._target_accuracy = target_accuracy
         self._plateau = plateau
@@ -39,13 +45,17 @@ class Stopping:
         self._last_wish = ""
 
     def on_evaluation(self, accuracy: float, balanced: float | None = None) -> None:
-        """balanced: the balanced accuracy, where classes are skewed. It decides what is progress then.
+        """Updates this node's vote after an evaluation.
 
-        By plain accuracy an early model that only knows the largest class would stay the best.
+        Args:
+            accuracy: The accuracy on held-out samples.
+            balanced: The balanced accuracy, if classes are skewed. It then measures progress, because by plain accuracy
+                an early model that predicts only the largest class would stay the best.
         """
         score = accuracy if balanced is None else balanced
         if score >= self._best + PROGRESS_MIN:
-            self._best, self._evaluations_since = score, 0
+            self._best = score
+            self._evaluations_since = 0
         else:
             self._evaluations_since += 1
         if self._target_accuracy and accuracy >= self._target_accuracy:
@@ -57,25 +67,28 @@ class Stopping:
         self._last_wish = self.wish or self._last_wish
 
     def verdict(self, votes_itself: bool, now: float) -> str:
-        """Returns why the run is over; "" while it is not. votes_itself: False for a newcomer without a model."""
+        """Returns why the run is over, or "" if it is not. `votes_itself` is False for a newcomer without a model."""
         if not self.wish and not self._membership.members.enders:
             return ""
         members = list(self._membership.members.values())
-        # An accuracy goes up and down. Once a member has ended on the strength of our vote it is too late to take that
-        # back: we would train on alone.
+        # Accuracy fluctuates. But once a member has ended its run because of our vote, we cannot withdraw that vote, or
+        # we would train on alone.
         wish = self.wish or (self._last_wish if any(map(has_ended, members)) else "")
         own = [bool(wish)] if votes_itself else []
-        told = [vote for member in members if (vote := _vote(member)) is not None]
-        said = [vote for member in members if (vote := _first_hand_vote(member, now)) is not None]
+        told = [vote for vote in map(_vote, members) if vote is not None]
+        first_hand = (_first_hand_vote(member, now) for member in members)
+        said = [vote for vote in first_hand if vote is not None]
         if not (_is_majority(own + told) and _is_majority(own + said)):
             return ""
         return wish or FOLLOWED
 
     def notes(self) -> dict[str, Any]:
+        """Returns the state to checkpoint. The stored key "looks_since" counts evaluations without progress."""
         return {"best": self._best, "looks_since": self._evaluations_since}
 
     def restore(self, notes: Mapping[str, Any]) -> None:
-        self._best, self._evaluations_since = float(notes["best"]), int(notes["looks_since"])
+        self._best = float(notes["best"])
+        self._evaluations_since = int(notes["looks_since"])
 
 
 def _vote(member: Member) -> bool | None:
@@ -86,14 +99,14 @@ def _vote(member: Member) -> bool | None:
 
 
 def has_ended(member: Member) -> bool:
-    """Is a member in the final averaging, or has it left after that?"""
+    """Returns whether a member is in the final averaging, or has left after it."""
     if is_trained(member):
         return member.status.phase == Phase.SETTLING
     return member.state == State.LEFT and member.status.phase == Phase.DONE and member.status.wants_end
 
 
 def _first_hand_vote(member: Member, now: float) -> bool | None:
-    """Returns the vote that a member told us itself within the last VOTE_S; None without one.
+    """Returns the vote that a member sent us directly within the last VOTE_TTL_S, or None.
 
     It still counts if others report that the member has left. It does not if the member is dead, because only our own
     probes can establish that.
@@ -103,7 +116,7 @@ def _first_hand_vote(member: Member, now: float) -> bool | None:
         return None
     if report.phase in TRAINED:
         return report.wants_end or report.phase == Phase.SETTLING
-    # A member that came only to leave has no vote: one link could bring any number of those, one after another.
+    # A member that never trained has no vote, since one attacker could join and leave under any number of keys.
     return True if report.phase == Phase.DONE and report.wants_end and member.has_trained else None
 
 
