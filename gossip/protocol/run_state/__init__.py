@@ -1,1 +1,1 @@
-"""How far the run is, and what its owner changes."""
+"""The state of a run: its progress, evaluation results, checkpoint timing and the owner's commands."""

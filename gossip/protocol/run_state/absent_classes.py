@@ -1,8 +1,8 @@
-"""Notices when the last member with samples of a class has gone, so that the trainer keeps what it has taught.
+"""Detects when the last member with samples of a class has gone, so that the trainer can avoid forgetting that class.
 
-The trainer needs a model from before that (training/retention.py). A crash is noticed seconds late, when a small model
-has long forgotten the class. So snapshots are taken all the time, and one is confirmed once a holder of each class has
-been heard of after it.
+The trainer needs a snapshot of the model from before the departure (training/retention.py). A crash is noticed seconds
+late, when a small model has long forgotten the class. So snapshots are taken continually. A snapshot is confirmed once,
+for every class, a newer status has arrived from a member with that class.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ CHECK_EVERY_S = 0.5  # and at once when the number of members or of suspects has
 
 
 class AbsentClasses:
-    """The classes that members once had and nobody here has now."""
+    """Tracks the classes that former members had and no current member has."""
 
     def __init__(self, membership: Membership, scores: Scores) -> None:
         self._members = membership.members
@@ -30,18 +30,19 @@ class AbsentClasses:
         self._counts = 0, 0  # living members and suspects at the last check
 
     def on_steps(self, now: float) -> list[Effect]:
-        """This node trains."""
+        """Update the absent classes and take a snapshot if due. Called after each report of the trainer."""
         counts = self._members.living, len(self._members.suspects)
         if counts == self._counts and now < self._checked_at + CHECK_EVERY_S:
             return []
-        self._counts, self._checked_at = counts, now
+        self._counts = counts
+        self._checked_at = now
         own = self._scores.own_classes()
-        heard_at: dict[int, float] = {}  # by class: the last news of a member that has it, suspects aside
+        heard_at: dict[int, float] = {}  # class -> time of the latest status of an unsuspected member that has it
         suspected: dict[int, None] = {}
         for member, told in self._scores.others():
             if member.state == State.SUSPECT:
                 suspected |= dict.fromkeys(told.rows)
-            elif is_trained(member) or told.last:  # the latter has stayed to the end
+            elif is_trained(member) or told.last:  # a member with final scores has stayed to the end
                 heard_at |= {label: max(member.heard_at, heard_at.get(label, -math.inf)) for label in told.rows}
         absent = tuple(label for label in self._scores.others_classes() if label not in own and label not in heard_at)
 

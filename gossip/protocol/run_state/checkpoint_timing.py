@@ -1,7 +1,8 @@
-"""When a node writes a checkpoint, and which failures it reports.
+"""Decides when a node writes a checkpoint, and which failures it reports.
 
-Checkpoints are written at a regular interval, one at a time, while the node trains. A kill costs the age of the last
-complete one, so each save begins early, by as long as the last one took. A slow disk makes checkpoints rarer.
+Checkpoints are written at a regular interval, one at a time, while the node trains. A killed node loses all work since
+its last complete checkpoint, so each save begins early by the duration of the previous one. A slow disk makes
+checkpoints rarer.
 
 A failed save does not stop training, and the last good checkpoint stays. Each kind of failure is reported once until a
 save succeeds again. The last save, when a node leaves, is not decided here.
@@ -15,7 +16,7 @@ from typing import Any
 
 from gossip.protocol.interface.events import CheckpointFailed, CheckpointSaved, Effect, Emit, SaveCheckpoint
 
-LEAD_SHARE_MAX = 0.25  # a save begins early by at most this share of the interval: a slow disk is not always busy then
+LEAD_SHARE_MAX = 0.25  # a save begins early by at most this share of the interval, so a slow disk gets idle time
 URGENT_AGAIN_S = 1.0  # time until an urgent save is tried again if another one is under way
 
 
@@ -44,21 +45,28 @@ class CheckpointTiming:
         self._due_at = math.inf
 
     def soon(self, now: float) -> None:
-        """Save at the next tick, if there is a state: something new must survive even a crash of all nodes."""
+        """Save at the next tick, unless saving is suspended.
+
+        Used for changes that must survive a crash of all nodes.
+        """
         if self._due_at < math.inf:
-            self._due_at, self._is_urgent = min(self._due_at, now), True
+            self._due_at = min(self._due_at, now)
+            self._is_urgent = True
 
     def on_tick(self, now: float, notes: Callable[[], dict[str, Any]]) -> list[Effect]:
-        """notes: returns what the node saves beside the trainer's state."""
+        """Request a checkpoint if one is due. `notes` returns the protocol state to save with the trainer's."""
         if now < self._due_at:
             return []
-        due_at, self._due_at = self._due_at, now + self._every_s
+        due_at = self._due_at
+        self._due_at = now + self._every_s
         if self._is_under_way:
             if self._is_urgent:
                 self._due_at = now + min(URGENT_AGAIN_S, self._every_s)
             return [Emit("checkpoint_skipped", {"why": "the one before is still being written"})]
-        self._is_under_way, self._is_urgent = True, False
-        self._due_at, self._late_s = now + self._every_s - self._lead_s, now - due_at
+        self._is_under_way = True
+        self._is_urgent = False
+        self._due_at = now + self._every_s - self._lead_s
+        self._late_s = now - due_at
         return [SaveCheckpoint(notes())]
 
     def on_saved(self, event: CheckpointSaved) -> list[Effect]:

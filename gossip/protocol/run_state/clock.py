@@ -1,12 +1,14 @@
 """The swarm's clock: one member's estimate of the samples that all members have trained on, and of the run time.
 
-The samples are a grow-only sum: each member raises its own count, the counts travel with the membership, and those of
-members that died or left remain. Late news only makes the sum late. Only finished steps count. Two rules keep a liar
-from moving it. What others claim is believed as far as it is possible (contributions.py). And a clock that deviates
-from the median of the others' clocks is drawn towards it: it runs at most twice and at least half as fast as the swarm
-trains, and never back. It is left alone where one step per member explains the difference: steps may take a minute.
+The sample count is a grow-only sum: each member raises its own count, the counts spread with the membership messages,
+and those of members that died or left remain. Delayed messages only make the sum lag. Only finished steps count.
 
-Time in which this process stood still, or waited alone, counts only as far as the others say that they trained in it.
+Two rules protect the clock against false reports. A member's claim is accepted only as far as it is plausible
+(contributions.py). And a clock that deviates from the median of the others' clocks is pulled towards it: it runs at
+most twice and at least half as fast as the swarm trains, and never backwards. Differences of up to one step per member
+are not corrected, because steps may take a minute.
+
+Time in which this process was suspended, or waited alone, counts only as far as the others report that they trained.
 """
 
 from __future__ import annotations
@@ -22,17 +24,20 @@ from gossip.protocol.run_state.contributions import ASKED, PLAUSIBLE, Contributi
 from gossip.protocol.run_state.speed import Speed
 
 ADVANCE_EVERY_S = 0.1  # between two recounts
-# In a larger swarm recounts are rarer, down to one per second. Medians are then of ASKED random members.
+# In a larger swarm recounts are rarer, down to one per second, and medians use a random sample of the members.
 ADVANCE_EVERY_S_MAX = 1.0
 DEAD_BAND_S = 0.5  # seconds of the swarm's work: a clock closer than this to the median follows its own sum
 RUN_DEAD_BAND_S = 0.3  # the same for the run time: the age of a first-hand reading, a recount and a one-way delay
-# Speed, as a share of the swarm's, at which a clock near the median returns to its own sum. Otherwise what late news
-# took from it while a swarm of 64 formed would be missing for good (2 % at 60 s).
+# Rate, as a fraction of the swarm's speed, at which past corrections are undone while the clock is near the median.
+# Otherwise corrections caused by delayed reports while a swarm of 64 formed would stay for good (2 % at 60 s).
 RETURN = 0.1
-# Among fewer reports than MAJORITY a lie can decide. A newcomer that began with so few publishes no clock for up to
-# PROVISIONAL_S, and sets it anew if later reports differ by more than that.
-MAJORITY, PROVISIONAL_S = 3, 5.0
-FIRST_READING_S = 1.0  # well before PROVISIONAL_S: a newcomer that met a liar first has to hear of another clock
+# With fewer than MAJORITY reports, a single false one can decide the median. A newcomer that began with so few
+# publishes no clock for up to PROVISIONAL_S, and resets it if later reports differ by more than that time.
+MAJORITY = 3
+PROVISIONAL_S = 5.0
+# A clock is published after this run time even without samples. That is well before PROVISIONAL_S, so that a newcomer
+# whose first report was false gets another one in time.
+FIRST_READING_S = 1.0
 
 
 class SwarmClock:
@@ -42,18 +47,18 @@ class SwarmClock:
         self._membership = membership
         self.speed = Speed()
         self._others = Contributions(membership)
-        self.samples = 0.0  # that all members together have trained on
-        self._reported = 0.0  # the same without those that our trainer has probably made since its last report
+        self.samples = 0.0  # total samples trained on by all members
+        self._reported = 0.0  # `samples` without the estimate for the time since our trainer's last report
         self._own_reported = 0  # our own count when `_reported` was computed
         self.run_s = 0.0  # how long the run has gone on, without pauses
         self.queued_s = 0.0  # how long the others' readings may have waited in full links, which makes them seem late
-        self._offset = 0.0  # of the sum: what was done before our clock began to count
-        self._correction = 0.0  # of the sum, by the median, so far
+        self._offset = 0.0  # samples trained on before our clock began to count
+        self._correction = 0.0  # accumulated correction towards the median
         self._own_base = 0
         self._every_s = ADVANCE_EVERY_S
         self._swarm_per_s = 0.0
         self._floor = (0.0, 0.0)  # samples and run time that were read before a restart
-        self._without_own: float | None = None  # of these samples, what our own count has no part in
+        self._without_own: float | None = None  # the checkpoint's sample total, minus our own count
         self.has_begun = False
         self._begun_at = 0.0
         self._begun_from = 0  # how many reports the clock began with
@@ -61,7 +66,7 @@ class SwarmClock:
         self._is_stepping = False
         self._paused_at: float | None = None
         self._resumed_at = -math.inf
-        self._missed_s = 0.0  # in which others may have trained without us: the run time may jump by so much
+        self._missed_s = 0.0  # time in which others may have trained without us; limits a jump of the run time
         self._at = 0.0
 
     def samples_with(self, own_samples: int) -> float:
@@ -69,12 +74,16 @@ class SwarmClock:
         return self._reported + own_samples - self._own_reported if self.has_begun else self.samples
 
     def has_reached(self, samples: int) -> bool:
-        """Have so many been trained on? Our own count only once they are reported: the trainer may have stalled."""
+        """Returns whether the total has reached `samples`.
+
+        Ours count only once reported, in case the trainer stalls.
+        """
         return (self._reported if self.has_begun else self.samples) >= samples
 
     def samples_per_s(self, now: float) -> float:
-        """Returns the speed of the whole swarm. In a small one a member of unknown speed counts as fast as we are."""
-        members, own = self._membership.members, self.speed.per_s(now)
+        """Returns the swarm's throughput. In a small swarm, a member of unknown speed is assumed to match ours."""
+        members = self._membership.members
+        own = self.speed.per_s(now)
         if self._membership.cut_off_from:
             return own
         if len(members) > ASKED:
@@ -87,7 +96,7 @@ class SwarmClock:
 
     @property
     def possible_per_s(self) -> float:
-        """How many samples one member can process per second, at most; 0 while nobody can say."""
+        """The highest plausible samples per second of one member; 0 while it is unknown."""
         return PLAUSIBLE * self._others.ordinary_per_s
 
     def status_fields(self, now: float) -> dict[str, Any]:
@@ -98,7 +107,8 @@ class SwarmClock:
         if not self.has_begun:
             return {"swarm_samples": min(int(self.samples), COUNT_MAX), "run_s": self.run_s}
         has_reading = not (self.is_provisional or (self._is_stepping and self._others.are_unjudged))
-        reading = max(int(self.samples), int(self.run_s > FIRST_READING_S)) if has_reading else 0
+        min_reading = 1 if self.run_s > FIRST_READING_S else 0
+        reading = max(int(self.samples), min_reading) if has_reading else 0
         swarm = {"swarm_samples": min(reading, COUNT_MAX), "run_s": self.run_s}
         rate = self.speed.per_s(now) if self._is_stepping else 0.0
         return swarm | {"samples": self.speed.samples, "samples_per_s": min(rate, 1e11)}
@@ -116,18 +126,20 @@ class SwarmClock:
     def begin(self, own_samples: int, now: float) -> None:
         """Sets the clock to the lower median of the trained members' clocks, or to its own last reading without any.
 
-        The same reports are the entries' bases, so nothing counts twice. Another `begin` never sets the clock back.
+        Each member's contribution is counted from the same reports on, so nothing counts twice. Calling `begin` again
+        never sets the clock back.
         """
         if self.has_begun:
             self._floor = self.samples, self.run_s
         elif self._without_own is not None:  # the checkpoint knows our own count, which the clock had only guessed
-            saved, exact = self._floor[0], self._without_own + own_samples
+            saved = self._floor[0]
+            exact = self._without_own + own_samples
             self._floor = exact, self._floor[1]
             self.samples = self.samples if self.samples > saved else exact
         self.speed.restart(own_samples, now)
         self._take_over(now)
         self.has_begun = self._is_stepping = True
-        # A reading from our own checkpoint is no liar's, and members that are behind it need it at once.
+        # A reading from our own checkpoint can be trusted, and members that are behind it need it at once.
         is_own = 0 < self._floor[0] == self.samples
         self.is_provisional = 0 < self._begun_from < MAJORITY and not is_own
         self._at = self._begun_at = now
@@ -137,7 +149,8 @@ class SwarmClock:
         self._begun_from = len(trained)
         rates = self._rates(self._membership.panel(ASKED), now, own=self.has_begun)
         told = [rate for rate in rates if rate > 0]
-        self.speed.initial_per_s = lower_median(told) if len(told) > 1 else 0.0  # a single one may be a lie
+        # A single report is not used, since it may be false.
+        self.speed.initial_per_s = lower_median(told) if len(told) > 1 else 0.0
         self._others.ordinary_per_s = lower_median(rates) if len(rates) > 1 else 0.0
         if trained:
             self.run_s = self._others.run_s = max(self._floor[1], self._run_s_of(trained, now))
@@ -145,10 +158,12 @@ class SwarmClock:
             self.samples = max(self._floor[0], lower_median(self._read(trained, swarm_per_s, now)))
             self._others.begin_anew(now)
         else:  # what we last heard, from members that are gone by now
-            self.samples, self.run_s = max(self._floor[0], self.samples), max(self._floor[1], self.run_s)
+            self.samples = max(self._floor[0], self.samples)
+            self.run_s = max(self._floor[1], self.run_s)
             self._others.run_s = self.run_s
             self._others.begin(now)
-        self._offset, self._reported = self.samples - self._others.samples, self.samples
+        self._offset = self.samples - self._others.samples
+        self._reported = self.samples
         self._correction = 0.0
         self._own_base = self._own_reported = self.speed.samples
 
@@ -163,28 +178,31 @@ class SwarmClock:
         self.is_provisional = len(reports) < MAJORITY and now < self._begun_at + PROVISIONAL_S
 
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
-        """step_samples: how many of them belong to one step; 0 if that is unknown."""
+        """Records our trainer's total sample count. `step_samples` is the number per step, or 0 if unknown."""
         self.speed.on_count(own_samples, now, step_samples)
 
     def stop(self) -> None:
-        """This node trains no more."""
+        """Records that this node has stopped training."""
         self._is_stepping = False
 
     def pause(self, now: float) -> None:
         """Stops the run time and the count of our own samples until `resume`."""
         self.advance(now, at_once=True)
         self.speed.initial_per_s = self.speed.per_s(now)
-        self._is_stepping, self._paused_at = False, now
+        self._is_stepping = False
+        self._paused_at = now
 
     def resume(self, now: float) -> None:
         if self._paused_at is None:
             return
         self.advance(now, at_once=True)
         self.speed.restart(self.speed.samples, now)
-        self._is_stepping, self._paused_at, self._resumed_at = True, None, now
+        self._is_stepping = True
+        self._paused_at = None
+        self._resumed_at = now
 
     def on_stall(self, seconds: float) -> None:
-        """This process stood still for so long, until now. Call it before anything else learns of the time."""
+        """Discounts a suspension of this process that has just ended. Call it before passing the new time anywhere."""
         self._at += seconds
         self.speed.on_stall(seconds)
         self._others.on_stall(seconds)
@@ -193,7 +211,7 @@ class SwarmClock:
             self.on_missed(seconds)
 
     def on_missed(self, seconds: float) -> None:
-        """Others may have trained for so long while our run time stood still."""
+        """Records that others may have trained for `seconds` while our run time was stopped."""
         self._missed_s += seconds
 
     def advance(self, now: float, at_once: bool = False) -> bool:
@@ -211,7 +229,8 @@ class SwarmClock:
         trained = [member for member in asked if has_reading(member)]
         self._advance_run(trained, elapsed_s, now)
         self._others.run_s = self.run_s
-        self._others.judge_by(lower_median(self._rates(asked, now, own=True)), elapsed_s, self._is_stepping)
+        median_rate = lower_median(self._rates(asked, now, own=True))
+        self._others.judge_by(median_rate, elapsed_s, self._is_stepping)
         if self.is_provisional:
             self._correct_start(now)
         self._advance_samples(trained, elapsed_s, now)
@@ -221,7 +240,8 @@ class SwarmClock:
 
     def _advance_samples(self, trained: list[Member], elapsed_s: float, now: float) -> None:
         own = self.speed.samples - self._own_base
-        guess, swarm_per_s = (self.speed.since_report(now), self.speed.per_s(now)) if self._is_stepping else (0, 0.0)
+        guess = self.speed.since_report(now) if self._is_stepping else 0
+        swarm_per_s = self.speed.per_s(now) if self._is_stepping else 0.0
         self._others.count(elapsed_s, now)
         total = own + self._others.samples  # including members that we only met before a restart
         swarm_per_s += self._others.per_s
@@ -232,25 +252,27 @@ class SwarmClock:
         dead_band = (DEAD_BAND_S + self.queued_s) * swarm_per_s + self._under_way(trained)
         correction = _correction_to(here, median, dead_band, done)
         self._correction += correction or -math.copysign(min(abs(self._correction), RETURN * done), self._correction)
-        reported, self._own_reported = self._offset + self._correction + total, self.speed.samples
-        self._reported, self.samples = max(self._reported, reported), max(self.samples, reported + guess)
+        reported = self._offset + self._correction + total
+        self._own_reported = self.speed.samples
+        self._reported = max(self._reported, reported)
+        self.samples = max(self.samples, reported + guess)
 
     def _read(self, trained: list[Member], swarm_per_s: float, now: float) -> list[float]:
         """Returns what the clocks of these members read now."""
         return [_reading(m) + self._others.age_s(m, now) * swarm_per_s for m in trained]
 
     def _under_way(self, trained: list[Member]) -> float:
-        """Returns the samples of one step of each member, by which right clocks may differ: news of a step takes time.
+        """Returns the samples in one step of every member. Correct clocks may differ by that, since reports lag.
 
-        By the lower median of their steps, so that one member cannot excuse any difference.
+        The lower median of the batch sizes is used, so that a single member cannot inflate this tolerance.
         """
         steps = [m.status.samples / m.status.step for m in trained if m.status.step > 0]
         return (self._membership.members.living + 1) * lower_median(steps)
 
     def _rates(self, asked: list[Member], now: float, own: bool) -> list[float]:
-        """Returns the reported speeds of members that train, with `own` also ours.
+        """Returns the reported speeds of the members that train, and ours if `own` is set.
 
-        While ours is unknown, as in a first step of a minute, the others' count if they are several: one may lie.
+        While ours is unknown, as in a long first step, at least two reports are required, since one may be false.
         """
         rates = [m.status.samples_per_s for m in asked if is_stepping(m)]
         if not own or not self._is_stepping:
@@ -274,7 +296,10 @@ class SwarmClock:
 
     @staticmethod
     def _run_s_of(members: list[Member], now: float) -> float:
-        """Returns the lower median of first-hand run times. If few, the upper quartile of all: relayed ones are low."""
+        """Returns the lower median of the directly reported run times.
+
+        If there are too few, returns the upper quartile of all run times, because relayed reports lag behind.
+        """
         first_hand = [member for member in members if member.is_first_hand]
         if len(first_hand) >= MAJORITY:
             return lower_median(_run_s_now(member, now) for member in first_hand)
@@ -282,14 +307,16 @@ class SwarmClock:
         return told[3 * (len(told) - 1) // 4]
 
     def _advance_run(self, trained: list[Member], elapsed_s: float, now: float) -> None:
-        """Advances the run time, drawn to the median of what members told us themselves; relayed news is too old."""
+        """Advances the run time, pulling it towards the median of direct reports. Relayed reports are too old."""
         if self._paused_at is not None:
             return
         here = self.run_s + elapsed_s
         read = [_run_s_now(m, now) for m in trained if m.is_first_hand and m.heard_at > self._resumed_at]
-        if self._missed_s and (behind_s := lower_median(read) - here) > RUN_DEAD_BAND_S:
+        behind_s = lower_median(read) - here if self._missed_s else 0.0
+        if behind_s > RUN_DEAD_BAND_S:
             jump_s = min(behind_s, self._missed_s)
-            here, self._missed_s = here + jump_s, self._missed_s - jump_s
+            here += jump_s
+            self._missed_s -= jump_s
         correction = _correction_to(here, lower_median((here, *read)), RUN_DEAD_BAND_S + self.queued_s, elapsed_s)
         self.run_s = max(self.run_s, here + correction)
 
@@ -303,28 +330,29 @@ class SwarmClock:
     def restore(self, notes: Mapping[str, Any]) -> None:
         """Restores `notes`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
         self._others.restore(notes)
-        self._floor = self.samples, self.run_s = float(notes["samples"]), float(notes["run_s"])
+        self.samples, self.run_s = float(notes["samples"]), float(notes["run_s"])
+        self._floor = self.samples, self.run_s
         self._without_own = float(notes["without_own"]) if "without_own" in notes else None
 
 
 def has_reading(member: Member) -> bool:
-    """Does this member's clock count? Not while `is_provisional`: it could pass on a liar's reading."""
+    """Returns whether the member publishes a clock. A provisional clock is not published, since it may be wrong."""
     return is_trained(member) and member.status.swarm_samples > 0
 
 
 def _reading(member: Member) -> int:
-    """Returns what the member's clock read: 1 from one without samples means none, see `status_fields`."""
+    """Returns the member's sample total. The placeholder 1 (see `status_fields`) is converted back to 0."""
     status = member.status
     return 0 if status.swarm_samples == 1 and status.samples == 0 else status.swarm_samples
 
 
 def _run_s_now(member: Member, now: float) -> float:
-    """Returns the member's run time as it should be now: that of a paused one stands still."""
+    """Returns the member's run time, extrapolated to `now` unless the member is paused."""
     return member.status.run_s + (0.0 if member.status.phase == Phase.PAUSED else now - member.heard_at)
 
 
 def _correction_to(here: float, median: float, band: float, progress: float) -> float:
-    """Returns what to add to `here` to approach `median`: at most `progress` if behind, at most minus half if ahead."""
+    """Returns the correction that moves `here` to within `band` of `median`, clipped to [-progress / 2, progress]."""
     if median > here + band:
         return min(median - band - here, progress)
     if median < here - band:

@@ -1,4 +1,4 @@
-"""The owner's commands to all nodes: a few registers, and how each new command reaches every node.
+"""Stores the swarm owner's commands in last-writer-wins registers, and spreads them to every node.
 
 A command writes one register, and there is one for each banned member and for each rollback. Of two that write the same
 one, the higher sequence number wins, in whatever order they arrive. A new command is passed on at once over every link.
@@ -31,8 +31,8 @@ LEARNING_RATE_MAX = 100.0
 # maximum, while the peer takes none of them: versions before 0.3.0 know no bans, and log each one.
 TELL_AGAIN_S = 2.0
 TELL_AGAIN_MAX_S = 600.0
-# Signature checks per peer: so many at once, then so many a second. A check costs about 60 us. A new link brings a few
-# commands at once; more than that is malice, and the owner's own command still comes over the other links.
+# Burst size and rate of signature checks per peer. A check costs about 60 us. A new link brings a few commands at once;
+# more than that is an attack, and a genuine command still arrives over the other links.
 CHECKS_AT_ONCE = 16
 CHECKS_PER_S = 2.0
 _KEY = re.compile(f"[0-9a-f]{{{2 * KEY_BYTES}}}")
@@ -41,7 +41,11 @@ BANNED = "the owner has banned this node from the swarm"
 
 
 def checked_value(name: str, value: str) -> float:
-    """The number a command carries; 0 for one that carries none. Raises ValueError, one sentence."""
+    """Validate a command, and return its numeric value, or 0 if it has none.
+
+    Raises:
+        ValueError: If the command is unknown or its value is invalid. The message is meant for the user.
+    """
     match name:
         case "pause" | "resume" | "stop":
             if value:
@@ -70,15 +74,18 @@ def checked_value(name: str, value: str) -> float:
 
 
 def register_of(command: Command) -> str:
-    """The register that a command writes; "" for a command of a later version."""
+    """Return the register that a command writes; "" for a command of a later version."""
     register = REGISTER_OF.get(command.name, "")
     return f"{register} {command.value}" if register in (BAN, ROLLBACK) else register
 
 
 def is_undone(saved_at: float, known: Mapping[str, Sequence[Any]], commands: Iterable[Command]) -> bool:
-    """Was a checkpoint made in a stretch of the run that one of these commands has undone?
+    """Return whether a checkpoint was written in a part of the run that a rollback has undone.
 
-    saved_at: Unix time. known: the commands in the checkpoint's notes. One made after a rollback knows of it.
+    Args:
+        saved_at: When the checkpoint was written, in Unix time.
+        saved_commands: The commands in the checkpoint. A checkpoint written after a rollback contains that rollback.
+        commands: The owner's current commands.
     """
     return any(
         saved_at > checked_value(ROLLBACK, command.value)
@@ -102,7 +109,7 @@ class Commands:
         self._held: dict[str, Command] = {}  # by register
         self._told: dict[bytes, _Told] = {}  # by linked peer
 
-    # -- What the owner wants --------------------------------------------------------------------------
+    # -- Queries ---------------------------------------------------------------------------------------
 
     @property
     def sequence(self) -> int:
@@ -129,7 +136,7 @@ class Commands:
         return None if value is None else int(value)
 
     def ban_of(self, peer: bytes) -> Command | None:
-        """The command that bans `peer`."""
+        """Return the command that bans `peer`, or None."""
         return self._held.get(f"{BAN} {peer.hex()}") if peer in self._membership.banned else None
 
     @property
@@ -141,21 +148,21 @@ class Commands:
         return tuple(self._held.values())
 
     def has_ban(self, sequence: int) -> bool:
-        """Do we know the ban with this sequence number?"""
+        """Return whether we have the ban with this sequence number."""
         return any(ban.sequence == sequence for ban in self.bans)
 
     def first_ban_after(self, sequence: int) -> float:
-        """The lowest sequence number of a ban above this one; infinite if there is none."""
+        """Return the lowest sequence number of a ban above this one; infinite if there is none."""
         return min((ban.sequence for ban in self.bans if ban.sequence > sequence), default=math.inf)
 
     # -- Inputs ----------------------------------------------------------------------------------------
 
     def is_news(self, command: Command) -> bool:
-        """Would `command` change anything? If not, its signature need not be checked."""
+        """Return whether `command` would change anything. If not, its signature need not be checked."""
         return not self._why_not(command)
 
     def on_command(self, peer: bytes, command: Command, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """A verified command: keep it and pass it on, or say why not."""
+        """Store and forward a verified command, or log why it is ignored."""
         fields = {
             "sequence": command.sequence,
             "name": command.name,
@@ -176,7 +183,7 @@ class Commands:
         self._told.pop(peer, None)
 
     def on_contact(self, peer: bytes, now: float) -> list[Effect]:
-        """A message came from `peer`, a linked one: send it the commands that its status shows it lacks."""
+        """Send a neighbour that has just sent us a message the commands that, by its status, it lacks."""
         member = self._membership.members.get(peer)
         if member is None or member.status.command >= self.sequence:
             return []
@@ -186,13 +193,14 @@ class Commands:
         if now < told.at + (told.wait_s if is_repeat else TELL_AGAIN_S):
             return []
         told.wait_s = min(TELL_AGAIN_MAX_S, 2 * told.wait_s) if is_repeat else TELL_AGAIN_S
-        told.at, told.gap = now, gap
+        told.at = now
+        told.gap = gap
         return self._later_than(member.status.command, peer)
 
     # -- Checkpoints -----------------------------------------------------------------------------------
 
     def notes(self) -> dict[str, Any]:
-        """Plain data for a checkpoint; `restore` reads it."""
+        """Return the registers as plain JSON for a checkpoint."""
         return {
             register: [command.sequence, command.name, command.value, command.signature.hex()]
             for register, command in self._held.items()
@@ -206,7 +214,7 @@ class Commands:
         )
 
     def take_up(self, commands: Iterable[Command]) -> None:
-        """Take commands over from before a restart."""
+        """Restore commands that were saved before a restart."""
         for command in commands:
             if self.is_news(command):
                 self._hold(command, now=0.0)
@@ -221,7 +229,7 @@ class Commands:
         return self._membership.ban(bytes.fromhex(command.value), now) if command.name == BAN else []
 
     def _why_not(self, command: Command) -> str:
-        """Why a command changes nothing; "" where it does."""
+        """Return why a command has no effect, or "" if it has one."""
         try:
             checked_value(command.name, command.value)
         except ValueError as error:
@@ -232,7 +240,7 @@ class Commands:
         return "known already" if command == held else f"older than command {held.sequence}, which holds"
 
     def _later_than(self, known: int, peer: bytes) -> list[Effect]:
-        """Send `peer` the commands with a sequence number above `known`, lowest first, as many as it checks at once."""
+        """Send `peer` up to CHECKS_AT_ONCE commands with a sequence number above `known`, lowest first."""
         later = sorted((c for c in self._held.values() if c.sequence > known), key=_order)
         return [Send(peer, command) for command in later[:CHECKS_AT_ONCE]]
 
@@ -246,7 +254,7 @@ class Commands:
 
 
 def _order(command: Command) -> tuple[int, str, str]:
-    """Sort key: later is greater. Two with one number (an owner at two terminals) are ordered alike on every node."""
+    """Order commands by sequence number. Ties (an owner at two terminals) are broken the same way on every node."""
     return command.sequence, command.name, command.value
 
 

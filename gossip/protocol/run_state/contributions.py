@@ -1,7 +1,7 @@
-"""What the other members have trained on, as far as we believe them: all of the swarm's clock but our own samples.
+"""Sums the samples that the other members have trained on, for the swarm's clock (clock.py).
 
-A member that claims an impossible total is credited with the work of an ordinary node. Increments are not judged,
-because late news comes in bursts.
+A member that claims an implausible total is credited with the work of a node of median speed instead. Only totals are
+checked, not increments, because delayed reports arrive in bursts.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from typing import Any
 from gossip.protocol.members.member import is_stepping
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX, Member, Membership
 
-ASKED = 32  # up to so many members are all counted each time
-# Apart from members with news, TURNS others are counted anew in a larger swarm, because a silent member is extrapolated
-# for a limited time.
+ASKED = 32  # in a swarm up to this size, every member is recounted at each update
+# In a larger swarm, each update recounts the members with a new status and this many others, because a silent member is
+# extrapolated only for a limited time.
 TURNS = 8
 # How long a silent member is assumed to go on training. Among 64 nodes news of a member is 20 s old on average and 80 s
 # at worst, while a death is known within seconds. With 30 s the clock of 64 nodes ran 4-10 % late.
 EXTRAPOLATE_MAX_S = 120.0
 TIMELY_S = 3.0  # the run time in a relayed status tells its age only if that member's clock is this close to ours
-RELAY_MAX_S = 60.0  # and a relayed status counts as at most this much older than its arrival
-PLAUSIBLE = 32.0  # a member may have done this many times the samples of an ordinary node, one of median speed
-# Seconds of an ordinary node's work that may come on top, for news that was late when we first heard of a member. They
-# are not multiplied by PLAUSIBLE, or a burst of lies could gain a quarter of an hour at once.
+RELAY_MAX_S = 60.0  # a relayed status counts as at most this much older than its arrival
+PLAUSIBLE = 32.0  # a member may claim up to this many times the samples of a node of median speed
+# Extra allowance, in seconds of a median node's work, for a member whose first report reached us late. It is not
+# multiplied by the factor above, or a burst of false reports could gain a quarter of an hour at once.
 SLACK_S = 30.0
 
 
@@ -34,7 +34,7 @@ class _Entry:
     """What one other member contributes to our clock."""
 
     base: float  # its count when our clock began to include it
-    met_at: float  # the samples of an ordinary node (Contributions._ordinary) at that moment
+    met_at: float  # `Contributions._median_samples` at that moment
     credited: float = 0.0  # samples since then that it reported and we believe; never falls
     is_timely: bool = True  # its run time, heard first-hand, agrees with ours
     counted: float = 0.0  # its contribution at the time `at`: credited samples, and those extrapolated since its report
@@ -45,26 +45,33 @@ class _Entry:
         """Returns its contribution at `now`."""
         return self.counted + (now - self.at) * self.per_s
 
+    def freeze(self, now: float) -> None:
+        """Stops extrapolating, and keeps the contribution reached at `now`."""
+        self.counted = self.grown(now)
+        self.at = now
+        self.per_s = 0.0
+
 
 class Contributions:
-    """Counts the other members: `judge_by` and then `count` as time passes."""
+    """Counts the other members' samples. Call `judge_by` and then `count` at each update."""
 
     def __init__(self, membership: Membership) -> None:
         self.samples = self.per_s = 0.0  # sums over all others, those that are gone included
-        self.run_s = 0.0  # by our clock, which sets it before each call
+        self.run_s = 0.0  # the run time; SwarmClock sets it before each call
         self.ordinary_per_s = 0.0  # the lower median of all speeds; 0 while it is unknown
         self._membership = membership
         self._entries: dict[bytes, _Entry] = {}
-        self._forgotten = 0.0  # samples of members that nobody knows any more
+        self._forgotten = 0.0  # samples of members that were dropped from the member table
         self._rotation: deque[bytes] = deque()  # members that are counted anew in turn
         self._extrapolate_s = EXTRAPOLATE_MAX_S  # longer in a large swarm: until silence makes a member suspect
-        self._ordinary = self._ordinary_before = 0.0  # samples an ordinary node would have done; at the last `judge_by`
-        self._unjudged_s = 0.0  # time without an ordinary speed: it counts at the first one that is known
+        self._ordinary = 0.0  # samples that a node of median speed would have trained on
+        self._ordinary_before = 0.0  # its value before the last `judge_by`
+        self._unjudged_s = 0.0  # time without a known median speed; counted once there is one
         self._begun_at = 0.0
 
     @property
     def are_unjudged(self) -> bool:
-        """Have others trained, and we cannot tell yet what is possible? Then their samples are still missing here."""
+        """Whether others have reported samples that are not counted yet, because the median speed is unknown."""
         return self.ordinary_per_s <= 0 and any(m.status.samples > 0 for m in self._membership.members.values())
 
     # -- Inputs ----------------------------------------------------------------------------------------
@@ -72,13 +79,13 @@ class Contributions:
     def begin(self, now: float) -> None:
         """Begins to count again, from what has been counted so far."""
         for entry in self._entries.values():
-            entry.counted, entry.at, entry.per_s = entry.grown(now), now, 0.0
+            entry.freeze(now)
         self._add_up()
         self._begun_at = now
         self._membership.members.changed = dict.fromkeys(self._membership.members)  # count them all
 
     def begin_anew(self, now: float) -> None:
-        """Begins to count, from what each member has said by now: that is in the readings our clock begins with."""
+        """Restarts the count from each member's current total, which the clock's initial reading already includes."""
         self._entries.clear()
         self._forgotten = 0.0
         for member in self._membership.members.values():
@@ -88,11 +95,12 @@ class Contributions:
         self.begin(now)
 
     def judge_by(self, ordinary_per_s: float, elapsed_s: float, is_stepping: bool) -> None:
-        """Takes the speed of an ordinary node in the last `elapsed_s`, the measure of what is possible.
+        """Records the median speed during the last `elapsed_s`, against which claims are checked.
 
-        Where steps take a minute nobody can say in the first one how fast anybody is: then `ordinary_per_s` is 0.
+        `ordinary_per_s` is 0 while no speed is known, as during a first step that takes a minute.
         """
-        self.ordinary_per_s, self._ordinary_before = ordinary_per_s, self._ordinary
+        self.ordinary_per_s = ordinary_per_s
+        self._ordinary_before = self._ordinary
         self._extrapolate_s = max(EXTRAPOLATE_MAX_S, self._membership.silence_s)
         if ordinary_per_s > 0:
             self._ordinary += (self._unjudged_s + elapsed_s) * ordinary_per_s
@@ -101,15 +109,17 @@ class Contributions:
             self._unjudged_s += elapsed_s
 
     def on_stall(self, seconds: float) -> None:
-        """This process stood still for so long. What others say of that time is believed, but nothing is assumed."""
+        """Handles a suspension of this process: reports about that time are accepted, but nothing is extrapolated."""
         self._ordinary += seconds * self.ordinary_per_s
         for entry in self._entries.values():
             entry.at += seconds
 
     def count(self, elapsed_s: float, now: float) -> None:
         """Updates the sums over all members. Those that are not counted anew go on at their last speed."""
-        members, entries = self._membership.members, self._entries
-        changed, members.changed = members.changed, {}
+        members = self._membership.members
+        entries = self._entries
+        changed = members.changed
+        members.changed = {}
         if len(entries) > MEMBERS_KNOWN_MAX:
             self._drop_forgotten()
         if len(members) <= ASKED:
@@ -124,14 +134,15 @@ class Contributions:
             before = entries.get(key)
             grown, per_s = (before.grown(now), before.per_s) if before is not None else (0.0, 0.0)
             self._count(key, now)
-            if (after := entries.get(key)) is not None:
+            after = entries.get(key)
+            if after is not None:
                 self.samples += after.counted - grown
                 self.per_s += after.per_s - per_s
 
-    # -- Judgements ------------------------------------------------------------------------------------
+    # -- Plausibility ----------------------------------------------------------------------------------
 
     def believed_rate(self, member: Member) -> float:
-        """Returns a member's samples per second: as it says, if that is possible."""
+        """Returns a member's reported samples per second if that is plausible, or else the median speed."""
         if not self._is_stepping(member):
             return 0.0
         rate = member.status.samples_per_s
@@ -147,16 +158,16 @@ class Contributions:
         return min(self._extrapolate_s, max(heard_s, said_s))
 
     def _is_stepping(self, member: Member) -> bool:
-        """Nothing is assumed of members from which we are cut off."""
+        """Returns whether the member is assumed to be training. None is while we are cut off."""
         return is_stepping(member) and not self._membership.cut_off_from
 
     def _is_possible(self, member: Member) -> bool:
-        """Could any node have processed as many samples in the whole run as this member claims?"""
+        """Returns whether a node could have processed as many samples in the whole run as this member claims."""
         possible = PLAUSIBLE * self.ordinary_per_s * (self.run_s + SLACK_S)
         return member.status.samples <= possible or self.ordinary_per_s <= 0
 
     def _has_past(self, member: Member, now: float) -> bool:
-        """Has this member, of which we hear only now, trained since before our clock began?"""
+        """Returns whether a newly discovered member was already training before our clock began."""
         since = (now - self._begun_at) * self.believed_rate(member) + SLACK_S * self.ordinary_per_s
         return member.status.samples > since and self._is_possible(member)
 
@@ -164,16 +175,17 @@ class Contributions:
 
     def _count(self, key: bytes, now: float) -> None:
         """Updates one member's contribution from its latest status."""
-        member, entry = self._membership.members.get(key), self._entries.get(key)
+        member = self._membership.members.get(key)
+        entry = self._entries.get(key)
         if member is None:
             if entry is not None:
-                entry.counted, entry.at, entry.per_s = entry.grown(now), now, 0.0
+                entry.freeze(now)
             return
         if entry is None and self.ordinary_per_s <= 0:
             self._membership.members.changed[key] = None
-            return  # without a median speed nothing can be judged; it is counted later, because totals are compared
+            return  # its total is checked and counted later, once the median speed is known
         if entry is None:
-            # What it did before our clock began is already part of that.
+            # Samples from before our clock began are already included in its initial reading.
             base = float(member.status.samples) if self._has_past(member, now) else 0.0
             entry = self._entries[key] = _Entry(base, self._ordinary_before, at=now)
         if member.is_first_hand:
@@ -181,8 +193,9 @@ class Contributions:
         self._credit(entry, member, now)
 
     def _credit(self, entry: _Entry, member: Member, now: float) -> None:
-        """Believes what is possible; whoever claims more is an ordinary node from then on."""
-        claimed, per_s = member.status.samples - entry.base, self.believed_rate(member)
+        """Credits the claimed samples if they are plausible. Otherwise the member is credited at the median speed."""
+        claimed = member.status.samples - entry.base
+        per_s = self.believed_rate(member)
         limit = PLAUSIBLE * (self._ordinary - entry.met_at) + SLACK_S * self.ordinary_per_s
         if claimed <= max(limit, entry.credited):
             entry.credited = max(entry.credited, claimed)
@@ -216,10 +229,11 @@ class Contributions:
     def restore(self, notes: Mapping[str, Any]) -> None:
         """Restores `notes`. Raises KeyError, TypeError or ValueError if they are malformed."""
         entries = {bytes.fromhex(key): _Entry(*entry) for key, entry in notes["entries"].items()}
-        self._ordinary, self._entries = float(notes["ordinary"]), entries
+        self._ordinary = float(notes["ordinary"])
+        self._entries = entries
 
 
 def lower_median(values: Iterable[float]) -> float:
-    """Returns the median, the lower one of an even number: of two values a high lie changes nothing. 0 without any."""
+    """Returns the lower median, or 0 without values. Of two values, an inflated one thus has no effect."""
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2] if ordered else 0.0

@@ -7,21 +7,26 @@ evaluations report no duration, so they are never postponed.
 
 from __future__ import annotations
 
-SHARE_MAX = 0.1  # of the time since this node's first steps
+SHARE_MAX = 0.1  # largest fraction of the time since this node's first steps to spend on evaluations
 
 
 class EvaluationBudget:
-    """Evaluations that become due while one is postponed are merged with it."""
+    """Limits the time spent on evaluations. Those that become due while one is postponed are merged with it."""
 
     def __init__(self) -> None:
         self._since: float | None = None
         self._is_due = False
-        self._open = 0  # begun, and not answered yet
+        self._open = 0  # evaluations that have started and not finished
         self._spent_s = 0.0
         self._last_s: float | None = None
 
     def begins_one(self, is_due: bool, now: float) -> bool:
-        """Whether to evaluate now; to be asked after each report of steps. is_due: whether another has become due."""
+        """Return whether to start an evaluation now. Call it after each report of the trainer.
+
+        Args:
+            is_due: Whether the run's progress has made another evaluation due since the last call.
+            now: The current time in seconds.
+        """
         if self._since is None:
             self._since = now
         self._is_due |= is_due
@@ -32,7 +37,7 @@ class EvaluationBudget:
         return True
 
     def on_evaluated(self, seconds: float) -> None:
-        self._open = max(0, self._open - 1)  # the one at the end of a run is made without asking
+        self._open = max(0, self._open - 1)  # the final evaluation bypasses the budget
         self._spent_s += seconds
         self._last_s = seconds
 

@@ -90,7 +90,7 @@ class RunProgress:
 
     @property
     def is_cooling_down(self) -> bool:
-        """Has the common model stopped improving, so that the run will end early?"""
+        """Whether the common model has stopped improving, so that the run will end early."""
         return self.early.is_cooling_down
 
     @property
@@ -104,25 +104,25 @@ class RunProgress:
 
     @property
     def may_be_over(self) -> bool:
-        """Is the run over by a newcomer's clock, which has heard too few others to be believed yet?"""
+        """Whether the run is over according to a newcomer's provisional clock, which may still be wrong."""
         return self.clock.is_provisional and not self._end and self.fraction >= 1.0
 
     @property
     def wants_end(self) -> bool:
-        """Does this node want the run to end, whatever the others say?"""
+        """Whether this node votes to end the run."""
         return bool(self._end or (self._stopping.wish and not self._has_stopped))
 
     # -- Inputs ----------------------------------------------------------------------------------------
 
     def begin(self, own_samples: int, now: float) -> None:
-        """This node has a model of the swarm and begins to train: it takes over the swarm's position in the run."""
+        """Adopts the swarm's position in the run. Called when this node has the model and begins to train."""
         self.clock.begin(own_samples, now)
         self._end = ""  # judged anew: until now we only knew what others said
         self._evaluations = max(self._evaluations, self._evaluations_due())
         self._judge(now)
 
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
-        """Takes the number of samples that our own trainer has processed since the run began, and those of one step."""
+        """Records our trainer's total sample count, and the number of samples per step."""
         self.clock.on_steps(own_samples, now, step_samples)
         by_now = self.share((self.clock.samples_by(now), self.clock.run_s))
         # At once after a long step, and where an evaluation or the end is due, so that a run of one second, too,
@@ -131,7 +131,7 @@ class RunProgress:
         self.advance(now, at_once=self.clock.speed.has_long_steps or is_due)
 
     def on_evaluation(self, accuracy: float, now: float, balanced: float | None = None) -> None:
-        """Takes the accuracy of an evaluation on held-out samples, which may end the run."""
+        """Records the accuracy of an evaluation on held-out samples, which may end the run."""
         self._stopping.on_evaluation(accuracy, balanced)
         self._judge(now)
 
@@ -141,12 +141,12 @@ class RunProgress:
             self._judge(now)
 
     def follow_others(self, now: float) -> None:
-        """The others have ended the run, and we cannot go on without them: it is over, even without a majority."""
+        """Ends the run even without a majority, because the others have ended it and we cannot continue alone."""
         self._follows_others = True
         self._judge(now)
 
     def stop(self, now: float) -> None:
-        """This node trains no more: the run is over, or the node leaves."""
+        """Records that this node has stopped training, because the run is over or the node leaves."""
         self.clock.stop()
         self._has_stopped = True
         self.tell(now)
@@ -175,7 +175,7 @@ class RunProgress:
     # -- Checkpoints -----------------------------------------------------------------------------------
 
     def notes(self) -> dict[str, Any]:
-        """Returns what is needed after a restart, as plain JSON."""
+        """Returns the state to checkpoint, as plain JSON. The stored key "looks" counts evaluations."""
         own = {"stopping": self._stopping.notes(), "looks": self._evaluations}
         return self.clock.notes() | self.early.notes() | own
 
@@ -196,7 +196,7 @@ class RunProgress:
         return int(self.fraction * EVALUATIONS)
 
     def _have_others_ended(self) -> bool:
-        """Have at least two members, present or gone, ended their run, while no member trains?"""
+        """Returns whether no member trains, and at least two, present or gone, have ended their run."""
         members = self._membership.members.values()
         ended = sum(member.status.phase in (Phase.SETTLING, Phase.DONE) for member in members)
         return ended > 1 and not any(map(is_stepping, members))

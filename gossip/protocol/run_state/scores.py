@@ -1,8 +1,8 @@
-"""The accuracy of a swarm whose members hold out samples of their own: the sum of what all of them count.
+"""Computes the accuracy of a swarm whose members have their own held-out samples, by summing their results.
 
-A member tells, class by class, how many held-out samples it has and how many of them its model gets right. Nobody sees
-a sample of anybody else, and yet each learns how good the model is on what it never had. A status has room for a few
-classes, so members with more tell them in turn.
+Each member reports, per class, its number of held-out samples and how many of them its model classifies correctly. So
+members learn how good the model is on each other's data without seeing it. A status holds only a few classes, so
+members with more classes report them in rotation.
 
 While members train, each tests its own copy of the model, which favours its own classes. Only counts from after the
 final averaging are about the common model. The two kinds are never added up in a result.
@@ -18,29 +18,31 @@ from gossip.protocol.members.member import Member, ToldScores
 from gossip.protocol.members.membership import Membership
 
 Counts = dict[int, tuple[int, int]]
-"""By class: how many held-out samples are right, and how many there are."""
+"""Maps each class to (correct predictions, held-out samples)."""
 
-STATUSES_AT_ONCE = QUEUE_MESSAGES // 2  # that tell our final counts: they must fit into a link's queue
+STATUSES_AT_ONCE = QUEUE_MESSAGES // 2  # statuses sent in one burst, which must fit into a link's queue
 
 
 class Scores:
-    """Counts of all members that ever took part, but for banned ones. Empty where nobody holds out any."""
+    """The per-class results of all past and present members except banned ones. Empty without own held-out data."""
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._own: Sequence[Score] = ()
-        self._next = 0  # of our rows, to be told
+        self._next = 0  # index of the next of our rows to publish
         self._untold = 0  # rows of the latest evaluation that `tell_rest` has not sent
         self._is_last = False
-        self._restored: dict[bytes, list[Score]] = {}  # what others had told before our restart
+        self._restored: dict[bytes, list[Score]] = {}  # other members' results, from our checkpoint
 
     def on_evaluated(self, scores: Sequence[Score], *, is_last: bool) -> None:
-        """Our model has been tested on our own held-out samples. is_last: after the final averaging."""
-        self._own, self._is_last, self._untold = scores, is_last, len(scores)
+        """Record the results on our own held-out samples. `is_last` marks the evaluation after the final averaging."""
+        self._own = scores
+        self._is_last = is_last
+        self._untold = len(scores)
         self.tell()
 
     def tell(self) -> None:
-        """Put the next of our counts into our status."""
+        """Put the next SCORES_MAX of our per-class results into our status."""
         if not self._own:
             self._membership.set_status(has_last_scores=self._is_last)
             return
@@ -63,23 +65,27 @@ class Scores:
         return not self._untold
 
     def by_class(self) -> Counts:
-        """The latest counts of the members that are here, or that stayed to the end: each is of its own copy."""
+        """Return the summed latest counts of members that are alive or stayed to the end, each for its local model."""
         told = (each.rows for member, each in self.others() if member.is_alive or each.last)
         return _summed([self._own, *(rows.values() for rows in told)])
 
     def accuracy(self) -> float | None:
-        """Over the samples of `by_class`, 0 to 1; None where nobody has told of any."""
+        """Return the overall accuracy of `by_class`, from 0 to 1, or None if there are no results."""
         counts = self.by_class().values()
         samples = sum(each for _, each in counts)
         return sum(right for right, _ in counts) / samples if samples else None
 
     def final(self, unsent: Counts | None = None) -> Counts:
-        """The counts of the common model. Empty unless this node has tested it too. unsent: in place of our own."""
+        """Return the counts for the common model, or {} until this node has evaluated it too.
+
+        Args:
+            unsent: Counts to use in place of this node's published ones.
+        """
         own = [(label, *counts) for label, counts in unsent.items()] if unsent else self._own
         return _summed([own, *(each.last.values() for _, each in self.others())]) if self._is_last else {}
 
     def missing(self) -> Counts:
-        """The latest counts of other members' samples that are not in `final`: they left, crashed or were too late."""
+        """Return the latest counts that `final` lacks, from members that left, crashed or reported too late."""
         rows = [
             [row for label, row in told.rows.items() if not (self._is_last and label in told.last)]
             for _, told in self.others()
@@ -87,18 +93,18 @@ class Scores:
         return _summed([*rows, *self._unheard().values()])
 
     def own_counts(self) -> Counts:
-        """This member's latest counts; where `final` has any, they are a part of them."""
+        """Return this member's latest counts. They are included in `final` unless that is empty."""
         return _summed([self._own])
 
     def own_classes(self) -> dict[int, None]:
         return dict.fromkeys(label for label, _, _ in self._own)
 
     def others_classes(self) -> list[int]:
-        """The classes of which other members have held out samples, now or earlier."""
+        """Return the classes of which other members have held out samples, now or earlier."""
         return list(_summed([*(told.rows.values() for _, told in self.others()), *self._unheard().values()]))
 
     def notes(self) -> dict[str, list[Score]]:
-        """What others have told, as plain JSON: after a restart there may be nobody who remembers those that left."""
+        """Return the others' results for a checkpoint, since after a restart nobody may remember departed members."""
         told = self._unheard() | {member.key: list(each.rows.values()) for member, each in self.others()}
         return {key.hex(): rows for key, rows in told.items()}
 
@@ -110,13 +116,15 @@ class Scores:
         }
 
     def others(self) -> Iterator[tuple[Member, ToldScores]]:
-        """Members that have told counts, here or gone."""
-        members, banned = self._membership.members, self._membership.banned
+        """Yield each past or present member that has reported results and is not banned, with those results."""
+        members = self._membership.members
+        banned = self._membership.banned
         return ((members[key], told) for key, told in members.scorers.items() if key not in banned)
 
     def _unheard(self) -> dict[bytes, list[Score]]:
-        """The rows of members that have told none since our restart."""
-        scorers, banned = self._membership.members.scorers, self._membership.banned
+        """Return the checkpointed results of the members that have not reported since our restart."""
+        scorers = self._membership.members.scorers
+        banned = self._membership.banned
         return {key: rows for key, rows in self._restored.items() if key not in scorers and key not in banned}
 
 

@@ -1,7 +1,7 @@
-"""Shows this node's work to those who audit it, in pieces that they ask for.
+"""Serves audits: sends evidence of this node's training to an auditor, one requested part at a time.
 
-What is shown costs the trainer a step, and takes three bytes for each parameter. So only one audit is served at a time,
-and the next one has to wait: audits are no way to slow a node down. The work passes through here unread.
+Producing the evidence costs the trainer a step, and takes three bytes per parameter. So only one audit is served at a
+time, with a pause between audits, to keep them from slowing a node down. This module does not decode the evidence.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload, ShowWork, WorkReady
 from gossip.protocol.interface.messages import PIECE_BYTES, Header, PayloadKind, Refusal, WorkRequest
 
-EVERY_S = 5.0  # between two audits
-EVERY_STEPS = 50  # between two audits, where steps are long: an audit then costs 2 % of the training at most
-SAME_PEER_S = 20.0  # before the same key may ask again
-SILENT_S = 5.0  # without a request before others may take an auditor's place
+EVERY_S = 5.0  # minimum time between two audits
+EVERY_STEPS = 50  # minimum steps between two audits: they then cost 2 % of the training at most
+SAME_PEER_S = 20.0  # minimum time between two audits by the same peer
+SILENT_S = 5.0  # an auditor that sends no request for this long may be replaced by another
 
 
 @dataclass(slots=True)
@@ -27,7 +27,7 @@ class _Audit:
 
 
 class ShownWork:
-    """The audit that this node is subject to now, and who asked before."""
+    """Tracks the audit in progress, and rate-limits new ones."""
 
     def __init__(self, incarnation: int) -> None:
         self._incarnation = incarnation
@@ -36,13 +36,21 @@ class ShownWork:
         self._asked_at: dict[bytes, float] = {}
 
     def on_request(self, peer: bytes, request: WorkRequest, step_s: float, is_busy: bool, now: float) -> list[Effect]:
-        """step_s: what a step takes. is_busy: our connection has no room for more than exchanges."""
+        """Begin an audit, or serve the next part of the current one.
+
+        Args:
+            peer: The auditor.
+            request: The audit's number and the requested offset.
+            step_s: The duration of a training step.
+            is_busy: Whether exchanges need all of our bandwidth.
+            now: The current time in seconds.
+        """
         audit = self._audit
         if audit is None or (audit.peer, audit.number) != (peer, request.number):
             return self._begin(peer, request, step_s, now)
         audit.asked_at = now
         if audit.body is None:
-            return []  # its first piece is sent once it is there
+            return []  # `on_ready` will send the first part
         if is_busy:
             return [_refusal(peer, request.offset, "BUSY")]
         return self._piece(audit, request.offset)
@@ -75,13 +83,13 @@ class ShownWork:
         return [ShowWork(peer, request.number)]
 
     def _piece(self, audit: _Audit, offset: int) -> list[Effect]:
-        """Each piece begins with the size of the whole."""
+        """Send the part of the evidence at `offset`, prefixed with the total size."""
         assert audit.body is not None
         piece = audit.body[offset : offset + PIECE_BYTES]
         header = Header(PayloadKind.WORK, self._incarnation, offset, 0)
         effects: list[Effect] = [SendPayload(audit.peer, header, len(audit.body).to_bytes(4, "little") + piece)]
         if offset + PIECE_BYTES >= len(audit.body):
-            self._audit = None  # the last piece: it holds as much memory as the model
+            self._audit = None  # after the last part, free the evidence, which is about as large as the model
         return effects
 
 
