@@ -1,1 +1,1 @@
-"""How a node that arrives or comes back gets the model."""
+"""Downloads the swarm's model to a node that joins or restarts."""

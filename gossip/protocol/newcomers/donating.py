@@ -1,7 +1,8 @@
-"""The donor's side of a newcomer's download: sends fragments to a few newcomers, and names other donors to the rest.
+"""The donor's side of a model download: serves fragments to a few newcomers, and refers the rest to other donors.
 
-A donor goes on training meanwhile. A refusal names other members that hold a state, those first that were named longest
-ago. A newcomer that has just got its state was never named, so a burst of newcomers spreads like a tree.
+A donor continues to train meanwhile. A refusal lists other members that have the model, the least recently suggested
+first. A newcomer that has just finished its download has never been suggested, so a burst of newcomers is served in a
+tree.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ JOINERS_MAX = 4  # newcomers served at once
 # 133,600 bytes at most, so a donor holds at most 1.6 MB for newcomers.
 FOR_ONE_MAX = 3
 SERVING_MAX = JOINERS_MAX * FOR_ONE_MAX
-DIFFERENCES_MAX = 16  # in place of FOR_ONE_MAX: a difference may have as few as 9 kB
+DIFFERENCES_MAX = 16  # replaces FOR_ONE_MAX for fragments sent as differences, which may be as small as 9 kB
 SLOT_IDLE_S = 5.0  # a newcomer without a request for this long loses its slot; one that trains loses it at once
 NAMES_MAX = 4  # other donors named in one refusal
 
@@ -47,13 +48,23 @@ class Donor:
     def on_request(
         self, peer: bytes, request: FragmentRequest, able: bool, now: float, in_debt: bool = False
     ) -> list[Effect]:
-        """able: this node holds a state itself. in_debt: its upload cap is spent; another donor may have bytes left."""
-        index, start = request.index, request.start
+        """Start encoding the requested fragment, or refuse the request.
+
+        Args:
+            peer: The newcomer.
+            request: The requested fragment.
+            is_ready: Whether this node has a model to serve.
+            now: The current time in seconds.
+            in_debt: Whether our upload cap is used up. The newcomer is then referred to other donors.
+        """
+        index = request.index
+        start = request.start
         if not able or (index >= self._fragments and index != fingerprint_index(self._fragments)):
             return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if able else "NOT_READY")]
         self._free_slots(now)
         has_slot = peer in self._asked_at or len(self._asked_at) < JOINERS_MAX
-        for_one, for_all = (DIFFERENCES_MAX, JOINERS_MAX * DIFFERENCES_MAX) if start else (FOR_ONE_MAX, SERVING_MAX)
+        for_one = DIFFERENCES_MAX if start else FOR_ONE_MAX
+        for_all = JOINERS_MAX * DIFFERENCES_MAX if start else SERVING_MAX
         if in_debt or not has_slot or self._in_work()[peer] >= for_one or len(self.serving) >= for_all:
             self._refused_in_debt_at = now if in_debt else self._refused_in_debt_at
             note = Emit("joiner_refused", {"peer": peer.hex()[:8], "index": index, "serving": len(self._asked_at)})
@@ -63,7 +74,7 @@ class Donor:
         return [ReadFragment(peer, index, start, request.purpose)]
 
     def is_awaited(self, now: float) -> bool:
-        """Was a newcomer refused lately because the upload cap was spent? It will ask again."""
+        """Return whether a newcomer was recently refused because of the upload cap, and will ask again."""
         return now - self._refused_in_debt_at < SLOT_IDLE_S
 
     def on_ready(self, peer: bytes, index: int, body: bytes | None, step: int) -> list[Effect]:
@@ -80,7 +91,7 @@ class Donor:
         self._asked_at.pop(peer, None)
 
     def point_elsewhere(self, peer: bytes) -> list[Effect]:
-        """Name other donors to a peer that connects while our links are full: its own link may be closed next."""
+        """Suggest other donors to a peer that connects while we have too many links, since its link may close next."""
         return [self._refuse(peer, 0, "BUSY")]
 
     # -- Decisions -----------------------------------------------------------------------------------
@@ -89,7 +100,7 @@ class Donor:
         return Send(peer, Refusal(PayloadKind.FRAGMENT, index, code, self._names_for(peer)))
 
     def _names_for(self, peer: bytes) -> tuple[Update, ...]:
-        """Others that hold a state and can be dialed, least recently named first, and otherwise in random order.
+        """Return other dialable members that have the model, least recently suggested first, with random ties.
 
         In a fixed order all newcomers would go to the first one.
         """
@@ -104,7 +115,8 @@ class Donor:
         return Counter(peer for peer, _ in self.serving)
 
     def _free_slots(self, now: float) -> None:
-        members, in_work = self._membership.members, self._in_work()
+        members = self._membership.members
+        in_work = self._in_work()
         for peer, asked_at in list(self._asked_at.items()):
             has_state = peer in members and is_trained(members[peer])
             if not in_work[peer] and (has_state or now - asked_at > SLOT_IDLE_S):

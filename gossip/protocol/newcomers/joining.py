@@ -1,13 +1,13 @@
-"""A newcomer's download of the swarm's state (parameters and momentum) from members that have one, its donors.
+"""A newcomer's download of the swarm's state (parameters and momentum) from members that have it, its donors.
 
-The state comes in fragments, from two donors at a time. Any donor can send any fragment, so what a lost donor still
-owed comes from another. Fragments are kept as long as the process runs, but not on disk. Donors go on training
-meanwhile, so the result mixes several moments of training; measured, it is mostly better than one donor's snapshot.
+The state comes in fragments, from two donors at a time. Any donor can send any fragment, so the requests to a lost
+donor go to another. Fragments are kept as long as the process runs, but not on disk. Donors go on training meanwhile,
+so the result mixes several moments of training. In measurements, that was mostly better than one donor's snapshot.
 
-AUDITED fragments come from two donors each. They are drawn here and told to nobody. When all fragments are loaded, the
-trainer evaluates the state with and without each donor's part (donor_check.py). Until the state passes, the node stays
-in phase JOINING: it gives nothing and exchanges nothing. A state that passes, but is far less accurate than members say
-their models are, gets its most doubtful part from other donors, a few times at most.
+A few secretly chosen fragments are *audited*, that is requested from two donors each. When all fragments are loaded,
+the trainer evaluates the state with and without each donor's part (donor_check.py). Until the state passes, the node
+stays in phase JOINING: it neither serves nor exchanges. If the state passes but is far less accurate than the members
+report, the most suspicious donor's part is fetched again from others, a few times at most.
 
 A newcomer's steps in order: ticket, hello, member list, state, comparison, training.
 """
@@ -30,15 +30,15 @@ from gossip.protocol.newcomers.donating import DIFFERENCES_MAX
 from gossip.protocol.newcomers.donor_check import doubtful, liars
 from gossip.protocol.run_state.progress import RunProgress
 
-DONORS = 2  # asked at the same time
+DONORS = 2  # donors used at the same time
 WINDOW = 3  # open requests per donor: covers a round trip, and bounds the donor's queue
-WINDOW_BYTES = 250_000  # more are open where differences are so small
+WINDOW_BYTES = 250_000  # the window grows to this many bytes if fragments are sent as small differences
 SLOW_S = 0.3  # a donor that takes longer per fragment gets one request at a time
 AUDITED = 2  # fragments that are requested from COPIES donors, to compare them
 COPIES = 2
 AUDIT_PATIENCE_S = 10.0  # longest wait for a second donor that is busy
-DOUBTS_MAX = 4  # parts that are fetched again without proof of a lie; then the state is taken as it is
-DOUBTED_S = 20.0  # until such a donor is asked again, in case the others are lost
+DOUBTS_MAX = 4  # how often a suspicious donor's part is fetched again; after that the state is accepted as it is
+DOUBTED_S = 20.0  # time until a suspicious donor may be asked again, in case the others are lost
 # Timeout for a donor's next fragment. At first a guess, for a quarter of 1 Mbit/s; then it follows the measured time
 # between its fragments, as in RFC 6298. Once any donor is measured, its timeout replaces the guess for the others:
 # while a newcomer waits for a lost fragment, the rest of its state grows old, until members cannot read it.
@@ -77,10 +77,11 @@ class _DonorRecord:
         """A fragment came: update the timeout, and end the back-off. The first one is timed from its request."""
         self.interval.measure(now - max(asked_at, self.progress_at))
         self.patience_s = min(PATIENCE_MAX_S, max(PATIENCE_MIN_S, self.interval.overdue_s))
-        self.progress_at, self.backoff = now, Backoff(REST_FIRST_S)
+        self.progress_at = now
+        self.backoff = Backoff(REST_FIRST_S)
 
     def back_off(self, now: float, rng: random.Random) -> None:
-        """Failures during a back-off do not prolong it."""
+        """Start a back-off, unless one is already running."""
         if self.backoff.until <= now:
             self.backoff.fail(now, REST_MAX_S, rng)
 
@@ -96,9 +97,14 @@ class Joiner:
         is_out_of_reach: Callable[[bytes, float], bool] = lambda peer, now: False,
         digests: Sequence[bytes] = (),
     ) -> None:
-        """is_out_of_reach: is there no way to a link with this member? It is then not waited for as a second donor.
+        """Prepare a download.
 
-        digests: of our starting weights, by fragment, to ask for differences.
+        Args:
+            fragments: The number of fragments; 0 if there is nothing to download.
+            membership: The member table.
+            rng: Chooses the donors and the audited fragments.
+            is_out_of_reach: Returns whether a member is unreachable. It is then not waited for as a second donor.
+            digests: Digests of our initial weights, by fragment. If given, donors may send differences from these.
         """
         self._digests = digests
         self._is_out_of_reach = is_out_of_reach
@@ -114,7 +120,7 @@ class Joiner:
         self._named_in_refusal: tuple[bytes, ...] = ()
         self._is_comparing = False
         self._doubts = 0
-        # Of members when the first fragment came: on a slow connection they have learnt much more by the last one.
+        # The members' accuracies when the first fragment came. On a slow link they are much higher by the last one.
         self._accuracies: list[float] = []
         self._complete_since = math.inf
         self._alone_since = math.inf
@@ -126,20 +132,20 @@ class Joiner:
 
     @property
     def donors(self) -> dict[bytes, int]:
-        """Donor -> number of fragments it gave."""
+        """The number of fragments received from each donor."""
         return dict(Counter(peer for copies in self._copies for peer in copies))
 
     @property
     def share(self) -> float:
-        """Of the fragments that have arrived, 0 to 1."""
+        """The fraction of the fragments that have arrived, from 0 to 1."""
         return 1.0 - self._without_copy / max(1, len(self._copies))
 
     def in_use(self) -> list[bytes]:
-        """Donors with open requests."""
+        """Return the donors with open requests."""
         return [peer for peer, record in self._donor_records.items() if record.asked]
 
     def why_hopeless(self, progress: RunProgress, now: float, is_stopped: bool = False) -> str:
-        """Why no member will give us a state any more, in one sentence; "" while one still may."""
+        """Return the reason to abandon the download, as a message for the user, or "" if it can still succeed."""
         if self.is_done or self._alone_since == math.inf:
             return ""
         members = self._membership.members
@@ -213,14 +219,15 @@ class Joiner:
             return []  # requested by an earlier Joiner that was given up
         if not self._accuracies:
             self._accuracies = [each.status.accuracy for each in self._membership.members.values() if is_trained(each)]
-        self._without_copy -= not self._copies[index]
+        if not self._copies[index]:
+            self._without_copy -= 1
         self._copies[index].append(peer)
         return self._compare_or_ask(now, linked)
 
     def on_refusal(
         self, peer: bytes, index: int, code: str, others: Sequence[Update], now: float, linked: Iterable[bytes]
     ) -> list[Effect]:
-        """others: members that the donor names in its place; the member table has them already."""
+        """Back off from a donor that refused. `others` are the donors it suggests, already in the member table."""
         if self.is_done:
             return []
         self._named_in_refusal = tuple(update.key for update in others)
@@ -237,11 +244,12 @@ class Joiner:
         return self._lost(peer, index, code)
 
     def on_link_down(self, peer: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """Request from others at once what `peer` still owed."""
+        """Request the outstanding fragments of `peer` from other donors at once."""
         record = self._donor_records.get(peer)
         if self.is_done or record is None:
             return []
-        asked, record.asked = record.asked, {}
+        asked = record.asked
+        record.asked = {}
         effects = [effect for index in asked for effect in self._lost(peer, index, "link lost")]
         return effects + self._compare_or_ask(now, linked)
 
@@ -257,7 +265,8 @@ class Joiner:
         }
         effects: list[Effect] = [Emit("donors_compared", fields)]
         distrusted = liars(compared)
-        if not distrusted and (doubted := self._doubted(compared, now, linked)) is not None:
+        doubted = None if distrusted else self._doubted(compared, now, linked)
+        if doubted is not None:
             return effects + self._pass_over(doubted, compared.accuracy, now) + self._compare_or_ask(now, linked)
         if not distrusted:
             self.is_done = True
@@ -273,7 +282,7 @@ class Joiner:
     # -- Choice of donors ----------------------------------------------------------------------------
 
     def sought(self, now: float, linked: Iterable[bytes]) -> list[bytes]:
-        """Members to dial while we have links to fewer than DONORS donors; those named by the last refusal first."""
+        """Return members to dial while fewer than DONORS are linked, those suggested by the last refusal first."""
         if self.is_done or self._is_comparing:
             return []
         linked = dict.fromkeys(linked)
@@ -290,13 +299,14 @@ class Joiner:
         return self._may_give(peer) and (record is None or record.backoff.until <= now)
 
     def _may_give(self, peer: bytes) -> bool:
-        record, member = self._donor_records.get(peer), self._membership.members.get(peer)
+        record = self._donor_records.get(peer)
+        member = self._membership.members.get(peer)
         if member is None or member.status.is_ignored:
             return False
         return is_trained(member) and (record is None or not record.is_distrusted)
 
     def _knows_enough(self) -> bool:
-        """Are there DONORS that may give us their state? Stops counting once it has found them."""
+        """Return whether at least DONORS members can serve the state. Stops counting once it has found them."""
         return sum(1 for _ in islice(filter(self._may_give, self._membership.members), DONORS)) == DONORS
 
     def _has_use_for(self, peer: bytes) -> bool:
@@ -307,7 +317,7 @@ class Joiner:
         return bool(self._missing) or any(self._wants_copy(peer, index) for index in self._audited)
 
     def _wants_copy(self, peer: bytes, index: int) -> bool:
-        """Should `peer` be asked for a copy of this audited fragment? Copies already requested count."""
+        """Return whether to ask `peer` for a copy of this audited fragment, counting copies already requested."""
         under_way = [donor for donor, record in self._donor_records.items() if index in record.asked]
         return len(under_way) + self._held(index) < COPIES and peer not in under_way and self._needs(peer, index)
 
@@ -377,7 +387,8 @@ class Joiner:
             self._alone_since = self._report_at = math.inf
             return []
         if self._alone_since == math.inf:
-            self._alone_since, self._report_at = now, now + SAY_FIRST_S
+            self._alone_since = now
+            self._report_at = now + SAY_FIRST_S
         if now < self._report_at:
             return []
         self._report_at = now + SAY_EVERY_S
@@ -386,7 +397,7 @@ class Joiner:
         return [Emit("no_donor", fields)]
 
     def _patience_s(self, record: _DonorRecord) -> float:
-        """A donor's own timeout. Without one, the longest of the measured donors, and PATIENCE_FIRST_S at most."""
+        """Return a donor's timeout. An unmeasured donor gets the longest measured one, up to TIMEOUT_FIRST_S."""
         measured = (each.patience_s for each in self._donor_records.values() if each.interval.mean_s)
         return record.patience_s or min(PATIENCE_FIRST_S, max(measured, default=math.inf))
 
@@ -418,7 +429,7 @@ class Joiner:
         return [Emit("donor_distrusted", {"peer": peer.hex()[:8], "fragments": self._discard(peer), **fields})]
 
     def _doubted(self, compared: DonorsCompared, now: float, linked: list[bytes]) -> bytes | None:
-        """The donor whose part is worth fetching again; None where the state is good, or no other one is linked."""
+        """Return the donor whose part should be fetched again; None if the state is good or no other is available."""
         doubted = doubtful(compared, self._accuracies)
         has_other = any(peer != doubted and self._is_able(peer, now) for peer in linked)
         return doubted if has_other and self._doubts < DOUBTS_MAX else None
@@ -431,12 +442,13 @@ class Joiner:
         return [Emit("donor_doubted", fields)]
 
     def _discard(self, peer: bytes) -> int:
-        """Returns how many fragments `peer` had given."""
+        """Discard and requeue all fragments from `peer`, and return their number."""
         gone = [index for index, copies in enumerate(self._copies) if peer in copies]
         for index in gone:
             self._copies[index].remove(peer)
             self._ask_again(index)
-            self._without_copy += not self._copies[index]
+            if not self._copies[index]:
+                self._without_copy += 1
         self._complete_since = math.inf
         return len(gone)
 

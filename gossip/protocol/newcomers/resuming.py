@@ -1,12 +1,12 @@
-"""Restart from a checkpoint: does the node train on from its own state, or take the swarm's?
+"""Decides whether a restarted node continues from its own checkpoint or downloads the swarm's state.
 
-Compares the run's progress at the time of the checkpoint with that of members that train, and waits a moment for their
-first message. If the swarm is hardly further, or nobody answers, the node keeps its own state and nothing is
-transferred. If the swarm is far ahead, the state comes from donors as a newcomer's does; identity and counts stay.
+The node waits briefly for a status from a member that trains, and compares the run's progress with that in its
+checkpoint. If the swarm is hardly further, or nobody answers, the node keeps its own state. If the swarm is far ahead,
+the node downloads the state as a newcomer does, but keeps its identity and counters.
 
-A node that has kept its own state goes on comparing until it has itself trained as far: the swarm may turn up late, and
-be far ahead. When several nodes restart together, at least one of them trains. Each yields only to a node whose clock
-was later than its own had been before that node's message, so they cannot all wait for each other.
+A node that has kept its own state continues to compare until it has itself advanced by FAR_AHEAD, since the swarm may
+appear late. When several nodes restart together, at least one of them trains: a node downloads only if the sender's
+clock is ahead of what its own showed before the message, so they cannot all wait for each other.
 """
 
 from __future__ import annotations
@@ -20,33 +20,36 @@ from typing import Any
 from gossip.protocol.run_state.progress import RunProgress
 
 FIRST_REPORT_S = 2.0  # longest wait for a message from a member that trains
-FAR_AHEAD = 0.02  # of the run
+FAR_AHEAD = 0.02  # download the swarm's state if it is ahead by more than this fraction of the run
 ALONE_AFTER_S = 10.0  # without a link for this long, the donors are gone and the node trains on from its own state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resumed:
-    """What a node knows from its last checkpoint; all zero if none was written."""
+    """The counters and protocol state from a node's last checkpoint; all zero if none was written."""
 
     steps: int = 0
     samples: int = 0
-    notes: Mapping[str, Any] = field(default_factory=dict)  # from Node.notes()
-    has_state: bool = True  # else only identity and counts are left: the swarm's state is taken, if anybody has one
+    notes: Mapping[str, Any] = field(default_factory=dict)  # the protocol's checkpointed state
+    has_state: bool = True  # if False, the model is lost, and is downloaded from the swarm if possible
 
 
 class Source(enum.Enum):
-    """Where the state comes from that this node trains."""
+    """The origin of the state that this node trains."""
 
-    OWN = "the first node's, or the one on our disk"
-    UNDECIDED = "there is one on our disk, and no report yet of how far the swarm is"
-    SWARM = "members give it"
+    OWN = "this node's initial weights, or its checkpoint"
+    UNDECIDED = "there is a checkpoint, but the swarm's progress is not known yet"
+    SWARM = "downloaded from other members"
 
 
 class Resuming:
-    """Call `choose` until it has decided; then, if we keep our own state, `is_overtaken` after every message."""
+    """Chooses the source of a restarted node's state.
+
+    Call `choose` until it has decided. If the node keeps its own state, call `is_overtaken` after every message.
+    """
 
     def __init__(self, progress: RunProgress, waits_for_report: bool = False) -> None:
-        """waits_for_report: compare with the first member that reports, however long this node has trained alone."""
+        """With `waits_for_report`, compare with the first member that reports, however late that is."""
         self._waits_for_report = waits_for_report
         self._progress = progress
         self._waits_for: dict[bytes, list[str]] = {}  # peer -> its addresses that have not refused us yet
@@ -61,7 +64,7 @@ class Resuming:
         return self._deadline
 
     def begin(self, seeds: Iterable[tuple[bytes, str]], now: float) -> None:
-        """Wait for these members, which are being dialed. seeds: (key, addresses), tried one after the other."""
+        """Start waiting for the seeds, given as (key, comma-separated addresses), which are being dialed."""
         self._waits_for = {peer: addresses.split(",") for peer, addresses in seeds}
         self._saved_at = self._progress.reading
         self._deadline = now + FIRST_REPORT_S if self._waits_for else math.inf
@@ -78,7 +81,7 @@ class Resuming:
         self._waits_for.pop(peer, None)
 
     def choose(self, now: float) -> Source:
-        """The source of our state. UNDECIDED until a member that trains is heard, or nobody is left to wait for."""
+        """Return the source of our state; UNDECIDED while no training member has reported and one still may."""
         told = self._progress.clock.told()
         if told is None and self._waits_for and now < self._deadline:
             return Source.UNDECIDED
@@ -87,19 +90,19 @@ class Resuming:
         return Source.SWARM if told is not None and self._is_far(told, self._saved_at) else Source.OWN
 
     def is_overtaken(self, reading: tuple[float, float]) -> bool:
-        """Is the swarm far ahead after all? reading: our clock before the last message, which may have moved it."""
+        """Return whether the swarm turns out to be far ahead of `reading`, our clock before the last message."""
         self.is_open = self.is_open and (self._waits_for_report or not self._is_far(reading, self._saved_at))
         told = self._progress.clock.told() if self.is_open else None
         self._waits_for_report &= told is None
         return told is not None and self._is_far(told, reading)
 
     def is_left_alone(self, has_links: bool, now: float) -> bool:
-        """While the node waits for the swarm's state: has it had no link for ALONE_AFTER_S?"""
+        """Return whether a node that waits for the swarm's state has had no link for ALONE_AFTER_S."""
         self._unlinked_since = math.inf if has_links else min(self._unlinked_since, now)
         return now - self._unlinked_since > ALONE_AFTER_S
 
     def close(self) -> None:
-        """Keep our own state for good, unless a first report is awaited: the swarm's could not be had or trusted."""
+        """Stop considering the swarm's state after a failed download, unless a first report is still awaited."""
         self.is_open = self._waits_for_report
 
     def _is_far(self, ahead: tuple[float, float], behind: tuple[float, float]) -> bool:
