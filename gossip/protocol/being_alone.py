@@ -1,9 +1,9 @@
-"""Keeps a member that is left alone from overwriting the common model with one of its own data.
+"""Keeps a member without peers from overfitting the common model to its own data.
 
-With non-IID data a few hundred steps without exchanges make a model forget the others' classes. So a member with its
-own data trains only in company. It notices a crash seconds late, and then takes back the steps that it has made since
-its last exchanges. A node with a non-IID shard completes its experiment, and takes them back if it is still alone then.
-With IID data, and in a user's own loop, which owns its model, all steps stay.
+With non-IID data, a few hundred steps without exchanges make a model forget the others' classes. So a member with its
+own data trains only while other members are present. It notices a crash seconds late, and then reverts the steps made
+since its last exchanges. A node with a non-IID shard of a common data set completes its run, and reverts those steps if
+it is still alone at the end. Nothing is reverted with IID data, or in a user's own loop, which owns its model.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from gossip.protocol.interface.messages import Phase
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.settings import NodeSettings
 
-ALONE_S = 600.0  # that a member waits for another one to come back
-ENDED_WITHIN_S = 60.0  # a member that ended its run longer before our last exchange has not ended everybody's
-CUT_OFF_S = 1.0  # a member that leaves after so long without an exchange may have been alone without knowing it
+ALONE_S = 600.0  # how long a member waits for another one to come back
+ENDED_WITHIN_S = 60.0  # members that ended their run more than this long before our last exchange are disregarded
+CUT_OFF_S = 1.0  # a member that leaves after this long without an exchange may have been alone without knowing it
 
 
 class BeingAlone:
-    """Whether this member has to wait for others, and for how long it has."""
+    """Decides whether this member must wait for others, and tracks how long it has waited."""
 
     def __init__(self, settings: NodeSettings, membership: Membership) -> None:
         self._membership = membership
@@ -30,8 +30,8 @@ class BeingAlone:
         self._has_own_data = settings.holds_out_own
         self._owns_model = not settings.has_own_optimizer
         self._is_non_iid = False
-        # Does our model hold what others have taught it? A node with a shard may have been started to train by itself,
-        # so only exchanges count for it.
+        # Track whether our model includes other members' training. A node with a shard may have been started to train
+        # by itself, so in that case only an exchange sets the flag.
         has_past = bool(settings.seeds) or (settings.resumed is not None and settings.resumed.steps > 0)
         self._is_common = self._has_own_data and has_past
         self.averaged_at = -math.inf  # the last exchange that changed our model
@@ -39,7 +39,7 @@ class BeingAlone:
 
     @property
     def guards_model(self) -> bool:
-        """Is there a common model that our own steps would spoil?"""
+        """Whether this node holds a common model that training alone would degrade."""
         return self._is_common and self._owns_model and (self._has_own_data or self._is_non_iid)
 
     @property
@@ -48,7 +48,7 @@ class BeingAlone:
 
     @property
     def _is_alone(self) -> bool:
-        """Is nobody there to train with? A member that is paused will train as soon as it hears of us."""
+        """Whether there is nobody to train with. A paused member counts, since it resumes once it hears of us."""
         if not self.guards_model:
             return self._has_own_data and not self._membership.heard
         if self._membership.cut_off_from:
@@ -57,25 +57,26 @@ class BeingAlone:
 
     @property
     def have_others_ended(self) -> bool:
-        """Have those that we could train with ended the run? Then it is over, whatever our own clock says."""
-        ended = (member for key in self._members.enders if has_ended(member := self._members[key]))
+        """Whether all possible partners have ended the run. It is then over regardless of our own clock."""
+        ended = filter(has_ended, (self._members[key] for key in self._members.enders))
         return any(member.heard_at > self.averaged_at - ENDED_WITHIN_S for member in ended) and self._is_alone
 
     def on_steps(self, done: ev.StepsDone) -> None:
-        if not self._is_alone:  # without exchanges the trainer cannot tell
+        if not self._is_alone:  # without exchanges, the trainer cannot measure heterogeneity
             self._is_non_iid = done.is_non_iid
 
     def on_averaged(self, now: float) -> None:
-        """An exchange has changed our model."""
-        self._is_common, self.averaged_at = True, now
+        """Records that an exchange has changed our model."""
+        self._is_common = True
+        self.averaged_at = now
 
     def on_stall(self, seconds: float) -> None:
-        """This process stood still for so long: nobody could come back meanwhile."""
+        """Excludes a suspension of this process from the waiting time, since nobody could reconnect meanwhile."""
         if self._since is not None:
             self._since += seconds
 
     def on_tick(self, now: float, has_trained: bool) -> list[ev.Effect]:
-        """Says once that this member waits."""
+        """Emits one `alone` event when this member begins to wait."""
         if self._membership.heard or not self.must_wait:
             self._since = None
         elif self._since is None:
@@ -87,9 +88,9 @@ class BeingAlone:
         return self._since is not None and now > self._since + ALONE_S
 
     def keep_common_model(self) -> list[ev.Effect]:
-        """Takes back our steps since the last exchanges. Training must have stopped."""
+        """Reverts our steps since the last exchanges. Training must have stopped."""
         return [ev.RevertToCommon()] if self.guards_model else []
 
     def on_leaving(self, now: float) -> list[ev.Effect]:
-        """This member leaves while it trains: what it saves is the common model."""
+        """Reverts to the common model before this member saves and leaves, unless it has just exchanged."""
         return self.keep_common_model() if now > self.averaged_at + CUT_OFF_S else []

@@ -1,4 +1,4 @@
-"""Checks, in simulations and tests, what must hold for a node between any two inputs."""
+"""Checks a node's invariants between two inputs, in simulations and tests."""
 
 from __future__ import annotations
 
@@ -13,25 +13,29 @@ from gossip.protocol.run_state.commands import REGISTER_OF, ROLLBACK
 
 
 def check(node: Node) -> None:
-    """Raises InvariantError with the name of a broken rule. Changes nothing."""
+    """Check all invariants of `node` without changing it.
+
+    Raises:
+        InvariantError: With the description of the first invariant that is violated.
+    """
     me = node.settings.key
     counts = node.exchanges.counts()
     commands = node.commands.all
     registers = len(REGISTER_OF) + len(node.membership.banned) + sum(each.name == ROLLBACK for each in commands)
     rules = {
-        "a node is no member of its own table": me not in node.membership.members,
+        "a node is not in its own member table": me not in node.membership.members,
         "a node has no link to itself": me not in node.links.up,
         "the member table is bounded": len(node.membership.members) <= MEMBERS_KNOWN_MAX,
         "links are bounded": len(node.links.up) <= LINKS_HARD_MAX,
         "probes are bounded": node.membership.probes <= PROBES_MAX,
         "open exchanges are bounded": counts.open <= OPEN_MAX,
         "late exchanges are bounded": counts.late <= LATE_MAX + OPEN_MAX,
-        "offers in work are bounded": counts.answering <= ANSWERING_MAX,
-        "fragments in work are bounded": len(node.donor.serving) <= SERVING_MAX,
-        "the owner's registers are few": len(commands) <= registers,
+        "offers being answered are bounded": counts.answering <= ANSWERING_MAX,
+        "fragments being served are bounded": len(node.donor.serving) <= SERVING_MAX,
+        "stored owner commands are bounded": len(commands) <= registers,
         "joiners served at once are bounded": len(node.donor.joiners) <= JOINERS_MAX,
-        "progress is a share": 0.0 <= node.progress.fraction <= 1.0,
-        "our own incarnation is ours": node.membership.incarnation >= node.settings.incarnation,
+        "progress is between 0 and 1": 0.0 <= node.progress.fraction <= 1.0,
+        "the incarnation never falls below its initial value": node.membership.incarnation >= node.settings.incarnation,
     }
     if not all(rules.values()):
         broken = next(rule for rule, holds in rules.items() if not holds)

@@ -1,11 +1,11 @@
-"""Notices that a node has lost its links to all other members, although they have not left.
+"""Detects that a node has lost its links to all other members, although they have not left.
 
 Such a node cannot tell a member that has crashed from one that trains on elsewhere. So it neither counts them nor
-declares them dead: after a short outage it would spread a suspicion of every member. What it trains meanwhile is its
-own model, and its result says so.
+declares them dead, which after a short outage would spread a suspicion of every member. Meanwhile it trains a local
+model, and its result is marked accordingly.
 
-If its last neighbours had ended the run, it is over for this node too. Its own clock cannot tell: that of a late
-newcomer lags, and alone it would need as many times longer for the rest as the swarm had members.
+If its last neighbours had ended the run, it ends too. It cannot rely on its own clock for that: a late newcomer's clock
+lags, and alone it would need n times as long for the remaining samples as a swarm of n members.
 """
 
 from __future__ import annotations
@@ -21,42 +21,49 @@ from gossip.protocol.interface.messages import Phase, State
 from gossip.protocol.members.member import TRAINED, Member
 from gossip.protocol.members.membership import Membership
 
-# Without a link, before a node counts as cut off. A link that is replaced is back sooner, and nodes that are stopped
-# together have left by then.
+# Time without a link before a node counts as cut off. A link that is replaced is back sooner, and nodes that are
+# stopped together have left by then.
 GRACE_S = 1.0
-FOLLOW_AFTER_S = 5.0  # without a link, before a node ends as its last neighbours did: time for a dial to another member
+FOLLOW_AFTER_S = 5.0  # time to dial another member before a node ends the run because its last neighbours did
 
 
 class Isolation:
     """Sets `Membership.cut_off_from`, and reports when that begins and ends."""
 
     def __init__(self, membership: Membership, notes: Mapping[str, Any], is_founder: bool) -> None:
-        """notes: of the checkpoint from which this node has started; empty without one."""
+        """Restore from `notes`, the checkpointed protocol state, which is empty on a first start."""
         self._membership = membership
         self._is_founder = is_founder
         self._is_linked = False
         self._follow_at = math.inf
-        self._awaited = int(notes.get("company", 0))  # members from before the restart; 0 once one is linked
+        self._awaited = int(notes.get("company", 0))  # reset to 0 once a member is linked
         self._since = math.inf  # when the last link was lost
 
     def next_deadline(self) -> float:
         return math.inf if self._membership.cut_off_from else self._since + GRACE_S
 
     def has_run_ended(self, now: float) -> bool:
-        """Have our last neighbours ended the run, and has no other link come since?"""
+        """Return whether our last neighbours have ended the run, and no other link has opened since."""
         return now >= self._follow_at
 
     def notes(self) -> dict[str, Any]:
-        """What is needed after a restart, as plain JSON: a node that then finds nobody is cut off as well."""
+        """Return the state to checkpoint: the number of other members, under the stored key "company".
+
+        A restarted node that finds none of them is cut off as well.
+        """
         others = _count(self._membership.alive())
         return {"company": self._membership.cut_off_from or others or self._awaited}
 
     def check(self, linked: Iterable[bytes], takes_part: bool, now: float) -> list[Effect]:
-        """Call this at every tick, and when a link has ended. A link to a client or to a dead member counts as none.
+        """Update whether this node is cut off. Call this at every tick, and when a link has ended.
 
-        takes_part: False while the node joins, which has its own messages, and in the final averaging, where all leave.
+        Args:
+            linked: The linked peers. Clients and dead members do not count.
+            takes_part: False while joining, which has its own messages, and in the final averaging, when all leave.
+            now: The current time in seconds.
         """
-        was_linked, self._is_linked = self._is_linked, any(map(self._membership.is_alive, linked))
+        was_linked = self._is_linked
+        self._is_linked = any(map(self._membership.is_alive, linked))
         if self._is_linked:
             return self._on_linked(now)
         if was_linked and self._have_neighbours_ended(now):
@@ -73,7 +80,9 @@ class Isolation:
         return [Emit("cut_off", {"members": missed})]
 
     def _on_linked(self, now: float) -> list[Effect]:
-        since, self._since, self._awaited = self._since, math.inf, 0
+        since = self._since
+        self._since = math.inf
+        self._awaited = 0
         self._follow_at = math.inf
         if not self._membership.cut_off_from:
             return []
@@ -81,18 +90,20 @@ class Isolation:
         return [Emit("reconnected", {"after_s": round(now - since, 2)})]
 
     def _have_neighbours_ended(self, now: float) -> bool:
-        """Did most of the trained members that we have just heard from say so themselves?
+        """Return whether most trained members that recently sent us a status have ended the run.
 
-        A founder votes against: its clock has not begun late, and a single guest must not end its run.
+        The swarm's founder adds a vote against: its clock does not lag, and one other member must not end its run.
         """
         members = self._membership.members.values()
         said = [m.report for m in members if m.report and m.has_trained and m.report_at > now - TOGETHER_S]
         ended = sum(each.phase == Phase.SETTLING or (each.phase == Phase.DONE and each.wants_end) for each in said)
-        return 2 * ended > len(said) + self._is_founder
+        voters = len(said) + (1 if self._is_founder else 0)
+        return 2 * ended > voters
 
     def _missed(self, now: float) -> int:
-        """How many members may train on without us. None do if one has just ended the run."""
-        members, recently = self._membership.members, min(self._since, now) - TOGETHER_S
+        """Return how many members may be training without us; 0 if one has just ended the run."""
+        members = self._membership.members
+        recently = min(self._since, now) - TOGETHER_S
         if any(has_ended(members[key]) and members[key].heard_at > recently for key in members.enders):
             return 0
         lost = (member for member in members.gone() if member.state == State.DEAD and member.since > recently)
@@ -100,5 +111,8 @@ class Isolation:
 
 
 def _count(members: list[Member]) -> int:
-    """0 if all are newcomers, who cannot train without us. Otherwise these count too: our news of them may be old."""
+    """Return the number of members, or 0 if all are newcomers, which cannot train without us.
+
+    Newcomers count if any member has a model, since our status of them may be out of date.
+    """
     return len(members) if any(member.status.phase in TRAINED for member in members) else 0

@@ -1,8 +1,7 @@
 """The phases of a node: joining -> training <-> paused -> settling -> done.
 
 Settling is the final averaging, without training. This module decides when a phase ends and which comes next, and
-whether the node trains on from its own state or from the swarm's. Other members are told `phase`. Of links, members and
-fragments this module gets only the inputs that bear on that.
+whether the node continues from its own state or from the swarm's. The phase is published in the node's status.
 """
 
 from __future__ import annotations
@@ -52,21 +51,23 @@ class Lifecycle:
     rng: random.Random
 
     def __post_init__(self) -> None:
-        settings, membership = self.settings, self.membership
+        settings = self.settings
+        membership = self.membership
         self.phase = Phase.JOINING
         self.source = Source.OWN
         if settings.seeds:
             has_own = settings.resumed is not None and settings.resumed.has_state
             self.source = Source.UNDECIDED if has_own else Source.SWARM
         self.joiner = self._new_joiner()
-        # People restart their loops one by one, from checkpoints of any age.
+        # Users restart their training loops one by one, from checkpoints of any age.
         self.resuming = Resuming(self.progress, waits_for_report=settings.has_own_optimizer)
         exchanges = exchanges_for(settings.parameters, settings.last_bits)
         self.settling = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)
         self.ignored = IgnoredMembers(membership, is_restarted=settings.resumed is not None)
         self.alone = BeingAlone(settings, membership)
-        self.isolation = Isolation(membership, (settings.resumed and settings.resumed.notes) or {}, not settings.seeds)
+        saved_state = settings.resumed.notes if settings.resumed else None
+        self.isolation = Isolation(membership, saved_state or {}, is_founder=not settings.seeds)
         self._waits_alone_since: float | None = None  # after training with others
         self.evaluation_budget = EvaluationBudget()
         self._has_told_cooldown = False
@@ -74,23 +75,23 @@ class Lifecycle:
         self._waits_for_others = settings.waits_for_others
         self._is_spent = False
         self._ramp_steps = 0
-        self._has_old_ticket = False  # a member has refused us for it
+        self._has_old_ticket = False  # a member has refused our ticket as revoked
 
     @property
     def has_state(self) -> bool:
-        """Is there a complete state to train from, our own or the swarm's?"""
+        """Whether there is a complete state to train from, our own or the swarm's."""
         return self.source != Source.SWARM or self.joiner.is_done
 
     @property
     def holds_the_swarms(self) -> bool:
-        """Has the swarm's state arrived whole, now or before a restart? It is worth saving even if we made no step."""
+        """Whether the swarm's model was fully received, now or before a restart. It is saved even without a step."""
         if self.source == Source.SWARM:
             return self.joiner.is_done
         return self.settings.resumed is not None and bool(self.settings.resumed.notes)
 
     @property
     def is_trained(self) -> bool:
-        """Can this node exchange, and give its state to newcomers?"""
+        """Whether this node can exchange, and serve its state to newcomers."""
         return self.phase in TRAINED
 
     def next_deadline(self) -> float:
@@ -111,7 +112,9 @@ class Lifecycle:
 
     def on_link_up(self, peer: bytes, now: float) -> list[ev.Effect]:
         effects = self.joiner.on_link_up(peer, now, self.links.up)
-        return effects + [ev.Send(peer, MembersRequest())] * (self.resuming.is_open and self.source != Source.SWARM)
+        if self.resuming.is_open and self.source != Source.SWARM:
+            return [*effects, ev.Send(peer, MembersRequest())]
+        return effects
 
     def on_link_refused(self, peer: bytes, address: str, code: str, now: float) -> list[ev.Effect]:
         self._has_old_ticket = self._has_old_ticket or code == "TICKET_REVOKED"
@@ -124,7 +127,7 @@ class Lifecycle:
         return self.joiner.on_members(now, self.links.up) + self._choose_source(now)
 
     def on_news(self, reading: tuple[float, float], now: float) -> list[ev.Effect]:
-        """A message came: take the swarm's state if it proves to be far ahead. reading: our clock before that."""
+        """After a message, download the swarm's state if it is far ahead of `reading`, our clock before the message."""
         is_under_way = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
         return self._download_state(now) if is_under_way and self.resuming.is_overtaken(reading) else []
 
@@ -152,7 +155,7 @@ class Lifecycle:
         return [note, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
 
     def _leave_training(self, now: float) -> list[ev.Effect]:
-        """Stop training, exchanging, giving and saving our state until the new one is here."""
+        """Stop training, exchanging, serving and saving our state until the new one has arrived."""
         if not self.is_trained:
             return []
         self._has_trained = False
@@ -170,7 +173,7 @@ class Lifecycle:
         return effects + self._start_training(now, ramp_steps=0)
 
     def _new_joiner(self) -> Joiner:
-        """A download of all fragments if the state comes from members, else one that is done already."""
+        """Return a download of all fragments if the state comes from members, else one that is done already."""
         fragments = self.settings.fragments if self.source == Source.SWARM else 0
         return Joiner(fragments, self.membership, self.rng, self.links.is_out_of_reach, self.settings.start_digests)
 
@@ -178,7 +181,8 @@ class Lifecycle:
 
     def obey(self, now: float) -> list[ev.Effect]:
         """Apply the owner's commands: length of the run, learning rate, pause, resume, stop."""
-        commands, phase = self.commands, self.phase
+        commands = self.commands
+        phase = self.phase
         effects: list[ev.Effect] = []
         if commands.samples is not None:
             self.progress.samples_total = commands.samples
@@ -191,7 +195,7 @@ class Lifecycle:
         return effects + self._train_or_pause(now)
 
     def on_stall(self, seconds: float) -> None:
-        """This process stood still for so long, until now."""
+        """Handle a suspension of this process that lasted `seconds` and has just ended."""
         self.progress.clock.on_stall(seconds)
         self.alone.on_stall(seconds)
 
@@ -201,12 +205,13 @@ class Lifecycle:
         return self.isolation.check(self.links.up, takes_part, now)
 
     def on_all_ready(self, now: float) -> list[ev.Effect]:
-        """All nodes that were started together with this one hold a state."""
+        """Start training, now that all nodes that were launched together with this one have a state."""
         self._waits_for_others = False
         return self.obey(now)
 
     def on_steps_done(self, event: ev.StepsDone, now: float) -> list[ev.Effect]:
-        before, self.done = self.done, event
+        before = self.done
+        self.done = event
         self.alone.on_steps(event)
         steps = max(1, event.steps - before.steps)
         self.progress.on_steps(event.samples, now, (event.samples - before.samples) / steps)
@@ -240,9 +245,9 @@ class Lifecycle:
     def _train_or_pause(self, now: float) -> list[ev.Effect]:
         """Pause while there is a reason to, else train.
 
-        A newcomer in a user's loop, whose clock may be wrong, neither ends the run by it nor trains on: a run of two
-        members had a quarter too many steps where the second one came in its last seconds. Our own trainer goes on: one
-        that paused then came too late for the final averaging.
+        If a newcomer's provisional clock says that the run is over, a user's loop pauses until that is confirmed.
+        Without the pause, a run of two members made a quarter too many steps when the second joined in its last
+        seconds. The built-in trainer continues, because pausing made it miss the final averaging.
         """
         if self.alone.have_others_ended or self._are_all_spent():
             self.progress.follow_others(now)
@@ -255,12 +260,12 @@ class Lifecycle:
         return self._train(now) if self.phase == Phase.PAUSED else []
 
     def set_spent(self, is_spent: bool) -> None:
-        """A member that may make no more steps pauses at its next tick, and only answers exchanges."""
+        """Set whether the step budget is used up. If so, the node pauses at its next tick and only answers offers."""
         self._is_spent = is_spent
         self.membership.set_status(is_spent=is_spent)
 
     def _are_all_spent(self) -> bool:
-        """Are there others, and will none of us make another step? Then the run would never reach its length."""
+        """Return whether there are other members and no member has steps left, so that the run cannot finish."""
         if not self._is_spent or self.membership.cut_off_from:
             return False
         others = [member.status.is_spent or has_ended(member) for member in self.membership.alive()]
@@ -300,14 +305,16 @@ class Lifecycle:
 
     def on_tick(self, now: float) -> list[ev.Effect]:
         effects = self.check_links(now)
-        if has_run_ended := self.isolation.has_run_ended(now):
+        has_run_ended = self.isolation.has_run_ended(now)
+        if has_run_ended:
             self.progress.follow_others(now)
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
             effects += self._settle(now) if self.progress.is_over else self._train_or_pause(now)
         if self.phase == Phase.PAUSED:
             effects += self.alone.on_tick(now, self._has_trained)
             if self._has_trained and self.alone.has_waited_enough(now):
-                return effects + self.finish(OTHERS_LEFT + f"; {LAST_COMMON}" * self.alone.guards_model, now)
+                reason = f"{OTHERS_LEFT}; {LAST_COMMON}" if self.alone.guards_model else OTHERS_LEFT
+                return effects + self.finish(reason, now)
         if self.phase == Phase.TRAINING and self.progress.is_cooling_down and not self._has_told_cooldown:
             self._has_told_cooldown = True
             left_s = (1.0 - self.progress.fraction) / self.progress.while_s(1.0, now)
@@ -319,10 +326,12 @@ class Lifecycle:
         is_back = (self.settings.resumed or self.ignored.is_ignored) and not self.has_state
         if is_back and (hopeless or self.resuming.is_left_alone(bool(self.links.up), now)):
             return effects + self._keep_own_state(now)
-        return effects + self.finish(OLD_TICKET if self._has_old_ticket else hopeless, now) if hopeless else effects
+        if not hopeless:
+            return effects
+        return effects + self.finish(OLD_TICKET if self._has_old_ticket else hopeless, now)
 
     def on_settled(self, now: float) -> list[ev.Effect]:
-        """The final averaging is complete. Where nodes hold out samples of their own, they test its model first."""
+        """Finish after the final averaging. A node with its own held-out samples evaluates the result first."""
         if self.alone.guards_model and self.alone.averaged_at < self.settling.began_at:
             why = f"{self._why_over()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON}"
             return self.alone.keep_common_model() + self.finish(why, now)
@@ -345,12 +354,12 @@ class Lifecycle:
 
     @property
     def must_go_back(self) -> bool:
-        """Does this node hold a state that a rollback undoes? Not where a user's own loop keeps the checkpoints."""
+        """Whether a rollback must restart this node. It never does if a user's own loop keeps the checkpoints."""
         has_any = self.has_state or bool(self.joiner.donors)
         return has_any and self.phase != Phase.DONE and not self.settings.has_own_optimizer
 
     def start_over(self, now: float) -> list[ev.Effect]:
-        """End, to be started again at once from an earlier checkpoint. To others we are a newcomer until then."""
+        """Finish, in order to restart from an earlier checkpoint. Until then, others see this node as a newcomer."""
         effects: list[ev.Effect] = [ev.StopTraining()] if self.phase == Phase.TRAINING else []
         self.progress.stop(now)
         self.membership.set_status(

@@ -49,13 +49,13 @@ from gossip.protocol.run_state.swarm_keys import SwarmKeys
 from gossip.protocol.run_state.vouching import Vouching
 from gossip.protocol.settings import NodeSettings
 
-# A tick is due at least once a second. After so long without any input the process has stood still: it was stopped, its
-# container paused, or its machine suspended.
+# A tick is due at least once a second. After this long without any input the process must have been suspended: it was
+# stopped, its container paused, or its machine put to sleep.
 STALL_S = 3.0
 
 
 class Node:
-    """All parts of one node, and the way of each input through them."""
+    """Owns all protocol components of one node, and routes each input to them."""
 
     def __init__(self, settings: NodeSettings, rng: random.Random) -> None:
         self.settings = settings
@@ -79,7 +79,7 @@ class Node:
         self.rate_scale = RateScale(
             lambda: self.progress.training_members, settings.scales_rate, settings.warmup, scaling
         )
-        # Only a founder's user has written the experiment, and scaling needs to choose the pace of exchanges.
+        # Scaling is suggested only to the founder, whose user wrote the experiment, and needs an automatic pace.
         is_founder = not (settings.seeds or settings.has_own_optimizer)
         self._may_suggest_scaling = is_founder and settings.is_every_free and not settings.scales_rate
         self.pacing = Pacing(self.exchanges, settings, self.rate_scale)
@@ -226,7 +226,8 @@ class Node:
         effects += self.life.on_link_up(event.peer, now) + self.chunks.on_link_up(event.peer)
         effects += self.shared.on_link_up(event.peer)
         effects += self.commands.on_link_up(event.peer, now)
-        return effects + self.keys.on_link_up(event.peer)  # after the bans: the peer must not give it to the banned
+        # After the bans, so that the peer does not forward the key to a banned member.
+        return effects + self.keys.on_link_up(event.peer)
 
     def _on_link_refused(self, event: LinkRefused, now: float) -> list[ev.Effect]:
         effects = self.links.on_link_refused(event.peer, event.address, event.code, event.reason, now)
@@ -253,7 +254,8 @@ class Node:
         if event.peer in self.membership.banned:
             return []
         self.progress.advance(now)  # our replies contain the swarm's clock
-        before, reading = self.membership.incarnation, self.progress.reading
+        before = self.membership.incarnation
+        reading = self.progress.reading
         effects = self.membership.on_heard(event.peer, now)
         effects += self._on_message(event.peer, event.message, now)
         self.keys.on_heard(event.peer, now)
@@ -301,7 +303,8 @@ class Node:
             case msg.SharedRequest() as request:
                 return self.shared.on_request(peer, request, self.pacing.is_link_busy(now))
             case msg.WorkRequest() as request:
-                step_s, is_busy = self.life.done.step_s, self.pacing.is_link_busy(now)
+                step_s = self.life.done.step_s
+                is_busy = self.pacing.is_link_busy(now)
                 return self.work.on_request(peer, request, step_s, is_busy, now)
             case msg.GreetingsRequest():
                 return [ev.Send(peer, self.greetings.listed(self.vouching.heard))]
@@ -339,7 +342,8 @@ class Node:
             is_ours_first = self.phase == Phase.SETTLING and self.settings.key < peer
             is_busy = in_debt or (is_ours_first and peer in self.exchanges.open_partners())
             is_busy |= self.phase == Phase.TRAINING and not self.credit.covers(peer)
-            able, is_alike = self.life.is_trained, self._has_like_optimizer(peer)
+            able = self.life.is_trained
+            is_alike = self._has_like_optimizer(peer)
             return effects + self.exchanges.on_offer(peer, header, body, now, able, is_busy, is_alike)
         if header.kind == msg.PayloadKind.ANSWER:
             return effects + self.exchanges.on_answer(peer, header, body)
@@ -380,7 +384,7 @@ class Node:
             return effects
         if self.settings.holds_out_own:
             effects += self.absent.on_steps(now)
-        if self._has_unknown_classes:  # at once: if we crash, the others must know what their result lacks
+        if self._has_unknown_classes:  # evaluate at once: if we crash, the others must know which classes are missing
             self._has_unknown_classes = False
             effects.append(ev.Evaluate(full=False))
         if self.batching is not None:
@@ -407,13 +411,15 @@ class Node:
         return self.pacing.on_tried(self._offer(peer, now) if peer else [], self.life.done.steps)
 
     def _choose_partner(self, now: float, only: bytes | None = None) -> bytes | None:
-        """Returns a random able peer, or `only` if that one is able."""
+        """Returns a random eligible partner, or None. With `only`, no other peer is considered."""
         able = [peer for peer in self.links.up if only in (None, peer) and not self.exchanges.is_backing_off(peer, now)]
         return self.partners.choose(able, self.exchanges.open_partners(), self.pacing.weight_of)
 
     def _offer(self, peer: bytes, now: float) -> list[ev.Effect]:
-        pace, pacing = self.pacing.decision, self.pacing
-        is_alike, share = self._has_like_optimizer(peer), pacing.share_with(peer)
+        pacing = self.pacing
+        pace = pacing.decision
+        is_alike = self._has_like_optimizer(peer)
+        share = pacing.share_with(peer)
         projects_momentum = self.settings.average_momentum != "off" and not pace.with_momentum
         projects = self.greetings.supports(peer, msg.Feature.PROJECTIONS) and (share < 1.0 or projects_momentum)
         reads_means = self.greetings.supports(peer, msg.Feature.SQUARE_MEANS)
@@ -433,35 +439,43 @@ class Node:
         )
 
     def _offer_for_final_mean(self, now: float) -> list[ev.Effect]:
-        settling, exchanges = self.life.settling, self.exchanges
-        if (peer := self._choose_partner(now, only=settling.partner)) is None:
+        settling = self.life.settling
+        exchanges = self.exchanges
+        peer = self._choose_partner(now, only=settling.partner)
+        if peer is None:
             return []
         if not settling.is_in_pieces:
             return exchanges.begin(peer, 1.0, 0.0, now, slots=min(OPEN_MAX, settling.exchanges), bits=self._last_bits)
         bits = self.settings.last_bits if settling.is_piece_fine(exchanges.share_under_way) else self.settings.bits
         slots = self.pacing.decision.slots
         usual = self.pacing.share_with(peer) * self.settings.bits / bits
-        if len(exchanges.open_partners()) >= slots or not (share := settling.piece(usual, exchanges.share_under_way)):
+        if len(exchanges.open_partners()) >= slots:
             return []
-        # The bit that a compact offer saves goes into precision: nothing makes up for these roundings.
+        share = settling.piece(usual, exchanges.share_under_way)
+        if not share:
+            return []
+        # Spend the bit that a compact offer saves on precision, since no later exchange corrects rounding errors.
         is_compact = self._reads_compact(peer) and bits + 1 in msg.COMPACT_BITS
-        return exchanges.begin(peer, share, 0.0, now, slots=slots, bits=bits + is_compact, is_compact=is_compact)
+        if is_compact:
+            bits += 1
+        return exchanges.begin(peer, share, 0.0, now, slots=slots, bits=bits, is_compact=is_compact)
 
     def _reads_compact(self, peer: bytes) -> bool:
         return self.greetings.supports(peer, msg.Feature.COMPACT_OFFERS)
 
     @property
     def _last_bits(self) -> int:
-        """For offers of the whole model at the end. A small model gets more bits where ranges may still be wide.
+        """Bits per parameter for whole-model offers in the final averaging.
 
-        They are with non-IID data, and in a user's loop, whose learning rate need not fall.
+        A small model gets more bits if quantisation ranges may still be wide: with non-IID data, and in a user's loop,
+        whose learning rate need not decay.
         """
         is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
         are_wide = self.life.done.is_non_iid or self.settings.has_own_optimizer
         return FINE_BITS if are_wide and is_small else self.settings.last_bits
 
     def _has_like_optimizer(self, peer: bytes) -> bool:
-        """Does `peer` average the same of its optimizer as we do? Where members have their own, its status says so."""
+        """Returns whether `peer` averages the same optimizer state as we do: momentum, or Adam's second moments."""
         if not self.settings.has_own_optimizer:
             return True
         member = self.membership.members.get(peer)
@@ -470,7 +484,7 @@ class Node:
     def _on_answer_ready(self, event: ev.AnswerReady, now: float) -> list[ev.Effect]:
         self.credit.on_answered(event.peer, event.blocks)
         self.life.settling.on_exchanged(event.peer, event, now)
-        # The offer of a peer that is gone has waited for us since before it left.
+        # An offer from a departed peer was queued before it left, so it does not show that we have a partner.
         if event.failed < event.blocks and self.membership.is_alive(event.peer):
             self.life.alone.on_averaged(now)
         if event.share and self.phase == Phase.TRAINING:
@@ -491,11 +505,12 @@ class Node:
         return effects + self._count_work_of(peer, now) if event.failed < event.blocks else effects
 
     def _count_work_of(self, peer: bytes | None, now: float) -> list[ev.Effect]:
-        """The partner in an exchange that we began has done its part."""
+        """Credits the partner of a successful exchange that we began."""
         member = self.membership.members.get(peer) if peer is not None else None
         if member is None:
             return []
-        is_last, per_s = self.phase == Phase.SETTLING, self.progress.clock.possible_per_s
+        is_last = self.phase == Phase.SETTLING
+        per_s = self.progress.clock.possible_per_s
         return self.vouching.on_exchanged(member.key, member.status.samples, per_s, now, is_last)
 
     def _on_evaluated(self, event: ev.Evaluated, now: float) -> list[ev.Effect]:
@@ -541,7 +556,8 @@ class Node:
             if self.life.settling.is_over(self.links.up, now):
                 effects += self.life.on_settled(now)
                 return effects + (self._save_and_report(now) if self.life.final_evaluation.has_begun else [])
-            chance, round_trip_s = self._rng.random(), self.exchanges.round_trip_s
+            chance = self._rng.random()
+            round_trip_s = self.exchanges.round_trip_s
             if self.pacing.bucket.balance(now) >= 0 and self.life.settling.should_exchange(round_trip_s, chance, now):
                 effects += self._offer_for_final_mean(now)
         return effects + self._save_and_report(now)

@@ -19,7 +19,7 @@ REPORT_EVERY_S = 1.0
 
 @dataclass
 class Reports:
-    """Reads the other parts of the node; changes nothing but our own status."""
+    """Collects metrics from the node's other components, and publishes them in our status and the event log."""
 
     membership: Membership
     links: Links
@@ -44,7 +44,7 @@ class Reports:
         return [MeasureTraffic()]
 
     def on_evaluated(self, event: Evaluated) -> list[Effect]:
-        """Has the bytes counted first: the log shows accuracy together with the bytes it took."""
+        """Requests a traffic count before logging the evaluation, so that the log pairs accuracy with bytes sent."""
         self._evaluation = event
         return [MeasureTraffic()]
 
@@ -82,7 +82,7 @@ class Reports:
             "step_s": round(done.step_s, 6),
             "distance": round(done.distance, 5),
             "rate_scale": round(self.scale.value, 3) if self.scale.is_applied else 1.0,
-            "like_data": not done.is_non_iid,
+            "like_data": not done.is_non_iid,  # whether the data look IID
             "heterogeneity": round(done.heterogeneity, 2),
             "step_cpu_s": round(done.step_cpu_s, 6),
             "exchange_cpu_s": round(done.exchange_cpu_s, 3),
@@ -100,13 +100,13 @@ class Reports:
         fields: dict[str, object] = {
             "accuracy": accuracy,
             "held_out_loss": loss,
-            "looked_at": evaluation.samples,
+            "looked_at": evaluation.samples,  # number of evaluated samples
             "step": done.steps,
             "samples": done.samples,
             "swarm_samples": self.progress.samples,
             "bytes_sent": traffic.bytes_sent,
         }
-        if evaluation.scores:  # then the accuracy is that of everybody's copy on its own samples
+        if evaluation.scores:  # the accuracy then combines each member's local model on its own samples
             fields["own_accuracy"] = evaluation.accuracy
             fields["by_class"] = [[label, *counts] for label, counts in self.scores.by_class().items()]
         return [Emit("evaluated", fields | self._label)]

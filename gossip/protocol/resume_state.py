@@ -18,7 +18,7 @@ from gossip.protocol.run_state.vouching import Vouching
 
 @dataclass
 class ResumeState:
-    """Collects the notes of all components for a checkpoint, and restores them before the node starts."""
+    """Collects the state of all components for a checkpoint, and restores it before the node starts."""
 
     membership: Membership
     progress: RunProgress
@@ -29,26 +29,26 @@ class ResumeState:
     scores: Scores
 
     def notes(self) -> dict[str, Any]:
-        """The notes of all components, as plain JSON."""
+        """Return the state of all components as plain JSON."""
         batch = {} if self.batching is None else {"batch": self.batching.batch}
         return batch | {
             "incarnation": self.membership.incarnation,
             "progress": self.progress.notes(),
             "exchanges": self.exchanges.notes(),
             "commands": self.commands.notes(),
-            "vouched": self.vouching.notes(),
+            "vouched": self.vouching.notes(),  # the partners' contributions
             "scores": self.scores.notes(),
         }
 
     def restore(self, resumed: Resumed) -> StepsDone:
-        """Restore all components. Returns steps and samples so far, since counts go on growing after a restart."""
+        """Restore all components. Return a trainer report with the step and sample counts from which to continue."""
         if notes := resumed.notes:
             self.progress.restore(notes["progress"])
             self.exchanges.restore(notes["exchanges"])
             self.commands.restore(notes["commands"])
             self.vouching.restore(notes.get("vouched", []))  # earlier versions wrote none
             self.scores.restore(notes.get("scores", {}))
-            # Set before the end of the run is checked: by the spec's total, a run that its owner made longer is over.
+            # Set this before the end of the run is checked. Otherwise a run that the owner extended would seem over.
             self.progress.samples_total = self.commands.samples or self.progress.samples_total
             if self.batching is not None:
                 self.batching.batch = notes.get("batch", self.batching.batch)

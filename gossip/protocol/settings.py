@@ -1,4 +1,4 @@
-"""Settings of the protocol: what the experiment says, and what one node is told about itself. Never changed later."""
+"""Immutable settings of the protocol: those shared by a run, and those of a single node."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ class RunSettings:
     early_stop_after_s: float = math.inf  # from then on the run ends once the common model stops improving
     every_steps: int  # local steps between two exchanges
     blocks: float  # share of the model in one exchange
-    bits: int = 4  # per parameter in an exchange
-    last_bits: int = 4  # the same in the final averaging
+    bits: int = 4  # bits per parameter in an exchange
+    last_bits: int = 4  # bits per parameter in the final averaging
     average_momentum: str = "off"  # exchange.momentum: auto | on | off
     momentum: float = 0.0  # the optimizer's coefficient
     has_second_moments: bool = False  # the optimizer is Adam: exchanges average these instead of momentum
@@ -33,22 +33,22 @@ class RunSettings:
     is_batch_free: bool = False  # "auto": batch is only the initial value
     batch: int = 32
     scales_rate: bool = False  # the learning rate is that of one node, and grows with the swarm
-    warmup: float = 0.0  # the share of the run in which it rises
+    warmup: float = 0.0  # the fraction of the run in which the learning rate rises to its peak
     has_batch_norm: bool = False  # a scaled learning rate tolerates more distance between such models
     fragments: int  # the number of fragments in which a newcomer receives the model
     checkpoint_every_s: float = 60.0
     holds_out_own: bool = False  # each node tests the model on samples that only it has
-    thresholds: ExchangeConfig = DEFAULTS  # only simulations have others
+    thresholds: ExchangeConfig = DEFAULTS  # only simulations override the defaults
 
     def for_codec(self, bits: float) -> RunSettings:
-        """The same for a codec with its own bits per parameter; 0 for one that takes the experiment's.
+        """Returns these settings for a codec that uses `bits` per parameter. With 0, the experiment's value stays.
 
-        The final averaging counts bodies, in which such a codec keeps room for one more bit (codec/compressor.py).
+        The final averaging plans by message size, for which such a codec reserves one more bit (codec/compressor.py).
         """
         return replace(self, bits=math.ceil(bits), last_bits=math.ceil(bits) + 1) if bits else self
 
     def of_node(self, **own: Any) -> NodeSettings:
-        """Returns the settings of one node: these, and the node's `own` fields."""
+        """Returns the settings of one node: the run's settings plus `own`."""
         return NodeSettings(**{field.name: getattr(self, field.name) for field in fields(RunSettings)}, **own)
 
 
@@ -59,16 +59,16 @@ class NodeSettings(RunSettings):
     key: bytes  # public key, 32 bytes
     address: str  # the address that others dial; "" for a node that only dials out
     seeds: tuple[tuple[bytes, str], ...]  # (key, address) of members to join through; empty for the first node
-    told_name: str = ""  # the person's, for members that ask whom to thank
+    told_name: str = ""  # the user's display name, under which other members credit this node
     incarnation: int = 0  # higher than any that this key has used before
     waits_for_others: bool = False  # do not train before `AllAreReady`
     keys: KeptKeys = NO_KEYS  # the swarm's secret keys that this node knows
     resumed: Resumed | None = None  # from a checkpoint, which the trainer has already loaded
-    has_own_optimizer: bool = False  # others may use another one: momentum is averaged only with members of our kind
-    start_digests: tuple[bytes, ...] = ()  # of our starting weights, by fragment; donors send differences from these
+    has_own_optimizer: bool = False  # a user's own loop; optimizer state is averaged only between matching optimizers
+    start_digests: tuple[bytes, ...] = ()  # digests of our initial weights, by fragment, to download only differences
     is_streamed: bool = False  # a large model of a user's loop, whose trainer computes the final mean (loop/means.py)
     parameters: int = 0  # parameters of the model that exchanges may send; 0 if unknown
     upload_bytes_per_s: float = math.inf  # a cap on everything this node sends
-    shared: tuple[bytes, ...] = ()  # samples that this node gives to everybody, in parcels
-    is_private: bool = False  # then its only parcel holds its noised class sums
-    chunks: ChunkSettings = NO_CHUNKS  # of a data set that arrives while the node trains
+    shared: tuple[bytes, ...] = ()  # serialised samples that this node shares with all members
+    is_private: bool = False  # differential privacy: `shared` holds only noised per-class sums
+    chunks: ChunkSettings = NO_CHUNKS  # for a data set that is downloaded while the node trains
