@@ -32,13 +32,14 @@ from gossip.protocol.node import Node
 from gossip.protocol.run_state.commands import Checks
 
 OF_THE_MODEL = tuple(bytes([kind]) for kind in (PayloadKind.OFFER, PayloadKind.ANSWER, PayloadKind.FRAGMENT))
-# A peer may send so much of unknown kinds per second, each message counted with at least UNKNOWN_BYTES_MIN. More counts
-# as useless: otherwise an unknown kind would be a way to flood a node without being cut off.
-UNKNOWN_BYTES_PER_S, UNKNOWN_BYTES_MIN = 8 << 20, 32 << 10
+# Rate limit per peer for messages of unknown kinds, each counted as at least UNKNOWN_BYTES_MIN. Any excess is reported
+# to `on_useless`. Otherwise an unknown kind would be a way to flood a node without being cut off.
+UNKNOWN_BYTES_PER_S = 8 << 20
+UNKNOWN_BYTES_MIN = 32 << 10
 
 
 class Clock(Protocol):
-    """now: seconds, monotonic, from an arbitrary start."""
+    """A monotonic clock, in seconds from an arbitrary start."""
 
     def now(self) -> float: ...
 
@@ -54,13 +55,13 @@ class Transport(Protocol):
 
 
 class Workers(Protocol):
-    """The owner of the model's parameters, or of the data's chunks. Takes effects; answers come back as inputs."""
+    """Executes effects on the model's parameters or the data's chunks. Results come back as inputs."""
 
     def submit(self, effect: ev.Effect) -> None: ...
 
 
 def _is_useless(effect: ev.Effect) -> bool:
-    """Is this what the core does about a payload that it refuses or ignores?"""
+    """Return whether `effect` is only a log entry or a refusal, as for a payload that the node does not use."""
     return isinstance(effect, ev.Emit) or (isinstance(effect, ev.Send) and isinstance(effect.message, Refusal))
 
 
@@ -85,17 +86,28 @@ class Engine:
         encode: Callable[[Message], bytes] = wire.encode_message,
         decode: Callable[[bytes], Message] = wire.decode_message,
     ) -> None:
-        """verify: did this swarm's owner sign the command? By default none is accepted, as in a swarm without an owner.
+        """Connect a node to its ports.
 
-        sign: puts this node's signature under what it vouches for.
-        data: takes the effects that concern the chunks of the data set, where it arrives while the node trains.
-        shut_out: closes the links to a peer and refuses new ones. By default, they are closed each time it connects.
-        on_useless: is told of every message that led to nothing: who sent it, why, and its bytes on the wire.
-        encode, decode: of control messages; a simulation of thousands of nodes has a faster `decode`.
+        Args:
+            node: The protocol core.
+            spec_hash: The experiment's hash, which payload headers must match.
+            clock: The source of time.
+            transport: The links to peers.
+            workers: Executes the effects that concern the model.
+            ledger: Counts the bytes sent and received.
+            observe: Receives every event for the log.
+            verify: Returns whether the swarm's owner signed a command. The default accepts none, as in a swarm without
+                an owner.
+            sign: Signs this node's statement of its partners' contributions.
+            data: Executes the effects that concern chunks, if the data set is downloaded during training.
+            shut_out: Closes the links to a peer and refuses new ones. By default they are closed each time it connects.
+            on_useless: Called with the sender, a reason code and the wire size of every message that was not used.
+            encode: Encodes control messages.
+            decode: Decodes control messages. Simulations of thousands of nodes pass a faster one.
         """
         self.node = node
         self.finished: str | None = None  # the reason, once the node is done
-        self.layout = 0  # 64 bits that tell vectors of one experiment apart, in the hash of the model's payloads
+        self.layout = 0  # 64-bit id of the parameter layout, mixed into the hash in model payloads
         self._spec_hash = spec_hash
         self._clock = clock
         self._transport = transport
@@ -103,9 +115,10 @@ class Engine:
         self._observe = observe
         self._verify = verify
         self._on_useless = on_useless
-        self._encode, self._decode = encode, decode
+        self._encode = encode
+        self._decode = decode
         self._checks = Checks()
-        self._unknown: dict[bytes, tuple[int, int]] = {}  # by linked peer: a second, and its bytes of unknown kinds
+        self._unknown: dict[bytes, tuple[int, int]] = {}  # peer -> (second, bytes of unknown kinds in it)
         self._deadline: float | None = None  # the node's next deadline; None after an input, which may have moved it
         self._execute: dict[type, Callable[[Any], None]] = {
             **dict.fromkeys(get_args(ev.Effect), workers.submit),  # the trainer takes all that is not named below
@@ -156,14 +169,16 @@ class Engine:
         return max(0.0, self.next_deadline() - self._clock.now())
 
     def next_deadline(self) -> float:
-        """When the next tick is due, on our clock."""
+        """Return when the next tick is due, on our clock."""
         if self._deadline is None:
             self._deadline = self.node.next_deadline()
         return self._deadline
 
     def notes(self, notes: dict[str, Any] | None = None) -> dict[str, Any]:
-        """The notes for a checkpoint: the node's (`notes`, if they were taken already) and the ledger's."""
-        return {**(self.node.notes(self._clock.now()) if notes is None else notes), "ledger": self._ledger.notes()}
+        """Return the node's and the ledger's state for a checkpoint. Pass `notes` if the node has provided it."""
+        if notes is None:
+            notes = self.node.notes(self._clock.now())
+        return {**notes, "ledger": self._ledger.notes()}
 
     def _do(self, effects: list[ev.Effect]) -> None:
         for effect in effects:
@@ -200,7 +215,7 @@ class Engine:
         return not self.node.greetings.supports(peer, Feature.IGNORES_UNKNOWN)
 
     def _parsed(self, peer: bytes, frames: tuple[bytes, ...]) -> ev.Input | None:
-        """None for an unknown kind. Raises PeerError."""
+        """Parse a message into an input, or return None for an unknown kind. Raises PeerError if it is invalid."""
         match frames:
             case (frame,):
                 message = self._decode(frame)
@@ -224,7 +239,7 @@ class Engine:
             return
         what = f"command {command.sequence}, {command.name!r}"
         if not self._checks.take(peer, self._clock.now()):
-            raise PeerError("TOO_MANY_COMMANDS", f"{what}: this peer had its share of signatures checked")
+            raise PeerError("TOO_MANY_COMMANDS", f"{what}: this peer has exceeded its limit of signature checks")
         if not self._verify(command):
             raise PeerError("BAD_SIGNATURE", f"{what}: not signed by this swarm's owner for this swarm")
 
@@ -246,10 +261,10 @@ class Engine:
             self._observe("send_dropped", {"peer": effect.peer.hex()[:8], "message": name})
 
     def _hash_for(self, kind: bytes) -> bytes:
-        """The spec's hash in the header of a payload. kind: the header's byte for it.
+        """Return the experiment hash for the header of a payload whose kind is the byte `kind`.
 
-        Payloads of the model have another one after each rollback. So nothing of a state that the owner has undone gets
-        in, whatever its sender says of itself.
+        For model payloads the hash changes with each rollback. So parameters from before the rollback are rejected,
+        whatever their sender's status claims.
         """
         variant = self.node.membership.rolled_back ^ self.layout
         if not variant or kind not in OF_THE_MODEL:

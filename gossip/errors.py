@@ -22,7 +22,7 @@ __all__ = [
 ]
 
 TEXT_CHARS_MAX = 2_000
-KEPT_CHARS = 500  # of the beginning and of the end of a longer text
+KEPT_CHARS = 500  # characters kept at each end of a message that is longer than TEXT_CHARS_MAX
 
 
 class GossipError(Exception):
@@ -31,7 +31,7 @@ class GossipError(Exception):
     exit_status = 1
 
     def __str__(self) -> str:
-        """On one line, and without the middle where the text quotes a value of any length."""
+        """Return the message on one line. The middle of a very long one, such as a quoted value, is left out."""
         text = super().__str__()
         if len(text) > TEXT_CHARS_MAX:
             text = f"{text[:KEPT_CHARS]} ... {text[-KEPT_CHARS:]}"
@@ -57,7 +57,7 @@ class DataError(GossipError):
 
 
 class DataWarning(UserWarning):
-    """Rows are unlike those that a model was trained on, so its answers may be wrong: the user can check them."""
+    """Input rows differ from the training data, so predictions may be wrong: the user can check them."""
 
 
 class NetworkError(GossipError):
@@ -77,7 +77,7 @@ class InvariantError(GossipError):
 
 
 def cause(error: Exception) -> str:
-    """The error as text for the user: the system's message without error number and path, which our own message has."""
+    """Return the cause of `error` for the user, without the error number and the path, which the caller names."""
     advice = path_advice(str(error.filename)) if isinstance(error, OSError) and error.filename else ""
     return advice or getattr(error, "strerror", None) or str(error)
 

@@ -1,7 +1,7 @@
-"""Reads events.jsonl, the record of a run: what each node does, how far it has come, and how it ended.
+"""Aggregates a run's event log (events.jsonl) into each node's state, metrics and outcome.
 
-Whatever shows a run asks here, so that all say the same: consoles, `gossip status`, the board, deployments, analysis.
-Uses the standard library only: what runs on hosts is sent there as source, and this file with it.
+Consoles, `gossip status`, the board, deployments and analysis all use this module, so that they agree. It imports only
+the standard library, because deployments send it to remote hosts as source.
 """
 
 from __future__ import annotations
@@ -18,37 +18,40 @@ from typing import Any
 
 Event = dict[str, Any]
 
-OLDER_KEPT = 2  # full files that are kept beside events.jsonl
+OLDER_KEPT = 2  # rotated files that are kept beside events.jsonl
 COMPLETED = ("finished", "cut off")  # a node trained to the end of the run: with the swarm, or without a link to it
 GONE = ("left", "killed", "failed")  # it ended before the run was over
 ENDS = (*COMPLETED, *GONE)
-LATE_PROGRESS = 0.02  # a node that starts to train after this share of the run joined late; the picture marks it
-RECENT = 4  # statuses from which rates are taken
+LATE_PROGRESS = 0.02  # a node that starts to train after this share of the run joined late; plots mark it
+RECENT = 4  # number of recent statuses from which rates are computed
 NUMBERS = (int, float)
 REAL_S = 1e9  # events with earlier times are simulated: that clock begins at 0
-SAME = 0.05  # nodes agree on the swarm's samples about as well
-NAMES_SHOWN = 12  # of classes, in one line
+SAME = 0.05  # relative precision to which nodes agree on the swarm's sample count
+NAMES_SHOWN = 12  # class or node names listed in one line
 OWN_COPIES = "each member's own copy on its own samples, not the common model"
 
 # Events that only a living node writes.
 SIGNS_OF_LIFE = ("started", "status", "ready", "training", "resumed", "paused", "settling")
-# Events that a person may want to see in the story of a run. KEPT_LONGEST are those that somebody has to act on.
+# The notable events that make up a run's timeline. KEPT_LONGEST are those that somebody has to act on.
 MOMENTS = (
     "started", "training", "paused", "resumed", "settling", "killed", "finished", "failed", "finding", "command",
     "far_behind", "restored", "member_dead", "partition_suspected", "checkpoint_failed", "backup_failed", "disk_limit",
     "cut_off", "reconnected", "accepted_again", "replacing_model",
 )  # fmt: skip
 KEPT_LONGEST = ("finding", "command")
-MOMENTS_MAX, POINTS_MAX = 400, 1_000  # kept per run, and per curve
-OF_CURVES = ("t", "step", "samples", "bytes_sent", "bytes_received", "loss", "samples_per_s")  # kept of old statuses
+MOMENTS_MAX = 400  # timeline events kept per run
+POINTS_MAX = 1_000  # points kept per curve
+# The fields that are kept of old statuses, to draw each node's curves.
+OF_CURVES = ("t", "step", "samples", "bytes_sent", "bytes_received", "loss", "samples_per_s")
 OF_LAST_POINT = ("t", "node", "event", "accuracy", "looked_at", "step", "samples", "swarm_samples", "bytes_sent")
 
-# Most lines of a long run are `status`, one per node and second. Up to WHOLE_BYTES every line is parsed. Of a longer
-# file, only all other events that tell something, and about STATUSES_READ statuses.
-WHOLE_BYTES, STATUSES_READ = 8 << 20, 6_000
-PRESENT_BYTES = 256 << 10  # at the end of a long file, where every line is parsed: some seconds of a large swarm
-# Where only the present is asked for, less is read of whatever is longer than its end: how each node began, went on and
-# ended, and PRESENT_STATUSES statuses, for figures that are not measured again.
+# Most lines of a long run are `status` events, one per node and second. A file of up to WHOLE_BYTES is parsed
+# completely. Of a longer one, only the notable events and about STATUSES_READ statuses are parsed.
+WHOLE_BYTES = 8 << 20
+STATUSES_READ = 6_000
+PRESENT_BYTES = 256 << 10  # the end of a long file is always parsed completely: some seconds of a large swarm
+# If only the current state is wanted, the part before that end is read even more sparsely: each node's state changes,
+# and this many statuses, for metrics that later statuses lack.
 PRESENT_STATUSES = 600
 
 
@@ -58,7 +61,7 @@ def _lines_with(*names: str) -> re.Pattern[bytes]:
 
 _TOLD = _lines_with(*MOMENTS, "evaluated", "metrics", "ready", "link_up", "link_down")
 _PRESENT = _lines_with(*(name for name in SIGNS_OF_LIFE if name != "status"), *ENDS, "restored")
-# Events after which a node says no more, or only that it is paused: its last status is read too.
+# Events after which a node reports no new metrics, so its last status before them is read too.
 _SILENCED = tuple(f'"event":"{name}"'.encode() for name in ("killed", "failed", "paused"))
 
 
@@ -66,23 +69,23 @@ _SILENCED = tuple(f'"event":"{name}"'.encode() for name in ("killed", "failed", 
 class NodeHistory:
     """The history of one node. Times are those of its events, in seconds.
 
-    A figure that is not measured again keeps its last value. What was never measured is missing.
+    A metric keeps its last measured value. Metrics that were never measured are absent.
     """
 
     name: str
     shard: int = 0
     began_at: float = 0.0  # its latest start
-    curve_max: int = RECENT  # so many `statuses` are kept, or up to twice as many, evenly spread
-    key: str = ""  # the short one, by which peers name it
+    curve_max: int = RECENT  # `statuses` is thinned evenly to between this many and twice as many entries
+    key: str = ""  # the key prefix by which peers refer to it
     address: str = ""
     phase: str = "started"
     heard_at: float = 0.0
-    figures: Event = field(default_factory=dict)  # the latest of each, from statuses, evaluations and the result
+    figures: Event = field(default_factory=dict)  # the latest value of each metric
     status: Event = field(default_factory=dict)  # the last one
-    statuses: list[Event] = field(default_factory=list)  # OF_CURVES of each
-    points: list[Event] = field(default_factory=list)  # evaluations, and figures that a job has printed
-    links: set[str] = field(default_factory=set)  # the short keys of the peers with which one is up
-    relayed: set[str] = field(default_factory=set)  # those of `links` whose bytes a meeting point copies
+    statuses: list[Event] = field(default_factory=list)  # reduced to CURVE_FIELDS
+    points: list[Event] = field(default_factory=list)  # evaluations, and metrics that a job has printed
+    links: set[str] = field(default_factory=set)  # the key prefixes of its neighbours
+    relayed: set[str] = field(default_factory=set)  # the links that a meeting point relays
     is_late: bool = False  # it joined a run under way
     joined_at: float | None = None  # when it started to train
     ended_at: float | None = None
@@ -92,11 +95,11 @@ class NodeHistory:
 
     @property
     def state(self) -> str:
-        """How it ended, or what it does."""
+        """The node's outcome if it has ended, or else its phase."""
         return self.end or self.phase
 
     def per_s(self, name: str) -> float:
-        """Growth of a count over the last statuses; 0 for a node that has ended."""
+        """Return the rate of the counter `name` over the last statuses; 0 for a node that has ended."""
         if self.end or len(self.statuses) < 2:
             return 0.0
         first, last = self.statuses[-RECENT:][0], self.statuses[-1]
@@ -104,24 +107,27 @@ class NodeHistory:
         return max(0.0, (last.get(name, 0) - first.get(name, 0)) / seconds) if seconds > 0 else 0.0
 
     def on_event(self, event: Event) -> None:
-        """Take the node's next event."""
-        name, at = event["event"], event["t"]
+        """Update the history with the node's next event."""
+        name = event["event"]
+        at = event["t"]
         self.heard_at = max(self.heard_at, at)
         if self.end and name in SIGNS_OF_LIFE:
-            if self.ended_at is None or at <= self.ended_at:  # from before its end, but heard of later
+            if self.ended_at is None or at <= self.ended_at:  # an event from before its end that was logged late
                 return
             self._begin(at)
         match name:
             case "started":
-                self.key, self.address = event.get("key", ""), event.get("address", "")
-                if at > self.began_at:  # else it is repeated: a new file begins with what an older one has told
+                self.key = event.get("key", "")
+                self.address = event.get("address", "")
+                if at > self.began_at:  # otherwise it is the copy with which a rotated file begins
                     self._begin(at)
             case "status":
                 self._on_status(measured(event))
             case "training" | "resumed":
                 self.phase = "training"
                 if self.joined_at is None:
-                    self.joined_at, self.is_late = at, event.get("progress", 0.0) > LATE_PROGRESS
+                    self.joined_at = at
+                    self.is_late = event.get("progress", 0.0) > LATE_PROGRESS
             case "ready" | "paused" | "settling":
                 self.phase = name
             case "evaluated" | "metrics":
@@ -129,8 +135,12 @@ class NodeHistory:
             case "restored":
                 self.figures |= event
             case "link_up":
-                self.links.add(event.get("peer", ""))
-                (self.relayed.add if event.get("route") == "relayed" else self.relayed.discard)(event.get("peer", ""))
+                peer = event.get("peer", "")
+                self.links.add(peer)
+                if event.get("route") == "relayed":
+                    self.relayed.add(peer)
+                else:
+                    self.relayed.discard(peer)
             case "link_down":
                 self.links.discard(event.get("peer", ""))
                 self.relayed.discard(event.get("peer", ""))
@@ -140,8 +150,12 @@ class NodeHistory:
                 self._on_result(measured(event))
 
     def _begin(self, at: float) -> None:
-        self.began_at, self.phase = at, "started"
-        self.end, self.ended_at, self.why, self.result = "", None, "", None
+        self.began_at = at
+        self.phase = "started"
+        self.end = ""
+        self.ended_at = None
+        self.why = ""
+        self.result = None
         self.links.clear()
         self.relayed.clear()
 
@@ -162,7 +176,7 @@ class NodeHistory:
         self.result = result
         self.figures |= result | {"step": result.get("steps", self.figures.get("step", 0))}
         if accuracy_of(result) is None:
-            self.figures.pop("accuracy", None)  # that of an earlier model
+            self.figures.pop("accuracy", None)  # it belongs to an earlier model
         loss = {"held_out_loss": result["held_out_loss"]} if "held_out_loss" in result else {}
         if loss or accuracy_of(result) is not None:
             self._on_point({key: self.figures[key] for key in OF_LAST_POINT if key in self.figures} | loss)
@@ -170,7 +184,9 @@ class NodeHistory:
         self._on_end(end, result["t"], result.get("why") if end == "failed" else "")
 
     def _on_end(self, end: str, at: float, why: str | None) -> None:
-        self.end, self.ended_at, self.why = end, at, why or ""
+        self.end = end
+        self.ended_at = at
+        self.why = why or ""
         self.links.clear()
         self.relayed.clear()
         for name in ("samples_per_s", "links", "relayed_links"):
@@ -178,26 +194,28 @@ class NodeHistory:
 
 
 def has_model(result: Event) -> bool:
-    """Whether a node ended with a trained model: trained by itself, or received from the swarm."""
+    """Return whether a node ended with a trained model: trained by itself, or received from the swarm."""
     return bool(result.get("has_model") or result.get("steps"))
 
 
 def accuracy_of(result: Event) -> float | None:
-    """That of a node's model, or the mean of a swarm's; None where it was not measured, or the model is untrained."""
+    """Return a node's accuracy or a swarm's mean accuracy; None if it was not measured or the model is untrained."""
     is_untrained = result.get("steps") == 0 and not has_model(result)
     return None if is_untrained else measured(result).get("accuracy_mean", measured(result).get("accuracy"))
 
 
 def accuracy_note(figures: Event) -> str:
-    """What has to be said beside the accuracy of a result or a status; "" for nothing."""
+    """Return the caveats to show beside the accuracy of a result or a status, or "" if there are none."""
     return "; ".join(filter(None, (cut_off_note(figures), _own_data_note(figures))))
 
 
 def cut_off_note(figures: Event) -> str:
-    """Says so where a node's result or status, or the result of many nodes, is of a model that was trained alone."""
-    if isinstance(names := figures.get("cut_off"), list) and names:
+    """Return a caveat if a result or status belongs to a model trained while cut off from the swarm, or else ""."""
+    names = figures.get("cut_off")
+    if isinstance(names, list) and names:
         return f"{some_of([str(name) for name in names])} ended cut off from the other members"
-    if not (members := figures.get("cut_off_from")):
+    members = figures.get("cut_off_from")
+    if not members:
         return ""
     others = f"{members} member{'' if members == 1 else 's'}"
     if "outcome" in figures and figures.get("event") != "status":
@@ -206,8 +224,9 @@ def cut_off_note(figures: Event) -> str:
 
 
 def _own_data_note(figures: Event) -> str:
-    """What an accuracy leaves out where members have data of their own."""
-    kind, untested = figures.get("accuracy_of"), figures.get("untested")
+    """Return a caveat on what the accuracy does not cover if members have their own data, or else ""."""
+    kind = figures.get("accuracy_of")
+    untested = figures.get("untested")
     if kind == "own_copies":
         return OWN_COPIES
     found = (
@@ -224,24 +243,24 @@ def _own_data_note(figures: Event) -> str:
 
 
 def some_of(names: list[str]) -> str:
-    """The first NAMES_SHOWN with commas between, and how many more there are."""
+    """Join the first NAMES_SHOWN names with commas, and append how many more there are."""
     more = len(names) - NAMES_SHOWN
     return ", ".join(names[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def measured(event: Event) -> Event:
-    """The event without figures that nobody has measured: null, or -1 for an accuracy."""
+    """Return a copy of the event without unmeasured metrics, which are null, or -1 for an accuracy."""
     found = dict(event)
     for name in ("accuracy", "accuracy_mean", "loss", "held_out_loss"):
         if name in found and (not isinstance(found[name], NUMBERS) or (found[name] < 0 and name == "accuracy")):
             del found[name]
-    if found.get("looked_at") == 0:  # a training loop of one's own tells the loss that it trains with
+    if found.get("looked_at") == 0:  # no samples were evaluated: a user's loop reports its training loss here
         found.pop("held_out_loss", None)
     return found
 
 
 def _append(events: list[Event], event: Event, most: int) -> None:
-    """Keep at most so many: every second one goes when there are twice as many, so the curve keeps its shape."""
+    """Append an event. At twice the limit, drop every second one, so that the curve keeps its shape."""
     events.append(event)
     if len(events) >= 2 * most:
         del events[1:-1:2]
@@ -251,7 +270,7 @@ def _mean(values: list[float]) -> float:
     return sum(values) / len(values)
 
 
-# Figures of a whole swarm: how to combine those of its nodes.
+# The metrics of a whole swarm, each with the function that combines the nodes' values.
 FIGURES: dict[str, Callable[[list[float]], float]] = {
     "accuracy": _mean, "loss": _mean, "held_out_loss": _mean, "progress": max, "swarm_samples": max,
     "samples_per_s": sum,
@@ -262,7 +281,13 @@ class RunHistory:
     """The history of a run's nodes. Call `update` to read what is new in its events.jsonl, or give it each event."""
 
     def __init__(self, path: Path, only_present: bool = False) -> None:
-        """only_present: of a long file read what tells where each node stands. Curves and moments have gaps then."""
+        """Start with an empty history.
+
+        Args:
+            path: The run's events.jsonl.
+            only_present: Read only as much of a long file as each node's current state needs. Curves and the timeline
+                then have gaps.
+        """
         self._path = path
         self._only_present = only_present
         self._forget()
@@ -270,14 +295,14 @@ class RunHistory:
     def _forget(self) -> None:
         self._ends: dict[int, int] = {}  # by inode: up to which byte a file was read
         self.nodes: dict[str, NodeHistory] = {}
-        self.moments: list[Event] = []
-        self.first = self.last = 0.0  # times of events
+        self.moments: list[Event] = []  # the timeline of notable events
+        self.first = self.last = 0.0  # times of the first and the last event
 
-    # -- What it tells -------------------------------------------------------------------------------
+    # -- Queries -------------------------------------------------------------------------------------
 
     @property
     def figures(self) -> dict[str, float]:
-        """The swarm's latest; for a job, whatever it printed. Nodes that are gone do not count, unless all are."""
+        """The swarm's latest metrics, or those that a job printed. Departed nodes count only if all have departed."""
         nodes = [node.figures for node in self.nodes.values() if node.end not in GONE]
         nodes = nodes or [node.figures for node in self.nodes.values()]
         found = {}
@@ -289,7 +314,7 @@ class RunHistory:
 
     @property
     def accuracy_note(self) -> str:
-        """What has to be said beside the accuracy in `figures`; "" for nothing."""
+        """The caveats to show beside the swarm's accuracy, or "" if there are none."""
         nodes = sorted(self.nodes.values(), key=lambda node: node.end in GONE)
         if len(nodes) <= 1:
             return accuracy_note(nodes[0].figures) if nodes else ""
@@ -299,14 +324,19 @@ class RunHistory:
         return "; ".join(filter(None, (note, _own_data_note(nodes[0].figures))))
 
     def progress(self, samples: float, wanted: float | None) -> float | None:
-        """How far a run has come that has ended or is silent. samples: of all nodes. wanted: the experiment's number.
+        """Return the progress, from 0 to 1, of a run that has ended or is silent; None if it is unknown.
 
-        The latest status, up to a second older than the end, tells both the samples and their share. So it tells the
-        number that the owner has set since, and how fast a run went that had a limit of time.
+        The latest status, up to a second older than the end, has both a sample count and a progress. Their ratio is the
+        run's actual length, which differs from the planned one if the owner changed it or a time limit applied.
+
+        Args:
+            samples: The samples trained on by all nodes.
+            planned_samples: The run's length according to the experiment.
         """
-        statuses = [node.status for node in self.nodes.values()]  # that of a newcomer may not know yet
-        latest = max(statuses, key=lambda told: (told.get("swarm_samples", 0), told.get("t", 0.0)), default={})
-        share, counted = latest.get("progress"), latest.get("swarm_samples")
+        statuses = [node.status for node in self.nodes.values()]  # a newcomer's may lack the swarm's count
+        latest = max(statuses, key=lambda status: (status.get("swarm_samples", 0), status.get("t", 0.0)), default={})
+        share = latest.get("progress")
+        counted = latest.get("swarm_samples")
         if wanted and share and counted:
             told = counted / share
             has_finished = any(node.end in COMPLETED for node in self.nodes.values())
@@ -317,20 +347,22 @@ class RunHistory:
     # -- Events --------------------------------------------------------------------------------------
 
     def on_event(self, event: Event) -> None:
-        """Take the next event of the run."""
-        name, at = event["event"], float(event["t"])
+        """Update the history with the run's next event."""
+        name = event["event"]
+        at = float(event["t"])
         node = self.nodes.get(event["node"])
         if node is None:
             node = self.nodes[event["node"]] = NodeHistory(str(event["node"]), began_at=at, curve_max=POINTS_MAX)
         elif name == "started" and at <= node.began_at:
             return
-        self.first, self.last = self.first or at, max(self.last, at)
+        self.first = self.first or at
+        self.last = max(self.last, at)
         node.on_event(event)
         if name in MOMENTS:
             self._keep(event)
 
     def _keep(self, event: Event) -> None:
-        """Keep a moment. Of a long story every second one goes, KEPT_LONGEST last."""
+        """Add an event to the timeline. If that is too long, drop every second event, sparing KEPT_LONGEST."""
         self.moments.append(event)
         if len(self.moments) >= 2 * MOMENTS_MAX:
             others = [at for at, each in enumerate(self.moments) if each["event"] not in KEPT_LONGEST][1:-1:2]
@@ -338,7 +370,7 @@ class RunHistory:
             self.moments[:] = [each for at, each in enumerate(self.moments) if at not in gone]
 
     def _on_line(self, line: bytes) -> None:
-        """Take a line, unless it is half a one, of a process that was killed, or no event of ours."""
+        """Process one line of the log. Truncated lines and malformed events are skipped."""
         event = parse_event(line.decode(errors="replace"))
         if event is not None:
             with contextlib.suppress(KeyError, TypeError, ValueError, OverflowError, AttributeError):
@@ -347,9 +379,13 @@ class RunHistory:
     # -- The file ------------------------------------------------------------------------------------
 
     def update(self) -> bool:
-        """Read what is new, also in full files that were replaced. Returns whether there was anything.
+        """Read the new events, including those in rotated files.
 
-        Raises OSError where there is no file.
+        Returns:
+            Whether there was any new data.
+
+        Raises:
+            OSError: If the log does not exist.
         """
         files = [*(file for file in older_files(self._path) if file.exists()), self._path]
         stats = [file.stat() for file in files]
@@ -365,10 +401,10 @@ class RunHistory:
         return has_news
 
     def _read(self, path: Path, start: int, files: int) -> int:
-        """Read whole lines from a byte on. files: how many the run has. Returns the byte after the last one."""
-        whole, told, statuses = WHOLE_BYTES, _TOLD, STATUSES_READ // files
-        if self._only_present:
-            whole, told, statuses = PRESENT_BYTES, _PRESENT, PRESENT_STATUSES // files
+        """Read the complete lines from byte `start` of one of the run's `files` logs. Return the end offset."""
+        whole = PRESENT_BYTES if self._only_present else WHOLE_BYTES
+        told = _PRESENT if self._only_present else _TOLD
+        statuses = (PRESENT_STATUSES if self._only_present else STATUSES_READ) // files
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             if size - start > whole:
@@ -384,7 +420,7 @@ class RunHistory:
             return file.tell() - len(half)
 
     def read_end(self, bytes_max: int) -> None:
-        """Read only the end of the file, which tells the present; where it has just begun, also of the one before."""
+        """Rebuild the current state from the last `bytes_max` of the log, including rotated files if needed."""
         self._forget()
         tail = b""
         for path in (self._path, *reversed(older_files(self._path))):
@@ -398,9 +434,9 @@ class RunHistory:
 
 
 def _some_lines(data: mmap.mmap, start: int, end: int, told: re.Pattern[bytes], statuses: int) -> Iterator[bytes]:
-    """All lines with `told` between two bytes, and some statuses, in the order of the file.
+    """Yield the lines between two offsets that match `told`, and a sample of the statuses, in file order.
 
-    The statuses are at about equal distances, and the last one of each node before it was killed, failed or paused.
+    The sample is evenly spaced. It also has each node's last status before it was killed, failed or paused.
     """
     places = set(range(start, end, max(1, (end - start) // statuses)))
     for found in told.finditer(data, start, end):
@@ -413,8 +449,9 @@ def _some_lines(data: mmap.mmap, start: int, end: int, told: re.Pattern[bytes], 
 
 
 def _without_repeats(lines: list[bytes]) -> Iterable[bytes]:
-    """Of each node only the last status, and the last one with the figures that it lacks: most lines are statuses."""
-    kept, seen = [], set()
+    """Keep only each node's last status, and earlier ones with metrics that it lacks. Other lines all stay."""
+    kept = []
+    seen = set()
     for line in reversed(lines):
         if b'"event":"status"' in line:
             has_loss = b'"loss":0.0,' not in line and b'"loss":null,' not in line
@@ -427,12 +464,12 @@ def _without_repeats(lines: list[bytes]) -> Iterable[bytes]:
 
 
 def older_files(path: Path) -> list[Path]:
-    """The paths of rotated files for the events.jsonl at `path`, oldest first; they may not exist."""
+    """Return the paths of rotated files for the events.jsonl at `path`, oldest first; they may not exist."""
     return [path.with_name(f"{path.stem}.{number}{path.suffix}") for number in range(OLDER_KEPT, 0, -1)]
 
 
 def parse_event(line: str) -> Event | None:
-    """One event, or None where the line is not one."""
+    """Parse one line of the log. Return None if it is not an event."""
     try:
         event = json.loads(line)
     except (ValueError, RecursionError):
@@ -441,12 +478,12 @@ def parse_event(line: str) -> Event | None:
 
 
 def finding_line(event: Event) -> str:
-    """A `finding` event in words."""
+    """Format a `finding` event as a message for the user."""
     return f"{event['saw']}: {event['means']}. Try: {event['try']}"
 
 
 def accepted_again_line(event: Event) -> str:
-    """An `accepted_again` event in words."""
+    """Format an `accepted_again` event as a message for the user."""
     if "peer" in event:
         return f"the model of member {event['peer']} is near the others' again, and its updates are accepted"
     return "the other members accept this one's updates again"

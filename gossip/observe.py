@@ -1,4 +1,4 @@
-"""Writes events.jsonl, the record of a run, and reads it event by event. What they come to, history.py tells.
+"""Writes and reads events.jsonl, the event log of a run. history.py aggregates the events.
 
 A line is one JSON object with `t` (unix seconds), `node` (the node's name), `event`, and fields.
 """
@@ -38,7 +38,7 @@ class Console(Protocol):
 
 
 class Silent:
-    """Shows nothing, such as in somebody's notebook."""
+    """A Console that shows nothing, for use in notebooks and scripts."""
 
     def say(self, line: str) -> None: ...
     def on_ticket(self, ticket: str) -> None: ...
@@ -57,14 +57,14 @@ FILE_BYTES_MAX = 64 * 2**20
 
 
 class Lines(Protocol):
-    """Where events go."""
+    """A text stream to which events are written."""
 
     def write(self, line: str, /) -> object: ...
     def flush(self) -> None: ...
 
 
 class EventFile:
-    """events.jsonl with log rotation: a full file becomes events.1.jsonl, that one events.2.jsonl, and that is deleted.
+    """events.jsonl with log rotation. The two previous files are kept as events.1.jsonl and events.2.jsonl.
 
     Each new file begins with the latest `started` event of every node, so each file alone tells which nodes there are.
     """
@@ -73,7 +73,7 @@ class EventFile:
         """Append to `path`, on a new line: a killed process may have left half a line. Raises OSError."""
         self._path = path
         self._bytes_max = bytes_max
-        self._started: dict[str, str] = {}  # line, by node
+        self._started: dict[str, str] = {}  # the latest `started` line of each node
         self._file = path.open("ab", buffering=0)
         self._bytes = self._file.tell()
         if self._bytes:
@@ -83,11 +83,12 @@ class EventFile:
                     self._append("\n")
 
     def write(self, line: str) -> None:
-        """One event with its line end. Raises OSError, and ValueError once it is closed."""
+        """Append one event, including its newline. Raises OSError, or ValueError if the file is closed."""
         if self._bytes + len(line) > self._bytes_max and self._bytes:
             self._rotate()
         self._append(line)
-        if '"event":"started"' in line and (event := parse_event(line)):
+        event = parse_event(line) if '"event":"started"' in line else None
+        if event:
             self._started[event["node"]] = line
 
     def flush(self) -> None:
@@ -154,7 +155,8 @@ class EventLog:
         self._console.on_event(event)
 
     def _exceeds_rate(self, event: Event) -> bool:
-        name, second = event["event"], int(event["t"])
+        name = event["event"]
+        second = int(event["t"])
         if second != self._second:
             self._second = second
             self._written.clear()
@@ -168,10 +170,15 @@ class EventLog:
 
 
 def read_events(path: Path, *, with_older: bool = True, names: Collection[str] = ()) -> Iterator[Event]:
-    """Events of a run in the order they were written. A line cut short by a crash is skipped.
+    """Yield the events of a run in the order they were written. A line truncated by a crash is skipped.
 
-    with_older: include events.2.jsonl and events.1.jsonl. names: only events of these names; other lines are not even
-    parsed, which is quick. Raises GossipError where a file cannot be read.
+    Args:
+        path: The run's events.jsonl.
+        with_older: Whether to include the rotated files events.2.jsonl and events.1.jsonl.
+        names: If not empty, yield only events with these names. This is fast, since other lines are not parsed.
+
+    Raises:
+        GossipError: If a file cannot be read.
     """
     quoted = [f'"{name}"' for name in names]
     older = [file for file in older_files(path) if file.exists()] if with_older else []
@@ -190,11 +197,12 @@ def read_events(path: Path, *, with_older: bool = True, names: Collection[str] =
 
 
 def unreadable(events: Path, error: OSError) -> GossipError:
+    """Return the error to raise for an event log that cannot be read."""
     return GossipError(f"{events}: cannot be read ({error.strerror}); it tells what happened in the run")
 
 
 def strict_json(value: Any, indent: int | None = None) -> str:
-    """Standard JSON: numbers that are not finite become null."""
+    """Serialise `value` as standard JSON, with null for NaN and infinity."""
     separators = (",", ":") if indent is None else None
     try:
         return json.dumps(value, indent=indent, separators=separators, allow_nan=False)
