@@ -1,4 +1,4 @@
-"""Every control message there can be, for hypothesis to draw from."""
+"""Hypothesis strategies that generate valid control messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The owner bans a member: nobody links or exchanges with it any more, and it learns why."""
+"""Tests of bans: nobody links or exchanges with a banned member, and it is told why."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def dialed(me: Node, since: float, seconds: int) -> set[bytes]:
 
 
 def test_a_banned_member_is_told_before_its_link_is_closed() -> None:
-    """Its person should read why it ends; the others hear of it too."""
+    """Its user should learn why the node stops. The other neighbours get the ban too."""
     me = started()
     meet(me, A, B)
     effects = receive(me, ban(A), 1.0)
@@ -65,7 +65,7 @@ def test_a_banned_member_is_told_before_its_link_is_closed() -> None:
 
 
 def test_nothing_that_a_banned_member_sends_is_read() -> None:
-    """Frames may be in the queue when its link is closed: an offer, or a wish for our model."""
+    """An offer or a fragment request may already be queued when the link is closed."""
     me = started()
     meet(me, A, B)
     receive(me, ban(A), 1.0)
@@ -89,7 +89,7 @@ def test_a_banned_member_stays_gone_whatever_others_say() -> None:
 
 
 def test_a_member_banned_while_it_is_away_is_told_when_it_comes() -> None:
-    """One message, and no link: it is given no member list, no model and no chance to exchange."""
+    """It gets only the ban: no member list, no model and no exchange."""
     me = started()
     meet(me, B)
     assert not any(isinstance(effect, ShutOut) for effect in receive(me, ban(A), 1.0))
@@ -100,7 +100,7 @@ def test_a_member_banned_while_it_is_away_is_told_when_it_comes() -> None:
 
 
 def test_whoever_is_banned_ends_and_stays_ended() -> None:
-    """Also if it is started again, with the command in its checkpoint."""
+    """The ban is stored in its checkpoint."""
     me = started()
     meet(me, A)
     effects = receive(me, ban(ME), 1.0, sender=A)
@@ -110,7 +110,7 @@ def test_whoever_is_banned_ends_and_stays_ended() -> None:
 
 
 def test_a_restarted_member_remembers_whom_it_must_not_dial() -> None:
-    """Even if the banned one let it into the swarm."""
+    """This holds even if a banned member is one of its seeds."""
     me = started()
     for sequence, peer in enumerate((A, C), 1):
         receive(me, ban(peer, sequence), 1.0, sender=B)
@@ -123,7 +123,7 @@ def test_a_restarted_member_remembers_whom_it_must_not_dial() -> None:
 
 
 def test_a_member_that_ignores_a_ban_is_reminded_ever_more_rarely() -> None:
-    """It logs every command that it does not know: once in two seconds would fill its disk in a long run."""
+    """An old version logs every unknown command, so resending every two seconds would fill its disk."""
     me = started()
     meet(me, B)
     receive(me, ban(A), 1.0)
@@ -135,7 +135,7 @@ def test_a_member_that_ignores_a_ban_is_reminded_ever_more_rarely() -> None:
 
 
 def test_many_bans_reach_a_newcomer_in_parts() -> None:
-    """It checks 16 signatures of a peer at once, and refuses the others."""
+    """A node checks at most 16 signatures from a peer at once, and refuses the rest."""
     me = started()
     bans = [ban(bytes([number]) * 32, number) for number in range(1, 41)]
     for each in bans:

@@ -1,4 +1,4 @@
-"""Batches follow the rates of the swarm, whatever one member says of its own."""
+"""Tests of the automatic batch size, which follows the members' reported throughput."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ CONFIG = DEFAULTS.batch
 
 
 def batch_among(rates: list[float]) -> list[int]:
-    """What a node of 1,000 samples a second takes, twice asked."""
+    """Return the batch sizes set by a node that does 1,000 samples a second, given its peers' rates."""
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
     membership.set_status(samples_per_s=1_000.0)
     for number, rate in enumerate(rates):
@@ -34,5 +34,5 @@ def batch_among(rates: list[float]) -> list[int]:
     ids=["one is silent", "most are silent", "the only other is silent", "alone"],
 )
 def test_who_tells_no_rate_keeps_nobody_from_a_batch(rates: list[float], batches: list[int]) -> None:
-    """One that trains at 0 samples a second, broken or lying, switched the rule off for everybody."""
+    """A broken or dishonest peer that reports 0 samples a second must not disable the adaptation for everybody."""
     assert batch_among(rates) == batches

@@ -1,4 +1,4 @@
-"""When checkpoints are asked for, and what is said of those that fail."""
+"""Tests of when checkpoints are requested, and how failures are reported."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def notes() -> dict[str, Any]:
 
 
 def test_nothing_is_saved_before_training() -> None:
-    """A joiner without a state has nothing that is worth a file."""
+    """A newcomer has no state to save."""
     saving = CheckpointTiming(60.0)
     assert saving.next_deadline() == math.inf
     assert saving.on_tick(1000.0, notes) == []
 
 
 def test_what_cannot_wait_is_saved_at_once() -> None:
-    """And not forgotten where a save is under way that began without it."""
+    """If another save is in progress, the urgent one follows it."""
     saving = CheckpointTiming(60.0)
     saving.soon(0.0)
     assert saving.next_deadline() == math.inf, "there is no state yet"
@@ -58,7 +58,7 @@ def test_every_so_often_one_at_a_time() -> None:
 
 @pytest.mark.parametrize(("disk_s", "oldest_s"), [(0.1, 60.0), (10.0, 60.0), (30.0, 75.0)])
 def test_what_a_kill_costs_is_one_interval_the_writing_included(disk_s: float, oldest_s: float) -> None:
-    """The state on the disk is of the moment its save began, and is all there is until the next one is whole."""
+    """A checkpoint holds the state at the start of its save, and is the latest until the next save completes."""
     saving = CheckpointTiming(60.0)
     saving.begin(0.0)
     begun = [0.0]
@@ -71,7 +71,7 @@ def test_what_a_kill_costs_is_one_interval_the_writing_included(disk_s: float, o
 
 
 def test_a_late_tick_is_told_with_the_checkpoint() -> None:
-    """Whoever asks why a kill cost more than the interval finds the reason in the log."""
+    """The log then explains why a kill lost more than one interval."""
     saving = CheckpointTiming(60.0)
     saving.begin(0.0)
     saving.on_tick(saving.next_deadline() + 0.5, notes)
@@ -80,7 +80,7 @@ def test_a_late_tick_is_told_with_the_checkpoint() -> None:
 
 
 def test_each_kind_of_failure_is_said_once_until_one_succeeds() -> None:
-    """A full disk at night must not fill the log, too."""
+    """A full disk must not flood the log."""
     saving = CheckpointTiming(60.0)
     assert [len(saving.on_failed(event)) for event in (FULL, FULL, READ_ONLY, FULL)] == [1, 0, 1, 0]
     saving.on_saved(SAVED)

@@ -1,4 +1,4 @@
-"""The swarm's clock: a sum in which everybody raises only its own count, and no liar anybody else's."""
+"""Tests of the swarm's clock: the sum of all members' samples, which must be robust to false reports."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ RATE = 100.0
 
 
 class Play:
-    """Our own node at 100 samples/s, stepping twice a second; others as the test says."""
+    """The clock of a node that trains on 100 samples/s in two steps a second. Tests supply the peers' statuses."""
 
     def __init__(self) -> None:
         self.membership = Membership(b"m" * 32, "m:1", random.Random(1))
@@ -41,7 +41,7 @@ class Play:
         return self
 
     def hear(self, key: bytes, samples: float, rate: float = RATE, phase: Phase = Phase.TRAINING, **said: Any) -> None:
-        """From itself, now. Unless said, B reads next to nothing and the others much: the median is ours."""
+        """Deliver a first-hand status. By default B's clock is very low and the others' high, so ours is the median."""
         self._sequence += 1
         said = {"swarm_samples": 1 if key == B else 10**12, "run_s": self.clock.run_s} | said
         status = Status(self._sequence, phase, samples=int(samples), samples_per_s=rate, **said)
@@ -54,7 +54,7 @@ def play() -> Play:
 
 
 def test_the_clock_is_the_sum_over_all(play: Play) -> None:
-    """Ours as we know it, the others' as they last said."""
+    """The sum uses our exact count and the others' last reports."""
     play.begin()
     play.hear(A, 150, 0.0)
     play.hear(B, 80, 0.0)
@@ -63,7 +63,7 @@ def test_the_clock_is_the_sum_over_all(play: Play) -> None:
 
 
 def test_reports_are_carried_on_at_their_rate(play: Play) -> None:
-    """News of a member may be many seconds old in a larger swarm; whoever lives is believed to step, for a while."""
+    """In a large swarm a status may be many seconds old, so a living member is assumed to keep training."""
     play.begin()
     play.hear(A, 200, 150.0)
     play.go(4)
@@ -73,17 +73,17 @@ def test_reports_are_carried_on_at_their_rate(play: Play) -> None:
 
 
 def test_the_dead_count_for_what_they_did(play: Play) -> None:
-    """Their samples were trained on; from their death on no more are."""
+    """Their count is no longer extrapolated after their death."""
     play.begin()
     play.hear(A, 100)
     play.membership.on_link_broken(A, play.now, "reset")
-    for tenth in range(int(10 * SUSPICION_S) + 1):  # a node that misses its own ticks buries nobody
+    for tenth in range(int(10 * SUSPICION_S) + 1):  # a node that misses its own ticks declares nobody dead
         play.membership.on_tick(play.now + tenth / 10, [])
     assert play.go(10).clock.samples == pytest.approx(1_200 + 100)
 
 
 def test_the_clock_never_goes_back(play: Play) -> None:
-    """A learning rate that rises again because a guess was too high helps nobody."""
+    """Otherwise an overestimate would make the learning rate rise again."""
     play.begin()
     play.hear(A, 200)
     play.go(2)
@@ -94,7 +94,7 @@ def test_the_clock_never_goes_back(play: Play) -> None:
 
 
 def test_our_own_speed_is_measured_not_counted_by_reports(play: Play) -> None:
-    """A slow node reports every eight steps: between two reports its speed is what the reports before showed."""
+    """A slow node reports only every eight steps. In between, its last measured speed applies."""
     play.clock.begin(0, 0.0)
     for number in range(1, 9):
         play.clock.on_steps(320 * number, 1.6 * number)
@@ -109,7 +109,7 @@ def test_our_own_speed_is_measured_not_counted_by_reports(play: Play) -> None:
 
 
 def test_a_joiner_begins_where_the_median_is_and_counts_nothing_twice(play: Play) -> None:
-    """Its entries begin at the very reports its clock begins with; one liar among three moves it nowhere."""
+    """One false clock among three does not affect the start."""
     for key, reads in ((A, 50_000), (B, 50_200), (C, 10**15)):
         play.hear(key, 20_000, swarm_samples=reads, run_s=1e9 if key == C else 70.0)
     play.clock.begin(0, play.now)
@@ -122,7 +122,7 @@ def test_a_joiner_begins_where_the_median_is_and_counts_nothing_twice(play: Play
 
 
 def test_a_newcomer_is_counted_from_its_first_sample(play: Play) -> None:
-    """News of it are late; what it did meanwhile belongs to the clock. Whoever has a past is in it already."""
+    """A's samples are new. B has trained since before our clock began, so its total is not added again."""
     play.begin(10)
     play.hear(A, 250, 0.0)
     play.hear(B, 10**5, 0.0)
@@ -134,7 +134,7 @@ def test_a_newcomer_is_counted_from_its_first_sample(play: Play) -> None:
 
 @pytest.mark.parametrize("claim", [10**15, 2**62])
 def test_who_claims_what_nobody_could_do_is_an_ordinary_node(play: Play, claim: int) -> None:
-    """Whether at once, later, or as a speed."""
+    """Both the claimed total and the claimed speed are implausible."""
     play.begin()
     for _ in range(40):
         play.hear(A, claim, 9e11)
@@ -143,7 +143,7 @@ def test_who_claims_what_nobody_could_do_is_an_ordinary_node(play: Play, claim: 
 
 
 def test_a_lie_later_in_life_gives_back_nothing_and_buys_nothing(play: Play) -> None:
-    """What a slow node had been credited stays; from the lie on it is an ordinary one, not since its birth."""
+    """A slow node is credited at the median speed from its false claim on, not retroactively."""
     play.begin()
     play.hear(A, 0, RATE / 10)
     for second in range(1, 101):
@@ -156,7 +156,7 @@ def test_a_lie_later_in_life_gives_back_nothing_and_buys_nothing(play: Play) -> 
 
 
 def test_a_fast_node_is_believed(play: Play) -> None:
-    """Ten times our speed is a better machine, not a lie; late news make its count jump, and are believed too."""
+    """Ten times our speed is plausible, as are jumps in its count due to delayed reports."""
     play.begin()
     play.hear(A, 0, 10 * RATE)
     for second in range(8, 65, 8):
@@ -166,7 +166,7 @@ def test_a_fast_node_is_believed(play: Play) -> None:
 
 
 def test_what_is_just_plausible_is_all_that_a_lie_can_buy(play: Play) -> None:
-    """The bound, stated: PLAUSIBLE ordinary nodes, and SLACK_S of one."""
+    """The bound is the work of PLAUSIBLE median nodes, plus SLACK_S seconds of one."""
     play.begin()
     play.hear(A, 0)
     for _ in range(20):
@@ -179,7 +179,7 @@ def test_what_is_just_plausible_is_all_that_a_lie_can_buy(play: Play) -> None:
 
 
 def test_who_lags_is_drawn_forward_at_most_at_double_speed(play: Play) -> None:
-    """Two of three read more than we do: we hurry, but learning rates do not jump."""
+    """It follows the majority gradually, so that the learning rate does not jump."""
     play.begin()
     for key in (A, B):
         play.hear(key, 0)
@@ -193,7 +193,7 @@ def test_who_lags_is_drawn_forward_at_most_at_double_speed(play: Play) -> None:
 
 
 def test_who_is_ahead_waits_at_half_speed(play: Play) -> None:
-    """Never back. One liar that reads nothing slows nobody."""
+    """It never goes back, and a single low report does not slow it."""
     play.begin()
     for _ in range(20):
         for key in (A, B):
@@ -222,7 +222,7 @@ def test_small_differences_are_left_alone(play: Play) -> None:
 
 
 def test_pauses_are_no_part_of_the_run(play: Play) -> None:
-    """Neither the run's time nor anybody's samples go on, and the speed afterwards is the speed before."""
+    """After the pause, the speed estimate continues from its previous value."""
     play.begin(10)
     play.clock.pause(play.now)
     assert play.clock.status_fields(play.now)["samples_per_s"] == 0
@@ -236,7 +236,7 @@ def test_pauses_are_no_part_of_the_run(play: Play) -> None:
 
 
 def test_a_wrong_reading_of_the_time_is_drawn_to_the_median(play: Play) -> None:
-    """At double speed, and one liar changes nothing."""
+    """It catches up at double speed, and ignores a single false report."""
     play.begin(10)
     for _ in range(40):
         for key, ahead_s in ((A, 10.0), (B, 10.0), (C, 1e9)):
@@ -249,7 +249,7 @@ def test_a_wrong_reading_of_the_time_is_drawn_to_the_median(play: Play) -> None:
 
 
 def test_a_later_life_goes_on_where_the_former_ended(play: Play) -> None:
-    """What others did meanwhile is counted once; the notes are plain JSON."""
+    """The state survives a JSON round trip, and samples trained on meanwhile are counted once."""
     play.begin()
     play.hear(A, 200)
     play.go(2)
@@ -265,7 +265,7 @@ def test_a_later_life_goes_on_where_the_former_ended(play: Play) -> None:
 
 
 def test_the_forgotten_are_one_number(play: Play) -> None:
-    """Entries of members that nobody knows any more filled the checkpoint; what they did stays counted."""
+    """Their samples stay counted, but their entries must not fill the checkpoint."""
     play.begin()
     for number in range(MEMBERS_KNOWN_MAX + 100):
         key = number.to_bytes(32, "big")

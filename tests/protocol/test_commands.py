@@ -1,4 +1,4 @@
-"""The owner's registers: the last writer wins everywhere, whatever order commands come in."""
+"""Tests of the owner's commands: the last writer wins on every node, whatever order commands arrive in."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import Command, Status, Update
 from gossip.protocol.members.membership import Membership
 from gossip.protocol.run_state.commands import CHECKS_AT_ONCE, CHECKS_PER_S, REGISTER_OF, TELL_AGAIN_S, Checks, Commands
-from gossip.protocol.run_state.commands import checked_value as checked
+from gossip.protocol.run_state.commands import checked_value
 
 A, B, C = b"a" * 32, b"b" * 32, b"c" * 32
 
@@ -45,7 +45,7 @@ def test_a_new_command_is_kept_named_and_passed_on_but_not_back() -> None:
 
 
 def test_a_command_counts_once() -> None:
-    """A replay changes nothing, goes nowhere, and is named."""
+    """It is logged, but neither applied nor forwarded."""
     commands, _ = machine()
     commands.on_command(A, command(3, "pause"), 0.0, (A, B))
     commands.on_command(A, command(4, "resume"), 0.0, (A, B))
@@ -57,7 +57,7 @@ def test_a_command_counts_once() -> None:
 
 
 def test_an_invalid_value_is_ignored_by_name() -> None:
-    """Even the owner's own: an old client must not be able to break a run."""
+    """An old client must not be able to break a run, even with the owner's signature."""
     commands, _ = machine()
     for name, value in (("set lr", "-1"), ("set lr", "nan"), ("set samples", "1.5"), ("dance", ""), ("pause", "5")):
         assert said(commands.on_command(A, command(9, name, value), 0.0, (A, B))) == ["command_ignored"]
@@ -70,7 +70,7 @@ def test_an_invalid_value_is_ignored_by_name() -> None:
 )  # fmt: skip
 def test_values_that_are_refused(name: str, value: str) -> None:
     with pytest.raises(ValueError, match="expected"):
-        checked(name, value)
+        checked_value(name, value)
 
 
 written = st.builds(
@@ -82,7 +82,7 @@ written = st.builds(
 
 @given(st.lists(written, max_size=5))
 def test_every_order_ends_in_the_same_registers(given_commands: list[Command]) -> None:
-    """Two ways through the swarm are never equally long."""
+    """Commands reach different nodes in different orders."""
     ends = []
     for order in itertools.permutations(given_commands):
         commands, _ = machine()
@@ -101,7 +101,7 @@ def test_a_link_brings_everything_in_the_order_it_was_said() -> None:
 
 
 def test_who_knows_less_is_told_but_not_at_every_message() -> None:
-    """What it says of itself may be older than what we have just sent it."""
+    """The peer's status may predate the commands that we have just sent."""
     commands, membership = machine()
     commands.on_command(A, command(2, "pause"), 0.0, ())
     commands.on_command(A, command(5, "set lr", "0.5"), 0.0, ())
@@ -124,7 +124,7 @@ def test_registers_survive_a_restart() -> None:
 
 
 def test_a_peer_can_make_us_check_so_many_signatures() -> None:
-    """16 at once, then 2 a second: 0.1 ms of each second, whatever it sends; and others pay nothing for it."""
+    """A burst of 16 and then 2 a second limit a peer to 0.1 ms of our CPU time per second."""
     checks = Checks()
     assert sum(checks.take(A, 0.0) for _ in range(1000)) == CHECKS_AT_ONCE
     assert checks.take(B, 0.0)

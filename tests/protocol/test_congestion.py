@@ -1,4 +1,4 @@
-"""What may be under way: each node's own connection sets it, a peer's connection sets what goes to that peer."""
+"""Tests of the congestion windows: one for our own connection, and one for each peer's."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ A, B = b"a" * 32, b"b" * 32
 
 
 def lags(there_s: float, back_s: float, ahead_s: float = 1_000.0) -> tuple[int, int]:
-    """Raw, of a peer whose clock shows so much more than ours."""
+    """Return the raw one-way delays in ticks, for a peer whose clock is ahead by `ahead_s`."""
     return round((there_s + ahead_s) * STAMPS_PER_S) % STAMPS, round((back_s - ahead_s) * STAMPS_PER_S) % STAMPS
 
 
@@ -29,7 +29,7 @@ def trips(
 
 
 def test_a_window_doubles_until_there_is_a_queue_and_then_holds_it() -> None:
-    """A queue that grows with what is under way ends near what is wanted, and never at nothing."""
+    """Under a permanently long queue, it shrinks to its minimum and no further."""
     window, line_bytes_per_s = CongestionWindow(CONFIG.ours_target_s), 125_000
     for _ in range(300):
         queue_s = max(0.0, window.bytes / line_bytes_per_s - 0.1)
@@ -49,7 +49,7 @@ def test_a_window_that_is_not_used_does_not_grow() -> None:
 
 
 def test_a_busy_moment_is_no_slow_link_for_ever() -> None:
-    """Momentum is not averaged over slow connections: two late answers once ended that for the rest of a run."""
+    """Momentum is not averaged over slow links, so two late answers must not mark a link as slow for good."""
     window, now = CongestionWindow(CONFIG.ours_target_s), 0.0
     for queue_s, under_way, is_slow in ((0.3, 50_000, True), (0.0, 50_000, True), (0.0, 1_000, False)):
         for _ in range(60):
@@ -59,7 +59,7 @@ def test_a_busy_moment_is_no_slow_link_for_ever() -> None:
 
 
 def test_our_queue_shrinks_our_window_and_a_peers_only_its_own() -> None:
-    """One queue, two ends: whose connection is not full has no reason to send less. Round trips could not tell."""
+    """One-way delays show which end has the queue, which round-trip times cannot."""
     for there_s, back_s in ((1.0, 0.0), (0.0, 1.0)):
         windows = CongestionWindows()
         trips(windows, A, 0.05, 0.05, 4)
@@ -80,7 +80,7 @@ def test_a_full_peer_does_not_narrow_what_others_get() -> None:
 
 
 def test_stamps_that_cannot_be_cost_their_sender_only() -> None:
-    """A peer whose clock says that an answer arrived before it left gets less of us; others as before."""
+    """A's stamps imply delays that do not fit into the round trip."""
     windows = CongestionWindows()
     for turn in range(40):
         windows.on_trip(A, (turn * 7_919_000 % STAMPS, 5), 0.1, 10_000, (1e9, 1e9), turn * 0.5)
@@ -90,7 +90,7 @@ def test_stamps_that_cannot_be_cost_their_sender_only() -> None:
 
 
 def test_a_link_that_comes_again_begins_anew() -> None:
-    """The next one may take another road, to a process whose clock counts from elsewhere."""
+    """It may take another route, or lead to a restarted process with another clock offset."""
     windows = CongestionWindows()
     trips(windows, A, 0.05, 0.05, 4)
     windows.forget(A)
@@ -100,7 +100,7 @@ def test_a_link_that_comes_again_begins_anew() -> None:
 
 
 def after_train(delays_s: tuple[float, ...], peers: tuple[bytes, ...] = (A, A, A)) -> CongestionWindow:
-    """Our window after three offers that were sent at once, and took so long."""
+    """Return our window after three offers that were sent at once and arrived with these delays."""
     windows = CongestionWindows()
     for peer, there_s in zip(peers, delays_s, strict=True):
         windows.on_trip(peer, lags(there_s, 0.01), there_s + 0.01, 4_000, (12_000, 12_000), there_s + 0.01)

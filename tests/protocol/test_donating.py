@@ -1,4 +1,4 @@
-"""A donor serves a few newcomers, trains on, and sends the others elsewhere."""
+"""Tests of the donor, which serves a few newcomers at a time and refers the rest to other members."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def key(number: int) -> bytes:
 
 @pytest.fixture
 def donor() -> Donor:
-    """It knows six members that hold a state, 1 to 6, and nobody else."""
+    """A donor that knows six other members with a model, numbered 1 to 6."""
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
     for number in range(1, 7):
         learn(membership, number)
@@ -50,7 +50,7 @@ def serve(donor: Donor, count: int, now: float = 0.0) -> list[bytes]:
 
 
 def test_a_donor_serves_a_few_at_a_time(donor: Donor) -> None:
-    """It trains on meanwhile: the next one is BUSY, and who is served may ask for a window at once."""
+    """The donor keeps training, so requests beyond either limit are refused as BUSY."""
     joiners = serve(donor, JOINERS_MAX)
     assert refusal(donor.on_request(key(200), FragmentRequest(1), True, 0.0)).code == "BUSY"
     for joiner in joiners:
@@ -63,7 +63,7 @@ def test_a_donor_serves_a_few_at_a_time(donor: Donor) -> None:
 
 
 def test_a_slot_is_free_when_its_joiner_is_gone_trains_or_asks_no_more(donor: Donor) -> None:
-    """Nobody says that he has all he wants."""
+    """No message announces the end of a download."""
     gone, trained, idle, busy = serve(donor, JOINERS_MAX)
     for joiner in (gone, trained, idle):
         donor.on_ready(joiner, 0, b"x", step=3)
@@ -77,27 +77,27 @@ def test_a_slot_is_free_when_its_joiner_is_gone_trains_or_asks_no_more(donor: Do
 
 
 def test_a_node_that_has_spent_its_upload_serves_nobody(donor: Donor) -> None:
-    """It says BUSY, and whom else to ask."""
+    """The refusal suggests other donors."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
     assert len(named(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True))) == NAMES_MAX
 
 
 def test_nonsense_and_bad_timing_are_answered(donor: Donor) -> None:
-    """Who holds no state itself still knows who does."""
+    """A node without a model still suggests members that have one."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), False, 0.0)).code == "NOT_READY"
     assert len(named(donor.on_request(key(100), FragmentRequest(0), False, 0.0))) == NAMES_MAX
     assert refusal(donor.on_request(key(100), FragmentRequest(99), True, 0.0)).code == "NO_SUCH_FRAGMENT"
 
 
 def test_a_donor_gives_nothing_that_is_not_finite(donor: Donor) -> None:
-    """A ruined state must not spread."""
+    """A diverged model must not spread."""
     serve(donor, 1)
     message = refusal(donor.on_ready(key(100), 0, None, step=3))
     assert (message.kind, message.number, message.code) == (PayloadKind.FRAGMENT, 0, "NOT_FINITE")
 
 
 def test_refusals_spread_those_they_send_away(donor: Donor) -> None:
-    """Nobody is named much more often than another, nor always first: newcomers try the first."""
+    """The first place must vary too, because newcomers try that donor first."""
     serve(donor, JOINERS_MAX)
     refusals = [named(donor.on_request(key(200), FragmentRequest(0), True, 0.0)) for _ in range(120)]
     often = Counter(number for numbers in refusals for number in numbers)
@@ -108,7 +108,7 @@ def test_refusals_spread_those_they_send_away(donor: Donor) -> None:
 
 
 def test_who_just_got_its_state_is_named_next(donor: Donor) -> None:
-    """It has served nobody yet: that is how a storm spreads like a tree. The asker itself is no advice."""
+    """This spreads a burst of newcomers over a tree. The requester is never suggested to itself."""
     serve(donor, JOINERS_MAX)
     for _ in range(3):
         donor.on_request(key(200), FragmentRequest(0), True, 0.0)
@@ -120,6 +120,6 @@ def test_who_just_got_its_state_is_named_next(donor: Donor) -> None:
 
 
 def test_a_newcomer_we_had_no_bytes_for_is_awaited(donor: Donor) -> None:
-    """Offers come ten times as often as it asks: unless they are refused, a capped donor has no bytes to spare."""
+    """Offers arrive ten times as often as its requests, and would use up the cap unless they were refused."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
     assert donor.is_awaited(1.0) and not donor.is_awaited(SLOT_IDLE_S)

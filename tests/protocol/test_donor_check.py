@@ -1,4 +1,4 @@
-"""Whose part of a state is thrown away."""
+"""Tests of which donors' fragments a newcomer discards."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ UNTRAINED = 2.4
     ],
 )
 def test_who_is_distrusted(with_and_without: list[tuple[float, float]], distrusted: list[bytes]) -> None:
-    """The one without whom the state is better; all, where nobody's is better than nothing; never a mere difference."""
+    """All donors are distrusted if each is clearly worse than an untrained model."""
     losses = [DonorLoss(peer, *pair) for peer, pair in zip((A, B), with_and_without, strict=False)]
     assert liars(DonorsCompared(tuple(losses), UNTRAINED)) == distrusted
 
 
 def test_a_model_that_never_saw_our_only_class_is_taken() -> None:
-    """Who brings the first foxes has held-out foxes only: every honest model is sure that they are cats."""
+    """If a newcomer holds only a class that is new to the swarm, every honest model is confidently wrong on it."""
     honest = (DonorLoss(A, 19.0, 1.2), DonorLoss(B, 24.0, 0.9))
     assert liars(DonorsCompared(honest, UNTRAINED, are_own=True)) == []
     assert liars(DonorsCompared((DonorLoss(A, 1_900.0, 1.2),), UNTRAINED, are_own=True)) == [A]
@@ -57,15 +57,15 @@ def test_a_model_that_never_saw_our_only_class_is_taken() -> None:
 
 
 @pytest.mark.parametrize(
-    ("accuracy", "told", "is_doubtful"),
+    ("accuracy", "reported", "is_doubtful"),
     [
         (0.8, [0.95, 0.95, 0.96], True),
         (0.9, [0.95, 0.95, 0.96], False),
         (0.1, [0.4, 0.5, 0.6], False),  # early in a run, or with few classes each, honest models differ a lot
-        (0.8, [0.85, 0.85, 1.0, 1.0], False),  # half of the members boast
-        (0.1, [0.0, 0.95, 0.95], True),  # one plays its model down
-        (0.1, [0.95, 0.95, -1.0], False),  # too few have said anything
-        (-1.0, [0.95, 0.95, 0.95], False),  # no samples that all have: own data, or a user's loop
+        (0.8, [0.85, 0.85, 1.0, 1.0], False),  # half of the members overstate their accuracy
+        (0.1, [0.0, 0.95, 0.95], True),  # one member understates its accuracy
+        (0.1, [0.95, 0.95, -1.0], False),  # too few members have reported
+        (-1.0, [0.95, 0.95, 0.95], False),  # no common held-out samples: own data, or a user's loop
     ],
 )
 def test_a_state_is_held_against_what_most_members_say(accuracy: float, told: list[float], is_doubtful: bool) -> None:

@@ -41,7 +41,7 @@ def offered(exchanges: Exchanges, now: float = 0.0, peer: bytes = B) -> int:
 
 
 def test_an_exchange_from_offer_to_mix() -> None:
-    """The happy road, both counters and the round trip at its end."""
+    """Follows one exchange from the offer to the applied answer."""
     exchanges = Exchanges()
     number = offered(exchanges)
     assert exchanges.on_answer(B, answer(number), b"half") == [ev.Apply(B, answer(number), b"half")]
@@ -62,7 +62,7 @@ def test_a_duplicated_answer_is_mixed_once() -> None:
 
 
 def test_answers_nobody_asked_for_change_nothing() -> None:
-    """From somebody else, to an id never used, before our offer was even sent, to a former life of ours."""
+    """Covers a wrong peer, an unknown id, an earlier incarnation, and an offer that has not been sent."""
     exchanges = Exchanges(incarnation=2)
     number = offered(exchanges)
     assert names(exchanges.on_answer(A, answer(number, 2), b"")) == ["exchange_dropped"]
@@ -75,7 +75,7 @@ def test_answers_nobody_asked_for_change_nothing() -> None:
 
 
 def test_a_late_answer_still_counts() -> None:
-    """The peer has moved by its half: a deadline frees slot and blocks, never the id."""
+    """The peer has already applied its half, so a timeout frees the slot and the blocks but keeps the id."""
     exchanges = Exchanges()
     number = offered(exchanges)
     assert kinds(exchanges.on_tick(DEADLINES.first_s)) == [ev.GiveUp, ev.Emit]
@@ -86,7 +86,7 @@ def test_a_late_answer_still_counts() -> None:
 
 
 def test_a_lost_link_frees_the_slot_at_once() -> None:
-    """Nobody waits for a dead peer; should its answer come over another link, it counts."""
+    """An answer that arrives over a new link is still applied."""
     exchanges = Exchanges()
     number = offered(exchanges)
     assert kinds(exchanges.on_link_down(B)) == [ev.GiveUp, ev.Emit]
@@ -94,7 +94,7 @@ def test_a_lost_link_frees_the_slot_at_once() -> None:
 
 
 def test_the_table_of_late_exchanges_is_bounded() -> None:
-    """The oldest is forgotten, by name: what the peer moved by stays as disagreement."""
+    """The oldest entry is evicted, and the eviction is logged."""
     exchanges = Exchanges()
     said: list[str] = []
     for turn in range(LATE_MAX + 10):
@@ -107,7 +107,7 @@ def test_the_table_of_late_exchanges_is_bounded() -> None:
 
 
 def test_an_offer_that_was_never_sent_leaves_nothing_behind() -> None:
-    """Nothing to offer, or too late to: no peer can have moved, so there is nothing to remember."""
+    """If an offer is empty or encoded too late, no peer has applied it, so no answer can come."""
     exchanges = Exchanges()
     (nothing,) = exchanges.begin(B, 0.1, 1.0, 0.0)
     assert kinds(exchanges.on_offer_ready(nothing.exchange_id, None, 0, 0.0)) == [ev.Forget, ev.Emit]  # type: ignore[union-attr]
@@ -118,7 +118,7 @@ def test_an_offer_that_was_never_sent_leaves_nothing_behind() -> None:
 
 
 def test_a_refused_exchange_is_over_for_good() -> None:
-    """BUSY means the peer has not moved: the id is free, and a refusal of a late one is no second failure."""
+    """The peer has not applied it. A refusal after a timeout does not count as a second failure."""
     exchanges = Exchanges()
     number = offered(exchanges)
     assert kinds(exchanges.on_refusal(B, number, "BUSY", 0.0)) == [ev.Forget, ev.Emit]
@@ -140,7 +140,7 @@ def test_who_is_busy_is_left_alone_ever_longer() -> None:
 
 
 def test_as_many_are_open_as_there_are_slots() -> None:
-    """With answers that take 3 periods, 3 at once keep the road full; never more than OPEN_MAX."""
+    """If answers take 3 periods, 3 open exchanges keep the link busy. OPEN_MAX is never exceeded."""
     exchanges = Exchanges()
     exchanges.on_answer(B, answer(offered(exchanges)), b"")
     exchanges.on_mixed(ev.Mixed(1, 1, 0), now=0.3)
@@ -152,7 +152,7 @@ def test_as_many_are_open_as_there_are_slots() -> None:
 
 
 def test_lost_answers_do_not_stretch_the_deadline() -> None:
-    """A wait for what was lost measures nothing: fed back, 20 % loss doubled every deadline up to 15 s."""
+    """If timeouts counted as round trips, 20 % message loss would double the timeout until it reached 15 s."""
     exchanges = Exchanges()
     now = 0.0
     for turn in range(60):
@@ -168,7 +168,7 @@ def test_lost_answers_do_not_stretch_the_deadline() -> None:
 
 
 def test_one_paused_peer_does_not_spoil_the_estimate() -> None:
-    """An answer that slept for 20 s in a suspended laptop says little about the others."""
+    """An answer delayed for 20 s by a suspended laptop says little about the next ones."""
     exchanges = Exchanges()
     for turn in range(20):
         exchanges.on_answer(B, answer(offered(exchanges, turn)), b"")
@@ -210,7 +210,7 @@ def test_an_offer_is_answered_once() -> None:
 
 
 def test_of_two_offers_that_meet_on_the_way_one_moves_the_pair() -> None:
-    """Each answered in full, both would go past the midpoint and change places. The lower key's offer counts."""
+    """If both were answered in full, the models would swap places. The offer of the lower key takes effect."""
     a, b = Exchanges(key=A), Exchanges(key=B, first_id=70)
     late = offered(a, now=-100.0)
     a.on_tick(0.0)
@@ -221,7 +221,7 @@ def test_of_two_offers_that_meet_on_the_way_one_moves_the_pair() -> None:
 
 
 def test_an_answer_says_which_life_of_the_asker_it_is_for() -> None:
-    """A restarted peer must not apply what its former self asked for."""
+    """A restarted peer must not apply an answer to an offer from before its restart."""
     exchanges = Exchanges(incarnation=1)
     exchanges.on_offer(B, offer(3, incarnation=4), b"", 0.0, able=True)
     send, _ = exchanges.on_answer_ready(ev.AnswerReady(B, 3, b"", 1, 0), step=0, now=0.0)
@@ -229,7 +229,7 @@ def test_an_answer_says_which_life_of_the_asker_it_is_for() -> None:
 
 
 def test_who_cannot_answer_refuses_by_name() -> None:
-    """Not trained yet, or enough in work: the asker frees its slot at once instead of waiting."""
+    """The refusal lets the sender free its slot at once instead of waiting."""
     exchanges = Exchanges()
     assert exchanges.on_offer(B, offer(1), b"", 0.0, able=False)[0] == ev.Send(
         B, Refusal(PayloadKind.OFFER, 1, "NOT_READY")
@@ -244,7 +244,7 @@ def test_who_cannot_answer_refuses_by_name() -> None:
 
 
 def test_flapping_links_do_not_pile_up_work() -> None:
-    """An offer stays in work until the worker is done with it, whatever becomes of its link."""
+    """An offer counts as pending until the worker has answered it, even if its link closes."""
     exchanges = Exchanges()
     for number in range(50):
         exchanges.on_offer(B, offer(number), b"", 0.0, able=True)
@@ -253,7 +253,7 @@ def test_flapping_links_do_not_pile_up_work() -> None:
 
 
 def test_an_unreadable_offer_is_refused() -> None:
-    """We have not moved; the asker may as well know."""
+    """The refusal tells the sender that we have not applied the offer."""
     exchanges = Exchanges()
     exchanges.on_offer(B, offer(3), b"", 0.0, able=True)
     refusal, _ = exchanges.on_offer_unreadable(B, 3, "DECODE_FAILED")

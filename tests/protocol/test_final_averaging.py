@@ -1,4 +1,4 @@
-"""The end of a run: agree, but wait for nobody who will not come."""
+"""Tests of the final averaging: models must agree at the end, without endless waiting for absent members."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ def test_a_lonely_node_is_done_at_once(membership: Membership) -> None:
     assert not FinalAveraging(membership).is_over([A, B], 0.0), "not before it has begun"
 
 
-@pytest.mark.parametrize(("is_slow", "all_know"), [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize(("is_slow", "all_support"), [(True, True), (True, False), (False, True)])
 def test_all_average_in_pieces_if_one_link_is_slow(membership: Membership, is_slow: bool, all_know: bool) -> None:
-    """A member of 0.5.0 would take the first piece for the whole model."""
+    """All members must support pieces: version 0.5.0 would mistake the first piece for the whole model."""
     machine = settling(membership)
     membership.on_updates(A, (Update(A, "x:1", 0, State.ALIVE, Status(1, Phase.SETTLING, has_slow_link=is_slow)),), 0.0)
     machine.choose_form(all_know)
@@ -89,17 +89,17 @@ def mix(machine: FinalAveraging, times: int, distance: float = 0.02, blocks: int
 
 
 def test_enough_exchanges_after_the_last_has_arrived(membership: Membership) -> None:
-    """Mixing with one that still steps settles nothing: the count begins when all have stopped."""
+    """A partner that still trains undoes the averaging."""
     machine = settling(membership)
     hear(membership, A, Phase.TRAINING)
     hear(membership, B, Phase.SETTLING)
-    hear(membership, C, Phase.SETTLING)  # no link leads there: without one to everybody there is no plan
+    hear(membership, C, Phase.SETTLING)  # not linked, so partners are random instead of planned
     mix(machine, EXCHANGES)
     assert not machine.is_over([A, B], 1.0)
     hear(membership, A, Phase.SETTLING, sequence=2)
     assert not machine.is_over([A, B], 2.0)
     mix(machine, EXCHANGES, blocks=84)
-    assert not machine.is_over([A, B], 3.0), "what exchanges under way have left over is not the model"
+    assert not machine.is_over([A, B], 3.0), "exchanges of a few leftover blocks do not count"
     mix(machine, EXCHANGES - 1)
     assert not machine.is_over([A, B], 3.0)
     mix(machine, 1)
@@ -107,7 +107,7 @@ def test_enough_exchanges_after_the_last_has_arrived(membership: Membership) -> 
 
 
 def test_a_large_model_has_been_mixed_once_all_its_bodies_were(membership: Membership) -> None:
-    """Of 125 million parameters an exchange holds a seventieth."""
+    """One exchange holds a seventieth of a model with 125 million parameters."""
     machine = FinalAveraging(membership, exchanges=70)
     machine.begin(0.0)
     for peer in (A, B):
@@ -120,7 +120,7 @@ def test_a_large_model_has_been_mixed_once_all_its_bodies_were(membership: Membe
 
 
 def test_who_is_far_from_the_others_mixes_on(membership: Membership) -> None:
-    """Two exchanges do where the models are near each other; a swarm that hardly talked needs more."""
+    """Two exchanges are enough for close models; a swarm that rarely exchanged in training needs more."""
     machine = settling(membership)
     hear(membership, A, Phase.SETTLING)
     hear(membership, C, Phase.SETTLING)  # not linked
@@ -129,15 +129,15 @@ def test_who_is_far_from_the_others_mixes_on(membership: Membership) -> None:
     assert not machine.is_over([A], 0.2)
     for _ in range(EXCHANGES_MAX):
         machine.on_mixed(0.0, 398, 398)
-    assert not machine.is_over([A], 0.3), "who could not read anything knows nothing of how far it is"
+    assert not machine.is_over([A], 0.3), "the distance is unknown if all blocks failed"
     mix(machine, 1)
     assert machine.is_over([A], 0.4)
     mix(machine, EXCHANGES_MAX, distance=0.3)
-    assert machine.is_over([A], 0.5), "but not for ever"
+    assert machine.is_over([A], 0.5), "the number of exchanges is limited"
 
 
 def test_who_has_a_block_that_fails_mixes_on(membership: Membership) -> None:
-    """All others may agree, and that one cost many points."""
+    """A single diverged block can cost many points of accuracy."""
     machine = settling(membership)
     hear(membership, A, Phase.SETTLING)
     hear(membership, C, Phase.SETTLING)  # not linked
@@ -150,7 +150,7 @@ def test_who_has_a_block_that_fails_mixes_on(membership: Membership) -> None:
 
 
 def test_patience_ends(membership: Membership) -> None:
-    """One that hangs in its last step, alive or not, costs eight seconds."""
+    """A member that hangs in its last step delays the others by eight seconds at most."""
     machine = settling(membership)
     hear(membership, A, Phase.TRAINING)
     assert not machine.is_over([A, B], PATIENCE_S)
@@ -158,7 +158,7 @@ def test_patience_ends(membership: Membership) -> None:
 
 
 def test_the_departed_are_not_waited_for(membership: Membership) -> None:
-    """Nor is one that is done, nor for long a newcomer that never gets its state."""
+    """A linked newcomer is awaited, but only until the timeout."""
     machine = settling(membership)
     hear(membership, A, Phase.DONE)
     assert machine.is_over([A, B], 0.1)
@@ -173,7 +173,7 @@ def test_the_departed_are_not_waited_for(membership: Membership) -> None:
 
 
 def test_who_has_nobody_left_to_mix_with_goes(membership: Membership) -> None:
-    """News of goodbyes are late in a larger swarm: some are believed to be there, and no link leads to them."""
+    """In a large swarm, departures are reported late, so unlinked members may only seem to be present."""
     machine = settling(membership)
     hear(membership, A, Phase.SETTLING)
     assert not machine.is_over([A], 0.5) and not machine.is_over([B], 1.0)
@@ -183,7 +183,7 @@ def test_who_has_nobody_left_to_mix_with_goes(membership: Membership) -> None:
 
 
 def test_exchanges_are_due_at_a_steady_pace(membership: Membership) -> None:
-    """Fast, because nothing else is to be done; paced, because peers have to answer."""
+    """Checks are frequent because nothing else runs, but spaced so that peers have time to answer."""
     machine = FinalAveraging(membership)
     assert not machine.exchange_is_due(1e9)
     machine.begin(5.0)
@@ -192,25 +192,25 @@ def test_exchanges_are_due_at_a_steady_pace(membership: Membership) -> None:
 
 
 def test_exchanges_at_the_end_begin_some_round_trips_apart(membership: Membership) -> None:
-    """Those that overlap undo each other. A fast link has nothing to wait for; on a slow one nobody waits for long."""
+    """Overlapping exchanges undo each other. The spacing is negligible on fast links, and capped on slow ones."""
     rng = random.Random(1)
 
     def begun(round_trip_s: float) -> int:
-        """Of those that were due in PATIENCE_S."""
+        """Return how many exchanges begin within PATIENCE_S."""
         machine, times = settling(membership), int(PATIENCE_S / EXCHANGE_EVERY_S)
         return sum(machine.should_exchange(round_trip_s, rng.random(), n * EXCHANGE_EVERY_S) for n in range(times))
 
-    assert begun(0.001) >= (PATIENCE_S - 0.75) / EXCHANGE_EVERY_S - 1, "but for a first wait: most have a plan soon"
+    assert begun(0.001) >= (PATIENCE_S - 0.75) / EXCHANGE_EVERY_S - 1, "all begin, except during the initial wait"
     assert 20 < begun(0.1) < 32
     assert EXCHANGES_MAX < begun(5.0) < 20
 
 
-# -- By a plan -------------------------------------------------------------------------------------
+# -- Dimension exchange ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("count", range(1, 18))
 def test_after_the_rounds_all_hold_the_mean(count: int) -> None:
-    """Of 2^k nodes; of others they come near it. Partners agree on who is whose, and on who begins."""
+    """It is exact for 2^k nodes, and approximate otherwise. Partners agree on their pairing and on who begins."""
     keys = [bytes([number]) * 32 for number in range(count)]
     cubes = {key: DimensionExchange(key, [other for other in keys if other != key], exchanges=2) for key in keys}
     values = {key: float(2**number) for number, key in enumerate(keys)}
@@ -233,7 +233,7 @@ def test_after_the_rounds_all_hold_the_mean(count: int) -> None:
 
 
 def test_a_round_lasts_until_the_whole_model_is_averaged() -> None:
-    """A large one takes several exchanges; what comes from anybody else does not count."""
+    """A large model takes several exchanges per round. Exchanges with other peers do not count."""
     cube = DimensionExchange(A, [B], exchanges=exchanges_for(125_000_000, bits=4))
     for number in range(ROUNDS_MIN * 71):
         assert cube.partner == B and cube.round == number // 71
@@ -243,7 +243,7 @@ def test_a_round_lasts_until_the_whole_model_is_averaged() -> None:
 
 
 def test_who_is_linked_with_all_follows_the_plan(membership: Membership) -> None:
-    """Whoever begins: the lower key, unless it does not. Who has answered last stays until that has arrived."""
+    """The lower key begins, unless it is overdue. The node that answers last stays until its answer has arrived."""
     machine = settling(membership)
     hear(membership, A, Phase.SETTLING)
     assert not machine.is_over([A], 0.1)
@@ -255,11 +255,11 @@ def test_who_is_linked_with_all_follows_the_plan(membership: Membership) -> None
         machine.on_averaged(A, 0.3, has_answered=True)
     assert not machine.is_over([A], 0.4) and not machine.should_exchange(0.01, 0.5, 9.0)
     machine.on_averaged(A, 0.6, has_answered=True)
-    assert machine.is_over([A], 0.4 + LINGER_S), "what comes after the plan keeps nobody"
+    assert machine.is_over([A], 0.4 + LINGER_S), "exchanges after the plan do not extend the wait"
 
 
 def test_without_somebody_of_the_plan_chance_decides(membership: Membership) -> None:
-    """Its numbers are nobody's any more."""
+    """The members no longer agree on the plan's numbering."""
     machine = settling(membership)
     for key in (A, B, C):
         hear(membership, key, Phase.SETTLING)
@@ -272,7 +272,7 @@ def test_without_somebody_of_the_plan_chance_decides(membership: Membership) -> 
 
 
 def answering_pieces(membership: Membership, share: float) -> FinalAveraging:
-    """A node with a slow link, which has answered this share of its only round."""
+    """Return a node with a slow link, which has answered this share of its only round."""
     machine = settling(membership)
     membership.set_status(has_slow_link=True)
     machine.choose_form(all_know_pieces=True)

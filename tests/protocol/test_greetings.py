@@ -1,4 +1,4 @@
-"""Which greetings a node keeps, and lists to a client."""
+"""Tests of how a node stores its peers' greetings (version, name and features), and lists them for a client."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def knowing(*members: bytes) -> PeerGreetings:
 
 
 def test_members_are_listed_after_their_links_have_closed_and_clients_never() -> None:
-    """An older member has sent no greeting, but may have told its name with its thanks."""
+    """An old version sends no greeting, so its name is taken from its Thanks message."""
     greetings = knowing(NEW, OLD)
     greetings.on_link_up(NEW, Greeting(version="0.4.0", name="Anna"))
     greetings.on_link_up(OLD, NO_GREETING)

@@ -1,4 +1,4 @@
-"""Who is introduced to whom, and which introductions are followed."""
+"""Tests of introductions, by which a common neighbour helps two members behind NAT to hole-punch a link."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_a_member_is_out_of_reach_only_once_the_neighbours_have_answered() -> No
 
 
 def test_a_client_is_introduced_and_dials() -> None:
-    """It is no member and accepts no links, but an audit must reach a member at home."""
+    """A client is not a member and accepts no links, but an auditor must be able to reach a member behind NAT."""
     links = node()
     link(links, A, "192.0.2.1:5")
     links.on_link_up(LinkUp(C, False, "", seen="192.0.2.3:7"), 0.0)
@@ -86,7 +86,7 @@ def test_a_client_is_introduced_and_dials() -> None:
 @pytest.mark.parametrize(
     ("seen", "features"),
     [("", msg.FEATURES), ("[2001:db8::1]:6", msg.FEATURES), ("192.168.1.2:6", msg.FEATURES), ("192.0.2.2:6", 3)],
-    ids=["relayed", "other IP version", "in our home", "older version"],
+    ids=["relayed", "other IP version", "on our LAN", "older version"],
 )
 def test_a_pair_that_cannot_punch_is_not_introduced(seen: str, features: int) -> None:
     """The asker gets the list instead, and the other end hears nothing."""
@@ -116,7 +116,8 @@ def test_only_so_many_introductions_are_followed(introducers: int, limit: int) -
     for number in range(introducers):
         link(links, bytes([number]) * 32, f"192.0.2.{number + 1}:7")
     for number in range(200):
-        links.introductions.on_tick(now := number / 4)
+        now = number / 4
+        links.introductions.on_tick(now)
         message = msg.Introduction(number.to_bytes(32, "big")[::-1][:31] + b"x", "198.51.100.1:80", True)
         punches += len(acts(links.on_introduction(bytes([number % introducers]) * 32, message, now)))
         assert links.introductions.under_way <= intro.PUNCHES_MAX
@@ -124,7 +125,7 @@ def test_only_so_many_introductions_are_followed(introducers: int, limit: int) -
 
 
 def test_a_meeting_point_is_dialed_only_after_the_punch_has_failed() -> None:
-    """It may have to relay, which a member's introduction never does. The pair is not introduced again at once."""
+    """A meeting point may have to relay the link, so an introduction is tried first. It is not retried at once."""
     links = node()
     link(links, C, "192.0.2.3:7")
     learn(links, A, POINT)
@@ -140,7 +141,7 @@ def test_a_meeting_point_is_dialed_only_after_the_punch_has_failed() -> None:
 
 @pytest.mark.parametrize("route", [Route.PUNCHED, Route.RELAYED])
 def test_only_the_listening_address_is_tested_and_only_a_dial_proves_it(route: Route) -> None:
-    """The address through the meeting point stays, and so there is nothing to advise."""
+    """Only the listening address is tested. The meeting point stays advertised, so the user needs no advice."""
     links = node(f"home:7700,{POINT}")
     learn(links, A)
     links.on_link_up(LinkUp(A, False, "", route=route), 0.0)
@@ -155,4 +156,4 @@ def test_a_member_in_tailscale_is_introduced_only_to_others_there(seen: str, can
     links = node("198.51.100.7:7700")
     link(links, A, seen)
     link(links, B, "100.64.0.2:6")
-    assert len(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == 1 + can_punch
+    assert len(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == (2 if can_punch else 1)

@@ -1,4 +1,4 @@
-"""A newcomer collects its state from whoever gives it, and trusts it only after an evaluation."""
+"""Tests of a newcomer's model download, and of the check of its donors."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def give_one(joiner: Joiner, peer: bytes, index: int, linked: list[bytes], now: 
 
 
 def test_two_donors_are_asked_at_once_each_for_a_window(joiner: Joiner) -> None:
-    """Half the time, half the load, once each has shown that it gives; a newcomer has nothing to give."""
+    """Two donors halve the time and the load. Another newcomer is never asked."""
     first = asked(joiner.on_tick(0.0, [A, B, C]))
     assert sorted(peer for peer, _ in first) == [A, B]
     requests = [request for peer, index in first for request in give_one(joiner, peer, index, [A, B, C], 0.1)]
@@ -121,7 +121,7 @@ def test_a_donors_first_fragment_is_awaited_only_as_long_as_those_of_others(join
 
 
 def test_what_is_audited_comes_from_two_donors_and_the_rest_once(joiner: Joiner) -> None:
-    """Which fragments those are only we know; both copies are kept beside the state."""
+    """Both copies of an audited fragment are kept for the comparison."""
     requests = asked(joiner.on_tick(0.0, [A, B]))
     kept = []
     todo = list(requests)
@@ -129,7 +129,8 @@ def test_what_is_audited_comes_from_two_donors_and_the_rest_once(joiner: Joiner)
         peer, index = todo.pop(0)
         (load,) = joiner.on_fragment(peer, fragment(index), b"x", 0.1)
         assert isinstance(load, ev.LoadFragment)
-        kept += [(index, peer)] * load.keep
+        if load.keep:
+            kept.append((index, peer))
         more = joiner.on_loaded(peer, index, 0.1, [A, B])
         todo += asked(more)
         requests += asked(more)
@@ -149,7 +150,7 @@ def test_a_small_model_is_audited_as_a_whole() -> None:
 
 
 def test_what_a_lost_donor_owed_comes_from_another(joiner: Joiner) -> None:
-    """At once, and not from the one that left."""
+    """They are requested as soon as the link closes."""
     requests = asked(joiner.on_tick(0.0, [A, B]))
     owed = [index for peer, index in requests if peer == A]
     joiner._membership.on_updates(A, (of(A, state=State.LEFT, sequence=2),), 0.0)
@@ -160,7 +161,7 @@ def test_what_a_lost_donor_owed_comes_from_another(joiner: Joiner) -> None:
 
 
 def test_what_has_come_is_kept_while_there_is_no_link_at_all(joiner: Joiner) -> None:
-    """A partition costs what was under way: nothing is asked for twice that is here."""
+    """After a partition, only the missing fragments are requested."""
     requests = asked(joiner.on_tick(0.0, [A, B]))
     done = requests[:3]
     for peer, index in done:
@@ -175,7 +176,7 @@ def test_what_has_come_is_kept_while_there_is_no_link_at_all(joiner: Joiner) -> 
 
 
 def test_a_silent_donor_is_left_alone_for_a_while(joiner: Joiner) -> None:
-    """Patience, then another; it may be asked again later, and each time it is left alone for longer."""
+    """Another donor is used meanwhile, and the first is asked again after its back-off."""
     joiner.on_tick(0.0, [A])
     late = joiner.on_tick(PATIENCE_FIRST_S, [A, B])
     assert {peer for peer, _ in asked(late)} == {B}
@@ -184,7 +185,7 @@ def test_a_silent_donor_is_left_alone_for_a_while(joiner: Joiner) -> None:
 
 
 def test_patience_follows_the_time_a_fragment_takes(joiner: Joiner) -> None:
-    """A fast donor that falls silent is known in a second; a slow one is not given up between two fragments."""
+    """A fast donor times out within a second; a slow one does not time out between two fragments."""
     for step_s, patience_s in ((0.05, PATIENCE_MIN_S), (3.0, 6.0)):
         joiner = joiner_among(of(A), fragments=100)
         todo, now = asked(joiner.on_tick(0.0, [A])), 0.0
@@ -199,7 +200,7 @@ def test_patience_follows_the_time_a_fragment_takes(joiner: Joiner) -> None:
 
 
 def test_a_late_fragment_is_as_good_as_any(joiner: Joiner) -> None:
-    """A donor slower than we thought has spent its upload: what comes is used, unless it is here already."""
+    """The donor has already spent its bandwidth, so the fragment is used if it is still missing."""
     requests = asked(joiner.on_tick(0.0, [A]))
     joiner.on_tick(PATIENCE_FIRST_S, [A])
     peer, index = requests[-1]
@@ -210,7 +211,7 @@ def test_a_late_fragment_is_as_good_as_any(joiner: Joiner) -> None:
 
 
 def test_a_dropped_payload_is_noticed_by_the_next(joiner: Joiner) -> None:
-    """A link keeps the order: nobody waits for what was overtaken."""
+    """Links preserve order, so a later fragment shows that an earlier one was dropped."""
     ((_, shown),) = asked(joiner.on_tick(0.0, [A]))
     (_, first), (_, second), *_ = give_one(joiner, A, shown, [A], 0.1)
     effects = joiner.on_fragment(A, fragment(second), b"x", 0.2)
@@ -219,7 +220,7 @@ def test_a_dropped_payload_is_noticed_by_the_next(joiner: Joiner) -> None:
 
 
 def test_fragments_nobody_asked_for_are_dropped(joiner: Joiner) -> None:
-    """From another peer, or a second time: what is loaded stays as it is."""
+    """Covers a wrong peer, a wrong index and a duplicate."""
     ((peer, index), *_) = asked(joiner.on_tick(0.0, [A]))
     assert names(joiner.on_fragment(C, fragment(index), b"x", 0.1)) == ["fragment_dropped"]
     assert names(joiner.on_fragment(A, fragment(60_000), b"x", 0.1)) == ["fragment_dropped"]
@@ -228,7 +229,7 @@ def test_fragments_nobody_asked_for_are_dropped(joiner: Joiner) -> None:
 
 
 def test_an_unreadable_fragment_is_asked_for_again(joiner: Joiner) -> None:
-    """Of somebody else first."""
+    """Another donor is asked first."""
     ((peer, index), *_) = asked(joiner.on_tick(0.0, [A]))
     joiner.on_fragment(peer, fragment(index), b"?", 0.1)
     assert names(joiner.on_unreadable(peer, index, "DECODE_FAILED", 0.1)) == ["fragment_lost"]
@@ -242,13 +243,13 @@ def test_an_unreadable_fragment_is_asked_for_again(joiner: Joiner) -> None:
 
 
 def test_a_refusal_sends_us_to_another_donor(joiner: Joiner) -> None:
-    """BUSY is an answer: no patience is spent on it."""
+    """A refusal is acted on at once, without waiting for a timeout."""
     ((_, index), *_) = asked(joiner.on_tick(0.0, [A]))
     assert {peer for peer, _ in asked(joiner.on_refusal(A, index, "BUSY", (), 0.1, [A, B]))} == {B}
 
 
 def test_a_busy_donor_is_left_alone_twice_as_long_each_time(joiner: Joiner) -> None:
-    """With jitter, or a storm of newcomers comes back as one; what it gives in the end makes it a fresh donor."""
+    """Jitter keeps many newcomers from retrying together. A delivered fragment resets the back-off."""
     now, rests = 0.0, []
     for _ in range(8):
         for _, index in asked(joiner.on_tick(now, [A])):
@@ -263,7 +264,7 @@ def test_a_busy_donor_is_left_alone_twice_as_long_each_time(joiner: Joiner) -> N
 
 
 def test_a_joiner_short_of_donors_wants_links_to_those_named_to_it() -> None:
-    """Others that hold a state, and are not the ones that just refused."""
+    """It dials only members that have a model, and not the one that has just refused."""
     joiner = joiner_among(of(A), of(B), of(C), of(D), of(b"e" * 32, Phase.JOINING))
     assert len(joiner.sought(0.0, [])) == 2 and len(joiner.sought(0.0, [A])) == 1
     assert joiner.sought(0.0, [A, B]) == []
@@ -288,12 +289,12 @@ def test_who_knows_enough_donors_asks_for_no_members() -> None:
 
 
 def complete(joiner: Joiner, linked: list[bytes]) -> None:
-    """Everything loaded, the comparison asked for."""
+    """Deliver all fragments, and check that the comparison of donors is requested."""
     assert sorted(compared(fill(joiner, asked(joiner.on_tick(0.0, linked)), linked))) == sorted(linked)
 
 
 def test_a_liars_part_is_thrown_away_and_fetched_from_others(joiner: Joiner) -> None:
-    """It is not asked again, and the state is compared once more before it is ours."""
+    """That donor is not asked again, and the model is evaluated once more before it is accepted."""
     complete(joiner, [A, B])
     gave = joiner.donors[A]
     lie = ev.DonorsCompared((ev.DonorLoss(A, math.inf, 3.0), ev.DonorLoss(B, 900.0, math.nan)), 2.3)
@@ -313,12 +314,12 @@ def test_a_liars_part_is_thrown_away_and_fetched_from_others(joiner: Joiner) -> 
 
 
 def among_accurate(*keys: bytes) -> Joiner:
-    """Members that say their models are right in 95 %."""
+    """Return a joiner whose peers all report an accuracy of 95 %."""
     return joiner_among(*(replace(of(key), status=Status(1, Phase.TRAINING, accuracy=0.95)) for key in keys))
 
 
 def poor(*peers: bytes) -> ev.DonorsCompared:
-    """As from two liars: bad with and without either one's part, but least so without the first one's."""
+    """Return a comparison as for two bad donors: all losses are high, and lowest without the first donor."""
     losses = (ev.DonorLoss(peer, 12.0, 7.0 + place) for place, peer in enumerate(peers))
     return ev.DonorsCompared(tuple(losses), 2.3, accuracy=0.1)
 
@@ -337,12 +338,14 @@ def test_two_liars_that_hide_each_other_lose_their_parts_one_after_the_other() -
 
 @pytest.mark.parametrize(("reachable", "doubts"), [(1, 0), (2, 1), (8, DOUBTS_MAX)])
 def test_doubts_keep_nobody_out_for_long(reachable: int, doubts: int) -> None:
-    """All donors may be honest, and lag. A part is only given up where another member can give it at once."""
+    """All donors may be honest but lag behind. A part is discarded only if another member can serve it at once."""
     everybody = [bytes([number]) * 32 for number in range(8)]
     joiner, linked, said, now = among_accurate(*everybody), everybody[:reachable], [], 0.0
     while not joiner.is_done:
         effects = joiner.on_tick(now, linked)
-        while effects := fill(joiner, asked(effects), linked, now) if asked(effects) else effects:
+        while effects:
+            if asked(effects):
+                effects = fill(joiner, asked(effects), linked, now)
             effects = joiner.on_compared(poor(*compared(effects)), now, linked) if compared(effects) else []
             said += names(effects)
         assert now <= AUDIT_PATIENCE_S
@@ -397,7 +400,7 @@ def test_one_donor_in_the_whole_swarm_is_compared_at_once() -> None:
 
 
 def hopeless_at(joiner: Joiner, until_s: float) -> tuple[float, str, list[float]]:
-    """When and why it ends, and when it said before that there is no donor."""
+    """Tick until the joiner gives up. Return the time, the reason, and the times of its `no_donor` events."""
     progress, said, now = RunProgress(joiner._membership, 10**9), [], 0.0
     while now < until_s:
         said += [now] * names(joiner.on_tick(now, [C])).count("no_donor")
@@ -408,14 +411,14 @@ def hopeless_at(joiner: Joiner, until_s: float) -> tuple[float, str, list[float]
 
 
 def test_with_nobody_alive_that_holds_a_state_a_joiner_says_so_and_ends() -> None:
-    """Not in silence, not for ever; now and then in between."""
+    """It reports the lack of donors periodically while it waits."""
     at, why, said = hopeless_at(joiner_among(of(C, Phase.JOINING)), 200)
     assert at == ALONE_MAX_S and "no live member" in why
     assert said == [SAY_FIRST_S, SAY_FIRST_S + SAY_EVERY_S, SAY_FIRST_S + 2 * SAY_EVERY_S]
 
 
 def test_who_holds_part_of_a_state_waits_out_a_longer_partition(joiner: Joiner) -> None:
-    """Hours of download are not thrown away over a minute."""
+    """A one-minute partition must not waste hours of downloading."""
     peer, index = asked(joiner.on_tick(0.0, [A]))[0]
     joiner.on_fragment(peer, fragment(index), b"x", 0.1)
     joiner.on_loaded(peer, index, 0.1, [])
@@ -425,7 +428,7 @@ def test_who_holds_part_of_a_state_waits_out_a_longer_partition(joiner: Joiner) 
 
 
 def test_a_member_that_comes_back_with_a_state_ends_the_waiting() -> None:
-    """A restart from its checkpoint is as good as any."""
+    """A member that restarts from its checkpoint can be a donor."""
     joiner = joiner_among(of(A, Phase.JOINING))
     progress = RunProgress(joiner._membership, 10**9)
     joiner.on_tick(0.0, [A])
@@ -435,7 +438,7 @@ def test_a_member_that_comes_back_with_a_state_ends_the_waiting() -> None:
 
 
 def test_a_swarm_of_liars_is_left() -> None:
-    """Who was distrusted is no donor: nothing is trained on what is worse than nothing."""
+    """It never trains from a model that is worse than an untrained one."""
     joiner = joiner_among(of(A), of(B))
     complete(joiner, [A, B])
     both = ev.DonorsCompared((ev.DonorLoss(A, 90.0, 80.0), ev.DonorLoss(B, 80.0, 90.0)), 2.3)

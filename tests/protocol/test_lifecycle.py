@@ -1,4 +1,4 @@
-"""The phases of one node's life, and where its state comes from."""
+"""Tests of a node's phases, and of whether it trains from its own state or the swarm's."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ BACK = Resumed(steps=3_000, samples=100_000)
 
 @dataclass
 class Life:
-    """One lifecycle among the real machines it stands between, and a swarm that tells it what the test says."""
+    """A Lifecycle with its real collaborators. Tests supply the peers' messages, and inspect the effects."""
 
     seeds: tuple[tuple[bytes, str], ...] = ()
     resumed: Resumed | None = None
@@ -82,7 +82,7 @@ class Life:
         return effects
 
     def hear(self, peer: bytes, phase: Phase, samples: int = 0, others: tuple[Update, ...] = ()) -> list[ev.Effect]:
-        """`peer`, whose link is up, tells what it knows."""
+        """Link `peer`, and deliver its member list."""
         self.links.up.setdefault(peer, self.now)
         self.sequence += 1
         reading = self.progress.reading
@@ -96,7 +96,7 @@ class Life:
         return self.do(self.machine.on_tick(self.now))
 
     def order(self, name: str, value: str = "") -> list[ev.Effect]:
-        """The owner's command."""
+        """Deliver a command from the owner."""
         command = Command(self.commands.sequence + 1, name, value, b"s" * 64)
         self.commands.on_command(A, command, self.now, ())
         return self.do(self.machine.obey(self.now))
@@ -108,7 +108,7 @@ class Life:
         return self.do(self.machine.on_steps_done(more, self.now))
 
     def give_state(self, loss: float = 0.4, asked_from: int = 0) -> None:
-        """Whoever is linked gives what `effects[asked_from:]` ask of it. With the default loss it is trusted."""
+        """Serve the fragment requests in `effects[asked_from:]`. With the default loss, the donors are trusted."""
         joiner, now = self.machine.joiner, self.now
         coming = [*self.effects[asked_from:], *joiner.on_tick(now, self.links.up)]
         while coming:
@@ -138,7 +138,7 @@ def test_where_the_state_comes_from() -> None:
 def test_a_pause_is_neither_an_end_nor_a_beginning() -> None:
     life = Life()
     assert ev.StopTraining() in life.order("pause") and life.machine.phase == Phase.PAUSED
-    assert life.order("pause") == [], "it is so already"
+    assert life.order("pause") == [], "already paused"
     assert ev.StartTraining(0) in life.order("resume") and life.machine.phase == Phase.TRAINING
     assert life.said() == ["training", "paused", "resumed"]
 
@@ -149,7 +149,7 @@ def test_who_is_started_with_others_steps_once_all_are_ready() -> None:
     life.wait(1.0)
     assert ev.StartTraining(0) not in life.effects
     assert ev.StartTraining(0) in life.do(life.machine.on_all_ready(life.now)) and life.machine.phase == Phase.TRAINING
-    assert life.machine.on_all_ready(life.now) == [], "said twice"
+    assert life.machine.on_all_ready(life.now) == [], "a repeated signal has no effect"
 
 
 def test_a_pause_by_the_owner_outlasts_the_wait_for_others() -> None:
@@ -172,14 +172,14 @@ def test_the_owner_may_stop_what_is_paused() -> None:
 def test_a_run_that_is_done_is_settled_and_left_with_its_reason() -> None:
     life = Life()
     assert ev.StopTraining() in life.step(TOTAL) and life.machine.phase == Phase.SETTLING
-    assert life.step(32) == [], "what was in hand still counts, and begins nothing"
+    assert life.step(32) == [], "a report of steps that were in progress has no effects"
     assert life.machine.on_settled(life.now)[-1] == ev.Finish(
         f"the run is over: all {TOTAL:,} samples have been trained on"
     )
 
 
 def test_a_newcomer_trains_once_members_gave_it_a_state() -> None:
-    """Its learning rate ramps up: nobody's momentum is with it yet."""
+    """Its learning rate ramps up, because it lacks part of the optimizer state."""
     life = Life(SEEDS)
     life.hear(A, Phase.TRAINING, samples=500_000)
     life.give_state()
@@ -188,7 +188,7 @@ def test_a_newcomer_trains_once_members_gave_it_a_state() -> None:
 
 
 def test_fragments_are_accepted_only_after_their_donors_were_trusted() -> None:
-    """Once, and before the first step. A spoiled download never replaces the model."""
+    """They are accepted once, before the first step. A rejected download never replaces the model."""
     life = Life(SEEDS)
     life.hear(A, Phase.TRAINING, samples=500_000)
     life.give_state(loss=1_000.0)
@@ -202,7 +202,7 @@ def test_fragments_are_accepted_only_after_their_donors_were_trusted() -> None:
 
 
 def test_a_newcomer_at_the_end_of_the_run_waits_until_it_may_believe_it() -> None:
-    """The one member that it knows may lie, so it is no end yet. It trained on for seconds after everybody else."""
+    """Its only peer's clock may be false, so it must not end yet. Nor should it train on after the others."""
     life = Life(SEEDS, is_loop=True)
     life.hear(A, Phase.TRAINING, samples=TOTAL - 1_000)
     life.give_state()
@@ -227,7 +227,7 @@ def test_a_newcomer_that_was_told_a_wrong_end_trains_once_others_say_so() -> Non
 
 
 def test_a_newcomer_whom_nobody_gives_a_state_leaves() -> None:
-    """It has nothing of its own to go on with; who was here before has."""
+    """Unlike a restarted node, it has no state of its own to fall back on."""
     newcomer = Life(SEEDS)
     for _ in range(62):
         newcomer.wait(1.0)
@@ -248,7 +248,7 @@ def test_who_waits_for_the_swarms_state_and_loses_it_goes_on_from_its_own() -> N
 
 
 def test_who_turns_to_the_swarm_late_steps_back_and_begins_again() -> None:
-    """Not a donor meanwhile, not a partner, and nothing is saved that is half of one state and half of another."""
+    """During the download it neither serves, exchanges nor saves its state."""
     back = Life(SEEDS, BACK)
     back.wait(2.0)
     assert back.machine.phase == Phase.TRAINING and back.saving.next_deadline() < math.inf
@@ -264,7 +264,7 @@ def test_who_turns_to_the_swarm_late_steps_back_and_begins_again() -> None:
     assert back.machine.phase == Phase.TRAINING and back.progress.reading >= place
     assert back.said() == ["training", "far_behind", "donors_compared", "state_received", "training"]
     assert back.saving.next_deadline() < math.inf
-    assert back.hear(A, Phase.TRAINING, samples=TOTAL * 3 // 4) == [], "once"
+    assert back.hear(A, Phase.TRAINING, samples=TOTAL * 3 // 4) == [], "it downloads only once"
 
 
 INPUTS = st.sampled_from(
@@ -274,7 +274,7 @@ INPUTS = st.sampled_from(
 
 @given(is_back=st.booleans(), inputs=st.lists(INPUTS, max_size=30))
 def test_the_trainer_is_never_started_twice(is_back: bool, inputs: list[str]) -> None:
-    """Whatever happens in whatever order: one start, one stop, and steps are asked for in TRAINING only."""
+    """For any order of inputs, starts and stops alternate, and the trainer runs only in phase TRAINING."""
     life = Life(SEEDS, BACK if is_back else None)
     for name in inputs:
         if life.machine.phase == Phase.DONE:
@@ -312,7 +312,7 @@ def play(life: Life, name: str) -> None:
 
 
 def test_who_has_data_of_its_own_never_trains_alone() -> None:
-    """One member's classes would soon be all that the common model knows. The others may come back for a while."""
+    """The common model would forget the others' classes. The member waits a while for them to return."""
     life = Life(has_own_data=True)
     assert life.machine.phase == Phase.PAUSED
     life.hear(A, Phase.JOINING)

@@ -1,4 +1,4 @@
-"""Open links: few, slowly changing, politely closed, and never given up on the lost."""
+"""Tests of link management: dialing, back-off, rotation, and the limits on the number of links."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ME = b"m" * 32
 
 
 def key(number: int) -> bytes:
-    """Higher than ours, so that it is we who dial."""
+    """Return a key that is higher than ours, so that we dial first."""
     return b"z" + bytes([number]) * 31
 
 
@@ -34,7 +34,7 @@ def learn(links: Links, *keys: bytes, state: State = State.ALIVE, address: str =
 
 
 def bury(links: Links, *keys: bytes, now: float, address: str = "x:1") -> None:
-    """They were alive until `now`."""
+    """Add these members, and declare them dead at `now`."""
     learn(links, *keys, address=address)
     for peer in keys:
         links._membership._change(links._membership.members[peer], State.DEAD, now, "silent")
@@ -49,7 +49,7 @@ def hung_up(effects: list[ev.Effect]) -> list[bytes]:
 
 
 def play(links: Links, seconds: float, start: float = 0.0) -> list[tuple[float, bytes]]:
-    """Every dial within that time, with its time; all of them are refused."""
+    """Run for `seconds`, refusing every dial. Return (time, peer) of each dial."""
     dials = []
     for check in range(int(seconds / CHECK_EVERY_S)):
         now = start + check * CHECK_EVERY_S
@@ -67,10 +67,11 @@ def test_a_node_dials_until_it_has_enough(links: Links) -> None:
 
 
 def test_of_two_the_lower_key_dials(links: Links) -> None:
-    """Else every pair of a small swarm opens two connections; but nobody waits for ever, or with hardly a link."""
+    """This avoids double connections. The higher key dials after a grace period, or at once if it lacks links."""
     for number in (1, 2):
         links.on_link_up(LinkUp(key(number), True, ""), 0.0)
-    learn(links, lower := b"a" * 32)
+    lower = b"a" * 32
+    learn(links, lower)
     assert dialed(links.on_tick(0.0)) == []
     assert dialed(links.on_tick(GRACE_S)) == [lower]
     newcomer = Links(Membership(ME, "m:1", random.Random(1)), random.Random(2))
@@ -79,13 +80,13 @@ def test_of_two_the_lower_key_dials(links: Links) -> None:
 
 
 def test_who_cannot_be_dialed_is_not(links: Links) -> None:
-    """A node that only dials out has no address; ourselves we do not dial either."""
+    """A node that only dials out has no address."""
     learn(links, key(1), address="")
     assert play(links, 10) == [] and links.dial_seed(ME, "m:1") == []
 
 
 def test_a_seed_that_refused_is_dialed_again(links: Links) -> None:
-    """It is no member yet, so nobody else would name it: its address must not be forgotten."""
+    """The seed is not in the member table yet, so its address must be remembered separately."""
     assert dialed(links.dial_seed(key(1), "x:1")) == [key(1)]
     links.on_link_refused(key(1), "x:1", "UNREACHABLE", "not up yet", 0.0)
     dials = [now for now, _ in play(links, 300)]
@@ -94,7 +95,7 @@ def test_a_seed_that_refused_is_dialed_again(links: Links) -> None:
 
 
 def test_the_dead_are_dialed_again_and_the_departed_are_not(links: Links) -> None:
-    """After a partition each side holds the other for dead: without a dial they would stay two swarms."""
+    """After a partition each side considers the other dead. Without a dial they would stay two swarms."""
     learn(links, key(1), state=State.DEAD)
     learn(links, key(2), state=State.LEFT)
     assert {peer for _, peer in play(links, 60)} == {key(1)}
@@ -120,7 +121,7 @@ def test_a_link_is_parted_from_politely(links: Links) -> None:
 
 
 def test_an_announced_end_is_no_surprise(links: Links) -> None:
-    """Said by the peer: it has enough links, and is well. A new link is a new promise."""
+    """The announcement applies only to the current link, not to a later one."""
     links.on_link_up(LinkUp(key(1), True, ""), 0.0)
     assert links.is_surprise(key(1))
     links.on_parting(key(1))
@@ -131,7 +132,7 @@ def test_an_announced_end_is_no_surprise(links: Links) -> None:
 
 
 def test_links_are_rotated_where_there_are_others(links: Links) -> None:
-    """One per half minute or so: over time that mixes like random peers, for 1 kB each."""
+    """Replacing a link about every 30 s mixes like random peers over time, and costs 1 kB per link."""
     learn(links, *map(key, range(30)))
     parted = 0
     for check in range(240):
@@ -157,7 +158,7 @@ def test_a_small_swarm_rotates_nothing(links: Links) -> None:
 
 
 def test_a_storm_of_newcomers_pushes_out_neither_training_nor_a_transfer(links: Links) -> None:
-    """Links to the trained and those a state travels over stay; a newcomer who is not served makes room."""
+    """Links to trained members and links with a download stay. Newcomers that are not being served are dropped."""
     trained, served, status = key(0), key(1), Status(1, Phase.TRAINING, links=8)
     links._membership.on_updates(trained, [Update(trained, "x:1", 0, State.ALIVE, status)], 0.0)
     learn(links, *map(key, range(1, 60)))
@@ -171,7 +172,8 @@ def test_who_is_needed_now_is_dialed_beyond_the_wanted_links(links: Links) -> No
     """A joiner whose donors are busy does not wait for its links to rotate; after a failure the back-off holds."""
     for number in range(LINKS_WANTED):
         links.on_link_up(LinkUp(key(number), True, ""), 0.0)
-    learn(links, needed := b"a" * 32)
+    needed = b"a" * 32
+    learn(links, needed)
     assert dialed(links.on_tick(0.0)) == []
     assert dialed(links.seek([needed], 0.0)) == [needed] and links.seek([needed], 0.0) == []
     links.on_link_refused(needed, "x:1", "UNREACHABLE", "", 1.0)
@@ -179,11 +181,12 @@ def test_who_is_needed_now_is_dialed_beyond_the_wanted_links(links: Links) -> No
 
 
 def test_a_peers_addresses_are_dialed_in_turn(links: Links) -> None:
-    """At once after each other, and quickly: only after the last of them do we wait."""
+    """Each address is tried with a short timeout, and the back-off begins only after the last one."""
     learn(links, key(1), address="a:1,b:1")
     dials = []
     for check in range(120):
-        for effect in links.on_tick(now := check * CHECK_EVERY_S):
+        now = check * CHECK_EVERY_S
+        for effect in links.on_tick(now):
             if isinstance(effect, ev.Dial):
                 dials.append((now, effect.address))
                 assert effect.connect_s < DIAL_PATIENCE_S
@@ -194,7 +197,7 @@ def test_a_peers_addresses_are_dialed_in_turn(links: Links) -> None:
 
 
 def test_the_same_refusal_is_told_once(links: Links) -> None:
-    """The lost are dialed for ever: a log that says so each time drowns what is new. Another reason is news."""
+    """Lost peers are redialed indefinitely, which must not flood the log. A different reason is logged again."""
 
     def refuse(now: float, code: str) -> list[ev.Effect]:
         return links.on_link_refused(key(1), "x:1", code, "why", now)
@@ -211,7 +214,7 @@ def test_the_same_refusal_is_told_once(links: Links) -> None:
 
 
 def test_a_seed_that_left_is_looked_for_again(links: Links) -> None:
-    """It may be started again, and ours may be the only address it is known under: every few minutes."""
+    """It may be restarted, and we may be the only member that knows its address."""
     links.dial_seed(key(1), "x:1")
     links.on_link_up(LinkUp(key(1), True, ""), 0.0)
     learn(links, key(1), state=State.LEFT)
@@ -221,7 +224,7 @@ def test_a_seed_that_left_is_looked_for_again(links: Links) -> None:
 
 
 def test_a_peers_only_link_is_not_closed_to_make_room(links: Links) -> None:
-    """It may have no way to another member, and would be taken for dead. It goes once the peer has found others."""
+    """The peer may not reach any other member, and would be declared dead. The link closes once it has others."""
     learn(links, *map(key, range(40)), address="", linked=1)
     for number in range(40):
         assert not hung_up(links.on_link_up(LinkUp(key(number), False, ""), float(number)))
@@ -232,7 +235,7 @@ def test_a_peers_only_link_is_not_closed_to_make_room(links: Links) -> None:
 
 
 def test_links_have_a_hard_limit(links: Links) -> None:
-    """Each costs memory. Those that join the dependent peers to the rest of the swarm stay."""
+    """Each link costs memory. Links to well-connected peers stay, since they connect the rest to the swarm."""
     well_linked = list(map(key, range(LINKS_WANTED)))
     learn(links, *well_linked)
     learn(links, *map(key, range(LINKS_WANTED, 200)), address="", linked=1)
@@ -242,7 +245,7 @@ def test_links_have_a_hard_limit(links: Links) -> None:
 
 
 def test_a_meeting_point_is_dialed_in_turn_and_with_patience(links: Links) -> None:
-    """A call, a punch and a relay take longer than a connection."""
+    """Rendezvous, hole punching and relaying take longer than a direct connection."""
     learn(links, key(1), address=f"a:1,{through('point:7701')}")
     assert links.seek([key(1)], 0.0) == [ev.Dial(key(1), "a:1", 1.0)]
     links.on_link_refused(key(1), "a:1", "UNREACHABLE", "", 1.0)
@@ -250,10 +253,10 @@ def test_a_meeting_point_is_dialed_in_turn_and_with_patience(links: Links) -> No
 
 
 @pytest.mark.parametrize(
-    ("known", "code", "is_expected"),
+    ("addresses", "code", "is_expected"),
     [
         (f"192.168.1.10:7700,{through('meet.example:7701')}", "UNREACHABLE", True),
-        ("192.0.2.7:7700,192.168.1.10:7700", "NO_HANDSHAKE", True),  # our own home has a machine with that address
+        ("192.0.2.7:7700,192.168.1.10:7700", "NO_HANDSHAKE", True),  # another machine on our LAN has that address
         ("192.168.1.10:7700", "UNREACHABLE", False),
         ("192.0.2.7:7700,192.168.1.10:7700", "TICKET_REVOKED", False),
     ],

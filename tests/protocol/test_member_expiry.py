@@ -1,4 +1,4 @@
-"""The dead are remembered, but not for ever and not all of them."""
+"""Tests of how dead and departed members expire from the member table."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def gone(number: int, since: float = 0.0, state: State = State.DEAD) -> Member:
 
 
 def test_the_newest_thousand_are_kept() -> None:
-    """And the living, however old; and whoever is gone for less than an hour."""
+    """Living members never expire, nor do those that have been gone for less than an hour."""
     members = [gone(n, since=float(n)) for n in range(GONE_KEPT + 10)]
     members.append(gone(9_999, since=-1.0, state=State.ALIVE))
     assert forgettable(members, KEPT_S) == []
@@ -30,7 +30,7 @@ def test_the_newest_thousand_are_kept() -> None:
 
 @pytest.mark.slow
 def test_a_swarm_that_churns_for_months_has_room() -> None:
-    """A full table once refused every newcomer: the longest gone make way, and the swarm's clock stands."""
+    """Newcomers are still admitted, and the swarm's clock keeps the evicted members' samples."""
     membership = Membership(ME, "m:1", random.Random(1))
     progress = RunProgress(membership, 10**9)
     progress.begin(0, 0.0)
@@ -50,7 +50,7 @@ def test_a_swarm_that_churns_for_months_has_room() -> None:
 
 
 def test_others_do_not_bring_back_whom_we_forgot() -> None:
-    """They forget at other times than we do: retold, the dead would go round for ever. The living are learnt."""
+    """Nodes expire entries at different times, so dead members would circulate forever. Living ones are added."""
     membership = Membership(ME, "m:1", random.Random(1))
     for number in range(GONE_KEPT):
         member = gone(number)
@@ -61,7 +61,7 @@ def test_others_do_not_bring_back_whom_we_forgot() -> None:
 
 
 def test_news_are_mostly_of_the_living() -> None:
-    """A thousand dead would otherwise crowd the few who live out of every message."""
+    """The table holds six living members and almost a thousand dead ones."""
     membership = Membership(ME, "m:1", random.Random(1))
     for number in range(1_000):
         membership.members[gone(number).key] = gone(number, state=State.ALIVE if number < 6 else State.DEAD)

@@ -1,4 +1,4 @@
-"""SWIM with suspicion: who is alive, whatever others say."""
+"""Tests of membership and failure detection (SWIM with suspicion), including false reports."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def membership() -> Membership:
 
 
 def wait(membership: Membership, since: float, seconds: float, linked: tuple[bytes, ...] = ()) -> list[ev.Effect]:
-    """Tick by tick: who sleeps through its own deadlines blames nobody."""
+    """Advance the time one deadline at a time. After a larger jump, the node would extend all its timeouts."""
     effects, now = [], since
     while now < since + seconds:
         now = min(since + seconds, max(now + 0.01, membership.next_deadline()))
@@ -69,7 +69,7 @@ def probe_of(membership: Membership, target: bytes, now: float) -> int:
     raise AssertionError("never probed")
 
 
-# -- What is said ---------------------------------------------------------------------------------
+# -- Reports --------------------------------------------------------------------------------------
 
 
 def test_a_reported_death_is_no_more_than_a_suspicion(membership: Membership) -> None:
@@ -81,7 +81,7 @@ def test_a_reported_death_is_no_more_than_a_suspicion(membership: Membership) ->
 
 
 def test_direct_contact_ends_a_suspicion_and_tells_the_suspect(membership: Membership) -> None:
-    """It is alive, we hear it; what others believe it must refute itself, so it has to know."""
+    """The suspect must learn of the suspicion, because only it can refute it for the other members."""
     membership.on_updates(A, (say(B, State.SUSPECT),), 1.0)
     effects = membership.on_ping(B, msg.Ping(1, (say(B),)), 2.0)
     assert state_of(membership, B) == State.ALIVE
@@ -90,13 +90,13 @@ def test_direct_contact_ends_a_suspicion_and_tells_the_suspect(membership: Membe
 
 
 def test_who_hears_that_it_is_dead_objects(membership: Membership) -> None:
-    """Nobody else can bring it back: a report of life never does."""
+    """Reports from other members cannot revive it."""
     assert names(membership.on_updates(A, (say(ME, State.DEAD),), 1.0)) == ["refuted"]
     assert (membership.own_update().incarnation, membership.own_update().state) == (1, State.ALIVE)
 
 
 def test_a_suspicion_of_us_is_refuted_by_a_higher_incarnation(membership: Membership) -> None:
-    """Which beats the suspicion wherever the two meet."""
+    """The higher incarnation overrides the suspicion on every node."""
     assert names(membership.on_updates(A, (say(ME, State.SUSPECT),), 1.0)) == ["refuted"]
     assert membership.incarnation == 1
     other = Membership(A, "a:1", random.Random(2))
@@ -106,7 +106,7 @@ def test_a_suspicion_of_us_is_refuted_by_a_higher_incarnation(membership: Member
 
 
 def test_the_dead_come_back_only_by_their_own_higher_incarnation(membership: Membership) -> None:
-    """Old news of life must not wake the dead: it would go round for ever."""
+    """Otherwise stale reports could keep reviving it forever."""
     membership.on_updates(A, (say(B, State.DEAD),), 0.0)
     wait(membership, 0.0, SUSPICION_S)
     membership.on_updates(A, (say(B, sequence=9),), 4.0)
@@ -117,7 +117,7 @@ def test_the_dead_come_back_only_by_their_own_higher_incarnation(membership: Mem
 
 
 def test_a_goodbye_is_believed_and_retold(membership: Membership) -> None:
-    """Who leaves is not suspected, probed or waited for, here or anywhere."""
+    """A departed member is no longer probed."""
     assert names(membership.on_updates(A, (say(A, State.LEFT),), 1.0)) == ["member_left"]
     assert not membership.is_alive(A)
     (_, news), *_ = sent(membership.tell_now([B]), msg.News)
@@ -133,7 +133,7 @@ def test_a_liar_cannot_say_goodbye_for_us(membership: Membership) -> None:
 
 
 def test_a_liar_cannot_carry_our_incarnation_out_of_reach(membership: Membership) -> None:
-    """Peers ignore jumps above 1,000: driven up faster than they hear of it, we could refute nothing any more."""
+    """Peers ignore jumps above 1,000, so after a faster rise they would ignore our refutations."""
     lies = [say(ME, State.SUSPECT, incarnation=number) for number in range(5_000)]
     for start in range(0, 5_000, 250):
         membership.on_updates(A, lies[start : start + 250], 1.0 + start / 1e6)
@@ -158,14 +158,14 @@ def test_what_a_peer_says_of_itself_is_taken_as_it_is(membership: Membership) ->
 
 
 def test_the_later_status_wins(membership: Membership) -> None:
-    """Statuses travel many roads; an older one that comes later changes nothing."""
+    """Statuses take different paths, so an older one may arrive later."""
     membership.on_updates(A, (say(B, sequence=5, samples=500),), 1.0)
     membership.on_updates(C, (say(B, sequence=4, samples=400),), 2.0)
     assert membership.members[B].status.samples == 500
 
 
 def test_every_message_carries_ourselves_and_fills_up_with_news(membership: Membership) -> None:
-    """News is told many times over, the least told first; without news a message stays small."""
+    """Each change is sent several times. Without pending changes a message stays small."""
     for number in range(20):
         membership.on_updates(A, (say(bytes([number]) * 32),), 1.0)
     ((_, full),) = sent(membership.tell_now([A]), msg.News)
@@ -178,7 +178,7 @@ def test_every_message_carries_ourselves_and_fills_up_with_news(membership: Memb
 
 
 def test_a_status_goes_without_news_of_others_where_all_are_linked(membership: Membership) -> None:
-    """Forty times a run, to every link: with the others' news that was an eighth of a short run's bytes."""
+    """It is sent forty times per run on every link, and would otherwise take an eighth of a short run's bytes."""
 
     def told(*linked: bytes) -> set[int]:
         return {len(news.updates) for _, news in sent(membership.tell_status(linked), msg.News)}  # type: ignore[union-attr]
@@ -207,11 +207,11 @@ def test_after_the_goodbye_nothing_is_refuted(membership: Membership) -> None:
     assert membership.on_updates(A, (say(ME, State.DEAD),), 1.0) == []
 
 
-# -- What is probed ---------------------------------------------------------------------------------
+# -- Probes -----------------------------------------------------------------------------------------
 
 
 def test_silence_becomes_a_suspicion_and_then_a_death(membership: Membership) -> None:
-    """Ping, ask others, suspect, bury: each step has its time."""
+    """The stages are a direct probe, indirect probes, suspicion and death, each with its own timeout."""
     number = probe_of(membership, A, 0.0)
     assert membership.next_deadline() > 2.0
     asked = sent(membership.on_tick(2.0 + PROBE_TIMEOUT_S, [A, B, C]), msg.PingRequest)
@@ -226,29 +226,29 @@ def test_silence_becomes_a_suspicion_and_then_a_death(membership: Membership) ->
 
 
 def test_who_answers_slowly_is_given_longer() -> None:
-    """Also by answers that came too late to count; a single one may be a machine's that was busy starting."""
+    """Answers after the timeout are measured too. A single slow answer is ignored."""
     probes = Probes()
 
     def answer(peer: bytes, after_s: float) -> None:
         number = probes.begin(peer, 0.0, None)
         probes.pop(number)  # given up, or answered
-        probes.measure(C, number, after_s / 2)  # a stranger's
+        probes.measure(C, number, after_s / 2)  # an answer from the wrong peer
         probes.measure(peer, number, after_s)
 
     assert probes.patience_s(A) == PROBE_TIMEOUT_S
     answer(A, 1.5)
     answer(A, 1.2)
     assert probes.patience_s(A) == PATIENCE * 1.2
-    assert probes.patience_s(B) == PATIENCE * 1.2, "of whom we know nothing: it may well be our own connection"
+    assert probes.patience_s(B) == PATIENCE * 1.2, "an unmeasured peer gets the fastest peer's timeout"
     answer(A, 3600.0)
-    assert probes.patience_s(A) == PATIENCE * 1.5, "it slept once"
+    assert probes.patience_s(A) == PATIENCE * 1.5, "the median ignores one outlier"
     answer(B, 0.01)
     answer(C, 4.8)
     assert probes.patience_s(B) == probes.patience_s(C) == PROBE_TIMEOUT_S
 
 
 def test_who_is_still_starting_is_not_slow(membership: Membership) -> None:
-    """Its links are up, and for seconds it compiles: when it is killed later, that is no reason to wait for it."""
+    """A starting node compiles kernels for seconds. That must not delay the detection of its later crash."""
     newcomer = b"d" * 32  # nobody told us of it yet
     for at in (0.0, 10.0, 20.0):
         membership.on_ack(newcomer, msg.Ack(probe_of(membership, newcomer, at), ()), at + 6.0)
@@ -261,7 +261,7 @@ def test_who_is_still_starting_is_not_slow(membership: Membership) -> None:
 
 
 def test_those_long_gone_delay_no_verdict(membership: Membership) -> None:
-    """A swarm remembers its dead for the samples they trained on: a thousand of them once made a death take 7 s."""
+    """They stay in the table for their sample counts. Counting a thousand of them would make detection take 7 s."""
     before = membership.silence_s, membership._suspicion_s()
     for number in range(500):
         key = number.to_bytes(32, "big")
@@ -271,7 +271,7 @@ def test_those_long_gone_delay_no_verdict(membership: Membership) -> None:
 
 
 def test_what_others_still_say_of_one_we_just_heard_is_old(membership: Membership) -> None:
-    """Where messages take a second a suspicion went round and round: each heard from it, and was told again."""
+    """Otherwise, with a one-second delay, nodes would keep passing a cleared suspicion back to each other."""
     membership.on_updates(A, (say(B, State.SUSPECT),), 1.0)
     membership.on_heard(B, 1.5)
     assert names(membership.on_updates(C, (say(B, State.SUSPECT),), 2.0)) == []
@@ -294,7 +294,7 @@ def test_a_helpers_answer_counts_and_a_strangers_does_not(membership: Membership
 
 
 def test_we_probe_for_others_over_links_we_have(membership: Membership) -> None:
-    """And pass on the answer under the asker's own number."""
+    """The answer is forwarded with the requester's probe number."""
     ((target, ping),) = sent(membership.on_ping_request(A, msg.PingRequest(77, B), 1.0, [A, B]), msg.Ping)
     assert target == B
     acks = sent(membership.on_ack(B, msg.Ack(ping.number), 1.1), msg.Ack)  # type: ignore[union-attr]
@@ -303,7 +303,7 @@ def test_we_probe_for_others_over_links_we_have(membership: Membership) -> None:
 
 
 def test_probes_for_others_are_bounded(membership: Membership) -> None:
-    """A flood of requests is answered by name, not by memory."""
+    """Excess requests are logged and dropped, so that a flood cannot exhaust memory."""
     for number in range(200):
         effects = membership.on_ping_request(A, msg.PingRequest(number, B), 1.0, [A, B])
     assert membership.probes == PROBES_MAX and "probe_skipped" in names(effects)
@@ -320,7 +320,7 @@ def test_a_broken_link_is_a_suspicion_and_a_closed_one_is_not(membership: Member
 
 
 def test_the_dead_are_probed_where_a_link_leads_to_them(membership: Membership) -> None:
-    """Both ends of a healed link may hold each other for dead: somebody has to speak first."""
+    """After a partition both ends of a link may consider each other dead, and one has to send first."""
     membership.on_updates(B, (say(A, State.DEAD),), 0.0)
     wait(membership, 0.0, SUSPICION_S)
     assert state_of(membership, A) == State.DEAD
@@ -334,11 +334,11 @@ def test_who_is_not_heard_of_for_long_is_suspected(membership: Membership) -> No
         membership.on_tick(float(now), [])
     assert (state_of(membership, A), state_of(membership, B)) == (State.ALIVE, State.ALIVE)
     assert state_of(membership, C) == State.DEAD
-    assert SILENT_S > 10, "shorter than news takes among many, it would bury the living"
+    assert SILENT_S > 10, "statuses take that long to spread in a large swarm"
 
 
 def test_larger_swarms_leave_more_time_to_refute(membership: Membership) -> None:
-    """A refutation has further to go: among 64 false deaths came in cascades with a fixed 3 s."""
+    """A refutation has further to go. With a fixed 3 s, 64 nodes had cascades of false deaths."""
     for number in range(60):
         membership.on_updates(A, (say(bytes([number]) * 32),), 0.0)
     membership.on_updates(A, (say(B, State.SUSPECT),), 1.0)
@@ -355,14 +355,14 @@ def test_only_those_with_a_state_can_take_part(membership: Membership) -> None:
 
 
 def test_a_newcomer_learns_of_those_that_have_lived_long(membership: Membership) -> None:
-    """Incarnations grow over restarts and refutations for as long as a node lives: the first one says nothing."""
+    """Incarnations grow with restarts and refutations, so the first one that we see can have any value."""
     late = b"l" * 32
     effects = membership.on_updates(A, (say(late, incarnation=INCARNATION_JUMP_MAX + 1),), 1.0)
     assert names(effects) == ["member_alive"] and membership.is_alive(late)
 
 
 def test_the_last_incarnation_is_no_crash(membership: Membership) -> None:
-    """A liar that accuses us for days drives it up so far that restarts have room; those end at what can be said."""
+    """Refutations stop at REFUTED_MAX to leave room for restarts, which stop at the wire format's maximum."""
     membership.incarnation = REFUTED_MAX - 5
     for second in range(1, 10):
         accused = membership.incarnation + 1

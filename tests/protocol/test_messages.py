@@ -50,11 +50,11 @@ UPDATE = msg.Update(KEY, "x:1", 0, msg.State.ALIVE, msg.Status())
     ],
 )
 def test_limits_hold(make) -> None:  # type: ignore[no-untyped-def]
-    """A number from a peer is a memory size, a deadline or a terminal escape until it is checked."""
+    """An unchecked value from a peer could exhaust memory, distort a deadline or inject a terminal escape."""
     with pytest.raises(ValueError):
         make()
 
 
 def test_the_worse_state_has_the_higher_number() -> None:
-    """Precedence at one incarnation leans on this order."""
+    """Of two reports with the same incarnation, the higher state wins."""
     assert msg.State.ALIVE < msg.State.SUSPECT < msg.State.DEAD < msg.State.LEFT

@@ -1,4 +1,4 @@
-"""When momentum travels with an exchange, and which settings are refused before a run begins."""
+"""Tests of when exchanges include optimizer state, and of the validation of the momentum setting."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.protocol.test_node import ME, A, meet, of
 
 
 @pytest.mark.parametrize(
-    ("setting", "momentum", "every_steps", "wanted"),
+    ("setting", "momentum", "every_steps", "expected"),
     [
         ("auto", 0.9, 4, True),
-        ("auto", 0.9, 5, False),  # by then it is mostly forgotten, and the bytes are better spent on parameters
+        ("auto", 0.9, 5, False),  # momentum has mostly decayed by then, so bytes are better spent on parameters
         ("auto", 0.0, 1, False),
         ("on", 0.9, 100, True),
         ("on", 0.0, 1, False),  # the spec refuses it; a node that gets it all the same sends nothing
@@ -39,9 +39,9 @@ def test_only_momentum_that_is_demanded_and_missing_is_refused() -> None:
     assert not any(momentum_refusal(*given) for given in (("auto", 0.0), ("off", 0.0), ("on", 0.9)))
 
 
-@pytest.mark.parametrize(("every_steps", "wanted"), [(4, True), (8, False)])
+@pytest.mark.parametrize(("every_steps", "expected"), [(4, True), (8, False)])
 def test_a_node_asks_for_momentum_while_it_steps_and_not_in_the_last_rounds(every_steps: int, wanted: bool) -> None:
-    """Once the steps are over nothing will ever be done with it."""
+    """It has no use after the last step."""
     settings = NodeSettings(
         key=ME,
         address="m:1",
@@ -69,7 +69,7 @@ def test_a_node_asks_for_momentum_while_it_steps_and_not_in_the_last_rounds(ever
 
 
 @pytest.mark.parametrize("has_second_moments", [False, True])
-@pytest.mark.parametrize("theirs", [False, True])
+@pytest.mark.parametrize("peer_has_second_moments", [False, True])
 def test_momentum_and_second_moments_never_meet(has_second_moments: bool, theirs: bool) -> None:
     """Members with loops of their own may have any optimizer, and those of earlier versions know momentum only."""
     settings = NodeSettings(

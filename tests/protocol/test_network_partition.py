@@ -1,4 +1,4 @@
-"""A group that is lost at once is looked for hard, a single crash is not."""
+"""Tests of partition detection: members that die together are redialed much more often than a single one."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def links() -> Links:
 
 
 def test_a_lost_half_is_dialed_in_turn_twice_a_second(links: Links) -> None:
-    """Whoever of them is dialed first after the cut has healed brings the others back."""
+    """The first successful dial after the partition heals reconnects both halves."""
     learn(links, key(4), key(5), address="")
     bury(links, key(1), key(2), key(3), now=1.0)
     dials = play(links, 30, start=1.0)
@@ -34,7 +34,7 @@ def test_a_lost_half_is_dialed_in_turn_twice_a_second(links: Links) -> None:
 
 
 def test_a_swallowed_dial_does_not_hold_up_the_next(links: Links) -> None:
-    """Nobody answers behind a cut: the next of them is dialed while we wait, and no wait is long."""
+    """Dials across a partition get no reply, so they overlap and have a short timeout."""
     bury(links, *map(key, range(8)), now=1.0)
     effects = [effect for check in range(4) for effect in links.on_tick(1.0 + check * CHECK_EVERY_S)]
     quick = [effect for effect in effects if isinstance(effect, ev.Dial) and effect.connect_s == CONNECT_QUICKLY_S]
@@ -42,7 +42,7 @@ def test_a_swallowed_dial_does_not_hold_up_the_next(links: Links) -> None:
 
 
 def test_one_crash_among_several_is_no_partition(links: Links) -> None:
-    """And two crashes minutes apart are none either; but whoever is left alone looks for whom it lost."""
+    """Nor are two crashes a minute apart. Losing the only peer does count as one."""
     learn(links, key(4), key(5), address="")
     bury(links, key(1), now=1.0)
     assert len(play(links, 60, start=1.0)) < 15
@@ -54,14 +54,14 @@ def test_one_crash_among_several_is_no_partition(links: Links) -> None:
 
 
 def test_a_few_of_many_are_no_partition(links: Links) -> None:
-    """Two of twenty that die in one second: a quarter is where a cut is likelier than crashes."""
+    """Two of twenty members die together, which is below the threshold of a quarter."""
     learn(links, *map(key, range(10, 28)), address="")
     bury(links, key(1), key(2), now=1.0)
     assert len(play(links, 60, start=1.0)) < 30
 
 
 def test_in_the_end_the_lost_are_dead_like_others(links: Links) -> None:
-    """After ten minutes one dial each in half a minute; and each of the two events is logged once."""
+    """The usual back-off then applies. The start and the end of the partition are each logged once."""
     learn(links, key(4), address="")
     bury(links, key(1), key(2), now=1.0)
     told = []
@@ -76,7 +76,7 @@ def test_in_the_end_the_lost_are_dead_like_others(links: Links) -> None:
 
 
 def test_who_comes_back_is_dialed_no_more(links: Links) -> None:
-    """And is asked whom it knows: the rest of its half comes with it."""
+    """It is asked for its member list, which leads to the rest of its half."""
     learn(links, key(4), address="")
     bury(links, key(1), key(2), now=1.0)
     play(links, 5, start=1.0)

@@ -1,4 +1,4 @@
-"""One node as a pure function of its inputs."""
+"""Tests of a whole Node, driven by inputs and checked by its effects."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def names(effects: list[ev.Effect]) -> list[str]:
 
 
 def test_a_joiner_trains_once_its_state_is_complete() -> None:
-    """Then at the swarm's place in the run, with a learning rate that ramps up."""
+    """It starts at the swarm's progress, with a learning rate that ramps up."""
     me = node(seeds=((A, "a:1"),), samples_total=1_000)
     meet(me, A, samples=500, swarm_samples=500)
     requests = of(me.handle(ev.Tick(), 0.1), ev.Send)
@@ -59,7 +59,7 @@ def test_a_joiner_trains_once_its_state_is_complete() -> None:
 
 
 def test_every_period_of_steps_begins_an_exchange() -> None:
-    """With somebody linked, alive and trained; otherwise training just goes on."""
+    """The partner must be linked, alive and trained. Without one, training simply continues."""
     me = node()
     assert not of(me.handle(STEP, 1.0), ev.PickBlocks)
     meet(me, A, Phase.JOINING)
@@ -69,7 +69,7 @@ def test_every_period_of_steps_begins_an_exchange() -> None:
 
 
 def test_a_joiner_answers_no_offers() -> None:
-    """It has nothing to average yet, and says so instead of being waited for."""
+    """It has no model yet, and refuses so that the sender does not wait."""
     me = node(seeds=((A, "a:1"),))
     meet(me, A)
     (send, *_) = of(me.handle(ev.PayloadReceived(A, Header(PayloadKind.OFFER, 0, 1, 1), b"x"), 0.1), ev.Send)
@@ -77,7 +77,7 @@ def test_a_joiner_answers_no_offers() -> None:
 
 
 def test_a_refutation_does_not_wait_for_the_next_probe() -> None:
-    """Suspicion lasts three seconds: everybody we have a link with hears of it at once."""
+    """A suspect has only seconds to refute, too little to wait for the next probe."""
     me = node()
     meet(me, A)
     meet(me, B)
@@ -98,7 +98,7 @@ def test_a_link_parted_from_is_no_crash() -> None:
 
 
 def test_a_goodbye_ends_the_link() -> None:
-    """Who has left needs no heartbeats."""
+    """A departed member needs no heartbeats."""
     me = node()
     meet(me, A)
     effects = me.handle(ev.MessageReceived(A, msg.News((Update(A, "x:1", 0, State.LEFT, Status(2)),))), 1.0)
@@ -106,7 +106,7 @@ def test_a_goodbye_ends_the_link() -> None:
 
 
 def test_the_run_ends_by_the_swarms_clock() -> None:
-    """Our own few samples and the others' many: stop stepping, settle, go, and say by which criterion."""
+    """The node stops training, averages and finishes once all members together have reached the total."""
     me = node(samples_total=1_000)
     meet(me, A, Phase.SETTLING, samples=900)
     effects = me.handle(STEP, 1.0)
@@ -119,12 +119,12 @@ def test_the_run_ends_by_the_swarms_clock() -> None:
 
 def test_of_two_last_exchanges_that_cross_one_goes() -> None:
     """Each moves both nodes by half their distance: together they would swap two models that should become one."""
-    for peer, is_answered in ((B, True), (A, False)):  # the lower key's goes on
+    for peer, is_answered in ((B, True), (A, False)):  # the offer of the lower key is answered
         me = node(samples_total=1_000)
         meet(me, peer, Phase.SETTLING, samples=900)
         me.handle(STEP, 1.0)
         picks, now = [], 1.0
-        while not picks:  # B's turn is the first, and it is given some time
+        while not picks:  # B should begin, so we offer only once it is overdue
             now = me.life.settling.next_deadline()
             picks = of(me.handle(ev.Tick(), now), ev.PickBlocks)
         me.handle(ev.OfferReady(picks[0].exchange_id, b"ours"), now)
@@ -134,7 +134,7 @@ def test_of_two_last_exchanges_that_cross_one_goes() -> None:
 
 
 def test_a_ruined_model_is_not_shared() -> None:
-    """Leave at once, with a reason the user can act on; nothing not finite is ever sent."""
+    """It leaves at once, with a reason that the user can act on."""
     me = node()
     meet(me, A)
     effects = me.handle(ev.TrainingFailed(40, math.nan, 'layer 1 "relu": it broke'), 1.0)
@@ -146,7 +146,7 @@ def test_a_ruined_model_is_not_shared() -> None:
 
 
 def test_a_report_a_second() -> None:
-    """The console, the launcher and the pictures read these fields."""
+    """The console, the launcher and the plots read these fields."""
     me = node()
     assert of(me.handle(ev.Tick(), 0.5), ev.MeasureTraffic) and not of(me.handle(ev.Tick(), 1.0), ev.MeasureTraffic)
     me.handle(ev.Traffic(1, 2), 0.5)
@@ -158,7 +158,7 @@ def test_a_report_a_second() -> None:
 
 
 def test_a_node_of_an_isolated_start_keeps_looking() -> None:
-    """No seed answers: it goes on dialing, quietly, and does not spin."""
+    """It keeps dialing, with only a few ticks per second."""
     me = node(seeds=((A, "a:1"),))
     now, ticks = 0.0, 0
     while now < 60:
@@ -169,11 +169,11 @@ def test_a_node_of_an_isolated_start_keeps_looking() -> None:
     assert ticks < 60 * 6
 
 
-# -- A node that was here before ----------------------------------------------------------------------
+# -- Restarts -----------------------------------------------------------------------------------------
 
 
 def resumed_from(before: Node, seeds: tuple[tuple[bytes, str], ...] = (), **settings: float) -> Node:
-    """The next life of a node that has done 60 steps of 32 samples; not started yet."""
+    """Return an unstarted node that resumes from the checkpoint of `before`, at 60 steps of 32 samples."""
     notes = json.loads(json.dumps(before.notes(10.0)))
     resumed = Resumed(steps=60, samples=1_920, notes=notes)
     again = replace(before.settings, seeds=seeds, incarnation=1, resumed=resumed, **settings)  # type: ignore[arg-type]
@@ -185,7 +185,7 @@ def commanded(sequence: int, name: str, value: str = "") -> ev.MessageReceived:
 
 
 def test_a_run_made_longer_is_still_longer_after_a_restart() -> None:
-    """Judged by the spec's total it would be over before the owner's is looked at, and over it would stay."""
+    """If the experiment's original total were checked first, the run would end for good."""
     me = node(samples_total=1_000)
     me.handle(commanded(5, "set samples", "5000"), 0.5)
     me.handle(ev.StepsDone(60, 1_920, 0.5, 0.01, 0.02), 10.0)
@@ -195,7 +195,7 @@ def test_a_run_made_longer_is_still_longer_after_a_restart() -> None:
 
 
 def test_who_starts_into_a_pause_saves_the_owners_commands_at_once() -> None:
-    """It holds a state, so a crash of everybody may not lose a command either."""
+    """A command must survive a crash of all nodes, even during a pause."""
     me = node()
     me.handle(commanded(5, "pause"), 0.5)
     back = resumed_from(me)
@@ -206,7 +206,7 @@ def test_who_starts_into_a_pause_saves_the_owners_commands_at_once() -> None:
 
 
 def test_a_peer_is_given_up_only_once_all_its_addresses_are_refused() -> None:
-    """Behind a router one of two is always refused, and quickly: its report is still to come."""
+    """Behind a router, one of two addresses always fails quickly, while the other may still work."""
     back = resumed_from(node(), seeds=((A, "192.0.2.5:7700,198.51.100.4:7700"),))
     back.start(0.0)
     back.handle(LinkRefused(A, "192.0.2.5:7700", "UNREACHABLE", "no route"), 0.01)
@@ -218,7 +218,7 @@ def test_a_peer_is_given_up_only_once_all_its_addresses_are_refused() -> None:
 
 
 def test_a_cap_owes_nothing_for_a_former_life() -> None:
-    """The ledger's count goes on over a restart; what it counts from then on is this life's."""
+    """The traffic total continues across a restart, so only its increase counts against the cap."""
     back = resumed_from(node(), upload_bytes_per_s=100_000.0)
     back.start(0.0)
     back.handle(ev.Traffic(10**9, 10**9), 1.0)
@@ -228,7 +228,7 @@ def test_a_cap_owes_nothing_for_a_former_life() -> None:
 
 
 def test_a_comparison_that_comes_too_late_starts_nothing_twice() -> None:
-    """Far behind, all is loaded, and the swarm vanishes while donors are compared: our own state is in use by then."""
+    """The swarm vanishes while donors are compared, so the node has already fallen back to its own state."""
     back = resumed_from(node(), seeds=((A, "a:1"),))
     back.start(0.0)
     meet(back, A, samples=900_000, swarm_samples=900_000)
@@ -246,7 +246,7 @@ def test_a_comparison_that_comes_too_late_starts_nothing_twice() -> None:
 
 
 def test_a_batch_that_was_found_is_kept() -> None:
-    """The trainer goes on with it, so the rule has to measure against it too."""
+    """The trainer resumes with this batch size, so the adaptation has to start from it too."""
     me = Node(replace(node().settings, is_batch_free=True), random.Random(1))
     assert me.batching is not None
     me.batching.batch = 96

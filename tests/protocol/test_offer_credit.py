@@ -1,4 +1,4 @@
-"""Whoever sends most does not decide what everybody learns."""
+"""Tests of the limit on each peer's offers, which keeps a flooding peer from dominating our model."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ SECONDS, EVERY = 400, 40  # steps between two offers of an honest peer to us
 def answered(
     steps_per_s: dict[bytes, int], offers_per_step: dict[bytes, float], large: bytes = b"", own_blocks: int = 20
 ) -> Counter[bytes]:
-    """Offers that are answered. Everybody tells its steps once a second; offers come at random moments.
+    """Simulate peers that send a status every second and offers at random. Count the answered offers by peer.
 
-    large: the peer whose offers are twenty times as large as the others'.
+    The offers of `large` are twenty times the size of the others'.
     """
     table, rng = Membership(ME, "m:1", random.Random(1)), random.Random(2)
     credit, found = OfferCredit(table), Counter[bytes]()
@@ -38,7 +38,7 @@ def answered(
 
 
 def test_a_fast_honest_peer_is_always_answered() -> None:
-    """One is ten times as fast as the others, one exchanges twice as often."""
+    """One peer is ten times as fast as the others, and another exchanges twice as often."""
     speeds = dict.fromkeys(PEERS, 20) | {PEERS[0]: 200}
     rates = dict.fromkeys(PEERS, 1 / EVERY) | {PEERS[1]: 2 / EVERY}
     found = answered(speeds, rates)
@@ -56,7 +56,7 @@ def test_two_that_flood_us_get_little_more_than_their_share() -> None:
 
 
 def test_offers_of_the_whole_model_count_by_their_size() -> None:
-    """Counted one by one, they moved twenty times as much of our model as an honest peer did."""
+    """If each counted as one offer, they would move twenty times as much of our model as an honest peer's."""
     found = answered(dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / EVERY) | {PEERS[0]: 0.25}, large=PEERS[0])
     fair = SECONDS * 20 / EVERY
     assert found[PEERS[0]] < 1.5 * CONFIG.share_max**2 * fair / 20 + CONFIG.burst
@@ -64,7 +64,7 @@ def test_offers_of_the_whole_model_count_by_their_size() -> None:
 
 
 def test_large_offers_are_limited_before_anybody_has_made_many_steps() -> None:
-    """Else a flood would have the first quarter of a short run to itself."""
+    """Otherwise a flooding peer would dominate the first quarter of a short run."""
     table = Membership(ME, "m:1", random.Random(1))
     credit = OfferCredit(table)
     for peer in PEERS:
@@ -78,7 +78,7 @@ def test_large_offers_are_limited_before_anybody_has_made_many_steps() -> None:
 
 
 def test_offers_as_large_as_our_own_count_as_one() -> None:
-    """Two members have fast lines, and all others slow ones."""
+    """This happens when two members have fast connections and all others slow ones."""
     found = answered(dict.fromkeys(PEERS, 20), dict.fromkeys(PEERS, 1 / EVERY), large=PEERS[0], own_blocks=400)
     assert found[PEERS[0]] > 0.8 * SECONDS * 20 / EVERY
 
@@ -90,6 +90,6 @@ def test_a_slow_machine_may_make_its_offers_rare_and_large() -> None:
 
 
 def test_in_a_small_swarm_nobody_is_refused() -> None:
-    """Among three peers, one may be the only one with a fast line."""
+    """Among three peers, one may be the only one with a fast connection."""
     found = answered(dict.fromkeys(PEERS[:3], 20), dict.fromkeys(PEERS[:3], 1 / EVERY) | {PEERS[0]: 0.5})
     assert found[PEERS[0]] > 0.45 * SECONDS * 20

@@ -1,4 +1,4 @@
-"""The rule of pace: what follows from delay, CPU, bytes and the rule's share, and how calmly it is followed."""
+"""Tests of how delay, CPU time and bandwidth determine the frequency and size of exchanges."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from gossip.protocol.node import NodeSettings
 
 PACE = DEFAULTS.pace
 PEER = b"p" * 32
-# mnist-mlp on one core: a step of 0.4 ms, a side of a whole exchange 0.72 ms, 73 kB for offer and answer.
+# mnist-mlp on one core: 0.4 ms per step. A whole-model exchange takes 0.72 ms per side, and 73 kB in total.
 MLP = Measurements(step_s=4e-4, step_cpu_s=4e-4, exchange_cpu_s=7.2e-4, round_trip_s=2e-3, whole_bytes=73_000)
 
 
 def test_quick_links_and_slow_steps_have_the_densest_pace() -> None:
-    """Little and often: a tenth of the model every 2 steps."""
+    """A tenth of the model is exchanged every 2 steps."""
     slow = replace(MLP, step_s=0.05, step_cpu_s=0.05)
     pace = decide(slow)
     assert (pace.every_steps, pace.blocks, pace.slots) == (2, 2 * MLP.share, 2) and not pace.with_momentum
 
 
 def test_exchanges_take_a_twentieth_of_a_core_where_steps_are_quick() -> None:
-    """Half of the model at once, so rarely; but never so rarely that nodes with different digits lose each other."""
+    """Exchanges become large and rare, but only up to `slack`, so that non-IID models do not drift apart."""
     pace = decide(replace(MLP, step_cpu_s=6e-4))
     assert pace.blocks == 0.5 and "CPU" in pace.why
     assert pace.every_steps == pytest.approx(58, abs=1), "1.7 ms for both sides with their sockets, in 35 ms of steps"
@@ -41,26 +41,26 @@ def test_exchanges_take_a_twentieth_of_a_core_where_steps_are_quick() -> None:
 
 
 def test_cpu_asks_for_fewer_blocks_where_that_is_sooner() -> None:
-    """Between both: begun as often as the share of a core allows for as many blocks as that takes."""
+    """At a medium step time, the interval is the shortest whose exchanges fit the CPU budget."""
     pace = decide(replace(MLP, step_s=4e-3, step_cpu_s=4e-3))
     assert 2 < pace.every_steps < 0.5 / MLP.share and pace.blocks == pace.every_steps * MLP.share
     assert pace.every_steps == 7, "1.4 ms for both sides of a third of the model, in 28 ms of steps"
 
 
 def test_a_long_way_sets_the_period() -> None:
-    """H = D/2: an answer older than that is stale anyway; several exchanges are then open at once."""
+    """The interval is half the one-way delay, since answers cannot be fresher. Several exchanges are open at once."""
     pace = decide(replace(MLP, step_s=0.01, step_cpu_s=0.01, round_trip_s=0.8))
     assert pace.every_steps == 20 and pace.blocks == 0.5 and pace.slots == 4 and "round trip" in pace.why
 
 
 def test_a_large_model_goes_in_bodies_of_its_limit() -> None:
-    """A body holds a megabyte: of a hundred million parameters an exchange offers a fiftieth."""
+    """A message holds a megabyte, which is a fiftieth of a model with a hundred million parameters."""
     pace = decide(replace(MLP, whole_bytes=73_000_000, step_s=0.05, step_cpu_s=0.05, exchange_cpu_s=0.0))
     assert 0.015 < pace.blocks < 0.025 and pace.every_steps == 2
 
 
 def test_a_slow_link_spends_what_momentum_cost_on_blocks() -> None:
-    """Bytes are scarce there: momentum stays at home, and the blocks it took the place of go."""
+    """The scarce bandwidth goes to parameters instead."""
     slow = replace(MLP, step_s=0.05, step_cpu_s=0.05, momentum_steps_max=4, is_link_slow=True)
     pace = decide(slow)
     assert pace.by_bytes and not pace.with_momentum and pace.blocks == 2 * MLP.share
@@ -74,7 +74,7 @@ def test_a_slow_link_spends_what_momentum_cost_on_blocks() -> None:
 def test_a_pace_is_always_within_its_limits(
     round_trip_s: float, step_s: float, cap: float, window: float, share: float
 ) -> None:
-    """Whatever was measured: 1 to 512 steps, a share of the model, one to four slots; accuracy's bound if free."""
+    """For any measurements, interval, size and slots are in range, and respect `slack` and the upload cap."""
     figures = replace(
         MLP,
         step_s=step_s,
@@ -93,7 +93,7 @@ def test_a_pace_is_always_within_its_limits(
 
 
 def test_what_is_pinned_stays_pinned() -> None:
-    """Figures that would change everything change nothing the experiment says."""
+    """Measurements affect only the values that are set to "auto"."""
     pace = decide(replace(MLP, round_trip_s=1.0, share=0.1), every_steps=8, blocks=0.5)
     assert (pace.every_steps, pace.blocks) == (8, 0.5)
     assert decide(MLP, every_steps=40).blocks == 0.5
@@ -107,13 +107,13 @@ def test_what_is_pinned_stays_pinned() -> None:
 
 
 def test_a_cap_makes_exchanges_small_and_lets_the_bucket_time_them() -> None:
-    """1 mbit/s: an exchange takes 0.2 s of it, whatever the model and the step."""
+    """An exchange takes 0.2 s of the 1 mbit/s cap, regardless of the model and the step time."""
     pace = decide(replace(MLP, cap_bytes_per_s=125_000))
     assert pace.by_bytes and pace.blocks * MLP.whole_bytes == pytest.approx(25_000) and pace.slots == 4
     assert not decide(replace(MLP, cap_bytes_per_s=1e9)).by_bytes
 
 
-# -- Following the rule -------------------------------------------------------------------------------
+# -- Pacing -------------------------------------------------------------------------------------------
 
 
 def pacing(exchanges: Exchanges, has_measured_link: bool = True, **settings: object) -> Pacing:
@@ -128,7 +128,7 @@ def pacing(exchanges: Exchanges, has_measured_link: bool = True, **settings: obj
 
 
 def run(paced: Pacing, step_s: float, seconds: float, begin_s: float = 0.0, **done: float) -> list[Emit]:
-    """Reports for that long; the pacing events of it."""
+    """Send trainer reports for `seconds`, and return the logged events."""
     said, now, steps = [], begin_s, round(begin_s / step_s)
     while now < begin_s + seconds:
         steps, now = steps + 10, now + 10 * step_s
@@ -138,7 +138,7 @@ def run(paced: Pacing, step_s: float, seconds: float, begin_s: float = 0.0, **do
 
 
 def test_a_pace_is_changed_once_and_explained() -> None:
-    """Figures swing by a fifth all the time: no flapping, and the reason is in the log with its figures."""
+    """Measurements constantly vary by a fifth, which must not change the pace."""
     paced = pacing(Exchanges())
     (event,) = run(paced, 0.03, 20)
     assert event.name == "pacing" and event.fields["every_steps"] == paced.decision.every_steps == 2
@@ -147,21 +147,21 @@ def test_a_pace_is_changed_once_and_explained() -> None:
 
 
 def test_slow_steps_are_reported_between_exchanges() -> None:
-    """The swarm's clock counts by reports: a node that exchanges every 8 s still tells its samples each second."""
+    """The swarm's clock relies on reports, so a node that exchanges every 8 s still reports every second."""
     paced = pacing(Exchanges(), is_every_free=False, are_blocks_free=False)
     effects = paced.on_steps(StepsDone(8, 256, 1.0, 1.0, 1.0), 8.0)
     assert SetPeriod(1) in effects and paced.decision.every_steps == 8
 
 
 def test_who_never_exchanges_reports_all_the_same() -> None:
-    """A period of 100,000 steps once meant no report at all: 0 samples/s were shown, and the run never ended."""
+    """Without reports the node would show 0 samples/s, and the run would never end."""
     settings = {"every_steps": 100_000, "is_every_free": False}
     assert first_period(100_000) * 0.5 < 10
     assert SetPeriod(500) in pacing(Exchanges(), **settings).on_steps(StepsDone(16, 512, 1.0, 1e-3, 1e-3), 0.016)
 
 
 def test_reports_come_when_an_exchange_is_due() -> None:
-    """Every 4 steps is near to every 5, but of those reports only each second could begin an exchange: every 8."""
+    """With reports every 4 steps, an exchange that is due every 5 steps could begin only every 8."""
     paced = pacing(Exchanges())
     paced.figures = replace(paced.figures, step_s=0.01)
     for every, wanted in ((4, [SetPeriod(4)]), (5, [SetPeriod(5)]), (5, []), (10, [SetPeriod(10)])):
@@ -170,7 +170,7 @@ def test_reports_come_when_an_exchange_is_due() -> None:
 
 
 def test_the_pace_follows_the_cost_of_the_first_exchanges_at_once() -> None:
-    """A second is a thousand short steps, with an exchange after every other one."""
+    """Waiting a second would mean a thousand short steps, with an exchange after every other one."""
     exchanges = Exchanges()
     paced = pacing(exchanges)
     run(paced, 0.001, 0.02)
@@ -182,7 +182,7 @@ def test_the_pace_follows_the_cost_of_the_first_exchanges_at_once() -> None:
 
 @pytest.mark.parametrize("limit", [{"window_bytes": 40_000.0}, {"cap_bytes_per_s": 50_000.0}])
 def test_exchanges_that_are_cut_down_send_no_more_than_iid_data_need(limit: dict[str, float]) -> None:
-    """A narrow window once made exchanges smaller and far more frequent: a short run sent half of its bytes so."""
+    """A narrow window makes exchanges smaller. It must not make them disproportionately more frequent."""
     figures = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.004, share=0.0025)
     wanted, cut = decide(figures), decide(replace(figures, **limit))
     assert cut.blocks < wanted.blocks
@@ -206,7 +206,7 @@ def test_the_pace_follows_the_rules_share_at_once() -> None:
 
 
 def test_members_with_non_iid_data_spend_more_on_exchanges() -> None:
-    """Their models drift apart between exchanges: two with other classes each once had a mean that knew neither's."""
+    """Their models drift apart between exchanges, until the mean classifies neither member's classes well."""
     periods = []
     for heterogeneity in (0.0, 1.0):
         paced = pacing(Exchanges())
@@ -217,7 +217,7 @@ def test_members_with_non_iid_data_spend_more_on_exchanges() -> None:
 
 
 def test_answers_full_of_junk_shrink_no_offer() -> None:
-    """A peer's megabytes once made us think so much of the model's size that we offered less and less, then nothing."""
+    """They must not inflate the estimated model size, which would shrink offers towards zero."""
     exchanges = Exchanges()
     paced = pacing(exchanges, upload_bytes_per_s=125_000.0)
     whole = paced._offer_bytes
@@ -229,7 +229,7 @@ def test_answers_full_of_junk_shrink_no_offer() -> None:
 
 
 def test_a_debt_puts_an_exchange_off_until_it_is_paid() -> None:
-    """Whoever was answered has to be paid for first; then the bucket's own moment begins the next exchange."""
+    """Answers use up the upload cap too. The next deadline is when the bucket's debt is repaid."""
     paced = pacing(Exchanges(), upload_bytes_per_s=10_000.0)
     run(paced, 0.03, 1)
     assert paced.is_due(1.1)
@@ -239,7 +239,7 @@ def test_a_debt_puts_an_exchange_off_until_it_is_paid() -> None:
 
 
 def test_long_steps_leave_time_for_many_small_exchanges() -> None:
-    """A large model steps once a second. A connection that holds a hundredth of it must not idle until then."""
+    """A large model steps once a second. A link that fits 1 % of it per exchange must not idle between steps."""
     paced = pacing(Exchanges())
     paced.figures = replace(paced.figures, step_s=1.0, step_cpu_s=1.0)
     paced.decision = replace(paced.decision, every_steps=2, blocks=0.01, by_bytes=True)
@@ -261,7 +261,8 @@ def test_second_moments_go_with_the_share_of_offers_that_the_rule_asks_for(setti
     for number in range(9):
         carries = paced.sends_moments(StepsDone(number, number, 1.0, 0.1, 0.1, second_moments=0.34))
         paced.on_tried([PickBlocks(number, 0.1, False, carries)], number)
-        carried += [number] * carries
+        if carries:
+            carried.append(number)
     assert carried == expected
 
 
@@ -306,7 +307,8 @@ def test_streamed_model_with_long_steps_uses_most_of_its_cap_and_no_more(step_s:
     run(paced, step_s, 1)
     size = int(paced.decision.blocks * paced._whole_bytes)
     for step in range(round(100 / step_s)):
-        if paced.is_due(now := 100 + step * step_s):
+        now = 100 + step * step_s
+        if paced.is_due(now):
             paced.bucket.spend(size, now)
             sent.append(now)
     assert len(sent) * size > 0.7 * 100 * cap

@@ -1,4 +1,4 @@
-"""With whom a node exchanges next."""
+"""Tests of the choice of exchange partners, and of the cycle in which each block visits them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ME, *OTHERS = (letter * 32 for letter in (b"m", b"a", b"b", b"c"))
 
 
 def members(own: bytes = ME, others: list[bytes] = OTHERS) -> Membership:
-    """All the others train."""
+    """Return a member table in which all `others` are training."""
     table = Membership(own, "m:1", random.Random(1))
     for key in others:
         table.on_updates(key, (Update(key, "", 0, State.ALIVE, Status(1, phase=Phase.TRAINING)),), 0.0)

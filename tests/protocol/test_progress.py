@@ -1,4 +1,4 @@
-"""Where the run stands, by samples or by time, and why it is over."""
+"""Tests of a run's progress, by samples or by time, and of how the run ends."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def membership() -> Membership:
 
 
 def train(progress: RunProgress, seconds: float, since: float = 0.0) -> int:
-    """100 samples a second, reported every second. Returns how many evaluations were due."""
+    """Train at 100 samples a second, with one report per second. Return how many evaluations were due."""
     evaluations = 0
     for second in range(1, int(seconds) + 1):
         progress.on_steps(int(100 * (since + second)), since + second)
@@ -45,7 +45,7 @@ def begun(membership: Membership, samples_total: int = 10**9, time_s: float = ma
 def test_the_first_bound_reached_ends_the_run(
     membership: Membership, samples_total: int, time_s: float, why: str
 ) -> None:
-    """And a share stays a share. Forty evaluations make the plot, however a run is bounded."""
+    """With either limit, the progress never exceeds 1, and forty evaluations become due."""
     progress = begun(membership, samples_total, time_s)
     assert train(progress, 50) == EVALUATIONS // 2 and progress.fraction == pytest.approx(0.5) and not progress.is_over
     assert train(progress, 100, since=50) == EVALUATIONS // 2
@@ -87,7 +87,7 @@ def test_a_wish_of_our_own_is_told_until_we_leave(membership: Membership) -> Non
 
 
 def test_what_a_newcomer_hears_of_the_end_is_no_verdict(membership: Membership) -> None:
-    """The first it meets may lie: with more reports the median moves, and so does what it believes."""
+    """The first report may be false, and more reports correct the median."""
     progress = RunProgress(membership, 10_000)
     for key, reads in ((A, 10**15), (B, 100)):
         status = Status(1, Phase.TRAINING, swarm_samples=reads)
@@ -99,7 +99,7 @@ def test_what_a_newcomer_hears_of_the_end_is_no_verdict(membership: Membership) 
 
 
 def test_a_joiner_skips_the_evaluations_that_are_past(membership: Membership) -> None:
-    """It begins at the swarm's place, and evaluates where the next one is due."""
+    """It starts at the swarm's progress, and evaluates only at the next scheduled point."""
     update = Update(A, "x:1", 0, State.ALIVE, Status(1, Phase.TRAINING, swarm_samples=5_000))
     membership.on_updates(A, (update,), 0.0)
     progress = begun(membership, 10_000)
@@ -107,7 +107,7 @@ def test_a_joiner_skips_the_evaluations_that_are_past(membership: Membership) ->
 
 
 def test_a_later_life_goes_on_where_the_former_ended(membership: Membership) -> None:
-    """Samples, time and evaluations."""
+    """The samples, the run time and the evaluation count are all restored."""
     before = begun(membership, 10_000)
     train(before, 50)
     after = RunProgress(membership, 10_000)
@@ -116,11 +116,11 @@ def test_a_later_life_goes_on_where_the_former_ended(membership: Membership) -> 
     assert (after.samples, after.run_s, after.evaluation_is_due()) == (5_000, 50.0, False)
 
 
-@pytest.mark.parametrize("made", [1_000, 1_020, 1_049])
+@pytest.mark.parametrize("saved_samples", [1_000, 1_020, 1_049])
 def test_a_later_life_begins_with_the_steps_that_were_made_not_those_expected(
     membership: Membership, made: int
 ) -> None:
-    """To save is to stall, and the last steps before it have not been reported."""
+    """The trainer stalls while it saves, and its last steps are not reported yet, so the saved estimate is off."""
     before = begun(membership, 1_050)
     train(before, 10)
     before.advance(11.0)

@@ -1,4 +1,4 @@
-"""The factor on the learning rate, for a node whose members and distances a test dictates."""
+"""Tests of the learning rate factor, for given numbers of members and distances between models."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Member:
         self.scale = RateScale(lambda: self.members, True, warmup)
 
     def train(self, steps: int, distance: float | None, every: int = 2, share: float = 0.5) -> list[float]:
-        """The factors that the trainer is told. distance: in each offer; None where none comes."""
+        """Train, and return the factors sent to the trainer. Offers arrive with `distance`, or never if it is None."""
         told = []
         for _ in range(steps // every):
             self.steps += every
@@ -82,7 +82,7 @@ def test_a_node_that_gets_no_offers_for_a_while_is_not_cut_off_if_its_own_are_an
 
 
 def test_rare_exchanges_are_not_taken_for_none() -> None:
-    """As with long runs on slow connections, where models drift apart slowly."""
+    """This is typical of long runs on slow connections, where models drift apart slowly."""
     assert min(Member(8).train(20_000, CLOSE, every=200)[-20:]) > 3.5
 
 
@@ -106,7 +106,7 @@ def test_exchanges_are_asked_for_by_the_square_of_the_distance_and_ahead_of_the_
 
 
 def test_the_warm_up_is_not_made_steeper() -> None:
-    """Models are close then only because the learning rate is still low."""
+    """During the warm-up, models are close only because the learning rate is still low."""
     early, at_peak = Member(8, warmup=0.2), Member(8, warmup=0.2)
     early.progress, at_peak.progress = 0.05, 0.2
     assert early.train(400, 0.025)[-1] == pytest.approx(at_peak.train(400, 0.1)[-1])

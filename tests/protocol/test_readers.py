@@ -1,4 +1,4 @@
-"""Who reads which chunk: everybody a fair share, one reader each, and as little as possible moves."""
+"""Tests of the assignment of chunks to members: proportional to speed, unique, and stable when members change."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_members_find_the_same_readers_however_they_came_to_know_of_each_other(s
 
 
 def test_a_join_and_a_death_move_the_fewest_chunks() -> None:
-    """Those that the newcomer reads, and those that the dead one had: at most 1.3 times the least possible."""
+    """Only the chunks of the joining or dead member move, which is at most 1.3 times an even share."""
     *before, newcomer = keys(9)
     readers = readers_of(dict.fromkeys(before, 1.0))
     old = [readers.reader_of(chunk) for chunk in range(CHUNKS)]

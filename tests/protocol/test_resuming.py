@@ -1,4 +1,4 @@
-"""Whose state a node goes on from that was here before."""
+"""Tests of whether a restarted node continues from its checkpoint or downloads the swarm's model."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SAVED = 500_000
 
 
 class Back:
-    """A node that comes back at the middle of its run, and what it hears."""
+    """A node that restarts from a checkpoint halfway through its run."""
 
     def __init__(self, samples: int = SAVED, run_s: float = 0.0) -> None:
         self.membership = Membership(b"m" * 32, "m:1", random.Random(1))
@@ -38,14 +38,14 @@ class Back:
         self.resuming.on_members(peer)
 
     def is_overtaken_by(self, peer: bytes, samples: int) -> bool:
-        """Once its report is heard."""
+        """Deliver the peer's status, and return whether the node now finds the swarm far ahead."""
         reading = self.progress.reading
         self.hear(peer, Phase.TRAINING, samples=samples)
         return self.resuming.is_overtaken(reading)
 
 
 def alone() -> Back:
-    """One that has heard nobody, and trains."""
+    """Return a restarted node that has heard from nobody, and has begun to train."""
     back = Back()
     back.resuming.choose(FIRST_REPORT_S)
     back.progress.begin(0, FIRST_REPORT_S)
@@ -53,7 +53,7 @@ def alone() -> Back:
 
 
 def test_the_report_of_one_that_trains_decides_at_once() -> None:
-    """Of donors that stand where we do nothing is transferred, of those far ahead all."""
+    """The model is downloaded only if that member is far ahead."""
     for ahead, source in ((0.9 * FAR_AHEAD, Source.OWN), (1.1 * FAR_AHEAD, Source.SWARM), (-0.3, Source.OWN)):
         back = Back()
         assert back.resuming.choose(0.0) == Source.UNDECIDED
@@ -62,7 +62,7 @@ def test_the_report_of_one_that_trains_decides_at_once() -> None:
 
 
 def test_who_has_no_state_ticks_off_its_own_door_only() -> None:
-    """A joiner, or another that has just come back, is often the first to speak; the swarm may be at the next door."""
+    """A newcomer or another restarted node often answers first, while the next seed may be training."""
     back = Back()
     back.hear(A, Phase.JOINING)
     assert back.resuming.choose(0.1) == Source.UNDECIDED
@@ -71,7 +71,7 @@ def test_who_has_no_state_ticks_off_its_own_door_only() -> None:
 
 
 def test_when_nobody_is_left_to_wait_for_it_goes_on() -> None:
-    """Refused at every address, or without a state: at once. Silent: in two seconds."""
+    """That is at once if all seeds are unreachable or have no model, and after two seconds if they are silent."""
     back = Back()
     back.hear(A, Phase.JOINING)
     back.resuming.on_refused(B, "b:1")
@@ -84,7 +84,7 @@ def test_when_nobody_is_left_to_wait_for_it_goes_on() -> None:
 
 
 def test_a_swarm_that_turns_up_late_overtakes_who_has_hardly_begun() -> None:
-    """Not who stands where it does, and not who has gone on as far itself."""
+    """There is no download if the swarm is level with the node, or the node has already trained on for long."""
     back = alone()
     assert not back.is_overtaken_by(A, samples=SAVED + 5_000) and back.resuming.is_open
     assert back.is_overtaken_by(B, samples=SAVED + TOTAL // 4) is False, "one of two may lie"
@@ -95,7 +95,7 @@ def test_a_swarm_that_turns_up_late_overtakes_who_has_hardly_begun() -> None:
 
 
 def test_a_clock_that_leaps_to_the_swarms_does_not_hide_it() -> None:
-    """Who begins by the report of one or two jumps to the others' reading within seconds: it stood elsewhere before."""
+    """A provisional clock jumps to the others' reading within seconds, so the earlier reading is compared."""
     back = Back()
     back.hear(A, Phase.TRAINING, samples=SAVED + 1_000)
     assert back.resuming.choose(0.1) == Source.OWN
@@ -134,12 +134,12 @@ def test_of_those_that_come_back_together_one_at_least_goes_on(saved: list[int],
 
 @pytest.mark.parametrize("by_time", [False, True])
 def test_how_far_is_measured_by_the_length_the_run_has_now(by_time: bool) -> None:
-    """The run was over when we left, then its owner made it ten times as long: as a share, ours was equal."""
+    """The run was complete at our checkpoint, and the owner has since made it ten times as long."""
     back = Back(samples=0, run_s=1_000.0) if by_time else Back(samples=TOTAL)
     if by_time:
         back.progress._time_s = 10_000.0
         back.hear(A, Phase.TRAINING, samples=1, run_s=3_000.0)
     else:
-        back.progress.samples_total = 10 * TOTAL  # the owner's command comes before the members'
+        back.progress.samples_total = 10 * TOTAL  # the owner's command arrives before the member list
         back.hear(A, Phase.TRAINING, samples=3 * TOTAL)
     assert back.resuming.choose(0.1) == Source.SWARM

@@ -1,4 +1,4 @@
-"""The accuracy over everybody's held-out samples, from what members tell."""
+"""Tests of the swarm's accuracy, combined from each member's results on its own held-out samples."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ A, B, C = (letter * 32 for letter in (b"a", b"b", b"c"))
 
 
 def told(membership: Membership, peer: bytes, scores: tuple[Score, ...], sequence: int = 1, **more: object) -> None:
-    """`peer` tells its status."""
+    """Deliver a status of `peer` with these per-class results."""
     status = Status(sequence=sequence, phase=Phase.SETTLING, scores=scores, **more)  # type: ignore[arg-type]
     state = State.LEFT if status.phase == Phase.DONE else State.ALIVE
     membership.on_updates(peer, (Update(peer, "h:1", 0, state, status),), 0.0)
 
 
 def test_everybody_s_samples_count_the_same() -> None:
-    """A class that only others have counts as much as ours, and each sample once, however often it is told."""
+    """Each sample counts once, however often it is reported."""
     membership = Membership(A, "h:1", random.Random(1))
     scores = Scores(membership)
     assert scores.accuracy() is None
@@ -33,7 +33,7 @@ def test_everybody_s_samples_count_the_same() -> None:
 
 
 def test_many_classes_are_told_in_turn() -> None:
-    """A status has room for a few; who listens has all of them after a while."""
+    """A status holds only a few classes, so the receiver collects them over several statuses."""
     own, other = Membership(A, "h:1", random.Random(1)), Membership(B, "h:2", random.Random(2))
     mine, theirs = Scores(own), Scores(other)
     rows = tuple((label, label % 3, 3) for label in range(3 * SCORES_MAX - 5))
@@ -46,7 +46,7 @@ def test_many_classes_are_told_in_turn() -> None:
 
 
 def test_who_left_early_counts_no_more() -> None:
-    """Its last figures are those of an early model. Who left after the last evaluation has the same model as we."""
+    """They belong to an early model. A member that left after the final evaluation still counts."""
     membership = Membership(A, "h:1", random.Random(1))
     scores = Scores(membership)
     told(membership, B, ((0, 1, 9),))
@@ -59,7 +59,7 @@ def test_who_left_early_counts_no_more() -> None:
 
 
 def test_the_final_evaluation_waits_for_everybodys_counts_but_not_for_ever() -> None:
-    """All end with the same accuracy; one that hangs costs ten seconds."""
+    """All members then report the same accuracy. One that hangs delays the others by ten seconds."""
     membership = Membership(A, "h:1", random.Random(1))
     evaluation, scores = FinalEvaluation(membership), Scores(membership)
     told(membership, B, ((0, 1, 9),))
@@ -73,7 +73,7 @@ def test_the_final_evaluation_waits_for_everybodys_counts_but_not_for_ever() -> 
 
 
 def test_counts_of_a_member_s_own_copy_are_no_part_of_the_result() -> None:
-    """One that is too late for the final evaluation is alive, and its last counts look perfect."""
+    """A member that misses the final evaluation has only its local model's scores, which look perfect."""
     membership = Membership(A, "h:1", random.Random(1))
     scores = Scores(membership)
     told(membership, B, ((0, 5, 5), (1, 9, 9)))

@@ -1,4 +1,4 @@
-"""Samples that a member shares reach everybody, whole."""
+"""Tests of how parcels (serialised sets of shared samples) spread to all members."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Line:
 
 
 def test_a_parcel_reaches_members_without_a_link_to_its_owner() -> None:
-    """Whoever has it gives it on, once."""
+    """B forwards the parcel from A to C, and each receives it once."""
     line = Line()
     for node, linked in line.links.items():
         for peer in linked:
@@ -41,7 +41,7 @@ def test_a_parcel_reaches_members_without_a_link_to_its_owner() -> None:
 
 
 def test_a_busy_member_is_asked_again() -> None:
-    """Exchanges come first: while the line is busy nobody answers."""
+    """Exchanges have priority, so a member with a busy connection does not answer."""
     node, owner = SharedSamples((), 0), SharedSamples([PARCEL], 0)
     (asked,) = node.on_list(A, SharedList(((digest_of(PARCEL), len(PARCEL)),)), 0.0)
     assert isinstance(asked, Send) and isinstance(asked.message, SharedRequest)
@@ -52,7 +52,7 @@ def test_a_busy_member_is_asked_again() -> None:
 
 
 def test_another_source_goes_on_where_one_is_gone() -> None:
-    """Or sends something else than it has promised."""
+    """A disconnects, and B sends data that does not match the announced digest."""
     node, listed = SharedSamples((), 0), SharedList(((digest_of(PARCEL), 10),))
     node.on_list(A, listed, 0.0)
     node.on_list(B, listed, 0.0)

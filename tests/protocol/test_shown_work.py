@@ -1,4 +1,4 @@
-"""A node shows its work to one auditor at a time, and not often."""
+"""Tests of serving audits: a node sends evidence of its training to one auditor at a time, at a limited rate."""
 
 from __future__ import annotations
 
@@ -7,16 +7,17 @@ from gossip.protocol.interface.messages import PIECE_BYTES, PayloadKind, Refusal
 from gossip.protocol.run_state.shown_work import EVERY_S, EVERY_STEPS, SAME_PEER_S, SILENT_S, ShownWork
 
 A, B = b"a" * 32, b"b" * 32
-BODY = bytes(range(250)) * 300  # three pieces
+BODY = bytes(range(250)) * 300  # three parts
 
 
 def ask(work: ShownWork, peer: bytes, now: float, offset: int = 0, step_s: float = 0.01, busy: bool = False) -> object:
-    """The one effect of a request: what it says, without its wrapping."""
+    """Send an audit request, and return the unwrapped reply."""
     effects = work.on_request(peer, WorkRequest(7, offset), step_s, busy, now)
     return said(effects)
 
 
 def said(effects: list[Effect]) -> object:
+    """Return the code of a refusal, the data of a payload, or else the effects themselves."""
     match effects:
         case [Send(_, Refusal(PayloadKind.WORK, _, code))]:
             return code
@@ -27,10 +28,10 @@ def said(effects: list[Effect]) -> object:
 
 
 def test_an_auditor_gets_the_whole_in_pieces() -> None:
-    """The first one as soon as the trainer is done, the others when it asks."""
+    """The first part is sent as soon as it is ready, the others on request."""
     work = ShownWork(0)
     assert ask(work, A, 0.0) == [ShowWork(A, 7)]
-    assert ask(work, A, 1.0) == [], "it is being made"
+    assert ask(work, A, 1.0) == [], "the evidence is not ready yet"
     pieces = [said(work.on_ready(WorkReady(A, 7, BODY)))]
     assert ask(work, A, 2.0, PIECE_BYTES, busy=True) == "BUSY", "exchanges come first"
     pieces += [ask(work, A, 2.0, offset) for offset in range(PIECE_BYTES, len(BODY), PIECE_BYTES)]
@@ -39,7 +40,7 @@ def test_an_auditor_gets_the_whole_in_pieces() -> None:
 
 
 def test_audits_cannot_slow_a_node() -> None:
-    """One at a time, then a pause that grows with the node's steps, and a longer one for the same key."""
+    """The pause between audits grows with the step time, and is longer for the same auditor."""
     work = ShownWork(0)
     assert ask(work, A, 0.0, step_s=1.0) == [ShowWork(A, 7)]
     work.on_ready(WorkReady(A, 7, b"", "NO_STEPS"))

@@ -1,4 +1,4 @@
-"""I see three, that one sees six."""
+"""Tests of detecting a split swarm from a neighbour's differing member count."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ME, A, B, C = (letter * 32 for letter in (b"m", b"a", b"b", b"c"))
 
 
 def table(sees: int, others: int = 0) -> Membership:
-    """A is alive and sees so many; we know `others` besides."""
+    """Return a table with the member A, which reports `sees` members, and with `others` further members."""
     membership = Membership(ME, "m:1", random.Random(1))
     membership.on_updates(A, [Update(A, "a:1", 0, State.ALIVE, Status(sequence=1, members=sees))], 0.0)
     more = [Update(bytes([n]) * 32, "x:1", 0, State.ALIVE, Status()) for n in range(others)]
@@ -27,7 +27,7 @@ def watch(views: SplitDetection, seconds: float, start: float = 0.0) -> list[ev.
 
 
 def test_a_lasting_difference_is_told_and_asked_about() -> None:
-    """The swarm may have split in two without anybody noticing: that is how others lose whole runs."""
+    """An unnoticed split would leave two halves training separate models."""
     views = SplitDetection(table(sees=6))
     assert watch(views, PATIENCE_S) == []
     note, request = views.on_tick(PATIENCE_S, [A])
@@ -38,10 +38,11 @@ def test_a_lasting_difference_is_told_and_asked_about() -> None:
 
 
 def test_news_under_way_are_no_split() -> None:
-    """One more or less, a tenth of many, or a peer that does not say: nothing to tell."""
+    """Covers a difference of one, a difference of a tenth, a missing count, and a mismatch that resolves."""
     for membership in (table(sees=3), table(sees=0), table(sees=110, others=97)):
         assert watch(SplitDetection(membership), 60) == []
-    views = SplitDetection(membership := table(sees=6))
+    membership = table(sees=6)
+    views = SplitDetection(membership)
     watch(views, 8)
     membership.set_status(members=2)
     membership.on_updates(A, [Update(A, "a:1", 0, State.ALIVE, Status(sequence=2, members=2))], 8.0)
@@ -49,7 +50,7 @@ def test_news_under_way_are_no_split() -> None:
 
 
 def test_whom_the_other_holds_for_alive_is_dialed() -> None:
-    """We hold B for dead and have never heard of C; of what was not asked for nothing is made."""
+    """We consider B gone and do not know C. A member list that was not requested is ignored."""
     membership = table(sees=6)
     membership.on_updates(A, [Update(B, "b:1", 0, State.LEFT, Status())], 0.0)
     told = [Update(key, "x:1", 0, State.ALIVE, Status()) for key in (ME, A, B, C)]

@@ -1,4 +1,4 @@
-"""Who may end a run: more than half of those who train."""
+"""Tests of ending a run by a majority vote of the trained members."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def hear(
 
 
 def test_a_node_alone_ends_when_its_own_criterion_holds(membership: Membership) -> None:
-    """And says which one it was."""
+    """The returned reason names the criterion."""
     stopping = Stopping(membership, target_accuracy=0.9)
     stopping.on_evaluation(0.89)
     assert stopping.verdict(votes_itself=True, now=0.0) == ""
@@ -48,7 +48,7 @@ def test_more_than_half_is_needed(membership: Membership) -> None:
 
 
 def test_who_left_after_the_end_is_remembered(membership: Membership) -> None:
-    """The last one does not train on alone; who was merely stopped ends nothing."""
+    """So the last member does not train on alone. A member that was merely stopped has no vote."""
     stopping = Stopping(membership)
     for who in (1, 2):
         hear(membership, who, wants_end=False, phase=Phase.DONE, state=State.LEFT)
@@ -76,23 +76,23 @@ ALL = [bytes([who]) * 32 for who in range(1, 21)]
 
 
 def invent(membership: Membership, keys: list[bytes], state: State, status: Status) -> None:
-    """What one member, the first, says of others."""
+    """Deliver second-hand statuses of `keys`, relayed by the first member."""
     membership.on_updates(ALL[0], [Update(key, "x:1", 0, state, status) for key in keys], 0.0)
 
 
 LEAVERS = [hashlib.sha256(bytes([who])).digest() for who in range(40)]
 LIES = {
     "members that have left": (LEAVERS, State.LEFT, Status(1, Phase.DONE, wants_end=True)),
-    "members that settle": (LEAVERS, State.ALIVE, Status(1, Phase.SETTLING, wants_end=True)),
-    "the others settle": (ALL[1:], State.ALIVE, Status(10**9, Phase.SETTLING, wants_end=True)),
+    "members in the final averaging": (LEAVERS, State.ALIVE, Status(1, Phase.SETTLING, wants_end=True)),
+    "the others are averaging": (ALL[1:], State.ALIVE, Status(10**9, Phase.SETTLING, wants_end=True)),
     "the others have left": (ALL[1:], State.LEFT, Status(10**9, Phase.DONE, wants_end=True)),
 }
 
 
 @pytest.mark.parametrize("lie", LIES)
-@pytest.mark.parametrize("wanting", [2, 12])
+@pytest.mark.parametrize("votes_to_end", [2, 12])
 def test_what_one_member_says_of_others_ends_nothing(membership: Membership, lie: str, wanting: int) -> None:
-    """Forty names in one message ended everybody's run; nor does it take from anybody the vote it has."""
+    """One member can neither end the run with invented votes nor cancel real ones."""
     stopping = Stopping(membership)
     for who in range(1, 21):
         hear(membership, who, wants_end=who <= wanting)
@@ -101,7 +101,7 @@ def test_what_one_member_says_of_others_ends_nothing(membership: Membership, lie
 
 
 def test_who_comes_only_to_leave_has_no_vote(membership: Membership) -> None:
-    """One link could bring a hundred of them, one after the other."""
+    """An attacker could otherwise join and leave under a hundred keys."""
     stopping = Stopping(membership)
     hear(membership, 1, wants_end=False)
     for who in range(2, 22):
@@ -110,7 +110,7 @@ def test_who_comes_only_to_leave_has_no_vote(membership: Membership) -> None:
 
 
 def test_an_old_report_counts_no_more(membership: Membership) -> None:
-    """Links change: what a neighbour of an hour ago wanted must not keep its successors from ending."""
+    """Links change, and the stale votes of former neighbours must not outweigh those of current ones."""
     stopping = Stopping(membership)
     for who in range(1, 12):
         hear(membership, who, wants_end=False)
@@ -132,7 +132,7 @@ def test_giving_up_accuracy_for_a_rare_class_is_progress(membership: Membership)
 
 
 def test_a_plateau_is_so_many_evaluations_without_progress(membership: Membership) -> None:
-    """A thousandth is progress, less is noise; a dip that is made good is none; a later life remembers."""
+    """A gain of 0.001 counts as progress and resets the count. The count survives a restart."""
     stopping = Stopping(membership, plateau=3)
     for accuracy in (0.5, 0.5005, 0.4, 0.501, 0.5, 0.5015):
         stopping.on_evaluation(accuracy)

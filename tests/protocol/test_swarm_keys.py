@@ -1,4 +1,4 @@
-"""A ban brings a new key: to whom one node gives it, moment by moment."""
+"""Tests of which peers receive the swarm's new secret key after a ban."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def receive(me: Node, message: msg.Message, now: float, sender: bytes = OWNER) -
 
 
 def given(effects: list[ev.Effect]) -> list[bytes]:
-    """Who is sent the new key."""
+    """Return the peers to which the new key is sent."""
     return [effect.peer for effect in effects if isinstance(effect, ev.Send) and effect.message == KEY]
 
 
@@ -76,7 +76,7 @@ def test_the_key_waits_for_its_ban() -> None:
 
 
 def test_a_link_that_was_opened_just_before_proves_nothing() -> None:
-    """The socket let it in with the old key, and the node hears of it after the new one."""
+    """The transport may have admitted it with the old key, just before the node got the new one."""
     me = started()
     meet(me, A, now=10.0)
     receive(me, BAN, BAN_S)
@@ -87,7 +87,7 @@ def test_a_link_that_was_opened_just_before_proves_nothing() -> None:
 
 
 def test_whoever_has_the_new_key_too_keeps_its_link() -> None:
-    """This node was away, and has met the peer only since."""
+    """This node was offline during the ban, and met its peers only afterwards."""
     me = started()
     late = BAN_S + 3 * CLOCK_SKEW_S
     meet(me, A, B, now=late)
@@ -99,7 +99,7 @@ def test_whoever_has_the_new_key_too_keeps_its_link() -> None:
 
 
 def test_it_is_remembered_after_a_restart() -> None:
-    """With the owner's signature, for members that come back later."""
+    """The owner's signature is kept too, to send the key to members that return later."""
     me = started()
     meet(me, A, now=10.0)
     receive(me, BAN, BAN_S)
