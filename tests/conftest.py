@@ -1,4 +1,4 @@
-"""What holds for all tests: their options, their order, and the settings of property tests."""
+"""Shared pytest configuration: options, test order, platform skips, Hypothesis settings and fixtures."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LONGEST_FIRST = (
     "tests/platforms/test_wine.py", "tests/test_floors.py", "tests/deploy/", "tests/homes/", "tests/system/",
     "tests/released/", "tests/torch/",
 )  # fmt: skip
-# Tests of the commands that Windows refuses. They run shells, and stand-ins for ssh, systemd and clouds on the PATH.
+# Tests of commands that are disabled on Windows. They run shells, and fakes of ssh, systemd and cloud tools.
 OF_POSIX_COMMANDS = re.compile(
     r"tests/(deploy/test_(containers|first_boot|forwarder|logout|measure_command|measuring|queues\w*|remote|rented|systemd)"
     r"|apps/queue/test_(backends|database|queue|remote_process|unit)|process/test_(allocations|remote_process))\.py"
@@ -63,24 +63,25 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.skip("needs POSIX: gossip deploy, queue or unit")
     if marker := item.get_closest_marker("posix"):
         pytest.skip(f"needs POSIX: {marker.args[0]}")
-    if (marker := item.get_closest_marker("not_under_wine")) and hasattr(ctypes.windll.ntdll, "wine_get_version"):
+    marker = item.get_closest_marker("not_under_wine")
+    if marker and hasattr(ctypes.windll.ntdll, "wine_get_version"):
         pytest.skip(f"Wine {marker.args[0]}")
 
 
 def pytest_collection_finish() -> None:
-    """Collected tests and imported libraries live to the end: the garbage collector need not walk them again."""
+    """Exempt collected tests and imported libraries from garbage collection, since they live until the end."""
     gc.collect()
     gc.freeze()
 
 
 @pytest.fixture
 def runs_stay_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run whose events a test has written counts as running for longer than any test may take."""
+    """Make runs count as running for 10 minutes after their last event, longer than any test may take."""
     monkeypatch.setattr("gossip.runs.listing.SILENT_S", 600.0)
 
 
 @pytest.fixture
 def patient_loops(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A loop waits for its node's thread to count steps, answer and end, also where the machine stalls."""
+    """Extend the timeouts with which a training loop waits for its node's thread, in case the machine stalls."""
     for name in ("member.LAST_COUNT_S", "node.CLOSE_S"):
         monkeypatch.setattr(f"gossip.loop.{name}", 30.0)

@@ -1,4 +1,4 @@
-"""The engine between a node and hostile, broken or merely late peers."""
+"""Tests of the engine, which must handle malformed, hostile and late messages without stopping its node."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ME, PEER, OTHER = b"m" * 32, b"p" * 32, b"o" * 32
 
 
 class Bench:
-    """One engine on a bench: a clock we turn, a transport and workers that only note down."""
+    """An engine with a manual clock, and with a transport and workers that only record their calls."""
 
     def __init__(self, seeds: tuple[tuple[bytes, str], ...] = (), can_send: bool = True) -> None:
         self.time = 100.0
@@ -88,7 +88,7 @@ def test_the_first_node_trains_at_once() -> None:
 
 
 def test_a_joiner_dials_its_seeds_and_trains_later() -> None:
-    """The state comes first."""
+    """It needs the swarm's model before it can train."""
     bench = Bench(seeds=((PEER, "p:1"), (OTHER, "o:1")))
     assert bench.calls == [("dial", PEER, "p:1"), ("dial", OTHER, "o:1")] and not bench.work
 
@@ -103,7 +103,7 @@ def test_a_broken_message_ends_as_a_named_event() -> None:
 
 
 def test_a_forged_command_costs_little_and_is_named() -> None:
-    """Any member can send one: so many signatures are looked at, the rest is refused unseen."""
+    """Any member can send one, so commands beyond the limit are refused without a check."""
     bench = Bench()
     bench.engine.on_transport(LinkUp(PEER, False, "p:1"))
     for sequence in range(1, 101):
@@ -111,13 +111,13 @@ def test_a_forged_command_costs_little_and_is_named() -> None:
     codes = [fields["code"] for name, fields in bench.said if name == "message_refused"]
     assert codes == ["BAD_SIGNATURE"] * CHECKS_AT_ONCE + ["TOO_MANY_COMMANDS"] * (100 - CHECKS_AT_ONCE)
     bench.receive(msg.Command(1, "stop", "", bytes(64)), peer=OTHER)
-    assert bench.said[-1][1]["code"] == "BAD_SIGNATURE", "another peer's share is its own"
+    assert bench.said[-1][1]["code"] == "BAD_SIGNATURE", "each peer has its own limit"
     bench.receive(msg.Command(1, "set lr", "-1", bytes(64)), peer=OTHER)
     assert bench.said[-1][0] == "command_ignored", "what would change nothing is not even verified"
 
 
 def test_what_led_to_nothing_is_counted_against_its_sender() -> None:
-    """Messages that cannot be read, and payloads that nobody asked for; but not an offer that is answered."""
+    """Unreadable messages and unrequested payloads count. An offer that is answered does not."""
     bench = Bench()
     bench.engine.on_transport(LinkUp(PEER, False, "p:1"))
     bench.engine.on_transport(FramesReceived(PEER, (b"\xff",)))
@@ -143,7 +143,7 @@ def test_what_the_transport_dropped_is_named() -> None:
 
 
 def test_what_could_not_be_sent_is_named() -> None:
-    """No link, no credit: a control message lost without a trace would be a riddle at night."""
+    """A control message that is lost without a trace would be hard to debug."""
     bench = Bench(can_send=False)
     bench.engine.on_transport(LinkUp(PEER, False, "p:1"))
     assert ("send_dropped", {"peer": PEER.hex()[:8], "message": "News"}) in bench.said
@@ -158,7 +158,7 @@ def test_a_tick_leaves_nothing_due() -> None:
 
 
 def test_a_finished_node_is_deaf_and_asks_for_no_more_ticks() -> None:
-    """After the goodbye every input is answered with nothing."""
+    """It does not even answer a probe."""
     bench = Bench()
     bench.engine.handle(ev.StopRequested("enough"))
     assert bench.engine.finished == "enough"
@@ -168,10 +168,10 @@ def test_a_finished_node_is_deaf_and_asks_for_no_more_ticks() -> None:
 
 
 def test_a_broken_invariant_is_not_swallowed() -> None:
-    """Our own bugs stop the node: only peers' errors are carried on from."""
+    """A bug of our own stops the node, unlike a peer's error."""
     bench = Bench()
     bench.engine.node.membership.members[ME] = Member(ME, "", 0, State.ALIVE, Status(), 0.0)
-    with pytest.raises(InvariantError, match="no member of its own table"):
+    with pytest.raises(InvariantError, match="not in its own member table"):
         check(bench.engine.node)
 
 
@@ -254,7 +254,7 @@ def _answers(effect: ev.Effect) -> list[ev.Input]:
 def test_no_peer_can_stop_a_node(is_joiner: bool, story: list[Any]) -> None:
     """Whatever admitted peers send, in whatever order: named events result, and every invariant holds."""
     bench = Bench(seeds=((PEER, "p:1"),) if is_joiner else ())
-    bench.engine.node.exchanges._next_id = 1  # within the reach of what is drawn
+    bench.engine.node.exchanges._next_id = 1  # so that generated messages can match our exchange ids
     bench.engine.on_transport(LinkUp(PEER, False, "p:1"))
     trained = msg.Status(1, msg.Phase.TRAINING)
     bench.receive(msg.News((msg.Update(PEER, "p:1", 0, msg.State.ALIVE, trained),)))

@@ -1,6 +1,6 @@
-"""The lowest versions that gossip asks for do work: installed for themselves, they train, and show a run live.
+"""Installs the minimum supported versions of the dependencies, and checks that training and the board work.
 
-PyTorch is too large for this. Its floor, 2.3, was tried with tests/torch: it is the first that takes NumPy 2's arrays.
+PyTorch is too large for this. Its minimum, 2.3, was checked with tests/torch: it is the first to support NumPy 2.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from processes import spec_text
 from gossip.observe import read_events
 
 CHECKOUT = Path(__file__).parents[1]
-OLDEST = (3, 11)  # the floors have no wheels for Pythons that came after them
+OLDEST = (3, 11)  # the minimum versions have no wheels for later Pythons
 
 
 def floors() -> list[str]:
-    """As pip takes them: exactly the lowest version of each."""
+    """Return pip requirements that pin each dependency to its minimum version."""
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
     lines = (CHECKOUT / "requirements.txt").read_text().splitlines()
     wanted = [line for line in lines if line and not line.startswith("#")] + project["optional-dependencies"]["board"]
@@ -35,7 +35,7 @@ def floors() -> list[str]:
 
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A Python with these versions, and nothing else of ours."""
+    """The interpreter of a fresh virtual environment that has only the minimum versions installed."""
     if sys.version_info[:2] != OLDEST:
         pytest.skip(f"needs Python {OLDEST[0]}.{OLDEST[1]}, the oldest that gossip runs on")
     folder = tmp_path_factory.mktemp("floors")
@@ -54,7 +54,7 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_lowest_versions_train_and_show_it(python: Path, tmp_path: Path) -> None:
-    """A browser asks for compressed pages. News that wait to be compressed would never arrive."""
+    """The request accepts gzip as browsers do, because live updates must not get stuck in a compression buffer."""
     (tmp_path / "small.toml").write_text(spec_text(train_samples=20_000, data_shards=1))
     variables = os.environ | {"PYTHONPATH": str(CHECKOUT), "NUMBA_CACHE_DIR": str(tmp_path / "kernels")}
     gossip = [python, "-P", "-m", "gossip"]

@@ -1,4 +1,4 @@
-"""Everything that shows a run says the same of it: the console, `gossip status`, the board, its list, a deployment."""
+"""Tests that all views of a run agree: the console, `gossip status`, the board, the run list and deployments."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def write(folder: Path, *events: Event) -> RunFolder:
 
 
 def seen(folder: Path, figure: str, *events: Event) -> dict[str, Any]:
-    """What each view says of the first node."""
+    """Return the value of `figure` that each view shows for the first node after these events."""
     run = write(folder, *events)
     if events[-1]["event"] == "finished":
         run.note(result=events[-1])
@@ -67,11 +67,11 @@ def all_say(answer: Any, *views: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("told", "loss"),
+    ("fields", "loss"),
     [
         ({"loss": None}, 0.5),  # no step has ended in this second
-        ({"loss": 0.0, "samples_per_s": 0.0}, 0.5),  # as version 0.1.0 said the same
-        ({"loss": 0.0}, 0.0),  # it has learnt everything
+        ({"loss": 0.0, "samples_per_s": 0.0}, 0.5),  # how version 0.1.0 reported that no step had ended
+        ({"loss": 0.0}, 0.0),  # a true loss of zero
     ],
 )
 def test_a_loss_of_zero_is_a_loss_and_none_is_none(tmp_path: Path, told: dict[str, Any], loss: float) -> None:
@@ -84,9 +84,9 @@ def test_a_loss_of_zero_is_a_loss_and_none_is_none(tmp_path: Path, told: dict[st
     ("end", "accuracy"),
     [
         ({"steps": 20, "accuracy": 0.8}, 0.8),
-        ({"steps": 20, "accuracy": None}, None),  # a loop of one's own whose user tells none
+        ({"steps": 20, "accuracy": None}, None),  # a user's loop that logs no accuracy
         ({"steps": 20, "accuracy": -1.0}, None),
-        ({"steps": 0, "accuracy": 0.0975}, None),  # of random numbers
+        ({"steps": 0, "accuracy": 0.0975}, None),  # an untrained model
     ],
 )
 def test_the_accuracy_of_a_node_that_has_ended(tmp_path: Path, end: dict[str, Any], accuracy: float | None) -> None:
@@ -94,7 +94,7 @@ def test_the_accuracy_of_a_node_that_has_ended(tmp_path: Path, end: dict[str, An
 
 
 def test_a_loop_whose_user_tells_no_accuracy_has_no_curve_of_it(tmp_path: Path) -> None:
-    """It was one of -100 %."""
+    """The placeholder -1 must not be plotted as -100 %."""
     evaluation = {"accuracy": -1.0, "looked_at": 0, "swarm_samples": 9, "bytes_sent": 0}
     run = write(
         tmp_path,
@@ -106,13 +106,13 @@ def test_a_loop_whose_user_tells_no_accuracy_has_no_curve_of_it(tmp_path: Path) 
 
 
 def test_an_accuracy_is_known_until_the_next_one(tmp_path: Path) -> None:
-    """A node that went on from its checkpoint is evaluated after some seconds."""
+    """A restarted node has no accuracy for its first few seconds."""
     again = event(2, "started", key="aa"), status(3, accuracy=-1.0)
     assert seen(tmp_path, "accuracy", status(1), *again) == all_say(0.7)
 
 
 def test_what_is_heard_late_of_a_killed_node_does_not_revive_it(tmp_path: Path) -> None:
-    """Its launcher writes that it was killed, and then reads what it had said before."""
+    """The launcher logs the kill before it has read the node's last output."""
     late = status(1), event(3, "killed"), status(2)
     views = "console", "status", "board"
     found = seen(tmp_path, "state", *late)
@@ -120,7 +120,7 @@ def test_what_is_heard_late_of_a_killed_node_does_not_revive_it(tmp_path: Path) 
 
 
 def test_a_node_that_goes_on_is_not_over(tmp_path: Path) -> None:
-    """It loads its data first, for minutes perhaps, and says nothing meanwhile."""
+    """It may load its data for minutes before it writes its first status."""
     views = "console", "status", "board"
     found = seen(tmp_path, "state", status(1), event(2, "finished", outcome="left", steps=9), event(3, "started"))
     assert {view: found[view] for view in views} == all_say("started", *views)
@@ -141,7 +141,7 @@ def test_a_newcomer_does_not_set_a_run_back(tmp_path: Path) -> None:
 
 
 def test_a_full_log_that_was_just_replaced_hides_nothing(tmp_path: Path) -> None:
-    """The new one holds how its nodes began, and nothing else yet."""
+    """The new file holds only the `started` events at first."""
     run = write(tmp_path, event(1, "started"), status(2))
     run.events.rename(run.path / "events.1.jsonl")
     run.events.write_text(json.dumps(event(1, "started")) + "\n")
@@ -151,14 +151,14 @@ def test_a_full_log_that_was_just_replaced_hides_nothing(tmp_path: Path) -> None
 
 
 def test_the_owners_command_outlasts_a_long_log(tmp_path: Path) -> None:
-    """The watch halves the rate that the owner has set, and asks here which one that is."""
+    """To halve the learning rate after a finding, the owner's last rate is looked up in the timeline."""
     deaths = [event(number, "member_dead") for number in range(2, 4 * MOMENTS_MAX)]
     run = write(tmp_path, event(1, "command", name="set lr", value="0.01"), event(1, "finding"), *deaths)
     assert [each["event"] for each in run.history().moments[:2]] == ["command", "finding"]
 
 
 def test_a_name_that_is_no_text_hides_no_event(tmp_path: Path) -> None:
-    """Half a character, as where a disk was full."""
+    """A full disk can truncate a multi-byte character."""
     run = write(tmp_path, status(1))
     run.events.write_bytes(run.events.read_bytes().replace(b"training", b"training\xc3"))
     assert run.history().nodes["n0"].figures["step"] == 10
@@ -166,7 +166,7 @@ def test_a_name_that_is_no_text_hides_no_event(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_long_log_tells_the_present_exactly(tmp_path: Path) -> None:
-    """Of its millions of statuses few are read: the last one of each node among them, also of one killed long ago."""
+    """This includes a node that was killed long before the end of the log."""
     killed_at = 10_000
     told = [status(n, f"n{node}") for n in range(1, 45_000) for node in (0, 1) if node == 0 or n < killed_at]
     run = write(tmp_path, *told[: 2 * killed_at], event(killed_at, "killed", "n1"), *told[2 * killed_at :])
@@ -178,9 +178,9 @@ def test_a_long_log_tells_the_present_exactly(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_present_of_a_long_log_is_told_by_few_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`gossip status` of a run that is over took seconds: it parsed every evaluation, for curves that it never shows.
+    """`gossip status` shows no curves, so it should not spend seconds on parsing every evaluation.
 
-    Each node here is silent for long, for another reason. One that is paused has told its loss before.
+    Three nodes stop reporting a loss early on: one is killed, one leaves and one is paused.
     """
     paused = {"phase": "paused", "loss": None, "samples_per_s": 0.0}
     told = [event(1, "started", f"n{node}") for node in range(4)]

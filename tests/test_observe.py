@@ -1,4 +1,4 @@
-"""Events: written at once, read back whole, and never in training's way."""
+"""Tests of writing, rotating and reading the event log, and of atomic file writes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from gossip.observe import (
 
 
 class Listener:
-    """A console that remembers."""
+    """A console that records its messages and events."""
 
     def __init__(self) -> None:
         self.said: list[str] = []
@@ -46,7 +46,7 @@ def test_an_event_is_on_disk_before_the_next_thing_happens(tmp_path: Path) -> No
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a POSIX system with /dev/full")
 def test_a_full_disk_is_said_once_and_training_goes_on() -> None:
-    """Every later event is dropped and counted; whoever watches still sees it."""
+    """Events that cannot be written are counted, and still reach the console."""
     listener = Listener()
     stream = Path("/dev/full").open("a")  # noqa: SIM115 - closing it fails too
     observe = EventLog(stream, "n1", lambda: 1.0, listener)
@@ -87,7 +87,7 @@ def test_a_file_is_replaced_whole_or_not_at_all(tmp_path: Path, monkeypatch: pyt
 
 
 def test_a_flood_of_one_event_is_thinned_and_counted(tmp_path: Path) -> None:
-    """A busy exchange or a stranger's garbage must not fill the disk; other events are written as ever."""
+    """Frequent exchanges or junk traffic must not fill the disk. Other events are not affected."""
     listener, seconds = Listener(), iter([1.0] * (EVENTS_PER_S_MAX + 5) + [1.5, 2.0, 2.1])
     with (tmp_path / "events.jsonl").open("a") as stream:
         observe = EventLog(stream, "n1", lambda: next(seconds), listener)
@@ -102,7 +102,7 @@ def test_a_flood_of_one_event_is_thinned_and_counted(tmp_path: Path) -> None:
 
 
 def test_a_run_of_weeks_does_not_fill_the_disk(tmp_path: Path) -> None:
-    """Three files at most, read as one story; each alone tells which key is whose node."""
+    """They are read as one log, and each begins with the `started` event that has the node's key."""
     path = tmp_path / "events.jsonl"
     file = EventFile(path, bytes_max=2_000)
     observe = EventLog(file, "n1", iter(range(10_000)).__next__, Listener())
@@ -133,7 +133,7 @@ def test_a_log_goes_on_on_a_line_of_its_own(tmp_path: Path) -> None:
 def test_a_folder_that_cannot_be_synced_is_no_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
-    """Some shared and network file systems sync files only: no run could begin there."""
+    """Some shared and network file systems can sync only files, and runs must work there."""
     real_fsync = os.fsync
 
     def fsync(fd: int) -> None:

@@ -1,4 +1,4 @@
-"""The package as a user meets it: quick to import, alone in its folder, complete when built."""
+"""Tests of the installed package: import time, name conflicts with other packages, and built distributions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def run_python(*words: str, cwd: Path, **env: str) -> subprocess.CompletedProces
 
 @pytest.mark.parametrize("words", [("-c", "import gossip"), ("-m", "gossip", "--help")], ids=["import", "help"])
 def test_it_starts_light_and_at_once(words: tuple[str, ...], tmp_path: Path) -> None:
-    """Somebody who asks for help must not wait for a compiler. By CPU time: the machine may be busy."""
+    """`--help` must not wait for numba. CPU time is measured, because the machine may be busy."""
     resource = pytest.importorskip("resource", reason="needs POSIX")
     times_s = []
     for _ in range(2):  # the first may have to write the bytecode
@@ -66,7 +66,7 @@ def test_the_command_refuses_when_the_other_init_replaced_ours(package: Path) ->
 
 
 def test_a_clean_copy_imports(package: Path) -> None:
-    """The tests above fail for the right reason."""
+    """A control for the two tests above: without the foreign files, the copy works."""
     result = run_python(
         "-c", "import gossip; print(gossip.__file__)", cwd=package.parent, PYTHONPATH=str(package.parent)
     )
@@ -121,7 +121,7 @@ def test_an_sdist_installs_and_finds_its_recipes(tmp_path: Path) -> None:
     install = (*pip, "--python", str(python), "install", "--quiet", "--no-deps", "--no-compile", str(built))
     result = run_python(*install, cwd=tmp_path)
     assert result.returncode == 0, result.stderr
-    # Through PYTHONPATH the tests' environment lends its folders, and its .pth files, an editable gossip, stay out.
+    # PYTHONPATH provides the test environment's packages but not its .pth files, so an editable gossip stays out.
     lent = os.environ | {"PYTHONPATH": str(Path(pytest.__file__).parents[1])}
     code = "import gossip; from gossip.data.recipes import find_recipe as f; print(gossip.__file__, f('glyphs').name)"
     for command, expected in (

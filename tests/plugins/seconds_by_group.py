@@ -1,4 +1,4 @@
-"""A table at the end of a test run: how long each group of tests took. Loaded with `pytest -p seconds_by_group`."""
+"""A pytest plugin that prints how long each group of tests took. Load it with `pytest -p seconds_by_group`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """A group is a folder of tests/, or a file right in it; set-up and tear-down count."""
+    """Print the time of each folder or file directly under tests/, including set-up and tear-down."""
     seconds: Counter[str] = Counter()
     tests: Counter[str] = Counter()
     for reports in terminalreporter.stats.values():
@@ -17,7 +17,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             if isinstance(report, pytest.TestReport):
                 group = group_of(report.nodeid)
                 seconds[group] += report.duration
-                tests[group] += report.when == "call"
+                if report.when == "call":
+                    tests[group] += 1
     if seconds:
         terminalreporter.section("seconds per test group")
     for group, took in seconds.most_common():
@@ -25,6 +26,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def group_of(nodeid: str) -> str:
-    """tests/sim/test_churn.py::test_x -> tests/sim"""
+    """Return the group of a test, such as tests/sim for tests/sim/test_churn.py::test_x."""
     folders = PurePosixPath(nodeid.partition("::")[0]).parts
     return "/".join(folders[:2])

@@ -18,8 +18,8 @@ PACKAGE = ROOT / "gossip"
 FILES = sorted(path for path in PACKAGE.rglob("*.py") if "_datasets" not in path.parts)
 PROTOCOL = sorted((PACKAGE / "protocol").rglob("*.py"))
 
-# Every folder and top-level module, from the ground up, with what it may import of gossip besides itself and the
-# first two.
+# Maps each component (folder or top-level module) to the components that it may import, lowest layer first. Every
+# component may also import itself, `platforms` and `errors`.
 MAY_IMPORT = {
     "platforms": "",
     "errors": "",
@@ -69,7 +69,7 @@ MAY_IMPORT = {
     "__main__": "cli observe ui util",
     "__init__": "api util",
 }
-# Third-party packages that a part may import. A part that is not named here may import any dependency.
+# Third-party packages that a component may import. A component that is not listed may import any dependency.
 MAY_DEPEND_ON = {
     **dict.fromkeys(("errors", "history", "process", "protocol", "observe", "engine"), ()),
     "util": (),
@@ -83,7 +83,7 @@ IMPURE = {"time", "threading", "socket", "os", "logging", "numpy", "asyncio", "d
 
 
 def part_of(path: Path) -> str:
-    """The key in MAY_IMPORT of a file."""
+    """Return the component that a file belongs to, as a key of MAY_IMPORT."""
     names = path.relative_to(PACKAGE).with_suffix("").parts
     return ".".join(names[:2]) if names[0] == "apps" and len(names) > 2 else names[0]
 
@@ -103,7 +103,7 @@ def nodes_of(path: Path) -> list[ast.AST]:
 
 
 def imports(path: Path) -> Iterator[str]:
-    """Every module a file imports, wherever in the file."""
+    """Yield every module that a file imports, including imports inside functions."""
     for node in nodes_of(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -119,7 +119,7 @@ def packages_of(path: Path) -> set[str]:
 
 
 def test_every_part_imports_only_what_it_may() -> None:
-    """A part can be understood without those above it. Nothing below apps/ imports an application."""
+    """A component can be understood without the layers above it. No lower layer imports an application."""
     assert {part_of(path) for path in FILES} == set(MAY_IMPORT)
     assert not [
         f"{name_of(path)} imports {module}"
@@ -131,7 +131,7 @@ def test_every_part_imports_only_what_it_may() -> None:
 
 
 def test_there_are_no_circular_imports() -> None:
-    """Neither between files, nor between folders at any depth: two that import each other are one thing."""
+    """Checks for import cycles between files, between components and between folders."""
     names = {f"gossip.{'.'.join(path.relative_to(PACKAGE).with_suffix('').parts)}": path for path in FILES}
     names |= {name.removesuffix(".__init__"): path for name, path in names.items()}
     files: dict[Path, set[Path]] = {}
@@ -219,11 +219,11 @@ def test_every_module_has_a_docstring() -> None:
 
 
 def test_cores_and_memory_are_read_in_one_place() -> None:
-    """platforms/limits.py knows what a container grants; the size of the machine says little about that."""
+    """platforms/limits.py accounts for container limits, which the machine's totals do not reflect."""
     assert not [
         f"{name_of(path)} calls {call}"
         for path in FILES
-        if path.name not in ("limits.py", "doctor.py")  # the doctor compares both
+        if path.name not in ("limits.py", "doctor.py")  # `gossip doctor` compares limits with totals
         for call in ("cpu_count", "sched_getaffinity", "virtual_memory", "Pool()")
         if call in path.read_text(encoding="utf-8")
     ]
@@ -237,13 +237,14 @@ def test_the_light_parts_load_nothing_heavy() -> None:
     assert shown.stdout.strip() == "[]"
 
 
-# Code for Linux hosts and clusters, which only the commands that Windows refuses can reach.
+# Code for Linux hosts and clusters. The commands that use it are disabled on Windows.
 FOR_LINUX_HOSTS = (
     "deploy/ssh/", "deploy/rented/", "deploy/queued_node.py", "deploy/systemd.py", "process/batch_systems.py",
     "process/remote_process.py", "apps/queue/supervisor.py",
 )  # fmt: skip
 OF_ONE_SYSTEM = {"fcntl", "resource", "pwd", "grp", "termios", "tty", "pty", "syslog", "msvcrt", "winreg", "_winapi"}
-# What is missing on Windows, or does something else there. time.monotonic ticks every 16 ms: use time.perf_counter.
+# APIs that are missing or behave differently on Windows. There, time.monotonic ticks every 16 ms: use
+# time.perf_counter.
 NOT_PORTABLE = re.compile(
     r"os\.(open|kill\w*|fork\w*|exec\w+|wait\w*|[gs]et(e?[ug]id|pg\w+|sid|priority|loadavg|_blocking)|sched_\w+|nice"
     r"|p(read|write)v?|sysconf|uname|f?chown|fchmod|statvfs|mkfifo|fdatasync|posix_\w+|O_(NONBLOCK|NOFOLLOW|DIRECTORY))"

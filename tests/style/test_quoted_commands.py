@@ -15,14 +15,14 @@ from gossip.cli import cli
 CHECKOUT = Path(__file__).parents[2]
 PAGES = [CHECKOUT / "README.md", CHECKOUT / "SECURITY.md", *sorted(CHECKOUT.glob("docs/**/*.md"))]
 FENCED = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
-# `gossip` where a command line begins, and its words up to a comment, a pipe, another command or a column of text.
+# Matches a `gossip` command line and captures its arguments, up to a comment, a pipe, another command or two spaces.
 COMMAND = re.compile(r"(?:^\s*|\$ |\$\(|&& |\| |; |bin/|-m )gossip ((?:(?! [#|>&]|;|\)|  ).)+)")
 OPTION = re.compile(r"(?<![\w-])--?[a-z][a-z0-9-]*")
 OF_OTHER_PROGRAMS = {"--read-only", "--build-arg"}  # options that a page quotes without their command
 
 
 def quoted(text: str) -> Iterator[str]:
-    """The lines of a page's fenced blocks, and its inline code."""
+    """Yield the lines of a page's fenced blocks, and its inline code."""
     for language, block in FENCED.findall(text):
         if language not in ("python", "json"):
             yield from re.sub(r"\s*\\\n\s*", " ", block).splitlines()
@@ -35,7 +35,7 @@ def options_of(command: click.Command) -> set[str]:
 
 
 def unknown_in(line: str) -> list[str]:
-    """The subcommand or options that gossip does not know, of the words that follow `gossip`."""
+    """Return the unknown subcommand or options in `line`, the arguments of a `gossip` command."""
     command: click.Command = cli
     words = line.partition(" -- ")[0].split()  # the rest is another program's
     while isinstance(command, click.Group) and words and not words[0].startswith("-"):
@@ -50,7 +50,7 @@ def unknown_in(line: str) -> list[str]:
 
 @cache
 def all_options() -> set[str]:
-    """Those of every gossip command, of the repository's scripts, and OF_OTHER_PROGRAMS."""
+    """Return the options of all gossip commands and of the repository's scripts, plus THIRD_PARTY_OPTIONS."""
 
     def below(command: click.Command) -> set[str]:
         children = command.commands.values() if isinstance(command, click.Group) else ()
@@ -63,6 +63,7 @@ def all_options() -> set[str]:
 
 
 def faults_of(text: str) -> list[str]:
+    """Return an error message for each unknown command or option that a Markdown page quotes."""
     faults = []
     for line in quoted(text):
         for words in COMMAND.findall(line):
@@ -74,7 +75,7 @@ def faults_of(text: str) -> list[str]:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: path.name)
 def test_quoted_commands_and_options_exist(page: Path) -> None:
-    """A reader types them as they stand."""
+    """Readers copy commands from the manual verbatim."""
     assert faults_of(page.read_text(encoding="utf-8")) == []
 
 

@@ -1,4 +1,4 @@
-"""The repository as a stranger finds it: whole, theirs to use, and about nobody's machine."""
+"""Checks of the repository itself: no machine-specific paths, valid links and examples, and a working Makefile."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gossip import spec
 
 CHECKOUT = Path(__file__).parents[2]
 TEXT_BYTES_MAX = 2_000_000
-# Written in pieces, or this file would find itself.
+# The strings are split so that the pattern does not match this file.
 FORBIDDEN = re.compile("|".join(("/ho" + "me/[a-z]", "/ro" + "ot/", "/wo" + "rk/", "/Us" + "ers/[A-Za-z]")))
 
 
@@ -29,7 +29,7 @@ def tracked() -> list[Path]:
 
 @pytest.mark.not_under_wine("has no git")
 def test_no_file_names_a_folder_of_one_machine() -> None:
-    """Such a path works for one person once."""
+    """A path into somebody's home directory does not work on other machines."""
     found = []
     for path in tracked():
         try:
@@ -44,7 +44,7 @@ def test_no_file_names_a_folder_of_one_machine() -> None:
 
 @pytest.mark.parametrize("path", sorted(CHECKOUT.glob("deploy/experiments/*.toml")), ids=lambda path: path.name)
 def test_every_experiment_loads(path: Path) -> None:
-    """The file a beginner starts with must not be the one that went stale."""
+    """Beginners start from these files, so they must stay valid."""
     assert spec.load(path).name
 
 
@@ -63,14 +63,14 @@ def experiment_page() -> str:
 
 
 def test_the_experiment_shown_is_the_one_that_is_shipped(tmp_path: Path) -> None:
-    """What docs/experiment.md begins with is mnist-mlp.toml."""
+    """The first example in docs/experiment.md equals mnist-mlp.toml."""
     (tmp_path / "shown.toml").write_text(re.findall(r"^```toml\n(.*?)^```", experiment_page(), re.M | re.S)[0])
     assert spec.load(tmp_path / "shown.toml").hash == spec.load("mnist-mlp").hash
 
 
 @pytest.mark.not_under_wine("has no git")
 def test_links_between_pages_lead_somewhere() -> None:
-    """Files, and headings as GitHub names them."""
+    """Checks both the linked file and the heading anchor, which is derived as on GitHub."""
     for page in [path for path in tracked() if path.suffix == ".md"]:
         for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text(encoding="utf-8")):
             path, _, heading = target.partition("#")
@@ -100,7 +100,7 @@ def make(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("goal", ["demo", "test", "check", "docs", "soak", "recording", "notebooks"])
 def test_a_bare_machine_is_told_what_to_install_in_one_line(tmp_path: Path, goal: str) -> None:
-    """No Python, an old one, or one without venv: the same line, and nothing half-made."""
+    """A missing Python, an old one and one without venv all give this hint, and leave no partial .venv."""
     result = make(tmp_path, goal, "PYTHON=no-such-python")
     (line,) = result.stderr.splitlines()
     assert "sudo apt-get install git make python3 python3-venv" in line
@@ -108,7 +108,7 @@ def test_a_bare_machine_is_told_what_to_install_in_one_line(tmp_path: Path, goal
 
 
 def test_nothing_is_installed_twice(tmp_path: Path) -> None:
-    """With stamps newer than their sources only the goal's own command is left."""
+    """If the stamp files are newer than their sources, make runs only the target's own command."""
     (tmp_path / ".venv" / "bin").mkdir(parents=True)
     make(tmp_path, "--version")
     for name in ("bin/pip", "installed", "installed-dev"):

@@ -13,12 +13,12 @@ GENERATED = re.compile(
 
 
 def handwritten_words(text: str) -> int:
-    """Tokens with a letter or digit, outside generated blocks. A generated page is one such block."""
+    """Count the tokens with a letter or digit outside generated blocks. A generated page is one such block."""
     return sum(any(map(str.isalnum, token)) for token in GENERATED.sub(" ", text).split())
 
 
 def words_by_page() -> dict[str, int]:
-    """Of every Markdown file that git does not ignore, except the changelog."""
+    """Return the word count of every Markdown file that git does not ignore, except the changelog."""
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "*.md"]
     names = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=True).stdout.split("\0")
     pages = [name for name in sorted(names) if name != "CHANGELOG.md" and (CHECKOUT / name).is_file()]
