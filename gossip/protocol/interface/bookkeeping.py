@@ -53,6 +53,6 @@ class SmoothedTime:
             self.mean_s += (seconds - self.mean_s) / 8
 
     @property
-    def overdue_s(self) -> float:
+    def timeout_estimate_s(self) -> float:
         """The time within which nearly all answers come."""
         return 2 * self.mean_s + 4 * self.deviation_s

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 # Classes count as skewed if the largest has this many times the samples of the smallest. From a ratio of 80:20 on, a
 # model that always predicts the majority class looks good. With a milder imbalance, class weights cost accuracy, and
 # the model learns every class without them.
-SKEWED_FROM = 4.0
+SKEW_RATIO_MIN = 4.0
 # Minimum number of training samples for a class to be weighted. A smaller class keeps the weight 1, because its label
 # may be a typing error, and the model would memorise its samples.
 WEIGHTED_FROM = 4
@@ -16,7 +16,7 @@ WEIGHTED_FROM = 4
 def is_skewed(samples: Iterable[int]) -> bool:
     """Return whether the classes are imbalanced, given the sample count of each. Empty classes are ignored."""
     present = [count for count in samples if count]
-    return bool(present) and max(present) >= SKEWED_FROM * min(present)
+    return bool(present) and max(present) >= SKEW_RATIO_MIN * min(present)
 
 
 def needs_weights(samples: Iterable[int]) -> bool:
@@ -30,8 +30,8 @@ def balanced_accuracy(counts: Collection[tuple[int, int]]) -> float:
     Args:
         counts: (correct predictions, samples) for each class. At least one class must have samples.
     """
-    shares = [right / samples for right, samples in counts if samples]
-    return sum(shares) / len(shares)
+    accuracies = [correct / samples for correct, samples in counts if samples]
+    return sum(accuracies) / len(accuracies)
 
 
 def balanced_if_skewed(counts: Collection[tuple[int, int]]) -> float | None:

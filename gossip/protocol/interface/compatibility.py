@@ -4,7 +4,7 @@ When a link opens, each end sends a `Greeting` with its version and its features
 node ignores fields, kinds and features that it does not know. Older nodes send no greeting, and refuse all of these.
 
 To add a field, append it to its dataclass in messages.py, with a default that means "unknown". It is sent only where
-it differs from the default, and the engine removes it for older peers (`for_older`); a client has to call that itself.
+it differs from the default, and the engine removes it for older peers (`to_legacy_message`); a client has to call that itself.
 A node that does not know a field of `Status` drops it when it passes the status on. Use numbers, strings, bytes and
 tuples, within the limits in net/wire.py. Nested tuples, enums and the bodies of payloads cannot be extended: add a
 field or a kind instead.
@@ -37,7 +37,7 @@ FIELDS_OF_0_3: dict[type, int] = {
     msg.ThanksRequest: 0, msg.Thanks: 4, Update: 5, Status: 18,
 }  # fmt: skip
 # The fields that were added since, with their defaults.
-_ADDED: dict[type, dict[str, Any]] = {
+_ADDED_FIELDS: dict[type, dict[str, Any]] = {
     kind: {field.name: field.default for field in [field for field in fields(kind) if field.init][count:]}
     for kind, count in FIELDS_OF_0_3.items()
 }
@@ -45,13 +45,13 @@ _ADDED: dict[type, dict[str, Any]] = {
 _SPEED_FOR_SECOND_MOMENTS = 1
 
 
-def for_older(message: Message) -> Message:
+def to_legacy_message(message: Message) -> Message:
     """Convert `message` for a node of version 0.3.0, by removing the fields that were added since."""
     updates: tuple[Update, ...] = getattr(message, "updates", ())
-    return _without_added(_with_updates(message, [_update_for_older(update) for update in updates]))
+    return _reset_added_fields(_with_updates(message, [_update_for_older(update) for update in updates]))
 
 
-def from_older_loop(message: Message) -> Message:
+def from_legacy_loop_message(message: Message) -> Message:
     """Convert a message from a node of version 0.3.0, in a swarm whose members run their own training loops."""
     updates: tuple[Update, ...] = getattr(message, "updates", ())
     return _with_updates(message, [_update_from_older_loop(update) for update in updates])
@@ -61,8 +61,8 @@ def _update_for_older(update: Update) -> Update:
     status = update.status
     if status.has_second_moments:
         status = replace(status, speed=_SPEED_FOR_SECOND_MOMENTS)
-    status = _without_added(status)
-    return _without_added(update if status is update.status else replace(update, status=status))
+    status = _reset_added_fields(status)
+    return _reset_added_fields(update if status is update.status else replace(update, status=status))
 
 
 def _update_from_older_loop(update: Update) -> Update:
@@ -75,6 +75,8 @@ def _with_updates(message: Any, updates: list[Update]) -> Any:
     return replace(message, updates=tuple(updates)) if updates else message
 
 
-def _without_added(item: T) -> T:
-    told = {name: default for name, default in _ADDED.get(type(item), {}).items() if getattr(item, name) != default}
-    return replace(item, **told) if told else item  # type: ignore[type-var]
+def _reset_added_fields(item: T) -> T:
+    fields_to_reset = {
+        name: default for name, default in _ADDED_FIELDS.get(type(item), {}).items() if getattr(item, name) != default
+    }
+    return replace(item, **fields_to_reset) if fields_to_reset else item  # type: ignore[type-var]

@@ -65,7 +65,7 @@ class AllAreReady:
 # -- Inputs: from the workers ---------------------------------------------------------------------
 
 # Default fraction of the model that is exchanged per step. Used in estimates, and in simulations without a model.
-USUAL_SHARE = 0.05
+DEFAULT_EXCHANGE_SHARE = 0.05
 NON_IID_FROM = 0.5  # the heterogeneity from which data are reported as non-IID
 
 
@@ -82,7 +82,7 @@ class StepsDone:
     exchange_cpu_s: float = 0.0  # total CPU time that the worker threads have spent on exchanges
     distance: float = 0.0  # |peer - own| / |own|, recent average over the peers that made us offers
     # Requests of the update rule; see `gossip.rule.Controls`.
-    share: float = USUAL_SHARE
+    share: float = DEFAULT_EXCHANGE_SHARE
     heterogeneity: float = 0.0
     second_moments: float = 0.0
     # Keys of peers whose models are outliers; see `mixing.outliers.Outliers`.

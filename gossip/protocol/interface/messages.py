@@ -229,8 +229,8 @@ class Status:
         _require(0 <= self.cooldown_from <= COOLDOWN_UNITS, "the beginning of a cooldown is out of range")
         _require(0 <= self.speed < 64, "a speed is out of range")
         _require(len(self.scores) <= SCORES_MAX, "too many scores")
-        for label, right, samples in self.scores:
-            _require(0 <= label < 2**16 and 0 <= right <= samples < 2**32, "a score is out of range")
+        for label, correct, samples in self.scores:
+            _require(0 <= label < 2**16 and 0 <= correct <= samples < 2**32, "a score is out of range")
         _require(0 <= self.samples_per_s < 1e12 and 0 <= self.run_s < 1e12, "a rate or a time is out of range")
         _require(math.isfinite(self.loss) and -1 <= self.accuracy <= 1, "loss or accuracy is out of range")
 
@@ -628,7 +628,7 @@ def is_name(text: str) -> bool:
     if len(text) > NAME_CHARS_MAX:
         return False
     # Characters that are new in Unicode (Cn) are let through: not every member's Python knows them yet.
-    return text.isprintable() or not any(unicodedata.category(sign) in ("Cc", "Cf", "Cs", "Zl", "Zp") for sign in text)
+    return text.isprintable() or not any(unicodedata.category(char) in ("Cc", "Cf", "Cs", "Zl", "Zp") for char in text)
 
 
 def is_rule_name(text: object) -> bool:
@@ -652,9 +652,9 @@ def _require_address(address: str) -> None:
     _require(address.isascii() and address.isprintable(), "an address is plain text")
 
 
-def _require(holds: bool, text: str) -> None:
-    if not holds:
-        raise ValueError(text)
+def _require(condition: bool, error_message: str) -> None:
+    if not condition:
+        raise ValueError(error_message)
 
 
 NO_GREETING = Greeting(features=0)  # placeholder for peers of version 0.3.0 or older, which send no greeting

@@ -45,7 +45,7 @@ def meeting_points_in(addresses: str) -> list[str]:
     return list(dict.fromkeys(filter(None, map(meeting_point_of, addresses.split(",")))))
 
 
-def direct_in(addresses: str) -> list[str]:
+def direct_addresses_in(addresses: str) -> list[str]:
     """Return the addresses in a comma-separated list that do not use a meeting point."""
     return [address for address in addresses.split(",") if address and not meeting_point_of(address)]
 
