@@ -19,20 +19,20 @@ class PeerGreetings:
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
         self._linked: dict[bytes, Greeting] = {}
-        self._earlier: dict[bytes, Greeting] = {}  # oldest first
+        self._disconnected: dict[bytes, Greeting] = {}  # oldest first
 
     def supports(self, peer: bytes, feature: Feature) -> bool:
         """Return whether `peer` is linked and has announced `feature`."""
         return self._linked.get(peer, NO_GREETING).supports(feature)
 
     def on_link_up(self, peer: bytes, greeting: Greeting) -> None:
-        self._earlier.pop(peer, None)
+        self._disconnected.pop(peer, None)
         self._linked[peer] = greeting
 
     def on_link_down(self, peer: bytes) -> None:
         greeting = self._linked.pop(peer, None)
         if greeting is not None and peer in self._membership.members:  # else it was a client
-            put_newest(self._earlier, peer, greeting, GREETINGS_MAX)
+            put_newest(self._disconnected, peer, greeting, GREETINGS_MAX)
 
     def listed(self, thanks: Mapping[bytes, Thanks]) -> Greetings:
         """Build the reply to a GreetingsRequest.
@@ -42,7 +42,7 @@ class PeerGreetings:
         """
         entries = [
             (peer, greeting.version, thanks[peer].name if not greeting.version and peer in thanks else greeting.name)
-            for peer, greeting in (self._earlier | self._linked).items()
+            for peer, greeting in (self._disconnected | self._linked).items()
             if peer in self._membership.members
         ]
         return Greetings(tuple(entries[-GREETINGS_MAX:]))

@@ -46,21 +46,25 @@ class LateRefutations:
         if not self._may_miss_news():
             return []
         members = self._members
-        old = (member for member in members.suspects.values() if now - member.since >= PROBE_INTERVAL_S / 2)
-        suspects = tuple(member.update() for member in islice(old, UPDATES_MAX))
+        old_suspects = (member for member in members.suspects.values() if now - member.since >= PROBE_INTERVAL_S / 2)
+        suspects = tuple(member.update() for member in islice(old_suspects, UPDATES_MAX))
         if not suspects:
             return []
-        able = [peer for peer in linked if peer in members and members[peer].is_alive]
-        able = [peer for peer in able if members[peer].status.links > LINKS_FEW] or able
-        return [Send(peer, News(suspects)) for peer in self._rng.sample(able, min(INDIRECT_PROBES, len(able)))]
+        candidates = [peer for peer in linked if peer in members and members[peer].is_alive]
+        candidates = [peer for peer in candidates if members[peer].status.links > LINKS_FEW] or candidates
+        return [
+            Send(peer, News(suspects)) for peer in self._rng.sample(candidates, min(INDIRECT_PROBES, len(candidates)))
+        ]
 
     def correct(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
         """Tell `peer` of the refutations that it has missed."""
         if not self._may_miss_news():
             return []
-        doubted = ((self._members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
-        newer = tuple(known.update() for known, told in doubted if known and known.incarnation > told.incarnation)
-        return [Send(peer, News(newer[:UPDATES_MAX]))] if newer else []
+        suspicions = ((self._members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
+        refutations = tuple(
+            member.update() for member, update in suspicions if member and member.incarnation > update.incarnation
+        )
+        return [Send(peer, News(refutations[:UPDATES_MAX]))] if refutations else []
 
     def _may_miss_news(self) -> bool:
         return self.has_routers or self._members.living > UPDATES_MAX

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 from gossip.protocol.interface.messages import SCORES_MAX, Phase, Score, State, Status, Update
-from gossip.protocol.interface.routes import direct_in
+from gossip.protocol.interface.routes import direct_addresses_in
 
 TRAINED = (Phase.TRAINING, Phase.PAUSED, Phase.SETTLING)
 # A member with at most this many links depends on each of them. One would be too low: two neighbours may close their
@@ -36,7 +36,7 @@ class Member:
 
     def __post_init__(self) -> None:
         if self.is_first_hand:
-            self._take_report(self.update(), self.heard_at)
+            self._store_report(self.update(), self.heard_at)
 
     @property
     def is_alive(self) -> bool:
@@ -46,15 +46,15 @@ class Member:
     def set_address(self, address: str) -> None:
         """Update the member's comma-separated addresses. "" means that nobody can dial it."""
         if address != self.address:
-            known = self.first_address or self.address
-            is_withdrawal = not address or set(address.split(",")) < set(known.split(","))
+            original = self.first_address or self.address
+            is_withdrawal = not address or set(address.split(",")) < set(original.split(","))
             self.address = address
-            self.first_address = known if is_withdrawal else ""
+            self.first_address = original if is_withdrawal else ""
 
     def hear(self, update: Update, now: float, first_hand: bool) -> bool:
         """Store the status in `update` if it is first-hand or newer than ours. Return whether `status` changed."""
         if first_hand:
-            self._take_report(update, now)
+            self._store_report(update, now)
         is_later = first_hand or update.status.sequence > self.status.sequence
         if not is_later or update.status == self.status:
             return False
@@ -64,7 +64,7 @@ class Member:
         self.told = update
         return True
 
-    def _take_report(self, update: Update, now: float) -> None:
+    def _store_report(self, update: Update, now: float) -> None:
         has_gone_early = update.state == State.LEFT and update.status.phase != Phase.DONE
         self.report = None if has_gone_early else update.status
         self.report_at = now
@@ -72,39 +72,39 @@ class Member:
 
     def update(self) -> Update:
         """Return the record of this member that is sent to others."""
-        told = self.told
+        record = self.told
         if (
-            told is None
-            or told.status is not self.status
-            or told.state != self.state
-            or told.incarnation != self.incarnation
-            or told.address != self.address
+            record is None
+            or record.status is not self.status
+            or record.state != self.state
+            or record.incarnation != self.incarnation
+            or record.address != self.address
         ):
-            told = self.told = Update(self.key, self.address, self.incarnation, self.state, self.status)
-        return told
+            record = self.told = Update(self.key, self.address, self.incarnation, self.state, self.status)
+        return record
 
 
 @dataclass(slots=True)
-class ToldScores:
+class ReportedScores:
     """A member's per-class evaluation results, collected over several statuses because each holds only a few."""
 
     rows: dict[int, Score] = field(default_factory=dict)  # the latest score of each class
-    last: dict[int, Score] = field(default_factory=dict)  # the scores measured after the final averaging
+    final_rows: dict[int, Score] = field(default_factory=dict)  # the scores measured after the final averaging
 
     def hear(self, status: Status) -> None:
         """Merge the scores in `status`."""
-        told = {row[0]: row for row in status.scores}
-        if len(told) < SCORES_MAX:  # this is the full list; drop older classes, since its data may have changed
+        scores = {row[0]: row for row in status.scores}
+        if len(scores) < SCORES_MAX:  # this is the full list; drop older classes, since its data may have changed
             self.rows.clear()
-        self.rows |= told
+        self.rows |= scores
         if status.has_last_scores:
-            self.last |= told
+            self.final_rows |= scores
         else:
-            self.last.clear()
+            self.final_rows.clear()
 
     @property
     def are_all_final(self) -> bool:
-        return self.rows.keys() <= self.last.keys()
+        return self.rows.keys() <= self.final_rows.keys()
 
 
 def is_trained(member: Member) -> bool:
@@ -117,7 +117,7 @@ def is_leaf(address: str, status: Status) -> bool:
 
     All its traffic with the swarm passes over those links. NAT routers that assign random ports cause this.
     """
-    return status.links <= LINKS_FEW and status.links < status.members - 1 and not direct_in(address)
+    return status.links <= LINKS_FEW and status.links < status.members - 1 and not direct_addresses_in(address)
 
 
 def is_stepping(member: Member) -> bool:

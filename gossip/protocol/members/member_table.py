@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from itertools import islice, takewhile
 
 from gossip.protocol.interface.messages import Phase, State, Update
-from gossip.protocol.members.member import Member, ToldScores
+from gossip.protocol.members.member import Member, ReportedScores
 
 ENDING = (Phase.SETTLING, Phase.DONE)
 # Dead and departed members are kept because their samples still count, they may come back, and a peer that believes
@@ -28,12 +28,12 @@ class MemberTable(dict[bytes, Member]):
         super().__init__()
         self.pending = PendingChanges()
         self.suspects: dict[bytes, Member] = {}
-        self.enders: dict[bytes, None] = {}  # members that want the run to end, or have ended it
-        self.scorers: dict[bytes, ToldScores] = {}  # per-class scores of the members that report any
+        self.ending_members: dict[bytes, None] = {}  # members that want the run to end, or have ended it
+        self.scores_by_member: dict[bytes, ReportedScores] = {}  # per-class scores of the members that report any
         self.changed: dict[bytes, None] = {}  # added, updated or removed since the swarm's clock last read this
         self._living: OrderedDict[bytes, Member] = OrderedDict()  # oldest status first
         self._gone: dict[bytes, Member] = {}
-        self._drawable = {True: IndexedSet(), False: IndexedSet()}  # keys by is_alive, for `draw`
+        self._keys_by_liveness = {True: IndexedSet(), False: IndexedSet()}  # keys by is_alive, for `draw`
 
     def __setitem__(self, key: bytes, member: Member) -> None:
         if key in self:
@@ -45,8 +45,8 @@ class MemberTable(dict[bytes, Member]):
     def __delitem__(self, key: bytes) -> None:
         self._remove_from_indices(self[key])
         self.pending.set_remaining(self[key], 0)
-        self.enders.pop(key, None)
-        self.scorers.pop(key, None)
+        self.ending_members.pop(key, None)
+        self.scores_by_member.pop(key, None)
         self.changed[key] = None
         super().__delitem__(key)
 
@@ -74,21 +74,21 @@ class MemberTable(dict[bytes, Member]):
     def _mark_changed(self, member: Member) -> None:
         self.changed[member.key] = None
         if member.status.wants_end or member.status.phase in ENDING:
-            self.enders[member.key] = None
-        elif self.enders:
-            self.enders.pop(member.key, None)
+            self.ending_members[member.key] = None
+        elif self.ending_members:
+            self.ending_members.pop(member.key, None)
         if member.status.scores:
-            self.scorers.setdefault(member.key, ToldScores()).hear(member.status)
+            self.scores_by_member.setdefault(member.key, ReportedScores()).hear(member.status)
 
     def _add_to_indices(self, member: Member) -> None:
         (self._living if member.is_alive else self._gone)[member.key] = member
-        self._drawable[member.is_alive].add(member.key)
+        self._keys_by_liveness[member.is_alive].add(member.key)
         if member.state == State.SUSPECT:
             self.suspects[member.key] = member
 
     def _remove_from_indices(self, member: Member) -> None:
         del (self._living if member.is_alive else self._gone)[member.key]
-        self._drawable[member.is_alive].discard(member.key)
+        self._keys_by_liveness[member.is_alive].discard(member.key)
         self.suspects.pop(member.key, None)
 
     # -- Queries -------------------------------------------------------------------------------------
@@ -115,29 +115,29 @@ class MemberTable(dict[bytes, Member]):
         """Return the members that are dead or have left."""
         return self._gone.values()
 
-    def panel(self, rng: random.Random, count: int) -> list[Member]:
+    def random_members(self, rng: random.Random, count: int) -> list[Member]:
         """Return a random sample of about `count` living members, or all members if there are at most `count`."""
         if len(self) <= count:
             return list(self.values())
-        living = self._drawable[True].keys
+        living = self._keys_by_liveness[True].keys
         return [self[key] for key in dict.fromkeys(rng.choices(living, k=count))] if living else []
 
-    def draw(self, rng: random.Random, count: int, but: Iterable[bytes] = ()) -> list[Member]:
-        """Return up to `count` random members other than `but`.
+    def draw(self, rng: random.Random, count: int, exclude: Iterable[bytes] = ()) -> list[Member]:
+        """Return up to `count` random members other than `exclude`.
 
         Gone members are drawn no more often than living ones, although an old swarm has far more of them.
         """
-        living, gone = self._drawable[True].keys, self._drawable[False].keys
-        among = len(living) + min(len(living), len(gone))
-        found = dict.fromkeys(but)
-        excluded = len(found)
-        if among <= 2 * (excluded + count):
-            able = [key for key in (*living, *rng.sample(gone, among - len(living))) if key not in found]
-            return [self[key] for key in rng.sample(able, min(count, len(able)))]
-        while len(found) < excluded + count:
-            keys = living if rng.random() * among < len(living) else gone
-            found[keys[int(rng.random() * len(keys))]] = None
-        return [self[key] for key in islice(found, excluded, None)]
+        living, gone = self._keys_by_liveness[True].keys, self._keys_by_liveness[False].keys
+        pool_size = len(living) + min(len(living), len(gone))
+        chosen = dict.fromkeys(exclude)
+        excluded_count = len(chosen)
+        if pool_size <= 2 * (excluded_count + count):
+            candidates = [key for key in (*living, *rng.sample(gone, pool_size - len(living))) if key not in chosen]
+            return [self[key] for key in rng.sample(candidates, min(count, len(candidates)))]
+        while len(chosen) < excluded_count + count:
+            keys = living if rng.random() * pool_size < len(living) else gone
+            chosen[keys[int(rng.random() * len(keys))]] = None
+        return [self[key] for key in islice(chosen, excluded_count, None)]
 
 
 class IndexedSet:
@@ -145,51 +145,51 @@ class IndexedSet:
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
-        self._places: dict[bytes, int] = {}
+        self._index_by_key: dict[bytes, int] = {}
 
     def add(self, key: bytes) -> None:
-        self._places[key] = len(self.keys)
+        self._index_by_key[key] = len(self.keys)
         self.keys.append(key)
 
     def discard(self, key: bytes) -> None:
         """Remove `key`; the last one takes its place, so nothing else moves."""
-        place = self._places.pop(key)
+        index = self._index_by_key.pop(key)
         last = self.keys.pop()
         if last != key:
-            self.keys[place] = last
-            self._places[last] = place
+            self.keys[index] = last
+            self._index_by_key[last] = index
 
 
 class PendingChanges:
     """Members whose last change is still to be sent to others, and how many more times."""
 
     def __init__(self) -> None:
-        self._by_times: dict[int, dict[bytes, Member]] = {}
+        self._by_sends_left: dict[int, dict[bytes, Member]] = {}
 
     def set_remaining(self, member: Member, times: int) -> None:
         """Send the last change of `member` this many more times."""
         if member.sends_left:
-            bucket = self._by_times[member.sends_left]
+            bucket = self._by_sends_left[member.sends_left]
             del bucket[member.key]
             if not bucket:
-                del self._by_times[member.sends_left]
+                del self._by_sends_left[member.sends_left]
         member.sends_left = times
         if times:
-            self._by_times.setdefault(times, {})[member.key] = member
+            self._by_sends_left.setdefault(times, {})[member.key] = member
 
-    def least_told(self, count: int, but: bytes) -> list[Member]:
-        """Return up to `count` members other than `but`, those whose change has been sent least often first."""
-        found: list[Member] = []
-        for times in sorted(self._by_times, reverse=True) if self._by_times else ():
-            for member in self._by_times[times].values():
-                if member.key != but:
-                    found.append(member)
-                    if len(found) == count:
-                        return found
-        return found
+    def least_sent(self, count: int, exclude: bytes) -> list[Member]:
+        """Return up to `count` members other than `exclude`, those whose change has been sent least often first."""
+        selected: list[Member] = []
+        for times in sorted(self._by_sends_left, reverse=True) if self._by_sends_left else ():
+            for member in self._by_sends_left[times].values():
+                if member.key != exclude:
+                    selected.append(member)
+                    if len(selected) == count:
+                        return selected
+        return selected
 
 
-def forgettable(members: Iterable[Member], now: float, room_for: int = 0) -> list[bytes]:
+def expired_keys(members: Iterable[Member], now: float, room_for: int = 0) -> list[bytes]:
     """Return the keys of the dead and departed members that can be dropped from the table.
 
     These are the members beyond the newest GONE_KEPT that have been gone for longer than KEPT_S.

@@ -19,7 +19,7 @@ from gossip.protocol.interface.events import Effect, Emit, Send
 from gossip.protocol.interface.messages import UPDATES_MAX, Phase, State, Status, Update
 from gossip.protocol.members.late_refutations import LateRefutations
 from gossip.protocol.members.member import Member, is_leaf, is_trained
-from gossip.protocol.members.member_table import GONE_KEPT, MemberTable, forgettable
+from gossip.protocol.members.member_table import GONE_KEPT, MemberTable, expired_keys
 from gossip.protocol.members.probes import (
     INDIRECT_PROBES,
     PROBE_INTERVAL_S,
@@ -50,8 +50,8 @@ REFUTE_EVERY_S = 0.1  # shortest time between refutations: peers ignore an incar
 MEMBERS_KNOWN_MAX = 4_096
 STATES = tuple(State)
 STATUSES_PER_MESSAGE = 3  # messages are filled up to this many statuses of others: 0.9 kB/s per node at 64 nodes
-STATUSES_PER_LIFE = 2**28  # status numbers start at incarnation * this: above all numbers from before a restart
-RETELL_FACTOR = 3  # a change is sent to others this many times log2(members)
+STATUSES_PER_INCARNATION = 2**28  # status numbers start at incarnation * this: above all numbers from before a restart
+RETRANSMIT_FACTOR = 3  # a change is sent to others this many times log2(members)
 
 
 class Membership:
@@ -61,10 +61,10 @@ class Membership:
         self.key = key
         self.address = address
         self.incarnation = min(incarnation, INCARNATION_MAX)
-        self._status = Status(sequence=self.incarnation * STATUSES_PER_LIFE)
+        self._status = Status(sequence=self.incarnation * STATUSES_PER_INCARNATION)
         self._status_fields = asdict(self._status)
         self._changes: dict[str, Any] = {}
-        self._own: Update | None = None
+        self._cached_update: Update | None = None
         self.members = MemberTable()
         self.banned: dict[bytes, None] = {}  # keys that the owner has banned; ours too, if it is one of them
         self.rolled_back = 0  # sequence number of the owner's latest command to go back to an earlier state
@@ -92,16 +92,16 @@ class Membership:
         return SILENT_S + SILENT_S_PER_MEMBER * min(len(self.members), 2 * self.members.living)
 
     @property
-    def heard(self) -> int:
+    def reachable_count(self) -> int:
         """The number of other living members, or 0 while this node is cut off from all of them."""
         return 0 if self.cut_off_from else self.members.living
 
     def alive(self) -> list[Member]:
         return list(self.members.alive())
 
-    def panel(self, count: int) -> list[Member]:
+    def random_members(self, count: int) -> list[Member]:
         """Return a random sample of about `count` living members, or all members if there are at most `count`."""
-        return self.members.panel(self._rng, count)
+        return self.members.random_members(self._rng, count)
 
     def is_alive(self, peer: bytes) -> bool:
         return peer in self.members and self.members[peer].is_alive
@@ -109,12 +109,12 @@ class Membership:
     def own_update(self) -> Update:
         """Return this node's own membership record."""
         status = self.status
-        own = self._own
+        record = self._cached_update
         state = State.LEFT if self._has_left else State.ALIVE
-        told = None if own is None else (own.status, own.state, own.incarnation, own.address)
-        if own is None or told != (status, state, self.incarnation, self.address):
-            own = self._own = Update(self.key, self.address, self.incarnation, state, status)
-        return own
+        cached_fields = None if record is None else (record.status, record.state, record.incarnation, record.address)
+        if record is None or cached_fields != (status, state, self.incarnation, self.address):
+            record = self._cached_update = Update(self.key, self.address, self.incarnation, state, status)
+        return record
 
     @property
     def status(self) -> Status:
@@ -148,12 +148,14 @@ class Membership:
             count: The maximum number of other members.
             since: Members without a model are left out unless their state has changed since this time.
         """
-        own = self.status
-        is_long = bool(own.scores or own.unfrozen or own.frozen_sketch or own.buffer_sketch or own.scales)
-        is_long = is_long or any(member.status.ignores for member in self.members.values())
-        count = min(count, msg.MEMBERS_WITH_SCORES_MAX - 1) if is_long else count
-        news = (member for member in self.members.values() if member.since >= since or is_trained(member))
-        others = sorted(news, key=lambda member: (member.state, member.key))
+        status = self.status
+        has_large_statuses = bool(
+            status.scores or status.unfrozen or status.frozen_sketch or status.buffer_sketch or status.scales
+        )
+        has_large_statuses = has_large_statuses or any(member.status.ignores for member in self.members.values())
+        count = min(count, msg.MEMBERS_WITH_SCORES_MAX - 1) if has_large_statuses else count
+        relevant = (member for member in self.members.values() if member.since >= since or is_trained(member))
+        others = sorted(relevant, key=lambda member: (member.state, member.key))
         living = [member for member in others if member.is_alive]
         if len(living) > count:
             others = self._rng.sample(living, count)
@@ -174,9 +176,11 @@ class Membership:
             effects += self._on_probe_timeout(number, probe, now, linked)
         for member in list(self.members.suspects.values()):
             if self._answer_due_at(member) + self._suspicion_s() <= now:
-                effects += self._change(member, State.DEAD, now, "no answer, and no other member has heard from it")
+                effects += self._change_state(
+                    member, State.DEAD, now, "no answer, and no other member has heard from it"
+                )
         if now >= self._next_probe_at:
-            effects += self._suspect_the_silent(now)
+            effects += self._suspect_silent_members(now)
             for leaf, why in self.late_refutations.take_overdue_leaves(now):
                 effects += self._suspect(leaf, now, why)
             effects += self.late_refutations.ask(now, linked)
@@ -186,7 +190,7 @@ class Membership:
             self._make_room(now)
         if self._has_new_suspicion:
             self._has_new_suspicion = False
-            effects += self.tell_now(linked)
+            effects += self.broadcast_updates(linked)
         return effects
 
     def on_heard(self, peer: bytes, now: float) -> list[Effect]:
@@ -257,12 +261,12 @@ class Membership:
             return []
         self._probes.forget(key)
         member.report = None  # discards its vote on ending the run
-        return self._change(member, State.LEFT, now, "banned by the owner")
+        return self._change_state(member, State.LEFT, now, "banned by the owner")
 
     def on_updates(self, peer: bytes, updates: Sequence[Update], now: float) -> list[Effect]:
         """Merge the records sent by `peer`. Its own record is trusted; those of other members are only hints."""
         effects: list[Effect] = []
-        for update in map(self._as_of_now, updates) if self.rolled_back else updates:
+        for update in map(self._reset_if_before_rollback, updates) if self.rolled_back else updates:
             if update.key == self.key:
                 effects += self._refute(update, now)
             elif update.key in self.banned:
@@ -273,10 +277,10 @@ class Membership:
             else:
                 effects += self._merge(self.members[update.key], update, now, first_hand=update.key == peer)
         effects += self.late_refutations.correct(peer, updates)
-        said_goodbye = any(update.key == peer and update.state == State.LEFT for update in updates)
-        return effects if said_goodbye else effects + self._on_contact(peer, now)
+        has_left = any(update.key == peer and update.state == State.LEFT for update in updates)
+        return effects if has_left else effects + self._on_contact(peer, now)
 
-    def _as_of_now(self, update: Update) -> Update:
+    def _reset_if_before_rollback(self, update: Update) -> Update:
         """Return `update`, with a blank status if the member has not applied the owner's latest rollback yet.
 
         Such a member is treated as a newcomer: it neither exchanges nor serves its model, and its samples and clock do
@@ -292,32 +296,32 @@ class Membership:
         self._has_left = True
         return [Send(peer, msg.News((self.own_update(),))) for peer in linked]
 
-    def tell_now(self, linked: Iterable[bytes]) -> list[Effect]:
+    def broadcast_updates(self, linked: Iterable[bytes]) -> list[Effect]:
         """Send our own record to all linked peers now instead of with the next probes."""
         return [effect for peer in linked for effect in self.on_link_up(peer)]
 
-    def tell_status(self, linked: Collection[bytes]) -> list[Effect]:
+    def broadcast_status(self, linked: Collection[bytes]) -> list[Effect]:
         """Send our record to all neighbours now. Records of others are included unless the swarm is fully connected.
 
         It counts as fully connected if we are linked with every member, and at most one of them cannot be dialed.
         """
         if len(linked) < self.members.living or self.members.suspects:
-            return self.tell_now(linked)
+            return self.broadcast_updates(linked)
         others = self.alive()
         if any(member.key not in linked for member in others) or sum(not member.address for member in others) > 1:
-            return self.tell_now(linked)
+            return self.broadcast_updates(linked)
         return [Send(peer, msg.News((self.own_update(),))) for peer in linked]
 
     # -- Merging -------------------------------------------------------------------------------------
 
     def _refute(self, update: Update, now: float) -> list[Effect]:
         """Refute by raising our incarnation: others believe us suspect, dead or gone, or know a higher one of ours."""
-        is_past = update.incarnation < self.incarnation
-        is_what_we_say = update.state == State.ALIVE and update.incarnation == self.incarnation
-        if self._has_left or is_past or is_what_we_say or now < self._refute_again_at:
+        is_outdated = update.incarnation < self.incarnation
+        is_accurate = update.state == State.ALIVE and update.incarnation == self.incarnation
+        if self._has_left or is_outdated or is_accurate or now < self._refute_again_at:
             return []
         if update.incarnation > min(self.incarnation + INCARNATION_JUMP_MAX, REFUTED_MAX):
-            return [self._ignored(update)]
+            return [self._incarnation_ignored_event(update)]
         self.incarnation = update.incarnation + 1
         self._refute_again_at = now + REFUTE_EVERY_S
         return [Emit("refuted", {"said": State(update.state).name.lower(), "incarnation": self.incarnation})]
@@ -334,7 +338,7 @@ class Membership:
         state = State(update.state)
         member = Member(*identity, state, update.status, now, is_first_hand=first_hand, since=now, told=update)
         self.members[update.key] = member
-        self.members.pending.set_remaining(member, self._retellings())
+        self.members.pending.set_remaining(member, self._retransmit_count())
         why = "said so itself" if first_hand else "reported"
         fields = {"peer": member.key.hex()[:8], "address": member.address, "why": why}
         return [Emit("member_" + member.state.name.lower(), fields)]
@@ -342,7 +346,7 @@ class Membership:
     def _merge(self, member: Member, update: Update, now: float, first_hand: bool) -> list[Effect]:
         newer = update.incarnation > member.incarnation
         if not first_hand and update.incarnation > member.incarnation + INCARNATION_JUMP_MAX:
-            return [self._ignored(update)]
+            return [self._incarnation_ignored_event(update)]
         self.members.hear(member, update, now, first_hand)
         if first_hand or newer:
             member.set_address(update.address)
@@ -357,12 +361,12 @@ class Membership:
         elif first_hand or newer:
             # A higher incarnation, or a lower one from the peer itself: our belief is false or of an earlier process.
             member.incarnation = update.incarnation
-            self.members.pending.set_remaining(member, self._retellings())
+            self.members.pending.set_remaining(member, self._retransmit_count())
         else:
             return []
-        return self._change(member, state, now, "said so itself" if first_hand else "reported")
+        return self._change_state(member, state, now, "said so itself" if first_hand else "reported")
 
-    def _ignored(self, update: Update) -> Emit:
+    def _incarnation_ignored_event(self, update: Update) -> Emit:
         return Emit("incarnation_ignored", {"peer": update.key.hex()[:8], "incarnation": update.incarnation})
 
     def _on_contact(self, peer: bytes, now: float) -> list[Effect]:
@@ -371,17 +375,17 @@ class Membership:
         if member is None or member.state == State.ALIVE:
             return []
         # The peer may not know that it was suspected. Told so, it refutes by raising its incarnation.
-        tell = Send(peer, msg.News((member.update(),)))
+        notification = Send(peer, msg.News((member.update(),)))
         if member.state != State.SUSPECT:
-            return [tell]  # only its own higher incarnation brings it back
+            return [notification]  # only its own higher incarnation brings it back
         member.cleared_at = now
-        return [tell, *self._change(member, State.ALIVE, now, "heard from it")]
+        return [notification, *self._change_state(member, State.ALIVE, now, "heard from it")]
 
-    def _change(self, member: Member, state: State, now: float, why: str) -> list[Effect]:
+    def _change_state(self, member: Member, state: State, now: float, why: str) -> list[Effect]:
         if member.state == state:
             return []
         self.members.set_state(member, state, now)
-        self.members.pending.set_remaining(member, self._retellings())
+        self.members.pending.set_remaining(member, self._retransmit_count())
         if state == State.SUSPECT:
             self._next_probe_at = now  # probe it ourselves
         if state == State.DEAD:
@@ -394,7 +398,7 @@ class Membership:
         Neighbours are notified at once, so that their timeouts start together and the suspect can refute early.
         """
         self._has_new_suspicion = True
-        return self._change(member, State.SUSPECT, now, why)
+        return self._change_state(member, State.SUSPECT, now, why)
 
     def _extend_deadlines(self, late_s: float) -> None:
         """This process was stopped for `late_s`: allow probed peers and suspects that much longer."""
@@ -403,15 +407,15 @@ class Membership:
             suspect.since += late_s
 
     def _make_room(self, now: float, room_for: int = 0) -> None:
-        for key in forgettable(self.members.values(), now, room_for) if len(self.members) > GONE_KEPT else ():
+        for key in expired_keys(self.members.values(), now, room_for) if len(self.members) > GONE_KEPT else ():
             del self.members[key]
 
-    def _suspect_the_silent(self, now: float) -> list[Effect]:
-        patience_s = self.silence_s
-        silent = self.members.silent_since(now - patience_s)
+    def _suspect_silent_members(self, now: float) -> list[Effect]:
+        timeout_s = self.silence_s
+        silent = self.members.silent_since(now - timeout_s)
         for member in silent:
             member.heard_at = now  # one suspicion per silence
-        why = f"no new status for {patience_s:.0f} s"
+        why = f"no new status for {timeout_s:.0f} s"
         return [effect for member in silent for effect in self._suspect(member, now, why)]
 
     # -- Probing -------------------------------------------------------------------------------------
@@ -421,16 +425,16 @@ class Membership:
 
         Dead and unknown peers are probed too if there is a link: their answer is what brings them back.
         """
-        able = [p for p in linked if self.members.state_of(p) != State.LEFT]
+        candidates = [p for p in linked if self.members.state_of(p) != State.LEFT]
         busy = {probe.target for probe in self._probes.values()}
-        free = [peer for peer in able if peer not in busy]
+        free = [peer for peer in candidates if peer not in busy]
         self._rng.shuffle(free)
         suspects = [peer for peer in free if peer in self.members.suspects]
-        contact = {peer: self._contact_at.get(peer, -math.inf) for peer in suspects or free}
-        asked = heapq.nsmallest(2, contact, key=contact.__getitem__)
-        if len(asked) == 2 and now - contact[asked[1]] < PROBE_INTERVAL_S:
-            del asked[1]
-        return [effect for index, peer in enumerate(asked) for effect in self._ping(peer, now, is_brief=index > 0)]
+        last_contact_at = {peer: self._contact_at.get(peer, -math.inf) for peer in suspects or free}
+        targets = heapq.nsmallest(2, last_contact_at, key=last_contact_at.__getitem__)
+        if len(targets) == 2 and now - last_contact_at[targets[1]] < PROBE_INTERVAL_S:
+            del targets[1]
+        return [effect for index, peer in enumerate(targets) for effect in self._ping(peer, now, is_brief=index > 0)]
 
     def _ping(self, target: bytes, now: float, *, on_behalf_of: Asker = None, is_brief: bool = False) -> list[Effect]:
         if len(self._probes) >= PROBES_MAX:
@@ -446,9 +450,9 @@ class Membership:
             if probe.on_behalf_of is not None or self.members.state_of(probe.target) != State.ALIVE:
                 return []
             return self._suspect(self.members[probe.target], now, "no answer, directly or through others")
-        able = [peer for peer in linked if peer != probe.target and self.is_alive(peer)]
-        probe.helpers = tuple(self._rng.sample(able, min(INDIRECT_PROBES, len(able))))
-        probe.deadline = now + self._probes.patience_s(probe.target)
+        candidates = [peer for peer in linked if peer != probe.target and self.is_alive(peer)]
+        probe.helpers = tuple(self._rng.sample(candidates, min(INDIRECT_PROBES, len(candidates))))
+        probe.deadline = now + self._probes.timeout_s(probe.target)
         return [Send(peer, msg.PingRequest(number, probe.target, self._updates_for(peer))) for peer in probe.helpers]
 
     def _updates_for(self, peer: bytes) -> tuple[Update, ...]:
@@ -457,22 +461,24 @@ class Membership:
         The other members are drawn at random. In a fixed order, each neighbour would always get the same ones.
         """
         members = self.members
-        told = members.pending.least_told(UPDATES_MAX - 1, but=peer)
-        if len(told) < STATUSES_PER_MESSAGE:
-            told += members.draw(self._rng, STATUSES_PER_MESSAGE - len(told), but=(peer, *(m.key for m in told)))
-        suspected = members.get(peer)
-        if suspected is not None and suspected.state != State.ALIVE:
-            told = [suspected, *told[: UPDATES_MAX - 2]]
-        for member in told:
+        selected = members.pending.least_sent(UPDATES_MAX - 1, exclude=peer)
+        if len(selected) < STATUSES_PER_MESSAGE:
+            selected += members.draw(
+                self._rng, STATUSES_PER_MESSAGE - len(selected), exclude=(peer, *(m.key for m in selected))
+            )
+        recipient = members.get(peer)
+        if recipient is not None and recipient.state != State.ALIVE:
+            selected = [recipient, *selected[: UPDATES_MAX - 2]]
+        for member in selected:
             if member.sends_left:
                 members.pending.set_remaining(member, member.sends_left - 1)
-        return (self.own_update(), *[member.update() for member in told])
+        return (self.own_update(), *[member.update() for member in selected])
 
     def _answer_due_at(self, suspect: Member) -> float:
-        return suspect.since + self._probes.patience_s(suspect.key) - PROBE_TIMEOUT_S
+        return suspect.since + self._probes.timeout_s(suspect.key) - PROBE_TIMEOUT_S
 
     def _suspicion_s(self) -> float:
         return SUSPICION_S * max(1.0, math.log2(self.members.living + 1) / 3)
 
-    def _retellings(self) -> int:
-        return RETELL_FACTOR * max(1, len(self.members)).bit_length()
+    def _retransmit_count(self) -> int:
+        return RETRANSMIT_FACTOR * max(1, len(self.members)).bit_length()

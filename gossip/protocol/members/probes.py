@@ -16,7 +16,7 @@ INDIRECT_PROBES = 3  # members asked to probe a peer that did not answer us
 PROBE_TIMEOUT_S = 0.6  # shortest timeout: a direct probe and then an indirect one fit into two probe intervals
 # The timeout is at least this many round trips, for satellite links and long queues. With a fixed 0.6 s, eight nodes
 # whose messages take that long keep suspecting each other, and each sends 35 kB of suspicions per second.
-PATIENCE = 2
+TIMEOUT_ROUND_TRIPS = 2
 ROUND_TRIP_MAX_S = 5.0  # measurements are clipped to this: a longer one means that a machine was suspended
 ROUND_TRIPS = 3  # measurements kept per peer: their median ignores one slow answer of a machine that was busy starting
 PROBES_MAX = 64  # including those on behalf of others
@@ -39,7 +39,7 @@ class Probes(dict[int, Probe]):
     def __init__(self) -> None:
         super().__init__()
         self._number = 0
-        self._asked: dict[int, tuple[bytes, float]] = {}  # number -> target and time sent, also after the timeout
+        self._sent_probes: dict[int, tuple[bytes, float]] = {}  # number -> target and time sent, also after the timeout
         self._round_trips_s: dict[bytes, tuple[float, ...]] = {}  # the last few, by peer
         self._shortest_s = 0.0  # shortest of all known round trips
 
@@ -53,28 +53,28 @@ class Probes(dict[int, Probe]):
             is_member: Whether to measure the round trip. A peer that is not a member yet may take seconds to start.
         """
         self._number = (self._number + 1) % 2**32
-        self[self._number] = Probe(target, now + self.patience_s(target), on_behalf_of)
+        self[self._number] = Probe(target, now + self.timeout_s(target), on_behalf_of)
         if is_member:
-            put_newest(self._asked, self._number, (target, now), REMEMBERED_MAX)
+            put_newest(self._sent_probes, self._number, (target, now), REMEMBERED_MAX)
         return self._number
 
-    def patience_s(self, target: bytes) -> float:
+    def timeout_s(self, target: bytes) -> float:
         """Return the timeout for a probe of `target`.
 
         With fewer than two measurements, the quickest peer's round trip is used: our own connection delays all answers.
         """
         round_trips_s = self._round_trips_s.get(target, ())
-        usual_s = median_low(round_trips_s) if len(round_trips_s) > 1 else self._shortest_s
-        return max(PROBE_TIMEOUT_S, PATIENCE * usual_s)
+        typical_s = median_low(round_trips_s) if len(round_trips_s) > 1 else self._shortest_s
+        return max(PROBE_TIMEOUT_S, TIMEOUT_ROUND_TRIPS * typical_s)
 
     def measure(self, peer: bytes, number: int, now: float) -> None:
         """Record the round trip of probe `number`, which `peer` has answered, perhaps long after the timeout."""
-        target, asked_at = self._asked.get(number, (b"", now))
+        target, sent_at = self._sent_probes.get(number, (b"", now))
         if target != peer:
             return
-        del self._asked[number]
+        del self._sent_probes[number]
         earlier_s = self._round_trips_s.get(peer, ())[1 - ROUND_TRIPS :]
-        put_newest(self._round_trips_s, peer, (*earlier_s, min(now - asked_at, ROUND_TRIP_MAX_S)), REMEMBERED_MAX)
+        put_newest(self._round_trips_s, peer, (*earlier_s, min(now - sent_at, ROUND_TRIP_MAX_S)), REMEMBERED_MAX)
         self._shortest_s = min(map(min, self._round_trips_s.values()))
 
     def forget(self, target: bytes) -> None:
