@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from gossip.protocol.connections.targets import Ip, Scope, ip_of, is_forbidden, is_numeric, is_private, scope_of
+from gossip.protocol.connections.targets import Ip, Scope, ip_of, is_forbidden, is_numeric, is_private, network_scope
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.bookkeeping import Backoff
 from gossip.protocol.interface.events import Effect, Emit, Send
@@ -37,15 +37,15 @@ RETRY_MAX_S = 600.0
 ATTEMPTS_MAX = 4  # concurrent introductions requested by this node
 # After this many failures in a row our own router is the likely cause, so we ask only once per THROTTLED_INTERVAL_S.
 FAILURES_IN_A_ROW = 12
-RARELY_S = 30.0
+THROTTLED_INTERVAL_S = 30.0
 PUNCHES_MAX = 8  # concurrent hole punches
 # Rate limits on introductions. A newcomer gets all its links, 16 at most, through its first neighbour.
 LIMIT_S = 60.0  # the window in which introductions are counted
 FROM_ONE_MAX = 24  # accepted from one introducer
 FOLLOWED_MAX = 48  # accepted in total
 FOR_ONE_MAX = 24  # made for one requester
-PUBLIC_IPV4 = scope_of("192.0.2.1:1")
-PRIVATE_IPV4 = scope_of("192.168.0.1:1")
+PUBLIC_IPV4 = network_scope("192.0.2.1:1")
+PRIVATE_IPV4 = network_scope("192.168.0.1:1")
 
 IntroductionMessage = msg.NeighboursRequest | msg.Neighbours | msg.IntroductionRequest | msg.Introduction
 
@@ -57,11 +57,11 @@ class _Neighbour:
     seen: str  # IP:PORT of its end of the link
     ip: Ip
     scope: Scope
-    listens_there: bool  # we have dialed it, so `seen` is not the port from which it connects
+    is_listening_port: bool  # we have dialed it, so `seen` is not the port from which it connects
     listed: tuple[bytes, ...] = ()  # members to which it can introduce us
     at_our_ip: tuple[bytes, ...] = ()
     answer_due_at: float = -math.inf  # deadline of our pending request for its neighbour list
-    asking: Backoff = field(default_factory=lambda: Backoff(LIST_FIRST_S))  # between requests for its list
+    list_backoff: Backoff = field(default_factory=lambda: Backoff(LIST_FIRST_S))  # between requests for its list
 
 
 @dataclass(slots=True)
@@ -74,7 +74,7 @@ class _Attempt:
     address: str = ""  # where we punch; "" until the introduction has come
 
 
-class _Recent:
+class _RateCounter:
     """Counts the events of the last LIMIT_S seconds, per peer or in total."""
 
     def __init__(self) -> None:
@@ -86,7 +86,7 @@ class _Recent:
     def count(self, now: float, peer: bytes | None = None) -> int:
         while self._events and self._events[0][0] <= now - LIMIT_S:
             self._events.popleft()
-        return len(self._events) if peer is None else sum(each == peer for _, each in self._events)
+        return len(self._events) if peer is None else sum(key == peer for _, key in self._events)
 
 
 class Introductions:
@@ -101,9 +101,9 @@ class Introductions:
         self._attempts: dict[bytes, _Attempt] = {}
         self._failed: dict[bytes, Backoff] = {}  # peers that our last attempt did not reach
         self._failures_in_a_row = 0
-        self._ask_at = -math.inf
-        self._followed = _Recent()
-        self._made = _Recent()
+        self._next_request_at = -math.inf
+        self._followed_introductions = _RateCounter()
+        self._made_introductions = _RateCounter()
 
     # -- Queries -------------------------------------------------------------------------------------
 
@@ -119,7 +119,7 @@ class Introductions:
     def is_under_way(self, peer: bytes) -> bool:
         return peer in self._attempts
 
-    def is_hopeless(self, peer: bytes) -> bool:
+    def is_punch_unlikely(self, peer: bytes) -> bool:
         """Return whether our last attempt to reach `peer` failed, or the last ATTEMPTS_MAX attempts all did."""
         return peer in self._failed or self._failures_in_a_row >= ATTEMPTS_MAX
 
@@ -136,8 +136,8 @@ class Introductions:
 
     def is_unlisted(self, peer: bytes, now: float) -> bool:
         """Return whether all neighbours were asked for their lists and none named `peer`, even at our IP address."""
-        asked = (each for key, each in self._neighbours.items() if self._membership.is_alive(key))
-        if any(each.asking.until == -math.inf or now < each.answer_due_at for each in asked):
+        neighbours = (neighbour for key, neighbour in self._neighbours.items() if self._membership.is_alive(key))
+        if any(neighbour.list_backoff.until == -math.inf or now < neighbour.answer_due_at for neighbour in neighbours):
             return False
         return peer not in self._attempts and peer not in self.listed() and not self.shares_our_router(peer)
 
@@ -145,9 +145,9 @@ class Introductions:
         """Return whether an introduction to `peer` may still come: none has failed, and a neighbour may list it."""
         if peer in self._attempts:
             return True
-        if peer in self._failed or now < self._ask_at:
+        if peer in self._failed or now < self._next_request_at:
             return False
-        return any(peer in each.listed or now < each.answer_due_at for each in self._neighbours.values())
+        return any(peer in neighbour.listed or now < neighbour.answer_due_at for neighbour in self._neighbours.values())
 
     # -- Inputs --------------------------------------------------------------------------------------
 
@@ -155,12 +155,12 @@ class Introductions:
         """Register a new link. Return the introducer if an introduction to this peer was in progress."""
         self._linked.add(link.peer)
         if link.greeting.supports(msg.Feature.INTRODUCES) and (ip := ip_of(link.seen)) is not None:
-            listens_there = link.dialed and link.route == Route.DIALED
-            self._neighbours[link.peer] = _Neighbour(link.seen, ip, scope_of(link.seen), listens_there)
+            is_listening_port = link.dialed and link.route == Route.DIALED
+            self._neighbours[link.peer] = _Neighbour(link.seen, ip, network_scope(link.seen), is_listening_port)
         if link.route == Route.PUNCHED:
             self._failed.pop(link.peer, None)
             self._failures_in_a_row = 0
-            self._ask_at = -math.inf
+            self._next_request_at = -math.inf
         attempt = self._attempts.pop(link.peer, None)
         return None if attempt is None else attempt.introducer
 
@@ -172,7 +172,7 @@ class Introductions:
         """Forget earlier failures, because this machine has moved to another network."""
         self._failed.clear()
         self._failures_in_a_row = 0
-        self._ask_at = -math.inf
+        self._next_request_at = -math.inf
 
     def on_tick(self, now: float) -> list[Effect]:
         overdue = [peer for peer, attempt in self._attempts.items() if now >= attempt.until]
@@ -183,7 +183,7 @@ class Introductions:
         attempt = self._attempts.pop(peer)
         members = self._membership.members
         self._failed.setdefault(peer, Backoff(RETRY_FIRST_S)).fail(now, RETRY_MAX_S)
-        self._failed = {each: failed for each, failed in self._failed.items() if each in members}
+        self._failed = {key: backoff for key, backoff in self._failed.items() if key in members}
         if not attempt.address:
             return []
         if attempt.is_ours:
@@ -211,10 +211,10 @@ class Introductions:
         """Request a new neighbour list from each neighbour whose last one is out of date."""
         effects: list[Effect] = []
         for peer, neighbour in self._neighbours.items():
-            if now >= neighbour.asking.until and self._membership.is_alive(peer):
+            if now >= neighbour.list_backoff.until and self._membership.is_alive(peer):
                 neighbour.listed = ()
                 neighbour.answer_due_at = now + ANSWER_WITHIN_S
-                neighbour.asking.fail(now, LIST_MAX_S)
+                neighbour.list_backoff.fail(now, LIST_MAX_S)
                 effects.append(Send(peer, msg.NeighboursRequest()))
         return effects
 
@@ -226,27 +226,33 @@ class Introductions:
         if not self._may_ask(now):
             return []
         members = self._membership.members
-        able = sorted(peer for peer in self.listed() if peer in members and is_wanted(peer) and self._is_due(peer, now))
-        self._rng.shuffle(able)
-        return sorted(able, key=lambda peer: (peer in self._failed, members[peer].status.links <= LINKS_FEW))
+        candidates = sorted(
+            peer for peer in self.listed() if peer in members and is_wanted(peer) and self._is_due(peer, now)
+        )
+        self._rng.shuffle(candidates)
+        return sorted(candidates, key=lambda peer: (peer in self._failed, members[peer].status.links <= LINKS_FEW))
 
     def ask_for(self, peer: bytes, now: float) -> list[Effect]:
         """Ask for an introduction to `peer`, if a neighbour lists it and no back-off or limit holds."""
         if not self._is_due(peer, now) or not self._may_ask(now):
             return []
-        common = [key for key, neighbour in self._neighbours.items() if peer in neighbour.listed]
-        able = [key for key in common if self._followed.count(now, key) < FROM_ONE_MAX]
-        if not able:
+        common_neighbours = [key for key, neighbour in self._neighbours.items() if peer in neighbour.listed]
+        candidates = [key for key in common_neighbours if self._followed_introductions.count(now, key) < FROM_ONE_MAX]
+        if not candidates:
             return []
-        introducer = self._rng.choice(able)
+        introducer = self._rng.choice(candidates)
         self._attempts[peer] = _Attempt(introducer, now + ANSWER_WITHIN_S, is_ours=True)
         if self._failures_in_a_row >= FAILURES_IN_A_ROW:
-            self._ask_at = now + RARELY_S
+            self._next_request_at = now + THROTTLED_INTERVAL_S
         return [Send(introducer, msg.IntroductionRequest(peer))]
 
     def _may_ask(self, now: float) -> bool:
-        asked = sum(attempt.is_ours for attempt in self._attempts.values())
-        return now >= self._ask_at and asked < ATTEMPTS_MAX and self._followed.count(now) < FOLLOWED_MAX
+        pending_requests = sum(attempt.is_ours for attempt in self._attempts.values())
+        return (
+            now >= self._next_request_at
+            and pending_requests < ATTEMPTS_MAX
+            and self._followed_introductions.count(now) < FOLLOWED_MAX
+        )
 
     def _is_due(self, peer: bytes, now: float) -> bool:
         is_free = peer not in self._linked and peer not in self._attempts
@@ -265,45 +271,47 @@ class Introductions:
 
     def _list_for(self, asker: bytes) -> msg.Neighbours:
         ip = self._neighbours[asker].ip
-        able = [peer for peer in self._neighbours if self._can_introduce(asker, peer)]
-        beside = [peer for peer, neighbour in self._neighbours.items() if peer != asker and neighbour.ip == ip]
-        if len(able) > msg.NEIGHBOURS_MAX:
-            able = self._rng.sample(able, msg.NEIGHBOURS_MAX)
-        return msg.Neighbours(tuple(able), tuple(beside[: msg.NEIGHBOURS_MAX]))
+        candidates = [peer for peer in self._neighbours if self._can_introduce(asker, peer)]
+        same_ip = [peer for peer, neighbour in self._neighbours.items() if peer != asker and neighbour.ip == ip]
+        if len(candidates) > msg.NEIGHBOURS_MAX:
+            candidates = self._rng.sample(candidates, msg.NEIGHBOURS_MAX)
+        return msg.Neighbours(tuple(candidates), tuple(same_ip[: msg.NEIGHBOURS_MAX]))
 
     def _can_introduce(self, asker: bytes, wanted: bytes) -> bool:
-        one, other = self._neighbours[asker], self._neighbours.get(wanted)
-        if other is None or not self._membership.is_alive(wanted):
+        requester, target = self._neighbours[asker], self._neighbours.get(wanted)
+        if target is None or not self._membership.is_alive(wanted):
             return False
-        if one.ip == other.ip or (one.listens_there and other.listens_there):
+        if requester.ip == target.ip or (requester.is_listening_port and target.is_listening_port):
             return False
-        return bool(self._address_for(one, other) and self._address_for(other, one))
+        return bool(self._address_for(requester, target) and self._address_for(target, requester))
 
     def _address_for(self, viewer: _Neighbour, target: _Neighbour) -> str:
         """Return the address at which `viewer` can hole-punch to `target`, or "" if it is unknown."""
         if viewer.scope == target.scope or (viewer.scope, target.scope) == (PRIVATE_IPV4, PUBLIC_IPV4):
             return target.seen
-        if (viewer.scope, target.scope) != (PUBLIC_IPV4, PRIVATE_IPV4) or target.listens_there:
+        if (viewer.scope, target.scope) != (PUBLIC_IPV4, PRIVATE_IPV4) or target.is_listening_port:
             return ""
-        own = [ip_of(each) for each in self._membership.address.split(",") if scope_of(each) == PUBLIC_IPV4]
-        ip = next((each for each in own if each is not None), None)
+        public_ips = [
+            ip_of(address) for address in self._membership.address.split(",") if network_scope(address) == PUBLIC_IPV4
+        ]
+        ip = next((address for address in public_ips if address is not None), None)
         return "" if ip is None or ip == viewer.ip else f"{ip}:{target.seen.rpartition(':')[2]}"
 
     def _introduce(self, asker: bytes, wanted: bytes, now: float) -> list[Effect]:
-        if self._made.count(now, asker) >= FOR_ONE_MAX:
+        if self._made_introductions.count(now, asker) >= FOR_ONE_MAX:
             return [Send(asker, msg.Neighbours())]
         if not self._can_introduce(asker, wanted):
             return [Send(asker, self._list_for(asker))]
-        self._made.add(asker, now)
+        self._made_introductions.add(asker, now)
         self._membership.late_refutations.has_routers = True
-        one, other = self._neighbours[asker], self._neighbours[wanted]
+        requester, target = self._neighbours[asker], self._neighbours[wanted]
         # An end that we see at its listening port is dialed there. Otherwise the lower key dials, so that the roles are
         # the same if both ends ask at once. A client accepts no links, so it always dials.
         is_client = asker not in self._membership.members
-        dials = is_client or other.listens_there or (not one.listens_there and asker < wanted)
+        dials = is_client or target.is_listening_port or (not requester.is_listening_port and asker < wanted)
         return [
-            Send(wanted, msg.Introduction(asker, self._address_for(other, one), not dials)),
-            Send(asker, msg.Introduction(wanted, self._address_for(one, other), dials)),
+            Send(wanted, msg.Introduction(asker, self._address_for(target, requester), not dials)),
+            Send(asker, msg.Introduction(wanted, self._address_for(requester, target), dials)),
         ]
 
     # -- Following -----------------------------------------------------------------------------------
@@ -314,19 +322,22 @@ class Introductions:
         if peer in self._linked or (attempt is not None and attempt.address):
             return []  # both ends have asked
         fields = {"peer": peer.hex()[:8], "address": message.address, "by": introducer.hex()[:8]}
-        if refusal := self._refusal(introducer, message, now):
+        if refusal := self._refusal_code(introducer, message, now):
             return [Emit("introduction_refused", fields | {"code": refusal})]
-        self._followed.add(introducer, now)
+        self._followed_introductions.add(introducer, now)
         self._membership.late_refutations.has_routers = True
         until = now + PUNCH_S + DIAL_PATIENCE_S
         self._attempts[peer] = _Attempt(introducer, until, attempt is not None, message.address)
         return [Emit("introduced", fields), Punch(peer, message.address, message.dials)]
 
-    def _refusal(self, introducer: bytes, message: msg.Introduction, now: float) -> str:
+    def _refusal_code(self, introducer: bytes, message: msg.Introduction, now: float) -> str:
         if message.peer == self._membership.key or message.peer in self._membership.banned:
             return "NO_MEMBER"
         if not is_numeric(message.address) or is_forbidden(message.address, self._own_addresses()):
             return "CANNOT_DIAL"
         punches = sum(bool(attempt.address) for attempt in self._attempts.values())
-        is_spent = self._followed.count(now, introducer) >= FROM_ONE_MAX or self._followed.count(now) >= FOLLOWED_MAX
-        return "BUSY" if is_spent or punches >= PUNCHES_MAX else ""
+        is_rate_limited = (
+            self._followed_introductions.count(now, introducer) >= FROM_ONE_MAX
+            or self._followed_introductions.count(now) >= FOLLOWED_MAX
+        )
+        return "BUSY" if is_rate_limited or punches >= PUNCHES_MAX else ""

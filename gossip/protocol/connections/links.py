@@ -22,13 +22,13 @@ from gossip.protocol.connections.duplicate_keys import DuplicateKeys
 from gossip.protocol.connections.introductions import IntroductionMessage, Introductions
 from gossip.protocol.connections.network_partition import NetworkPartition
 from gossip.protocol.connections.reachability import Reachability
-from gossip.protocol.connections.room import LINKS_MAX, LINKS_WANTED, closable, depends_on_us, surplus
+from gossip.protocol.connections.room import LINKS_MAX, LINKS_WANTED, closable_links, depends_on_us, surplus_links
 from gossip.protocol.connections.split_detection import SplitDetection
 from gossip.protocol.connections.targets import is_private
 from gossip.protocol.interface.bookkeeping import Backoff, put_newest
 from gossip.protocol.interface.events import Dial, Effect, Emit, HangUp, Send
 from gossip.protocol.interface.messages import MembersRequest, Neighbours, Parting, State, Update
-from gossip.protocol.interface.routes import Route, direct_in, meeting_point_of
+from gossip.protocol.interface.routes import Route, direct_addresses_in, meeting_point_of
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, REPLACED, LinkUp, ShutOut
 from gossip.protocol.members.member import LINKS_FEW
 from gossip.protocol.members.membership import Member, Membership
@@ -41,7 +41,7 @@ CHECK_EVERY_S = 0.5  # time between two checks whether to dial or to close a lin
 # too. Without that rule every pair of a small swarm opens two connections. A node with fewer than LINKS_FEW links does
 # not wait: a newcomer needs a second donor.
 GRACE_S = 2.0
-ASKED = 64  # candidates for a dial, drawn at random from a larger swarm's members
+DIAL_CANDIDATES = 64  # candidates for a dial, drawn at random from a larger swarm's members
 # Wait before a peer is dialed again after a failure: doubles each time, up to the maximum.
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 30.0
@@ -50,9 +50,9 @@ RESEED_EVERY_S = 180.0  # wait between dials to a seed that left: it may be star
 # Timeout of the TCP connection where there is another address to try, or the same one is dialed again soon.
 CONNECT_QUICKLY_S = 1.0
 # A repeated refusal by the same peer is logged again only after this long.
-TELL_REFUSAL_AGAIN_S = 600.0
-REFUSALS_TOLD_MAX = 1_024
-NOT_THERE = ("UNREACHABLE", "NO_HANDSHAKE")  # nothing answers at the address, or another machine does
+REFUSAL_LOG_INTERVAL_S = 600.0
+LOGGED_REFUSALS_MAX = 1_024
+NOT_FOUND_CODES = ("UNREACHABLE", "NO_HANDSHAKE")  # nothing answers at the address, or another machine does
 
 
 @dataclass(slots=True)
@@ -78,7 +78,9 @@ class Links:
         self._membership = membership
         self._rng = rng
         self.up: dict[bytes, float] = {}  # peer -> when the link opened; without links that we have closed
-        self.spared: Callable[[], list[bytes]] = list  # returns the peers in a model download, whose links are kept
+        self.protected_peers: Callable[[], list[bytes]] = (
+            list  # returns the peers in a model download, whose links are kept
+        )
         self._routes: dict[bytes, Route] = {}  # of open links
         self._parting: dict[bytes, None] = {}  # peers that have announced the end of their link
         self._seeds: dict[bytes, str] = {}
@@ -109,7 +111,7 @@ class Links:
         if not self._needs_introduction(peer):
             return False
         untried = set(self._membership.members[peer].address.split(",")) - self._failed.get(peer, set())
-        if self.introductions.is_hopeless(peer):
+        if self.introductions.is_punch_unlikely(peer):
             return not any(map(meeting_point_of, untried))
         return not any(untried) and self.introductions.is_unlisted(peer, now)
 
@@ -155,7 +157,9 @@ class Links:
         self._retry.pop(peer, None)
         if link.route == Route.DIALED:
             self._failed.pop(peer, None)
-        self._logged_refusals = {place: logged for place, logged in self._logged_refusals.items() if place[0] != peer}
+        self._logged_refusals = {
+            peer_address: logged for peer_address, logged in self._logged_refusals.items() if peer_address[0] != peer
+        }
         if peer in self.up:
             return []
         self.up[peer] = now
@@ -199,7 +203,7 @@ class Links:
         effects: list[Effect] = [Emit("link_down", {"peer": peer.hex()[:8], "reason": reason})]
         return effects + self._duplicate_keys.on_replaced(peer, now) if reason == REPLACED else effects
 
-    def is_surprise(self, peer: bytes) -> bool:
+    def is_disconnect_unexpected(self, peer: bytes) -> bool:
         """Return whether `peer` is linked and has not announced a disconnect. Call this before `on_link_down`."""
         return peer in self.up and peer not in self._parting
 
@@ -211,15 +215,15 @@ class Links:
             self._back_off(peer, now)
             self._failed.setdefault(peer, set()).add(dialed)
         logged = self._logged_refusals.get((peer, address))
-        if logged is not None and logged.code == code and now < logged.at + TELL_REFUSAL_AGAIN_S:
+        if logged is not None and logged.code == code and now < logged.at + REFUSAL_LOG_INTERVAL_S:
             logged.repeats += 1  # lost peers are redialed indefinitely: one line in the log is enough
             return []
         fields: dict[str, object] = {"peer": peer.hex()[:8], "address": address, "code": code, "reason": reason}
-        if self._may_be_another_home(peer, address, code):
+        if self._may_be_on_another_lan(peer, address, code):
             fields["is_expected"] = True
         if logged is not None:
             fields |= {"is_known": logged.code == code, "untold": logged.repeats}
-        put_newest(self._logged_refusals, (peer, address), _LoggedRefusal(code, now), REFUSALS_TOLD_MAX)
+        put_newest(self._logged_refusals, (peer, address), _LoggedRefusal(code, now), LOGGED_REFUSALS_MAX)
         return [Emit("link_refused", fields)]
 
     def on_tick(self, now: float) -> list[Effect]:
@@ -227,15 +231,15 @@ class Links:
             return []
         self._next_check_at = now + CHECK_EVERY_S
         missing = max(0, LINKS_WANTED - self._useful_links())
-        shall_rotate = self._rotate_at is not None and now >= self._rotate_at
+        should_rotate = self._rotate_at is not None and now >= self._rotate_at
         effects = self.introductions.on_tick(now) + self._make_room() + self._dial_last_peer(now)
-        if missing > len(self._dialing) or shall_rotate:
-            effects += self._dial_some(missing, shall_rotate, now)
+        if missing > len(self._dialing) or should_rotate:
+            effects += self._dial_random_members(missing, should_rotate, now)
         elif missing or self._rotates_by_introduction:
             effects += self._ask_for_introductions(missing, now)
-        if shall_rotate:
+        if should_rotate:
             self._forget_unknown()
-        if self._rotate_at is None or shall_rotate:
+        if self._rotate_at is None or should_rotate:
             self._rotate_at = now + ROTATE_EVERY_S * self._rng.uniform(0.5, 1.5)
         effects += (
             self._split_detection.on_tick(now, self.up) + self.reachability.on_tick(now) + self._partition.on_tick(now)
@@ -243,7 +247,7 @@ class Links:
         for peer, address in self._partition.next_to_dial(self._undialed(self._partition.addresses()), now):
             effects.append(self._dial(peer, address, CONNECT_QUICKLY_S))
         if now >= self._next_lost_at:
-            for peer, address in self._due(self._lost(), now)[:1]:
+            for peer, address in self._due_for_dial(self._lost_peers(), now)[:1]:
                 self._next_lost_at = now + LOST_EVERY_S
                 effects.append(self._dial(peer, address))
         return effects
@@ -253,8 +257,8 @@ class Links:
         if self.up.pop(peer, None) is None:
             return []
         self.introductions.on_link_down(peer)
-        note = Emit("link_down", {"peer": peer.hex()[:8], "reason": reason})
-        return [note, Send(peer, Parting()), HangUp(peer)]
+        event = Emit("link_down", {"peer": peer.hex()[:8], "reason": reason})
+        return [event, Send(peer, Parting()), HangUp(peer)]
 
     def shut_out(self, peer: bytes) -> list[Effect]:
         """Close our link to a banned peer, if there is one. It is told why first, and refused from then on."""
@@ -265,37 +269,40 @@ class Links:
     def _useful_links(self) -> int:
         """Count our links, except those to peers that only we connect to the swarm."""
         linked = map(self._membership.members.get, self.up)
-        return sum(member is None or not depends_on_us(member) or bool(direct_in(member.address)) for member in linked)
+        return sum(
+            member is None or not depends_on_us(member) or bool(direct_addresses_in(member.address))
+            for member in linked
+        )
 
     def _dial_last_peer(self, now: float) -> list[Effect]:
         """Redial the last peer if no link is left. If few members can be dialed, a random draw seldom finds one."""
         if self.up or self._last_peer is None or not self._membership.is_alive(self._last_peer):
             return []
-        return self.seek([self._last_peer], now) if self._are_some_hidden() else []
+        return self.seek([self._last_peer], now) if self._any_needs_introduction() else []
 
-    def _are_some_hidden(self) -> bool:
+    def _any_needs_introduction(self) -> bool:
         return any(self._needs_introduction(member.key) for member in self._membership.members.alive())
 
-    def _dial_some(self, missing: int, shall_rotate: bool, now: float) -> list[Effect]:
+    def _dial_random_members(self, missing: int, should_rotate: bool, now: float) -> list[Effect]:
         """Dial random members. Also request introductions, since most dials to members behind NAT fail."""
         effects = self._ask_for_introductions(missing, now)
-        panel = [member for member in self._membership.panel(ASKED) if member.is_alive]
-        hidden = sum(self._needs_introduction(member.key) for member in panel)
+        sample = [member for member in self._membership.random_members(DIAL_CANDIDATES) if member.is_alive]
+        undialable_count = sum(self._needs_introduction(member.key) for member in sample)
         # If few members can be dialed, they soon run out of links. Redialing them at once would only evict other peers.
-        is_patient = hidden > 0 and len(self.up) >= LINKS_FEW
-        able = [m for m in panel if not (is_patient and now < self._full_until.get(m.key, now))]
+        avoids_full_peers = undialable_count > 0 and len(self.up) >= LINKS_FEW
+        eligible = [m for m in sample if not (avoids_full_peers and now < self._full_until.get(m.key, now))]
         may_relay = missing > 0 and (len(self.up) < LINKS_FEW or not self.introductions.under_way)
-        candidates = self._due(((m.key, self._addresses(m, now, may_relay)) for m in able), now)
-        if listed := self.introductions.listed():  # these first: if the dial fails, they can be introduced
-            candidates.sort(key=lambda each: (self._needs_introduction(each[0]), each[0] not in listed))
+        candidates = self._due_for_dial(((m.key, self._addresses(m, now, may_relay)) for m in eligible), now)
+        if introducible := self.introductions.listed():  # these first: if the dial fails, they can be introduced
+            candidates.sort(key=lambda entry: (self._needs_introduction(entry[0]), entry[0] not in introducible))
         count = max(0, missing - len(self._dialing))
         effects += [self._dial(peer, address) for peer, address in candidates[:count]]
-        return effects + self._begin_rotation(candidates[count:], hidden) if shall_rotate else effects
+        return effects + self._begin_rotation(candidates[count:], undialable_count) if should_rotate else effects
 
     def _ask_for_introductions(self, missing: int, now: float) -> list[Effect]:
         introductions = self.introductions
         count = max(missing - introductions.under_way, 1 if self._rotates_by_introduction else 0)
-        if not count or not self._are_some_hidden():
+        if not count or not self._any_needs_introduction():
             return []
         effects = introductions.ask_for_lists(now)
         for peer in introductions.draw(self._needs_introduction, now)[:count]:
@@ -311,23 +318,25 @@ class Links:
         member = self._membership.members[peer]
         if member.state != State.ALIVE or peer in self.up:
             return False
-        untried = [address for address in direct_in(member.address) if address not in self._failed.get(peer, ())]
+        untried = [
+            address for address in direct_addresses_in(member.address) if address not in self._failed.get(peer, ())
+        ]
         return not untried or (all(map(is_private, untried)) and self.introductions.has_outside_neighbour)
 
-    def _may_be_another_home(self, peer: bytes, address: str, code: str) -> bool:
+    def _may_be_on_another_lan(self, peer: bytes, address: str, code: str) -> bool:
         """Return whether a failed dial was to be expected, because the private address may belong to another LAN."""
-        if code not in NOT_THERE or not is_private(address):
+        if code not in NOT_FOUND_CODES or not is_private(address):
             return False
         member = self._membership.members.get(peer)
-        known = self._seeds.get(peer, "") if member is None else member.address
-        is_outside = any(each and not is_private(each) for each in known.split(","))
-        return is_outside or self.introductions.has_outside_neighbour
+        addresses = self._seeds.get(peer, "") if member is None else member.address
+        has_public_address = any(candidate and not is_private(candidate) for candidate in addresses.split(","))
+        return has_public_address or self.introductions.has_outside_neighbour
 
     def _addresses(self, member: Member, now: float, may_relay: bool = True) -> str:
         """Return the addresses at which to dial a member, without meeting points while an introduction may come."""
-        is_beside = member.first_address and self.introductions.shares_our_router(member.key)
-        addresses = member.first_address if is_beside else member.address
-        direct = ",".join(direct_in(addresses))
+        is_on_our_lan = member.first_address and self.introductions.shares_our_router(member.key)
+        addresses = member.first_address if is_on_our_lan else member.address
+        direct = ",".join(direct_addresses_in(addresses))
         if direct == addresses or (may_relay and not self.introductions.may_reach(member.key, now)):
             return addresses
         return direct
@@ -342,35 +351,35 @@ class Links:
             return Dial(peer, address, DIAL_PATIENCE_S)
         return Dial(peer, address, CONNECT_QUICKLY_S if len(choices) > 1 else connect_s)
 
-    def _lost(self) -> list[tuple[bytes, str]]:
+    def _lost_peers(self) -> list[tuple[bytes, str]]:
         """Return (key, address) of dead members, which may only be unreachable, and of unknown or departed seeds."""
         members = self._membership.members
         dead = [(m.key, m.address) for m in members.gone() if m.state == State.DEAD]
         gone = (peer for peer in self._seeds if members.state_of(peer) in (None, State.LEFT))
         return dead + [(peer, self._seeds[peer]) for peer in gone]
 
-    def _undialed(self, known: Iterable[tuple[bytes, str]]) -> list[tuple[bytes, str]]:
-        return [(peer, address) for peer, address in known if address and self._may_be_dialed(peer)]
+    def _undialed(self, peers: Iterable[tuple[bytes, str]]) -> list[tuple[bytes, str]]:
+        return [(peer, address) for peer, address in peers if address and self._may_be_dialed(peer)]
 
     def _may_be_dialed(self, peer: bytes) -> bool:
         is_under_way = peer in self._dialing or self.introductions.is_under_way(peer)
         return peer not in self.up and not is_under_way and peer not in self._membership.banned
 
-    def _due(self, known: Iterable[tuple[bytes, str]], now: float) -> list[tuple[bytes, str]]:
+    def _due_for_dial(self, peers: Iterable[tuple[bytes, str]], now: float) -> list[tuple[bytes, str]]:
         """Return the unlinked peers whose back-off has expired, in random order."""
-        found = []
-        for peer, address in self._undialed(known):
+        due_peers = []
+        for peer, address in self._undialed(peers):
             retry = self._retry.setdefault(peer, self._first_retry(peer, now))
             if now >= retry.until:
-                found.append((peer, address))
-        self._rng.shuffle(found)
-        return found
+                due_peers.append((peer, address))
+        self._rng.shuffle(due_peers)
+        return due_peers
 
     def _first_retry(self, peer: bytes, now: float) -> _Retry:
         if self._membership.members.state_of(peer) == State.LEFT:
             return _Retry(RESEED_EVERY_S, until=now + RESEED_EVERY_S)
-        we_wait = bool(self._membership.address) and peer < self._membership.key and len(self.up) >= LINKS_FEW
-        return _Retry(RETRY_FIRST_S, until=now + (GRACE_S if we_wait else 0.0))
+        peer_dials_first = bool(self._membership.address) and peer < self._membership.key and len(self.up) >= LINKS_FEW
+        return _Retry(RETRY_FIRST_S, until=now + (GRACE_S if peer_dials_first else 0.0))
 
     def _back_off(self, peer: bytes, now: float) -> None:
         """Exponential back-off, with jitter, so that not all nodes dial at once when a network is repaired.
@@ -390,10 +399,10 @@ class Links:
         members = self._membership.members
         self._retry = {p: retry for p, retry in self._retry.items() if p in members or p in self._seeds}
         self._full_until = {p: until for p, until in self._full_until.items() if p in members}
-        known = {p: {*members[p].address.split(",")} for p in self._failed if p in members}
-        self._failed = {p: self._failed[p] & addresses for p, addresses in known.items()}
+        addresses_by_peer = {p: {*members[p].address.split(",")} for p in self._failed if p in members}
+        self._failed = {p: self._failed[p] & addresses for p, addresses in addresses_by_peer.items()}
 
-    def _begin_rotation(self, fresh: list[tuple[bytes, str]], hidden: int) -> list[Effect]:
+    def _begin_rotation(self, candidates: list[tuple[bytes, str]], undialable_count: int) -> list[Effect]:
         """Open a link that will replace an old one, if there are more members than links.
 
         Args:
@@ -404,12 +413,12 @@ class Links:
         self._rotates_by_introduction = False
         if len(self.up) < LINKS_WANTED:
             return []
-        fresh = [(peer, address) for peer, address in fresh if not self._needs_introduction(peer)]
-        if hidden and self._rng.random() * (hidden + len(fresh)) < hidden:
+        candidates = [(peer, address) for peer, address in candidates if not self._needs_introduction(peer)]
+        if undialable_count and self._rng.random() * (undialable_count + len(candidates)) < undialable_count:
             self._rotates_by_introduction = True
-        elif fresh:
-            self._replacement = fresh[0][0]
-            return [self._dial(*fresh[0])]
+        elif candidates:
+            self._replacement = candidates[0][0]
+            return [self._dial(*candidates[0])]
         return []
 
     def _end_rotation(self, replacement: bytes, introducer: bytes | None) -> list[Effect]:
@@ -419,13 +428,15 @@ class Links:
         in a graph of tight groups.
         """
         self._replacement = None
-        able = closable(self.up, self._membership.members, [replacement, *self.spared()])
-        if not able or self._useful_links() <= LINKS_WANTED:
+        candidates = closable_links(self.up, self._membership.members, [replacement, *self.protected_peers()])
+        if not candidates or self._useful_links() <= LINKS_WANTED:
             return []
-        return self.hang_up(introducer if introducer is not None and introducer in able else able[0], "rotated")
+        return self.hang_up(
+            introducer if introducer is not None and introducer in candidates else candidates[0], "rotated"
+        )
 
     def _make_room(self, *newest: bytes) -> list[Effect]:
         if len(self.up) <= LINKS_MAX:
             return []
-        closed = surplus(self.up, self._membership.members, [*newest, *self.spared()])
+        closed = surplus_links(self.up, self._membership.members, [*newest, *self.protected_peers()])
         return [effect for peer in closed for effect in self.hang_up(peer, "rotated")]

@@ -14,14 +14,14 @@ from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import State
 from gossip.protocol.members.membership import Membership
 
-TOGETHER_S = 10.0  # deaths within this time count as one group
+DEATH_WINDOW_S = 10.0  # deaths within this time count as one group
 GROUP_MIN = 2  # smallest group that indicates a partition; 1 is enough if no other member is left
 GROUP_SHARE = 0.25  # the group must also be this fraction of the members that were alive before
-PATIENCE_S = 600.0  # how long the lost members are dialed in turn
+REDIAL_DURATION_S = 600.0  # how long the lost members are dialed in turn
 
 
 @dataclass(slots=True)
-class _Lost:
+class _LostMember:
     until: float
     dialed_at: float
 
@@ -31,7 +31,7 @@ class NetworkPartition:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._lost: dict[bytes, _Lost] = {}
+        self._lost: dict[bytes, _LostMember] = {}
         self._began_at = 0.0
         self._given_up = 0  # members lost in this partition that never came back
 
@@ -51,13 +51,13 @@ class NetworkPartition:
                     fields = {"after_s": round(now - self._began_at, 2), "given_up": self._given_up}
                     effects.append(Emit("partition_over", fields))
                     self._given_up = 0
-        recent = [m.key for m in members.gone() if m.state == State.DEAD and now - m.since <= TOGETHER_S]
-        new = [peer for peer in recent if peer not in self._lost]
+        recently_dead = [m.key for m in members.gone() if m.state == State.DEAD and now - m.since <= DEATH_WINDOW_S]
+        newly_dead = [peer for peer in recently_dead if peer not in self._lost]
         alive = members.living + 1
-        enough = max(GROUP_MIN if alive > 1 else 1, GROUP_SHARE * (len(recent) + alive))
-        if new and len(recent) >= enough:
+        threshold = max(GROUP_MIN if alive > 1 else 1, GROUP_SHARE * (len(recently_dead) + alive))
+        if newly_dead and len(recently_dead) >= threshold:
             self._began_at = self._began_at if self._lost else now
-            self._lost |= {peer: _Lost(now + PATIENCE_S, now) for peer in new}
+            self._lost |= {peer: _LostMember(now + REDIAL_DURATION_S, now) for peer in newly_dead}
             effects.append(Emit("partition_suspected", {"lost": len(self._lost), "alive": alive}))
         return effects
 
@@ -65,10 +65,10 @@ class NetworkPartition:
         """Return (key, addresses) for each lost member."""
         return [(peer, self._membership.members[peer].address) for peer in self._lost]
 
-    def next_to_dial(self, able: Sequence[tuple[bytes, str]], now: float) -> Sequence[tuple[bytes, str]]:
+    def next_to_dial(self, candidates: Sequence[tuple[bytes, str]], now: float) -> Sequence[tuple[bytes, str]]:
         """Pick the candidate from `addresses()` that was dialed longest ago. Return a list of at most one entry."""
-        if not able:
+        if not candidates:
             return []
-        chosen = min(able, key=lambda one: self._lost[one[0]].dialed_at)
+        chosen = min(candidates, key=lambda candidate: self._lost[candidate[0]].dialed_at)
         self._lost[chosen[0]].dialed_at = now
         return [chosen]

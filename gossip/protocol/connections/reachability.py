@@ -27,15 +27,15 @@ from gossip.protocol.members.membership import Membership
 
 FIRST_TEST_S = 5.0  # from the first link to the first test: by then some peer has usually dialed us
 ANSWER_WITHIN_S = 6.0  # timeout of a request; the peer's attempt takes 3 s at most
-AGAIN_S = 5.0  # wait before the next request for the same address
-WITNESSES = 2  # failed attempts after which an address is no longer advertised
+RETRY_INTERVAL_S = 5.0  # wait before the next request for the same address
+FAILURES_TO_WITHDRAW = 2  # failed attempts after which an address is no longer advertised
 RETEST_S = 600.0  # time between tests of an address that could not be reached
 TRIALS_MAX = 4  # concurrent dial-backs on behalf of others
 TRIALS_PER_PEER_MAX = 8  # within TRIALS_WITHIN_S
 TRIALS_WITHIN_S = 60.0
 TRIALS_REMEMBERED_MAX = 256
 USUAL_PORT = 7700  # suggested instead of an ephemeral port, which changes with every start
-CHOSEN_PORTS_FROM = 32_768
+EPHEMERAL_PORT_MIN = 32_768
 INCONCLUSIVE = ("BUSY", "NOT_YOURS", "CANNOT_DIAL")  # answers that do not tell whether we can be reached
 
 
@@ -55,7 +55,9 @@ class Reachability:
     def __init__(self, membership: Membership, rng: random.Random) -> None:
         self._membership = membership
         self._rng = rng
-        self._tests = {address: _test_of(address) for address in _split(membership.address)}  # by our addresses
+        self._tests = {
+            address: _new_address_test(address) for address in _split(membership.address)
+        }  # by our addresses
         self._links: dict[bytes, str | None] = {}  # peer -> addresses in its hello; None where we dialed it
         self._has_punched = False
         self._trials: dict[tuple[bytes, str], float] = {}  # attempts for others: (peer, address) -> deadline
@@ -73,10 +75,10 @@ class Reachability:
         """
         self._links[link.peer] = None if link.dialed else link.address
         self._has_punched |= link.route == Route.PUNCHED
-        own = [address for address in self._tests if not meeting_point_of(address)]
-        if not link.dialed and link.route == Route.DIALED and len(own) == 1:
-            test = self._tests[own[0]]
-            return self._conclude(own[0], test, "", now) if test.code != "" else []
+        direct_addresses = [address for address in self._tests if not meeting_point_of(address)]
+        if not link.dialed and link.route == Route.DIALED and len(direct_addresses) == 1:
+            test = self._tests[direct_addresses[0]]
+            return self._finish_test(direct_addresses[0], test, "", now) if test.code != "" else []
         for test in self._tests.values():
             if test.code is None:
                 test.next_at = min(test.next_at, now + FIRST_TEST_S)
@@ -84,13 +86,13 @@ class Reachability:
 
     def on_moved(self, address: str, now: float) -> list[Effect]:
         """Advertise this machine's changed addresses, and schedule tests of the new ones."""
-        before = self._tests
+        old_tests = self._tests
         self._tests = {}
-        for each in _split(address):
-            self._tests[each] = before.get(each) or _test_of(each, now + FIRST_TEST_S)
-        left = self._reachable()
-        self._membership.set_address(left)
-        return [Emit("address_changed", {"address": address, "was": ",".join(before), "advertised": left})]
+        for new_address in _split(address):
+            self._tests[new_address] = old_tests.get(new_address) or _new_address_test(new_address, now + FIRST_TEST_S)
+        advertised = self._reachable_addresses()
+        self._membership.set_address(advertised)
+        return [Emit("address_changed", {"address": address, "was": ",".join(old_tests), "advertised": advertised})]
 
     def on_link_down(self, peer: bytes) -> None:
         self._links.pop(peer, None)
@@ -115,40 +117,40 @@ class Reachability:
             return []  # this peer was not asked
         test.asked_peer = b""
         if not answer.code:
-            return self._conclude(answer.address, test, "", now)
+            return self._finish_test(answer.address, test, "", now)
         if answer.code not in INCONCLUSIVE:
             test.failed_peers.append(peer)
-        if len(test.failed_peers) >= WITNESSES:
-            return self._conclude(answer.address, test, answer.code, now)
-        test.next_at = now + AGAIN_S
+        if len(test.failed_peers) >= FAILURES_TO_WITHDRAW:
+            return self._finish_test(answer.address, test, answer.code, now)
+        test.next_at = now + RETRY_INTERVAL_S
         return []
 
     def _ask(self, address: str, test: _AddressTest, now: float) -> list[Effect]:
         """Ask a peer that knows this address as ours, if possible one that has not reported a failure yet."""
-        test.next_at = now + ANSWER_WITHIN_S + AGAIN_S
-        is_said = address in _split(self._membership.address)
-        able = [peer for peer, hello in self._links.items() if self._membership.is_alive(peer)]
+        test.next_at = now + ANSWER_WITHIN_S + RETRY_INTERVAL_S
+        is_advertised = address in _split(self._membership.address)
+        candidates = [peer for peer, hello in self._links.items() if self._membership.is_alive(peer)]
         # A peer that we dialed knows all our addresses from our hello, others only those that we still advertise.
-        able = [peer for peer in able if is_said or self._links[peer] is None]
-        fresh = [peer for peer in able if peer not in test.failed_peers] or able
-        if not fresh:
+        candidates = [peer for peer in candidates if is_advertised or self._links[peer] is None]
+        preferred = [peer for peer in candidates if peer not in test.failed_peers] or candidates
+        if not preferred:
             return []
-        test.asked_peer = self._rng.choice(fresh)
+        test.asked_peer = self._rng.choice(preferred)
         return [Send(test.asked_peer, DialBackRequest(address))]
 
-    def _conclude(self, address: str, test: _AddressTest, code: str, now: float) -> list[Effect]:
-        is_known = test.code == code
+    def _finish_test(self, address: str, test: _AddressTest, code: str, now: float) -> list[Effect]:
+        is_unchanged = test.code == code
         test.code = code
         test.asked_peer = b""
         test.failed_peers.clear()
         test.next_at = now + RETEST_S if code else math.inf
-        left = self._reachable()
-        if left != self._membership.address:
-            self._membership.set_address(left)
-        advice = "" if not code or left or is_known or self._has_punched else _advice(address)
-        return [Emit("reachability", {"address": address, "code": code, "advertised": left, "advice": advice})]
+        advertised = self._reachable_addresses()
+        if advertised != self._membership.address:
+            self._membership.set_address(advertised)
+        advice = "" if not code or advertised or is_unchanged or self._has_punched else _advice(address)
+        return [Emit("reachability", {"address": address, "code": code, "advertised": advertised, "advice": advice})]
 
-    def _reachable(self) -> str:
+    def _reachable_addresses(self) -> str:
         """Return our addresses, except those that others could not reach."""
         return ",".join(address for address, test in self._tests.items() if not test.code)
 
@@ -156,7 +158,7 @@ class Reachability:
 
     def _on_request(self, peer: bytes, address: str, now: float) -> list[Effect]:
         self._trials = {trial: until for trial, until in self._trials.items() if now < until}
-        if refusal := self._refusal(peer, address, now):
+        if refusal := self._refusal_code(peer, address, now):
             return [
                 Emit("dial_back_refused", {"peer": peer.hex()[:8], "address": address, "code": refusal}),
                 Send(peer, DialBack(address, refusal)),
@@ -170,10 +172,10 @@ class Reachability:
         code = tried.code if tried.code in ("", *INCONCLUSIVE) else "UNREACHABLE"
         return [Send(tried.peer, DialBack(tried.address, code))]
 
-    def _refusal(self, peer: bytes, address: str, now: float) -> str:
+    def _refusal_code(self, peer: bytes, address: str, now: float) -> str:
         member = self._membership.members.get(peer)
-        own = [*_split(member.address if member is not None else ""), *_split(self._links.get(peer) or "")]
-        if address not in own:
+        peer_addresses = [*_split(member.address if member is not None else ""), *_split(self._links.get(peer) or "")]
+        if address not in peer_addresses:
             return "NOT_YOURS"
         if meeting_point_of(address) or is_forbidden(address, self.addresses):
             return "CANNOT_DIAL"
@@ -185,7 +187,7 @@ def _split(addresses: str) -> Iterable[str]:
     return addresses.split(",") if addresses else ()
 
 
-def _test_of(address: str, first_at: float = math.inf) -> _AddressTest:
+def _new_address_test(address: str, first_at: float = math.inf) -> _AddressTest:
     return _AddressTest(code="") if meeting_point_of(address) else _AddressTest(first_at)
 
 
@@ -196,8 +198,8 @@ def _advice(address: str) -> str:
             "the same, but newcomers need another member's ticket"
         )
     port = address.rpartition(":")[2]
-    fixed = port if port.isdigit() and int(port) < CHOSEN_PORTS_FROM else USUAL_PORT
+    fixed_port = port if port.isdigit() and int(port) < EPHEMERAL_PORT_MIN else USUAL_PORT
     return (
         f"others cannot dial this node at {address}: it takes part all the same; to let newcomers join through it, "
-        f"forward TCP port {fixed} to this machine and pass --listen {fixed} --advertise HOST:{fixed}, or use --meet"
+        f"forward TCP port {fixed_port} to this machine and pass --listen {fixed_port} --advertise HOST:{fixed_port}, or use --meet"
     )

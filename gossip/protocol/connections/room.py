@@ -23,7 +23,9 @@ def depends_on_us(member: Member | None) -> bool:
     return member is None or member.status.links <= LINKS_FEW
 
 
-def closable(up: Mapping[bytes, float], members: Mapping[bytes, Member], spared: Collection[bytes]) -> list[bytes]:
+def closable_links(
+    opened_at: Mapping[bytes, float], members: Mapping[bytes, Member], protected: Collection[bytes]
+) -> list[bytes]:
     """Return the neighbours that do not depend on us, in the order in which to close their links.
 
     Args:
@@ -31,27 +33,33 @@ def closable(up: Mapping[bytes, float], members: Mapping[bytes, Member], spared:
         members: The member table.
         protected: Peers whose links must stay open.
     """
-    return _best_first((p for p in up if p not in spared and not depends_on_us(members.get(p))), up, members)
+    return _in_closing_order(
+        (p for p in opened_at if p not in protected and not depends_on_us(members.get(p))), opened_at, members
+    )
 
 
-def surplus(up: Mapping[bytes, float], members: Mapping[bytes, Member], spared: Collection[bytes]) -> list[bytes]:
-    """Return the neighbours to disconnect to respect LINKS_MAX and LINKS_HARD_MAX. Arguments as in `closable`."""
-    if len(up) <= LINKS_MAX:
+def surplus_links(
+    opened_at: Mapping[bytes, float], members: Mapping[bytes, Member], protected: Collection[bytes]
+) -> list[bytes]:
+    """Return the neighbours to disconnect to respect LINKS_MAX and LINKS_HARD_MAX. Arguments as in `closable_links`."""
+    if len(opened_at) <= LINKS_MAX:
         return []
-    too_many = sum(not depends_on_us(members.get(peer)) for peer in up) - LINKS_MAX
-    closed = closable(up, members, spared)[: max(0, too_many)]
-    if closed or len(up) <= LINKS_HARD_MAX:
-        return closed
-    dependent = (peer for peer in up if peer not in spared and depends_on_us(members.get(peer)))
+    excess = sum(not depends_on_us(members.get(peer)) for peer in opened_at) - LINKS_MAX
+    to_close = closable_links(opened_at, members, protected)[: max(0, excess)]
+    if to_close or len(opened_at) <= LINKS_HARD_MAX:
+        return to_close
+    dependent = (peer for peer in opened_at if peer not in protected and depends_on_us(members.get(peer)))
     # Links to well-connected peers join the dependent ones to the swarm, so LINKS_WANTED of them stay.
-    has_enough = too_many + LINKS_MAX > LINKS_WANTED
-    candidates = closable(up, members, spared) if has_enough else []
-    return (candidates or _best_first(dependent, up, members))[:1]
+    has_enough = excess + LINKS_MAX > LINKS_WANTED
+    candidates = closable_links(opened_at, members, protected) if has_enough else []
+    return (candidates or _in_closing_order(dependent, opened_at, members))[:1]
 
 
-def _best_first(peers: Iterable[bytes], up: Mapping[bytes, float], members: Mapping[bytes, Member]) -> list[bytes]:
+def _in_closing_order(
+    peers: Iterable[bytes], opened_at: Mapping[bytes, float], members: Mapping[bytes, Member]
+) -> list[bytes]:
     """Sort peers for disconnection: those without a trained model first, then the oldest links.
 
     A burst of newcomers would otherwise push out links that training needs, and each other before any is served.
     """
-    return sorted(peers, key=lambda peer: (peer in members and is_trained(members[peer]), up[peer], peer))
+    return sorted(peers, key=lambda peer: (peer in members and is_trained(members[peer]), opened_at[peer], peer))

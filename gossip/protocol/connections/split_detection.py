@@ -16,8 +16,8 @@ CHECK_EVERY_S = 1.0
 # Two counts differ if they are apart by more than DIFFER_MIN members, and by more than DIFFER_SHARE of the larger one.
 DIFFER_MIN = 1
 DIFFER_SHARE = 0.1
-PATIENCE_S = 10.0
-AGAIN_S = 60.0  # shortest time between two requests to the same peer
+MISMATCH_TIMEOUT_S = 10.0
+REQUEST_INTERVAL_S = 60.0  # shortest time between two requests to the same peer
 
 
 class SplitDetection:
@@ -27,22 +27,26 @@ class SplitDetection:
         self._membership = membership
         self._differs_since: dict[bytes, float] = {}
         self._asked_at: dict[bytes, float] = {}
-        self._next_at = 0.0
+        self._next_check_at = 0.0
 
     def on_tick(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        if now < self._next_at:
+        if now < self._next_check_at:
             return []
-        self._next_at = now + CHECK_EVERY_S
-        mine = self._membership.members.living + 1
-        theirs = {peer: self._count_of(peer) for peer in linked}
-        differing = [peer for peer, count in theirs.items() if count not in (0, mine) and _differ(mine, count)]
+        self._next_check_at = now + CHECK_EVERY_S
+        local_count = self._membership.members.living + 1
+        peer_counts = {peer: self._reported_count(peer) for peer in linked}
+        differing = [
+            peer
+            for peer, count in peer_counts.items()
+            if count not in (0, local_count) and _counts_differ(local_count, count)
+        ]
         self._differs_since = {peer: self._differs_since.get(peer, now) for peer in differing}
-        self._asked_at = {peer: at for peer, at in self._asked_at.items() if now < at + AGAIN_S}
+        self._asked_at = {peer: at for peer, at in self._asked_at.items() if now < at + REQUEST_INTERVAL_S}
         effects: list[Effect] = []
         for peer, since in self._differs_since.items():
-            if now - since >= PATIENCE_S and peer not in self._asked_at:
+            if now - since >= MISMATCH_TIMEOUT_S and peer not in self._asked_at:
                 self._asked_at[peer] = now
-                fields = {"peer": peer.hex()[:8], "mine": mine, "theirs": theirs[peer]}
+                fields = {"peer": peer.hex()[:8], "mine": local_count, "theirs": peer_counts[peer]}
                 effects += [Emit("views_differ", fields), Send(peer, MembersRequest())]
         return effects
 
@@ -53,11 +57,11 @@ class SplitDetection:
         alive = (update.key for update in updates if update.state == State.ALIVE)
         return [key for key in alive if key != self._membership.key and not self._membership.is_alive(key)]
 
-    def _count_of(self, peer: bytes) -> int:
+    def _reported_count(self, peer: bytes) -> int:
         """Return how many living members `peer` reports, or 0 if it has not reported or is not alive."""
         member = self._membership.members.get(peer)
         return member.status.members if member is not None and member.state == State.ALIVE else 0
 
 
-def _differ(mine: int, theirs: int) -> bool:
-    return abs(mine - theirs) > max(DIFFER_MIN, DIFFER_SHARE * max(mine, theirs))
+def _counts_differ(local_count: int, peer_count: int) -> bool:
+    return abs(local_count - peer_count) > max(DIFFER_MIN, DIFFER_SHARE * max(local_count, peer_count))

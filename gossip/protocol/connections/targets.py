@@ -42,7 +42,7 @@ def is_local(address: str) -> bool:
     return ip.is_loopback or ip.is_link_local or ip.is_unspecified
 
 
-def is_forbidden(address: str, own: str) -> bool:
+def is_forbidden(address: str, own_addresses: str) -> bool:
     """Return whether we must refuse a peer's request to connect to `address`.
 
     A local address leads back to this machine or its network. It is allowed only if we have such an address ourselves.
@@ -54,7 +54,7 @@ def is_forbidden(address: str, own: str) -> bool:
     ip = ip_of(address)
     if ip is not None and (ip.is_multicast or ip == _BROADCAST):
         return True
-    return is_local(address) and not any(map(is_local, own.split(",")))
+    return is_local(address) and not any(map(is_local, own_addresses.split(",")))
 
 
 def is_private(address: str) -> bool:
@@ -62,7 +62,7 @@ def is_private(address: str) -> bool:
     return bool(_private_range(address))
 
 
-def scope_of(address: str) -> Scope:
+def network_scope(address: str) -> Scope:
     """Return the network scope of a numeric address. Two addresses with the same scope may reach each other."""
     return isinstance(ip_of(address), ipaddress.IPv6Address), is_local(address), _private_range(address)
 
