@@ -18,11 +18,11 @@ from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.members.member import is_trained
 from gossip.protocol.members.membership import Membership
 
-SPEED_KEPT = 0.75  # log2 of the change in speed that is not reported, because each new report moves chunks
+SPEED_TOLERANCE = 0.75  # log2 of the change in speed that is not reported, because each new report moves chunks
 _MASK = 2**64 - 1
 
 
-def speed_to_tell(told: int, samples_per_s: float) -> int:
+def speed_to_report(reported: int, samples_per_s: float) -> int:
     """Return the speed to report to others: the rounded log2 of the samples per second, at least 1.
 
     Args:
@@ -30,7 +30,7 @@ def speed_to_tell(told: int, samples_per_s: float) -> int:
         samples_per_s: The measured throughput.
     """
     exact = math.log2(max(2.0, samples_per_s))
-    return told if told and abs(exact - told) <= SPEED_KEPT else round(exact)
+    return reported if reported and abs(exact - reported) <= SPEED_TOLERANCE else round(exact)
 
 
 class ChunkAssignment:
@@ -41,7 +41,7 @@ class ChunkAssignment:
         wanted: Bit set of the chunks that it needs: those it trains on, and all held-out ones.
     """
 
-    def __init__(self, membership: Membership, count: int, to_train_on: int, are_divided: bool) -> None:
+    def __init__(self, membership: Membership, count: int, train_chunk_count: int, are_divided: bool) -> None:
         """Start with no chunks assigned.
 
         Args:
@@ -53,7 +53,7 @@ class ChunkAssignment:
         self.own = self.wanted = 0
         self._membership = membership
         self._count = count
-        self._to_train_on = to_train_on
+        self._train_chunk_count = train_chunk_count
         self._are_divided = are_divided
         self.readers = Readers(count)
 
@@ -61,27 +61,27 @@ class ChunkAssignment:
         """Report our speed, and assign the chunks again if anything has changed."""
         status = self._membership.status
         key = self._membership.key
-        speed = speed_to_tell(status.speed, status.samples_per_s) if status.samples_per_s else status.speed
+        speed = speed_to_report(status.speed, status.samples_per_s) if status.samples_per_s else status.speed
         if speed != status.speed:
             self._membership.set_status(speed=speed)
         speeds = {member.key: member.status.speed for member in self._membership.alive() if is_trained(member)}
         speeds[key] = speed
-        typical = statistics.median_low([told for told in speeds.values() if told] or [1])
-        if not self.readers.set_weights({key: 2.0 ** (told or typical) for key, told in speeds.items()}):
+        median_speed = statistics.median_low([reported for reported in speeds.values() if reported] or [1])
+        if not self.readers.set_weights({key: 2.0 ** (reported or median_speed) for key, reported in speeds.items()}):
             return []
         self.own = set_of(self.readers.read_by(key, range(self._count)))
-        to_train_on = range(self._to_train_on)
-        mine = self.readers.read_by(key, to_train_on) if self._are_divided else to_train_on
-        held_out = (1 << self._count) - (1 << self._to_train_on)
-        before = self.wanted
-        self.wanted = set_of(mine) | held_out
-        if before == self.wanted:
+        train_chunks = range(self._train_chunk_count)
+        assigned = self.readers.read_by(key, train_chunks) if self._are_divided else train_chunks
+        held_out = (1 << self._count) - (1 << self._train_chunk_count)
+        previously_wanted = self.wanted
+        self.wanted = set_of(assigned) | held_out
+        if previously_wanted == self.wanted:
             return []
-        return [AssignChunks(tuple(mine)), Emit("chunks_dealt", {"chunks": len(mine), "readers": len(speeds)})]
+        return [AssignChunks(tuple(assigned)), Emit("chunks_dealt", {"chunks": len(assigned), "readers": len(speeds)})]
 
     def likely_to_have(self, chunk: int) -> tuple[bytes, bytes]:
         """Return the chunk's reader, and its reader if this node were absent. b"" stands for no member."""
-        return self.readers.reader_of(chunk), self.readers.before(chunk, self._membership.key)
+        return self.readers.reader_of(chunk), self.readers.reader_without(chunk, self._membership.key)
 
 
 Dealing = ChunkAssignment  # its name up to version 0.3.0
@@ -92,7 +92,7 @@ class Readers:
 
     def __init__(self, count: int) -> None:
         self._weights: dict[bytes, float] = {}
-        self._best: list[tuple[float, bytes]] = [(math.inf, b"")] * count
+        self._winners: list[tuple[float, bytes]] = [(math.inf, b"")] * count
 
     def set_weights(self, weights: Mapping[bytes, float]) -> bool:
         """Reassign the chunks, given a positive weight for each living member. Return whether any weight changed."""
@@ -100,19 +100,19 @@ class Readers:
         if not changed:
             return False
         self._weights = dict(weights)
-        rivals = [key for key in weights if key in changed]
-        for chunk, (wait, reader) in enumerate(self._best):
+        changed_members = [key for key in weights if key in changed]
+        for chunk, (wait, reader) in enumerate(self._winners):
             if reader in changed or not reader:
-                self._best[chunk] = min(self._waits(weights, chunk), default=(math.inf, b""))
+                self._winners[chunk] = min(self._waits(weights, chunk), default=(math.inf, b""))
             else:
-                self._best[chunk] = min([(wait, reader), *self._waits(rivals, chunk)])
+                self._winners[chunk] = min([(wait, reader), *self._waits(changed_members, chunk)])
         return True
 
     def reader_of(self, chunk: int) -> bytes:
         """Return the key of the chunk's reader; b"" where there is no member."""
-        return self._best[chunk][1]
+        return self._winners[chunk][1]
 
-    def before(self, chunk: int, key: bytes) -> bytes:
+    def reader_without(self, chunk: int, key: bytes) -> bytes:
         """Return the member that would read the chunk without `key`, as before `key` joined; b"" if there is none."""
         others = (other for other in self._weights if other != key)
         return min(self._waits(others, chunk), default=(math.inf, b""))[1]
@@ -120,7 +120,7 @@ class Readers:
     def read_by(self, key: bytes, chunks: Iterable[int]) -> list[int]:
         """Return which of `chunks` a member reads. It gets at least one, even if others win all of them."""
         chunks = list(chunks)
-        won = [chunk for chunk in chunks if self._best[chunk][1] == key]
+        won = [chunk for chunk in chunks if self._winners[chunk][1] == key]
         return won or sorted(chunks, key=lambda chunk: next(self._waits([key], chunk)))[:1]
 
     def _waits(self, keys: Iterable[bytes], chunk: int) -> Iterator[tuple[float, bytes]]:

@@ -15,7 +15,7 @@ def set_of(chunks: Iterable[int]) -> int:
     return int.from_bytes(bits, "little")
 
 
-def members(chunks: int) -> Iterator[int]:
+def iter_chunks(chunks: int) -> Iterator[int]:
     """Yield the chunk indices in a bit set, in ascending order."""
     return (number for number, bit in enumerate(reversed(f"{chunks:b}")) if bit == "1")
 
@@ -23,5 +23,5 @@ def members(chunks: int) -> Iterator[int]:
 def pick(chunks: int, rng: random.Random) -> int:
     """Return a random chunk of a non-empty bit set: the first at or after a random index, so not uniformly."""
     start = rng.randrange(chunks.bit_length())
-    from_there = chunks >> start << start or chunks
-    return (from_there & -from_there).bit_length() - 1  # index of the lowest set bit
+    remaining = chunks >> start << start or chunks
+    return (remaining & -remaining).bit_length() - 1  # index of the lowest set bit

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from gossip.protocol.chunks.readers import ChunkAssignment
-from gossip.protocol.chunks.sets import members, pick, set_of
+from gossip.protocol.chunks.sets import iter_chunks, pick, set_of
 from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.bookkeeping import Backoff
 from gossip.protocol.interface.chunk_events import (
@@ -39,16 +39,16 @@ INCOMING_MAX = 4  # chunks from members at the same time, one from each
 DOWNLOADS_MAX = 3  # chunks from web servers at the same time
 WINDOW = 8  # open requests for pieces of one chunk: 256 kB in a round trip
 SERVING_MAX = 32  # pieces being read for others, of 32 kB each
-TRICKLE_S = 0.5  # time between two pieces while exchanges wait for the connection: 64 kB/s
-PATIENCE_S = 15.0  # timeout for a source's next piece: 1 mbit/s needs 1 s
+THROTTLED_INTERVAL_S = 0.5  # time between two pieces while exchanges wait for the connection: 64 kB/s
+PIECE_TIMEOUT_S = 15.0  # timeout for a source's next piece: 1 mbit/s needs 1 s
 # Wait before a source that refused or was late is asked again: doubles each time, up to the maximum.
-REST_FIRST_S = 0.25
-REST_MAX_S = 10.0
-WEB_REST_MAX_S = 60.0
+BACKOFF_FIRST_S = 0.25
+BACKOFF_MAX_S = 10.0
+WEB_BACKOFF_MAX_S = 60.0
 STARVED_S = 20.0  # if nothing arrives for this long, chunks assigned to others are fetched from the web too
 DISK_PAUSE_S = 30.0  # wait after a chunk could not be written
 WEB = b""  # used in place of a member's key when the source is a web server
-SOUGHT = 2  # members dialed at once to get chunks that no neighbour has
+SOURCES_TO_DIAL = 2  # members dialed at once to get chunks that no neighbour has
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,7 +82,7 @@ class _Source:
     """A linked member, or the web: what it has, and when it may be asked."""
 
     held: int = 0
-    backoff: Backoff = field(default_factory=lambda: Backoff(REST_FIRST_S))
+    backoff: Backoff = field(default_factory=lambda: Backoff(BACKOFF_FIRST_S))
 
 
 class ChunkTransfer:
@@ -98,7 +98,7 @@ class ChunkTransfer:
         self._downloading = 0
         self._stored = dict(settings.begun)  # chunk -> bytes stored so far
         # Arriving chunk -> the sources of its pieces. Data stored by an earlier process is attributed to WEB.
-        self._givers: dict[int, dict[bytes, None]] = {chunk: {WEB: None} for chunk in settings.begun}
+        self._suppliers: dict[int, dict[bytes, None]] = {chunk: {WEB: None} for chunk in settings.begun}
         self._sources: dict[bytes, _Source] = {}
         self._distrusted: dict[bytes, None] = {}
         self._web = _Source()
@@ -128,19 +128,19 @@ class ChunkTransfer:
             self._arrived_at = now
         effects = self._assignment.update()
         for chunk, incoming in list(self._incoming.items()):
-            if incoming.progress_at + PATIENCE_S <= now:
-                effects += self._drop(chunk, "late", now)
-        return effects + self._ask(now, linked)
+            if incoming.progress_at + PIECE_TIMEOUT_S <= now:
+                effects += self._abandon_source(chunk, "late", now)
+        return effects + self._request_chunks(now, linked)
 
-    def sought(self, now: float) -> list[bytes]:
+    def peers_to_dial(self, now: float) -> list[bytes]:
         """Return members to dial because they may have a chunk that no neighbour or web server offers."""
-        lacking = self.missing & ~self._at_hand() & ~set_of(self._incoming)
-        if not lacking or self._settings.has_urls:
+        unavailable = self.missing & ~self._held_by_neighbours() & ~set_of(self._incoming)
+        if not unavailable or self._settings.has_urls:
             return []
-        likely = self._assignment.likely_to_have(pick(lacking, self._rng))
-        others = [member.key for member in self._membership.panel(SOUGHT)]
-        alive = filter(self._membership.is_alive, dict.fromkeys((*likely, *others)))
-        return [peer for peer in alive if peer not in self._sources and peer not in self._distrusted][:SOUGHT]
+        likely_holders = self._assignment.likely_to_have(pick(unavailable, self._rng))
+        others = [member.key for member in self._membership.random_members(SOURCES_TO_DIAL)]
+        alive = filter(self._membership.is_alive, dict.fromkeys((*likely_holders, *others)))
+        return [peer for peer in alive if peer not in self._sources and peer not in self._distrusted][:SOURCES_TO_DIAL]
 
     # -- Members -------------------------------------------------------------------------------------
 
@@ -153,26 +153,26 @@ class ChunkTransfer:
     def on_link_down(self, peer: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
         self._sources.pop(peer, None)
         lost = [chunk for chunk, incoming in self._incoming.items() if incoming.peer == peer]
-        effects = [effect for chunk in lost for effect in self._drop(chunk, "link lost", now)]
-        return effects + self._ask(now, linked) if lost else effects
+        effects = [effect for chunk in lost for effect in self._abandon_source(chunk, "link lost", now)]
+        return effects + self._request_chunks(now, linked) if lost else effects
 
-    def on_holdings(self, peer: bytes, told: msg.Holdings, now: float, linked: Iterable[bytes]) -> list[Effect]:
+    def on_holdings(self, peer: bytes, holdings: msg.Holdings, now: float, linked: Iterable[bytes]) -> list[Effect]:
         source = self._sources.get(peer)
         if source is None:
             return []
-        covered = ((1 << 8 * len(told.bits)) - 1) << told.first
-        source.held = source.held & ~covered | int.from_bytes(told.bits, "little") << told.first
-        return self._ask(now, linked)
+        covered = ((1 << 8 * len(holdings.bits)) - 1) << holdings.first
+        source.held = source.held & ~covered | int.from_bytes(holdings.bits, "little") << holdings.first
+        return self._request_chunks(now, linked)
 
     # -- Serving -------------------------------------------------------------------------------------
 
     def on_request(self, peer: bytes, request: msg.PieceRequest, is_busy: bool, now: float) -> list[Effect]:
         """Serve or refuse a request for a piece. `is_busy` means that our connection has a backlog."""
         chunk, number = request.chunk, request.number
-        has_it = chunk == msg.MANIFEST or (chunk < len(self._settings.sizes) and self.held >> chunk & 1)
-        if not self._settings.sizes or not has_it:
+        has_chunk = chunk == msg.MANIFEST or (chunk < len(self._settings.sizes) and self.held >> chunk & 1)
+        if not self._settings.sizes or not has_chunk:
             return [self._refuse(peer, number, "NO_SUCH_CHUNK")]
-        if (is_busy and now - self._served_at < TRICKLE_S) or len(self._serving) >= SERVING_MAX:
+        if (is_busy and now - self._served_at < THROTTLED_INTERVAL_S) or len(self._serving) >= SERVING_MAX:
             return [self._refuse(peer, number, "BUSY")]
         self._served_at = now
         self._serving[peer, number] = None
@@ -183,7 +183,7 @@ class ChunkTransfer:
         if event.body is not None:
             return [SendPayload(event.peer, Header(PayloadKind.PIECE, incarnation, event.number, step), event.body)]
         effects: list[Effect] = [self._refuse(event.peer, event.number, "NO_SUCH_CHUNK")]
-        return effects + self._lose(event.chunk) if self.held >> event.chunk & 1 else effects
+        return effects + self._mark_missing(event.chunk) if self.held >> event.chunk & 1 else effects
 
     @staticmethod
     def _refuse(peer: bytes, number: int, code: str) -> Send:
@@ -192,30 +192,30 @@ class ChunkTransfer:
     # -- Downloading ---------------------------------------------------------------------------------
 
     def on_piece(self, peer: bytes, number: int, body: bytes, now: float) -> list[Effect]:
-        found = self._request(peer, number)
-        if found is None:
+        request = self._find_request(peer, number)
+        if request is None:
             return []
-        chunk, incoming = found
+        chunk, incoming = request
         offset = incoming.open.pop(number)
         size = self._settings.sizes[chunk]
         if len(body) != min(PIECE_BYTES, size - offset):
-            return self._drop(chunk, "a piece has the wrong size", now)
+            return self._abandon_source(chunk, "a piece has the wrong size", now)
         if offset != self._stored.get(chunk, 0):  # the one before was lost: ask again from there
             incoming.open.clear()
             incoming.next_offset = self._stored.get(chunk, 0)
             return self._request_pieces(chunk, incoming)
         incoming.progress_at = self._arrived_at = now
         self._stored[chunk] = offset + len(body)
-        self._givers.setdefault(chunk, {})[peer] = None
+        self._suppliers.setdefault(chunk, {})[peer] = None
         return [StorePiece(chunk, offset, body), *self._request_pieces(chunk, incoming)]
 
     def on_refusal(self, peer: bytes, number: int, code: str, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        found = self._request(peer, number)
-        if found is None:
+        request = self._find_request(peer, number)
+        if request is None:
             return []
         if code != "BUSY":
-            self._sources[peer].held &= ~(1 << found[0])
-        return self._drop(found[0], "", now) + self._ask(now, linked)
+            self._sources[peer].held &= ~(1 << request[0])
+        return self._abandon_source(request[0], "", now) + self._request_chunks(now, linked)
 
     def on_checked(self, event: ChunkChecked, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Handle a completed download, a failed download, or the loss of a stored chunk."""
@@ -224,33 +224,33 @@ class ChunkTransfer:
         was_download = bool(self._downloading >> chunk & 1)
         self._downloading &= ~(1 << chunk)
         incoming = self._incoming.pop(chunk, None)
-        givers = self._givers.pop(chunk, {})
+        suppliers = self._suppliers.pop(chunk, {})
         self._stored.pop(chunk, None)
         if not event.why:
             peer = incoming.peer if incoming else WEB
             source = self._web if was_download else self._sources.get(peer)
             if source is not None:
-                source.backoff.wait_s = REST_FIRST_S
+                source.backoff.wait_s = BACKOFF_FIRST_S
             self._arrived_at = now
             self.held |= 1 << chunk
-            return [*self._tell(chunk, linked), *self._ask(now, linked)]
+            return [*self._announce_chunk(chunk, linked), *self._request_chunks(now, linked)]
         if event.kept:
             self._stored[chunk] = event.kept
-            self._givers[chunk] = {WEB: None}
+            self._suppliers[chunk] = {WEB: None}
         fields = {"chunk": chunk, "why": event.why}
         if was_download:
-            self._web.backoff.fail(now, WEB_REST_MAX_S, self._rng)
+            self._web.backoff.fail(now, WEB_BACKOFF_MAX_S, self._rng)
         elif not event.is_damaged and incoming is not None:
             self._pause_until = now + DISK_PAUSE_S
-        elif len(givers) == 1:  # with several suppliers, the damage cannot be attributed
-            (liar,) = givers
-            if liar != WEB:
-                self._distrusted[liar] = None
-            fields["peer"] = liar.hex()[:8]
-        lost = self._lose(chunk) if self.held >> chunk & 1 else []
-        return [Emit("chunk_failed", fields), *lost, *self._ask(now, linked)]
+        elif len(suppliers) == 1:  # with several suppliers, the damage cannot be attributed
+            (supplier,) = suppliers
+            if supplier != WEB:
+                self._distrusted[supplier] = None
+            fields["peer"] = supplier.hex()[:8]
+        lost = self._mark_missing(chunk) if self.held >> chunk & 1 else []
+        return [Emit("chunk_failed", fields), *lost, *self._request_chunks(now, linked)]
 
-    def _ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
+    def _request_chunks(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Request missing chunks, up to the limits on concurrent downloads."""
         missing = self.missing & ~self._downloading & ~set_of(self._incoming)
         if not missing or now < self._pause_until:
@@ -259,12 +259,12 @@ class ChunkTransfer:
         busy = {incoming.peer for incoming in self._incoming.values()}
         rare = self._held_by_one()
         trusted = (peer for peer in linked if peer in self._sources and peer not in self._distrusted)
-        able = [peer for peer in trusted if self._sources[peer].backoff.until <= now]
-        for peer in self._rng.sample(able, len(able)):
+        candidates = [peer for peer in trusted if self._sources[peer].backoff.until <= now]
+        for peer in self._rng.sample(candidates, len(candidates)):
             offered = self._sources[peer].held & missing
             if offered and peer not in busy and len(self._incoming) < INCOMING_MAX:
                 chunk = pick(offered & rare or offered, self._rng)
-                if not self._has_room(chunk, effects):
+                if not self._make_room(chunk, effects):
                     return effects
                 missing &= ~(1 << chunk)
                 incoming = self._incoming[chunk] = _Incoming(peer, self._stored.get(chunk, 0), now)
@@ -273,10 +273,10 @@ class ChunkTransfer:
             return effects
         is_starved = not self._incoming and now - self._arrived_at > STARVED_S
         if not is_starved:
-            missing &= self._assignment.own & ~self._at_hand()
+            missing &= self._assignment.own & ~self._held_by_neighbours()
         while missing and self._downloading.bit_count() < DOWNLOADS_MAX:
             chunk = pick(missing, self._rng)
-            if not self._has_room(chunk, effects):
+            if not self._make_room(chunk, effects):
                 return effects
             missing &= ~(1 << chunk)
             self._downloading |= 1 << chunk
@@ -292,23 +292,23 @@ class ChunkTransfer:
             incoming.next_offset += PIECE_BYTES
         return effects
 
-    def _request(self, peer: bytes, number: int) -> tuple[int, _Incoming] | None:
+    def _find_request(self, peer: bytes, number: int) -> tuple[int, _Incoming] | None:
         """Return the arriving chunk that a request belongs to."""
         for chunk, incoming in self._incoming.items():
             if incoming.peer == peer and number in incoming.open:
                 return chunk, incoming
         return None
 
-    def _drop(self, chunk: int, why: str, now: float) -> list[Effect]:
+    def _abandon_source(self, chunk: int, why: str, now: float) -> list[Effect]:
         """Back off from the chunk's current source. The received part is kept, so another source can resume."""
         peer = self._incoming.pop(chunk).peer
         if peer in self._sources:
-            self._sources[peer].backoff.fail(now, REST_MAX_S, self._rng)
+            self._sources[peer].backoff.fail(now, BACKOFF_MAX_S, self._rng)
         return [Emit("chunk_delayed", {"chunk": chunk, "peer": peer.hex()[:8], "why": why})] if why else []
 
     # -- Availability of chunks ----------------------------------------------------------------------
 
-    def _at_hand(self) -> int:
+    def _held_by_neighbours(self) -> int:
         """Return the chunks that a trusted neighbour has."""
         held = 0
         for peer, source in self._sources.items():
@@ -317,45 +317,47 @@ class ChunkTransfer:
 
     def _held_by_one(self) -> int:
         """Return the chunks that exactly one neighbour has. They are fetched first, in case that neighbour leaves."""
-        once = often = 0
+        held_once = held_twice = 0
         for source in self._sources.values():
-            often |= once & source.held
-            once |= source.held
-        return once & ~often
+            held_twice |= held_once & source.held
+            held_once |= source.held
+        return held_once & ~held_twice
 
-    def _tell(self, chunk: int, linked: Iterable[bytes]) -> list[Effect]:
+    def _announce_chunk(self, chunk: int, linked: Iterable[bytes]) -> list[Effect]:
         first = chunk // 8 * 8
-        told = msg.Holdings(first, bytes([self.held >> first & 0xFF]))
-        return [Send(peer, told) for peer in linked]
+        holdings = msg.Holdings(first, bytes([self.held >> first & 0xFF]))
+        return [Send(peer, holdings) for peer in linked]
 
-    def _lose(self, chunk: int) -> list[Effect]:
+    def _mark_missing(self, chunk: int) -> list[Effect]:
         """Record that a chunk was deleted or damaged, and notify the neighbours."""
         self.held &= ~(1 << chunk)
-        return self._tell(chunk, self._sources)
+        return self._announce_chunk(chunk, self._sources)
 
     # -- The disk ------------------------------------------------------------------------------------
 
-    def _has_reader(self, chunk: int) -> bool:
+    def _is_held_by_reader(self, chunk: int) -> bool:
         reader = self._assignment.readers.reader_of(chunk)
         return reader in self._sources and bool(self._sources[reader].held >> chunk & 1)
 
-    def _has_room(self, chunk: int, effects: list[Effect]) -> bool:
+    def _make_room(self, chunk: int, effects: list[Effect]) -> bool:
         """Free disk space for `chunk`, and return whether it fits. Deletions are appended to `effects`.
 
         A chunk is deleted only if its reader has a copy, since the reader keeps it.
         """
         sizes = self._settings.sizes
-        most = self._settings.disk_bytes
-        if most == math.inf:
+        limit_bytes = self._settings.disk_bytes
+        if limit_bytes == math.inf:
             return True
-        taken = sum(sizes[each] for each in members(self.held | self._downloading | set_of(self._incoming)))
-        spare = set_of(chunk for chunk in members(self.held & ~self._assignment.wanted) if self._has_reader(chunk))
-        while taken + sizes[chunk] > most and spare:
-            deleted = pick(spare, self._rng)
-            spare &= ~(1 << deleted)
-            taken -= sizes[deleted]
-            effects += [DeleteChunk(deleted), *self._lose(deleted)]
-        if taken + sizes[chunk] <= most:
+        used_bytes = sum(sizes[index] for index in iter_chunks(self.held | self._downloading | set_of(self._incoming)))
+        evictable = set_of(
+            chunk for chunk in iter_chunks(self.held & ~self._assignment.wanted) if self._is_held_by_reader(chunk)
+        )
+        while used_bytes + sizes[chunk] > limit_bytes and evictable:
+            deleted = pick(evictable, self._rng)
+            evictable &= ~(1 << deleted)
+            used_bytes -= sizes[deleted]
+            effects += [DeleteChunk(deleted), *self._mark_missing(deleted)]
+        if used_bytes + sizes[chunk] <= limit_bytes:
             return True
         if not self._is_full:
             self._is_full = True
