@@ -25,7 +25,7 @@ class BatchSize:
     def __init__(self, membership: Membership, batch: int, config: BatchConfig = DEFAULTS.batch) -> None:
         """Start with `batch`, the batch size for a node of median speed."""
         self.batch = batch
-        self._typical = batch
+        self._base_batch = batch
         self._config = config
         self._membership = membership
         self._reassess_at = math.inf
@@ -37,23 +37,27 @@ class BatchSize:
         if now < self._reassess_at:
             return []
         self._reassess_at = now + self._config.reassess_s
-        own = self._membership.status.samples_per_s
+        local_rate = self._membership.status.samples_per_s
         training = [member for member in self._membership.alive() if member.status.phase == Phase.TRAINING]
-        told = [member.status.samples_per_s for member in training if member.status.samples_per_s > 0]
-        if own <= 0 or 2 * len(told) <= len(training):  # wait until more than half have reported a rate
+        peer_rates = [member.status.samples_per_s for member in training if member.status.samples_per_s > 0]
+        if local_rate <= 0 or 2 * len(peer_rates) <= len(training):  # wait until more than half have reported a rate
             return []
-        median = statistics.median([own, *told])
-        wanted = self._typical * own / median
-        batch = _rounded(wanted)
-        if batch == self.batch or max(wanted, self.batch) <= self._config.change_min * min(wanted, self.batch):
+        median = statistics.median([local_rate, *peer_rates])
+        ideal_batch = self._base_batch * local_rate / median
+        batch = _round_batch(ideal_batch)
+        if batch == self.batch or max(ideal_batch, self.batch) <= self._config.change_min * min(
+            ideal_batch, self.batch
+        ):
             return []
-        before = self.batch
+        old_batch = self.batch
         self.batch = batch
-        why = f"{own:,.0f} samples a second here, swarm median {median:,.0f}: this batch evens out the step rates"
-        return [SetBatch(batch), Emit("batch", {"batch": batch, "before": before, "why": why})]
+        why = (
+            f"{local_rate:,.0f} samples a second here, swarm median {median:,.0f}: this batch evens out the step rates"
+        )
+        return [SetBatch(batch), Emit("batch", {"batch": batch, "before": old_batch, "why": why})]
 
 
-def _rounded(batch: float) -> int:
+def _round_batch(batch: float) -> int:
     """Returns the nearest multiple of LANES, or BATCH_MIN where that is nearer; at most BATCH_MAX."""
     if batch < 0.75 * LANES:
         return BATCH_MIN

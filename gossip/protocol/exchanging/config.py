@@ -74,9 +74,9 @@ class ScalingConfig:
     # time constant of momentum.
     fall_steps: float = 10.0
 
-    def pace(self, usual: PaceConfig) -> PaceConfig:
-        """Return `usual` with the limits that apply when the learning rate is scaled."""
-        return replace(usual, blocks_min=self.blocks_min, blocks_max=1.0, cpu_share=usual.cpu_share_max)
+    def pace(self, base: PaceConfig) -> PaceConfig:
+        """Return `base` with the limits that apply when the learning rate is scaled."""
+        return replace(base, blocks_min=self.blocks_min, blocks_max=1.0, cpu_share=base.cpu_share_max)
 
     def for_model(self, has_batch_norm: bool) -> ScalingConfig:
         """Return this configuration, adjusted for whether the model has batch normalisation."""

@@ -33,7 +33,7 @@ class CongestionWindow:
         self._target_s = target_s
         self._config = config
         self._busy_at = 0.0  # when there last was a queue, or more than half of the window was in use
-        self._recent: deque[float] = deque(maxlen=config.recent_trips)
+        self._recent_delays: deque[float] = deque(maxlen=config.recent_trips)
 
     def on_slow_link(self, window_bytes: float, now: float) -> None:
         """Ends the slow start at the size that suits the link's measured speed."""
@@ -41,7 +41,7 @@ class CongestionWindow:
         self.has_queued = True
         self._busy_at = now
 
-    def on_trip(self, queue_s: float, size: float, under_way: float, now: float, cut_to: float = 0.0) -> None:
+    def on_trip(self, queue_s: float, size: float, in_flight: float, now: float, reserved: float = 0.0) -> None:
         """Adjust the window after a completed exchange.
 
         The window doubles per round trip until there is a queue. From then on all windows grow by the same number of
@@ -58,14 +58,18 @@ class CongestionWindow:
                 once. These bytes count as used even if fewer exchanges are open.
         """
         config = self._config
-        self._recent.append(queue_s)
-        if not self.has_queued and len(self._recent) == config.recent_trips and min(self._recent) > self._target_s:
+        self._recent_delays.append(queue_s)
+        if (
+            not self.has_queued
+            and len(self._recent_delays) == config.recent_trips
+            and min(self._recent_delays) > self._target_s
+        ):
             self.has_queued = True
             self.bytes /= 2
-        is_full = self.bytes < 2 * under_way
-        is_used = self.bytes < 2 * max(under_way, cut_to)
+        is_full = self.bytes < 2 * in_flight
+        is_used = self.bytes < 2 * max(in_flight, reserved)
         if self.has_queued:
-            is_clear = max(self._recent) < config.clear_share * self._target_s
+            is_clear = max(self._recent_delays) < config.clear_share * self._target_s
             self._busy_at = self._busy_at if is_clear and not is_full else now
             self.has_queued = now - self._busy_at < config.memory_s
             growth = self.bytes if is_clear else config.window_min_bytes
@@ -86,29 +90,34 @@ class CongestionWindows:
         self._config = config
         self.queues = QueueingDelay(config)
         self.train = PacketTrain()
-        self._path_s = math.inf  # over all peers; 0 if it is mostly transmission time
+        self._min_round_trip_s = math.inf  # over all peers; 0 if it is mostly transmission time
         self.burst_s = 0.0  # queueing delay that does not count, because we send a step's messages all at its end
-        self.ours = CongestionWindow(config.ours_target_s, config)
-        self._theirs: dict[bytes, CongestionWindow] = {}
-        self._initial = CongestionWindow(config.theirs_target_s, config)  # for peers not measured yet
+        self.local_window = CongestionWindow(config.ours_target_s, config)
+        self._peer_windows: dict[bytes, CongestionWindow] = {}
+        self._default_window = CongestionWindow(config.theirs_target_s, config)  # for peers not measured yet
 
     @property
     def total_bytes(self) -> float:
         """How many bytes may be under way to all peers together."""
-        return min(self.ours.bytes, sum(window.bytes for window in self._theirs.values()) or self.ours.bytes)
+        return min(
+            self.local_window.bytes,
+            sum(window.bytes for window in self._peer_windows.values()) or self.local_window.bytes,
+        )
 
     @property
     def has_queued(self) -> bool:
         """Whether our own connection is congested, or every peer's is. Then only sending less helps."""
-        return self.ours.has_queued or (bool(self._theirs) and all(w.has_queued for w in self._theirs.values()))
+        return self.local_window.has_queued or (
+            bool(self._peer_windows) and all(w.has_queued for w in self._peer_windows.values())
+        )
 
     @property
     def peers(self) -> int:
-        return len(self._theirs)
+        return len(self._peer_windows)
 
     def with_peer(self, peer: bytes) -> CongestionWindow:
         """Return the window of that peer's connection."""
-        return self._theirs.get(peer, self._initial)
+        return self._peer_windows.get(peer, self._default_window)
 
     def on_trip(
         self,
@@ -116,9 +125,9 @@ class CongestionWindows:
         lags: tuple[int, int],
         round_trip_s: float,
         size: float,
-        under_way: tuple[float, float],
+        in_flight: tuple[float, float],
         now: float,
-        cut_to: tuple[float, float] = (0.0, 0.0),
+        reserved: tuple[float, float] = (0.0, 0.0),
     ) -> None:
         """Adjust our window and the peer's after an answer.
 
@@ -135,28 +144,32 @@ class CongestionWindows:
         """
         config = self._config
         is_plausible = self.queues.on_trip(peer, *lags, round_trip_s, now)
-        window = self._theirs.get(peer) or CongestionWindow(config.theirs_target_s, config)
-        put_newest(self._theirs, peer, window, PEERS_MAX)
-        self._path_s = min(self._path_s, round_trip_s)
+        window = self._peer_windows.get(peer) or CongestionWindow(config.theirs_target_s, config)
+        put_newest(self._peer_windows, peer, window, PEERS_MAX)
+        self._min_round_trip_s = min(self._min_round_trip_s, round_trip_s)
         # Jitter grows with the length of a path, and looks like a queue. So the target is at least the one-way delay.
-        ignored_s = max(self.burst_s, self._path_s / 2 - config.ours_target_s)
-        theirs_s = max(0.0, self.queues.theirs_s(peer) - ignored_s) if is_plausible else 2 * config.theirs_target_s
-        window.on_trip(theirs_s, size, under_way[1], now, cut_to[1])
+        ignored_s = max(self.burst_s, self._min_round_trip_s / 2 - config.ours_target_s)
+        peer_delay_s = (
+            max(0.0, self.queues.remote_delay_s(peer) - ignored_s) if is_plausible else 2 * config.theirs_target_s
+        )
+        window.on_trip(peer_delay_s, size, in_flight[1], now, reserved[1])
         if is_plausible:
-            self.ours.on_trip(max(0.0, self.queues.ours_s(now) - ignored_s), size, under_way[0], now, cut_to[0])
+            self.local_window.on_trip(
+                max(0.0, self.queues.ours_s(now) - ignored_s), size, in_flight[0], now, reserved[0]
+            )
         offer_s = self.train.add(Arrival(peer, now - round_trip_s, lags[0]))
         if offer_s and is_plausible:
-            self._on_train(size, offer_s, now)
+            self._on_packet_train(size, offer_s, now)
 
-    def _on_train(self, size: float, offer_s: float, now: float) -> None:
+    def _on_packet_train(self, size: float, offer_s: float, now: float) -> None:
         """Shrink a far too large initial window, given an exchange of `size` bytes whose offer took `offer_s`."""
         bytes_per_s = size / 2 / offer_s  # an offer is at least half of an exchange
-        window_bytes = bytes_per_s * (self._path_s + self._config.ours_target_s)
+        window_bytes = bytes_per_s * (self._min_round_trip_s + self._config.ours_target_s)
         if window_bytes < self._config.window_first_bytes / 2:
-            self.ours.on_slow_link(window_bytes, now)
-            self._path_s = 0.0
+            self.local_window.on_slow_link(window_bytes, now)
+            self._min_round_trip_s = 0.0
 
     def forget(self, peer: bytes) -> None:
         """Drop the state of `peer`, whose link has closed."""
         self.queues.forget(peer)
-        self._theirs.pop(peer, None)
+        self._peer_windows.pop(peer, None)

@@ -34,7 +34,7 @@ ROUND_TRIPS_MAX = 64  # peers whose round trips are remembered
 
 
 @dataclass(slots=True)
-class _Begun:
+class _Exchange:
     """One exchange that we began."""
 
     peer: bytes
@@ -85,11 +85,11 @@ class Exchanges:
         self._bits = bits
         self._key = key
         self._config = config
-        self._begun: dict[int, _Begun] = {}  # by exchange id, in the order they began
+        self._initiated: dict[int, _Exchange] = {}  # by exchange id, in the order they began
         self._served: dict[tuple[bytes, int, int], None] = {}
         self._answering: dict[tuple[bytes, int], tuple[Header, int]] = {}  # the offer's header, and its `lag`
         self._trips: dict[bytes, SmoothedTime] = {}  # per peer, since a peer with slow steps answers later
-        self._any_trip = SmoothedTime()  # over all peers, for one that has not been measured
+        self._overall_trip = SmoothedTime()  # over all peers, for one that has not been measured
         # Time from choosing an offer's blocks to applying its answer, for a typical peer; 0 if unknown. It is read a
         # dozen times for each exchange.
         self.round_trip_s = 0.0
@@ -106,57 +106,65 @@ class Exchanges:
     @property
     def share_preparing(self) -> float:
         """The total model fraction in offers that are being encoded. Their bytes are not counted as sent yet."""
-        return sum(begun.fraction for begun in self._begun.values() if not begun.sent and not begun.given_up)
+        return sum(
+            exchange.fraction for exchange in self._initiated.values() if not exchange.sent and not exchange.given_up
+        )
 
     @property
     def share_under_way(self) -> float:
         """The total model fraction in all open exchanges."""
-        return sum(begun.fraction for begun in self._begun.values() if not begun.given_up)
+        return sum(exchange.fraction for exchange in self._initiated.values() if not exchange.given_up)
 
     def longest_wait_s(self, now: float) -> float:
         """Returns the typical round-trip time or the age of the newest unanswered offer, whichever is longer."""
-        waits = [now - begun.sent_at for begun in self._begun.values() if begun.sent and not begun.given_up]
+        waits = [
+            now - exchange.sent_at for exchange in self._initiated.values() if exchange.sent and not exchange.given_up
+        ]
         return max(self.round_trip_s, min(waits, default=0.0))
 
     def share_under_way_with(self, peer: bytes) -> float:
         """Returns the total model fraction in open exchanges with `peer`."""
-        return sum(begun.fraction for begun in self._begun.values() if not begun.given_up and begun.peer == peer)
+        return sum(
+            exchange.fraction
+            for exchange in self._initiated.values()
+            if not exchange.given_up and exchange.peer == peer
+        )
 
     def share_of(self, exchange_id: int) -> float | None:
         """Returns the share of the model in an exchange that we began; None if it is closed."""
-        begun = self._begun.get(exchange_id)
-        return None if begun is None else begun.fraction
+        exchange = self._initiated.get(exchange_id)
+        return None if exchange is None else exchange.fraction
 
     def peer_of(self, exchange_id: int) -> bytes | None:
         """Returns the partner in an exchange that we began; None if it is closed."""
-        begun = self._begun.get(exchange_id)
-        return None if begun is None else begun.peer
+        exchange = self._initiated.get(exchange_id)
+        return None if exchange is None else exchange.peer
 
-    def awaited_from(self, peer: bytes, exchange_id: int) -> tuple[float, float] | None:
+    def pending_offer(self, peer: bytes, exchange_id: int) -> tuple[float, float] | None:
         """Returns when an offer was sent, and its share of the model; None unless `peer` still has to answer it."""
-        begun = self._begun.get(exchange_id)
-        if begun is None or begun.peer != peer or not begun.sent or begun.mixing:
+        exchange = self._initiated.get(exchange_id)
+        if exchange is None or exchange.peer != peer or not exchange.sent or exchange.mixing:
             return None
-        return begun.sent_at, begun.fraction
+        return exchange.sent_at, exchange.fraction
 
-    def notes(self) -> dict[str, int]:
+    def state_dict(self) -> dict[str, int]:
         """Returns the counts that continue after a restart; open exchanges do not."""
         return {"completed": self.completed, "failed": self.failed, "answered": self.answered}
 
-    def restore(self, notes: Mapping[str, int]) -> None:
-        self.completed = notes["completed"]
-        self.failed = notes["failed"]
-        self.answered = notes["answered"]
+    def restore(self, state: Mapping[str, int]) -> None:
+        self.completed = state["completed"]
+        self.failed = state["failed"]
+        self.answered = state["answered"]
 
     def open_partners(self) -> list[bytes]:
-        return [begun.peer for begun in self._begun.values() if not begun.given_up]
+        return [exchange.peer for exchange in self._initiated.values() if not exchange.given_up]
 
     def counts(self) -> Counts:
-        opened = len(self.open_partners())
-        return Counts(opened, len(self._begun) - opened, len(self._answering))
+        open_count = len(self.open_partners())
+        return Counts(open_count, len(self._initiated) - open_count, len(self._answering))
 
     def next_deadline(self) -> float:
-        return min((begun.deadline for begun in self._begun.values()), default=math.inf)
+        return min((exchange.deadline for exchange in self._initiated.values()), default=math.inf)
 
     # -- Exchanges we begin --------------------------------------------------------------------------
 
@@ -169,7 +177,7 @@ class Exchanges:
         with_momentum: bool = False,
         slots: int = OPEN_MAX,
         bits: int | None = None,
-        **form: Any,
+        **offer_options: Any,
     ) -> list[Effect]:
         """Starts an exchange if a slot is free.
 
@@ -184,7 +192,10 @@ class Exchanges:
             **offer_options: Other fields of `PickBlocks`.
         """
         # An exchange with a slow peer does not count, so it cannot block the others.
-        slots_in_use = sum(not o.given_up and now - o.began_at <= self._overdue_s for o in self._begun.values())
+        slots_in_use = sum(
+            not exchange.given_up and now - exchange.began_at <= self._overdue_s
+            for exchange in self._initiated.values()
+        )
         if slots_in_use >= slots or len(self.open_partners()) >= OPEN_MAX:
             return [Emit("exchange_skipped", {"why": "as many are open as are useful", "open": slots})]
         exchange_id = self._next_id
@@ -193,83 +204,89 @@ class Exchanges:
         # exchanges. Without this rule four nodes that offer everything every 4 steps diverge when an answer takes
         # 8 steps. With shorter round trips it changes nothing.
         skip_in_flight = self.round_trip_s > every_s or any(
-            not begun.given_up and (now - begun.began_at > every_s or not self.round_trip_s)
-            for begun in self._begun.values()
+            not exchange.given_up and (now - exchange.began_at > every_s or not self.round_trip_s)
+            for exchange in self._initiated.values()
         )
-        timeout_s = self._timeout_s(self._trips.get(peer, self._any_trip))
-        self._begun[exchange_id] = _Begun(peer, fraction, now, now + timeout_s)
+        timeout_s = self._timeout_s(self._trips.get(peer, self._overall_trip))
+        self._initiated[exchange_id] = _Exchange(peer, fraction, now, now + timeout_s)
         pick = ev.PickBlocks(
-            exchange_id, fraction, skip_in_flight, with_momentum, bits or self._bits, peer=peer, **form
+            exchange_id, fraction, skip_in_flight, with_momentum, bits or self._bits, peer=peer, **offer_options
         )
         return [*self._evict(), pick]
 
     def on_offer_ready(self, exchange_id: int, body: bytes | None, step: int, now: float) -> list[Effect]:
-        begun = self._begun.get(exchange_id)
-        if begun is None:
+        exchange = self._initiated.get(exchange_id)
+        if exchange is None:
             return []
-        if body is None or begun.given_up:
+        if body is None or exchange.given_up:
             # The offer was never sent, so no answer can come, and the id need not be remembered.
-            del self._begun[exchange_id]
-            why = "its deadline passed before it was sent" if begun.given_up else "no block is free to be offered"
+            del self._initiated[exchange_id]
+            why = "its deadline passed before it was sent" if exchange.given_up else "no block is free to be offered"
             return [ev.Forget(exchange_id), Emit("exchange_skipped", {"why": why})]
-        begun.sent = True
-        begun.sent_at = now
+        exchange.sent = True
+        exchange.sent_at = now
         header = Header(PayloadKind.OFFER, self._incarnation, exchange_id, step, stamp(now))
-        return [ev.SendPayload(begun.peer, header, body)]
+        return [ev.SendPayload(exchange.peer, header, body)]
 
     def on_answer(self, peer: bytes, header: Header, body: bytes) -> list[Effect]:
         """Applies an answer once per exchange, however late: the peer has already moved by the same amount.
 
         A second answer, one that was not asked for, or one from another peer changes nothing.
         """
-        if not self.awaited_from(peer, header.number):
-            return [self._dropped("answer", peer, header.number)]
+        if not self.pending_offer(peer, header.number):
+            return [self._dropped_event("answer", peer, header.number)]
         if header.incarnation != self._incarnation:
             # It answers an offer from before our restart, with other blocks and ranges than the one we remember.
-            return [self._dropped("answer of a former start", peer, header.number)]
-        begun = self._begun[header.number]
-        begun.mixing = True
-        begun.deadline = math.inf
+            return [self._dropped_event("answer of a former start", peer, header.number)]
+        exchange = self._initiated[header.number]
+        exchange.mixing = True
+        exchange.deadline = math.inf
         return [ev.Apply(peer, header, body)]
 
     def on_mixed(self, event: ev.Mixed, now: float) -> list[Effect]:
-        begun = self._begun.pop(event.exchange_id, None)
-        if begun is None:
+        exchange = self._initiated.pop(event.exchange_id, None)
+        if exchange is None:
             return []
         self.completed += 1
         self.blocks_offered += event.blocks
-        self._backoffs.pop(begun.peer, None)
-        self._measure(begun.peer, now - begun.began_at)
-        fields = {"id": event.exchange_id, "peer": begun.peer.hex()[:8], **_block_counts(event)}
-        return [Emit("exchange_mixed", fields | {"seconds": round(now - begun.began_at, 4), "late": begun.given_up})]
+        self._backoffs.pop(exchange.peer, None)
+        self._measure(exchange.peer, now - exchange.began_at)
+        fields = {"id": event.exchange_id, "peer": exchange.peer.hex()[:8], **_block_counts(event)}
+        return [
+            Emit("exchange_mixed", fields | {"seconds": round(now - exchange.began_at, 4), "late": exchange.given_up})
+        ]
 
     def is_backing_off(self, peer: bytes, now: float) -> bool:
         """Returns whether `peer` has refused an offer so recently that another one would be wasted."""
         return peer in self._backoffs and now < self._backoffs[peer].until
 
     def on_refusal(self, peer: bytes, exchange_id: int, code: str, now: float) -> list[Effect]:
-        if not self.awaited_from(peer, exchange_id):
-            return [self._dropped("refusal", peer, exchange_id)]
+        if not self.pending_offer(peer, exchange_id):
+            return [self._dropped_event("refusal", peer, exchange_id)]
         first_s, max_s = self._config.min_s, self._config.backoff_max_s
         self._backoffs.setdefault(peer, Backoff(min(first_s, max_s))).fail(now, max_s)
         return self._fail(exchange_id, code)
 
     def on_unreadable(self, exchange_id: int, code: str) -> list[Effect]:
         """The answer could not be decoded. Only the peer has moved, so a difference remains between the models."""
-        return self._fail(exchange_id, code) if exchange_id in self._begun else []
+        return self._fail(exchange_id, code) if exchange_id in self._initiated else []
 
     def on_link_down(self, peer: bytes) -> list[Effect]:
         """Frees slots and blocks, but keeps the ids: answers of `peer` can still come over another link."""
         if self._trips.pop(peer, None) is not None:
             self._update_round_trip()
         self._backoffs.pop(peer, None)
-        lost = [number for number, begun in self._begun.items() if begun.peer == peer and begun.deadline < math.inf]
+        lost = [
+            number
+            for number, exchange in self._initiated.items()
+            if exchange.peer == peer and exchange.deadline < math.inf
+        ]
         return [effect for number in lost for effect in self._give_up(number, "link lost")]
 
     def on_tick(self, now: float) -> list[Effect]:
         # The wait is not measured as a round trip (Karn's rule): a lost message says nothing about the network.
         # Measured, it would double the deadline each time, until every slot waits `max_s`.
-        late = [number for number, begun in self._begun.items() if begun.deadline <= now]
+        late = [number for number, exchange in self._initiated.items() if exchange.deadline <= now]
         return [effect for number in late for effect in self._give_up(number, "no answer in time")]
 
     # -- Exchanges we answer -------------------------------------------------------------------------
@@ -280,7 +297,7 @@ class Exchanges:
         header: Header,
         body: bytes,
         now: float,
-        able: bool,
+        is_ready: bool,
         is_busy: bool = False,
         with_momentum: bool = True,
     ) -> list[Effect]:
@@ -299,14 +316,14 @@ class Exchanges:
         """
         key = (peer, header.incarnation, header.number)
         if key in self._served or (peer, header.number) in self._answering:
-            return [self._dropped("offer", peer, header.number)]
-        if not able or is_busy or len(self._answering) >= ANSWERING_MAX:
-            return self._refuse(peer, header.number, "BUSY" if able else "NOT_READY")
+            return [self._dropped_event("offer", peer, header.number)]
+        if not is_ready or is_busy or len(self._answering) >= ANSWERING_MAX:
+            return self._refuse(peer, header.number, "BUSY" if is_ready else "NOT_READY")
         put_newest(self._served, key, None, SERVED_MAX)
         self._answering[peer, header.number] = header, lag(header.sent_at, now)
-        return [ev.Respond(peer, header, body, self._crossing(peer), with_momentum)]
+        return [ev.Respond(peer, header, body, self._crossing_offers(peer), with_momentum)]
 
-    def _crossing(self, peer: bytes) -> tuple[int, ...]:
+    def _crossing_offers(self, peer: bytes) -> tuple[int, ...]:
         """Returns our open offers to `peer` whose blocks must stay unchanged when we answer the peer's own offer.
 
         If two offers of the same blocks cross on the way, each would move both models by half of their difference. The
@@ -317,7 +334,9 @@ class Exchanges:
         """
         if self._key >= peer:
             return ()
-        return tuple(number for number, begun in self._begun.items() if begun.peer == peer and not begun.given_up)
+        return tuple(
+            number for number, exchange in self._initiated.items() if exchange.peer == peer and not exchange.given_up
+        )
 
     def on_answer_ready(self, event: ev.AnswerReady, step: int, now: float) -> list[Effect]:
         peer, exchange_id = event.peer, event.exchange_id
@@ -340,50 +359,56 @@ class Exchanges:
 
     def _give_up(self, exchange_id: int, why: str) -> list[Effect]:
         """Frees the slot and the blocks of an exchange; a late answer is still applied."""
-        begun = self._begun[exchange_id]
-        begun.given_up = True
-        begun.deadline = math.inf
+        exchange = self._initiated[exchange_id]
+        exchange.given_up = True
+        exchange.deadline = math.inf
         self.failed += 1
-        fields = {"id": exchange_id, "peer": begun.peer.hex()[:8], "why": why}
+        fields = {"id": exchange_id, "peer": exchange.peer.hex()[:8], "why": why}
         return [ev.GiveUp(exchange_id), Emit("exchange_failed", fields)]
 
     def _fail(self, exchange_id: int, code: str) -> list[Effect]:
         """Closes an exchange for good: the peer has not moved, or we cannot learn how."""
-        begun = self._begun.pop(exchange_id)
-        if begun.given_up:
+        exchange = self._initiated.pop(exchange_id)
+        if exchange.given_up:
             return [ev.Forget(exchange_id)]
         self.failed += 1
-        fields = {"id": exchange_id, "peer": begun.peer.hex()[:8], "why": code}
+        fields = {"id": exchange_id, "peer": exchange.peer.hex()[:8], "why": code}
         return [ev.Forget(exchange_id), Emit("exchange_failed", fields)]
 
     def _evict(self) -> list[Effect]:
         """Forgets the oldest late exchange if there are more than LATE_MAX."""
-        late = [exchange_id for exchange_id, begun in self._begun.items() if begun.given_up and not begun.mixing]
+        late = [
+            exchange_id
+            for exchange_id, exchange in self._initiated.items()
+            if exchange.given_up and not exchange.mixing
+        ]
         if len(late) <= LATE_MAX:
             return []
-        oldest = self._begun.pop(late[0])
+        oldest = self._initiated.pop(late[0])
         fields = {"id": late[0], "peer": oldest.peer.hex()[:8]}
         return [ev.Forget(late[0]), Emit("exchange_evicted", fields)]
 
-    def _dropped(self, what: str, peer: bytes, exchange_id: int) -> Emit:
+    def _dropped_event(self, what: str, peer: bytes, exchange_id: int) -> Emit:
         return Emit("exchange_dropped", {"what": what, "peer": peer.hex()[:8], "id": exchange_id})
 
     def _measure(self, peer: bytes, seconds: float) -> None:
         """Records a round-trip time. All but the first are clipped, because the peer may have been paused."""
         put_newest(self._trips, peer, self._trips.get(peer) or SmoothedTime(), ROUND_TRIPS_MAX)
-        for trip in (self._any_trip, self._trips[peer]):
+        for trip in (self._overall_trip, self._trips[peer]):
             trip.measure(min(seconds, 2 * self._timeout_s(trip)) if trip.mean_s else seconds)
         self._update_round_trip()
 
     def _timeout_s(self, trip: SmoothedTime) -> float:
         """Returns how long to wait for an answer."""
         config = self._config
-        return min(config.max_s, max(config.min_s, trip.overdue_s)) if trip.mean_s else config.first_s
+        return min(config.max_s, max(config.min_s, trip.timeout_estimate_s)) if trip.mean_s else config.first_s
 
     def _update_round_trip(self) -> None:
         trips = [trip.mean_s for trip in self._trips.values()]
         self.round_trip_s = statistics.median_low(trips) if trips else 0.0
-        self._overdue_s = statistics.median_low(trip.overdue_s for trip in self._trips.values()) if trips else math.inf
+        self._overdue_s = (
+            statistics.median_low(trip.timeout_estimate_s for trip in self._trips.values()) if trips else math.inf
+        )
 
 
 def _block_counts(event: ev.Mixed | ev.AnswerReady) -> dict[str, int]:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from gossip.protocol.exchanging.config import DEFAULTS, PaceConfig
 from gossip.protocol.exchanging.exchange import OPEN_MAX
 from gossip.protocol.exchanging.momentum import ALWAYS
-from gossip.protocol.interface.events import USUAL_SHARE
+from gossip.protocol.interface.events import DEFAULT_EXCHANGE_SHARE
 
 BODY_BYTES = 1_000_000  # the largest offer
 OFFER_SHARE = 0.7  # the offer's fraction of an exchange's bytes; the rest is the answer
@@ -33,7 +33,7 @@ class Measurements:
     burst_s: float = 0.0  # seconds' worth of the cap sent in one burst, by a node that can send only between steps
     window_bytes: float = math.inf  # congestion window
     is_link_slow: bool = False  # the congestion window has met a queue
-    share: float = USUAL_SHARE  # fraction of the model to offer per step, as the update rule asks
+    share: float = DEFAULT_EXCHANGE_SHARE  # fraction of the model to offer per step, as the update rule asks
     share_wanted: float = 0.0  # a higher `share`, used only as far as CPU time and delay allow
     cpu_share: float = DEFAULTS.pace.cpu_share  # fraction of a core that exchanges may use
     slots_max: int = OPEN_MAX  # exchanges that may be open at once; they share the congestion window
@@ -48,12 +48,12 @@ class Decision:
     blocks: float  # share of the model in one exchange
     slots: int  # exchanges that may be open at once
     with_momentum: bool = False
-    by_bytes: bool = False  # limited by bandwidth: an exchange begins as soon as cap and window allow one
+    is_bandwidth_limited: bool = False  # limited by bandwidth: an exchange begins as soon as cap and window allow one
     why: str = ""
 
 
 def decide(
-    figures: Measurements,
+    measurements: Measurements,
     every_steps: int | None = None,
     blocks: float | None = None,
     config: PaceConfig = DEFAULTS.pace,
@@ -75,120 +75,147 @@ def decide(
         blocks: The fraction of the model per exchange, if the experiment fixes it; None to choose it here.
         config: The limits of both.
     """
-    wanted = min(figures.share_wanted, config.blocks_max / config.every_min)
-    needed = figures.share
-    figures = replace(figures, share=max(figures.share, wanted))
-    step_s = max(figures.step_s, 1e-9)
-    delay_steps = figures.round_trip_s / 2 / step_s
-    by_delay = delay_steps / 2
-    by_cpu = every_by_cpu(figures, blocks, figures.cpu_share, config)
-    largest = _blocks_at_once(figures, config)
+    desired_share = min(measurements.share_wanted, config.blocks_max / config.every_min)
+    required_share = measurements.share
+    measurements = replace(measurements, share=max(measurements.share, desired_share))
+    step_s = max(measurements.step_s, 1e-9)
+    delay_steps = measurements.round_trip_s / 2 / step_s
+    steps_for_delay = delay_steps / 2
+    steps_for_cpu = min_steps_for_cpu_budget(measurements, blocks, measurements.cpu_share, config)
+    max_fraction = _max_offer_fraction(measurements, config)
     if every_steps is None:
-        usual = max(config.every_min, (blocks or min(config.blocks_min, largest)) / figures.share)
-        rarest = config.slack * (blocks or largest) / needed
-        affordable = min(by_cpu, rarest)
-        fresh = min(by_delay, rarest)
-        every = max(config.every_min, min(config.every_max, math.ceil(max(usual, affordable, fresh))))
-        why = _why(figures, every, fresh if fresh > usual else 0.0, affordable if affordable > usual else 0.0)
+        base_steps = max(config.every_min, (blocks or min(config.blocks_min, max_fraction)) / measurements.share)
+        max_steps = config.slack * (blocks or max_fraction) / required_share
+        cpu_limit = min(steps_for_cpu, max_steps)
+        delay_limit = min(steps_for_delay, max_steps)
+        interval = max(config.every_min, min(config.every_max, math.ceil(max(base_steps, cpu_limit, delay_limit))))
+        why = _explain_interval(
+            measurements,
+            interval,
+            delay_limit if delay_limit > base_steps else 0.0,
+            cpu_limit if cpu_limit > base_steps else 0.0,
+        )
     else:
-        every = every_steps
+        interval = every_steps
         why = f"every {every_steps} steps as the experiment says"
-    share = blocks or min(largest, max(config.blocks_min, figures.share * every))
+    share = blocks or min(max_fraction, max(config.blocks_min, measurements.share * interval))
     # One more slot, because some messages take longer than others.
-    slots = min(figures.slots_max, 1 + math.ceil(2 * delay_steps / every))
-    pace = Decision(every_steps=every, blocks=share, slots=slots, why=why)
-    pace = _within_cap(pace, figures, every_steps, blocks, config)
-    pace = _within_window(pace, figures, every_steps, blocks, config)
+    slots = min(measurements.slots_max, 1 + math.ceil(2 * delay_steps / interval))
+    pace = Decision(every_steps=interval, blocks=share, slots=slots, why=why)
+    pace = _limit_to_upload_cap(pace, measurements, every_steps, blocks, config)
+    pace = _limit_to_window(pace, measurements, every_steps, blocks, config)
     # When bandwidth is the limit, all of it goes to parameters, unless the experiment asks for momentum.
-    steps_max = 0 if pace.by_bytes and figures.momentum_steps_max < ALWAYS else figures.momentum_steps_max
+    steps_max = (
+        0 if pace.is_bandwidth_limited and measurements.momentum_steps_max < ALWAYS else measurements.momentum_steps_max
+    )
     return replace(pace, with_momentum=pace.every_steps <= steps_max)
 
 
-def _blocks_at_once(figures: Measurements, config: PaceConfig) -> float:
+def _max_offer_fraction(measurements: Measurements, config: PaceConfig) -> float:
     """Returns the largest share of the model that one exchange offers: half, or what fits into a message."""
-    whole = OFFER_SHARE * figures.whole_bytes
-    return min(config.blocks_max, BODY_BYTES / whole) if whole > 0 else config.blocks_max
+    full_offer_bytes = OFFER_SHARE * measurements.whole_bytes
+    return min(config.blocks_max, BODY_BYTES / full_offer_bytes) if full_offer_bytes > 0 else config.blocks_max
 
 
-def every_by_cpu(
-    figures: Measurements, blocks: float | None, cpu_share: float, config: PaceConfig = DEFAULTS.pace
+def min_steps_for_cpu_budget(
+    measurements: Measurements, blocks: float | None, cpu_share: float, config: PaceConfig = DEFAULTS.pace
 ) -> float:
     """Returns the fewest steps between exchanges at which they take at most `cpu_share` of a core.
 
     `blocks` is the fixed fraction of the model per exchange, or None if more frequent exchanges may be smaller.
     """
-    step = cpu_share * figures.step_cpu_s
-    cost = 2 * config.loop_factor * figures.exchange_cpu_s / (1 + config.fixed_share)
-    if step <= 0:
+    cpu_budget_s = cpu_share * measurements.step_cpu_s
+    cost = 2 * config.loop_factor * measurements.exchange_cpu_s / (1 + config.fixed_share)
+    if cpu_budget_s <= 0:
         return config.every_min
-    most = _blocks_at_once(figures, config) if blocks is None else blocks
-    every = cost * (config.fixed_share + most) / step
-    cost_per_step = cost * figures.share
-    if blocks is None and step > cost_per_step:  # smaller exchanges can be more frequent
-        return min(every, cost * config.fixed_share / (step - cost_per_step))
-    return every
+    fraction = _max_offer_fraction(measurements, config) if blocks is None else blocks
+    interval = cost * (config.fixed_share + fraction) / cpu_budget_s
+    cost_per_step = cost * measurements.share
+    if blocks is None and cpu_budget_s > cost_per_step:  # smaller exchanges can be more frequent
+        return min(interval, cost * config.fixed_share / (cpu_budget_s - cost_per_step))
+    return interval
 
 
-def _why(figures: Measurements, every: int, fresh: float, affordable: float) -> str:
-    """Returns a log message that explains `every`. A limit of 0 means that it does not apply."""
-    step = f"a step of {_ms(figures.step_s)}"
-    cost = _ms(figures.exchange_cpu_s)
-    if math.ceil(fresh) >= every:
-        return f"every {every} steps: the round trip takes {_ms(figures.round_trip_s)}, {step}"
-    if math.ceil(affordable) >= every:
-        return f"every {every} steps: exchanging the whole model costs each side {cost} of CPU, {step}"
-    return f"every {every} steps, as the update rule asks: a round trip of {_ms(figures.round_trip_s)} is no limit"
+def _explain_interval(measurements: Measurements, interval: int, delay_limit: float, cpu_limit: float) -> str:
+    """Returns a log message that explains `interval`. A limit of 0 means that it does not apply."""
+    step = f"a step of {_format_ms(measurements.step_s)}"
+    cost = _format_ms(measurements.exchange_cpu_s)
+    if math.ceil(delay_limit) >= interval:
+        return f"every {interval} steps: the round trip takes {_format_ms(measurements.round_trip_s)}, {step}"
+    if math.ceil(cpu_limit) >= interval:
+        return f"every {interval} steps: exchanging the whole model costs each side {cost} of CPU, {step}"
+    return f"every {interval} steps, as the update rule asks: a round trip of {_format_ms(measurements.round_trip_s)} is no limit"
 
 
-def _within_cap(
-    pace: Decision, figures: Measurements, pinned: int | None, pinned_blocks: float | None, config: PaceConfig
+def _limit_to_upload_cap(
+    pace: Decision,
+    measurements: Measurements,
+    fixed_every_steps: int | None,
+    fixed_blocks: float | None,
+    config: PaceConfig,
 ) -> Decision:
     """Shrinks exchanges that would exceed the upload cap. Each then begins when the token bucket allows it."""
-    cap = figures.cap_bytes_per_s
-    size = pace.blocks * figures.whole_bytes
-    every_s = pace.every_steps * figures.step_s
-    exchange_s = max(config.capped_exchange_s, figures.burst_s)
+    cap = measurements.cap_bytes_per_s
+    size = pace.blocks * measurements.whole_bytes
+    every_s = pace.every_steps * measurements.step_s
+    exchange_s = max(config.capped_exchange_s, measurements.burst_s)
     if size <= 0 or size <= min(exchange_s, every_s) * cap:
         return pace
-    blocks = min(pace.blocks, exchange_s * cap / figures.whole_bytes)
-    if pinned is None and pinned_blocks is None and size > every_s * cap:
-        blocks = min(1.0, exchange_s * cap / figures.whole_bytes)
-    every_s = blocks * figures.whole_bytes / cap
+    blocks = min(pace.blocks, exchange_s * cap / measurements.whole_bytes)
+    if fixed_every_steps is None and fixed_blocks is None and size > every_s * cap:
+        blocks = min(1.0, exchange_s * cap / measurements.whole_bytes)
+    every_s = blocks * measurements.whole_bytes / cap
     # Half the steps, so that an exchange is due well before the bucket allows it. The median duration of a step says
     # little about the next one where other processes use the CPU too.
-    every = pinned or _steps_between(pace, blocks, int(every_s / figures.step_s / 2), figures, config)
+    interval = fixed_every_steps or _steps_between(
+        pace, blocks, int(every_s / measurements.step_s / 2), measurements, config
+    )
     why = f"as often as {cap:,.0f} bytes a second allow: one exchange takes {every_s:.2f} s of them"
-    if pinned_blocks is not None and blocks < pinned_blocks:
-        why += f"; {pinned_blocks:g} of the model, as the experiment says, would take {size / cap:.1f} s"
-    return replace(pace, every_steps=every, blocks=blocks, slots=figures.slots_max, by_bytes=True, why=why)
+    if fixed_blocks is not None and blocks < fixed_blocks:
+        why += f"; {fixed_blocks:g} of the model, as the experiment says, would take {size / cap:.1f} s"
+    return replace(
+        pace, every_steps=interval, blocks=blocks, slots=measurements.slots_max, is_bandwidth_limited=True, why=why
+    )
 
 
-def _within_window(
-    pace: Decision, figures: Measurements, pinned: int | None, pinned_blocks: float | None, config: PaceConfig
+def _limit_to_window(
+    pace: Decision,
+    measurements: Measurements,
+    fixed_every_steps: int | None,
+    fixed_blocks: float | None,
+    config: PaceConfig,
 ) -> Decision:
     """Shrinks exchanges that would exceed the congestion window. Each then begins when another one completes."""
-    size = pace.blocks * figures.whole_bytes
-    slots = figures.slots_max if figures.is_link_slow else pace.slots
-    if slots * size <= figures.window_bytes:
-        return replace(pace, slots=slots, by_bytes=pace.by_bytes or figures.is_link_slow)
-    if pinned_blocks is not None:
-        slots = max(1, int(figures.window_bytes / size))
-        return replace(pace, slots=slots, by_bytes=True)
-    blocks = min(pace.blocks, figures.window_bytes / figures.slots_max / figures.whole_bytes)
+    size = pace.blocks * measurements.whole_bytes
+    slots = measurements.slots_max if measurements.is_link_slow else pace.slots
+    if slots * size <= measurements.window_bytes:
+        return replace(pace, slots=slots, is_bandwidth_limited=pace.is_bandwidth_limited or measurements.is_link_slow)
+    if fixed_blocks is not None:
+        slots = max(1, int(measurements.window_bytes / size))
+        return replace(pace, slots=slots, is_bandwidth_limited=True)
+    blocks = min(pace.blocks, measurements.window_bytes / measurements.slots_max / measurements.whole_bytes)
     # Until the window meets a queue it grows with each exchange, so saving CPU time would only keep it small.
-    every = pinned or _steps_between(pace, blocks, pace.every_steps if figures.is_link_slow else 0, figures, config)
-    why = f"{figures.window_bytes:,.0f} bytes may be under way: more would only wait in a full queue"
-    return replace(pace, every_steps=every, blocks=blocks, slots=figures.slots_max, by_bytes=True, why=why)
+    interval = fixed_every_steps or _steps_between(
+        pace, blocks, pace.every_steps if measurements.is_link_slow else 0, measurements, config
+    )
+    why = f"{measurements.window_bytes:,.0f} bytes may be under way: more would only wait in a full queue"
+    return replace(
+        pace, every_steps=interval, blocks=blocks, slots=measurements.slots_max, is_bandwidth_limited=True, why=why
+    )
 
 
-def _steps_between(wanted: Decision, blocks: float, most: int, figures: Measurements, config: PaceConfig) -> int:
-    """Returns the interval for exchanges shrunk to `blocks`, so that they offer no more per step than `wanted`.
+def _steps_between(
+    original: Decision, blocks: float, max_cpu_steps: int, measurements: Measurements, config: PaceConfig
+) -> int:
+    """Returns the interval for exchanges shrunk to `blocks`, so that they offer no more per step than `original`.
 
-    Their CPU time may lengthen the interval further, up to `most`.
+    Their CPU time may lengthen the interval further, up to `max_cpu_steps`.
     """
-    by_cpu = math.ceil(every_by_cpu(figures, blocks, config.cpu_share_max, config))
-    return max(config.every_min, int(wanted.every_steps * blocks / wanted.blocks), min(most, by_cpu))
+    steps_for_cpu = math.ceil(min_steps_for_cpu_budget(measurements, blocks, config.cpu_share_max, config))
+    return max(
+        config.every_min, int(original.every_steps * blocks / original.blocks), min(max_cpu_steps, steps_for_cpu)
+    )
 
 
-def _ms(seconds: float) -> str:
+def _format_ms(seconds: float) -> str:
     return f"{1000 * seconds:.3g} ms"

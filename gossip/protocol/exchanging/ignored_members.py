@@ -32,28 +32,28 @@ class IgnoredMembers:
         self.keys: tuple[bytes, ...] = ()
         self.is_ignored = False
         self._membership = membership
-        self._named = b"", b""  # `ignores` and `disputes` in our status
+        self._published_keys = b"", b""  # `ignores` and `disputes` in our status
         self._has_warned_of_dispute = False
         self._downloaded_at = -math.inf  # the run's progress at the last download
 
-    def on_steps(self, done: StepsDone, linked: Collection[bytes]) -> list[Effect]:
+    def on_steps(self, report: StepsDone, linked: Collection[bytes]) -> list[Effect]:
         """Publish the trainer's verdicts, and read those of the linked members."""
         members = self._membership.members
-        own = self._membership.key
+        own_key = self._membership.key
         peers = {key: members[key].status for key in linked if key in members and is_trained(members[key])}
         effects = self._on_votes(peers.values())
         if not self.is_ignored:  # to an ignored member, all others look like outliers
-            effects += self._on_outliers(done.ignored)
-        disputed = [key for key in peers if key in done.disputed or peers[key].disputes == own[:SHORT_KEY_BYTES]]
+            effects += self._on_outliers(report.ignored)
+        disputed = [key for key in peers if key in report.disputed or peers[key].disputes == own_key[:SHORT_KEY_BYTES]]
         if disputed and len(peers) == 1 and not self._has_warned_of_dispute:
             self._has_warned_of_dispute = True
-            effects.append(_dispute(disputed[0]))
-        named = _short_keys(filter(self._membership.is_alive, self.keys)), _short_keys(done.disputed)
-        if not effects and named == self._named:
+            effects.append(_dispute_finding(disputed[0]))
+        short_keys = _short_keys(filter(self._membership.is_alive, self.keys)), _short_keys(report.disputed)
+        if not effects and short_keys == self._published_keys:
             return []
-        self._named = named
-        self._membership.set_status(ignores=named[0], disputes=named[1], is_ignored=self.is_ignored)
-        return effects + self._membership.tell_now(linked)
+        self._published_keys = short_keys
+        self._membership.set_status(ignores=short_keys[0], disputes=short_keys[1], is_ignored=self.is_ignored)
+        return effects + self._membership.broadcast_updates(linked)
 
     def begins_download(self, progress: float, is_run_over: bool) -> bool:
         """Decide whether to replace our model by the swarm's now, given the run's `progress` from 0 to 1."""
@@ -66,17 +66,17 @@ class IgnoredMembers:
     def _on_outliers(self, keys: tuple[bytes, ...]) -> list[Effect]:
         previous = self.keys
         self.keys = keys
-        effects: list[Effect] = [_outlier(key) for key in keys if key not in previous]
-        return effects + [Emit("accepted_again", {"peer": _name(key)}) for key in previous if key not in keys]
+        effects: list[Effect] = [_outlier_finding(key) for key in keys if key not in previous]
+        return effects + [Emit("accepted_again", {"peer": _short_name(key)}) for key in previous if key not in keys]
 
     def _on_votes(self, peers: Collection[Status]) -> list[Effect]:
-        own = self._membership.key
-        if not self.is_ignored and is_outvoted(own, peers):
+        own_key = self._membership.key
+        if not self.is_ignored and is_outvoted(own_key, peers):
             self.is_ignored = True
-            return [_still_ignored() if self._has_old_votes else _ignored_by_others(own)]
-        if peers and not _votes_against(own, peers):
+            return [_still_ignored_finding() if self._has_old_votes else _ignored_finding(own_key)]
+        if peers and not _votes_against(own_key, peers):
             self._has_old_votes = False
-        if self.is_ignored and peers and 2 * _votes_against(own, peers) < len(peers):
+        if self.is_ignored and peers and 2 * _votes_against(own_key, peers) < len(peers):
             self.is_ignored = False
             return [Emit("accepted_again", {})]
         return []
@@ -91,7 +91,7 @@ def _votes_against(key: bytes, others: Collection[Status]) -> int:
     return sum(status.is_ignoring(key) for status in others)
 
 
-def _name(key: bytes) -> str:
+def _short_name(key: bytes) -> str:
     return key[:SHORT_KEY_BYTES].hex()
 
 
@@ -99,25 +99,25 @@ def _short_keys(keys: Iterable[bytes]) -> bytes:
     return b"".join(key[:SHORT_KEY_BYTES] for key in keys)[: IGNORED_MAX * SHORT_KEY_BYTES]
 
 
-def _outlier(key: bytes) -> Emit:
+def _outlier_finding(key: bytes) -> Emit:
     return Emit.finding(
         "ignored member",
-        f"the model of member {_name(key)} is far from the others'",
+        f"the model of member {_short_name(key)} is far from the others'",
         "its updates are ignored until it is near again",
         f"ask its user to check for {CAUSES}",
     )
 
 
-def _ignored_by_others(own: bytes) -> Emit:
+def _ignored_finding(own_key: bytes) -> Emit:
     return Emit.finding(
         "ignored by the others",
-        f"the other members ignore this one ({_name(own)}), because its model is far from theirs",
+        f"the other members ignore this one ({_short_name(own_key)}), because its model is far from theirs",
         "its data do not reach the common model, which replaces its own from time to time",
         f"check for {CAUSES}. Once that is fixed, it is accepted again",
     )
 
 
-def _still_ignored() -> Emit:
+def _still_ignored_finding() -> Emit:
     return Emit.finding(
         "ignored by the others",
         "the other members still ignore this one, as before its restart",
@@ -126,10 +126,10 @@ def _still_ignored() -> Emit:
     )
 
 
-def _dispute(key: bytes) -> Emit:
+def _dispute_finding(key: bytes) -> Emit:
     return Emit.finding(
         "members far apart",
-        f"this model and that of member {_name(key)} are much further apart than training explains",
+        f"this model and that of member {_short_name(key)} are much further apart than training explains",
         "two members cannot outvote each other, so they keep averaging, which may spoil both models",
         f"check both for {CAUSES}",
     )

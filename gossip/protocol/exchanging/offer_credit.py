@@ -36,7 +36,7 @@ class OfferCredit:
         self._peers: dict[bytes, _Peer] = {}
         self._own_blocks = 0.0
 
-    def covers(self, key: bytes) -> bool:
+    def admit_offer(self, key: bytes) -> bool:
         """Counts an offer of this peer. Returns whether to answer it."""
         member = self._membership.members.get(key)
         if member is None:
@@ -44,20 +44,20 @@ class OfferCredit:
         config = self._config
         peer = self._peers.get(key) or _Peer(member.status.step, config.burst)
         put_newest(self._peers, key, peer, PEERS_MAX)
-        made = max(0, member.status.step - peer.step)
+        new_steps = max(0, member.status.step - peer.step)
         peer.step = member.status.step
-        peer.steps += made
+        peer.steps += new_steps
         peer.offers += 1
         if peer.steps > config.memory_steps:
             peer.steps /= 2
             peer.offers /= 2
-        rates = [each.offers / each.steps for each in self._peers.values() if each.steps]
-        is_known = len(rates) >= config.peers_min  # until then, only large offers use up credit
-        earned = made * config.share_max * statistics.median_low(rates) if is_known else made
+        rates = [record.offers / record.steps for record in self._peers.values() if record.steps]
+        has_enough_peers = len(rates) >= config.peers_min  # until then, only large offers use up credit
+        earned = new_steps * config.share_max * statistics.median_low(rates) if has_enough_peers else new_steps
         peer.credit = min(config.burst, peer.credit + earned)
         if peer.credit < 1.0:
             return False
-        if is_known:
+        if has_enough_peers:
             peer.credit -= 1
         return True
 
@@ -67,10 +67,10 @@ class OfferCredit:
         if peer is None:
             return
         peer.blocks = blocks
-        sizes = [each.blocks for each in self._peers.values() if each.blocks]
+        sizes = [record.blocks for record in self._peers.values() if record.blocks]
         if len(sizes) >= self._config.peers_min:
-            largest = self._config.share_max * max(statistics.median_low(sizes), self._own_blocks)
-            peer.credit -= max(0.0, blocks / largest - 1.0)
+            max_blocks = self._config.share_max * max(statistics.median_low(sizes), self._own_blocks)
+            peer.credit -= max(0.0, blocks / max_blocks - 1.0)
 
     def on_own_offer(self, blocks: float) -> None:
         """Records the size of our own offers, in blocks, before any reduction for the partner's slow connection."""

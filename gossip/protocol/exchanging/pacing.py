@@ -17,7 +17,7 @@ from gossip.protocol.exchanging.frequency import (
     Decision,
     Measurements,
     decide,
-    every_by_cpu,
+    min_steps_for_cpu_budget,
 )
 from gossip.protocol.exchanging.momentum import MOMENTUM_COST, momentum_steps_max
 from gossip.protocol.exchanging.packet_train import TRAIN_LENGTH
@@ -38,7 +38,7 @@ STEP_TIME_DROP = 3.0
 # An offer counts as at most this multiple of its blocks' bytes. Projections and headers do not shrink with its share,
 # so without a limit each smaller offer would make the model seem larger, and the next offer smaller still.
 OVERHEAD_MAX = 4.0
-PACED = (ev.Traffic, LinkDown, ev.PayloadReceived, ev.Mixed)  # the inputs that `Pacing.on_input` measures
+PACING_INPUTS = (ev.Traffic, LinkDown, ev.PayloadReceived, ev.Mixed)  # the inputs that `Pacing.on_input` measures
 
 
 @dataclass(frozen=True, kw_only=True)  # must match NodeSettings for the type checker
@@ -92,15 +92,15 @@ class Pacing:
         self._burst_max_s = thresholds.congestion.burst_max_s if settings.is_streamed else 0.0
         self.bucket = TokenBucket(settings.upload_bytes_per_s, thresholds.congestion)
         self.windows = CongestionWindows(thresholds.congestion)
-        self.figures = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s, cpu_share=self._config.cpu_share)
-        self._pinned_every = None if settings.is_every_free else settings.every_steps
-        self._pinned_blocks = None if settings.are_blocks_free else settings.blocks
-        self._sends_train = settings.is_every_free and settings.are_blocks_free and settings.parameters > 0
+        self.measurements = Measurements(cap_bytes_per_s=settings.upload_bytes_per_s, cpu_share=self._config.cpu_share)
+        self._fixed_every_steps = None if settings.is_every_free else settings.every_steps
+        self._fixed_blocks = None if settings.are_blocks_free else settings.blocks
+        self._sends_packet_train = settings.is_every_free and settings.are_blocks_free and settings.parameters > 0
         self._momentum_steps_max = momentum_steps_max(
             settings.average_momentum, settings.momentum, self._scale is not None, self._config
         )
         self.shares_second_moments = settings.has_second_moments and settings.average_momentum != "off"
-        self._since_moments = 0  # offers sent since the last one with optimizer moments
+        self._offers_since_moments = 0  # offers sent since the last one with optimizer moments
         self.decision = Decision(
             every_steps=settings.every_steps,
             blocks=settings.blocks,
@@ -108,17 +108,17 @@ class Pacing:
             with_momentum=settings.every_steps <= self._momentum_steps_max,
         )
         self._exchanges = exchanges
-        self._least_bytes = settings.bits / 8 * settings.parameters  # lower bound for a whole-model offer
-        self._offer_bytes = self._least_bytes  # measured size of an offer, scaled to the whole model
+        self._min_offer_bytes = settings.bits / 8 * settings.parameters  # lower bound for a whole-model offer
+        self._offer_bytes = self._min_offer_bytes  # measured size of an offer, scaled to the whole model
         self._answer_bytes = self._offer_bytes / 2
         self._failed_share = 0.0
         self._parameters = settings.parameters
         self._cpu_before: tuple[float, int] | None = None  # CPU time and number of exchanges at the last measurement
         self._cpu_per_exchange_s = 0.0
-        self._knew_link = False  # in the last decision
+        self._was_link_measured = False  # in the last decision
         self._period = first_period(settings.every_steps)  # steps between the trainer's reports
         self._begun_at_step = 0
-        self._at_once = 0  # exchanges begun since one last became due
+        self._exchanges_in_period = 0  # exchanges begun since one last became due
         self.is_wanted = False  # enough steps are done for another exchange
         self._reassess_at = -math.inf
         self._retry_at = math.inf
@@ -126,7 +126,7 @@ class Pacing:
     @property
     def every_s(self) -> float:
         """The time between two exchanges: their interval in steps times the step time."""
-        return self.decision.every_steps * self.figures.step_s
+        return self.decision.every_steps * self.measurements.step_s
 
     @property
     def link_bytes_per_s(self) -> float:
@@ -136,14 +136,14 @@ class Pacing:
     @property
     def budget(self) -> float:
         """Bits per parameter and step that the cap and the congestion windows allow; infinite without a limit."""
-        step_s = self.figures.step_s
-        bytes_per_s = self._bytes_per_s(self.decision.by_bytes)
+        step_s = self.measurements.step_s
+        bytes_per_s = self._bytes_per_s(self.decision.is_bandwidth_limited)
         return 8 * bytes_per_s * step_s / self._parameters if step_s * self._parameters > 0 else math.inf
 
     @property
     def is_measuring_link(self) -> bool:
         """Whether offers still form the initial packet train: small, to one peer, and without projections."""
-        return self._sends_train and not self._knew_link
+        return self._sends_packet_train and not self._was_link_measured
 
     @property
     def slots(self) -> int:
@@ -153,8 +153,8 @@ class Pacing:
     @property
     def saves_bytes(self) -> bool:
         """Whether to send compact offers. They are used if traffic is so low that they cost little CPU time."""
-        wanted = self.decision.blocks * self._whole_bytes / self.every_s if self.every_s else math.inf
-        return min(wanted, self.link_bytes_per_s) < self._config.compact_below_bytes_per_s
+        bytes_per_s = self.decision.blocks * self._full_exchange_bytes / self.every_s if self.every_s else math.inf
+        return min(bytes_per_s, self.link_bytes_per_s) < self._config.compact_below_bytes_per_s
 
     def _bytes_per_s(self, is_window_full: bool) -> float:
         """Returns the upload rate that the cap allows and, if they are full, the congestion windows.
@@ -167,22 +167,24 @@ class Pacing:
 
     # -- Inputs --------------------------------------------------------------------------------------
 
-    def on_steps(self, done: ev.StepsDone, now: float) -> list[Effect]:
+    def on_steps(self, report: ev.StepsDone, now: float) -> list[Effect]:
         """Handles a report of the trainer: an exchange may be wanted now, and the pace may need a change."""
-        if done.steps - self._begun_at_step >= self.decision.every_steps:
+        if report.steps - self._begun_at_step >= self.decision.every_steps:
             self.is_wanted = True
-            self._at_once = 0
-        if self.is_measuring_link and self._is_train_overdue(now):
-            self._sends_train = False
-        is_first_trip = self._is_link_known and not self._knew_link
-        is_news = is_first_trip or self._is_first_cost_known() or not self._are_close(done.share, self.figures.share)
-        if 0 < STEP_TIME_DROP * done.step_s < self.figures.step_s:
-            self.figures = replace(self.figures, step_s=done.step_s)
-            is_news = True
-        if done.step_s <= 0 or (now < self._reassess_at and not is_news):
+            self._exchanges_in_period = 0
+        if self.is_measuring_link and self._is_packet_train_overdue(now):
+            self._sends_packet_train = False
+        is_first_trip = self._is_link_measured and not self._was_link_measured
+        must_reassess = (
+            is_first_trip or self._is_first_cost_known() or not self._are_close(report.share, self.measurements.share)
+        )
+        if 0 < STEP_TIME_DROP * report.step_s < self.measurements.step_s:
+            self.measurements = replace(self.measurements, step_s=report.step_s)
+            must_reassess = True
+        if report.step_s <= 0 or (now < self._reassess_at and not must_reassess):
             return []
         self._reassess_at = now + self._config.reassess_s
-        self._measure(done, now)
+        self._measure(report, now)
         return self._reassess(now)
 
     def on_input(self, event: ev.Input, now: float) -> None:
@@ -192,7 +194,7 @@ class Pacing:
         elif isinstance(event, LinkDown):
             self.windows.forget(event.peer)
         elif isinstance(event, ev.PayloadReceived) and event.header.kind == PayloadKind.ANSWER:
-            awaited = self._exchanges.awaited_from(event.peer, event.header.number)
+            awaited = self._exchanges.pending_offer(event.peer, event.header.number)
             if awaited is not None:
                 self._on_answer(event, *awaited, now)
         elif isinstance(event, ev.Mixed) and self._exchanges.share_of(event.exchange_id) is not None:
@@ -206,27 +208,27 @@ class Pacing:
                 header = effect.header
                 share = self._exchanges.share_of(header.number) if header.kind == PayloadKind.OFFER else None
                 if share is not None:
-                    whole = len(effect.body) / share / self._momentum_cost
-                    whole = min(whole, OVERHEAD_MAX * self._least_bytes or math.inf)
+                    full_model_bytes = len(effect.body) / share / self._momentum_cost
+                    full_model_bytes = min(full_model_bytes, OVERHEAD_MAX * self._min_offer_bytes or math.inf)
                     # An offer may hold less than its share, so the estimate has a lower bound.
-                    self._offer_bytes = self._average(self._offer_bytes, max(self._least_bytes, whole))
+                    self._offer_bytes = self._average(self._offer_bytes, max(self._min_offer_bytes, full_model_bytes))
 
     # -- Decisions -------------------------------------------------------------------------------------
 
     def is_due(self, now: float) -> bool:
         """Returns whether a wanted exchange may begin now. With limited bandwidth, it waits for tokens and a slot."""
         self._retry_at = math.inf
-        is_train_arriving = self.is_measuring_link and self._exchanges.round_trip_s > 0
-        if is_train_arriving and (self._exchanges.open_partners() or self._is_link_known):
+        is_measurement_pending = self.is_measuring_link and self._exchanges.round_trip_s > 0
+        if is_measurement_pending and (self._exchanges.open_partners() or self._is_link_measured):
             return False  # another small offer would hold a slot for a whole round trip
-        if not self.decision.by_bytes and not self.bucket.has_cap:
+        if not self.decision.is_bandwidth_limited and not self.bucket.has_cap:
             return True
         if len(self._exchanges.open_partners()) >= self.slots:
             return False
         if self.bucket.has_cap:
-            promised = self._exchanges.share_preparing * self._offer_bytes * self._momentum_cost
-            if self.bucket.balance(now) < promised:
-                self._retry_at = max(now + RETRY_S, self.bucket.free_at(now, promised))
+            reserved_bytes = self._exchanges.share_preparing * self._offer_bytes * self._momentum_cost
+            if self.bucket.balance(now) < reserved_bytes:
+                self._retry_at = max(now + RETRY_S, self.bucket.free_at(now, reserved_bytes))
                 return False
         return True
 
@@ -241,20 +243,20 @@ class Pacing:
         """
         blocks = self.decision.blocks
         window = self.windows.with_peer(peer)
-        if self._pinned_blocks is not None:
+        if self._fixed_blocks is not None:
             return blocks
         if self.is_measuring_link:
-            return min(blocks, self._small_bytes / self._whole_bytes)
-        if self.decision.by_bytes:
-            most = blocks if self.bucket.has_cap else min(1.0, self._config.change_min * blocks)
-            blocks = min(most, self.windows.ours.bytes / self._window_slots / self._whole_bytes)
+            return min(blocks, self._small_bytes / self._full_exchange_bytes)
+        if self.decision.is_bandwidth_limited:
+            max_fraction = blocks if self.bucket.has_cap else min(1.0, self._config.change_min * blocks)
+            blocks = min(max_fraction, self.windows.local_window.bytes / self._window_slots / self._full_exchange_bytes)
         elif not window.has_queued:
             return blocks
-        return min(blocks, window.bytes / self._open_per_peer / self._whole_bytes)
+        return min(blocks, window.bytes / self._open_per_peer / self._full_exchange_bytes)
 
-    def sends_moments(self, done: ev.StepsDone) -> bool:
+    def sends_moments(self, report: ev.StepsDone) -> bool:
         """Returns whether the next offer should carry momentum, or the factors of Adam's second moments."""
-        are_due = self.shares_second_moments and (self._since_moments + 1) * done.second_moments >= 1.0
+        are_due = self.shares_second_moments and (self._offers_since_moments + 1) * report.second_moments >= 1.0
         return are_due or self.decision.with_momentum
 
     def weight_of(self, peer: bytes) -> float:
@@ -262,7 +264,7 @@ class Pacing:
 
         A peer that takes many periods to answer is chosen less often, because it keeps our blocks in flight meanwhile.
         """
-        if self._exchanges.share_under_way_with(peer) * self._whole_bytes >= self.windows.with_peer(peer).bytes:
+        if self._exchanges.share_under_way_with(peer) * self._full_exchange_bytes >= self.windows.with_peer(peer).bytes:
             return WEIGHT_MIN
         round_trip_s = self._exchanges.round_trip_with(peer)
         if round_trip_s * self.every_s <= 0:
@@ -277,10 +279,10 @@ class Pacing:
         """
         self.is_wanted = False
         for offer in (effect for effect in effects if isinstance(effect, ev.PickBlocks)):
-            self._since_moments = 0 if offer.with_momentum else self._since_moments + 1
+            self._offers_since_moments = 0 if offer.with_momentum else self._offers_since_moments + 1
             self._begun_at_step = steps
-            self._at_once += 1
-            self.is_wanted = self._at_once < self._exchanges_in_a_period()
+            self._exchanges_in_period += 1
+            self.is_wanted = self._exchanges_in_period < self._max_exchanges_per_period()
         return effects
 
     def next_deadline(self) -> float:
@@ -294,31 +296,31 @@ class Pacing:
         """The number of exchanges that share the congestion window. It is low if their fixed overhead is large."""
         if self._is_streamed:
             return OPEN_MIN
-        return max(OPEN_MIN, min(OPEN_MAX, int(self.windows.ours.bytes / self._small_bytes)))
+        return max(OPEN_MIN, min(OPEN_MAX, int(self.windows.local_window.bytes / self._small_bytes)))
 
     @property
-    def _is_link_known(self) -> bool:
-        return self._exchanges.round_trip_s > 0 and (self.windows.train.is_complete or not self._sends_train)
+    def _is_link_measured(self) -> bool:
+        return self._exchanges.round_trip_s > 0 and (self.windows.train.is_complete or not self._sends_packet_train)
 
     @property
-    def _whole_bytes(self) -> float:
+    def _full_exchange_bytes(self) -> float:
         """Bytes of an exchange of the whole model, with momentum if it is averaged now."""
         return self._momentum_cost * (self._offer_bytes + self._answer_bytes)
 
-    def _is_train_overdue(self, now: float) -> bool:
+    def _is_packet_train_overdue(self, now: float) -> bool:
         """Returns whether a message of the packet train was lost. Answers come at most a round trip apart."""
         return 0 < (TRAIN_LENGTH + 1) * self._exchanges.round_trip_s < self._exchanges.longest_wait_s(now)
 
-    def _exchanges_in_a_period(self) -> float:
+    def _max_exchanges_per_period(self) -> float:
         """Returns 1, or more if steps are long and bandwidth keeps exchanges small, as far as CPU time allows."""
         pace = self.decision
-        figures = self.figures
+        measurements = self.measurements
         if self.is_measuring_link:
             return TRAIN_LENGTH
-        if not pace.by_bytes or figures.step_s <= LONG_STEP_S:
+        if not pace.is_bandwidth_limited or measurements.step_s <= LONG_STEP_S:
             return 1.0
-        by_share = figures.share * pace.every_steps / pace.blocks
-        by_cpu = every_by_cpu(figures, pace.blocks, self._config.cpu_share_max, self._config)
+        by_share = measurements.share * pace.every_steps / pace.blocks
+        by_cpu = min_steps_for_cpu_budget(measurements, pace.blocks, self._config.cpu_share_max, self._config)
         return min(by_share, pace.every_steps / max(1e-9, by_cpu))
 
     @property
@@ -332,35 +334,39 @@ class Pacing:
 
     def _on_answer(self, event: ev.PayloadReceived, sent_at: float, share: float, now: float) -> None:
         # Our own answers take about as many bytes as this one. A valid answer is never larger than its offer.
-        whole = min(self._offer_bytes, len(event.body) / share / self._momentum_cost)
-        self._answer_bytes = self._average(self._answer_bytes, whole)
+        full_model_bytes = min(self._offer_bytes, len(event.body) / share / self._momentum_cost)
+        self._answer_bytes = self._average(self._answer_bytes, full_model_bytes)
         shares = self._exchanges.share_under_way, self._exchanges.share_under_way_with(event.peer)
         lags = event.header.lag, lag(event.header.sent_at, now)
-        size, in_total, to_peer = (part * self._whole_bytes for part in (share, *shares))
-        cut_to = (self._window_slots * size, self._open_per_peer * size) if self.decision.by_bytes else (0.0, 0.0)
-        self.windows.on_trip(event.peer, lags, now - sent_at, size, (in_total, to_peer), now, cut_to)
+        size, in_total, to_peer = (part * self._full_exchange_bytes for part in (share, *shares))
+        reserved = (
+            (self._window_slots * size, self._open_per_peer * size)
+            if self.decision.is_bandwidth_limited
+            else (0.0, 0.0)
+        )
+        self.windows.on_trip(event.peer, lags, now - sent_at, size, (in_total, to_peer), now, reserved)
 
     def _is_first_cost_known(self) -> bool:
         """Returns whether enough exchanges have just finished for a first estimate of their CPU time."""
-        ended = self._exchanges.completed + self._exchanges.answered
-        return self._cpu_before is not None and self._cpu_before[1] < self._config.memory <= ended
+        finished_count = self._exchanges.completed + self._exchanges.answered
+        return self._cpu_before is not None and self._cpu_before[1] < self._config.memory <= finished_count
 
-    def _measure(self, done: ev.StepsDone, now: float) -> None:
-        ended = self._exchanges.completed + self._exchanges.answered
-        if self._cpu_before is not None and ended > self._cpu_before[1]:
-            cost = (done.exchange_cpu_s - self._cpu_before[0]) / (ended - self._cpu_before[1])
-            whole = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
-            self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, whole / self._momentum_cost)
-        self._cpu_before = (done.exchange_cpu_s, ended)
-        self._knew_link = self._is_link_known
-        self.windows.burst_s = min(self._burst_max_s, done.step_s)
+    def _measure(self, report: ev.StepsDone, now: float) -> None:
+        finished_count = self._exchanges.completed + self._exchanges.answered
+        if self._cpu_before is not None and finished_count > self._cpu_before[1]:
+            cost = (report.exchange_cpu_s - self._cpu_before[0]) / (finished_count - self._cpu_before[1])
+            full_model_cpu_s = cost * (1 + self._config.fixed_share) / (self.decision.blocks + self._config.fixed_share)
+            self._cpu_per_exchange_s = self._average(self._cpu_per_exchange_s, full_model_cpu_s / self._momentum_cost)
+        self._cpu_before = (report.exchange_cpu_s, finished_count)
+        self._was_link_measured = self._is_link_measured
+        self.windows.burst_s = min(self._burst_max_s, report.step_s)
         if self._is_streamed:
-            self.bucket.allow_bursts(done.step_s)
-        queued_s = self.windows.queues.ours_s(now) + self.windows.queues.theirs_typical_s()
-        step_cpu_s = done.step_cpu_s or done.step_s  # in a user's loop, a pause counts as one long step
-        self.figures = Measurements(
-            step_s=self._average(self.figures.step_s, done.step_s),
-            step_cpu_s=self._average(min(self.figures.step_cpu_s, 1.5 * step_cpu_s), step_cpu_s),
+            self.bucket.allow_bursts(report.step_s)
+        queued_s = self.windows.queues.ours_s(now) + self.windows.queues.median_remote_delay_s()
+        step_cpu_s = report.step_cpu_s or report.step_s  # in a user's loop, a pause counts as one long step
+        self.measurements = Measurements(
+            step_s=self._average(self.measurements.step_s, report.step_s),
+            step_cpu_s=self._average(min(self.measurements.step_cpu_s, 1.5 * step_cpu_s), step_cpu_s),
             exchange_cpu_s=self._cpu_per_exchange_s,
             round_trip_s=max(0.0, self._exchanges.round_trip_s - queued_s),  # our own traffic causes the queues
             whole_bytes=self._offer_bytes + self._answer_bytes,
@@ -369,9 +375,9 @@ class Pacing:
             window_bytes=self.windows.total_bytes,
             is_link_slow=self.windows.has_queued or self._is_streamed,
             slots_max=self._window_slots,
-            share=done.share,
+            share=report.share,
             share_wanted=self._scale.share_per_step() if self._scale else 0.0,
-            cpu_share=max(self._config.cpu_share, done.heterogeneity * self._config.cpu_share_max),
+            cpu_share=max(self._config.cpu_share, report.heterogeneity * self._config.cpu_share_max),
             # Once momentum is averaged, it is until the pace is clearly slower. Otherwise it could change every second.
             momentum_steps_max=int(
                 self._momentum_steps_max * (self._config.change_min if self.decision.with_momentum else 1)
@@ -380,31 +386,32 @@ class Pacing:
 
     def _reassess(self, now: float) -> list[Effect]:
         """Makes a new decision. The number of slots is always updated, the pace only if it differs markedly."""
-        wanted = decide(self.figures, self._pinned_every, self._pinned_blocks, self._config)
-        before = self.decision
+        proposal = decide(self.measurements, self._fixed_every_steps, self._fixed_blocks, self._config)
+        current = self.decision
         is_same = (
-            (wanted.by_bytes, wanted.with_momentum) == (before.by_bytes, before.with_momentum)
-            and self._are_close(wanted.every_steps, before.every_steps)
-            and self._are_close(wanted.blocks, before.blocks)
+            (proposal.is_bandwidth_limited, proposal.with_momentum)
+            == (current.is_bandwidth_limited, current.with_momentum)
+            and self._are_close(proposal.every_steps, current.every_steps)
+            and self._are_close(proposal.blocks, current.blocks)
         )
-        self.decision = replace(before, slots=wanted.slots) if is_same else wanted
+        self.decision = replace(current, slots=proposal.slots) if is_same else proposal
         effects = self._set_period()
         if is_same:
             return effects
         fields = {
-            "every_steps": wanted.every_steps,
-            "blocks": round(wanted.blocks, 4),
-            "slots": wanted.slots,
-            "why": wanted.why,
-            "step_s": round(self.figures.step_s, 6),
-            "step_cpu_s": round(self.figures.step_cpu_s, 6),
-            "exchange_cpu_s": round(self.figures.exchange_cpu_s, 6),
-            "round_trip_s": round(self.figures.round_trip_s, 4),
-            "exchange_bytes": round(self._whole_bytes),
+            "every_steps": proposal.every_steps,
+            "blocks": round(proposal.blocks, 4),
+            "slots": proposal.slots,
+            "why": proposal.why,
+            "step_s": round(self.measurements.step_s, 6),
+            "step_cpu_s": round(self.measurements.step_cpu_s, 6),
+            "exchange_cpu_s": round(self.measurements.exchange_cpu_s, 6),
+            "round_trip_s": round(self.measurements.round_trip_s, 4),
+            "exchange_bytes": round(self._full_exchange_bytes),
             "queue_s": round(self.windows.queues.ours_s(now), 3),
-            "peers_queue_s": round(self.windows.queues.theirs_typical_s(), 3),
+            "peers_queue_s": round(self.windows.queues.median_remote_delay_s(), 3),
             "failed_share": round(self._failed_share, 3),
-            "share": round(self.figures.share, 5),
+            "share": round(self.measurements.share, 5),
             "alarm": False,  # programs for version 0.4.0 read it
         }
         return [*effects, Emit("pacing", fields)]
@@ -412,10 +419,10 @@ class Pacing:
     def _set_period(self) -> list[Effect]:
         """Sets the trainer's report interval: `every_steps`, subdivided so that reports come about every REPORT_S."""
         every = self.decision.every_steps
-        times = max(1, min(every, math.ceil(self.every_s / REPORT_S)))
-        period = math.ceil(every / times)
-        is_as_good = self._period < period and every % self._period == 0 and self._are_close(period, self._period)
-        if period == self._period or is_as_good:
+        reports_per_exchange = max(1, min(every, math.ceil(self.every_s / REPORT_S)))
+        period = math.ceil(every / reports_per_exchange)
+        is_equivalent = self._period < period and every % self._period == 0 and self._are_close(period, self._period)
+        if period == self._period or is_equivalent:
             return []
         self._period = period
         return [ev.SetPeriod(period)]

@@ -39,7 +39,7 @@ class PacketTrain:
         if self.is_complete:
             return 0.0
         self._arrivals.append(arrival)
-        return min(_gap_s(*both) for both in pairwise(self._arrivals)) if self.is_complete else 0.0
+        return min(_gap_s(*pair) for pair in pairwise(self._arrivals)) if self.is_complete else 0.0
 
 
 def _gap_s(earlier: Arrival, later: Arrival) -> float:

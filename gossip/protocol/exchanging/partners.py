@@ -18,7 +18,7 @@ from gossip.protocol.members.membership import Membership, is_trained
 
 # Multiplicative hashing (Knuth) shuffles the cycle. In numerical order, three consecutive XOR values would often mix
 # only four members.
-SHUFFLE = 0x9E3779B1
+HASH_MULTIPLIER = 0x9E3779B1
 
 
 class Partners:
@@ -45,20 +45,22 @@ class Partners:
         Returns:
             The partner's key, or None if no peer is eligible.
         """
-        able = self._able(linked)
-        taken = list(busy)
-        free = [peer for peer in able if peer not in taken]
-        among = free or able
-        return self._rng.choices(among, [weight(peer) for peer in among])[0] if among else None
+        eligible = self._eligible_peers(linked)
+        busy_peers = list(busy)
+        free = [peer for peer in eligible if peer not in busy_peers]
+        candidates = free or eligible
+        return self._rng.choices(candidates, [weight(peer) for peer in candidates])[0] if candidates else None
 
     def turn_of(self, peer: bytes, linked: Iterable[bytes]) -> Turn:
         """Returns the position of `peer` in the cycle of all eligible partners."""
-        own = self._membership.key
-        keys = sorted([own, *(member.key for member in self._membership.alive() if is_trained(member))])
-        number = bisect_left(keys, own)
-        cycle = sorted(self._able(linked), key=lambda key: (number ^ bisect_left(keys, key)) * SHUFFLE % 2**32)
-        return Turn(tuple(cycle), cycle.index(peer), is_first=own < peer)
+        own_key = self._membership.key
+        keys = sorted([own_key, *(member.key for member in self._membership.alive() if is_trained(member))])
+        rank = bisect_left(keys, own_key)
+        cycle = sorted(
+            self._eligible_peers(linked), key=lambda key: (rank ^ bisect_left(keys, key)) * HASH_MULTIPLIER % 2**32
+        )
+        return Turn(tuple(cycle), cycle.index(peer), is_first=own_key < peer)
 
-    def _able(self, linked: Iterable[bytes]) -> list[bytes]:
+    def _eligible_peers(self, linked: Iterable[bytes]) -> list[bytes]:
         members = self._membership.members
         return [peer for peer in linked if members.state_of(peer) == State.ALIVE and is_trained(members[peer])]

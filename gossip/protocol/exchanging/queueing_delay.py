@@ -49,17 +49,17 @@ class _RecentMinimum:
     """The minimum over the last one to two periods."""
 
     period_s: float
-    before_s: float = math.inf
+    previous_s: float = math.inf
     current_s: float = math.inf
     renew_at: float = -math.inf
 
-    def take(self, seconds: float, now: float) -> float:
+    def update(self, seconds: float, now: float) -> float:
         if now >= self.renew_at:
-            self.before_s = self.current_s
+            self.previous_s = self.current_s
             self.current_s = math.inf
             self.renew_at = now + self.period_s
         self.current_s = min(self.current_s, seconds)
-        return min(self.before_s, self.current_s)
+        return min(self.previous_s, self.current_s)
 
 
 class _PeerDelays:
@@ -67,21 +67,25 @@ class _PeerDelays:
 
     def __init__(self, first: tuple[int, int], config: CongestionConfig) -> None:
         self.first = first  # raw delays of the first round trip; the later ones are taken relative to them
-        self.least_s = math.inf  # minimum of both ways together, since the link is up
-        self.there = _RecentMinimum(config.base_delay_s)
-        self.back = _RecentMinimum(config.base_delay_s)
+        self.min_round_trip_s = math.inf  # minimum of both ways together, since the link is up
+        self.outbound = _RecentMinimum(config.base_delay_s)
+        self.inbound = _RecentMinimum(config.base_delay_s)
         self.recent: deque[tuple[float, float]] = deque(maxlen=config.recent_trips)
         self.heard_at = -math.inf
 
-    def take(self, there: int, back: int, now: float) -> tuple[float, float]:
+    def update(self, outbound: int, inbound: int, now: float) -> tuple[float, float]:
         """Returns the queueing delay in our connection and in the peer's, in seconds, from a round trip's delays."""
-        there_s, back_s = (signed_s(raw - first) for raw, first in zip((there, back), self.first, strict=True))
-        self.least_s = min(self.least_s, there_s + back_s)
-        there_min_s = self.there.take(there_s, now)
-        back_min_s = self.back.take(back_s, now)
+        outbound_s, inbound_s = (
+            signed_s(raw - first) for raw, first in zip((outbound, inbound), self.first, strict=True)
+        )
+        self.min_round_trip_s = min(self.min_round_trip_s, outbound_s + inbound_s)
+        outbound_min_s = self.outbound.update(outbound_s, now)
+        inbound_min_s = self.inbound.update(inbound_s, now)
         # A standing queue that has raised the minima may be in either connection, so half is attributed to each.
-        hidden_s = (there_min_s + back_min_s - self.least_s) / 2
-        return max(0.0, there_s - there_min_s + hidden_s), max(0.0, back_s - back_min_s + hidden_s)
+        standing_queue_s = (outbound_min_s + inbound_min_s - self.min_round_trip_s) / 2
+        return max(0.0, outbound_s - outbound_min_s + standing_queue_s), max(
+            0.0, inbound_s - inbound_min_s + standing_queue_s
+        )
 
 
 class QueueingDelay:
@@ -91,7 +95,7 @@ class QueueingDelay:
         self._config = config
         self._peers: dict[bytes, _PeerDelays] = {}  # the peer heard last comes last
 
-    def on_trip(self, peer: bytes, there: int, back: int, round_trip_s: float, now: float) -> bool:
+    def on_trip(self, peer: bytes, outbound: int, inbound: int, round_trip_s: float, now: float) -> bool:
         """Records the delays of an exchange.
 
         Args:
@@ -104,36 +108,40 @@ class QueueingDelay:
         Returns:
             False if the time stamps are impossible. The peer's measurements are then discarded.
         """
-        if not -ROUNDING_S <= signed_s(there + back) <= round_trip_s + ROUNDING_S:
+        if not -ROUNDING_S <= signed_s(outbound + inbound) <= round_trip_s + ROUNDING_S:
             self.forget(peer)
             return False
-        delays = self._peers.get(peer) or _PeerDelays((there, back), self._config)
-        ours_s, theirs_s = delays.take(there, back, now)
-        if max(ours_s, theirs_s) > round_trip_s + ROUNDING_S:  # the peer's clock was set, or its process restarted
-            delays = _PeerDelays((there, back), self._config)
-            ours_s, theirs_s = delays.take(there, back, now)
-        delays.recent.append((ours_s, theirs_s))
+        delays = self._peers.get(peer) or _PeerDelays((outbound, inbound), self._config)
+        ours_s, remote_delay_s = delays.update(outbound, inbound, now)
+        if (
+            max(ours_s, remote_delay_s) > round_trip_s + ROUNDING_S
+        ):  # the peer's clock was set, or its process restarted
+            delays = _PeerDelays((outbound, inbound), self._config)
+            ours_s, remote_delay_s = delays.update(outbound, inbound, now)
+        delays.recent.append((ours_s, remote_delay_s))
         delays.heard_at = now
         put_newest(self._peers, peer, delays, PEERS_MAX)
         return True
 
     def ours_s(self, now: float) -> float:
         """Returns the delay in our own connection: the median over peers heard within `memory_s`; 0 without any."""
-        heard = [delays.recent for delays in self._peers.values() if now - delays.heard_at <= self._config.memory_s]
-        if not heard:
+        histories = [delays.recent for delays in self._peers.values() if now - delays.heard_at <= self._config.memory_s]
+        if not histories:
             return 0.0
         # The median of three or more peers rejects an outlier; with fewer, each peer's smallest recent delay is used.
-        votes = [min(recent) if len(heard) < 3 else recent[-1] for recent in heard]
+        votes = [min(recent) if len(histories) < 3 else recent[-1] for recent in histories]
         return statistics.median_high(ours_s for ours_s, _ in votes)
 
-    def theirs_s(self, peer: bytes) -> float:
+    def remote_delay_s(self, peer: bytes) -> float:
         """Returns the delay in that peer's connection; 0 if unknown."""
         delays = self._peers.get(peer)
-        return min(theirs_s for _, theirs_s in delays.recent) if delays is not None and delays.recent else 0.0
+        return (
+            min(remote_delay_s for _, remote_delay_s in delays.recent) if delays is not None and delays.recent else 0.0
+        )
 
-    def theirs_typical_s(self) -> float:
+    def median_remote_delay_s(self) -> float:
         """Returns the median delay in the peers' connections; 0 if unknown."""
-        return statistics.median_low([self.theirs_s(peer) for peer in self._peers]) if self._peers else 0.0
+        return statistics.median_low([self.remote_delay_s(peer) for peer in self._peers]) if self._peers else 0.0
 
     def forget(self, peer: bytes) -> None:
         """Discards the measurements of a closed link, since the next one may take another route."""

@@ -63,15 +63,15 @@ class RateScale:
         self.value = 1.0
         self.members = 1
         self._count_members = count_members
-        self._count_at = -math.inf
+        self._next_count_at = -math.inf
         self._steps: int | None = None  # the trainer's step count at its last report
-        self._quiet_steps = 0
-        self._unmixed_steps = 0  # whichever side began the exchange
+        self._steps_since_measurement = 0
+        self._steps_since_exchange = 0  # whichever side began the exchange
         self._measurements = 0
         self._gap_steps = 0.0  # moving average of the steps between two measurements
         self._share = 0.0  # moving average of the model fraction per measurement
         self._weight = 0.0  # decaying sum of model fractions
-        self._squares = 0.0  # decaying sum of fraction * distance**2
+        self._weighted_squares = 0.0  # decaying sum of fraction * distance**2
 
     @property
     def distance(self) -> float:
@@ -80,7 +80,7 @@ class RateScale:
         During the warm-up it is the distance to expect at the peak. Otherwise the factor would be highest when the
         learning rate is low, and make the warm-up steeper than the swarm can follow.
         """
-        measured = math.sqrt(self._squares / self._weight) if self._weight else 0.0
+        measured = math.sqrt(self._weighted_squares / self._weight) if self._weight else 0.0
         return measured * max(1.0, self._warmup / max(self._progress, 1e-6))
 
     def on_answered(self, share: float, distance: float) -> None:
@@ -92,35 +92,35 @@ class RateScale:
         """
         config = self._config
         distance = min(distance, 1.0)  # unrelated models are about that far apart
-        kept = math.exp(-share / config.memory_models)
-        self._weight = kept * self._weight + share
-        self._squares = kept * self._squares + share * distance**2
+        decay = math.exp(-share / config.memory_models)
+        self._weight = decay * self._weight + share
+        self._weighted_squares = decay * self._weighted_squares + share * distance**2
         self._measurements += 1
-        newest = 1 / min(self._measurements, config.memory_offers)
-        self._gap_steps += newest * (self._quiet_steps - self._gap_steps)
-        self._share += newest * (share - self._share)
-        self._quiet_steps = self._unmixed_steps = 0
+        step_size = 1 / min(self._measurements, config.memory_offers)
+        self._gap_steps += step_size * (self._steps_since_measurement - self._gap_steps)
+        self._share += step_size * (share - self._share)
+        self._steps_since_measurement = self._steps_since_exchange = 0
         self._approach(scale_at(self.distance, self.members, config), share / config.memory_models)
 
     def on_mixed(self) -> None:
         """Records that our own offer was averaged. Answers lack the peer's values, so no distance is measured."""
-        self._unmixed_steps = 0
+        self._steps_since_exchange = 0
 
     def on_steps(self, steps: int, progress: float, now: float) -> list[Effect]:
         """Updates the factor for the trainer's total `steps` and the run's `progress`, and sends it to the trainer."""
         self._progress = progress
-        if now >= self._count_at:
+        if now >= self._next_count_at:
             self.members = self._count_members()
-            self._count_at = now + COUNT_EVERY_S
+            self._next_count_at = now + COUNT_EVERY_S
         config = self._config
-        made = 0 if self._steps is None else max(0, steps - self._steps)
+        new_steps = 0 if self._steps is None else max(0, steps - self._steps)
         self._steps = steps
-        self._quiet_steps += made
-        self._unmixed_steps += made
-        is_cut_off = self._unmixed_steps > config.memory_offers * (self._gap_steps + 1)
-        most = 1.0 if is_cut_off else ceiling(self.members, config)
-        if self.value > most:
-            self._approach(most, made / config.fall_steps)
+        self._steps_since_measurement += new_steps
+        self._steps_since_exchange += new_steps
+        is_cut_off = self._steps_since_exchange > config.memory_offers * (self._gap_steps + 1)
+        max_factor = 1.0 if is_cut_off else ceiling(self.members, config)
+        if self.value > max_factor:
+            self._approach(max_factor, new_steps / config.fall_steps)
         return [SetRateScale(self.value)] if self.is_applied else []
 
     def share_per_step(self) -> float:
@@ -131,8 +131,8 @@ class RateScale:
         """
         if not (self._gap_steps and self._progress):
             return math.inf
-        at_ceiling = self.distance * ceiling(self.members, self._config) / self.value
-        return self._share / self._gap_steps * (at_ceiling / self._config.distance_aim) ** 2
+        distance_at_ceiling = self.distance * ceiling(self.members, self._config) / self.value
+        return self._share / self._gap_steps * (distance_at_ceiling / self._config.distance_aim) ** 2
 
     def _approach(self, target: float, time_constants: float) -> None:
         self.value = target * (self.value / target) ** math.exp(-time_constants)

@@ -11,11 +11,11 @@ import math
 from gossip.protocol.interface.events import Effect, Emit
 
 KIND = "link too slow"
-BITS = 3.5  # sent per averaged parameter: the mean of an offer and an answer
-TOO_FEW = 2  # warn if the whole model can be averaged fewer times in a run
-ENOUGH = 8  # the number of averagings that the advice aims at
-LASTING_S = 5.0  # the link must be slow for this long: a congestion window briefly undershoots at its first queue
-TOO_LATE = 0.5  # from this point in the run on, a warning would come too late
+BITS_PER_PARAMETER = 3.5  # sent per averaged parameter: the mean of an offer and an answer
+AVERAGINGS_MIN = 2  # warn if the whole model can be averaged fewer times in a run
+AVERAGINGS_RECOMMENDED = 8  # the number of averagings that the advice aims at
+SLOW_DURATION_S = 5.0  # the link must be slow for this long: a congestion window briefly undershoots at its first queue
+PROGRESS_MAX = 0.5  # from this point in the run on, a warning would come too late
 
 
 class SlowLinkWatch:
@@ -23,7 +23,7 @@ class SlowLinkWatch:
 
     def __init__(self, parameters: int) -> None:
         self._has_reported = False
-        self._model_bytes = parameters * BITS / 8
+        self._model_bytes = parameters * BITS_PER_PARAMETER / 8
         self._slow_since = math.inf
 
     def check(self, bytes_per_s: float, run_s: float, progress: float, now: float) -> list[Effect]:
@@ -35,23 +35,23 @@ class SlowLinkWatch:
             progress: The completed fraction of the run.
             now: The current time in seconds.
         """
-        is_slow = bytes_per_s * run_s < TOO_FEW * self._model_bytes
+        is_slow = bytes_per_s * run_s < AVERAGINGS_MIN * self._model_bytes
         self._slow_since = min(self._slow_since, now) if is_slow else math.inf
-        if self._has_reported or now < self._slow_since + LASTING_S or progress >= TOO_LATE:
+        if self._has_reported or now < self._slow_since + SLOW_DURATION_S or progress >= PROGRESS_MAX:
             return []
-        times = bytes_per_s * run_s / self._model_bytes
-        factor = math.ceil(ENOUGH / times)
-        saw = f"at {_speed(bytes_per_s)}, this link averages the model only {times:.2g} times in the whole run"
-        means = "unless members have different data, they will hardly beat one machine alone"
+        averagings = bytes_per_s * run_s / self._model_bytes
+        factor = math.ceil(AVERAGINGS_RECOMMENDED / averagings)
+        observation = f"at {_format_speed(bytes_per_s)}, this link averages the model only {averagings:.2g} times in the whole run"
+        consequence = "unless members have different data, they will hardly beat one machine alone"
         advice = (
-            f"an upload of {_speed(factor * bytes_per_s)}, a run {factor} times as long, or 1/{factor} of the trained "
+            f"an upload of {_format_speed(factor * bytes_per_s)}, a run {factor} times as long, or 1/{factor} of the trained "
             "parameters, as with frozen layers or LoRA"
         )
         self._has_reported = True
-        return [Emit.finding(KIND, saw, means, advice)]
+        return [Emit.finding(KIND, observation, consequence, advice)]
 
 
-def _speed(bytes_per_s: float) -> str:
+def _format_speed(bytes_per_s: float) -> str:
     """Format a speed with two significant digits, in the form that `--upload` accepts."""
     mbit_per_s = float(f"{8e-6 * bytes_per_s:.2g}")
     return f"{mbit_per_s:g} mbit/s"

@@ -25,7 +25,7 @@ class TokenBucket:
         self.depth_s = config.bucket_s  # capacity, and tolerated debt, in seconds of the cap
         self._refill_bytes_per_s = bytes_per_s
         self._balance = 0.0
-        self._at: float | None = None  # the time of `_balance`
+        self._updated_at: float | None = None  # the time of `_balance`
         self._ledger_bytes: int | None = None  # total of bytes sent, by the ledger's last count
         self._since_ledger = 0  # bytes deducted since that count, which the next count includes
 
@@ -44,15 +44,15 @@ class TokenBucket:
         """Returns how many bytes may be sent now; negative for a debt."""
         if not self.has_cap:
             return math.inf
-        if self._at is not None:
-            most = self.depth_s * self._refill_bytes_per_s
-            self._balance = min(most, self._balance + (now - self._at) * self._refill_bytes_per_s)
-        self._at = now
+        if self._updated_at is not None:
+            capacity = self.depth_s * self._refill_bytes_per_s
+            self._balance = min(capacity, self._balance + (now - self._updated_at) * self._refill_bytes_per_s)
+        self._updated_at = now
         return self._balance
 
-    def free_at(self, now: float, promised: float = 0.0) -> float:
-        """Returns when the bucket will hold `promised` bytes, if nothing else is sent."""
-        balance = self.balance(now) - promised
+    def free_at(self, now: float, required_bytes: float = 0.0) -> float:
+        """Returns when the bucket will hold `required_bytes` bytes, if nothing else is sent."""
+        balance = self.balance(now) - required_bytes
         return now if balance >= 0 else now - balance / self._refill_bytes_per_s
 
     def is_in_debt(self, now: float, *, is_deep: bool = True) -> bool:
