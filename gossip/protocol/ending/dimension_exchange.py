@@ -16,7 +16,9 @@ ROUNDS_MIN = 3  # rounding leaves a difference between two models, which each fu
 class DimensionExchange:
     """The partners of one node, round by round. All nodes must be linked with each other, to agree on the numbers."""
 
-    def __init__(self, own: bytes, others: Iterable[bytes], exchanges: int = 1, rounds_min: int = ROUNDS_MIN) -> None:
+    def __init__(
+        self, own_key: bytes, peer_keys: Iterable[bytes], exchanges: int = 1, rounds_min: int = ROUNDS_MIN
+    ) -> None:
         """Plans the rounds for this node.
 
         Args:
@@ -25,17 +27,17 @@ class DimensionExchange:
             exchanges: The number of exchanges needed to average the whole model once.
             rounds_min: The minimum number of rounds.
         """
-        self._keys = sorted({own, *others})
-        self._number = self._keys.index(own)
-        self._exchanges = self._left = exchanges
+        self._keys = sorted({own_key, *peer_keys})
+        self._rank = self._keys.index(own_key)
+        self._exchanges = self._exchanges_left = exchanges
         self._rounds_min = rounds_min
-        self._digits = (len(self._keys) - 1).bit_length()
+        self._dimensions = (len(self._keys) - 1).bit_length()
         self.round = 0
-        self._skip()
+        self._skip_unpaired_rounds()
 
     @property
     def is_over(self) -> bool:
-        return self.round >= max(self._rounds_min, self._digits) or not self._digits
+        return self.round >= max(self._rounds_min, self._dimensions) or not self._dimensions
 
     @property
     def is_exact(self) -> bool:
@@ -47,28 +49,28 @@ class DimensionExchange:
         """The partner of this round; None if there is none."""
         if self.is_over:
             return None
-        other = self._number ^ (1 << (self.round % self._digits))
-        return self._keys[other] if other < len(self._keys) else None
+        partner_rank = self._rank ^ (1 << (self.round % self._dimensions))
+        return self._keys[partner_rank] if partner_rank < len(self._keys) else None
 
     @property
     def is_first(self) -> bool:
         """Whether this node, and not its partner, begins the exchange of this round."""
-        return self.is_over or not (self._number >> (self.round % self._digits)) & 1
+        return self.is_over or not (self._rank >> (self.round % self._dimensions)) & 1
 
     def on_averaged(self, peer: bytes) -> None:
         """Records a completed exchange with `peer`, whichever side began it."""
         if peer != self.partner:
             return
-        self._left -= 1
-        if self._left == 0:
+        self._exchanges_left -= 1
+        if self._exchanges_left == 0:
             self.next_round()
 
     def next_round(self) -> None:
-        self._left = self._exchanges
+        self._exchanges_left = self._exchanges
         self.round += 1
-        self._skip()
+        self._skip_unpaired_rounds()
 
-    def _skip(self) -> None:
+    def _skip_unpaired_rounds(self) -> None:
         """Skips rounds without a partner."""
         while not self.is_over and self.partner is None:
             self.round += 1

@@ -52,19 +52,19 @@ def is_plateau(history: Sequence[Measured]) -> bool:
     Both the mean and the best value are compared: with non-IID data, one bad evaluation can hide the gain of several.
     """
     size = max(WINDOW_MIN, len(history) // 4)
-    before, latest = history[-2 * size : -size], history[-size:]
-    if len(before) < size or latest[-1].steps - before[0].steps < WINDOW_STEPS_MIN:
+    previous, latest = history[-2 * size : -size], history[-size:]
+    if len(previous) < size or latest[-1].steps - previous[0].steps < WINDOW_STEPS_MIN:
         return False
-    accuracy_gain = fmean(each.accuracy for each in latest) - fmean(each.accuracy for each in before)
+    accuracy_gain = fmean(result.accuracy for result in latest) - fmean(result.accuracy for result in previous)
     return (
         accuracy_gain < ACCURACY_GAIN_MIN
-        and _is_no_lower(fmean(each.loss for each in latest), fmean(each.loss for each in before))
-        and _is_no_lower(min(each.loss for each in latest), min(each.loss for each in history[:-size]))
+        and _has_loss_stalled(fmean(result.loss for result in latest), fmean(result.loss for result in previous))
+        and _has_loss_stalled(min(result.loss for result in latest), min(result.loss for result in history[:-size]))
     )
 
 
-def _is_no_lower(loss: float, before: float) -> bool:
-    return before - loss < max(LOSS_GAIN_MIN, LOSS_SHARE_MIN * before)
+def _has_loss_stalled(loss: float, previous: float) -> bool:
+    return previous - loss < max(LOSS_GAIN_MIN, LOSS_SHARE_MIN * previous)
 
 
 class EarlyStopping:
@@ -75,26 +75,26 @@ class EarlyStopping:
         self._membership = membership
         self._after_s = after_s
         self._history: deque[Measured] = deque(maxlen=EVALUATIONS_KEPT)
-        self._plateaus = 0  # consecutive evaluations that showed a plateau: a single one may be noise
+        self._plateau_streak = 0  # consecutive evaluations that showed a plateau: a single one may be noise
         self._present: dict[bytes, bool] = {}  # living members, and whether they have a model
         self._newcomers: set[bytes] = set()  # linked nodes that are no members yet
-        self._count_at = -math.inf
-        self._from = 0  # fraction of the run's limit, in COOLDOWN_UNITS; 0 before the cooldown
+        self._next_count_at = -math.inf
+        self._cooldown_start = 0  # fraction of the run's limit, in COOLDOWN_UNITS; 0 before the cooldown
 
     @property
     def is_cooling_down(self) -> bool:
-        return self._from > 0
+        return self._cooldown_start > 0
 
     @property
     def speed_up(self) -> float:
         """The factor by which the schedule is accelerated: 1 before the cooldown."""
-        began = self._from / COOLDOWN_UNITS
-        return max(SPEED_UP_MIN, (1 - began) / (COOLDOWN * began)) if began else 1.0
+        start_fraction = self._cooldown_start / COOLDOWN_UNITS
+        return max(SPEED_UP_MIN, (1 - start_fraction) / (COOLDOWN * start_fraction)) if start_fraction else 1.0
 
     def progress_at(self, share: float) -> float:
         """Returns the progress, 0 to 1, at this share of the run's limit."""
-        began = self._from / COOLDOWN_UNITS
-        return min(1.0, share if share <= began else began + (share - began) * self.speed_up)
+        start_fraction = self._cooldown_start / COOLDOWN_UNITS
+        return min(1.0, share if share <= start_fraction else start_fraction + (share - start_fraction) * self.speed_up)
 
     def on_link_up(self, link: LinkUp) -> None:
         """Registers a peer that dialed us as a newcomer if it has a listening address, which clients do not."""
@@ -104,47 +104,47 @@ class EarlyStopping:
     def on_link_down(self, peer: bytes) -> None:
         self._newcomers.discard(peer)
 
-    def on_evaluation(self, measured: Measured) -> None:
-        self._history.append(measured)
-        self._plateaus = self._plateaus + 1 if is_plateau(list(self._history)) else 0
-        self._tell()
+    def on_evaluation(self, evaluation: Measured) -> None:
+        self._history.append(evaluation)
+        self._plateau_streak = self._plateau_streak + 1 if is_plateau(list(self._history)) else 0
+        self._publish_status()
 
     def count(self, share: float, run_s: float, now: float) -> None:
         """Counts the votes if due, and may begin the cooldown. `share` is the used fraction of the run's limit."""
-        if self._after_s == math.inf or self._from or now < self._count_at:
+        if self._after_s == math.inf or self._cooldown_start or now < self._next_count_at:
             return
-        self._count_at = now + COUNT_EVERY_S
+        self._next_count_at = now + COUNT_EVERY_S
         members = self._membership.alive()
         present = {member.key: is_trained(member) for member in members}
         if any(self._present.get(key) != has_model for key, has_model in present.items()):
             self._history.clear()
-            self._plateaus = 0
+            self._plateau_streak = 0
         self._present = present
         self._newcomers -= present.keys()
-        is_awaited = bool(self._newcomers) or any(member.status.awaits_newcomer for member in members)
-        others = [member.status for member in members if present[member.key]]
-        begun = [status.cooldown_from for status in others if status.cooldown_from]
-        votes = [self._is_on_plateau, *(status.is_on_plateau for status in others)]
+        awaits_newcomer = bool(self._newcomers) or any(member.status.awaits_newcomer for member in members)
+        statuses = [member.status for member in members if present[member.key]]
+        cooldown_starts = [status.cooldown_from for status in statuses if status.cooldown_from]
+        votes = [self._is_on_plateau, *(status.is_on_plateau for status in statuses)]
         if run_s >= self._after_s and 0 < share < 1:
-            if begun and 2 * len(begun) >= len(others):
+            if cooldown_starts and 2 * len(cooldown_starts) >= len(statuses):
                 earliest = math.floor(COOLDOWN_UNITS * share * self._after_s / run_s)
-                self._from = max(earliest, median_low(begun))
-            elif 3 * sum(votes) > 2 * len(votes) and not is_awaited:
-                self._from = math.ceil(COOLDOWN_UNITS * share)
-        self._tell()
+                self._cooldown_start = max(earliest, median_low(cooldown_starts))
+            elif 3 * sum(votes) > 2 * len(votes) and not awaits_newcomer:
+                self._cooldown_start = math.ceil(COOLDOWN_UNITS * share)
+        self._publish_status()
 
-    def notes(self) -> dict[str, Any]:
-        return {"cooldown_from": self._from} if self._from else {}
+    def state_dict(self) -> dict[str, Any]:
+        return {"cooldown_from": self._cooldown_start} if self._cooldown_start else {}
 
-    def restore(self, notes: Mapping[str, Any]) -> None:
-        self._from = int(notes.get("cooldown_from", 0))
-        self._tell()
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self._cooldown_start = int(state.get("cooldown_from", 0))
+        self._publish_status()
 
     @property
     def _is_on_plateau(self) -> bool:
-        return self._plateaus > 1 or self.is_cooling_down
+        return self._plateau_streak > 1 or self.is_cooling_down
 
-    def _tell(self) -> None:
+    def _publish_status(self) -> None:
         self._membership.set_status(
-            is_on_plateau=self._is_on_plateau, cooldown_from=self._from, awaits_newcomer=bool(self._newcomers)
+            is_on_plateau=self._is_on_plateau, cooldown_from=self._cooldown_start, awaits_newcomer=bool(self._newcomers)
         )

@@ -30,8 +30,8 @@ EXCHANGE_EVERY_S = 0.05  # between two checks whether an exchange should begin
 # Average time between the exchanges that a node begins, in round trips, and its maximum in seconds. An exchange that
 # overlaps with others of its two nodes halves a difference that no longer exists. Spaced like this, eight nodes need
 # half as many exchanges to agree.
-APART = 3.0
-APART_MAX_S = 0.5
+SPACING_ROUND_TRIPS = 3.0
+SPACING_MAX_S = 0.5
 # Minimum and maximum number of times that a node offers its whole model after the last member has stopped training. It
 # continues beyond the minimum while the last exchange showed a distance above AGREEMENT_DISTANCE. Eight nodes with
 # small, frequent exchanges in training are 0.1 point of accuracy apart after one offer each; but if messages are lost,
@@ -41,12 +41,12 @@ EXCHANGES = 2
 EXCHANGES_MAX = 10
 # Relative distance |x - y| / |x| below which two models agree. With non-IID data, predictions are more sensitive to it:
 # three members with different digits ended up to 5 points apart at 0.1, and lose 1 point at 0.04.
-AGREED = 0.03
+AGREEMENT_DISTANCE = 0.03
 FAILED_SHARE_MAX = 0.1  # the distance is unknown where this share of an exchange's blocks has failed
 # With random partners, a node continues while more than this fraction of blocks fails. One diverged block can cost 14
 # points, and it is replaced only after three partners have failed to decode it (codec/unreadable_blocks.py).
-STRAY_SHARE_MAX = 0.002
-LONELY_S = 1.0  # after this long without a partner, the remaining members are assumed to have left
+RESIDUAL_FAILURES_MAX = 0.002
+NO_PARTNER_TIMEOUT_S = 1.0  # after this long without a partner, the remaining members are assumed to have left
 # After this time plus three round trips, we begin an exchange that the partner should have begun. The partner may have
 # no plan, or a different one.
 OVERDUE_S = 1.0
@@ -55,7 +55,7 @@ PATIENCE_S = 8.0  # time limit: a member that needs longer for its last period o
 EXCHANGE_S = 1.0  # added to the time limit for each further exchange that a large model takes
 DOWNLOADING_MAX = 4  # up to this many members download each other's models; for more, pairwise averaging is cheaper
 SLOW_OFFER_S = 0.5  # a link is slow if an offer of the whole model takes longer: a probe behind it would time out
-FAILED_PART = 0.25  # fraction of a piece's failed blocks that count as done; the rest is offered again
+FAILED_BLOCK_WEIGHT = 0.25  # fraction of a piece's failed blocks that count as done; the rest is offered again
 # The side that answers pieces goes on to its next round after this share. Otherwise it would wait in vain where its
 # partner has counted one more piece, such as an exchange from the end of training.
 ANSWERED_SHARE = 0.9
@@ -88,13 +88,13 @@ class FinalAveraging:
         self.began_at = math.inf
         self._step_s = 0.0  # the longest step that may be under way
         self._completed = 0.0  # exchanges of the whole model that we began and completed
-        self._largest = 0  # the largest of these, in blocks
+        self._max_blocks = 0  # the largest of these, in blocks
         self._completed_before: float | None = None  # `_completed` when the last partner stopped training
         self._next_at = math.inf  # the next check whether an exchange should begin
         self._exchange_at: float | None = None  # when the next exchange may begin
-        self._lonely_since = math.inf  # since when there has been no partner
+        self._no_partner_since = math.inf  # since when there has been no partner
         self._distance = 0.0  # between our model and a partner's, in the last exchange; infinite if unknown
-        self._has_strays = False  # in the last exchange
+        self._has_failed_blocks = False  # in the last exchange
         self._shares: defaultdict[bytes, float] = defaultdict(float)  # fraction averaged in pieces, by partner
         self._unreadable: set[bytes] = set()  # partners with which many blocks have failed, and some still do
         self._plan: DimensionExchange | None = None  # None: partners are random
@@ -122,38 +122,43 @@ class FinalAveraging:
     def begin(self, now: float, step_s: float = 0.0) -> None:
         """Starts the final averaging. `step_s` is the duration of one of our training steps."""
         self.began_at = self._next_at = now
-        trained = [member.status for member in self._membership.alive() if is_trained(member)]
+        statuses = [member.status for member in self._membership.alive() if is_trained(member)]
         self.by_download = self.would_download()
-        theirs = [status.run_s / status.step for status in trained if status.step > 0]
-        self._step_s = max(step_s, min(SLOWER_MAX * step_s, max(theirs, default=0.0)))
+        peer_step_times = [status.run_s / status.step for status in statuses if status.step > 0]
+        self._step_s = max(step_s, min(SLOWER_MAX * step_s, max(peer_step_times, default=0.0)))
 
     def would_download(self) -> bool:
         """Returns whether the present members end by downloading each other's models, and not with exchanges."""
-        trained = [member.status for member in self._membership.alive() if is_trained(member)]
-        all_can = all(status.reads_differences for status in (self._membership.status, *trained))
-        return self.by_download or (all_can and len(trained) < DOWNLOADING_MAX)
+        statuses = [member.status for member in self._membership.alive() if is_trained(member)]
+        all_support_download = all(status.reads_differences for status in (self._membership.status, *statuses))
+        return self.by_download or (all_support_download and len(statuses) < DOWNLOADING_MAX)
 
     def release(self) -> None:
         """Allows this node to leave: the trainer has computed the mean, and no longer needs the other members."""
         self._is_released = True
 
-    def choose_form(self, all_know_pieces: bool) -> None:
+    def choose_form(self, all_support_pieces: bool) -> None:
         """Switches to averaging in pieces if a member's link is slow. The choice is final once nobody trains."""
         if self._completed_before is None:
             statuses = (self._membership.status, *(member.status for member in self._membership.alive()))
-            self.is_in_pieces = all_know_pieces and any(status.has_slow_link for status in statuses)
+            self.is_in_pieces = all_support_pieces and any(status.has_slow_link for status in statuses)
 
-    def on_exchanged(self, peer: bytes, done: AnswerReady | Mixed, now: float) -> None:
+    def on_exchanged(self, peer: bytes, result: AnswerReady | Mixed, now: float) -> None:
         """Records the result of a peer's offer, or of one that we have made for the final averaging."""
-        has_answered = isinstance(done, AnswerReady)
+        has_answered = isinstance(result, AnswerReady)
         if self.is_in_pieces and self.has_begun:
-            self._on_piece(peer, done.offered * (1 - (1 - FAILED_PART) * done.failed / done.blocks), now, has_answered)
+            self._on_piece(
+                peer,
+                result.offered * (1 - (1 - FAILED_BLOCK_WEIGHT) * result.failed / result.blocks),
+                now,
+                has_answered,
+            )
             return
-        if done.failed < done.blocks:
+        if result.failed < result.blocks:
             self.on_averaged(peer, now, has_answered)
-        self.on_read(peer, done.blocks, done.failed)
+        self.on_read(peer, result.blocks, result.failed)
         if not has_answered:
-            self.on_mixed(done.distance, done.blocks, done.failed)
+            self.on_mixed(result.distance, result.blocks, result.failed)
 
     def _on_piece(self, peer: bytes, share: float, now: float, has_answered: bool) -> None:
         """Counts a piece. Both sides do so even before they have a plan, or have reached the round with `peer`."""
@@ -182,9 +187,9 @@ class FinalAveraging:
         Quantisation ranges shrink as models converge, so the others cannot decode the offers of a member that has
         missed a round. Each failure widens the ranges again, and the others stay until decoding succeeds.
         """
-        if not self.has_begun or 2 * blocks <= self._largest:
+        if not self.has_begun or 2 * blocks <= self._max_blocks:
             return
-        if failed <= STRAY_SHARE_MAX * blocks:
+        if failed <= RESIDUAL_FAILURES_MAX * blocks:
             self._unreadable.discard(peer)
         elif failed >= FAILED_SHARE_MAX * blocks:
             self._unreadable.add(peer)
@@ -201,13 +206,13 @@ class FinalAveraging:
             blocks: The number of offered blocks.
             failed: The number of blocks that could not be averaged.
         """
-        self._largest = max(self._largest, blocks)
-        if 2 * blocks <= self._largest:
+        self._max_blocks = max(self._max_blocks, blocks)
+        if 2 * blocks <= self._max_blocks:
             return
         if failed < blocks:
             self._completed += 1
         self._distance = distance if failed < FAILED_SHARE_MAX * blocks else math.inf
-        self._has_strays = failed > STRAY_SHARE_MAX * blocks
+        self._has_failed_blocks = failed > RESIDUAL_FAILURES_MAX * blocks
 
     def exchange_is_due(self, now: float) -> bool:
         """Returns True every EXCHANGE_EVERY_S: time to ask `is_over` and `should_exchange`."""
@@ -216,25 +221,25 @@ class FinalAveraging:
         self._next_at = now + EXCHANGE_EVERY_S
         return True
 
-    def should_exchange(self, round_trip_s: float, chance: float, now: float) -> bool:
-        """Returns whether an exchange should begin now. `chance` is a random number in [0, 1)."""
+    def should_exchange(self, round_trip_s: float, jitter: float, now: float) -> bool:
+        """Returns whether an exchange should begin now. `jitter` is a random number in [0, 1)."""
         if self.by_download or self._is_complete:
             return False
-        apart_s = min(APART * round_trip_s, APART_MAX_S)
+        spacing_s = min(SPACING_ROUND_TRIPS * round_trip_s, SPACING_MAX_S)
         self._round_trip_s = round_trip_s
         if self._exchange_at is None:  # by then most swarms have stopped training, and have a plan
-            self._exchange_at = now + APART_MAX_S * (0.5 + chance)
+            self._exchange_at = now + SPACING_MAX_S * (0.5 + jitter)
         if self.is_in_pieces:
             return self._is_piece_due(now)
         if self._plan:
             if self._round < self._plan.round:
                 self._round = self._plan.round
-                self._exchange_at += apart_s
+                self._exchange_at += spacing_s
             wait_s = 0.0 if self._plan.is_first else self._overdue_s
             return not self._plan.is_over and now >= self._exchange_at + wait_s
         if now < self._exchange_at:
             return False
-        self._exchange_at = now + apart_s * (0.5 + chance)
+        self._exchange_at = now + spacing_s * (0.5 + jitter)
         return True
 
     def _is_piece_due(self, now: float) -> bool:
@@ -245,17 +250,17 @@ class FinalAveraging:
         self._takes_turn = self._plan.is_first or self._takes_turn or is_overdue
         return self._takes_turn and not self._plan.is_over
 
-    def piece(self, usual: float, under_way: float) -> float:
-        """Returns the model fraction for the next piece: `usual`, or less at the end of a round, possibly 0.
+    def piece(self, default_share: float, in_flight: float) -> float:
+        """Returns the model fraction for the next piece: `default_share`, or less at the end of a round, possibly 0.
 
-        `under_way` is the total fraction in our open offers.
+        `in_flight` is the total fraction in our open offers.
         """
-        left = 1.0 - self._shares[self.partner] if self.partner else 1.0
-        return max(0.0, min(usual, left - under_way))
+        remaining = 1.0 - self._shares[self.partner] if self.partner else 1.0
+        return max(0.0, min(default_share, remaining - in_flight))
 
-    def is_piece_fine(self, under_way: float) -> bool:
+    def piece_needs_more_bits(self, in_flight: float) -> bool:
         """Returns whether the next piece may hold running statistics, and therefore needs more bits."""
-        return self.partner is None or self._shares[self.partner] + under_way < FINE_SHARE
+        return self.partner is None or self._shares[self.partner] + in_flight < FINE_SHARE
 
     def is_over(self, linked: Collection[bytes], now: float) -> bool:
         """Returns whether this node may leave. A linked newcomer has until PATIENCE_S to download the model."""
@@ -269,26 +274,28 @@ class FinalAveraging:
         if not self.has_begun or self.by_download:
             return self.has_begun and self._is_released
         others = self._membership.alive()
-        patience_s = PATIENCE_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
+        timeout_s = PATIENCE_S + self._step_s + EXCHANGE_S * (self.exchanges - 1)
         if self.is_in_pieces and self._plan:  # a silent partner's turn must become ours before time is up
-            patience_s += self._overdue_s
+            timeout_s += self._overdue_s
         if all(member.status.phase == Phase.DONE for member in others):
             return True
-        if self.is_in_pieces and self._completed_before is None and now - self.began_at > patience_s:
+        if self.is_in_pieces and self._completed_before is None and now - self.began_at > timeout_s:
             # Begin without the members that still train.
             self._completed_before = self._completed
             self._averaged_at = now
         # A plan has a fixed number of exchanges. Where the model takes several, it goes on as long as they succeed.
         is_single = self.exchanges == 1 and not self.is_in_pieces
-        if now - self.began_at > patience_s and (is_single or now - self._averaged_at > patience_s):
-            self.is_cut_short = bool(self._plan) or self.averaged < self.exchanges or self._distance >= AGREED
+        if now - self.began_at > timeout_s and (is_single or now - self._averaged_at > timeout_s):
+            self.is_cut_short = (
+                bool(self._plan) or self.averaged < self.exchanges or self._distance >= AGREEMENT_DISTANCE
+            )
             return True
         # Only linked members: news of the others is late, and their parameters reach us only through these.
         members = self._membership.members
         partners = {peer: members[peer] for peer in linked if peer in members and self._takes_part(members[peer])}
-        self._lonely_since = math.inf if partners else min(self._lonely_since, now)
+        self._no_partner_since = math.inf if partners else min(self._no_partner_since, now)
         if not partners:
-            return now - self._lonely_since >= LONELY_S
+            return now - self._no_partner_since >= NO_PARTNER_TIMEOUT_S
         waits_for_all = self._completed_before is None or not self.is_in_pieces
         if waits_for_all and any(member.status.phase != Phase.SETTLING for member in partners.values()):
             return False
@@ -308,7 +315,7 @@ class FinalAveraging:
             if self._plan.is_over and self._plan.is_exact and self._distance < math.inf and are_readable:
                 return now - self._answered_at >= LINGER_S + 2 * self._round_trip_s
             self._plan = None
-        rounds = EXCHANGES if self._distance < AGREED and not self._has_strays else EXCHANGES_MAX
+        rounds = EXCHANGES if self._distance < AGREEMENT_DISTANCE and not self._has_failed_blocks else EXCHANGES_MAX
         rounds = rounds if are_readable else 2 * EXCHANGES_MAX
         return self._completed - self._completed_before >= rounds * self.exchanges
 
@@ -326,11 +333,11 @@ class FinalAveraging:
             plan = self._plan
             partner = self._plan.partner
             share = self._shares[partner]
-            is_here = partner in partners
-            if is_here and share < (1.0 - ROUNDING if plan.is_first else ANSWERED_SHARE):
+            is_linked = partner in partners
+            if is_linked and share < (1.0 - ROUNDING if plan.is_first else ANSWERED_SHARE):
                 return False
             # A partner that is gone may have counted a few pieces more than we have.
-            self._plan = plan if is_here or share > 0.5 else None
+            self._plan = plan if is_linked or share > 0.5 else None
             self._takes_turn = False
             self._exchange_at = now
             plan.next_round()

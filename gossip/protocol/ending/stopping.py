@@ -21,7 +21,7 @@ from gossip.protocol.members.member import TRAINED, Member, is_trained
 from gossip.protocol.members.membership import Membership
 
 FOLLOWED = "most members have ended the run"
-VOTE_S = 60.0  # how long a directly received vote counts; over a link it is renewed at least every 16 s
+VOTE_TTL_S = 60.0  # how long a directly received vote counts; over a link it is renewed at least every 16 s
 PROGRESS_MIN = 0.001  # the smallest gain of accuracy that is progress: one of the thousand samples of an evaluation
 
 
@@ -39,10 +39,10 @@ class Stopping:
         self._membership = membership
         self._target_accuracy = target_accuracy
         self._plateau = plateau
-        self._best = 0.0
+        self._best_score = 0.0
         self._evaluations_since = 0  # evaluations since the best accuracy grew by PROGRESS_MIN
-        self.wish = ""  # why this node wants the run to end; "" while it does not
-        self._last_wish = ""
+        self.stop_reason = ""  # why this node wants the run to end; "" while it does not
+        self._last_stop_reason = ""
 
     def on_evaluation(self, accuracy: float, balanced: float | None = None) -> None:
         """Updates this node's vote after an evaluation.
@@ -53,42 +53,42 @@ class Stopping:
                 an early model that predicts only the largest class would stay the best.
         """
         score = accuracy if balanced is None else balanced
-        if score >= self._best + PROGRESS_MIN:
-            self._best = score
+        if score >= self._best_score + PROGRESS_MIN:
+            self._best_score = score
             self._evaluations_since = 0
         else:
             self._evaluations_since += 1
         if self._target_accuracy and accuracy >= self._target_accuracy:
-            self.wish = f"an accuracy of {self._target_accuracy:g} is reached"
+            self.stop_reason = f"an accuracy of {self._target_accuracy:g} is reached"
         elif self._plateau and self._evaluations_since >= self._plateau:
-            self.wish = f"{self._plateau} evaluations without progress"
+            self.stop_reason = f"{self._plateau} evaluations without progress"
         else:
-            self.wish = ""
-        self._last_wish = self.wish or self._last_wish
+            self.stop_reason = ""
+        self._last_stop_reason = self.stop_reason or self._last_stop_reason
 
-    def verdict(self, votes_itself: bool, now: float) -> str:
+    def end_reason(self, votes_itself: bool, now: float) -> str:
         """Returns why the run is over, or "" if it is not. `votes_itself` is False for a newcomer without a model."""
-        if not self.wish and not self._membership.members.enders:
+        if not self.stop_reason and not self._membership.members.ending_members:
             return ""
         members = list(self._membership.members.values())
         # Accuracy fluctuates. But once a member has ended its run because of our vote, we cannot withdraw that vote, or
         # we would train on alone.
-        wish = self.wish or (self._last_wish if any(map(has_ended, members)) else "")
-        own = [bool(wish)] if votes_itself else []
-        told = [vote for vote in map(_vote, members) if vote is not None]
+        stop_reason = self.stop_reason or (self._last_stop_reason if any(map(has_ended, members)) else "")
+        own_vote = [bool(stop_reason)] if votes_itself else []
+        all_votes = [vote for vote in map(_vote, members) if vote is not None]
         first_hand = (_first_hand_vote(member, now) for member in members)
-        said = [vote for vote in first_hand if vote is not None]
-        if not (_is_majority(own + told) and _is_majority(own + said)):
+        direct_votes = [vote for vote in first_hand if vote is not None]
+        if not (_is_majority(own_vote + all_votes) and _is_majority(own_vote + direct_votes)):
             return ""
-        return wish or FOLLOWED
+        return stop_reason or FOLLOWED
 
-    def notes(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Returns the state to checkpoint. The stored key "looks_since" counts evaluations without progress."""
-        return {"best": self._best, "looks_since": self._evaluations_since}
+        return {"best": self._best_score, "looks_since": self._evaluations_since}
 
-    def restore(self, notes: Mapping[str, Any]) -> None:
-        self._best = float(notes["best"])
-        self._evaluations_since = int(notes["looks_since"])
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self._best_score = float(state["best"])
+        self._evaluations_since = int(state["looks_since"])
 
 
 def _vote(member: Member) -> bool | None:
@@ -112,7 +112,7 @@ def _first_hand_vote(member: Member, now: float) -> bool | None:
     probes can establish that.
     """
     report = member.report
-    if report is None or now - member.report_at > VOTE_S or member.state == State.DEAD:
+    if report is None or now - member.report_at > VOTE_TTL_S or member.state == State.DEAD:
         return None
     if report.phase in TRAINED:
         return report.wants_end or report.phase == Phase.SETTLING
