@@ -36,26 +36,28 @@ class AbsentClasses:
             return []
         self._counts = counts
         self._checked_at = now
-        own = self._scores.own_classes()
+        own_labels = self._scores.own_classes()
         heard_at: dict[int, float] = {}  # class -> time of the latest status of an unsuspected member that has it
-        suspected: dict[int, None] = {}
-        for member, told in self._scores.others():
+        suspect_labels: dict[int, None] = {}
+        for member, scores in self._scores.others():
             if member.state == State.SUSPECT:
-                suspected |= dict.fromkeys(told.rows)
-            elif is_trained(member) or told.last:  # a member with final scores has stayed to the end
-                heard_at |= {label: max(member.heard_at, heard_at.get(label, -math.inf)) for label in told.rows}
-        absent = tuple(label for label in self._scores.others_classes() if label not in own and label not in heard_at)
+                suspect_labels |= dict.fromkeys(scores.rows)
+            elif is_trained(member) or scores.final_rows:  # a member with final scores has stayed to the end
+                heard_at |= {label: max(member.heard_at, heard_at.get(label, -math.inf)) for label in scores.rows}
+        absent = tuple(
+            label for label in self._scores.others_classes() if label not in own_labels and label not in heard_at
+        )
 
         effects: list[Effect] = []
         if absent != self._absent:
             self._absent = absent
             effects.append(RetainClasses(absent))
-        gone = tuple(label for label in absent if label not in suspected)
-        if gone != self._reported:
-            self._reported = gone
-            effects.append(Emit("classes_absent", {"labels": list(gone)}))
-        others = [at for label, at in heard_at.items() if label not in own]
-        if (others or absent) and min(others, default=now) > self._snapshot_at:
+        confirmed_absent = tuple(label for label in absent if label not in suspect_labels)
+        if confirmed_absent != self._reported:
+            self._reported = confirmed_absent
+            effects.append(Emit("classes_absent", {"labels": list(confirmed_absent)}))
+        heard_times = [at for label, at in heard_at.items() if label not in own_labels]
+        if (heard_times or absent) and min(heard_times, default=now) > self._snapshot_at:
             self._snapshot_at = now
             effects.append(TakeSnapshot())
         return effects

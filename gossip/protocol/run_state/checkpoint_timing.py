@@ -53,8 +53,8 @@ class CheckpointTiming:
             self._due_at = min(self._due_at, now)
             self._is_urgent = True
 
-    def on_tick(self, now: float, notes: Callable[[], dict[str, Any]]) -> list[Effect]:
-        """Request a checkpoint if one is due. `notes` returns the protocol state to save with the trainer's."""
+    def on_tick(self, now: float, get_state: Callable[[], dict[str, Any]]) -> list[Effect]:
+        """Request a checkpoint if one is due. `get_state` returns the protocol state to save with the trainer's."""
         if now < self._due_at:
             return []
         due_at = self._due_at
@@ -67,7 +67,7 @@ class CheckpointTiming:
         self._is_urgent = False
         self._due_at = now + self._every_s - self._lead_s
         self._late_s = now - due_at
-        return [SaveCheckpoint(notes())]
+        return [SaveCheckpoint(get_state())]
 
     def on_saved(self, event: CheckpointSaved) -> list[Effect]:
         self._is_under_way = False

@@ -29,8 +29,8 @@ SAMPLES_MAX = 10**15
 LEARNING_RATE_MAX = 100.0
 # Time until a peer is sent commands again: its status may be as old as a probe and its answer. It doubles, up to the
 # maximum, while the peer takes none of them: versions before 0.3.0 know no bans, and log each one.
-TELL_AGAIN_S = 2.0
-TELL_AGAIN_MAX_S = 600.0
+RESEND_S = 2.0
+RESEND_MAX_S = 600.0
 # Burst size and rate of signature checks per peer. A check costs about 60 us. A new link brings a few commands at once;
 # more than that is an attack, and a genuine command still arrives over the other links.
 CHECKS_AT_ONCE = 16
@@ -52,12 +52,12 @@ def checked_value(name: str, value: str) -> float:
                 raise ValueError(f"{name} {value}: expected no value")
             return 0
         case "set lr":
-            rate = _number(value, float)
+            rate = _parse_number(value, float)
             if not 0 < rate <= LEARNING_RATE_MAX:  # NaN, for text that is no number, compares as false
                 raise ValueError(f"lr={value}: expected a number above 0, at most {LEARNING_RATE_MAX:g}")
             return rate
         case "set samples":
-            samples = _number(value, int)
+            samples = _parse_number(value, int)
             if not 1 <= samples <= SAMPLES_MAX:
                 raise ValueError(f"samples={value}: expected a whole number from 1 to {SAMPLES_MAX}")
             return int(samples)
@@ -66,7 +66,7 @@ def checked_value(name: str, value: str) -> float:
                 raise ValueError(f"ban {value}: expected a member's key, {2 * KEY_BYTES} hex digits")
             return 0
         case "rollback":
-            unix_s = _number(value, int)
+            unix_s = _parse_number(value, int)
             if not 0 <= unix_s <= UNIX_S_MAX:
                 raise ValueError(f"rollback {value}: expected a point in time, as whole seconds of Unix time")
             return int(unix_s)
@@ -79,7 +79,7 @@ def register_of(command: Command) -> str:
     return f"{register} {command.value}" if register in (BAN, ROLLBACK) else register
 
 
-def is_undone(saved_at: float, known: Mapping[str, Sequence[Any]], commands: Iterable[Command]) -> bool:
+def is_undone(saved_at: float, saved_commands: Mapping[str, Sequence[Any]], commands: Iterable[Command]) -> bool:
     """Return whether a checkpoint was written in a part of the run that a rollback has undone.
 
     Args:
@@ -90,11 +90,11 @@ def is_undone(saved_at: float, known: Mapping[str, Sequence[Any]], commands: Ite
     return any(
         saved_at > checked_value(ROLLBACK, command.value)
         for command in commands
-        if command.name == ROLLBACK and known.get(register_of(command), (0,))[0] < command.sequence
+        if command.name == ROLLBACK and saved_commands.get(register_of(command), (0,))[0] < command.sequence
     )
 
 
-def _number(text: str, kind: type[float] | type[int]) -> float:
+def _parse_number(text: str, kind: type[float] | type[int]) -> float:
     try:
         return kind(text)
     except ValueError:
@@ -106,15 +106,15 @@ class Commands:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._held: dict[str, Command] = {}  # by register
-        self._told: dict[bytes, _Told] = {}  # by linked peer
+        self._registers: dict[str, Command] = {}  # by register
+        self._resends: dict[bytes, _ResendState] = {}  # by linked peer
 
     # -- Queries ---------------------------------------------------------------------------------------
 
     @property
     def sequence(self) -> int:
         """The highest sequence number known; 0 before the first command."""
-        return max(command.sequence for command in self._held.values()) if self._held else 0
+        return max(command.sequence for command in self._registers.values()) if self._registers else 0
 
     @property
     def is_paused(self) -> bool:
@@ -137,15 +137,15 @@ class Commands:
 
     def ban_of(self, peer: bytes) -> Command | None:
         """Return the command that bans `peer`, or None."""
-        return self._held.get(f"{BAN} {peer.hex()}") if peer in self._membership.banned else None
+        return self._registers.get(f"{BAN} {peer.hex()}") if peer in self._membership.banned else None
 
     @property
     def bans(self) -> list[Command]:
-        return [command for command in self._held.values() if command.name == BAN]
+        return [command for command in self._registers.values() if command.name == BAN]
 
     @property
     def all(self) -> tuple[Command, ...]:
-        return tuple(self._held.values())
+        return tuple(self._registers.values())
 
     def has_ban(self, sequence: int) -> bool:
         """Return whether we have the ban with this sequence number."""
@@ -157,9 +157,9 @@ class Commands:
 
     # -- Inputs ----------------------------------------------------------------------------------------
 
-    def is_news(self, command: Command) -> bool:
+    def is_new(self, command: Command) -> bool:
         """Return whether `command` would change anything. If not, its signature need not be checked."""
-        return not self._why_not(command)
+        return not self._ignore_reason(command)
 
     def on_command(self, peer: bytes, command: Command, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Store and forward a verified command, or log why it is ignored."""
@@ -169,105 +169,105 @@ class Commands:
             "value": command.value,
             "from": peer.hex()[:8],
         }
-        if why := self._why_not(command):
+        if why := self._ignore_reason(command):
             return [Emit("command_ignored", fields | {"why": why})]
         others = [other for other in linked if other != peer]
         effects: list[Effect] = [Emit("command", fields), *(Send(other, command) for other in others)]
-        return effects + self._hold(command, now)
+        return effects + self._store(command, now)
 
     def on_link_up(self, peer: bytes, now: float) -> list[Effect]:
-        self._told[peer] = _Told(now)
-        return self._later_than(0, peer)
+        self._resends[peer] = _ResendState(now)
+        return self._send_commands_after(0, peer)
 
     def on_link_down(self, peer: bytes) -> None:
-        self._told.pop(peer, None)
+        self._resends.pop(peer, None)
 
     def on_contact(self, peer: bytes, now: float) -> list[Effect]:
         """Send a neighbour that has just sent us a message the commands that, by its status, it lacks."""
         member = self._membership.members.get(peer)
         if member is None or member.status.command >= self.sequence:
             return []
-        told = self._told.setdefault(peer, _Told(-math.inf))
+        resend = self._resends.setdefault(peer, _ResendState(-math.inf))
         gap = member.status.command, self.sequence
-        is_repeat = gap == told.gap
-        if now < told.at + (told.wait_s if is_repeat else TELL_AGAIN_S):
+        is_repeat = gap == resend.gap
+        if now < resend.at + (resend.wait_s if is_repeat else RESEND_S):
             return []
-        told.wait_s = min(TELL_AGAIN_MAX_S, 2 * told.wait_s) if is_repeat else TELL_AGAIN_S
-        told.at = now
-        told.gap = gap
-        return self._later_than(member.status.command, peer)
+        resend.wait_s = min(RESEND_MAX_S, 2 * resend.wait_s) if is_repeat else RESEND_S
+        resend.at = now
+        resend.gap = gap
+        return self._send_commands_after(member.status.command, peer)
 
     # -- Checkpoints -----------------------------------------------------------------------------------
 
-    def notes(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the registers as plain JSON for a checkpoint."""
         return {
             register: [command.sequence, command.name, command.value, command.signature.hex()]
-            for register, command in self._held.items()
+            for register, command in self._registers.items()
         }
 
-    def restore(self, notes: dict[str, Any]) -> None:
-        """Read `notes` from a checkpoint. Raises ValueError or TypeError where they are malformed."""
-        self.take_up(
+    def restore(self, state: dict[str, Any]) -> None:
+        """Read `state` from a checkpoint. Raises ValueError or TypeError where they are malformed."""
+        self.restore_commands(
             Command(sequence, name, value, bytes.fromhex(signature))
-            for sequence, name, value, signature in notes.values()
+            for sequence, name, value, signature in state.values()
         )
 
-    def take_up(self, commands: Iterable[Command]) -> None:
+    def restore_commands(self, commands: Iterable[Command]) -> None:
         """Restore commands that were saved before a restart."""
         for command in commands:
-            if self.is_news(command):
-                self._hold(command, now=0.0)
+            if self.is_new(command):
+                self._store(command, now=0.0)
 
     # -- Decisions -------------------------------------------------------------------------------------
 
-    def _hold(self, command: Command, now: float) -> list[Effect]:
-        self._held[register_of(command)] = command
+    def _store(self, command: Command, now: float) -> list[Effect]:
+        self._registers[register_of(command)] = command
         self._membership.set_status(command=self.sequence)
         if command.name == ROLLBACK:
             self._membership.rolled_back = max(self._membership.rolled_back, command.sequence)
         return self._membership.ban(bytes.fromhex(command.value), now) if command.name == BAN else []
 
-    def _why_not(self, command: Command) -> str:
+    def _ignore_reason(self, command: Command) -> str:
         """Return why a command has no effect, or "" if it has one."""
         try:
             checked_value(command.name, command.value)
         except ValueError as error:
             return str(error)
-        held = self._held.get(register_of(command))
-        if held is None or _order(command) > _order(held):
+        current = self._registers.get(register_of(command))
+        if current is None or _sort_key(command) > _sort_key(current):
             return ""
-        return "known already" if command == held else f"older than command {held.sequence}, which holds"
+        return "known already" if command == current else f"older than command {current.sequence}, which holds"
 
-    def _later_than(self, known: int, peer: bytes) -> list[Effect]:
-        """Send `peer` up to CHECKS_AT_ONCE commands with a sequence number above `known`, lowest first."""
-        later = sorted((c for c in self._held.values() if c.sequence > known), key=_order)
+    def _send_commands_after(self, sequence: int, peer: bytes) -> list[Effect]:
+        """Send `peer` up to CHECKS_AT_ONCE commands with a sequence number above `sequence`, lowest first."""
+        later = sorted((c for c in self._registers.values() if c.sequence > sequence), key=_sort_key)
         return [Send(peer, command) for command in later[:CHECKS_AT_ONCE]]
 
     def _name_in(self, register: str) -> str:
-        return self._held[register].name if register in self._held else ""
+        return self._registers[register].name if register in self._registers else ""
 
     def _value_in(self, register: str) -> float | None:
-        if register not in self._held:
+        if register not in self._registers:
             return None
-        return checked_value(self._held[register].name, self._held[register].value)
+        return checked_value(self._registers[register].name, self._registers[register].value)
 
 
-def _order(command: Command) -> tuple[int, str, str]:
+def _sort_key(command: Command) -> tuple[int, str, str]:
     """Order commands by sequence number. Ties (an owner at two terminals) are broken the same way on every node."""
     return command.sequence, command.name, command.value
 
 
 @dataclass(slots=True)
-class _Told:
+class _ResendState:
     """When a linked peer was last sent commands that it lacked."""
 
     at: float
     gap: tuple[int, int] = (0, 0)  # the latest command that it knew then, and the latest that we knew
-    wait_s: float = TELL_AGAIN_S  # until it is sent the same again
+    wait_s: float = RESEND_S  # until it is sent the same again
 
 
-class Checks:
+class SignatureCheckLimiter:
     """Limits the signature checks per linked peer: CHECKS_AT_ONCE, then CHECKS_PER_S."""
 
     def __init__(self) -> None:
@@ -275,10 +275,10 @@ class Checks:
 
     def take(self, peer: bytes, now: float) -> bool:
         """Count one check for `peer`. False if it has used up its share."""
-        left, since = self._by_peer.get(peer, (CHECKS_AT_ONCE, now))
-        left = min(CHECKS_AT_ONCE, left + (now - since) * CHECKS_PER_S)
-        self._by_peer[peer] = (left - 1 if left >= 1 else left), now
-        return left >= 1
+        tokens, since = self._by_peer.get(peer, (CHECKS_AT_ONCE, now))
+        tokens = min(CHECKS_AT_ONCE, tokens + (now - since) * CHECKS_PER_S)
+        self._by_peer[peer] = (tokens - 1 if tokens >= 1 else tokens), now
+        return tokens >= 1
 
     def forget(self, peer: bytes) -> None:
         self._by_peer.pop(peer, None)

@@ -14,34 +14,34 @@ class EvaluationBudget:
     """Limits the time spent on evaluations. Those that become due while one is postponed are merged with it."""
 
     def __init__(self) -> None:
-        self._since: float | None = None
+        self._started_at: float | None = None
         self._is_due = False
-        self._open = 0  # evaluations that have started and not finished
+        self._pending = 0  # evaluations that have started and not finished
         self._spent_s = 0.0
         self._last_s: float | None = None
 
-    def begins_one(self, is_due: bool, now: float) -> bool:
+    def try_start_evaluation(self, is_due: bool, now: float) -> bool:
         """Return whether to start an evaluation now. Call it after each report of the trainer.
 
         Args:
             is_due: Whether the run's progress has made another evaluation due since the last call.
             now: The current time in seconds.
         """
-        if self._since is None:
-            self._since = now
+        if self._started_at is None:
+            self._started_at = now
         self._is_due |= is_due
-        if not self._is_due or not self._can_afford(SHARE_MAX * (now - self._since)):
+        if not self._is_due or not self._can_afford(SHARE_MAX * (now - self._started_at)):
             return False
         self._is_due = False
-        self._open += 1
+        self._pending += 1
         return True
 
     def on_evaluated(self, seconds: float) -> None:
-        self._open = max(0, self._open - 1)  # the final evaluation bypasses the budget
+        self._pending = max(0, self._pending - 1)  # the final evaluation bypasses the budget
         self._spent_s += seconds
         self._last_s = seconds
 
     def _can_afford(self, budget_s: float) -> bool:
         if self._last_s is None:
-            return not self._open
-        return self._spent_s + (self._open + 1) * self._last_s <= budget_s
+            return not self._pending
+        return self._spent_s + (self._pending + 1) * self._last_s <= budget_s

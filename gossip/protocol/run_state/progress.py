@@ -35,14 +35,14 @@ class RunProgress:
         counts_steps: bool = False,
     ) -> None:
         self._membership = membership
-        self._done = "steps have been made" if counts_steps else "samples have been trained on"
+        self._limit_description = "steps have been made" if counts_steps else "samples have been trained on"
         self.samples_total = samples_total  # the swarm's owner may change it
         self._time_s = time_s
         self.clock = SwarmClock(membership)
         self._stopping = Stopping(membership, target_accuracy, plateau)
         self.early = EarlyStopping(membership, early_stop_after_s)
         self._evaluations = 0
-        self._end = ""
+        self._end_reason = ""
         self._has_stopped = False
         self._follows_others = False
 
@@ -70,11 +70,11 @@ class RunProgress:
         """How many members train now, counting this node as one of them."""
         return 1 if self._membership.cut_off_from else 1 + sum(map(is_stepping, self._membership.alive()))
 
-    def while_all_take(self, samples: int) -> float:
+    def fraction_for_samples(self, samples: int) -> float:
         """Returns by how much `fraction` grows while we and every member that trains process `samples` each."""
         return self.early.speed_up * self.training_members * samples / self.samples_total
 
-    def while_s(self, seconds: float, now: float) -> float:
+    def fraction_for_seconds(self, seconds: float, now: float) -> float:
         """Returns by how much `fraction` grows in `seconds`, a short time."""
         per_s = max(self.clock.samples_per_s(now) / self.samples_total, 1 / self._time_s)
         return seconds * per_s * self.early.speed_up
@@ -96,71 +96,73 @@ class RunProgress:
     @property
     def end(self) -> str:
         """Why the run is over, in a few words; "" while it goes on."""
-        return CONVERGED if self._end == FOLLOWED and self.is_cooling_down else self._end
+        return CONVERGED if self._end_reason == FOLLOWED and self.is_cooling_down else self._end_reason
 
     @property
     def is_over(self) -> bool:
-        return bool(self._end)
+        return bool(self._end_reason)
 
     @property
     def may_be_over(self) -> bool:
         """Whether the run is over according to a newcomer's provisional clock, which may still be wrong."""
-        return self.clock.is_provisional and not self._end and self.fraction >= 1.0
+        return self.clock.is_provisional and not self._end_reason and self.fraction >= 1.0
 
     @property
     def wants_end(self) -> bool:
         """Whether this node votes to end the run."""
-        return bool(self._end or (self._stopping.wish and not self._has_stopped))
+        return bool(self._end_reason or (self._stopping.stop_reason and not self._has_stopped))
 
     # -- Inputs ----------------------------------------------------------------------------------------
 
     def begin(self, own_samples: int, now: float) -> None:
         """Adopts the swarm's position in the run. Called when this node has the model and begins to train."""
         self.clock.begin(own_samples, now)
-        self._end = ""  # judged anew: until now we only knew what others said
+        self._end_reason = ""  # judged anew: until now we only knew what others said
         self._evaluations = max(self._evaluations, self._evaluations_due())
-        self._judge(now)
+        self._check_end(now)
 
     def on_steps(self, own_samples: int, now: float, step_samples: float = 0.0) -> None:
         """Records our trainer's total sample count, and the number of samples per step."""
         self.clock.on_steps(own_samples, now, step_samples)
-        by_now = self.share((self.clock.samples_by(now), self.clock.run_s))
+        estimated_fraction = self.share((self.clock.samples_by(now), self.clock.run_s))
         # At once after a long step, and where an evaluation or the end is due, so that a run of one second, too,
         # ends at the right time.
-        is_due = int(by_now * EVALUATIONS) > self._evaluations or (by_now >= 1.0 and not self._end)
+        is_due = int(estimated_fraction * EVALUATIONS) > self._evaluations or (
+            estimated_fraction >= 1.0 and not self._end_reason
+        )
         self.advance(now, at_once=self.clock.speed.has_long_steps or is_due)
 
     def on_evaluation(self, accuracy: float, now: float, balanced: float | None = None) -> None:
         """Records the accuracy of an evaluation on held-out samples, which may end the run."""
         self._stopping.on_evaluation(accuracy, balanced)
-        self._judge(now)
+        self._check_end(now)
 
     def advance(self, now: float, at_once: bool = False) -> None:
         """Advances the clock and updates our status, at most a few times a second unless `at_once`."""
         if self.clock.advance(now, at_once):
-            self._judge(now)
+            self._check_end(now)
 
     def follow_others(self, now: float) -> None:
         """Ends the run even without a majority, because the others have ended it and we cannot continue alone."""
         self._follows_others = True
-        self._judge(now)
+        self._check_end(now)
 
     def stop(self, now: float) -> None:
         """Records that this node has stopped training, because the run is over or the node leaves."""
         self.clock.stop()
         self._has_stopped = True
-        self.tell(now)
+        self.publish(now)
 
     def pause(self, now: float) -> None:
         """Stops the run time and the count of our own samples until `resume`."""
         self.clock.pause(now)
-        self.tell(now)
+        self.publish(now)
 
     def resume(self, now: float) -> None:
         self.clock.resume(now)
-        self.tell(now)
+        self.publish(now)
 
-    def tell(self, now: float) -> None:
+    def publish(self, now: float) -> None:
         """Writes the clock's reading, and whether we want the run to end, into our status."""
         self._membership.set_status(wants_end=self.wants_end, **self.clock.status_fields(now))
 
@@ -174,17 +176,17 @@ class RunProgress:
 
     # -- Checkpoints -----------------------------------------------------------------------------------
 
-    def notes(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Returns the state to checkpoint, as plain JSON. The stored key "looks" counts evaluations."""
-        own = {"stopping": self._stopping.notes(), "looks": self._evaluations}
-        return self.clock.notes() | self.early.notes() | own
+        state = {"stopping": self._stopping.state_dict(), "looks": self._evaluations}
+        return self.clock.state_dict() | self.early.state_dict() | state
 
-    def restore(self, notes: Mapping[str, Any]) -> None:
-        """Restores `notes`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
-        self.clock.restore(notes)
-        self.early.restore(notes)
-        self._stopping.restore(notes["stopping"])
-        self._evaluations = int(notes["looks"])
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Restores `state`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
+        self.clock.restore(state)
+        self.early.restore(state)
+        self._stopping.restore(state["stopping"])
+        self._evaluations = int(state["looks"])
 
     # -- Internals --------------------------------------------------------------------------------------
 
@@ -201,21 +203,21 @@ class RunProgress:
         ended = sum(member.status.phase in (Phase.SETTLING, Phase.DONE) for member in members)
         return ended > 1 and not any(map(is_stepping, members))
 
-    def _judge(self, now: float) -> None:
+    def _check_end(self, now: float) -> None:
         if self.clock.has_begun and not self._has_stopped:
             self.early.count(self._share_of_limit(self.reading), self.run_s, now)
         # Before `begin` the end is judged anew each time: what a newcomer hears until it has a model is not final.
         if self._follows_others:
-            self._end = self._end or FOLLOWED
+            self._end_reason = self._end_reason or FOLLOWED
         elif self.clock.is_provisional and not self._have_others_ended():
-            self._end = ""
-        elif not self._end or not self.clock.has_begun:
+            self._end_reason = ""
+        elif not self._end_reason or not self.clock.has_begun:
             if self.clock.has_reached(self.samples_total):
-                self._end = f"all {self.samples_total:,} {self._done}"
+                self._end_reason = f"all {self.samples_total:,} {self._limit_description}"
             elif self.clock.run_s >= self._time_s:
-                self._end = f"its time limit of {self._time_s:g} s has passed"
+                self._end_reason = f"its time limit of {self._time_s:g} s has passed"
             elif self.is_cooling_down and self.fraction >= 1.0:
-                self._end = CONVERGED
+                self._end_reason = CONVERGED
             else:
-                self._end = self._stopping.verdict(votes_itself=self.clock.has_begun, now=now)
-        self.tell(now)
+                self._end_reason = self._stopping.end_reason(votes_itself=self.clock.has_begun, now=now)
+        self.publish(now)

@@ -26,13 +26,13 @@ class _Audit:
     body: bytes | None = None  # None until the trainer is done
 
 
-class ShownWork:
+class AuditResponder:
     """Tracks the audit in progress, and rate-limits new ones."""
 
     def __init__(self, incarnation: int) -> None:
         self._incarnation = incarnation
         self._audit: _Audit | None = None
-        self._free_at = -math.inf
+        self._next_audit_at = -math.inf
         self._asked_at: dict[bytes, float] = {}
 
     def on_request(self, peer: bytes, request: WorkRequest, step_s: float, is_busy: bool, now: float) -> list[Effect]:
@@ -53,7 +53,7 @@ class ShownWork:
             return []  # `on_ready` will send the first part
         if is_busy:
             return [_refusal(peer, request.offset, "BUSY")]
-        return self._piece(audit, request.offset)
+        return self._send_part(audit, request.offset)
 
     def on_ready(self, event: WorkReady) -> list[Effect]:
         audit = self._audit
@@ -63,8 +63,8 @@ class ShownWork:
             self._audit = None
             return [_refusal(event.peer, 0, event.why)]
         audit.body = event.body
-        note = Emit("work_shown", {"peer": event.peer.hex()[:8], "bytes": len(event.body)})
-        return [note, *self._piece(audit, 0)]
+        log_event = Emit("work_shown", {"peer": event.peer.hex()[:8], "bytes": len(event.body)})
+        return [log_event, *self._send_part(audit, 0)]
 
     def on_link_down(self, peer: bytes) -> None:
         if self._audit is not None and self._audit.peer == peer:
@@ -74,20 +74,20 @@ class ShownWork:
         if request.offset:
             return [_refusal(peer, request.offset, "GONE")]
         self._asked_at = {key: at for key, at in self._asked_at.items() if now < at + SAME_PEER_S}
-        is_taken = self._audit is not None and now < self._audit.asked_at + SILENT_S
-        if is_taken or now < self._free_at or peer in self._asked_at:
+        is_occupied = self._audit is not None and now < self._audit.asked_at + SILENT_S
+        if is_occupied or now < self._next_audit_at or peer in self._asked_at:
             return [_refusal(peer, 0, "BUSY")]
-        self._free_at = now + max(EVERY_S, EVERY_STEPS * step_s)
+        self._next_audit_at = now + max(EVERY_S, EVERY_STEPS * step_s)
         self._asked_at[peer] = now
         self._audit = _Audit(peer, request.number, now)
         return [ShowWork(peer, request.number)]
 
-    def _piece(self, audit: _Audit, offset: int) -> list[Effect]:
+    def _send_part(self, audit: _Audit, offset: int) -> list[Effect]:
         """Send the part of the evidence at `offset`, prefixed with the total size."""
         assert audit.body is not None
-        piece = audit.body[offset : offset + PIECE_BYTES]
+        part = audit.body[offset : offset + PIECE_BYTES]
         header = Header(PayloadKind.WORK, self._incarnation, offset, 0)
-        effects: list[Effect] = [SendPayload(audit.peer, header, len(audit.body).to_bytes(4, "little") + piece)]
+        effects: list[Effect] = [SendPayload(audit.peer, header, len(audit.body).to_bytes(4, "little") + part)]
         if offset + PIECE_BYTES >= len(audit.body):
             self._audit = None  # after the last part, free the evidence, which is about as large as the model
         return effects

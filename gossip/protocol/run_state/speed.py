@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-SPEED_OVER_S = 5.0  # time window of the measurement: a single report of a slow node says little about its speed
+WINDOW_S = 5.0  # time window of the measurement: a single report of a slow node says little about its speed
 LONG_STEP_S = 0.1  # steps that take at least this long update the swarm's clock immediately
 
 
@@ -14,56 +14,56 @@ class Speed:
     def __init__(self) -> None:
         self.initial_per_s = 0.0  # samples per second, used until there is a measurement
         self.samples = 0
-        self._at = 0.0
-        self._gap_s = 0.0  # time between the last two reports
+        self._last_report_at = 0.0
+        self._report_interval_s = 0.0  # time between the last two reports
         self._step_samples = 0.0  # samples in one step, where known
-        self._is_single = False  # the last report was of one step
+        self._was_single_step = False  # the last report was of one step
         self.is_measured = False  # stays true after a pause: `initial_per_s` is then the speed measured before it
         self._reports: deque[tuple[float, int]] = deque()  # (time, samples) of reports within WINDOW_S
 
     def restart(self, samples: int, now: float) -> None:
         self.samples = samples
-        self._at = now
-        self._gap_s = 0.0
+        self._last_report_at = now
+        self._report_interval_s = 0.0
         self._reports = deque([(now, samples)])
 
     def on_count(self, samples: int, now: float, step_samples: float = 0.0) -> None:
         """Records the trainer's total sample count. `step_samples` is the number per step, or 0 if unknown."""
         self.is_measured = True
         self._step_samples = step_samples
-        self._is_single = samples - self.samples <= step_samples
-        self._gap_s = now - self._at
-        self._at = now
+        self._was_single_step = samples - self.samples <= step_samples
+        self._report_interval_s = now - self._last_report_at
+        self._last_report_at = now
         self.samples = samples
-        while len(self._reports) > 1 and self._reports[1][0] <= now - SPEED_OVER_S:
+        while len(self._reports) > 1 and self._reports[1][0] <= now - WINDOW_S:
             self._reports.popleft()
-        if not self._reports or now - self._reports[-1][0] >= SPEED_OVER_S / 10:
+        if not self._reports or now - self._reports[-1][0] >= WINDOW_S / 10:
             self._reports.append((now, samples))
 
     def on_stall(self, seconds: float) -> None:
         """Excludes from the measurement a time in which this process was suspended."""
-        self._at += seconds
+        self._last_report_at += seconds
         self._reports = deque((at + seconds, samples) for at, samples in self._reports)
 
     @property
     def has_long_steps(self) -> bool:
         """Whether steps are so slow that the trainer reports each one separately."""
-        return self._is_single and self._gap_s >= LONG_STEP_S
+        return self._was_single_step and self._report_interval_s >= LONG_STEP_S
 
     def per_s(self, now: float) -> float:
         """Returns the samples per second over the last WINDOW_S; falls towards 0 while no reports arrive."""
         if not self._reports:
             return self.initial_per_s
-        since, before = self._reports[0]
-        elapsed_s = self._at - since
+        start_time, start_samples = self._reports[0]
+        elapsed_s = self._last_report_at - start_time
         if elapsed_s <= 0:
             return self.initial_per_s
-        is_silent = now - self._at > max(SPEED_OVER_S, 2 * elapsed_s)
-        return (self.samples - before) / (now - since if is_silent else elapsed_s)
+        is_silent = now - self._last_report_at > max(WINDOW_S, 2 * elapsed_s)
+        return (self.samples - start_samples) / (now - start_time if is_silent else elapsed_s)
 
     def since_report(self, now: float) -> float:
         """Returns an estimate of the samples since the last report, without those of the step that is under way.
 
         At most one reporting interval's worth: a trainer that reports each step has none to add.
         """
-        return max(0.0, min(now - self._at, self._gap_s) * self.per_s(now) - self._step_samples)
+        return max(0.0, min(now - self._last_report_at, self._report_interval_s) * self.per_s(now) - self._step_samples)

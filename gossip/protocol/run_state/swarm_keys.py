@@ -63,15 +63,15 @@ NO_KEYS = KeptKeys()
 class SwarmKeys:
     """One node's copy of the keys."""
 
-    def __init__(self, membership: Membership, commands: Commands, kept: KeptKeys) -> None:
+    def __init__(self, membership: Membership, commands: Commands, saved: KeptKeys) -> None:
         self._membership = membership
         self._commands = commands
-        self._unix_s = kept.unix_s
-        self.key = kept.key
-        self.told = kept.told
-        self.earlier = kept.earlier
-        self.met = dict(kept.met)
-        self._proven: dict[bytes, None] = {}  # neighbours that are allowed to have the latest key
+        self._unix_s = saved.unix_s
+        self.key = saved.key
+        self.told = saved.told
+        self.earlier = saved.earlier
+        self.met = dict(saved.met)
+        self._authorised: dict[bytes, None] = {}  # neighbours that are allowed to have the latest key
         self._check_at = math.inf  # when links to others are closed
 
     @property
@@ -120,45 +120,45 @@ class SwarmKeys:
         if it was a member before the ban.
         """
         if self._check_at == math.inf or self.may_use(peer, self.earlier[0]):
-            self._proven[peer] = None
-        return self.tell(peer)
+            self._authorised[peer] = None
+        return self.send_key(peer)
 
     def on_link_down(self, peer: bytes) -> None:
-        self._proven.pop(peer, None)
+        self._authorised.pop(peer, None)
 
-    def tell(self, peer: bytes) -> list[Effect]:
+    def send_key(self, peer: bytes) -> list[Effect]:
         """Send `peer` the latest key, if it may have it. Call this after the bans were sent to it."""
-        return [Send(peer, self.told)] if self.told is not None and peer in self._proven else []
+        return [Send(peer, self.told)] if self.told is not None and peer in self._authorised else []
 
-    def is_news(self, message: SwarmKey) -> bool:
+    def is_new(self, message: SwarmKey) -> bool:
         """Return whether this key is newer than ours. If not, its signature need not be checked."""
         return message.sequence > self.began
 
     def on_key(self, peer: bytes, message: SwarmKey, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Adopt a verified key, and forward it to the members that we had met before the ban."""
         if message == self.told:
-            self._proven[peer] = None
-        if not self.is_news(message):
+            self._authorised[peer] = None
+        if not self.is_new(message):
             return []
         fields = {"sequence": message.sequence, "from": peer.hex()[:8]}
         if not self._commands.has_ban(message.sequence):  # else we might give the key to the banned member
             return [Emit("key_ignored", fields | {"why": "its ban is not known here yet"})]
-        before = EarlierKey(self.key, self.began)
+        previous_key = EarlierKey(self.key, self.began)
         self.told = message
         if message.key == self.key:  # we have joined with it
             return []
         self.key = message.key
-        self.earlier = (before, *self.earlier)[:EARLIER_MAX]
-        first_ban = self._commands.first_ban_after(before.began)
+        self.earlier = (previous_key, *self.earlier)[:EARLIER_MAX]
+        first_ban = self._commands.first_ban_after(previous_key.began)
         others = [other for other in linked if other != peer and other not in self._membership.banned]
-        known = [other for other in others if self._was_met_before(other, first_ban)]
-        self._proven = dict.fromkeys([peer, *known])
+        trusted_peers = [other for other in others if self._was_met_before(other, first_ban)]
+        self._authorised = dict.fromkeys([peer, *trusted_peers])
         self._check_at = now + PROOF_S
-        return [Emit("key_changed", fields), *(Send(other, message) for other in known)]
+        return [Emit("key_changed", fields), *(Send(other, message) for other in trusted_peers)]
 
     def on_tick(self, now: float, linked: Iterable[bytes]) -> list[bytes]:
         """Return the neighbours to disconnect: those that we did not meet before the ban and that lack the new key."""
         if now < self._check_at:
             return []
         self._check_at = math.inf
-        return [peer for peer in linked if peer not in self._proven]
+        return [peer for peer in linked if peer not in self._authorised]

@@ -26,16 +26,18 @@ AWAY_S = 600.0  # a longer break between two exchanges does not count as time th
 
 
 @dataclass(slots=True)
-class _Peer:
+class _PeerRecord:
     """The observed contribution of one peer since our first exchange with it."""
 
     name: str = ""
     exchanges: int = 0
     samples: int = 0
     seconds: float = 0.0
-    claimed: int | None = None  # its reported sample count at `at`; None before the first exchange since our start
-    at: float = 0.0
-    ask_at: float = ASK_AFTER  # exchange count at which to request its records again
+    claimed: int | None = (
+        None  # its reported sample count at `claimed_at`; None before the first exchange since our start
+    )
+    claimed_at: float = 0.0
+    next_request_exchanges: float = ASK_AFTER  # exchange count at which to request its records again
     asked_at: float = -math.inf
     unanswered: int = 0
 
@@ -47,13 +49,13 @@ class Vouching:
         """Start with no records. `name` is the user's display name, which is sent with our records."""
         self.heard: dict[bytes, Thanks] = {}  # by peer, its latest answer
         self._name = name
-        self._peers: dict[bytes, _Peer] = {}
+        self._peers: dict[bytes, _PeerRecord] = {}
         self._answered_at: dict[bytes, float] = {}
 
     def thanks(self) -> Thanks:
         """Return our records as a Thanks message, the peers with the most exchanges first."""
-        most = sorted(self._peers.items(), key=lambda item: (-item[1].exchanges, item[0]))
-        helpers: list[Helper] = [(key, p.name, p.exchanges, p.samples, int(p.seconds)) for key, p in most]
+        ranked = sorted(self._peers.items(), key=lambda item: (-item[1].exchanges, item[0]))
+        helpers: list[Helper] = [(key, p.name, p.exchanges, p.samples, int(p.seconds)) for key, p in ranked]
         return Thanks(self._name, tuple(helpers))
 
     def on_exchanged(
@@ -68,28 +70,30 @@ class Vouching:
             now: The current time in seconds.
             is_last: Whether the exchange is part of the final averaging.
         """
-        seen = self._peers.get(peer) or self._begin(peer)
-        seen.exchanges += 1
-        if seen.claimed is None:
-            seen.claimed = claimed
-            seen.at = now
+        record = self._peers.get(peer) or self._add_peer(peer)
+        record.exchanges += 1
+        if record.claimed is None:
+            record.claimed = claimed
+            record.claimed_at = now
         elif possible_per_s > 0:  # otherwise the increase is counted at a later exchange
-            elapsed_s = now - seen.at
-            grown = min(claimed - seen.claimed, possible_per_s * elapsed_s)
-            seen.samples = min(COUNT_MAX, seen.samples + max(0, int(grown)))
-            seen.seconds += elapsed_s if elapsed_s <= AWAY_S else 0.0
-            seen.claimed = claimed
-            seen.at = now
-        is_due = (is_last or seen.exchanges >= seen.ask_at) and now >= seen.asked_at + ASK_EVERY_S
-        if not is_due or seen.unanswered >= UNANSWERED_MAX:
+            elapsed_s = now - record.claimed_at
+            increase = min(claimed - record.claimed, possible_per_s * elapsed_s)
+            record.samples = min(COUNT_MAX, record.samples + max(0, int(increase)))
+            record.seconds += elapsed_s if elapsed_s <= AWAY_S else 0.0
+            record.claimed = claimed
+            record.claimed_at = now
+        is_due = (is_last or record.exchanges >= record.next_request_exchanges) and now >= record.asked_at + ASK_EVERY_S
+        if not is_due or record.unanswered >= UNANSWERED_MAX:
             return []
-        seen.ask_at = ASK_AGAIN * seen.exchanges
-        seen.asked_at = now
-        seen.unanswered += 1
+        record.next_request_exchanges = ASK_AGAIN * record.exchanges
+        record.asked_at = now
+        record.unanswered += 1
         return [Send(peer, ThanksRequest())]
 
     def on_request(self, peer: bytes, now: float) -> list[Effect]:
-        self._answered_at = {key: at for key, at in self._answered_at.items() if now < at + ANSWER_EVERY_S}
+        self._answered_at = {
+            key: answered_at for key, answered_at in self._answered_at.items() if now < answered_at + ANSWER_EVERY_S
+        }
         if peer in self._answered_at:
             return []
         self._answered_at[peer] = now
@@ -97,25 +101,27 @@ class Vouching:
 
     def on_thanks(self, peer: bytes, thanks: Thanks) -> None:
         """Store the records of `peer`, unless we did not request them."""
-        seen = self._peers.get(peer)
-        if seen is not None and seen.unanswered:
-            seen.name = thanks.name
-            seen.unanswered = 0
+        record = self._peers.get(peer)
+        if record is not None and record.unanswered:
+            record.name = thanks.name
+            record.unanswered = 0
             self.heard[peer] = thanks
 
     def notes(self) -> list[list[Any]]:
         """Return our records as plain JSON for a checkpoint."""
         return [[key.hex(), *others] for key, *others in self.thanks().helpers]
 
-    def restore(self, notes: list[list[Any]]) -> None:
-        for key, name, exchanges, samples, seconds in notes:
-            self._peers[bytes.fromhex(key)] = _Peer(name, exchanges, samples, seconds, ask_at=exchanges + 1)
+    def restore(self, state: list[list[Any]]) -> None:
+        for key, name, exchanges, samples, seconds in state:
+            self._peers[bytes.fromhex(key)] = _PeerRecord(
+                name, exchanges, samples, seconds, next_request_exchanges=exchanges + 1
+            )
 
-    def _begin(self, peer: bytes) -> _Peer:
+    def _add_peer(self, peer: bytes) -> _PeerRecord:
         """Create the record of a new peer. If the table is full, drop the peer with the fewest exchanges."""
         if len(self._peers) >= HELPERS_MAX:
-            least = min(self._peers, key=lambda key: self._peers[key].exchanges)
-            del self._peers[least]
-            self.heard.pop(least, None)
-        self._peers[peer] = _Peer()
+            least_active = min(self._peers, key=lambda key: self._peers[key].exchanges)
+            del self._peers[least_active]
+            self.heard.pop(least_active, None)
+        self._peers[peer] = _PeerRecord()
         return self._peers[peer]
