@@ -36,7 +36,7 @@ class Donor:
         self._rng = rng
         self.serving: list[tuple[bytes, int]] = []  # fragments being prepared: for whom, and which
         self._asked_at: dict[bytes, float] = {}  # newcomer -> time of its last request; each entry is a slot
-        self._named_at: dict[bytes, int] = {}  # member -> number of the refusal that named it last
+        self._suggested_in: dict[bytes, int] = {}  # member -> number of the refusal that named it last
         self._refusals = count(1)
         self._refused_in_debt_at = -math.inf  # last refusal because the upload cap was spent
 
@@ -46,7 +46,7 @@ class Donor:
         return list(self._asked_at)
 
     def on_request(
-        self, peer: bytes, request: FragmentRequest, able: bool, now: float, in_debt: bool = False
+        self, peer: bytes, request: FragmentRequest, is_ready: bool, now: float, in_debt: bool = False
     ) -> list[Effect]:
         """Start encoding the requested fragment, or refuse the request.
 
@@ -59,16 +59,21 @@ class Donor:
         """
         index = request.index
         start = request.start
-        if not able or (index >= self._fragments and index != fingerprint_index(self._fragments)):
-            return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if able else "NOT_READY")]
+        if not is_ready or (index >= self._fragments and index != fingerprint_index(self._fragments)):
+            return [self._refuse(peer, index, "NO_SUCH_FRAGMENT" if is_ready else "NOT_READY")]
         self._free_slots(now)
         has_slot = peer in self._asked_at or len(self._asked_at) < JOINERS_MAX
-        for_one = DIFFERENCES_MAX if start else FOR_ONE_MAX
-        for_all = JOINERS_MAX * DIFFERENCES_MAX if start else SERVING_MAX
-        if in_debt or not has_slot or self._in_work()[peer] >= for_one or len(self.serving) >= for_all:
+        per_peer_limit = DIFFERENCES_MAX if start else FOR_ONE_MAX
+        total_limit = JOINERS_MAX * DIFFERENCES_MAX if start else SERVING_MAX
+        if (
+            in_debt
+            or not has_slot
+            or self._pending_by_peer()[peer] >= per_peer_limit
+            or len(self.serving) >= total_limit
+        ):
             self._refused_in_debt_at = now if in_debt else self._refused_in_debt_at
-            note = Emit("joiner_refused", {"peer": peer.hex()[:8], "index": index, "serving": len(self._asked_at)})
-            return [note, self._refuse(peer, index, "BUSY")]
+            event = Emit("joiner_refused", {"peer": peer.hex()[:8], "index": index, "serving": len(self._asked_at)})
+            return [event, self._refuse(peer, index, "BUSY")]
         self._asked_at[peer] = now
         self.serving.append((peer, index))
         return [ReadFragment(peer, index, start, request.purpose)]
@@ -90,34 +95,34 @@ class Donor:
     def on_link_down(self, peer: bytes) -> None:
         self._asked_at.pop(peer, None)
 
-    def point_elsewhere(self, peer: bytes) -> list[Effect]:
+    def suggest_other_donors(self, peer: bytes) -> list[Effect]:
         """Suggest other donors to a peer that connects while we have too many links, since its link may close next."""
         return [self._refuse(peer, 0, "BUSY")]
 
     # -- Decisions -----------------------------------------------------------------------------------
 
     def _refuse(self, peer: bytes, index: int, code: str) -> Send:
-        return Send(peer, Refusal(PayloadKind.FRAGMENT, index, code, self._names_for(peer)))
+        return Send(peer, Refusal(PayloadKind.FRAGMENT, index, code, self._alternative_donors(peer)))
 
-    def _names_for(self, peer: bytes) -> tuple[Update, ...]:
+    def _alternative_donors(self, peer: bytes) -> tuple[Update, ...]:
         """Return other dialable members that have the model, least recently suggested first, with random ties.
 
         In a fixed order all newcomers would go to the first one.
         """
-        known = [m for m in self._membership.members.values() if is_trained(m) and m.address and m.key != peer]
-        self._rng.shuffle(known)
-        chosen = sorted(known, key=lambda member: self._named_at.get(member.key, 0))[:NAMES_MAX]
+        candidates = [m for m in self._membership.members.values() if is_trained(m) and m.address and m.key != peer]
+        self._rng.shuffle(candidates)
+        chosen = sorted(candidates, key=lambda member: self._suggested_in.get(member.key, 0))[:NAMES_MAX]
         refusal = next(self._refusals)
-        self._named_at.update((member.key, refusal) for member in chosen)
+        self._suggested_in.update((member.key, refusal) for member in chosen)
         return tuple(member.update() for member in chosen)
 
-    def _in_work(self) -> Counter[bytes]:
+    def _pending_by_peer(self) -> Counter[bytes]:
         return Counter(peer for peer, _ in self.serving)
 
     def _free_slots(self, now: float) -> None:
         members = self._membership.members
-        in_work = self._in_work()
+        pending = self._pending_by_peer()
         for peer, asked_at in list(self._asked_at.items()):
             has_state = peer in members and is_trained(members[peer])
-            if not in_work[peer] and (has_state or now - asked_at > SLOT_IDLE_S):
+            if not pending[peer] and (has_state or now - asked_at > SLOT_IDLE_S):
                 del self._asked_at[peer]

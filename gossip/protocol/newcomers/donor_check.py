@@ -28,36 +28,36 @@ WORSE_FACTOR_OWN = 64.0
 MORE_ERRORS = 2.0, 0.05  # factor, margin
 
 
-def is_clearly_worse(loss: float, than: float, factor: float = WORSE_FACTOR) -> bool:
+def is_clearly_worse(loss: float, baseline: float, factor: float = WORSE_FACTOR) -> bool:
     """Return whether `loss` is not finite, or exceeds factor * baseline + WORSE_LOSS for a finite baseline."""
-    return not math.isfinite(loss) or (math.isfinite(than) and loss > factor * than + WORSE_LOSS)
+    return not math.isfinite(loss) or (math.isfinite(baseline) and loss > factor * baseline + WORSE_LOSS)
 
 
-def liars(compared: DonorsCompared) -> list[bytes]:
+def liars(comparison: DonorsCompared) -> list[bytes]:
     """Return the donors to distrust: none, one or all.
 
     A donor is distrusted if the model is clearly better without its part. Of several such donors, only the one whose
     removal helps most is returned. All are distrusted if every donor's part leaves the model clearly worse than an
     untrained one.
     """
-    untrained = compared.untrained
+    untrained = comparison.untrained
     factor = WORSE_FACTOR
     floor = 0.0
-    if compared.are_own:
+    if comparison.are_own:
         # Removing a part that has learnt other classes may lower the loss on our own data by chance.
         factor = WORSE_FACTOR_OWN
         floor = untrained
     suspects = [
-        entry for entry in compared.losses if is_clearly_worse(entry.loss, max(entry.loss_without, floor), factor)
+        entry for entry in comparison.losses if is_clearly_worse(entry.loss, max(entry.loss_without, floor), factor)
     ]
     if suspects:
         return [min(suspects, key=_loss_without).peer]
-    if all(is_clearly_worse(entry.loss, untrained, factor) for entry in compared.losses):
-        return [entry.peer for entry in compared.losses]
+    if all(is_clearly_worse(entry.loss, untrained, factor) for entry in comparison.losses):
+        return [entry.peer for entry in comparison.losses]
     return []
 
 
-def doubtful(compared: DonorsCompared, accuracies: Sequence[float]) -> bytes | None:
+def doubtful(comparison: DonorsCompared, accuracies: Sequence[float]) -> bytes | None:
     """Find a suspicious donor if the downloaded model is far less accurate than the members report for theirs.
 
     This catches cases that `liars` misses, such as two bad donors that mask each other. It is no proof, since an honest
@@ -70,12 +70,12 @@ def doubtful(compared: DonorsCompared, accuracies: Sequence[float]) -> bytes | N
     Returns:
         The donor whose removal gives the lowest loss, or None if the model is not suspicious.
     """
-    known = [accuracy for accuracy in accuracies if accuracy >= 0.0]
-    if compared.accuracy < 0.0 or len(known) < MAJORITY:
+    known_accuracies = [accuracy for accuracy in accuracies if accuracy >= 0.0]
+    if comparison.accuracy < 0.0 or len(known_accuracies) < MAJORITY:
         return None
-    times, plus = MORE_ERRORS
-    is_far_worse = 1.0 - compared.accuracy > times * (1.0 - lower_median(known)) + plus
-    return min(compared.losses, key=_loss_without).peer if is_far_worse else None
+    factor, margin = MORE_ERRORS
+    is_far_worse = 1.0 - comparison.accuracy > factor * (1.0 - lower_median(known_accuracies)) + margin
+    return min(comparison.losses, key=_loss_without).peer if is_far_worse else None
 
 
 def _loss_without(entry: DonorLoss) -> float:

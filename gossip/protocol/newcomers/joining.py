@@ -36,18 +36,18 @@ WINDOW_BYTES = 250_000  # the window grows to this many bytes if fragments are s
 SLOW_S = 0.3  # a donor that takes longer per fragment gets one request at a time
 AUDITED = 2  # fragments that are requested from COPIES donors, to compare them
 COPIES = 2
-AUDIT_PATIENCE_S = 10.0  # longest wait for a second donor that is busy
-DOUBTS_MAX = 4  # how often a suspicious donor's part is fetched again; after that the state is accepted as it is
-DOUBTED_S = 20.0  # time until a suspicious donor may be asked again, in case the others are lost
+SECOND_COPY_TIMEOUT_S = 10.0  # longest wait for a second donor that is busy
+REFETCHES_MAX = 4  # how often a suspicious donor's part is fetched again; after that the state is accepted as it is
+SUSPECT_BACKOFF_S = 20.0  # time until a suspicious donor may be asked again, in case the others are lost
 # Timeout for a donor's next fragment. At first a guess, for a quarter of 1 Mbit/s; then it follows the measured time
 # between its fragments, as in RFC 6298. Once any donor is measured, its timeout replaces the guess for the others:
 # while a newcomer waits for a lost fragment, the rest of its state grows old, until members cannot read it.
-PATIENCE_FIRST_S = 5.0
-PATIENCE_MIN_S = 1.0
-PATIENCE_MAX_S = 60.0
+TIMEOUT_FIRST_S = 5.0
+TIMEOUT_MIN_S = 1.0
+TIMEOUT_MAX_S = 60.0
 # Wait before a donor that refused or timed out is asked again: doubles each time, up to the maximum.
-REST_FIRST_S = 0.5
-REST_MAX_S = 10.0
+BACKOFF_FIRST_S = 0.5
+BACKOFF_MAX_S = 10.0
 CHECK_EVERY_S = 1.0  # time between checks whether there are still donors, and second donors
 LATE_MAX = 64  # timed-out requests whose fragment is still accepted
 ASK_MEMBERS_FIRST_S = 1.0
@@ -56,8 +56,8 @@ ASK_MEMBERS_MAX_S = 10.0
 # than a minute. A joiner that has part of a state waits longer, for the end of a partition.
 ALONE_MAX_S = 60.0
 ALONE_WITH_PART_MAX_S = 600.0
-SAY_FIRST_S = 5.0
-SAY_EVERY_S = 20.0
+REPORT_FIRST_S = 5.0
+REPORT_EVERY_S = 20.0
 ENDED_FIRST = "the run ended before this node had its state"
 
 
@@ -65,25 +65,25 @@ ENDED_FIRST = "the run ended before this node had its state"
 class _DonorRecord:
     """One donor: its open requests, measured speed and back-off."""
 
-    asked: dict[int, float] = field(default_factory=dict)  # fragment -> time of the request, oldest first
+    requests: dict[int, float] = field(default_factory=dict)  # fragment -> time of the request, oldest first
     progress_at: float = 0.0  # when the last fragment came, or the first one was requested
-    patience_s: float = 0.0  # 0 until its first fragment or timeout
+    timeout_s: float = 0.0  # 0 until its first fragment or timeout
     interval: SmoothedTime = field(default_factory=SmoothedTime)  # between its fragments
-    backoff: Backoff = field(default_factory=lambda: Backoff(REST_FIRST_S))
+    backoff: Backoff = field(default_factory=lambda: Backoff(BACKOFF_FIRST_S))
     is_distrusted: bool = False
     window: int = WINDOW
 
     def on_fragment(self, asked_at: float, now: float) -> None:
         """A fragment came: update the timeout, and end the back-off. The first one is timed from its request."""
         self.interval.measure(now - max(asked_at, self.progress_at))
-        self.patience_s = min(PATIENCE_MAX_S, max(PATIENCE_MIN_S, self.interval.overdue_s))
+        self.timeout_s = min(TIMEOUT_MAX_S, max(TIMEOUT_MIN_S, self.interval.timeout_estimate_s))
         self.progress_at = now
-        self.backoff = Backoff(REST_FIRST_S)
+        self.backoff = Backoff(BACKOFF_FIRST_S)
 
     def back_off(self, now: float, rng: random.Random) -> None:
         """Start a back-off, unless one is already running."""
         if self.backoff.until <= now:
-            self.backoff.fail(now, REST_MAX_S, rng)
+            self.backoff.fail(now, BACKOFF_MAX_S, rng)
 
 
 class Joiner:
@@ -119,7 +119,7 @@ class Joiner:
         self._donor_records: dict[bytes, _DonorRecord] = {}
         self._named_in_refusal: tuple[bytes, ...] = ()
         self._is_comparing = False
-        self._doubts = 0
+        self._refetches = 0
         # The members' accuracies when the first fragment came. On a slow link they are much higher by the last one.
         self._accuracies: list[float] = []
         self._complete_since = math.inf
@@ -142,14 +142,14 @@ class Joiner:
 
     def in_use(self) -> list[bytes]:
         """Return the donors with open requests."""
-        return [peer for peer, record in self._donor_records.items() if record.asked]
+        return [peer for peer, record in self._donor_records.items() if record.requests]
 
-    def why_hopeless(self, progress: RunProgress, now: float, is_stopped: bool = False) -> str:
+    def give_up_reason(self, progress: RunProgress, now: float, is_stopped: bool = False) -> str:
         """Return the reason to abandon the download, as a message for the user, or "" if it can still succeed."""
         if self.is_done or self._alone_since == math.inf:
             return ""
         members = self._membership.members
-        if progress.is_over or is_stopped or any(has_ended(members[key]) for key in members.enders):
+        if progress.is_over or is_stopped or any(has_ended(members[key]) for key in members.ending_members):
             return ENDED_FIRST
         has_part = self._without_copy < len(self._copies)
         alone_s = now - self._alone_since
@@ -163,9 +163,13 @@ class Joiner:
     def next_deadline(self) -> float:
         if self.is_done:
             return math.inf
-        silences = [each.progress_at + self._patience_s(each) for each in self._donor_records.values() if each.asked]
-        rests = [each.backoff.until for each in self._donor_records.values() if each.backoff.until > self._ticked_at]
-        return min((self._ticked_at + CHECK_EVERY_S, *silences, *rests))
+        timeouts = [
+            record.progress_at + self._timeout_s(record) for record in self._donor_records.values() if record.requests
+        ]
+        backoff_ends = [
+            record.backoff.until for record in self._donor_records.values() if record.backoff.until > self._ticked_at
+        ]
+        return min((self._ticked_at + CHECK_EVERY_S, *timeouts, *backoff_ends))
 
     # -- Inputs --------------------------------------------------------------------------------------
 
@@ -176,14 +180,14 @@ class Joiner:
         linked = list(linked)
         effects: list[Effect] = []
         for peer, record in self._donor_records.items():
-            if record.asked and record.progress_at + self._patience_s(record) <= now:
+            if record.requests and record.progress_at + self._timeout_s(record) <= now:
                 effects += self._on_timeout(peer, record, now)
         return effects + self._ask_members(now, linked) + self._check_donors(now) + self._compare_or_ask(now, linked)
 
     def on_link_up(self, peer: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if self.is_done:
             return []
-        effects: list[Effect] = [] if self._knows_enough() else [Send(peer, MembersRequest())]
+        effects: list[Effect] = [] if self._knows_enough_donors() else [Send(peer, MembersRequest())]
         return effects + self._compare_or_ask(now, linked)
 
     def on_members(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
@@ -193,24 +197,24 @@ class Joiner:
     def on_fragment(self, peer: bytes, header: Header, body: bytes, now: float) -> list[Effect]:
         index = header.number
         record = self._donor_records.get(peer)
-        was_asked = record is not None and index in record.asked
+        was_asked = record is not None and index in record.requests
         is_late = self._late.pop((peer, index), False)
         effects: list[Effect] = []
         if record is not None and was_asked:
             # A link keeps the order, so the fragments of older requests were dropped.
-            older = list(takewhile(lambda each: each != index, record.asked))
+            older = list(takewhile(lambda requested_index: requested_index != index, record.requests))
             effects += self._give_up(peer, older, "overtaken by a later one")
-            record.on_fragment(record.asked.pop(index), now)
+            record.on_fragment(record.requests.pop(index), now)
             if self._digests:
-                fitting = min(WINDOW_BYTES / max(1, len(body)), SLOW_S / max(1e-6, record.interval.mean_s))
-                record.window = max(WINDOW, min(DIFFERENCES_MAX, int(fitting)))
+                window_limit = min(WINDOW_BYTES / max(1, len(body)), SLOW_S / max(1e-6, record.interval.mean_s))
+                record.window = max(WINDOW, min(DIFFERENCES_MAX, int(window_limit)))
         if not (was_asked or is_late) or not self._needs(peer, index):
             return [*effects, Emit("fragment_dropped", {"peer": peer.hex()[:8], "index": index})]
         if is_late and index in self._missing:
             self._missing.remove(index)
         if index not in self._audited:
             for other in self._donor_records.values():
-                other.asked.pop(index, None)
+                other.requests.pop(index, None)
         self._loading[peer, index] = True
         return [*effects, LoadFragment(peer, header, body, keep=index in self._audited)]
 
@@ -218,7 +222,9 @@ class Joiner:
         if not self._loading.pop((peer, index), False):
             return []  # requested by an earlier Joiner that was given up
         if not self._accuracies:
-            self._accuracies = [each.status.accuracy for each in self._membership.members.values() if is_trained(each)]
+            self._accuracies = [
+                member.status.accuracy for member in self._membership.members.values() if is_trained(member)
+            ]
         if not self._copies[index]:
             self._without_copy -= 1
         self._copies[index].append(peer)
@@ -232,8 +238,8 @@ class Joiner:
             return []
         self._named_in_refusal = tuple(update.key for update in others)
         record = self._donor_records.setdefault(peer, _DonorRecord())
-        if record.asked.pop(index, None) is not None:
-            self._ask_again(index)
+        if record.requests.pop(index, None) is not None:
+            self._requeue(index)
         record.back_off(now, self._rng)
         return [Emit("donor_refused", {"peer": peer.hex()[:8], "code": code}), *self._compare_or_ask(now, linked)]
 
@@ -241,112 +247,122 @@ class Joiner:
         if not self._loading.pop((peer, index), False):
             return []
         self._donor_records[peer].back_off(now, self._rng)
-        return self._lost(peer, index, code)
+        return self._on_fragment_lost(peer, index, code)
 
     def on_link_down(self, peer: bytes, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Request the outstanding fragments of `peer` from other donors at once."""
         record = self._donor_records.get(peer)
         if self.is_done or record is None:
             return []
-        asked = record.asked
-        record.asked = {}
-        effects = [effect for index in asked for effect in self._lost(peer, index, "link lost")]
+        requests = record.requests
+        record.requests = {}
+        effects = [effect for index in requests for effect in self._on_fragment_lost(peer, index, "link lost")]
         return effects + self._compare_or_ask(now, linked)
 
-    def on_compared(self, compared: DonorsCompared, now: float, linked: Iterable[bytes]) -> list[Effect]:
+    def on_compared(self, comparison: DonorsCompared, now: float, linked: Iterable[bytes]) -> list[Effect]:
         if not self._is_comparing:
             return []
         self._is_comparing = False
         linked = list(linked)
         fields = {
-            "losses": {entry.peer.hex()[:8]: _rounded(entry.loss) for entry in compared.losses},
-            "losses_without": {entry.peer.hex()[:8]: _rounded(entry.loss_without) for entry in compared.losses},
-            "loss_untrained": _rounded(compared.untrained),
+            "losses": {entry.peer.hex()[:8]: _rounded(entry.loss) for entry in comparison.losses},
+            "losses_without": {entry.peer.hex()[:8]: _rounded(entry.loss_without) for entry in comparison.losses},
+            "loss_untrained": _rounded(comparison.untrained),
         }
         effects: list[Effect] = [Emit("donors_compared", fields)]
-        distrusted = liars(compared)
-        doubted = None if distrusted else self._doubted(compared, now, linked)
-        if doubted is not None:
-            return effects + self._pass_over(doubted, compared.accuracy, now) + self._compare_or_ask(now, linked)
+        distrusted = liars(comparison)
+        suspect = None if distrusted else self._suspicious_donor(comparison, now, linked)
+        if suspect is not None:
+            return (
+                effects
+                + self._refetch_from_others(suspect, comparison.accuracy, now)
+                + self._compare_or_ask(now, linked)
+            )
         if not distrusted:
             self.is_done = True
             donors = {peer.hex()[:8]: count for peer, count in self.donors.items()}
             audited = [index for index in self._audited if len(self._copies[index]) == COPIES]
             return [*effects, Emit("state_received", {"donors": donors, "audited": len(audited)})]
-        for entry in compared.losses:
+        for entry in comparison.losses:
             if entry.peer in distrusted:
-                without = {"loss": _rounded(entry.loss), "loss_without": _rounded(entry.loss_without)}
-                effects += self._distrust(entry.peer, without | {"loss_untrained": _rounded(compared.untrained)})
+                losses = {"loss": _rounded(entry.loss), "loss_without": _rounded(entry.loss_without)}
+                effects += self._distrust(entry.peer, losses | {"loss_untrained": _rounded(comparison.untrained)})
         return effects + self._check_donors(now) + self._compare_or_ask(now, linked)
 
     # -- Choice of donors ----------------------------------------------------------------------------
 
-    def sought(self, now: float, linked: Iterable[bytes]) -> list[bytes]:
+    def peers_to_dial(self, now: float, linked: Iterable[bytes]) -> list[bytes]:
         """Return members to dial while fewer than DONORS are linked, those suggested by the last refusal first."""
         if self.is_done or self._is_comparing:
             return []
         linked = dict.fromkeys(linked)
-        short = DONORS - len([peer for peer in linked if self._is_able(peer, now) and self._has_use_for(peer)])
-        if short <= 0:
+        donors_needed = DONORS - len(
+            [peer for peer in linked if self._is_available(peer, now) and self._has_use_for(peer)]
+        )
+        if donors_needed <= 0:
             return []
         unlinked = (peer for peer in self._membership.members if peer not in linked)
-        able = [peer for peer in unlinked if self._is_able(peer, now) and self._wants(peer)]
-        self._rng.shuffle(able)
-        return sorted(able, key=lambda peer: peer not in self._named_in_refusal)[:short]
+        candidates = [peer for peer in unlinked if self._is_available(peer, now) and self._has_request_for(peer)]
+        self._rng.shuffle(candidates)
+        return sorted(candidates, key=lambda peer: peer not in self._named_in_refusal)[:donors_needed]
 
-    def _is_able(self, peer: bytes, now: float) -> bool:
+    def _is_available(self, peer: bytes, now: float) -> bool:
         record = self._donor_records.get(peer)
-        return self._may_give(peer) and (record is None or record.backoff.until <= now)
+        return self._can_donate(peer) and (record is None or record.backoff.until <= now)
 
-    def _may_give(self, peer: bytes) -> bool:
+    def _can_donate(self, peer: bytes) -> bool:
         record = self._donor_records.get(peer)
         member = self._membership.members.get(peer)
         if member is None or member.status.is_ignored:
             return False
         return is_trained(member) and (record is None or not record.is_distrusted)
 
-    def _knows_enough(self) -> bool:
+    def _knows_enough_donors(self) -> bool:
         """Return whether at least DONORS members can serve the state. Stops counting once it has found them."""
-        return sum(1 for _ in islice(filter(self._may_give, self._membership.members), DONORS)) == DONORS
+        return sum(1 for _ in islice(filter(self._can_donate, self._membership.members), DONORS)) == DONORS
 
     def _has_use_for(self, peer: bytes) -> bool:
         record = self._donor_records.get(peer)
-        return self._wants(peer) or (record is not None and bool(record.asked))
+        return self._has_request_for(peer) or (record is not None and bool(record.requests))
 
-    def _wants(self, peer: bytes) -> bool:
+    def _has_request_for(self, peer: bytes) -> bool:
         return bool(self._missing) or any(self._wants_copy(peer, index) for index in self._audited)
 
     def _wants_copy(self, peer: bytes, index: int) -> bool:
         """Return whether to ask `peer` for a copy of this audited fragment, counting copies already requested."""
-        under_way = [donor for donor, record in self._donor_records.items() if index in record.asked]
-        return len(under_way) + self._held(index) < COPIES and peer not in under_way and self._needs(peer, index)
+        pending_donors = [donor for donor, record in self._donor_records.items() if index in record.requests]
+        return (
+            len(pending_donors) + self._copy_count(index) < COPIES
+            and peer not in pending_donors
+            and self._needs(peer, index)
+        )
 
     def _needs(self, peer: bytes, index: int) -> bool:
-        is_here = peer in self._copies[index] or (peer, index) in self._loading
-        wanted = COPIES if index in self._audited else 1
-        return not self._is_comparing and not is_here and self._held(index) < wanted
+        has_copy = peer in self._copies[index] or (peer, index) in self._loading
+        copies_needed = COPIES if index in self._audited else 1
+        return not self._is_comparing and not has_copy and self._copy_count(index) < copies_needed
 
-    def _held(self, index: int) -> int:
+    def _copy_count(self, index: int) -> int:
         return len(self._copies[index]) + sum(loading == index for _, loading in self._loading)
 
-    def _ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
+    def _request_fragments(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
         """Request fragments from up to DONORS members, until their windows are full."""
-        able = [peer for peer in linked if self._is_able(peer, now) and self._has_use_for(peer)]
+        candidates = [peer for peer in linked if self._is_available(peer, now) and self._has_use_for(peer)]
         in_use = self.in_use()
-        others = [peer for peer in able if peer not in in_use]
+        others = [peer for peer in candidates if peer not in in_use]
         self._rng.shuffle(others)
-        donors = ([peer for peer in able if peer in in_use] + others)[:DONORS]
+        donors = ([peer for peer in candidates if peer in in_use] + others)[:DONORS]
         effects: list[Effect] = []
         for turn in range(DIFFERENCES_MAX * len(donors)):
             donor = donors[turn % len(donors)]
             record = self._donor_records.setdefault(donor, _DonorRecord())
             # One request shows whether a new donor serves us. A slow one gets no more: they would delay its probes.
             window = record.window if 0 < record.interval.mean_s < SLOW_S else 1
-            if len(record.asked) < window and self._wants(donor):
+            if len(record.requests) < window and self._has_request_for(donor):
                 copies = [index for index in self._audited if self._wants_copy(donor, index)]
                 index = copies[0] if copies else self._missing.popleft()
-                record.progress_at = record.progress_at if record.asked else now
-                record.asked[index] = now
+                record.progress_at = record.progress_at if record.requests else now
+                record.requests[index] = now
                 effects.append(Send(donor, FragmentRequest(index, self._digests[index] if self._digests else b"")))
         return effects
 
@@ -355,7 +371,7 @@ class Joiner:
         if now < self._ask_members_at + self._ask_members_s:
             return []
         self._ask_members_at = now
-        if not linked or self._knows_enough():
+        if not linked or self._knows_enough_donors():
             return []
         self._ask_members_s = min(ASK_MEMBERS_MAX_S, 1.5 * self._ask_members_s)
         return [Send(self._rng.choice(linked), MembersRequest())]
@@ -368,59 +384,59 @@ class Joiner:
             return []
         if self._loading or self._without_copy:
             self._complete_since = math.inf
-            return self._ask(now, linked)
+            return self._request_fragments(now, linked)
         self._complete_since = min(self._complete_since, now)
-        short = [index for index in self._audited if len(self._copies[index]) < COPIES]
-        known = self._membership.members if short else ()
-        others = (peer for peer in known if self._may_give(peer) and not self._is_out_of_reach(peer, now))
-        can_come = any(peer not in self._copies[index] for peer in others for index in short)
-        if can_come and now < self._complete_since + AUDIT_PATIENCE_S:
-            return self._ask(now, linked)
+        lacking_copies = [index for index in self._audited if len(self._copies[index]) < COPIES]
+        members = self._membership.members if lacking_copies else ()
+        others = (peer for peer in members if self._can_donate(peer) and not self._is_out_of_reach(peer, now))
+        has_second_donor = any(peer not in self._copies[index] for peer in others for index in lacking_copies)
+        if has_second_donor and now < self._complete_since + SECOND_COPY_TIMEOUT_S:
+            return self._request_fragments(now, linked)
         self._is_comparing = True
         for record in self._donor_records.values():
-            record.asked.clear()
+            record.requests.clear()
         return [CompareDonors(tuple(self.donors))]
 
     def _check_donors(self, now: float) -> list[Effect]:
         """Note how long there has been no living member that could give us a state, and report it now and then."""
-        if any(map(self._may_give, self._membership.members)):
+        if any(map(self._can_donate, self._membership.members)):
             self._alone_since = self._report_at = math.inf
             return []
         if self._alone_since == math.inf:
             self._alone_since = now
-            self._report_at = now + SAY_FIRST_S
+            self._report_at = now + REPORT_FIRST_S
         if now < self._report_at:
             return []
-        self._report_at = now + SAY_EVERY_S
+        self._report_at = now + REPORT_EVERY_S
         total = len(self._copies)
         fields = {"seconds": round(now - self._alone_since, 1), "fragments": total - self._without_copy, "of": total}
         return [Emit("no_donor", fields)]
 
-    def _patience_s(self, record: _DonorRecord) -> float:
+    def _timeout_s(self, record: _DonorRecord) -> float:
         """Return a donor's timeout. An unmeasured donor gets the longest measured one, up to TIMEOUT_FIRST_S."""
-        measured = (each.patience_s for each in self._donor_records.values() if each.interval.mean_s)
-        return record.patience_s or min(PATIENCE_FIRST_S, max(measured, default=math.inf))
+        measured = (entry.timeout_s for entry in self._donor_records.values() if entry.interval.mean_s)
+        return record.timeout_s or min(TIMEOUT_FIRST_S, max(measured, default=math.inf))
 
     def _on_timeout(self, peer: bytes, record: _DonorRecord, now: float) -> list[Effect]:
-        record.patience_s = min(PATIENCE_MAX_S, 2 * self._patience_s(record))
+        record.timeout_s = min(TIMEOUT_MAX_S, 2 * self._timeout_s(record))
         record.back_off(now, self._rng)
-        return self._give_up(peer, list(record.asked), "no answer in time")
+        return self._give_up(peer, list(record.requests), "no answer in time")
 
     def _give_up(self, peer: bytes, indices: list[int], why: str) -> list[Effect]:
         """Ask for these fragments again, but accept them from `peer` if they still come."""
         for index in indices:
-            del self._donor_records[peer].asked[index]
+            del self._donor_records[peer].requests[index]
             self._late[peer, index] = True
             if len(self._late) > LATE_MAX:
                 del self._late[next(iter(self._late))]
-        return [effect for index in indices for effect in self._lost(peer, index, why)]
+        return [effect for index in indices for effect in self._on_fragment_lost(peer, index, why)]
 
-    def _ask_again(self, index: int) -> None:
+    def _requeue(self, index: int) -> None:
         if index not in self._audited:
             self._missing.append(index)
 
-    def _lost(self, peer: bytes, index: int, why: str) -> list[Effect]:
-        self._ask_again(index)
+    def _on_fragment_lost(self, peer: bytes, index: int, why: str) -> list[Effect]:
+        self._requeue(index)
         return [Emit("fragment_lost", {"peer": peer.hex()[:8], "index": index, "why": why})]
 
     def _distrust(self, peer: bytes, fields: dict[str, float | None]) -> list[Effect]:
@@ -428,29 +444,29 @@ class Joiner:
         self._donor_records[peer].is_distrusted = True
         return [Emit("donor_distrusted", {"peer": peer.hex()[:8], "fragments": self._discard(peer), **fields})]
 
-    def _doubted(self, compared: DonorsCompared, now: float, linked: list[bytes]) -> bytes | None:
+    def _suspicious_donor(self, comparison: DonorsCompared, now: float, linked: list[bytes]) -> bytes | None:
         """Return the donor whose part should be fetched again; None if the state is good or no other is available."""
-        doubted = doubtful(compared, self._accuracies)
-        has_other = any(peer != doubted and self._is_able(peer, now) for peer in linked)
-        return doubted if has_other and self._doubts < DOUBTS_MAX else None
+        suspect = doubtful(comparison, self._accuracies)
+        has_other = any(peer != suspect and self._is_available(peer, now) for peer in linked)
+        return suspect if has_other and self._refetches < REFETCHES_MAX else None
 
-    def _pass_over(self, peer: bytes, accuracy: float, now: float) -> list[Effect]:
+    def _refetch_from_others(self, peer: bytes, accuracy: float, now: float) -> list[Effect]:
         """Discard all that `peer` gave, and ask others for a while."""
-        self._doubts += 1
-        self._donor_records[peer].backoff.until = now + DOUBTED_S
+        self._refetches += 1
+        self._donor_records[peer].backoff.until = now + SUSPECT_BACKOFF_S
         fields = {"peer": peer.hex()[:8], "fragments": self._discard(peer), "accuracy": round(accuracy, 4)}
         return [Emit("donor_doubted", fields)]
 
     def _discard(self, peer: bytes) -> int:
         """Discard and requeue all fragments from `peer`, and return their number."""
-        gone = [index for index, copies in enumerate(self._copies) if peer in copies]
-        for index in gone:
+        discarded = [index for index, copies in enumerate(self._copies) if peer in copies]
+        for index in discarded:
             self._copies[index].remove(peer)
-            self._ask_again(index)
+            self._requeue(index)
             if not self._copies[index]:
                 self._without_copy += 1
         self._complete_since = math.inf
-        return len(gone)
+        return len(discarded)
 
 
 def _rounded(loss: float) -> float | None:

@@ -72,9 +72,9 @@ class Resuming:
 
     def on_refused(self, peer: bytes, address: str) -> None:
         """`peer` was not reached at this address; wait for it only if it has others."""
-        left = [other for other in self._waits_for.pop(peer, []) if other != address]
-        if left:
-            self._waits_for[peer] = left
+        remaining = [other for other in self._waits_for.pop(peer, []) if other != address]
+        if remaining:
+            self._waits_for[peer] = remaining
 
     def on_members(self, peer: bytes) -> None:
         """`peer` has sent its member list: wait for it no longer."""
@@ -82,19 +82,19 @@ class Resuming:
 
     def choose(self, now: float) -> Source:
         """Return the source of our state; UNDECIDED while no training member has reported and one still may."""
-        told = self._progress.clock.told()
-        if told is None and self._waits_for and now < self._deadline:
+        swarm_reading = self._progress.clock.median_peer_reading()
+        if swarm_reading is None and self._waits_for and now < self._deadline:
             return Source.UNDECIDED
         self._deadline = math.inf
-        self._waits_for_report &= told is None
-        return Source.SWARM if told is not None and self._is_far(told, self._saved_at) else Source.OWN
+        self._waits_for_report &= swarm_reading is None
+        return Source.SWARM if swarm_reading is not None and self._is_far(swarm_reading, self._saved_at) else Source.OWN
 
     def is_overtaken(self, reading: tuple[float, float]) -> bool:
         """Return whether the swarm turns out to be far ahead of `reading`, our clock before the last message."""
         self.is_open = self.is_open and (self._waits_for_report or not self._is_far(reading, self._saved_at))
-        told = self._progress.clock.told() if self.is_open else None
-        self._waits_for_report &= told is None
-        return told is not None and self._is_far(told, reading)
+        swarm_reading = self._progress.clock.median_peer_reading() if self.is_open else None
+        self._waits_for_report &= swarm_reading is None
+        return swarm_reading is not None and self._is_far(swarm_reading, reading)
 
     def is_left_alone(self, has_links: bool, now: float) -> bool:
         """Return whether a node that waits for the swarm's state has had no link for ALONE_AFTER_S."""
