@@ -21,7 +21,7 @@ ENDED_WITHIN_S = 60.0  # members that ended their run more than this long before
 CUT_OFF_S = 1.0  # a member that leaves after this long without an exchange may have been alone without knowing it
 
 
-class BeingAlone:
+class SoloTrainingGuard:
     """Decides whether this member must wait for others, and tracks how long it has waited."""
 
     def __init__(self, settings: NodeSettings, membership: Membership) -> None:
@@ -32,15 +32,15 @@ class BeingAlone:
         self._is_non_iid = False
         # Track whether our model includes other members' training. A node with a shard may have been started to train
         # by itself, so in that case only an exchange sets the flag.
-        has_past = bool(settings.seeds) or (settings.resumed is not None and settings.resumed.steps > 0)
-        self._is_common = self._has_own_data and has_past
+        has_joined_or_resumed = bool(settings.seeds) or (settings.resumed is not None and settings.resumed.steps > 0)
+        self._has_common_model = self._has_own_data and has_joined_or_resumed
         self.averaged_at = -math.inf  # the last exchange that changed our model
-        self._since: float | None = None  # when the last other member left or died
+        self._alone_since: float | None = None  # when the last other member left or died
 
     @property
     def guards_model(self) -> bool:
         """Whether this node holds a common model that training alone would degrade."""
-        return self._is_common and self._owns_model and (self._has_own_data or self._is_non_iid)
+        return self._has_common_model and self._owns_model and (self._has_own_data or self._is_non_iid)
 
     @property
     def must_wait(self) -> bool:
@@ -50,7 +50,7 @@ class BeingAlone:
     def _is_alone(self) -> bool:
         """Whether there is nobody to train with. A paused member counts, since it resumes once it hears of us."""
         if not self.guards_model:
-            return self._has_own_data and not self._membership.heard
+            return self._has_own_data and not self._membership.reachable_count
         if self._membership.cut_off_from:
             return True
         return not any(member.status.phase in (Phase.TRAINING, Phase.PAUSED) for member in self._members.alive())
@@ -58,34 +58,34 @@ class BeingAlone:
     @property
     def have_others_ended(self) -> bool:
         """Whether all possible partners have ended the run. It is then over regardless of our own clock."""
-        ended = filter(has_ended, (self._members[key] for key in self._members.enders))
+        ended = filter(has_ended, (self._members[key] for key in self._members.ending_members))
         return any(member.heard_at > self.averaged_at - ENDED_WITHIN_S for member in ended) and self._is_alone
 
-    def on_steps(self, done: ev.StepsDone) -> None:
+    def on_steps(self, report: ev.StepsDone) -> None:
         if not self._is_alone:  # without exchanges, the trainer cannot measure heterogeneity
-            self._is_non_iid = done.is_non_iid
+            self._is_non_iid = report.is_non_iid
 
     def on_averaged(self, now: float) -> None:
         """Records that an exchange has changed our model."""
-        self._is_common = True
+        self._has_common_model = True
         self.averaged_at = now
 
     def on_stall(self, seconds: float) -> None:
         """Excludes a suspension of this process from the waiting time, since nobody could reconnect meanwhile."""
-        if self._since is not None:
-            self._since += seconds
+        if self._alone_since is not None:
+            self._alone_since += seconds
 
     def on_tick(self, now: float, has_trained: bool) -> list[ev.Effect]:
         """Emits one `alone` event when this member begins to wait."""
-        if self._membership.heard or not self.must_wait:
-            self._since = None
-        elif self._since is None:
-            self._since = now
+        if self._membership.reachable_count or not self.must_wait:
+            self._alone_since = None
+        elif self._alone_since is None:
+            self._alone_since = now
             return [ev.Emit("alone", {"has_trained": has_trained or self.guards_model})]
         return []
 
     def has_waited_enough(self, now: float) -> bool:
-        return self._since is not None and now > self._since + ALONE_S
+        return self._alone_since is not None and now > self._alone_since + ALONE_S
 
     def keep_common_model(self) -> list[ev.Effect]:
         """Reverts our steps since the last exchanges. Training must have stopped."""

@@ -18,13 +18,15 @@ def check(node: Node) -> None:
     Raises:
         InvariantError: With the description of the first invariant that is violated.
     """
-    me = node.settings.key
+    own_key = node.settings.key
     counts = node.exchanges.counts()
     commands = node.commands.all
-    registers = len(REGISTER_OF) + len(node.membership.banned) + sum(each.name == ROLLBACK for each in commands)
+    max_registers = (
+        len(REGISTER_OF) + len(node.membership.banned) + sum(command.name == ROLLBACK for command in commands)
+    )
     rules = {
-        "a node is not in its own member table": me not in node.membership.members,
-        "a node has no link to itself": me not in node.links.up,
+        "a node is not in its own member table": own_key not in node.membership.members,
+        "a node has no link to itself": own_key not in node.links.up,
         "the member table is bounded": len(node.membership.members) <= MEMBERS_KNOWN_MAX,
         "links are bounded": len(node.links.up) <= LINKS_HARD_MAX,
         "probes are bounded": node.membership.probes <= PROBES_MAX,
@@ -32,11 +34,11 @@ def check(node: Node) -> None:
         "late exchanges are bounded": counts.late <= LATE_MAX + OPEN_MAX,
         "offers being answered are bounded": counts.answering <= ANSWERING_MAX,
         "fragments being served are bounded": len(node.donor.serving) <= SERVING_MAX,
-        "stored owner commands are bounded": len(commands) <= registers,
+        "stored owner commands are bounded": len(commands) <= max_registers,
         "joiners served at once are bounded": len(node.donor.joiners) <= JOINERS_MAX,
         "progress is between 0 and 1": 0.0 <= node.progress.fraction <= 1.0,
         "the incarnation never falls below its initial value": node.membership.incarnation >= node.settings.incarnation,
     }
     if not all(rules.values()):
         broken = next(rule for rule, holds in rules.items() if not holds)
-        raise InvariantError(f"broken: {broken} (node {me.hex()[:8]}, {counts})")
+        raise InvariantError(f"broken: {broken} (node {own_key.hex()[:8]}, {counts})")

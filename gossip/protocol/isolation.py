@@ -14,7 +14,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from gossip.protocol.connections.network_partition import TOGETHER_S
+from gossip.protocol.connections.network_partition import DEATH_WINDOW_S
 from gossip.protocol.ending.stopping import has_ended
 from gossip.protocol.interface.events import Effect, Emit
 from gossip.protocol.interface.messages import Phase, State
@@ -30,29 +30,29 @@ FOLLOW_AFTER_S = 5.0  # time to dial another member before a node ends the run b
 class Isolation:
     """Sets `Membership.cut_off_from`, and reports when that begins and ends."""
 
-    def __init__(self, membership: Membership, notes: Mapping[str, Any], is_founder: bool) -> None:
-        """Restore from `notes`, the checkpointed protocol state, which is empty on a first start."""
+    def __init__(self, membership: Membership, state: Mapping[str, Any], is_founder: bool) -> None:
+        """Restore from `state`, the checkpointed protocol state, which is empty on a first start."""
         self._membership = membership
         self._is_founder = is_founder
         self._is_linked = False
-        self._follow_at = math.inf
-        self._awaited = int(notes.get("company", 0))  # reset to 0 once a member is linked
-        self._since = math.inf  # when the last link was lost
+        self._end_run_at = math.inf
+        self._members_before_restart = int(state.get("company", 0))  # reset to 0 once a member is linked
+        self._unlinked_since = math.inf  # when the last link was lost
 
     def next_deadline(self) -> float:
-        return math.inf if self._membership.cut_off_from else self._since + GRACE_S
+        return math.inf if self._membership.cut_off_from else self._unlinked_since + GRACE_S
 
     def has_run_ended(self, now: float) -> bool:
         """Return whether our last neighbours have ended the run, and no other link has opened since."""
-        return now >= self._follow_at
+        return now >= self._end_run_at
 
-    def notes(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state to checkpoint: the number of other members, under the stored key "company".
 
         A restarted node that finds none of them is cut off as well.
         """
-        others = _count(self._membership.alive())
-        return {"company": self._membership.cut_off_from or others or self._awaited}
+        others = _count_if_any_trained(self._membership.alive())
+        return {"company": self._membership.cut_off_from or others or self._members_before_restart}
 
     def check(self, linked: Iterable[bytes], takes_part: bool, now: float) -> list[Effect]:
         """Update whether this node is cut off. Call this at every tick, and when a link has ended.
@@ -67,23 +67,23 @@ class Isolation:
         if self._is_linked:
             return self._on_linked(now)
         if was_linked and self._have_neighbours_ended(now):
-            self._follow_at = now + FOLLOW_AFTER_S
-        if self._follow_at < math.inf:
+            self._end_run_at = now + FOLLOW_AFTER_S
+        if self._end_run_at < math.inf:
             return []
-        if self._membership.cut_off_from or (self._since == math.inf and not takes_part):
+        if self._membership.cut_off_from or (self._unlinked_since == math.inf and not takes_part):
             return []
-        missed = self._missed(now)
-        self._since = min(self._since, now) if missed else math.inf
-        if now < self._since + GRACE_S:
+        unreachable_count = self._unreachable_count(now)
+        self._unlinked_since = min(self._unlinked_since, now) if unreachable_count else math.inf
+        if now < self._unlinked_since + GRACE_S:
             return []
-        self._membership.set_cut_off(missed)
-        return [Emit("cut_off", {"members": missed})]
+        self._membership.set_cut_off(unreachable_count)
+        return [Emit("cut_off", {"members": unreachable_count})]
 
     def _on_linked(self, now: float) -> list[Effect]:
-        since = self._since
-        self._since = math.inf
-        self._awaited = 0
-        self._follow_at = math.inf
+        since = self._unlinked_since
+        self._unlinked_since = math.inf
+        self._members_before_restart = 0
+        self._end_run_at = math.inf
         if not self._membership.cut_off_from:
             return []
         self._membership.set_cut_off(0)
@@ -95,22 +95,24 @@ class Isolation:
         The swarm's founder adds a vote against: its clock does not lag, and one other member must not end its run.
         """
         members = self._membership.members.values()
-        said = [m.report for m in members if m.report and m.has_trained and m.report_at > now - TOGETHER_S]
-        ended = sum(each.phase == Phase.SETTLING or (each.phase == Phase.DONE and each.wants_end) for each in said)
-        voters = len(said) + (1 if self._is_founder else 0)
-        return 2 * ended > voters
+        statuses = [m.report for m in members if m.report and m.has_trained and m.report_at > now - DEATH_WINDOW_S]
+        ended_count = sum(
+            status.phase == Phase.SETTLING or (status.phase == Phase.DONE and status.wants_end) for status in statuses
+        )
+        voters = len(statuses) + (1 if self._is_founder else 0)
+        return 2 * ended_count > voters
 
-    def _missed(self, now: float) -> int:
+    def _unreachable_count(self, now: float) -> int:
         """Return how many members may be training without us; 0 if one has just ended the run."""
         members = self._membership.members
-        recently = min(self._since, now) - TOGETHER_S
-        if any(has_ended(members[key]) and members[key].heard_at > recently for key in members.enders):
+        window_start = min(self._unlinked_since, now) - DEATH_WINDOW_S
+        if any(has_ended(members[key]) and members[key].heard_at > window_start for key in members.ending_members):
             return 0
-        lost = (member for member in members.gone() if member.state == State.DEAD and member.since > recently)
-        return _count([*members.alive(), *lost]) or self._awaited
+        lost = (member for member in members.gone() if member.state == State.DEAD and member.since > window_start)
+        return _count_if_any_trained([*members.alive(), *lost]) or self._members_before_restart
 
 
-def _count(members: list[Member]) -> int:
+def _count_if_any_trained(members: list[Member]) -> int:
     """Return the number of members, or 0 if all are newcomers, which cannot train without us.
 
     Newcomers count if any member has a model, since our status of them may be out of date.

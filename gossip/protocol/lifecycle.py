@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from gossip.protocol.being_alone import BeingAlone
+from gossip.protocol.being_alone import SoloTrainingGuard
 from gossip.protocol.connections.links import Links
 from gossip.protocol.ending.final_averaging import FinalAveraging, exchanges_for
 from gossip.protocol.ending.final_eval import FinalEvaluation
@@ -47,7 +47,7 @@ class Lifecycle:
     links: Links
     progress: RunProgress
     commands: Commands
-    saving: CheckpointTiming
+    checkpoint_timing: CheckpointTiming
     rng: random.Random
 
     def __post_init__(self) -> None:
@@ -56,8 +56,8 @@ class Lifecycle:
         self.phase = Phase.JOINING
         self.source = Source.OWN
         if settings.seeds:
-            has_own = settings.resumed is not None and settings.resumed.has_state
-            self.source = Source.UNDECIDED if has_own else Source.SWARM
+            has_checkpoint = settings.resumed is not None and settings.resumed.has_state
+            self.source = Source.UNDECIDED if has_checkpoint else Source.SWARM
         self.joiner = self._new_joiner()
         # Users restart their training loops one by one, from checkpoints of any age.
         self.resuming = Resuming(self.progress, waits_for_report=settings.has_own_optimizer)
@@ -65,15 +65,15 @@ class Lifecycle:
         self.settling = FinalAveraging(membership, exchanges, settings.is_streamed)
         self.final_evaluation = FinalEvaluation(membership)
         self.ignored = IgnoredMembers(membership, is_restarted=settings.resumed is not None)
-        self.alone = BeingAlone(settings, membership)
+        self.alone = SoloTrainingGuard(settings, membership)
         saved_state = settings.resumed.notes if settings.resumed else None
         self.isolation = Isolation(membership, saved_state or {}, is_founder=not settings.seeds)
         self._waits_alone_since: float | None = None  # after training with others
         self.evaluation_budget = EvaluationBudget()
-        self._has_told_cooldown = False
+        self._has_reported_cooldown = False
         self._has_trained = False
         self._waits_for_others = settings.waits_for_others
-        self._is_spent = False
+        self._is_out_of_steps = False
         self._ramp_steps = 0
         self._has_old_ticket = False  # a member has refused our ticket as revoked
 
@@ -128,8 +128,8 @@ class Lifecycle:
 
     def on_news(self, reading: tuple[float, float], now: float) -> list[ev.Effect]:
         """After a message, download the swarm's state if it is far ahead of `reading`, our clock before the message."""
-        is_under_way = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
-        return self._download_state(now) if is_under_way and self.resuming.is_overtaken(reading) else []
+        trains_own_state = self.source == Source.OWN and self.phase in (Phase.TRAINING, Phase.PAUSED)
+        return self._download_state(now) if trains_own_state and self.resuming.is_overtaken(reading) else []
 
     def on_donors_compared(self, event: ev.DonorsCompared, now: float) -> list[ev.Effect]:
         effects = self.joiner.on_compared(event, now, self.links.up)
@@ -150,19 +150,19 @@ class Lifecycle:
         """Download the swarm's state as a newcomer does. Our own is kept until that is complete."""
         self.source = Source.SWARM
         self.joiner = self._new_joiner()
-        reading = self.progress.clock.told() or self.progress.reading
-        note = ev.Emit(event, {"step": self.done.steps, "progress": round(self.progress.share(reading), 4)})
-        return [note, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
+        reading = self.progress.clock.median_peer_reading() or self.progress.reading
+        log_event = ev.Emit(event, {"step": self.done.steps, "progress": round(self.progress.share(reading), 4)})
+        return [log_event, *self._leave_training(now), ev.TakeFragments(), *self.joiner.on_tick(now, self.links.up)]
 
     def _leave_training(self, now: float) -> list[ev.Effect]:
         """Stop training, exchanging, serving and saving our state until the new one has arrived."""
         if not self.is_trained:
             return []
         self._has_trained = False
-        self.saving.suspend()
+        self.checkpoint_timing.suspend()
         self.progress.pause(now)
         self._enter(Phase.JOINING)
-        return [ev.StopTraining(), *self.membership.tell_now(self.links.up)]
+        return [ev.StopTraining(), *self.membership.broadcast_updates(self.links.up)]
 
     def _keep_own_state(self, now: float) -> list[ev.Effect]:
         """No donor of the swarm's state is left: train on from our own."""
@@ -179,7 +179,7 @@ class Lifecycle:
 
     # -- Training and pauses -------------------------------------------------------------------------
 
-    def obey(self, now: float) -> list[ev.Effect]:
+    def apply_commands(self, now: float) -> list[ev.Effect]:
         """Apply the owner's commands: length of the run, learning rate, pause, resume, stop."""
         commands = self.commands
         phase = self.phase
@@ -191,7 +191,7 @@ class Lifecycle:
         if phase not in (Phase.TRAINING, Phase.PAUSED):
             return effects
         if commands.is_stopped:
-            return effects + self._settle(now)
+            return effects + self._begin_final_averaging(now)
         return effects + self._train_or_pause(now)
 
     def on_stall(self, seconds: float) -> None:
@@ -207,7 +207,7 @@ class Lifecycle:
     def on_all_ready(self, now: float) -> list[ev.Effect]:
         """Start training, now that all nodes that were launched together with this one have a state."""
         self._waits_for_others = False
-        return self.obey(now)
+        return self.apply_commands(now)
 
     def on_steps_done(self, event: ev.StepsDone, now: float) -> list[ev.Effect]:
         before = self.done
@@ -217,29 +217,31 @@ class Lifecycle:
         self.progress.on_steps(event.samples, now, (event.samples - before.samples) / steps)
         if self.phase != Phase.TRAINING:
             return []
-        effects: list[ev.Effect] = [ev.SetProgress(self.progress.fraction, self.progress.while_s(event.step_s, now))]
+        effects: list[ev.Effect] = [
+            ev.SetProgress(self.progress.fraction, self.progress.fraction_for_seconds(event.step_s, now))
+        ]
         effects += self.ignored.on_steps(event, self.links.up)
         if not self.progress.is_over and self.ignored.begins_download(self.progress.fraction, is_run_over=False):
             return effects + self._download_state(now, "replacing_model")
         is_due = self.progress.evaluation_is_due()
-        if self.evaluation_budget.begins_one(is_due, now):
+        if self.evaluation_budget.try_start_evaluation(is_due, now):
             effects.append(ev.Evaluate(full=False))
         if is_due:  # without our status the others would hear of our samples after the end of a short run
-            effects += self.membership.tell_status(self.links.up)
-        return effects + (self._settle(now) if self.progress.is_over else self._train_or_pause(now))
+            effects += self.membership.broadcast_status(self.links.up)
+        return effects + (self._begin_final_averaging(now) if self.progress.is_over else self._train_or_pause(now))
 
     def _start_training(self, now: float, ramp_steps: int) -> list[ev.Effect]:
         """The node holds a state: train, unless it waits for others or the owner has paused or stopped the run."""
         self._ramp_steps = ramp_steps
-        self.saving.begin(now)
+        self.checkpoint_timing.begin(now)
         self.progress.begin(self.done.samples, now)
         self.progress.pause(now)
         self._enter(Phase.PAUSED)
-        effects = self.obey(now)
+        effects = self.apply_commands(now)
         if self.phase != Phase.PAUSED:
             return effects
         if self._waits_for_others:
-            return [*effects, ev.Emit("ready", {}), *self.membership.tell_now(self.links.up)]
+            return [*effects, ev.Emit("ready", {}), *self.membership.broadcast_updates(self.links.up)]
         return effects + self._report_pause()
 
     def _train_or_pause(self, now: float) -> list[ev.Effect]:
@@ -249,27 +251,27 @@ class Lifecycle:
         Without the pause, a run of two members made a quarter too many steps when the second joined in its last
         seconds. The built-in trainer continues, because pausing made it miss the final averaging.
         """
-        if self.alone.have_others_ended or self._are_all_spent():
+        if self.alone.have_others_ended or self._are_all_out_of_steps():
             self.progress.follow_others(now)
-            return self._settle(now)
+            return self._begin_final_averaging(now)
         if self.alone.must_wait:
             return self._wait_alone(now) if self.phase == Phase.TRAINING else []
-        has_to_wait = self.commands.is_paused or self._waits_for_others or self._is_spent
+        has_to_wait = self.commands.is_paused or self._waits_for_others or self._is_out_of_steps
         if has_to_wait or (self.settings.has_own_optimizer and self.progress.may_be_over):
             return self._pause(now) if self.phase == Phase.TRAINING else []
         return self._train(now) if self.phase == Phase.PAUSED else []
 
     def set_spent(self, is_spent: bool) -> None:
         """Set whether the step budget is used up. If so, the node pauses at its next tick and only answers offers."""
-        self._is_spent = is_spent
+        self._is_out_of_steps = is_spent
         self.membership.set_status(is_spent=is_spent)
 
-    def _are_all_spent(self) -> bool:
+    def _are_all_out_of_steps(self) -> bool:
         """Return whether there are other members and no member has steps left, so that the run cannot finish."""
-        if not self._is_spent or self.membership.cut_off_from:
+        if not self._is_out_of_steps or self.membership.cut_off_from:
             return False
-        others = [member.status.is_spent or has_ended(member) for member in self.membership.alive()]
-        return bool(others) and all(others)
+        is_finished = [member.status.is_spent or has_ended(member) for member in self.membership.alive()]
+        return bool(is_finished) and all(is_finished)
 
     def _wait_alone(self, now: float) -> list[ev.Effect]:
         self._waits_alone_since = now
@@ -282,15 +284,15 @@ class Lifecycle:
         self.progress.resume(now)
         self._enter(Phase.TRAINING)
         progress = self.progress.fraction
-        note = ev.Emit("resumed" if self._has_trained else "training", {"progress": round(progress, 4)})
+        log_event = ev.Emit("resumed" if self._has_trained else "training", {"progress": round(progress, 4)})
         self._has_trained = True
         if self.progress.is_over:  # the others are in phase SETTLING already
-            return [note, *self._settle(now)]
+            return [log_event, *self._begin_final_averaging(now)]
         # An estimate, until the trainer's first report (one period from now) tells how fast this node is.
-        per_step = self.progress.while_all_take(self.settings.batch)
-        effects: list[ev.Effect] = [ev.SetProgress(progress, per_step), ev.StartTraining(self._ramp_steps), note]
+        per_step = self.progress.fraction_for_samples(self.settings.batch)
+        effects: list[ev.Effect] = [ev.SetProgress(progress, per_step), ev.StartTraining(self._ramp_steps), log_event]
         self._ramp_steps = 0  # no ramp after a pause: the optimizer's state is still there
-        return effects + self.membership.tell_now(self.links.up)
+        return effects + self.membership.broadcast_updates(self.links.up)
 
     def _pause(self, now: float) -> list[ev.Effect]:
         self.progress.pause(now)
@@ -298,8 +300,8 @@ class Lifecycle:
         return [ev.StopTraining(), *self._report_pause()]
 
     def _report_pause(self) -> list[ev.Effect]:
-        note = ev.Emit("paused", {"step": self.done.steps, "samples": self.done.samples})
-        return [note, *self.membership.tell_now(self.links.up)]
+        log_event = ev.Emit("paused", {"step": self.done.steps, "samples": self.done.samples})
+        return [log_event, *self.membership.broadcast_updates(self.links.up)]
 
     # -- The end -------------------------------------------------------------------------------------
 
@@ -309,36 +311,36 @@ class Lifecycle:
         if has_run_ended:
             self.progress.follow_others(now)
         if self.phase in (Phase.TRAINING, Phase.PAUSED):
-            effects += self._settle(now) if self.progress.is_over else self._train_or_pause(now)
+            effects += self._begin_final_averaging(now) if self.progress.is_over else self._train_or_pause(now)
         if self.phase == Phase.PAUSED:
             effects += self.alone.on_tick(now, self._has_trained)
             if self._has_trained and self.alone.has_waited_enough(now):
                 reason = f"{OTHERS_LEFT}; {LAST_COMMON}" if self.alone.guards_model else OTHERS_LEFT
                 return effects + self.finish(reason, now)
-        if self.phase == Phase.TRAINING and self.progress.is_cooling_down and not self._has_told_cooldown:
-            self._has_told_cooldown = True
-            left_s = (1.0 - self.progress.fraction) / self.progress.while_s(1.0, now)
+        if self.phase == Phase.TRAINING and self.progress.is_cooling_down and not self._has_reported_cooldown:
+            self._has_reported_cooldown = True
+            left_s = (1.0 - self.progress.fraction) / self.progress.fraction_for_seconds(1.0, now)
             effects.append(ev.Emit("cooldown", {"left_s": round(left_s, 1)}))
         effects += self._choose_source(now)
-        hopeless = self.joiner.why_hopeless(self.progress, now, self.commands.is_stopped)
+        give_up_reason = self.joiner.give_up_reason(self.progress, now, self.commands.is_stopped)
         if has_run_ended and not self.has_state:
-            hopeless = ENDED_FIRST
-        is_back = (self.settings.resumed or self.ignored.is_ignored) and not self.has_state
-        if is_back and (hopeless or self.resuming.is_left_alone(bool(self.links.up), now)):
+            give_up_reason = ENDED_FIRST
+        can_fall_back = (self.settings.resumed or self.ignored.is_ignored) and not self.has_state
+        if can_fall_back and (give_up_reason or self.resuming.is_left_alone(bool(self.links.up), now)):
             return effects + self._keep_own_state(now)
-        if not hopeless:
+        if not give_up_reason:
             return effects
-        return effects + self.finish(OLD_TICKET if self._has_old_ticket else hopeless, now)
+        return effects + self.finish(OLD_TICKET if self._has_old_ticket else give_up_reason, now)
 
     def on_settled(self, now: float) -> list[ev.Effect]:
         """Finish after the final averaging. A node with its own held-out samples evaluates the result first."""
         if self.alone.guards_model and self.alone.averaged_at < self.settling.began_at:
-            why = f"{self._why_over()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON}"
+            why = f"{self._end_reason()}; {OTHERS_LEFT} before the final averaging, so {LAST_COMMON}"
             return self.alone.keep_common_model() + self.finish(why, now)
         if self.settings.holds_out_own and not self.final_evaluation.has_begun:
             self.final_evaluation.begin(now)
             return [ev.Evaluate(full=False)]
-        return self.finish(self._why_over(), now)
+        return self.finish(self._end_reason(), now)
 
     def on_training_failed(self, event: ev.TrainingFailed, now: float) -> list[ev.Effect]:
         where = f", first in {event.where}" if event.where else ""
@@ -353,10 +355,10 @@ class Lifecycle:
         return [*effects, ev.Emit("leaving", {"why": reason, "step": self.done.steps}), ev.Finish(reason)]
 
     @property
-    def must_go_back(self) -> bool:
+    def must_roll_back(self) -> bool:
         """Whether a rollback must restart this node. It never does if a user's own loop keeps the checkpoints."""
-        has_any = self.has_state or bool(self.joiner.donors)
-        return has_any and self.phase != Phase.DONE and not self.settings.has_own_optimizer
+        has_any_state = self.has_state or bool(self.joiner.donors)
+        return has_any_state and self.phase != Phase.DONE and not self.settings.has_own_optimizer
 
     def start_over(self, now: float) -> list[ev.Effect]:
         """Finish, in order to restart from an earlier checkpoint. Until then, others see this node as a newcomer."""
@@ -365,20 +367,22 @@ class Lifecycle:
         self.membership.set_status(
             phase=Phase.JOINING, step=0, samples=0, samples_per_s=0.0, swarm_samples=0, run_s=0.0, wants_end=False
         )
-        effects += self.membership.tell_now(self.links.up)
+        effects += self.membership.broadcast_updates(self.links.up)
         self.phase = Phase.DONE
         return [*effects, ev.Emit("rolled_back", {"step": self.done.steps}), ev.Finish(ROLLED_BACK)]
 
-    def _settle(self, now: float) -> list[ev.Effect]:
+    def _begin_final_averaging(self, now: float) -> list[ev.Effect]:
         if self.ignored.is_ignored and not self.settling.would_download() and self.ignored.begins_download(1.0, True):
             return self._download_state(now, "replacing_model")
         self.progress.stop(now)
         self._enter(Phase.SETTLING)
         self.settling.begin(now, self.done.step_s)
-        note = ev.Emit("settling", {"step": self.done.steps, "samples": self.done.samples, "why": self._why_over()})
-        return [ev.StopTraining(), note, *self.membership.tell_now(self.links.up)]
+        log_event = ev.Emit(
+            "settling", {"step": self.done.steps, "samples": self.done.samples, "why": self._end_reason()}
+        )
+        return [ev.StopTraining(), log_event, *self.membership.broadcast_updates(self.links.up)]
 
-    def _why_over(self) -> str:
+    def _end_reason(self) -> str:
         return STOPPED if self.commands.is_stopped else f"{THE_RUN_IS_OVER}: {self.progress.end}"
 
     def _enter(self, phase: Phase) -> None:

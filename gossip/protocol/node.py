@@ -21,7 +21,7 @@ from gossip.protocol.ending.final_averaging import FINE_BITS, exchanges_for, is_
 from gossip.protocol.exchanging.batch_size import BatchSize
 from gossip.protocol.exchanging.exchange import OPEN_MAX, Exchanges
 from gossip.protocol.exchanging.offer_credit import OfferCredit
-from gossip.protocol.exchanging.pacing import PACED, Pacing
+from gossip.protocol.exchanging.pacing import PACING_INPUTS, Pacing
 from gossip.protocol.exchanging.partners import Partners
 from gossip.protocol.exchanging.rate_scale import SUGGESTED_FROM, RateScale
 from gossip.protocol.exchanging.slow_link import SlowLinkWatch
@@ -44,7 +44,7 @@ from gossip.protocol.run_state.checkpoint_timing import CheckpointTiming
 from gossip.protocol.run_state.commands import BAN, BANNED, ROLLBACK, Commands
 from gossip.protocol.run_state.progress import RunProgress
 from gossip.protocol.run_state.scores import Scores
-from gossip.protocol.run_state.shown_work import ShownWork
+from gossip.protocol.run_state.shown_work import AuditResponder
 from gossip.protocol.run_state.swarm_keys import SwarmKeys
 from gossip.protocol.run_state.vouching import Vouching
 from gossip.protocol.settings import NodeSettings
@@ -98,11 +98,11 @@ class Node:
         self.chunks = ChunkTransfer(settings.chunks, self.membership, rng)
         self.shared = SharedSamples(settings.shared, settings.incarnation, settings.is_private)
         self.commands = Commands(self.membership)
-        self.saving = CheckpointTiming(settings.checkpoint_every_s)
+        self.checkpoint_timing = CheckpointTiming(settings.checkpoint_every_s)
         self.scores = Scores(self.membership)
         self.absent = AbsentClasses(self.membership, self.scores)
-        self._has_unknown_classes = settings.holds_out_own  # until our first evaluation tells the others
-        self.work = ShownWork(settings.incarnation)
+        self._must_announce_classes = settings.holds_out_own  # until our first evaluation tells the others
+        self.work = AuditResponder(settings.incarnation)
         self.vouching = Vouching(settings.told_name)
         self.reports = Reports(
             self.membership,
@@ -116,16 +116,23 @@ class Node:
         self._resume_state = ResumeState(
             self.membership, self.progress, self.exchanges, self.commands, self.vouching, self.batching, self.scores
         )
-        done = self._resume_state.restore(settings.resumed or Resumed())
-        self.commands.take_up(settings.keys.commands)
+        initial_report = self._resume_state.restore(settings.resumed or Resumed())
+        self.commands.restore_commands(settings.keys.commands)
         self.keys = SwarmKeys(self.membership, self.commands, settings.keys)
         if banned := self.membership.banned:
             settings = replace(settings, seeds=tuple(seed for seed in settings.seeds if seed[0] not in banned))
             self.settings = settings
         self.life = Lifecycle(
-            settings, done, self.membership, self.links, self.progress, self.commands, self.saving, rng
+            settings,
+            initial_report,
+            self.membership,
+            self.links,
+            self.progress,
+            self.commands,
+            self.checkpoint_timing,
+            rng,
         )
-        self.links.spared = lambda: [*self.joiner.in_use(), *self.donor.joiners]
+        self.links.protected_peers = lambda: [*self.joiner.in_use(), *self.donor.joiners]
         self._handlers: dict[type, Callable[[Any, float], list[ev.Effect]]] = {
             LinkUp: self._on_link_up,
             AddressTried: lambda e, now: self.links.reachability.on_tried(e),
@@ -149,8 +156,8 @@ class Node:
             ev.WorkReady: lambda e, now: self.work.on_ready(e),
             ev.TrainingFailed: self.life.on_training_failed,
             ev.Traffic: lambda e, now: self.reports.on_traffic(e, self.phase, self.life.done, now),
-            ev.CheckpointSaved: lambda e, now: self.saving.on_saved(e),
-            ev.CheckpointFailed: lambda e, now: self.saving.on_failed(e),
+            ev.CheckpointSaved: lambda e, now: self.checkpoint_timing.on_saved(e),
+            ev.CheckpointFailed: lambda e, now: self.checkpoint_timing.on_failed(e),
             PieceRead: lambda e, now: self.chunks.on_read(e, settings.incarnation, self.life.done.steps),
             ChunkChecked: lambda e, now: self.chunks.on_checked(e, now, self.links.up),
             ev.StopRequested: lambda e, now: self.life.finish(e.reason, now),
@@ -174,7 +181,7 @@ class Node:
             self.life.on_stall(now - self._handled_at)
         self._handled_at = now
         kind = type(event)
-        if kind in PACED:
+        if kind in PACING_INPUTS:
             self.pacing.on_input(event, now)
         effects = self._handlers[kind](event, now)
         self.pacing.on_effects(effects, now)
@@ -198,7 +205,7 @@ class Node:
             self.exchanges.next_deadline(),
             self.life.next_deadline(),
             self.reports.next_deadline(),
-            self.saving.next_deadline(),
+            self.checkpoint_timing.next_deadline(),
             self.keys.next_deadline(),
             self.chunks.next_deadline(),
             self.shared.next_deadline(),
@@ -208,7 +215,7 @@ class Node:
     def notes(self, now: float) -> dict[str, Any]:
         """Returns what this node needs after a restart, as plain JSON for its checkpoints."""
         self.progress.advance(now, at_once=True)  # a restart would lose what the swarm's clock has not counted yet
-        return self._resume_state.notes() | self.life.isolation.notes()
+        return self._resume_state.state_dict() | self.life.isolation.state_dict()
 
     # -- Network -------------------------------------------------------------------------------------
 
@@ -221,7 +228,7 @@ class Node:
             self.progress.advance(now, at_once=True)
         effects = self.membership.on_link_up(event.peer)
         if len(self.links.up) >= LINKS_MAX and self.life.is_trained:
-            effects += self.donor.point_elsewhere(event.peer)
+            effects += self.donor.suggest_other_donors(event.peer)
         effects += self.links.on_link_up(event, now)
         effects += self.life.on_link_up(event.peer, now) + self.chunks.on_link_up(event.peer)
         effects += self.shared.on_link_up(event.peer)
@@ -235,7 +242,7 @@ class Node:
 
     def _on_link_down(self, event: LinkDown, now: float) -> list[ev.Effect]:
         effects: list[ev.Effect] = []
-        if self.links.is_surprise(event.peer):
+        if self.links.is_disconnect_unexpected(event.peer):
             effects += self.membership.on_link_broken(event.peer, now, event.reason)
         self.membership.on_link_closed(event.peer)
         effects += self.links.on_link_down(event.peer, now, event.reason)
@@ -254,16 +261,16 @@ class Node:
         if event.peer in self.membership.banned:
             return []
         self.progress.advance(now)  # our replies contain the swarm's clock
-        before = self.membership.incarnation
+        old_incarnation = self.membership.incarnation
         reading = self.progress.reading
         effects = self.membership.on_heard(event.peer, now)
         effects += self._on_message(event.peer, event.message, now)
         self.keys.on_heard(event.peer, now)
         effects += self.life.on_news(reading, now)
-        if self.membership.incarnation != before:  # others suspect us: tell them at once that we are alive
-            effects += self.membership.tell_now(self.links.up)
-        missed = self.commands.on_contact(event.peer, now) if event.peer in self.links.up else []
-        return effects + missed + (self.keys.tell(event.peer) if missed else [])
+        if self.membership.incarnation != old_incarnation:  # others suspect us: tell them at once that we are alive
+            effects += self.membership.broadcast_updates(self.links.up)
+        missing_commands = self.commands.on_contact(event.peer, now) if event.peer in self.links.up else []
+        return effects + missing_commands + (self.keys.send_key(event.peer) if missing_commands else [])
 
     def _on_message(self, peer: bytes, message: msg.Message, now: float) -> list[ev.Effect]:
         linked = self.links.up
@@ -319,7 +326,7 @@ class Node:
             case msg.Refusal(msg.PayloadKind.FRAGMENT, number, code, others):
                 effects = self._on_updates(peer, others, now)
                 effects += self.joiner.on_refusal(peer, number, code, others, now, linked)
-                return effects + self.links.seek(self.joiner.sought(now, linked), now)
+                return effects + self.links.seek(self.joiner.peers_to_dial(now, linked), now)
         return []
 
     def _on_updates(self, peer: bytes, updates: tuple[msg.Update, ...], now: float) -> list[ev.Effect]:
@@ -339,12 +346,12 @@ class Node:
             in_debt = self.pacing.bucket.is_in_debt(now, is_deep=not self.donor.is_awaited(now))
             # In the final averaging, two offers of the whole model that cross would swap the two models instead of
             # averaging them. So the node with the lower key refuses the other's offer.
-            is_ours_first = self.phase == Phase.SETTLING and self.settings.key < peer
-            is_busy = in_debt or (is_ours_first and peer in self.exchanges.open_partners())
-            is_busy |= self.phase == Phase.TRAINING and not self.credit.covers(peer)
-            able = self.life.is_trained
-            is_alike = self._has_like_optimizer(peer)
-            return effects + self.exchanges.on_offer(peer, header, body, now, able, is_busy, is_alike)
+            has_priority = self.phase == Phase.SETTLING and self.settings.key < peer
+            is_busy = in_debt or (has_priority and peer in self.exchanges.open_partners())
+            is_busy |= self.phase == Phase.TRAINING and not self.credit.admit_offer(peer)
+            is_ready = self.life.is_trained
+            has_same_optimizer = self._has_same_optimizer(peer)
+            return effects + self.exchanges.on_offer(peer, header, body, now, is_ready, is_busy, has_same_optimizer)
         if header.kind == msg.PayloadKind.ANSWER:
             return effects + self.exchanges.on_answer(peer, header, body)
         if header.kind == msg.PayloadKind.PIECE:
@@ -355,28 +362,30 @@ class Node:
 
     def _on_unreadable(self, event: ev.PayloadUnreadable, now: float) -> list[ev.Effect]:
         number, kind = event.header.number, event.header.kind
-        note = ev.Emit("payload_unreadable", {"peer": event.peer.hex()[:8], "code": event.code, "why": event.reason})
+        log_event = ev.Emit(
+            "payload_unreadable", {"peer": event.peer.hex()[:8], "code": event.code, "why": event.reason}
+        )
         if kind == msg.PayloadKind.OFFER:
-            return [note, *self.exchanges.on_offer_unreadable(event.peer, number, event.code)]
+            return [log_event, *self.exchanges.on_offer_unreadable(event.peer, number, event.code)]
         if kind == msg.PayloadKind.ANSWER:
-            return [note, *self.exchanges.on_unreadable(number, event.code)]
-        return [note, *self.joiner.on_unreadable(event.peer, number, event.code, now)]
+            return [log_event, *self.exchanges.on_unreadable(number, event.code)]
+        return [log_event, *self.joiner.on_unreadable(event.peer, number, event.code, now)]
 
     # -- Training ------------------------------------------------------------------------------------
 
     def _on_command(self, peer: bytes, command: msg.Command, now: float) -> list[ev.Effect]:
-        is_news = self.commands.is_news(command)
+        is_new = self.commands.is_new(command)
         effects = self.commands.on_command(peer, command, now, self.links.up)
-        if not is_news:
+        if not is_new:
             return effects
-        self.saving.soon(now)
+        self.checkpoint_timing.soon(now)
         if self.settings.key in self.membership.banned:
             return [*effects, *self.life.finish(BANNED, now)]
-        if command.name == ROLLBACK and self.life.must_go_back:
+        if command.name == ROLLBACK and self.life.must_roll_back:
             return effects + self.life.start_over(now)
         if command.name == BAN:
             effects += self.links.shut_out(bytes.fromhex(command.value))
-        return [*effects, *self.life.obey(now), *self.membership.tell_now(self.links.up)]
+        return [*effects, *self.life.apply_commands(now), *self.membership.broadcast_updates(self.links.up)]
 
     def _on_steps_done(self, event: ev.StepsDone, now: float) -> list[ev.Effect]:
         effects = self.life.on_steps_done(event, now)
@@ -384,8 +393,8 @@ class Node:
             return effects
         if self.settings.holds_out_own:
             effects += self.absent.on_steps(now)
-        if self._has_unknown_classes:  # evaluate at once: if we crash, the others must know which classes are missing
-            self._has_unknown_classes = False
+        if self._must_announce_classes:  # evaluate at once: if we crash, the others must know which classes are missing
+            self._must_announce_classes = False
             effects.append(ev.Evaluate(full=False))
         if self.batching is not None:
             effects += self.batching.on_steps(now)
@@ -393,47 +402,51 @@ class Node:
         if self._may_suggest_scaling and self.rate_scale.members >= SUGGESTED_FROM:
             self._may_suggest_scaling = False
             effects.append(ev.Emit("scaling_suggested", {"members": self.rate_scale.members}))
-        return effects + self._judge_link(now) + self.pacing.on_steps(event, now)
+        return effects + self._check_link_speed(now) + self.pacing.on_steps(event, now)
 
-    def _judge_link(self, now: float) -> list[ev.Effect]:
+    def _check_link_speed(self, now: float) -> list[ev.Effect]:
         """Tell the others if our link is too slow for whole models, and the user if it is too slow for the run."""
         self.progress.clock.queued_s = self.exchanges.longest_wait_s(now)
         speed = self.pacing.link_bytes_per_s if self.links.up else math.inf
         self.membership.set_status(has_slow_link=is_link_slow(speed, self.settings.parameters, self._last_bits))
-        per_s = self.progress.while_s(1.0, now) if speed < math.inf else 0.0
+        per_s = self.progress.fraction_for_seconds(1.0, now) if speed < math.inf else 0.0
         return self.slow_link.check(speed, 1 / per_s if per_s else math.inf, self.progress.fraction, now)
 
     def _exchange_if_due(self, now: float) -> list[ev.Effect]:
         if self.phase != Phase.TRAINING or not self.pacing.is_due(now):
             return []
-        awaited = self.exchanges.open_partners() if self.pacing.is_measuring_link else []
-        peer = self._choose_partner(now, only=awaited[0] if awaited else None)
+        open_partners = self.exchanges.open_partners() if self.pacing.is_measuring_link else []
+        peer = self._choose_partner(now, only=open_partners[0] if open_partners else None)
         return self.pacing.on_tried(self._offer(peer, now) if peer else [], self.life.done.steps)
 
     def _choose_partner(self, now: float, only: bytes | None = None) -> bytes | None:
         """Returns a random eligible partner, or None. With `only`, no other peer is considered."""
-        able = [peer for peer in self.links.up if only in (None, peer) and not self.exchanges.is_backing_off(peer, now)]
-        return self.partners.choose(able, self.exchanges.open_partners(), self.pacing.weight_of)
+        candidates = [
+            peer for peer in self.links.up if only in (None, peer) and not self.exchanges.is_backing_off(peer, now)
+        ]
+        return self.partners.choose(candidates, self.exchanges.open_partners(), self.pacing.weight_of)
 
     def _offer(self, peer: bytes, now: float) -> list[ev.Effect]:
         pacing = self.pacing
         pace = pacing.decision
-        is_alike = self._has_like_optimizer(peer)
+        has_same_optimizer = self._has_same_optimizer(peer)
         share = pacing.share_with(peer)
         projects_momentum = self.settings.average_momentum != "off" and not pace.with_momentum
-        projects = self.greetings.supports(peer, msg.Feature.PROJECTIONS) and (share < 1.0 or projects_momentum)
-        reads_means = self.greetings.supports(peer, msg.Feature.SQUARE_MEANS)
+        sends_projections = self.greetings.supports(peer, msg.Feature.PROJECTIONS) and (
+            share < 1.0 or projects_momentum
+        )
+        supports_square_means = self.greetings.supports(peer, msg.Feature.SQUARE_MEANS)
         return self.exchanges.begin(
             peer,
             share,
             pacing.every_s,
             now,
-            with_momentum=is_alike and pacing.sends_moments(self.life.done),
+            with_momentum=has_same_optimizer and pacing.sends_moments(self.life.done),
             slots=pacing.slots,
-            with_projections=projects and not pacing.is_measuring_link,
+            with_projections=sends_projections and not pacing.is_measuring_link,
             projects_momentum=projects_momentum,
-            with_square_means=is_alike and reads_means and pacing.shares_second_moments,
-            is_compact=self._reads_compact(peer) and pacing.saves_bytes,
+            with_square_means=has_same_optimizer and supports_square_means and pacing.shares_second_moments,
+            is_compact=self._supports_compact(peer) and pacing.saves_bytes,
             budget=pacing.budget,
             turn=self.partners.turn_of(peer, self.links.up),
         )
@@ -446,21 +459,23 @@ class Node:
             return []
         if not settling.is_in_pieces:
             return exchanges.begin(peer, 1.0, 0.0, now, slots=min(OPEN_MAX, settling.exchanges), bits=self._last_bits)
-        bits = self.settings.last_bits if settling.is_piece_fine(exchanges.share_under_way) else self.settings.bits
+        bits = (
+            self.settings.last_bits if settling.piece_needs_more_bits(exchanges.share_under_way) else self.settings.bits
+        )
         slots = self.pacing.decision.slots
-        usual = self.pacing.share_with(peer) * self.settings.bits / bits
+        default_share = self.pacing.share_with(peer) * self.settings.bits / bits
         if len(exchanges.open_partners()) >= slots:
             return []
-        share = settling.piece(usual, exchanges.share_under_way)
+        share = settling.piece(default_share, exchanges.share_under_way)
         if not share:
             return []
         # Spend the bit that a compact offer saves on precision, since no later exchange corrects rounding errors.
-        is_compact = self._reads_compact(peer) and bits + 1 in msg.COMPACT_BITS
+        is_compact = self._supports_compact(peer) and bits + 1 in msg.COMPACT_BITS
         if is_compact:
             bits += 1
         return exchanges.begin(peer, share, 0.0, now, slots=slots, bits=bits, is_compact=is_compact)
 
-    def _reads_compact(self, peer: bytes) -> bool:
+    def _supports_compact(self, peer: bytes) -> bool:
         return self.greetings.supports(peer, msg.Feature.COMPACT_OFFERS)
 
     @property
@@ -471,10 +486,10 @@ class Node:
         whose learning rate need not decay.
         """
         is_small = exchanges_for(self.settings.parameters, FINE_BITS) == 1
-        are_wide = self.life.done.is_non_iid or self.settings.has_own_optimizer
-        return FINE_BITS if are_wide and is_small else self.settings.last_bits
+        has_wide_ranges = self.life.done.is_non_iid or self.settings.has_own_optimizer
+        return FINE_BITS if has_wide_ranges and is_small else self.settings.last_bits
 
-    def _has_like_optimizer(self, peer: bytes) -> bool:
+    def _has_same_optimizer(self, peer: bytes) -> bool:
         """Returns whether `peer` averages the same optimizer state as we do: momentum, or Adam's second moments."""
         if not self.settings.has_own_optimizer:
             return True
@@ -502,9 +517,9 @@ class Node:
         if peer is not None and self.phase == Phase.SETTLING and (share == 1.0 or self.life.settling.is_in_pieces):
             self.life.settling.on_exchanged(peer, event, now)
         effects = self.exchanges.on_mixed(event, now)
-        return effects + self._count_work_of(peer, now) if event.failed < event.blocks else effects
+        return effects + self._credit_partner(peer, now) if event.failed < event.blocks else effects
 
-    def _count_work_of(self, peer: bytes | None, now: float) -> list[ev.Effect]:
+    def _credit_partner(self, peer: bytes | None, now: float) -> list[ev.Effect]:
         """Credits the partner of a successful exchange that we began."""
         member = self.membership.members.get(peer) if peer is not None else None
         if member is None:
@@ -526,41 +541,41 @@ class Node:
         self.progress.on_evaluation(event.accuracy if accuracy is None else accuracy, now, balanced)
         effects = self.reports.on_evaluated(event)
         if event.scores and (is_first or is_last):
-            return effects + self.scores.tell_rest(self.links.up)
-        return effects + (self.membership.tell_now(self.links.up) if is_last else [])
+            return effects + self.scores.send_remaining(self.links.up)
+        return effects + (self.membership.broadcast_updates(self.links.up) if is_last else [])
 
     # -- Time ----------------------------------------------------------------------------------------
 
     def _on_tick(self, event: ev.Tick, now: float) -> list[ev.Effect]:
         self.progress.advance(now)
         effects = self.links.on_tick(now)
-        for stranger in self.keys.on_tick(now, self.links.up):
-            effects += self.links.hang_up(stranger, "not a member from before the ban")
+        for peer in self.keys.on_tick(now, self.links.up):
+            effects += self.links.hang_up(peer, "not a member from before the ban")
         effects += self.membership.on_tick(now, self.links.up)
         effects += self.exchanges.on_tick(now)
         effects += self.joiner.on_tick(now, self.links.up)
-        effects += self.links.seek(self.joiner.sought(now, self.links.up), now)
+        effects += self.links.seek(self.joiner.peers_to_dial(now, self.links.up), now)
         effects += self.chunks.on_tick(now, self.links.up)
-        effects += self.links.seek(self.chunks.sought(now), now)
+        effects += self.links.seek(self.chunks.peers_to_dial(now), now)
         effects += self.shared.on_tick(now)
         effects += self.life.on_tick(now)
         if self.phase == Phase.DONE:
             return effects
         if self.life.final_evaluation.has_begun:
-            effects += self.scores.tell_rest(self.links.up)
-            if self.life.final_evaluation.is_over(now) and self.scores.has_told_all:
+            effects += self.scores.send_remaining(self.links.up)
+            if self.life.final_evaluation.is_over(now) and self.scores.has_sent_all:
                 return effects + self.life.on_settled(now)
         elif self.life.settling.exchange_is_due(now):
-            knows = partial(self.greetings.supports, feature=msg.Feature.ENDS_IN_PIECES)
-            self.life.settling.choose_form(all(map(knows, self.links.up)))
+            supports_pieces = partial(self.greetings.supports, feature=msg.Feature.ENDS_IN_PIECES)
+            self.life.settling.choose_form(all(map(supports_pieces, self.links.up)))
             if self.life.settling.is_over(self.links.up, now):
                 effects += self.life.on_settled(now)
                 return effects + (self._save_and_report(now) if self.life.final_evaluation.has_begun else [])
-            chance = self._rng.random()
+            jitter = self._rng.random()
             round_trip_s = self.exchanges.round_trip_s
-            if self.pacing.bucket.balance(now) >= 0 and self.life.settling.should_exchange(round_trip_s, chance, now):
+            if self.pacing.bucket.balance(now) >= 0 and self.life.settling.should_exchange(round_trip_s, jitter, now):
                 effects += self._offer_for_final_mean(now)
         return effects + self._save_and_report(now)
 
     def _save_and_report(self, now: float) -> list[ev.Effect]:
-        return self.saving.on_tick(now, lambda: self.notes(now)) + self.reports.on_tick(now)
+        return self.checkpoint_timing.on_tick(now, lambda: self.notes(now)) + self.reports.on_tick(now)

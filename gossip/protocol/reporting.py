@@ -30,7 +30,7 @@ class Reports:
     holds_out_own: bool = False
 
     def __post_init__(self) -> None:
-        self._label = {"accuracy_of": "own_copies"} if self.holds_out_own else {}  # see history.accuracy_note
+        self._accuracy_label = {"accuracy_of": "own_copies"} if self.holds_out_own else {}  # see history.accuracy_note
         self._next_at = 0.0
         self._evaluation: Evaluated | None = None  # not logged yet: it waits for a new count of bytes
 
@@ -48,22 +48,26 @@ class Reports:
         self._evaluation = event
         return [MeasureTraffic()]
 
-    def on_traffic(self, traffic: Traffic, phase: Phase, done: StepsDone, now: float) -> list[Effect]:
+    def on_traffic(self, traffic: Traffic, phase: Phase, report: StepsDone, now: float) -> list[Effect]:
         if self._evaluation is not None:
-            return self._log_evaluation(self._evaluation, traffic, done)
-        loss = done.loss if math.isfinite(done.loss) else 0.0
-        peers = {"links": len(self.links.up), "relayed_links": self.links.relayed, "members": self.membership.heard + 1}
+            return self._log_evaluation(self._evaluation, traffic, report)
+        loss = report.loss if math.isfinite(report.loss) else 0.0
+        peers = {
+            "links": len(self.links.up),
+            "relayed_links": self.links.relayed,
+            "members": self.membership.reachable_count + 1,
+        }
         byte_counts = {"bytes_sent": traffic.bytes_sent, "bytes_received": traffic.bytes_received}
-        self.progress.tell(now)
-        self.scores.tell()
+        self.progress.publish(now)
+        self.scores.publish()
         if (accuracy := self.scores.accuracy()) is not None:
             self.membership.set_status(accuracy=accuracy)
-        self.membership.set_status(phase=phase, step=done.steps, loss=loss, **peers, **byte_counts)
+        self.membership.set_status(phase=phase, step=report.steps, loss=loss, **peers, **byte_counts)
         status = self.membership.status
         fields = {
             "phase": phase.name.lower(),
-            "step": done.steps,
-            "samples": done.samples,
+            "step": report.steps,
+            "samples": report.samples,
             "samples_per_s": round(status.samples_per_s, 4),
             "loss": round(loss, 5) if loss else None,  # 0 stands for none: nothing was trained yet
             "accuracy": status.accuracy,
@@ -79,19 +83,19 @@ class Reports:
             "exchanges_failed": self.exchanges.failed,
             "exchanges_answered": self.exchanges.answered,
             **byte_counts,
-            "step_s": round(done.step_s, 6),
-            "distance": round(done.distance, 5),
+            "step_s": round(report.step_s, 6),
+            "distance": round(report.distance, 5),
             "rate_scale": round(self.scale.value, 3) if self.scale.is_applied else 1.0,
-            "like_data": not done.is_non_iid,  # whether the data look IID
-            "heterogeneity": round(done.heterogeneity, 2),
-            "step_cpu_s": round(done.step_cpu_s, 6),
-            "exchange_cpu_s": round(done.exchange_cpu_s, 3),
-            "longest_gap_s": round(done.longest_gap_s, 4),
+            "like_data": not report.is_non_iid,  # whether the data look IID
+            "heterogeneity": round(report.heterogeneity, 2),
+            "step_cpu_s": round(report.step_cpu_s, 6),
+            "exchange_cpu_s": round(report.exchange_cpu_s, 3),
+            "longest_gap_s": round(report.longest_gap_s, 4),
             "round_trip_s": round(self.exchanges.round_trip_s, 4),
         }
-        return [Emit("status", fields | self._label)]
+        return [Emit("status", fields | self._accuracy_label)]
 
-    def _log_evaluation(self, evaluation: Evaluated, traffic: Traffic, done: StepsDone) -> list[Effect]:
+    def _log_evaluation(self, evaluation: Evaluated, traffic: Traffic, report: StepsDone) -> list[Effect]:
         self._evaluation = None
         accuracy = self.scores.accuracy() if evaluation.scores else None
         accuracy = evaluation.accuracy if accuracy is None else accuracy
@@ -101,12 +105,12 @@ class Reports:
             "accuracy": accuracy,
             "held_out_loss": loss,
             "looked_at": evaluation.samples,  # number of evaluated samples
-            "step": done.steps,
-            "samples": done.samples,
+            "step": report.steps,
+            "samples": report.samples,
             "swarm_samples": self.progress.samples,
             "bytes_sent": traffic.bytes_sent,
         }
         if evaluation.scores:  # the accuracy then combines each member's local model on its own samples
             fields["own_accuracy"] = evaluation.accuracy
             fields["by_class"] = [[label, *counts] for label, counts in self.scores.by_class().items()]
-        return [Emit("evaluated", fields | self._label)]
+        return [Emit("evaluated", fields | self._accuracy_label)]

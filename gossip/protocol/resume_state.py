@@ -28,29 +28,29 @@ class ResumeState:
     batching: BatchSize | None
     scores: Scores
 
-    def notes(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state of all components as plain JSON."""
         batch = {} if self.batching is None else {"batch": self.batching.batch}
         return batch | {
             "incarnation": self.membership.incarnation,
-            "progress": self.progress.notes(),
-            "exchanges": self.exchanges.notes(),
-            "commands": self.commands.notes(),
+            "progress": self.progress.state_dict(),
+            "exchanges": self.exchanges.state_dict(),
+            "commands": self.commands.state_dict(),
             "vouched": self.vouching.notes(),  # the partners' contributions
-            "scores": self.scores.notes(),
+            "scores": self.scores.state_dict(),
         }
 
     def restore(self, resumed: Resumed) -> StepsDone:
         """Restore all components. Return a trainer report with the step and sample counts from which to continue."""
-        if notes := resumed.notes:
-            self.progress.restore(notes["progress"])
-            self.exchanges.restore(notes["exchanges"])
-            self.commands.restore(notes["commands"])
-            self.vouching.restore(notes.get("vouched", []))  # earlier versions wrote none
-            self.scores.restore(notes.get("scores", {}))
+        if state := resumed.notes:
+            self.progress.restore(state["progress"])
+            self.exchanges.restore(state["exchanges"])
+            self.commands.restore(state["commands"])
+            self.vouching.restore(state.get("vouched", []))  # earlier versions wrote none
+            self.scores.restore(state.get("scores", {}))
             # Set this before the end of the run is checked. Otherwise a run that the owner extended would seem over.
             self.progress.samples_total = self.commands.samples or self.progress.samples_total
             if self.batching is not None:
-                self.batching.batch = notes.get("batch", self.batching.batch)
+                self.batching.batch = state.get("batch", self.batching.batch)
         self.membership.set_status(step=resumed.steps, samples=resumed.samples)
         return StepsDone(resumed.steps, resumed.samples, 0.0, 0.0, 0.0)

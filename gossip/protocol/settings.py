@@ -47,9 +47,9 @@ class RunSettings:
         """
         return replace(self, bits=math.ceil(bits), last_bits=math.ceil(bits) + 1) if bits else self
 
-    def of_node(self, **own: Any) -> NodeSettings:
-        """Returns the settings of one node: the run's settings plus `own`."""
-        return NodeSettings(**{field.name: getattr(self, field.name) for field in fields(RunSettings)}, **own)
+    def of_node(self, **node_fields: Any) -> NodeSettings:
+        """Returns the settings of one node: the run's settings plus `node_fields`."""
+        return NodeSettings(**{field.name: getattr(self, field.name) for field in fields(RunSettings)}, **node_fields)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
