@@ -16,7 +16,7 @@ from gossip.net.ledger import Ledger, frame_bytes, message_bytes
 from gossip.observe import Observer
 from gossip.protocol.interface import chunk_events as chunks
 from gossip.protocol.interface import events as ev
-from gossip.protocol.interface.compatibility import for_older, from_older_loop
+from gossip.protocol.interface.compatibility import from_legacy_loop_message, to_legacy_message
 from gossip.protocol.interface.messages import (
     Command,
     Feature,
@@ -29,9 +29,9 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, PeerCutOff, WireEvent
 from gossip.protocol.node import Node
-from gossip.protocol.run_state.commands import Checks
+from gossip.protocol.run_state.commands import SignatureCheckLimiter
 
-OF_THE_MODEL = tuple(bytes([kind]) for kind in (PayloadKind.OFFER, PayloadKind.ANSWER, PayloadKind.FRAGMENT))
+MODEL_PAYLOAD_KINDS = tuple(bytes([kind]) for kind in (PayloadKind.OFFER, PayloadKind.ANSWER, PayloadKind.FRAGMENT))
 # Rate limit per peer for messages of unknown kinds, each counted as at least UNKNOWN_BYTES_MIN. Any excess is reported
 # to `on_useless`. Otherwise an unknown kind would be a way to flood a node without being cut off.
 UNKNOWN_BYTES_PER_S = 8 << 20
@@ -60,7 +60,7 @@ class Workers(Protocol):
     def submit(self, effect: ev.Effect) -> None: ...
 
 
-def _is_useless(effect: ev.Effect) -> bool:
+def _is_rejection(effect: ev.Effect) -> bool:
     """Return whether `effect` is only a log entry or a refusal, as for a payload that the node does not use."""
     return isinstance(effect, ev.Emit) or (isinstance(effect, ev.Send) and isinstance(effect.message, Refusal))
 
@@ -117,10 +117,10 @@ class Engine:
         self._on_useless = on_useless
         self._encode = encode
         self._decode = decode
-        self._checks = Checks()
-        self._unknown: dict[bytes, tuple[int, int]] = {}  # peer -> (second, bytes of unknown kinds in it)
+        self._checks = SignatureCheckLimiter()
+        self._unknown_traffic: dict[bytes, tuple[int, int]] = {}  # peer -> (second, bytes of unknown kinds in it)
         self._deadline: float | None = None  # the node's next deadline; None after an input, which may have moved it
-        self._execute: dict[type, Callable[[Any], None]] = {
+        self._effect_handlers: dict[type, Callable[[Any], None]] = {
             **dict.fromkeys(get_args(ev.Effect), workers.submit),  # the trainer takes all that is not named below
             **dict.fromkeys(get_args(chunks.ChunkEffect), (data or workers).submit),
             ev.Dial: lambda e: transport.dial(e.peer, e.address, e.connect_s),
@@ -158,7 +158,7 @@ class Engine:
         else:
             if isinstance(event, LinkDown):
                 self._checks.forget(event.peer)
-                self._unknown.pop(event.peer, None)
+                self._unknown_traffic.pop(event.peer, None)
             self.handle(event)
 
     def tick_if_due(self) -> None:
@@ -174,19 +174,19 @@ class Engine:
             self._deadline = self.node.next_deadline()
         return self._deadline
 
-    def notes(self, notes: dict[str, Any] | None = None) -> dict[str, Any]:
-        """Return the node's and the ledger's state for a checkpoint. Pass `notes` if the node has provided it."""
-        if notes is None:
-            notes = self.node.notes(self._clock.now())
-        return {**notes, "ledger": self._ledger.notes()}
+    def notes(self, node_state: dict[str, Any] | None = None) -> dict[str, Any]:
+        """Return the node's and the ledger's state for a checkpoint. Pass `node_state` if the node has provided it."""
+        if node_state is None:
+            node_state = self.node.notes(self._clock.now())
+        return {**node_state, "ledger": self._ledger.notes()}
 
     def _do(self, effects: list[ev.Effect]) -> None:
         for effect in effects:
-            self._execute[type(effect)](effect)
+            self._effect_handlers[type(effect)](effect)
 
     def _on_frames(self, peer: bytes, frames: tuple[bytes, ...]) -> None:
         try:
-            event = self._parsed(peer, frames)
+            event = self._parse_frames(peer, frames)
         except PeerError as error:
             self._observe("message_refused", {"peer": peer.hex()[:8], "code": error.code, "why": str(error)})
             self._on_useless(peer, error.code, message_bytes(frames))
@@ -196,55 +196,55 @@ class Engine:
             return
         self._deadline = None
         effects = self.node.handle(event, self._clock.now())
-        if isinstance(event, ev.PayloadReceived) and all(map(_is_useless, effects)):
+        if isinstance(event, ev.PayloadReceived) and all(map(_is_rejection, effects)):
             self._on_useless(peer, "UNWANTED", message_bytes(frames))
         self._do(effects)
 
     def _on_unknown(self, peer: bytes, wire_bytes: int) -> None:
         """Ignore a message of a later version. Only the first one on a link is logged."""
-        if peer not in self._unknown:
+        if peer not in self._unknown_traffic:
             self._observe("message_ignored", {"peer": peer.hex()[:8], "why": "this version does not know its kind"})
         second = int(self._clock.now())
-        counted_in, counted = self._unknown.get(peer, (second, 0))
-        total = max(wire_bytes, UNKNOWN_BYTES_MIN) + (counted if counted_in == second else 0)
-        self._unknown[peer] = second, total
+        counted_second, counted_bytes = self._unknown_traffic.get(peer, (second, 0))
+        total = max(wire_bytes, UNKNOWN_BYTES_MIN) + (counted_bytes if counted_second == second else 0)
+        self._unknown_traffic[peer] = second, total
         if total > UNKNOWN_BYTES_PER_S:
             self._on_useless(peer, "UNKNOWN_KIND", wire_bytes)
 
-    def _is_older(self, peer: bytes) -> bool:
+    def _is_legacy_peer(self, peer: bytes) -> bool:
         return not self.node.greetings.supports(peer, Feature.IGNORES_UNKNOWN)
 
-    def _parsed(self, peer: bytes, frames: tuple[bytes, ...]) -> ev.Input | None:
+    def _parse_frames(self, peer: bytes, frames: tuple[bytes, ...]) -> ev.Input | None:
         """Parse a message into an input, or return None for an unknown kind. Raises PeerError if it is invalid."""
         match frames:
             case (frame,):
                 message = self._decode(frame)
                 if isinstance(message, Unknown):
                     return None
-                if self.node.settings.has_own_optimizer and self._is_older(peer):
-                    message = from_older_loop(message)
+                if self.node.settings.has_own_optimizer and self._is_legacy_peer(peer):
+                    message = from_legacy_loop_message(message)
                 if isinstance(message, Command):
-                    self._check(peer, message, self.node.commands.is_news(message))
+                    self._check_signature(peer, message, self.node.commands.is_new(message))
                 if isinstance(message, SwarmKey):
-                    self._check(peer, message.as_command(), self.node.keys.is_news(message))
+                    self._check_signature(peer, message.as_command(), self.node.keys.is_new(message))
                 return ev.MessageReceived(peer, message)
             case (head, body):
                 header = wire.decode_header(head, self._hash_for(head[1:2]))
                 return None if header.kind == PayloadKind.UNKNOWN else ev.PayloadReceived(peer, header, body)
         raise PeerError("DECODE_FAILED", f"message of {len(frames)} frames, expected 1 or 2")
 
-    def _check(self, peer: bytes, command: Command, is_news: bool) -> None:
+    def _check_signature(self, peer: bytes, command: Command, is_new: bool) -> None:
         """Raises PeerError unless the owner signed `command`. One that would change nothing is not checked."""
-        if not is_news:
+        if not is_new:
             return
-        what = f"command {command.sequence}, {command.name!r}"
+        description = f"command {command.sequence}, {command.name!r}"
         if not self._checks.take(peer, self._clock.now()):
-            raise PeerError("TOO_MANY_COMMANDS", f"{what}: this peer has exceeded its limit of signature checks")
+            raise PeerError("TOO_MANY_COMMANDS", f"{description}: this peer has exceeded its limit of signature checks")
         if not self._verify(command):
-            raise PeerError("BAD_SIGNATURE", f"{what}: not signed by this swarm's owner for this swarm")
+            raise PeerError("BAD_SIGNATURE", f"{description}: not signed by this swarm's owner for this swarm")
 
     def _send(self, effect: ev.Send) -> None:
-        message = for_older(effect.message) if self._is_older(effect.peer) else effect.message
+        message = to_legacy_message(effect.message) if self._is_legacy_peer(effect.peer) else effect.message
         frame, kind = self._encode(message), wire.kind_of_message(message)
         if self._transport.send(effect.peer, (frame,), kind):
             self._ledger.record_sent_to(effect.peer, kind, frame_bytes(len(frame)))
@@ -267,7 +267,7 @@ class Engine:
         whatever their sender's status claims.
         """
         variant = self.node.membership.rolled_back ^ self.layout
-        if not variant or kind not in OF_THE_MODEL:
+        if not variant or kind not in MODEL_PAYLOAD_KINDS:
             return self._spec_hash
         return bytes(a ^ b for a, b in zip(self._spec_hash, variant.to_bytes(8, "big"), strict=True))
 

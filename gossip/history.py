@@ -23,10 +23,10 @@ COMPLETED = ("finished", "cut off")  # a node trained to the end of the run: wit
 GONE = ("left", "killed", "failed")  # it ended before the run was over
 ENDS = (*COMPLETED, *GONE)
 LATE_PROGRESS = 0.02  # a node that starts to train after this share of the run joined late; plots mark it
-RECENT = 4  # number of recent statuses from which rates are computed
+RATE_WINDOW = 4  # number of recent statuses from which rates are computed
 NUMBERS = (int, float)
 REAL_S = 1e9  # events with earlier times are simulated: that clock begins at 0
-SAME = 0.05  # relative precision to which nodes agree on the swarm's sample count
+SAMPLES_TOLERANCE = 0.05  # relative precision to which nodes agree on the swarm's sample count
 NAMES_SHOWN = 12  # class or node names listed in one line
 OWN_COPIES = "each member's own copy on its own samples, not the common model"
 
@@ -42,27 +42,27 @@ KEPT_LONGEST = ("finding", "command")
 MOMENTS_MAX = 400  # timeline events kept per run
 POINTS_MAX = 1_000  # points kept per curve
 # The fields that are kept of old statuses, to draw each node's curves.
-OF_CURVES = ("t", "step", "samples", "bytes_sent", "bytes_received", "loss", "samples_per_s")
-OF_LAST_POINT = ("t", "node", "event", "accuracy", "looked_at", "step", "samples", "swarm_samples", "bytes_sent")
+CURVE_FIELDS = ("t", "step", "samples", "bytes_sent", "bytes_received", "loss", "samples_per_s")
+FINAL_POINT_FIELDS = ("t", "node", "event", "accuracy", "looked_at", "step", "samples", "swarm_samples", "bytes_sent")
 
 # Most lines of a long run are `status` events, one per node and second. A file of up to WHOLE_BYTES is parsed
 # completely. Of a longer one, only the notable events and about STATUSES_READ statuses are parsed.
 WHOLE_BYTES = 8 << 20
 STATUSES_READ = 6_000
-PRESENT_BYTES = 256 << 10  # the end of a long file is always parsed completely: some seconds of a large swarm
+TAIL_BYTES = 256 << 10  # the end of a long file is always parsed completely: some seconds of a large swarm
 # If only the current state is wanted, the part before that end is read even more sparsely: each node's state changes,
 # and this many statuses, for metrics that later statuses lack.
-PRESENT_STATUSES = 600
+SUMMARY_STATUSES = 600
 
 
 def _lines_with(*names: str) -> re.Pattern[bytes]:
     return re.compile(rb'"event":"(?:%b)"' % "|".join(names).encode())
 
 
-_TOLD = _lines_with(*MOMENTS, "evaluated", "metrics", "ready", "link_up", "link_down")
-_PRESENT = _lines_with(*(name for name in SIGNS_OF_LIFE if name != "status"), *ENDS, "restored")
+_NOTABLE_LINES = _lines_with(*MOMENTS, "evaluated", "metrics", "ready", "link_up", "link_down")
+_STATE_CHANGE_LINES = _lines_with(*(name for name in SIGNS_OF_LIFE if name != "status"), *ENDS, "restored")
 # Events after which a node reports no new metrics, so its last status before them is read too.
-_SILENCED = tuple(f'"event":"{name}"'.encode() for name in ("killed", "failed", "paused"))
+_LAST_EVENT_MARKERS = tuple(f'"event":"{name}"'.encode() for name in ("killed", "failed", "paused"))
 
 
 @dataclass(slots=True)
@@ -75,7 +75,7 @@ class NodeHistory:
     name: str
     shard: int = 0
     began_at: float = 0.0  # its latest start
-    curve_max: int = RECENT  # `statuses` is thinned evenly to between this many and twice as many entries
+    curve_max: int = RATE_WINDOW  # `statuses` is thinned evenly to between this many and twice as many entries
     key: str = ""  # the key prefix by which peers refer to it
     address: str = ""
     phase: str = "started"
@@ -102,7 +102,7 @@ class NodeHistory:
         """Return the rate of the counter `name` over the last statuses; 0 for a node that has ended."""
         if self.end or len(self.statuses) < 2:
             return 0.0
-        first, last = self.statuses[-RECENT:][0], self.statuses[-1]
+        first, last = self.statuses[-RATE_WINDOW:][0], self.statuses[-1]
         seconds = last["t"] - first["t"]
         return max(0.0, (last.get(name, 0) - first.get(name, 0)) / seconds) if seconds > 0 else 0.0
 
@@ -166,7 +166,7 @@ class NodeHistory:
         self.phase = status.get("phase", self.phase)
         self.status = status
         self.figures |= status
-        _append(self.statuses, {key: status[key] for key in OF_CURVES if key in status}, self.curve_max)
+        _append(self.statuses, {key: status[key] for key in CURVE_FIELDS if key in status}, self.curve_max)
 
     def _on_point(self, point: Event) -> None:
         self.figures |= point
@@ -179,7 +179,7 @@ class NodeHistory:
             self.figures.pop("accuracy", None)  # it belongs to an earlier model
         loss = {"held_out_loss": result["held_out_loss"]} if "held_out_loss" in result else {}
         if loss or accuracy_of(result) is not None:
-            self._on_point({key: self.figures[key] for key in OF_LAST_POINT if key in self.figures} | loss)
+            self._on_point({key: self.figures[key] for key in FINAL_POINT_FIELDS if key in self.figures} | loss)
         end = result.get("outcome", "finished")
         self._on_end(end, result["t"], result.get("why") if end == "failed" else "")
 
@@ -229,15 +229,17 @@ def _own_data_note(figures: Event) -> str:
     untested = figures.get("untested")
     if kind == "own_copies":
         return OWN_COPIES
-    found = (
-        {name: each for name, each in untested.items() if isinstance(each, dict)} if isinstance(untested, dict) else {}
+    classes = (
+        {name: entry for name, entry in untested.items() if isinstance(entry, dict)}
+        if isinstance(untested, dict)
+        else {}
     )
-    whole = [name for name, each in found.items() if not each.get("in_part")]
-    partly = [name for name, each in found.items() if each.get("in_part")]
+    fully_untested = [name for name, entry in classes.items() if not entry.get("in_part")]
+    partly_tested = [name for name, entry in classes.items() if entry.get("in_part")]
     parts = (
         "only this member's copy, on its own samples" if kind == "own_copy" else "",
-        f"not tested: {some_of(whole)}" if whole else "",
-        f"tested in part: {some_of(partly)}" if partly and kind != "own_copy" else "",
+        f"not tested: {some_of(fully_untested)}" if fully_untested else "",
+        f"tested in part: {some_of(partly_tested)}" if partly_tested and kind != "own_copy" else "",
     )
     return "; ".join(part for part in parts if part)
 
@@ -250,19 +252,19 @@ def some_of(names: list[str]) -> str:
 
 def measured(event: Event) -> Event:
     """Return a copy of the event without unmeasured metrics, which are null, or -1 for an accuracy."""
-    found = dict(event)
+    cleaned = dict(event)
     for name in ("accuracy", "accuracy_mean", "loss", "held_out_loss"):
-        if name in found and (not isinstance(found[name], NUMBERS) or (found[name] < 0 and name == "accuracy")):
-            del found[name]
-    if found.get("looked_at") == 0:  # no samples were evaluated: a user's loop reports its training loss here
-        found.pop("held_out_loss", None)
-    return found
+        if name in cleaned and (not isinstance(cleaned[name], NUMBERS) or (cleaned[name] < 0 and name == "accuracy")):
+            del cleaned[name]
+    if cleaned.get("looked_at") == 0:  # no samples were evaluated: a user's loop reports its training loss here
+        cleaned.pop("held_out_loss", None)
+    return cleaned
 
 
-def _append(events: list[Event], event: Event, most: int) -> None:
+def _append(events: list[Event], event: Event, limit: int) -> None:
     """Append an event. At twice the limit, drop every second one, so that the curve keeps its shape."""
     events.append(event)
-    if len(events) >= 2 * most:
+    if len(events) >= 2 * limit:
         del events[1:-1:2]
 
 
@@ -290,10 +292,10 @@ class RunHistory:
         """
         self._path = path
         self._only_present = only_present
-        self._forget()
+        self._reset()
 
-    def _forget(self) -> None:
-        self._ends: dict[int, int] = {}  # by inode: up to which byte a file was read
+    def _reset(self) -> None:
+        self._read_offsets: dict[int, int] = {}  # by inode: up to which byte a file was read
         self.nodes: dict[str, NodeHistory] = {}
         self.moments: list[Event] = []  # the timeline of notable events
         self.first = self.last = 0.0  # times of the first and the last event
@@ -305,12 +307,12 @@ class RunHistory:
         """The swarm's latest metrics, or those that a job printed. Departed nodes count only if all have departed."""
         nodes = [node.figures for node in self.nodes.values() if node.end not in GONE]
         nodes = nodes or [node.figures for node in self.nodes.values()]
-        found = {}
+        metrics = {}
         for name, combine in FIGURES.items():
-            told = [node[name] for node in nodes if isinstance(node.get(name), NUMBERS)]
-            if told:
-                found[name] = combine(told)
-        return found
+            values = [node[name] for node in nodes if isinstance(node.get(name), NUMBERS)]
+            if values:
+                metrics[name] = combine(values)
+        return metrics
 
     @property
     def accuracy_note(self) -> str:
@@ -318,12 +320,14 @@ class RunHistory:
         nodes = sorted(self.nodes.values(), key=lambda node: node.end in GONE)
         if len(nodes) <= 1:
             return accuracy_note(nodes[0].figures) if nodes else ""
-        alone = [node for node in nodes if node.end not in GONE and node.figures.get("cut_off_from")]
-        how = "ended cut off" if all(node.end for node in alone) else "cut off"
-        note = f"{some_of([node.name for node in alone])} {how} from the other members" if alone else ""
+        cut_off_nodes = [node for node in nodes if node.end not in GONE and node.figures.get("cut_off_from")]
+        state = "ended cut off" if all(node.end for node in cut_off_nodes) else "cut off"
+        note = (
+            f"{some_of([node.name for node in cut_off_nodes])} {state} from the other members" if cut_off_nodes else ""
+        )
         return "; ".join(filter(None, (note, _own_data_note(nodes[0].figures))))
 
-    def progress(self, samples: float, wanted: float | None) -> float | None:
+    def progress(self, samples: float, planned_samples: float | None) -> float | None:
         """Return the progress, from 0 to 1, of a run that has ended or is silent; None if it is unknown.
 
         The latest status, up to a second older than the end, has both a sample count and a progress. Their ratio is the
@@ -336,13 +340,15 @@ class RunHistory:
         statuses = [node.status for node in self.nodes.values()]  # a newcomer's may lack the swarm's count
         latest = max(statuses, key=lambda status: (status.get("swarm_samples", 0), status.get("t", 0.0)), default={})
         share = latest.get("progress")
-        counted = latest.get("swarm_samples")
-        if wanted and share and counted:
-            told = counted / share
+        swarm_samples = latest.get("swarm_samples")
+        if planned_samples and share and swarm_samples:
+            actual_length = swarm_samples / share
             has_finished = any(node.end in COMPLETED for node in self.nodes.values())
-            if told > (1 + SAME) * wanted or (has_finished and told < (1 - SAME) * wanted):
-                wanted = told
-        return max(share or 0.0, min(1.0, samples / wanted)) if wanted else share
+            if actual_length > (1 + SAMPLES_TOLERANCE) * planned_samples or (
+                has_finished and actual_length < (1 - SAMPLES_TOLERANCE) * planned_samples
+            ):
+                planned_samples = actual_length
+        return max(share or 0.0, min(1.0, samples / planned_samples)) if planned_samples else share
 
     # -- Events --------------------------------------------------------------------------------------
 
@@ -359,15 +365,17 @@ class RunHistory:
         self.last = max(self.last, at)
         node.on_event(event)
         if name in MOMENTS:
-            self._keep(event)
+            self._add_to_timeline(event)
 
-    def _keep(self, event: Event) -> None:
+    def _add_to_timeline(self, event: Event) -> None:
         """Add an event to the timeline. If that is too long, drop every second event, sparing KEPT_LONGEST."""
         self.moments.append(event)
         if len(self.moments) >= 2 * MOMENTS_MAX:
-            others = [at for at, each in enumerate(self.moments) if each["event"] not in KEPT_LONGEST][1:-1:2]
-            gone = set(others or range(1, len(self.moments) - 1, 2))
-            self.moments[:] = [each for at, each in enumerate(self.moments) if at not in gone]
+            droppable = [index for index, entry in enumerate(self.moments) if entry["event"] not in KEPT_LONGEST][
+                1:-1:2
+            ]
+            dropped = set(droppable or range(1, len(self.moments) - 1, 2))
+            self.moments[:] = [entry for index, entry in enumerate(self.moments) if index not in dropped]
 
     def _on_line(self, line: bytes) -> None:
         """Process one line of the log. Truncated lines and malformed events are skipped."""
@@ -389,39 +397,39 @@ class RunHistory:
         """
         files = [*(file for file in older_files(self._path) if file.exists()), self._path]
         stats = [file.stat() for file in files]
-        known = [self._ends.get(stat.st_ino, -1) for stat in stats]
-        if max(known) < 0 or any(stat.st_size < end for stat, end in zip(stats, known, strict=True)):
-            self._forget()  # the run began anew
-        ends = {}
+        old_offsets = [self._read_offsets.get(stat.st_ino, -1) for stat in stats]
+        if max(old_offsets) < 0 or any(stat.st_size < end for stat, end in zip(stats, old_offsets, strict=True)):
+            self._reset()  # the run began anew
+        offsets = {}
         for file, stat in zip(files, stats, strict=True):
-            start = self._ends.get(stat.st_ino, 0)
-            ends[stat.st_ino] = self._read(file, start, len(files)) if stat.st_size > start else start
-        has_news = ends != self._ends
-        self._ends = ends
+            start = self._read_offsets.get(stat.st_ino, 0)
+            offsets[stat.st_ino] = self._read(file, start, len(files)) if stat.st_size > start else start
+        has_news = offsets != self._read_offsets
+        self._read_offsets = offsets
         return has_news
 
-    def _read(self, path: Path, start: int, files: int) -> int:
-        """Read the complete lines from byte `start` of one of the run's `files` logs. Return the end offset."""
-        whole = PRESENT_BYTES if self._only_present else WHOLE_BYTES
-        told = _PRESENT if self._only_present else _TOLD
-        statuses = (PRESENT_STATUSES if self._only_present else STATUSES_READ) // files
+    def _read(self, path: Path, start: int, file_count: int) -> int:
+        """Read the complete lines from byte `start` of one of the run's `file_count` logs. Return the end offset."""
+        full_parse_bytes = TAIL_BYTES if self._only_present else WHOLE_BYTES
+        pattern = _STATE_CHANGE_LINES if self._only_present else _NOTABLE_LINES
+        status_count = (SUMMARY_STATUSES if self._only_present else STATUSES_READ) // file_count
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
-            if size - start > whole:
+            if size - start > full_parse_bytes:
                 with mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ) as data:
-                    end = max(start, data.rfind(b"\n", start, size - PRESENT_BYTES) + 1)
-                    for line in _some_lines(data, start, end, told, statuses):
+                    end = max(start, data.rfind(b"\n", start, size - TAIL_BYTES) + 1)
+                    for line in _sample_lines(data, start, end, pattern, status_count):
                         self._on_line(line)
                     start = end
             file.seek(start)
-            *lines, half = file.read().split(b"\n")
+            *lines, partial_line = file.read().split(b"\n")
             for line in lines:
                 self._on_line(line)
-            return file.tell() - len(half)
+            return file.publish() - len(partial_line)
 
     def read_end(self, bytes_max: int) -> None:
         """Rebuild the current state from the last `bytes_max` of the log, including rotated files if needed."""
-        self._forget()
+        self._reset()
         tail = b""
         for path in (self._path, *reversed(older_files(self._path))):
             with contextlib.suppress(OSError), path.open("rb") as file:
@@ -429,28 +437,30 @@ class RunHistory:
                 tail = file.read(bytes_max - len(tail)) + tail
             if len(tail) >= bytes_max:
                 break
-        for line in _without_repeats(tail.split(b"\n")):
+        for line in _drop_superseded_statuses(tail.split(b"\n")):
             self._on_line(line)
 
 
-def _some_lines(data: mmap.mmap, start: int, end: int, told: re.Pattern[bytes], statuses: int) -> Iterator[bytes]:
-    """Yield the lines between two offsets that match `told`, and a sample of the statuses, in file order.
+def _sample_lines(
+    data: mmap.mmap, start: int, end: int, pattern: re.Pattern[bytes], status_count: int
+) -> Iterator[bytes]:
+    """Yield the lines between two offsets that match `pattern`, and a sample of the statuses, in file order.
 
     The sample is evenly spaced. It also has each node's last status before it was killed, failed or paused.
     """
-    places = set(range(start, end, max(1, (end - start) // statuses)))
-    for found in told.finditer(data, start, end):
-        places.add(found.start())
-        if found[0] in _SILENCED:
-            node = data[data.rfind(b'"node"', start, found.start()) : found.start()]
-            places.add(max(start, data.rfind(node + b'"event":"status"', start, found.start())))
-    for line in sorted({data.rfind(b"\n", start, place) + 1 or start for place in places}):
-        yield data[line : data.find(b"\n", line)]
+    positions = set(range(start, end, max(1, (end - start) // status_count)))
+    for match in pattern.finditer(data, start, end):
+        positions.add(match.start())
+        if match[0] in _LAST_EVENT_MARKERS:
+            node = data[data.rfind(b'"node"', start, match.start()) : match.start()]
+            positions.add(max(start, data.rfind(node + b'"event":"status"', start, match.start())))
+    for line_start in sorted({data.rfind(b"\n", start, position) + 1 or start for position in positions}):
+        yield data[line_start : data.find(b"\n", line_start)]
 
 
-def _without_repeats(lines: list[bytes]) -> Iterable[bytes]:
+def _drop_superseded_statuses(lines: list[bytes]) -> Iterable[bytes]:
     """Keep only each node's last status, and earlier ones with metrics that it lacks. Other lines all stay."""
-    kept = []
+    result = []
     seen = set()
     for line in reversed(lines):
         if b'"event":"status"' in line:
@@ -459,8 +469,8 @@ def _without_repeats(lines: list[bytes]) -> Iterable[bytes]:
             if key in seen:
                 continue
             seen.add(key)
-        kept.append(line)
-    return reversed(kept)
+        result.append(line)
+    return reversed(result)
 
 
 def older_files(path: Path) -> list[Path]:

@@ -75,11 +75,11 @@ class EventFile:
         self._bytes_max = bytes_max
         self._started: dict[str, str] = {}  # the latest `started` line of each node
         self._file = path.open("ab", buffering=0)
-        self._bytes = self._file.tell()
+        self._bytes = self._file.publish()
         if self._bytes:
-            with path.open("rb") as before:
-                before.seek(-1, os.SEEK_END)
-                if before.read() != b"\n":
+            with path.open("rb") as existing_file:
+                existing_file.seek(-1, os.SEEK_END)
+                if existing_file.read() != b"\n":
                     self._append("\n")
 
     def write(self, line: str) -> None:
@@ -207,14 +207,14 @@ def strict_json(value: Any, indent: int | None = None) -> str:
     try:
         return json.dumps(value, indent=indent, separators=separators, allow_nan=False)
     except ValueError:
-        return json.dumps(_finite(value), indent=indent, separators=separators, allow_nan=False)
+        return json.dumps(_replace_non_finite(value), indent=indent, separators=separators, allow_nan=False)
 
 
-def _finite(value: Any) -> Any:
+def _replace_non_finite(value: Any) -> Any:
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if isinstance(value, dict):
-        return {key: _finite(inner) for key, inner in value.items()}
+        return {key: _replace_non_finite(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [_finite(inner) for inner in value]
+        return [_replace_non_finite(inner) for inner in value]
     return value
