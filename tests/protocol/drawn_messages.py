@@ -10,7 +10,7 @@ counts = st.integers(0, msg.COUNT_MAX)
 numbers = st.integers(0, 2**32 - 1)
 keys = st.binary(min_size=32, max_size=32)
 letters = st.characters(categories=("L", "M", "N", "P", "S"))
-plain = st.characters(min_codepoint=32, max_codepoint=126)
+printable_ascii = st.characters(min_codepoint=32, max_codepoint=126)
 statuses = st.builds(
     msg.Status,
     sequence=counts,
@@ -52,18 +52,18 @@ statuses = st.builds(
 updates = st.builds(
     msg.Update,
     key=keys,
-    address=st.text(plain, max_size=128),
+    address=st.text(printable_ascii, max_size=128),
     incarnation=numbers,
     state=st.sampled_from(msg.State),
     status=statuses,
 )
-few = st.lists(updates, max_size=msg.UPDATES_MAX).map(tuple)
+update_lists = st.lists(updates, max_size=msg.UPDATES_MAX).map(tuple)
 neighbours = st.lists(keys, max_size=msg.NEIGHBOURS_MAX).map(tuple)
 all_messages = st.one_of(
-    st.builds(msg.Ping, number=numbers, updates=few),
-    st.builds(msg.PingRequest, number=numbers, target=keys, updates=few),
-    st.builds(msg.Ack, number=numbers, updates=few),
-    st.builds(msg.News, updates=few),
+    st.builds(msg.Ping, number=numbers, updates=update_lists),
+    st.builds(msg.PingRequest, number=numbers, target=keys, updates=update_lists),
+    st.builds(msg.Ack, number=numbers, updates=update_lists),
+    st.builds(msg.News, updates=update_lists),
     st.builds(msg.MembersRequest),
     st.builds(msg.Members, updates=st.lists(updates, max_size=20).map(tuple)),
     st.builds(msg.FragmentRequest, index=st.integers(0, 2**16 - 1)),
@@ -71,15 +71,15 @@ all_messages = st.one_of(
         msg.Refusal,
         kind=st.sampled_from([msg.PayloadKind.OFFER, msg.PayloadKind.FRAGMENT, msg.PayloadKind.PIECE]),
         number=numbers,
-        code=st.text(plain, max_size=32),
-        updates=few,
+        code=st.text(printable_ascii, max_size=32),
+        updates=update_lists,
     ),
     st.builds(msg.Parting),
     st.builds(
         msg.Command,
         sequence=st.integers(1, msg.COUNT_MAX),
-        name=st.text(plain, max_size=32),
-        value=st.text(plain, max_size=64),
+        name=st.text(printable_ascii, max_size=32),
+        value=st.text(printable_ascii, max_size=64),
         signature=st.binary(min_size=64, max_size=64),
     ),
     st.builds(msg.Holdings, first=st.integers(0, 90_000), bits=st.binary(max_size=1_000)),
@@ -107,7 +107,7 @@ all_messages = st.one_of(
     st.builds(msg.NeighboursRequest),
     st.builds(msg.Neighbours, members=neighbours, at_your_ip=neighbours),
     st.builds(msg.IntroductionRequest, peer=keys),
-    st.builds(msg.Introduction, peer=keys, address=st.text(plain, max_size=128), dials=st.booleans()),
+    st.builds(msg.Introduction, peer=keys, address=st.text(printable_ascii, max_size=128), dials=st.booleans()),
     st.builds(msg.ThanksRequest),
     st.builds(
         msg.Thanks,
@@ -118,6 +118,6 @@ all_messages = st.one_of(
         signer=keys,
         signature=st.binary(min_size=64, max_size=64),
     ),
-    st.builds(msg.DialBackRequest, address=st.text(plain, max_size=128)),
-    st.builds(msg.DialBack, address=st.text(plain, max_size=128), code=st.text(plain, max_size=32)),
+    st.builds(msg.DialBackRequest, address=st.text(printable_ascii, max_size=128)),
+    st.builds(msg.DialBack, address=st.text(printable_ascii, max_size=128), code=st.text(printable_ascii, max_size=32)),
 )

@@ -15,7 +15,7 @@ from gossip.protocol.members.membership import Membership
 CONFIG = DEFAULTS.batch
 
 
-def batch_among(rates: list[float]) -> list[int]:
+def chosen_batch_sizes(rates: list[float]) -> list[int]:
     """Return the batch sizes set by a node that does 1,000 samples a second, given its peers' rates."""
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
     membership.set_status(samples_per_s=1_000.0)
@@ -33,6 +33,6 @@ def batch_among(rates: list[float]) -> list[int]:
     [([250.0, 250.0, 250.0, 0.0], [128]), ([250.0, 0.0, 0.0], []), ([0.0], []), ([], [])],
     ids=["one is silent", "most are silent", "the only other is silent", "alone"],
 )
-def test_who_tells_no_rate_keeps_nobody_from_a_batch(rates: list[float], batches: list[int]) -> None:
+def test_batch_size_ignores_peers_without_a_rate(rates: list[float], batches: list[int]) -> None:
     """A broken or dishonest peer that reports 0 samples a second must not disable the adaptation for everybody."""
-    assert batch_among(rates) == batches
+    assert chosen_batch_sizes(rates) == batches

@@ -16,80 +16,80 @@ FULL = ev.CheckpointFailed("ENOSPC", "no space left on device")
 READ_ONLY = ev.CheckpointFailed("EROFS", "read-only file system")
 
 
-def notes() -> dict[str, Any]:
+def get_state() -> dict[str, Any]:
     return {"a": 1}
 
 
 def test_nothing_is_saved_before_training() -> None:
     """A newcomer has no state to save."""
-    saving = CheckpointTiming(60.0)
-    assert saving.next_deadline() == math.inf
-    assert saving.on_tick(1000.0, notes) == []
+    timing = CheckpointTiming(60.0)
+    assert timing.next_deadline() == math.inf
+    assert timing.on_tick(1000.0, get_state) == []
 
 
-def test_what_cannot_wait_is_saved_at_once() -> None:
+def test_urgent_checkpoint_is_saved_immediately() -> None:
     """If another save is in progress, the urgent one follows it."""
-    saving = CheckpointTiming(60.0)
-    saving.soon(0.0)
-    assert saving.next_deadline() == math.inf, "there is no state yet"
-    saving.begin(100.0)
-    saving.soon(110.0)
-    assert saving.on_tick(110.0, notes) == [ev.SaveCheckpoint(notes())]
-    saving.soon(111.0)
-    assert [type(effect) for effect in saving.on_tick(111.0, notes)] == [ev.Emit]
-    saving.on_saved(SAVED)
-    assert saving.on_tick(112.0, notes) == [ev.SaveCheckpoint(notes())]
-    assert saving.next_deadline() == 172.0 - SAVED.seconds
+    timing = CheckpointTiming(60.0)
+    timing.soon(0.0)
+    assert timing.next_deadline() == math.inf, "there is no state yet"
+    timing.begin(100.0)
+    timing.soon(110.0)
+    assert timing.on_tick(110.0, get_state) == [ev.SaveCheckpoint(get_state())]
+    timing.soon(111.0)
+    assert [type(effect) for effect in timing.on_tick(111.0, get_state)] == [ev.Emit]
+    timing.on_saved(SAVED)
+    assert timing.on_tick(112.0, get_state) == [ev.SaveCheckpoint(get_state())]
+    assert timing.next_deadline() == 172.0 - SAVED.seconds
 
 
-def test_every_so_often_one_at_a_time() -> None:
-    saving = CheckpointTiming(60.0)
-    saving.begin(100.0)
-    first = saving.next_deadline()
+def test_checkpoints_are_periodic_and_do_not_overlap() -> None:
+    timing = CheckpointTiming(60.0)
+    timing.begin(100.0)
+    first = timing.next_deadline()
     assert 140.0 < first < 160.0, "how long the disk takes is not known yet"
-    assert saving.on_tick(first - 1.0, notes) == []
-    assert saving.on_tick(first, notes) == [ev.SaveCheckpoint({"a": 1})]
-    skipped = saving.on_tick(first + 60.0, notes)
+    assert timing.on_tick(first - 1.0, get_state) == []
+    assert timing.on_tick(first, get_state) == [ev.SaveCheckpoint({"a": 1})]
+    skipped = timing.on_tick(first + 60.0, get_state)
     assert [effect.name for effect in skipped if isinstance(effect, ev.Emit)] == ["checkpoint_skipped"]
-    assert saving.on_saved(SAVED)[0].name == "checkpoint_saved"  # type: ignore[union-attr]
-    assert saving.on_tick(first + 119.0, notes) == []
-    assert saving.on_tick(first + 120.0, notes) == [ev.SaveCheckpoint({"a": 1})]
+    assert timing.on_saved(SAVED)[0].name == "checkpoint_saved"  # type: ignore[union-attr]
+    assert timing.on_tick(first + 119.0, get_state) == []
+    assert timing.on_tick(first + 120.0, get_state) == [ev.SaveCheckpoint({"a": 1})]
 
 
 @pytest.mark.parametrize(("disk_s", "oldest_s"), [(0.1, 60.0), (10.0, 60.0), (30.0, 75.0)])
-def test_what_a_kill_costs_is_one_interval_the_writing_included(disk_s: float, oldest_s: float) -> None:
+def test_work_lost_by_kill_is_about_one_interval_including_write_time(disk_s: float, oldest_s: float) -> None:
     """A checkpoint holds the state at the start of its save, and is the latest until the next save completes."""
-    saving = CheckpointTiming(60.0)
-    saving.begin(0.0)
-    begun = [0.0]
+    timing = CheckpointTiming(60.0)
+    timing.begin(0.0)
+    start_times = [0.0]
     for _ in range(6):
-        begun.append(saving.next_deadline())
-        assert saving.on_tick(begun[-1], notes)
-        saving.on_saved(ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=disk_s))
-    lost_s = [after + disk_s - before for before, after in itertools.pairwise(begun)]
+        start_times.append(timing.next_deadline())
+        assert timing.on_tick(start_times[-1], get_state)
+        timing.on_saved(ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=disk_s))
+    lost_s = [after + disk_s - before for before, after in itertools.pairwise(start_times)]
     assert max(lost_s) == pytest.approx(oldest_s), "and a slow disk is not written to all the time"
 
 
-def test_a_late_tick_is_told_with_the_checkpoint() -> None:
+def test_saved_event_reports_late_start() -> None:
     """The log then explains why a kill lost more than one interval."""
-    saving = CheckpointTiming(60.0)
-    saving.begin(0.0)
-    saving.on_tick(saving.next_deadline() + 0.5, notes)
-    (said,) = saving.on_saved(SAVED)
-    assert isinstance(said, ev.Emit) and said.fields["late_s"] == 0.5
+    timing = CheckpointTiming(60.0)
+    timing.begin(0.0)
+    timing.on_tick(timing.next_deadline() + 0.5, get_state)
+    (log_event,) = timing.on_saved(SAVED)
+    assert isinstance(log_event, ev.Emit) and log_event.fields["late_s"] == 0.5
 
 
-def test_each_kind_of_failure_is_said_once_until_one_succeeds() -> None:
+def test_each_failure_kind_is_reported_once_until_a_save_succeeds() -> None:
     """A full disk must not flood the log."""
-    saving = CheckpointTiming(60.0)
-    assert [len(saving.on_failed(event)) for event in (FULL, FULL, READ_ONLY, FULL)] == [1, 0, 1, 0]
-    saving.on_saved(SAVED)
-    assert len(saving.on_failed(FULL)) == 1
+    timing = CheckpointTiming(60.0)
+    assert [len(timing.on_failed(event)) for event in (FULL, FULL, READ_ONLY, FULL)] == [1, 0, 1, 0]
+    timing.on_saved(SAVED)
+    assert len(timing.on_failed(FULL)) == 1
 
 
-def test_a_failure_does_not_end_the_attempts() -> None:
-    saving = CheckpointTiming(60.0)
-    saving.begin(0.0)
-    assert saving.on_tick(60.0, notes)
-    saving.on_failed(FULL)
-    assert saving.on_tick(120.0, notes) == [ev.SaveCheckpoint({"a": 1})]
+def test_saving_continues_after_a_failure() -> None:
+    timing = CheckpointTiming(60.0)
+    timing.begin(0.0)
+    assert timing.on_tick(60.0, get_state)
+    timing.on_failed(FULL)
+    assert timing.on_tick(120.0, get_state) == [ev.SaveCheckpoint({"a": 1})]

@@ -15,24 +15,26 @@ CONFIG = DEFAULTS.congestion
 A, B = b"a" * 32, b"b" * 32
 
 
-def lags(there_s: float, back_s: float, ahead_s: float = 1_000.0) -> tuple[int, int]:
-    """Return the raw one-way delays in ticks, for a peer whose clock is ahead by `ahead_s`."""
-    return round((there_s + ahead_s) * STAMPS_PER_S) % STAMPS, round((back_s - ahead_s) * STAMPS_PER_S) % STAMPS
+def lags(outbound_s: float, inbound_s: float, clock_offset_s: float = 1_000.0) -> tuple[int, int]:
+    """Return the raw one-way delays in ticks, for a peer whose clock is ahead by `clock_offset_s`."""
+    return round((outbound_s + clock_offset_s) * STAMPS_PER_S) % STAMPS, round(
+        (inbound_s - clock_offset_s) * STAMPS_PER_S
+    ) % STAMPS
 
 
-def trips(
-    windows: CongestionWindows, peer: bytes, there_s: float, back_s: float, count: int = 40, at: float = 0.0
+def record_round_trips(
+    windows: CongestionWindows, peer: bytes, outbound_s: float, inbound_s: float, count: int = 40, at: float = 0.0
 ) -> None:
-    for turn in range(count):
-        round_trip_s = there_s + back_s + 0.01
-        windows.on_trip(peer, lags(there_s, back_s), round_trip_s, 10_000, (1e9, 1e9), at + turn * 0.5)
+    for index in range(count):
+        round_trip_s = outbound_s + inbound_s + 0.01
+        windows.on_trip(peer, lags(outbound_s, inbound_s), round_trip_s, 10_000, (1e9, 1e9), at + index * 0.5)
 
 
-def test_a_window_doubles_until_there_is_a_queue_and_then_holds_it() -> None:
+def test_window_grows_until_queue_is_near_target() -> None:
     """Under a permanently long queue, it shrinks to its minimum and no further."""
-    window, line_bytes_per_s = CongestionWindow(CONFIG.ours_target_s), 125_000
+    window, link_bytes_per_s = CongestionWindow(CONFIG.ours_target_s), 125_000
     for _ in range(300):
-        queue_s = max(0.0, window.bytes / line_bytes_per_s - 0.1)
+        queue_s = max(0.0, window.bytes / link_bytes_per_s - 0.1)
         window.on_trip(queue_s, window.bytes / 4, window.bytes, now=0.0)
     assert window.has_queued and 0.5 * CONFIG.ours_target_s < queue_s < 2 * CONFIG.ours_target_s
     for _ in range(300):
@@ -48,67 +50,67 @@ def test_a_window_that_is_not_used_does_not_grow() -> None:
     assert window.bytes == CongestionWindow(CONFIG.ours_target_s).bytes
 
 
-def test_a_busy_moment_is_no_slow_link_for_ever() -> None:
+def test_link_stops_counting_as_slow_after_calm_period() -> None:
     """Momentum is not averaged over slow links, so two late answers must not mark a link as slow for good."""
     window, now = CongestionWindow(CONFIG.ours_target_s), 0.0
-    for queue_s, under_way, is_slow in ((0.3, 50_000, True), (0.0, 50_000, True), (0.0, 1_000, False)):
+    for queue_s, in_flight, is_slow in ((0.3, 50_000, True), (0.0, 50_000, True), (0.0, 1_000, False)):
         for _ in range(60):
             now += CONFIG.memory_s / 50
-            window.on_trip(queue_s, 1_000, under_way, now)
+            window.on_trip(queue_s, 1_000, in_flight, now)
         assert window.has_queued == is_slow
 
 
-def test_our_queue_shrinks_our_window_and_a_peers_only_its_own() -> None:
+def test_only_the_window_of_the_congested_end_shrinks() -> None:
     """One-way delays show which end has the queue, which round-trip times cannot."""
-    for there_s, back_s in ((1.0, 0.0), (0.0, 1.0)):
+    for outbound_s, inbound_s in ((1.0, 0.0), (0.0, 1.0)):
         windows = CongestionWindows()
-        trips(windows, A, 0.05, 0.05, 4)
-        trips(windows, A, 0.05 + there_s, 0.05 + back_s, at=2.0)
-        assert (windows.ours.bytes < 20_000) == bool(there_s)
-        assert (windows.with_peer(A).bytes < 20_000) == bool(back_s)
+        record_round_trips(windows, A, 0.05, 0.05, 4)
+        record_round_trips(windows, A, 0.05 + outbound_s, 0.05 + inbound_s, at=2.0)
+        assert (windows.local_window.bytes < 20_000) == bool(outbound_s)
+        assert (windows.with_peer(A).bytes < 20_000) == bool(inbound_s)
 
 
-def test_a_full_peer_does_not_narrow_what_others_get() -> None:
+def test_congested_peer_does_not_limit_other_peers() -> None:
     """One household on a slow connection must not slow a swarm of fast ones."""
     windows = CongestionWindows()
     for peer in (A, B):
-        trips(windows, peer, 0.01, 0.01, 4)
-    trips(windows, B, 0.01, 3 * CONFIG.theirs_target_s, at=2.0)
-    trips(windows, A, 0.01, 0.01, at=2.0)
+        record_round_trips(windows, peer, 0.01, 0.01, 4)
+    record_round_trips(windows, B, 0.01, 3 * CONFIG.theirs_target_s, at=2.0)
+    record_round_trips(windows, A, 0.01, 0.01, at=2.0)
     assert windows.with_peer(B).bytes == CONFIG.window_min_bytes and not windows.has_queued
     assert windows.total_bytes > 400_000
 
 
-def test_stamps_that_cannot_be_cost_their_sender_only() -> None:
+def test_impossible_time_stamps_shrink_only_their_senders_window() -> None:
     """A's stamps imply delays that do not fit into the round trip."""
     windows = CongestionWindows()
-    for turn in range(40):
-        windows.on_trip(A, (turn * 7_919_000 % STAMPS, 5), 0.1, 10_000, (1e9, 1e9), turn * 0.5)
-        windows.on_trip(B, lags(0.02, 0.02), 0.1, 10_000, (1e9, 1e9), turn * 0.5)
+    for index in range(40):
+        windows.on_trip(A, (index * 7_919_000 % STAMPS, 5), 0.1, 10_000, (1e9, 1e9), index * 0.5)
+        windows.on_trip(B, lags(0.02, 0.02), 0.1, 10_000, (1e9, 1e9), index * 0.5)
     assert windows.with_peer(A).bytes == CONFIG.window_min_bytes
-    assert windows.with_peer(B).bytes > 400_000 and windows.ours.bytes > 400_000
+    assert windows.with_peer(B).bytes > 400_000 and windows.local_window.bytes > 400_000
 
 
-def test_a_link_that_comes_again_begins_anew() -> None:
+def test_reopened_link_starts_with_fresh_measurements() -> None:
     """It may take another route, or lead to a restarted process with another clock offset."""
     windows = CongestionWindows()
-    trips(windows, A, 0.05, 0.05, 4)
+    record_round_trips(windows, A, 0.05, 0.05, 4)
     windows.forget(A)
     assert windows.peers == 0
-    windows.on_trip(A, lags(0.5, 0.5, ahead_s=-77.0), 1.1, 10_000, (1e9, 1e9), 9.0)
-    assert windows.queues.theirs_s(A) == 0.0
+    windows.on_trip(A, lags(0.5, 0.5, clock_offset_s=-77.0), 1.1, 10_000, (1e9, 1e9), 9.0)
+    assert windows.queues.remote_delay_s(A) == 0.0
 
 
-def after_train(delays_s: tuple[float, ...], peers: tuple[bytes, ...] = (A, A, A)) -> CongestionWindow:
+def window_after_packet_train(delays_s: tuple[float, ...], peers: tuple[bytes, ...] = (A, A, A)) -> CongestionWindow:
     """Return our window after three offers that were sent at once and arrived with these delays."""
     windows = CongestionWindows()
-    for peer, there_s in zip(peers, delays_s, strict=True):
-        windows.on_trip(peer, lags(there_s, 0.01), there_s + 0.01, 4_000, (12_000, 12_000), there_s + 0.01)
-    return windows.ours
+    for peer, outbound_s in zip(peers, delays_s, strict=True):
+        windows.on_trip(peer, lags(outbound_s, 0.01), outbound_s + 0.01, 4_000, (12_000, 12_000), outbound_s + 0.01)
+    return windows.local_window
 
 
 def test_packet_train_sets_the_window_of_a_slow_link() -> None:
-    window = after_train((0.05, 0.1, 0.15))
+    window = window_after_packet_train((0.05, 0.1, 0.15))
     assert window.has_queued and window.bytes == pytest.approx(40_000 * (0.06 + CONFIG.ours_target_s), rel=0.01)
 
 
@@ -117,14 +119,14 @@ def test_packet_train_sets_the_window_of_a_slow_link() -> None:
     [((0.03, 0.032, 0.034), (A, A, A)), ((0.001, 0.002, 0.1), (A, A, A)), ((0.05, 0.1, 0.15), (A, B, A))],
     ids=["10 mbit/s", "a busy moment", "different peers"],
 )
-def test_packet_train_leaves_the_window_of_other_links(delays_s: tuple, peers: tuple) -> None:
-    window = after_train(delays_s, peers)
+def test_packet_train_keeps_initial_window_unless_link_is_slow(delays_s: tuple, peers: tuple) -> None:
+    window = window_after_packet_train(delays_s, peers)
     assert not window.has_queued and window.bytes >= CONFIG.window_first_bytes
 
 
 @pytest.mark.parametrize(("one_way_s", "is_queue"), [(0.02, True), (0.3, False)])
-def test_delay_below_that_of_a_long_path_is_no_queue(one_way_s: float, is_queue: bool) -> None:
+def test_jitter_on_long_path_does_not_count_as_queue(one_way_s: float, is_queue: bool) -> None:
     windows = CongestionWindows()
-    trips(windows, A, one_way_s, one_way_s, count=3)
-    trips(windows, A, one_way_s + 0.2, one_way_s, count=5, at=2.0)
+    record_round_trips(windows, A, one_way_s, one_way_s, count=3)
+    record_round_trips(windows, A, one_way_s + 0.2, one_way_s, count=5, at=2.0)
     assert windows.has_queued is is_queue

@@ -24,11 +24,11 @@ def donor() -> Donor:
     """A donor that knows six other members with a model, numbered 1 to 6."""
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
     for number in range(1, 7):
-        learn(membership, number)
+        add_member(membership, number)
     return Donor(FRAGMENTS, 0, membership, random.Random(2))
 
 
-def learn(membership: Membership, number: int, phase: Phase = Phase.TRAINING) -> None:
+def add_member(membership: Membership, number: int, phase: Phase = Phase.TRAINING) -> None:
     update = Update(key(number), f"n{number}:1", 0, State.ALIVE, Status(1, phase))
     membership.on_updates(update.key, (update,), 0.0)
 
@@ -38,7 +38,7 @@ def refusal(effects: list[ev.Effect]) -> Refusal:
     return message
 
 
-def named(effects: list[ev.Effect]) -> list[int]:
+def suggested_donors(effects: list[ev.Effect]) -> list[int]:
     return [update.key[0] for update in refusal(effects).updates]
 
 
@@ -49,7 +49,7 @@ def serve(donor: Donor, count: int, now: float = 0.0) -> list[bytes]:
     return joiners
 
 
-def test_a_donor_serves_a_few_at_a_time(donor: Donor) -> None:
+def test_donor_limits_concurrent_newcomers_and_requests(donor: Donor) -> None:
     """The donor keeps training, so requests beyond either limit are refused as BUSY."""
     joiners = serve(donor, JOINERS_MAX)
     assert refusal(donor.on_request(key(200), FragmentRequest(1), True, 0.0)).code == "BUSY"
@@ -62,64 +62,64 @@ def test_a_donor_serves_a_few_at_a_time(donor: Donor) -> None:
     assert len(donor.serving) == SERVING_MAX - 1
 
 
-def test_a_slot_is_free_when_its_joiner_is_gone_trains_or_asks_no_more(donor: Donor) -> None:
+def test_slot_is_freed_when_newcomer_disconnects_trains_or_idles(donor: Donor) -> None:
     """No message announces the end of a download."""
     gone, trained, idle, busy = serve(donor, JOINERS_MAX)
     for joiner in (gone, trained, idle):
         donor.on_ready(joiner, 0, b"x", step=3)
     donor.on_link_down(gone)
     assert donor.on_request(key(201), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(201), 0)]
-    learn(donor._membership, trained[0])
+    add_member(donor._membership, trained[0])
     assert donor.on_request(key(202), FragmentRequest(0), True, 0.1) == [ev.ReadFragment(key(202), 0)]
     assert refusal(donor.on_request(key(203), FragmentRequest(0), True, 0.1)).code == "BUSY"
     assert donor.on_request(key(203), FragmentRequest(0), True, SLOT_IDLE_S + 0.1) == [ev.ReadFragment(key(203), 0)]
     assert idle not in donor.joiners and busy in donor.joiners
 
 
-def test_a_node_that_has_spent_its_upload_serves_nobody(donor: Donor) -> None:
+def test_donor_refuses_when_upload_cap_is_used_up(donor: Donor) -> None:
     """The refusal suggests other donors."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
-    assert len(named(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True))) == NAMES_MAX
+    assert len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True))) == NAMES_MAX
 
 
-def test_nonsense_and_bad_timing_are_answered(donor: Donor) -> None:
+def test_donor_refuses_when_not_ready_or_index_is_invalid(donor: Donor) -> None:
     """A node without a model still suggests members that have one."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), False, 0.0)).code == "NOT_READY"
-    assert len(named(donor.on_request(key(100), FragmentRequest(0), False, 0.0))) == NAMES_MAX
+    assert len(suggested_donors(donor.on_request(key(100), FragmentRequest(0), False, 0.0))) == NAMES_MAX
     assert refusal(donor.on_request(key(100), FragmentRequest(99), True, 0.0)).code == "NO_SUCH_FRAGMENT"
 
 
-def test_a_donor_gives_nothing_that_is_not_finite(donor: Donor) -> None:
+def test_donor_refuses_to_serve_non_finite_model(donor: Donor) -> None:
     """A diverged model must not spread."""
     serve(donor, 1)
     message = refusal(donor.on_ready(key(100), 0, None, step=3))
     assert (message.kind, message.number, message.code) == (PayloadKind.FRAGMENT, 0, "NOT_FINITE")
 
 
-def test_refusals_spread_those_they_send_away(donor: Donor) -> None:
+def test_refusals_suggest_donors_evenly(donor: Donor) -> None:
     """The first place must vary too, because newcomers try that donor first."""
     serve(donor, JOINERS_MAX)
-    refusals = [named(donor.on_request(key(200), FragmentRequest(0), True, 0.0)) for _ in range(120)]
-    often = Counter(number for numbers in refusals for number in numbers)
-    first = Counter(numbers[0] for numbers in refusals)
-    assert sorted(often) == sorted(first) == [1, 2, 3, 4, 5, 6]
-    assert max(often.values()) < 1.2 * min(often.values())
-    assert min(first.values()) >= 10
+    refusals = [suggested_donors(donor.on_request(key(200), FragmentRequest(0), True, 0.0)) for _ in range(120)]
+    suggestion_counts = Counter(number for numbers in refusals for number in numbers)
+    first_place_counts = Counter(numbers[0] for numbers in refusals)
+    assert sorted(suggestion_counts) == sorted(first_place_counts) == [1, 2, 3, 4, 5, 6]
+    assert max(suggestion_counts.values()) < 1.2 * min(suggestion_counts.values())
+    assert min(first_place_counts.values()) >= 10
 
 
-def test_who_just_got_its_state_is_named_next(donor: Donor) -> None:
+def test_new_donor_is_suggested_first(donor: Donor) -> None:
     """This spreads a burst of newcomers over a tree. The requester is never suggested to itself."""
     serve(donor, JOINERS_MAX)
     for _ in range(3):
         donor.on_request(key(200), FragmentRequest(0), True, 0.0)
-    learn(donor._membership, 50)
-    learn(donor._membership, 51, Phase.JOINING)
-    assert 50 not in named(donor.on_request(key(50), FragmentRequest(0), True, 0.0))
-    numbers = named(donor.on_request(key(200), FragmentRequest(0), True, 0.0))
+    add_member(donor._membership, 50)
+    add_member(donor._membership, 51, Phase.JOINING)
+    assert 50 not in suggested_donors(donor.on_request(key(50), FragmentRequest(0), True, 0.0))
+    numbers = suggested_donors(donor.on_request(key(200), FragmentRequest(0), True, 0.0))
     assert 50 in numbers and 51 not in numbers
 
 
-def test_a_newcomer_we_had_no_bytes_for_is_awaited(donor: Donor) -> None:
+def test_newcomer_refused_for_upload_cap_is_awaited(donor: Donor) -> None:
     """Offers arrive ten times as often as its requests, and would use up the cap unless they were refused."""
     assert refusal(donor.on_request(key(100), FragmentRequest(0), True, 0.0, in_debt=True)).code == "BUSY"
     assert donor.is_awaited(1.0) and not donor.is_awaited(SLOT_IDLE_S)

@@ -42,13 +42,15 @@ UNTRAINED = 2.4
         "one donor, not finite",
     ],
 )
-def test_who_is_distrusted(with_and_without: list[tuple[float, float]], distrusted: list[bytes]) -> None:
+def test_donor_is_distrusted_only_if_its_part_is_clearly_harmful(
+    with_and_without: list[tuple[float, float]], distrusted: list[bytes]
+) -> None:
     """All donors are distrusted if each is clearly worse than an untrained model."""
     losses = [DonorLoss(peer, *pair) for peer, pair in zip((A, B), with_and_without, strict=False)]
     assert liars(DonorsCompared(tuple(losses), UNTRAINED)) == distrusted
 
 
-def test_a_model_that_never_saw_our_only_class_is_taken() -> None:
+def test_donor_is_trusted_despite_high_loss_on_unseen_class() -> None:
     """If a newcomer holds only a class that is new to the swarm, every honest model is confidently wrong on it."""
     honest = (DonorLoss(A, 19.0, 1.2), DonorLoss(B, 24.0, 0.9))
     assert liars(DonorsCompared(honest, UNTRAINED, are_own=True)) == []
@@ -68,6 +70,8 @@ def test_a_model_that_never_saw_our_only_class_is_taken() -> None:
         (-1.0, [0.95, 0.95, 0.95], False),  # no common held-out samples: own data, or a user's loop
     ],
 )
-def test_a_state_is_held_against_what_most_members_say(accuracy: float, told: list[float], is_doubtful: bool) -> None:
+def test_donor_is_suspected_if_accuracy_is_far_below_members_median(
+    accuracy: float, reported: list[float], is_doubtful: bool
+) -> None:
     losses = DonorLoss(A, 12.4, 7.8), DonorLoss(B, 12.4, 6.8)
-    assert doubtful(DonorsCompared(losses, UNTRAINED, accuracy=accuracy), told) == (B if is_doubtful else None)
+    assert doubtful(DonorsCompared(losses, UNTRAINED, accuracy=accuracy), reported) == (B if is_doubtful else None)

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from gossip.protocol.connections.duplicate_keys import TELL_AGAIN_S, WITHIN_S, DuplicateKeys
+from gossip.protocol.connections.duplicate_keys import WARNING_INTERVAL_S, WITHIN_S, DuplicateKeys
 from gossip.protocol.interface.events import Emit
 
 A, B = b"a" * 32, b"b" * 32
 
 
-def test_two_processes_on_one_key_are_told_of() -> None:
+def test_duplicate_key_is_reported_once_per_interval() -> None:
     """Two processes with one key replace each other's link about every second."""
-    twins = DuplicateKeys()
-    effects = [twins.on_replaced(A, float(second)) for second in range(20)]
+    detector = DuplicateKeys()
+    effects = [detector.on_replaced(A, float(second)) for second in range(20)]
     assert effects[:2] == [[], []] and isinstance(effects[2][0], Emit) and effects[2][0].name == "same_key_elsewhere"
     assert not any(effects[3:])
-    assert any(twins.on_replaced(A, TELL_AGAIN_S + second) for second in range(10))
+    assert any(detector.on_replaced(A, WARNING_INTERVAL_S + second) for second in range(10))
 
 
-def test_a_restart_is_no_twin() -> None:
+def test_restarts_are_not_reported_as_duplicate_keys() -> None:
     """Covers many nodes that restart once each, and one node that restarts every half hour."""
-    twins = DuplicateKeys()
-    assert not any(twins.on_replaced(bytes([n]) * 32, 1.0) for n in range(50))
-    assert not any(twins.on_replaced(B, 30 * WITHIN_S * n) for n in range(50))
+    detector = DuplicateKeys()
+    assert not any(detector.on_replaced(bytes([n]) * 32, 1.0) for n in range(50))
+    assert not any(detector.on_replaced(B, 30 * WITHIN_S * n) for n in range(50))

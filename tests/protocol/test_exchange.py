@@ -16,11 +16,11 @@ DEADLINES = DEFAULTS.deadlines
 A, B = b"a" * 32, b"b" * 32
 
 
-def kinds(effects: list[ev.Effect]) -> list[type]:
+def effect_types(effects: list[ev.Effect]) -> list[type]:
     return [type(effect) for effect in effects]
 
 
-def names(effects: list[ev.Effect]) -> list[str]:
+def event_names(effects: list[ev.Effect]) -> list[str]:
     return [effect.name for effect in effects if isinstance(effect, ev.Emit)]
 
 
@@ -32,20 +32,20 @@ def offer(exchange_id: int, incarnation: int = 0) -> Header:
     return Header(PayloadKind.OFFER, incarnation, exchange_id, 5)
 
 
-def offered(exchanges: Exchanges, now: float = 0.0, peer: bytes = B) -> int:
+def send_offer(exchanges: Exchanges, now: float = 0.0, peer: bytes = B) -> int:
     """Begin an exchange and send its offer. Returns its id."""
     (pick,) = exchanges.begin(peer, 0.1, 1.0, now)
     assert isinstance(pick, ev.PickBlocks)
-    assert kinds(exchanges.on_offer_ready(pick.exchange_id, b"blocks", 7, now)) == [ev.SendPayload]
+    assert effect_types(exchanges.on_offer_ready(pick.exchange_id, b"blocks", 7, now)) == [ev.SendPayload]
     return pick.exchange_id
 
 
-def test_an_exchange_from_offer_to_mix() -> None:
+def test_completed_exchange_updates_counters_and_round_trip() -> None:
     """Follows one exchange from the offer to the applied answer."""
     exchanges = Exchanges()
-    number = offered(exchanges)
-    assert exchanges.on_answer(B, answer(number), b"half") == [ev.Apply(B, answer(number), b"half")]
-    (mixed,) = exchanges.on_mixed(ev.Mixed(number, 10, 1), now=0.4)
+    exchange_id = send_offer(exchanges)
+    assert exchanges.on_answer(B, answer(exchange_id), b"half") == [ev.Apply(B, answer(exchange_id), b"half")]
+    (mixed,) = exchanges.on_mixed(ev.Mixed(exchange_id, 10, 1), now=0.4)
     assert isinstance(mixed, ev.Emit) and mixed.name == "exchange_mixed" and not mixed.fields["late"]
     assert (exchanges.completed, exchanges.failed, exchanges.round_trip_s) == (1, 0, 0.4)
     assert exchanges.counts().open == 0
@@ -54,143 +54,143 @@ def test_an_exchange_from_offer_to_mix() -> None:
 def test_a_duplicated_answer_is_mixed_once() -> None:
     """The network may deliver twice; averaging twice would pull us past the midpoint."""
     exchanges = Exchanges()
-    number = offered(exchanges)
-    exchanges.on_answer(B, answer(number), b"half")
-    assert names(exchanges.on_answer(B, answer(number), b"half")) == ["exchange_dropped"]
-    exchanges.on_mixed(ev.Mixed(number, 1, 0), 0.1)
-    assert names(exchanges.on_answer(B, answer(number), b"half")) == ["exchange_dropped"]
+    exchange_id = send_offer(exchanges)
+    exchanges.on_answer(B, answer(exchange_id), b"half")
+    assert event_names(exchanges.on_answer(B, answer(exchange_id), b"half")) == ["exchange_dropped"]
+    exchanges.on_mixed(ev.Mixed(exchange_id, 1, 0), 0.1)
+    assert event_names(exchanges.on_answer(B, answer(exchange_id), b"half")) == ["exchange_dropped"]
 
 
-def test_answers_nobody_asked_for_change_nothing() -> None:
+def test_unexpected_answers_are_dropped() -> None:
     """Covers a wrong peer, an unknown id, an earlier incarnation, and an offer that has not been sent."""
     exchanges = Exchanges(incarnation=2)
-    number = offered(exchanges)
-    assert names(exchanges.on_answer(A, answer(number, 2), b"")) == ["exchange_dropped"]
-    assert names(exchanges.on_answer(B, answer(number + 1, 2), b"")) == ["exchange_dropped"]
-    assert names(exchanges.on_answer(B, answer(number, 1), b"")) == ["exchange_dropped"]
+    exchange_id = send_offer(exchanges)
+    assert event_names(exchanges.on_answer(A, answer(exchange_id, 2), b"")) == ["exchange_dropped"]
+    assert event_names(exchanges.on_answer(B, answer(exchange_id + 1, 2), b"")) == ["exchange_dropped"]
+    assert event_names(exchanges.on_answer(B, answer(exchange_id, 1), b"")) == ["exchange_dropped"]
     unsent = Exchanges()
     (pick,) = unsent.begin(B, 0.1, 1.0, 0.0)
-    assert names(unsent.on_answer(B, answer(pick.exchange_id), b"")) == ["exchange_dropped"]  # type: ignore[union-attr]
-    assert names(unsent.on_refusal(B, pick.exchange_id, "NO", 0.0)) == ["exchange_dropped"]  # type: ignore[union-attr]
+    assert event_names(unsent.on_answer(B, answer(pick.exchange_id), b"")) == ["exchange_dropped"]  # type: ignore[union-attr]
+    assert event_names(unsent.on_refusal(B, pick.exchange_id, "NO", 0.0)) == ["exchange_dropped"]  # type: ignore[union-attr]
 
 
-def test_a_late_answer_still_counts() -> None:
+def test_late_answer_is_still_applied() -> None:
     """The peer has already applied its half, so a timeout frees the slot and the blocks but keeps the id."""
     exchanges = Exchanges()
-    number = offered(exchanges)
-    assert kinds(exchanges.on_tick(DEADLINES.first_s)) == [ev.GiveUp, ev.Emit]
-    assert exchanges.counts().open == 0 and exchanges.counts().late == 1 and exchanges.failed == 1
-    assert kinds(exchanges.on_answer(B, answer(number), b"half")) == [ev.Apply]
-    exchanges.on_mixed(ev.Mixed(number, 1, 0), now=60.0)
-    assert exchanges.completed == 1 and exchanges.counts().late == 0
+    exchange_id = send_offer(exchanges)
+    assert effect_types(exchanges.on_tick(DEADLINES.first_s)) == [ev.GiveUp, ev.Emit]
+    assert exchanges.counts().open == 0 and exchanges.counts().late_id == 1 and exchanges.failed == 1
+    assert effect_types(exchanges.on_answer(B, answer(exchange_id), b"half")) == [ev.Apply]
+    exchanges.on_mixed(ev.Mixed(exchange_id, 1, 0), now=60.0)
+    assert exchanges.completed == 1 and exchanges.counts().late_id == 0
 
 
 def test_a_lost_link_frees_the_slot_at_once() -> None:
     """An answer that arrives over a new link is still applied."""
     exchanges = Exchanges()
-    number = offered(exchanges)
-    assert kinds(exchanges.on_link_down(B)) == [ev.GiveUp, ev.Emit]
-    assert kinds(exchanges.on_answer(B, answer(number), b"half")) == [ev.Apply]
+    exchange_id = send_offer(exchanges)
+    assert effect_types(exchanges.on_link_down(B)) == [ev.GiveUp, ev.Emit]
+    assert effect_types(exchanges.on_answer(B, answer(exchange_id), b"half")) == [ev.Apply]
 
 
 def test_the_table_of_late_exchanges_is_bounded() -> None:
     """The oldest entry is evicted, and the eviction is logged."""
     exchanges = Exchanges()
-    said: list[str] = []
-    for turn in range(LATE_MAX + 10):
-        effects = exchanges.begin(B, 0.1, 1.0, now=20.0 * turn)
-        said += names(effects)
+    logged: list[str] = []
+    for index in range(LATE_MAX + 10):
+        effects = exchanges.begin(B, 0.1, 1.0, now=20.0 * index)
+        logged += event_names(effects)
         exchanges.on_offer_ready(effects[-1].exchange_id, b"", 0, 0.0)  # type: ignore[union-attr]
-        exchanges.on_tick(20.0 * turn + DEADLINES.max_s)
-    assert exchanges.counts().late <= LATE_MAX + 1
-    assert said.count("exchange_evicted") >= 8
+        exchanges.on_tick(20.0 * index + DEADLINES.max_s)
+    assert exchanges.counts().late_id <= LATE_MAX + 1
+    assert logged.count("exchange_evicted") >= 8
 
 
-def test_an_offer_that_was_never_sent_leaves_nothing_behind() -> None:
+def test_unsent_offer_is_forgotten() -> None:
     """If an offer is empty or encoded too late, no peer has applied it, so no answer can come."""
     exchanges = Exchanges()
-    (nothing,) = exchanges.begin(B, 0.1, 1.0, 0.0)
-    assert kinds(exchanges.on_offer_ready(nothing.exchange_id, None, 0, 0.0)) == [ev.Forget, ev.Emit]  # type: ignore[union-attr]
-    (slow,) = exchanges.begin(B, 0.1, 1.0, 0.0)
+    (empty_offer,) = exchanges.begin(B, 0.1, 1.0, 0.0)
+    assert effect_types(exchanges.on_offer_ready(empty_offer.exchange_id, None, 0, 0.0)) == [ev.Forget, ev.Emit]  # type: ignore[union-attr]
+    (slow_offer,) = exchanges.begin(B, 0.1, 1.0, 0.0)
     exchanges.on_tick(DEADLINES.first_s)
-    assert kinds(exchanges.on_offer_ready(slow.exchange_id, b"x", 0, 9.0)) == [ev.Forget, ev.Emit]  # type: ignore[union-attr]
-    assert exchanges.counts().late == exchanges.counts().open == 0
+    assert effect_types(exchanges.on_offer_ready(slow_offer.exchange_id, b"x", 0, 9.0)) == [ev.Forget, ev.Emit]  # type: ignore[union-attr]
+    assert exchanges.counts().late_id == exchanges.counts().open == 0
 
 
-def test_a_refused_exchange_is_over_for_good() -> None:
+def test_refused_exchange_is_forgotten() -> None:
     """The peer has not applied it. A refusal after a timeout does not count as a second failure."""
     exchanges = Exchanges()
-    number = offered(exchanges)
-    assert kinds(exchanges.on_refusal(B, number, "BUSY", 0.0)) == [ev.Forget, ev.Emit]
-    number = offered(exchanges)
+    exchange_id = send_offer(exchanges)
+    assert effect_types(exchanges.on_refusal(B, exchange_id, "BUSY", 0.0)) == [ev.Forget, ev.Emit]
+    exchange_id = send_offer(exchanges)
     exchanges.on_tick(99.0)
-    assert kinds(exchanges.on_refusal(B, number, "BUSY", 0.0)) == [ev.Forget]
+    assert effect_types(exchanges.on_refusal(B, exchange_id, "BUSY", 0.0)) == [ev.Forget]
     assert exchanges.failed == 2
 
 
-def test_who_is_busy_is_left_alone_ever_longer() -> None:
+def test_backoff_doubles_with_each_refusal() -> None:
     """Offers to a peer that cannot answer waste both connections: a slow hub refused 96 % of them."""
     exchanges, now = Exchanges(), 0.0
     for wait_s in (DEADLINES.min_s, 2 * DEADLINES.min_s, 4 * DEADLINES.min_s):
-        exchanges.on_refusal(B, offered(exchanges), "BUSY", now)
+        exchanges.on_refusal(B, send_offer(exchanges), "BUSY", now)
         assert exchanges.is_backing_off(B, now + 0.9 * wait_s) and not exchanges.is_backing_off(B, now + wait_s)
         now += wait_s
     exchanges.on_link_down(B)
     assert not exchanges.is_backing_off(B, now)
 
 
-def test_as_many_are_open_as_there_are_slots() -> None:
+def test_open_exchanges_are_limited_by_slots() -> None:
     """If answers take 3 periods, 3 open exchanges keep the link busy. OPEN_MAX is never exceeded."""
     exchanges = Exchanges()
-    exchanges.on_answer(B, answer(offered(exchanges)), b"")
+    exchanges.on_answer(B, answer(send_offer(exchanges)), b"")
     exchanges.on_mixed(ev.Mixed(1, 1, 0), now=0.3)
-    begun = [exchanges.begin(B, 0.1, every_s=0.1, now=1.0, slots=3) for _ in range(5)]
-    assert [kinds(effects) for effects in begun] == [[ev.PickBlocks]] * 3 + [[ev.Emit]] * 2
-    assert all(effects[0].skip_in_flight for effects in begun[:3])  # type: ignore[union-attr]
-    while names(exchanges.begin(B, 0.1, every_s=0.0, now=1.0, slots=2 * OPEN_MAX)) == []:
+    attempts = [exchanges.begin(B, 0.1, every_s=0.1, now=1.0, slots=3) for _ in range(5)]
+    assert [effect_types(effects) for effects in attempts] == [[ev.PickBlocks]] * 3 + [[ev.Emit]] * 2
+    assert all(effects[0].skip_in_flight for effects in attempts[:3])  # type: ignore[union-attr]
+    while event_names(exchanges.begin(B, 0.1, every_s=0.0, now=1.0, slots=2 * OPEN_MAX)) == []:
         assert exchanges.counts().open <= OPEN_MAX
 
 
-def test_lost_answers_do_not_stretch_the_deadline() -> None:
+def test_lost_answers_do_not_increase_timeout() -> None:
     """If timeouts counted as round trips, 20 % message loss would double the timeout until it reached 15 s."""
     exchanges = Exchanges()
     now = 0.0
-    for turn in range(60):
+    for index in range(60):
         now += 10.0
-        number = offered(exchanges, now)
-        if turn % 3:
-            exchanges.on_answer(B, answer(number), b"")
-            exchanges.on_mixed(ev.Mixed(number, 1, 0), now + 0.05)
+        exchange_id = send_offer(exchanges, now)
+        if index % 3:
+            exchanges.on_answer(B, answer(exchange_id), b"")
+            exchanges.on_mixed(ev.Mixed(exchange_id, 1, 0), now + 0.05)
         else:
             exchanges.on_tick(now + 9.0)
-    offered(exchanges, now)
+    send_offer(exchanges, now)
     assert exchanges.next_deadline() - now < 0.3
 
 
-def test_one_paused_peer_does_not_spoil_the_estimate() -> None:
+def test_one_very_late_answer_barely_changes_round_trip_estimate() -> None:
     """An answer delayed for 20 s by a suspended laptop says little about the next ones."""
     exchanges = Exchanges()
-    for turn in range(20):
-        exchanges.on_answer(B, answer(offered(exchanges, turn)), b"")
-        exchanges.on_mixed(ev.Mixed(turn + 1, 1, 0), turn + 0.1)
-    slept = offered(exchanges, 100.0)
+    for index in range(20):
+        exchanges.on_answer(B, answer(send_offer(exchanges, index)), b"")
+        exchanges.on_mixed(ev.Mixed(index + 1, 1, 0), index + 0.1)
+    delayed_id = send_offer(exchanges, 100.0)
     exchanges.on_tick(110.0)
-    exchanges.on_answer(B, answer(slept), b"")
-    exchanges.on_mixed(ev.Mixed(slept, 1, 0), 120.0)
+    exchanges.on_answer(B, answer(delayed_id), b"")
+    exchanges.on_mixed(ev.Mixed(delayed_id, 1, 0), 120.0)
     assert exchanges.round_trip_s < 0.2
 
 
-def test_a_slower_road_is_learnt_from_late_answers() -> None:
+def test_timeout_grows_when_all_answers_are_late() -> None:
     """When every answer comes after its deadline, the deadline must grow until they are in time."""
     exchanges = Exchanges()
-    exchanges.on_answer(B, answer(offered(exchanges)), b"")
+    exchanges.on_answer(B, answer(send_offer(exchanges)), b"")
     exchanges.on_mixed(ev.Mixed(1, 1, 0), 0.01)
-    for turn in range(1, 60):
-        number = offered(exchanges, 100.0 * turn)
-        exchanges.on_tick(100.0 * turn + 2.0)
-        exchanges.on_answer(B, answer(number), b"")
-        exchanges.on_mixed(ev.Mixed(number, 1, 0), 100.0 * turn + 2.0)
-    offered(exchanges, 9_000.0)
+    for index in range(1, 60):
+        exchange_id = send_offer(exchanges, 100.0 * index)
+        exchanges.on_tick(100.0 * index + 2.0)
+        exchanges.on_answer(B, answer(exchange_id), b"")
+        exchanges.on_mixed(ev.Mixed(exchange_id, 1, 0), 100.0 * index + 2.0)
+    send_offer(exchanges, 9_000.0)
     assert exchanges.next_deadline() - 9_000.0 > 2.0
 
 
@@ -200,54 +200,58 @@ def test_a_slower_road_is_learnt_from_late_answers() -> None:
 def test_an_offer_is_answered_once() -> None:
     """A duplicated offer would move us twice and the peer once."""
     exchanges = Exchanges()
-    assert kinds(exchanges.on_offer(B, offer(3), b"blocks", 2.5, able=True)) == [ev.Respond]
-    assert names(exchanges.on_offer(B, offer(3), b"blocks", 2.5, able=True)) == ["exchange_dropped"]
+    assert effect_types(exchanges.on_offer(B, offer(3), b"blocks", 2.5, is_ready=True)) == [ev.Respond]
+    assert event_names(exchanges.on_offer(B, offer(3), b"blocks", 2.5, is_ready=True)) == ["exchange_dropped"]
     send, _ = exchanges.on_answer_ready(ev.AnswerReady(B, 3, b"half", 10, 0), step=9, now=3.0)
     assert isinstance(send, ev.SendPayload) and send.header == Header(PayloadKind.ANSWER, 0, 3, 9, 30_000, 25_000)
-    assert names(exchanges.on_offer(B, offer(3), b"blocks", 2.5, able=True)) == ["exchange_dropped"]
-    assert kinds(exchanges.on_offer(A, offer(3), b"blocks", 2.5, able=True)) == [ev.Respond], "ids are per peer"
+    assert event_names(exchanges.on_offer(B, offer(3), b"blocks", 2.5, is_ready=True)) == ["exchange_dropped"]
+    assert effect_types(exchanges.on_offer(A, offer(3), b"blocks", 2.5, is_ready=True)) == [ev.Respond], (
+        "ids are per peer"
+    )
     assert exchanges.answered == 1
 
 
-def test_of_two_offers_that_meet_on_the_way_one_moves_the_pair() -> None:
+def test_crossing_offers_move_shared_blocks_only_once() -> None:
     """If both were answered in full, the models would swap places. The offer of the lower key takes effect."""
     a, b = Exchanges(key=A), Exchanges(key=B, first_id=70)
-    late = offered(a, now=-100.0)
+    late_id = send_offer(a, now=-100.0)
     a.on_tick(0.0)
-    own = offered(a)
-    assert a.on_offer(B, offer(offered(b, peer=A)), b"", 0.1, able=True) == [ev.Respond(B, offer(70), b"", (own,))]
-    assert b.on_offer(A, offer(own), b"", 0.1, able=True) == [ev.Respond(A, offer(own), b"")]
-    assert late != own
+    own_id = send_offer(a)
+    assert a.on_offer(B, offer(send_offer(b, peer=A)), b"", 0.1, is_ready=True) == [
+        ev.Respond(B, offer(70), b"", (own_id,))
+    ]
+    assert b.on_offer(A, offer(own_id), b"", 0.1, is_ready=True) == [ev.Respond(A, offer(own_id), b"")]
+    assert late_id != own_id
 
 
-def test_an_answer_says_which_life_of_the_asker_it_is_for() -> None:
+def test_answer_echoes_incarnation_of_offer() -> None:
     """A restarted peer must not apply an answer to an offer from before its restart."""
     exchanges = Exchanges(incarnation=1)
-    exchanges.on_offer(B, offer(3, incarnation=4), b"", 0.0, able=True)
+    exchanges.on_offer(B, offer(3, incarnation=4), b"", 0.0, is_ready=True)
     send, _ = exchanges.on_answer_ready(ev.AnswerReady(B, 3, b"", 1, 0), step=0, now=0.0)
     assert send.header.incarnation == 4  # type: ignore[union-attr]
 
 
-def test_who_cannot_answer_refuses_by_name() -> None:
+def test_offer_is_refused_when_not_ready_or_busy() -> None:
     """The refusal lets the sender free its slot at once instead of waiting."""
     exchanges = Exchanges()
-    assert exchanges.on_offer(B, offer(1), b"", 0.0, able=False)[0] == ev.Send(
+    assert exchanges.on_offer(B, offer(1), b"", 0.0, is_ready=False)[0] == ev.Send(
         B, Refusal(PayloadKind.OFFER, 1, "NOT_READY")
     )
-    for number in range(ANSWERING_MAX):
-        exchanges.on_offer(B, offer(number), b"", 0.0, able=True)
-    assert exchanges.on_offer(B, offer(99), b"", 0.0, able=True)[0] == ev.Send(
+    for exchange_id in range(ANSWERING_MAX):
+        exchanges.on_offer(B, offer(exchange_id), b"", 0.0, is_ready=True)
+    assert exchanges.on_offer(B, offer(99), b"", 0.0, is_ready=True)[0] == ev.Send(
         B, Refusal(PayloadKind.OFFER, 99, "BUSY")
     )
     exchanges.on_answer_ready(ev.AnswerReady(B, 0, b"", 1, 0), 0, 0.0)
-    assert kinds(exchanges.on_offer(B, offer(99), b"", 0.0, able=True)) == [ev.Respond]
+    assert effect_types(exchanges.on_offer(B, offer(99), b"", 0.0, is_ready=True)) == [ev.Respond]
 
 
-def test_flapping_links_do_not_pile_up_work() -> None:
+def test_reconnecting_does_not_bypass_limit_on_pending_answers() -> None:
     """An offer counts as pending until the worker has answered it, even if its link closes."""
     exchanges = Exchanges()
-    for number in range(50):
-        exchanges.on_offer(B, offer(number), b"", 0.0, able=True)
+    for exchange_id in range(50):
+        exchanges.on_offer(B, offer(exchange_id), b"", 0.0, is_ready=True)
         exchanges.on_link_down(B)
     assert exchanges.counts().answering == ANSWERING_MAX
 
@@ -255,7 +259,7 @@ def test_flapping_links_do_not_pile_up_work() -> None:
 def test_an_unreadable_offer_is_refused() -> None:
     """The refusal tells the sender that we have not applied the offer."""
     exchanges = Exchanges()
-    exchanges.on_offer(B, offer(3), b"", 0.0, able=True)
+    exchanges.on_offer(B, offer(3), b"", 0.0, is_ready=True)
     refusal, _ = exchanges.on_offer_unreadable(B, 3, "DECODE_FAILED")
     assert refusal == ev.Send(B, Refusal(PayloadKind.OFFER, 3, "DECODE_FAILED"))
     assert exchanges.counts().answering == 0

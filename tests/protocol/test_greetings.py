@@ -20,16 +20,16 @@ from gossip.protocol.members.membership import Membership
 NEW, OLD, CLIENT = b"n" * 32, b"o" * 32, b"c" * 32
 
 
-def knowing(*members: bytes) -> PeerGreetings:
+def make_greetings(*members: bytes) -> PeerGreetings:
     membership = Membership(b"m" * 32, "", random.Random(1))
     for key in members:
         membership.on_updates(key, [Update(key, "", 0, State.ALIVE, Status())], 0.0)
     return PeerGreetings(membership)
 
 
-def test_members_are_listed_after_their_links_have_closed_and_clients_never() -> None:
+def test_list_includes_disconnected_members_and_excludes_clients() -> None:
     """An old version sends no greeting, so its name is taken from its Thanks message."""
-    greetings = knowing(NEW, OLD)
+    greetings = make_greetings(NEW, OLD)
     greetings.on_link_up(NEW, Greeting(version="0.4.0", name="Anna"))
     greetings.on_link_up(OLD, NO_GREETING)
     greetings.on_link_up(CLIENT, Greeting(version="0.4.0"))
@@ -39,9 +39,9 @@ def test_members_are_listed_after_their_links_have_closed_and_clients_never() ->
     assert greetings.listed({OLD: Thanks("Bert", ())}).members == ((NEW, "0.4.0", "Anna"), (OLD, "", "Bert"))
 
 
-def test_members_that_come_and_go_do_not_push_out_a_linked_one() -> None:
+def test_churn_does_not_evict_greeting_of_linked_member() -> None:
     others = [number.to_bytes(32, "big") for number in range(GREETINGS_MAX + 9)]
-    greetings = knowing(NEW, *others)
+    greetings = make_greetings(NEW, *others)
     greetings.on_link_up(NEW, Greeting())
     for key in others:
         greetings.on_link_up(key, Greeting())

@@ -15,44 +15,47 @@ from gossip.protocol.interface.wire_events import LinkUp
 from gossip.protocol.members.membership import Membership
 
 ME, A, B, C = (letter * 32 for letter in (b"m", b"a", b"b", b"c"))
-POINT = through("point:7701")
+MEETING_POINT = through("point:7701")
 
 
-def node(address: str = "") -> Links:
+def make_links(address: str = "") -> Links:
     return Links(Membership(ME, address, random.Random(1)), random.Random(2))
 
 
-def learn(links: Links, peer: bytes, address: str = "") -> None:
+def add_member(links: Links, peer: bytes, address: str = "") -> None:
     links._membership.on_updates(peer, [msg.Update(peer, address, 0, msg.State.ALIVE, msg.Status(links=8))], 0.0)
 
 
-def link(links: Links, peer: bytes, seen: str, features: int = msg.FEATURES) -> None:
-    learn(links, peer)
+def add_neighbour(links: Links, peer: bytes, seen: str, features: int = msg.FEATURES) -> None:
+    add_member(links, peer)
     links.on_link_up(LinkUp(peer, False, "", msg.Greeting(features), Route.PUNCHED, seen), 0.0)
 
 
-def acts(effects: list[ev.Effect]) -> list[ev.Effect]:
+def without_log_events(effects: list[ev.Effect]) -> list[ev.Effect]:
     return [effect for effect in effects if not isinstance(effect, ev.Emit)]
 
 
-def test_both_ends_are_told_where_the_other_is_seen() -> None:
+def test_introduction_gives_each_end_the_others_observed_address() -> None:
     """The roles are the same whoever asks, so two requests that cross open one link."""
-    links = node()
-    link(links, A, "192.0.2.1:5")
-    link(links, B, "192.0.2.2:6")
-    told = {ev.Send(A, msg.Introduction(B, "192.0.2.2:6", True)), ev.Send(B, msg.Introduction(A, "192.0.2.1:5", False))}
-    assert set(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == told
-    assert set(links.on_introduction(B, msg.IntroductionRequest(A), 1.0)) == told
+    links = make_links()
+    add_neighbour(links, A, "192.0.2.1:5")
+    add_neighbour(links, B, "192.0.2.2:6")
+    expected = {
+        ev.Send(A, msg.Introduction(B, "192.0.2.2:6", True)),
+        ev.Send(B, msg.Introduction(A, "192.0.2.1:5", False)),
+    }
+    assert set(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == expected
+    assert set(links.on_introduction(B, msg.IntroductionRequest(A), 1.0)) == expected
     answers = [links.on_introduction(A, msg.IntroductionRequest(B), 2.0) for _ in range(intro.FOR_ONE_MAX)]
     assert answers[-1] == [ev.Send(A, msg.Neighbours())] and len(answers[-2]) == 2
 
 
 @pytest.mark.parametrize("asker", [A, B])
-def test_a_flatmate_is_named_by_our_public_ip_and_its_source_port(asker: bytes) -> None:
+def test_lan_neighbour_is_introduced_with_our_public_ip_and_its_source_port(asker: bytes) -> None:
     """Neither our private address nor our meeting point leads to our router."""
-    links = node(f"192.168.1.10:7700,{POINT},[2001:db8::1]:7700,198.51.100.7:7700")
-    link(links, A, "192.0.2.1:5")
-    link(links, B, "192.168.1.11:6")
+    links = make_links(f"192.168.1.10:7700,{MEETING_POINT},[2001:db8::1]:7700,198.51.100.7:7700")
+    add_neighbour(links, A, "192.0.2.1:5")
+    add_neighbour(links, B, "192.168.1.11:6")
     assert set(links.on_introduction(asker, msg.IntroductionRequest(B if asker == A else A), 1.0)) == {
         ev.Send(A, msg.Introduction(B, "198.51.100.7:6", True)),
         ev.Send(B, msg.Introduction(A, "192.0.2.1:5", False)),
@@ -61,10 +64,10 @@ def test_a_flatmate_is_named_by_our_public_ip_and_its_source_port(asker: bytes) 
 
 def test_a_member_is_out_of_reach_only_once_the_neighbours_have_answered() -> None:
     """Else a newcomer with a fast first donor would never compare it with a second one."""
-    links = node()
-    link(links, C, "192.0.2.3:7")
-    learn(links, A)
-    learn(links, B)
+    links = make_links()
+    add_neighbour(links, C, "192.0.2.3:7")
+    add_member(links, A)
+    add_member(links, B)
     assert not links.is_out_of_reach(A, 0.0)
     links.seek([A], 0.0)
     assert not links.is_out_of_reach(A, 0.1)
@@ -74,8 +77,8 @@ def test_a_member_is_out_of_reach_only_once_the_neighbours_have_answered() -> No
 
 def test_a_client_is_introduced_and_dials() -> None:
     """A client is not a member and accepts no links, but an auditor must be able to reach a member behind NAT."""
-    links = node()
-    link(links, A, "192.0.2.1:5")
+    links = make_links()
+    add_neighbour(links, A, "192.0.2.1:5")
     links.on_link_up(LinkUp(C, False, "", seen="192.0.2.3:7"), 0.0)
     assert ev.Send(C, msg.Introduction(A, "192.0.2.1:5", True)) in links.on_introduction(
         C, msg.IntroductionRequest(A), 0
@@ -90,9 +93,9 @@ def test_a_client_is_introduced_and_dials() -> None:
 )
 def test_a_pair_that_cannot_punch_is_not_introduced(seen: str, features: int) -> None:
     """The asker gets the list instead, and the other end hears nothing."""
-    links = node()
-    link(links, A, "192.0.2.1:5")
-    link(links, B, seen, features)
+    links = make_links()
+    add_neighbour(links, A, "192.0.2.1:5")
+    add_neighbour(links, B, seen, features)
     assert links.on_introduction(A, msg.IntroductionRequest(B), 1.0) == [ev.Send(A, msg.Neighbours())]
 
 
@@ -103,57 +106,57 @@ def test_a_pair_that_cannot_punch_is_not_introduced(seen: str, features: int) ->
 )  # fmt: skip
 def test_an_introduction_to_a_forbidden_address_is_refused(address: str) -> None:
     """Only a numeric address of another machine may reach the transport."""
-    links = node("192.168.1.10:7700")
-    link(links, C, "192.0.2.3:7")
-    (note,) = links.on_introduction(C, msg.Introduction(A, address, True), 0.0)
-    assert isinstance(note, ev.Emit) and note.fields["code"] == "CANNOT_DIAL"
+    links = make_links("192.168.1.10:7700")
+    add_neighbour(links, C, "192.0.2.3:7")
+    (event,) = links.on_introduction(C, msg.Introduction(A, address, True), 0.0)
+    assert isinstance(event, ev.Emit) and event.fields["code"] == "CANNOT_DIAL"
 
 
 @pytest.mark.parametrize(("introducers", "limit"), [(1, intro.FROM_ONE_MAX), (5, intro.FOLLOWED_MAX)])
-def test_only_so_many_introductions_are_followed(introducers: int, limit: int) -> None:
+def test_accepted_introductions_are_rate_limited(introducers: int, limit: int) -> None:
     """Each makes us connect to an address that another member has chosen."""
-    links, punches = node(), 0
+    links, punches = make_links(), 0
     for number in range(introducers):
-        link(links, bytes([number]) * 32, f"192.0.2.{number + 1}:7")
+        add_neighbour(links, bytes([number]) * 32, f"192.0.2.{number + 1}:7")
     for number in range(200):
         now = number / 4
         links.introductions.on_tick(now)
         message = msg.Introduction(number.to_bytes(32, "big")[::-1][:31] + b"x", "198.51.100.1:80", True)
-        punches += len(acts(links.on_introduction(bytes([number % introducers]) * 32, message, now)))
+        punches += len(without_log_events(links.on_introduction(bytes([number % introducers]) * 32, message, now)))
         assert links.introductions.under_way <= intro.PUNCHES_MAX
     assert punches == limit
 
 
 def test_a_meeting_point_is_dialed_only_after_the_punch_has_failed() -> None:
     """A meeting point may have to relay the link, so an introduction is tried first. It is not retried at once."""
-    links = node()
-    link(links, C, "192.0.2.3:7")
-    learn(links, A, POINT)
+    links = make_links()
+    add_neighbour(links, C, "192.0.2.3:7")
+    add_member(links, A, MEETING_POINT)
     assert links.seek([A], 0.0) == [ev.Send(C, msg.NeighboursRequest())]
     links.on_introduction(C, msg.Neighbours((A,)), 0.1)
     assert links.seek([A], 0.1) == [ev.Send(C, msg.IntroductionRequest(A))]
-    assert acts(links.on_introduction(C, msg.Introduction(A, "192.0.2.1:5", True), 0.2)) == [
+    assert without_log_events(links.on_introduction(C, msg.Introduction(A, "192.0.2.1:5", True), 0.2)) == [
         ev.Punch(A, "192.0.2.1:5", True)
     ]
     links.on_link_refused(A, "192.0.2.1:5", "UNREACHABLE", "", 0.5)
-    assert links.seek([A], 0.5) == [ev.Dial(A, POINT)]
+    assert links.seek([A], 0.5) == [ev.Dial(A, MEETING_POINT)]
 
 
 @pytest.mark.parametrize("route", [Route.PUNCHED, Route.RELAYED])
-def test_only_the_listening_address_is_tested_and_only_a_dial_proves_it(route: Route) -> None:
+def test_punched_or_relayed_link_does_not_prove_reachability(route: Route) -> None:
     """Only the listening address is tested. The meeting point stays advertised, so the user needs no advice."""
-    links = node(f"home:7700,{POINT}")
-    learn(links, A)
+    links = make_links(f"home:7700,{MEETING_POINT}")
+    add_member(links, A)
     links.on_link_up(LinkUp(A, False, "", route=route), 0.0)
     for now in (5.0, 10.0):
         assert links.reachability.on_tick(now) == [ev.Send(A, msg.DialBackRequest("home:7700"))]
-        notes = links.reachability.on_message(A, msg.DialBack("home:7700", "UNREACHABLE"), now)
-    assert links._membership.address == POINT and [note.fields["advice"] for note in notes] == [""]  # type: ignore[union-attr]
+        events = links.reachability.on_message(A, msg.DialBack("home:7700", "UNREACHABLE"), now)
+    assert links._membership.address == MEETING_POINT and [event.fields["advice"] for event in events] == [""]  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize(("seen", "can_punch"), [("192.0.2.1:5", False), ("10.0.0.2:5", False), ("100.99.0.1:5", True)])
 def test_a_member_in_tailscale_is_introduced_only_to_others_there(seen: str, can_punch: bool) -> None:
-    links = node("198.51.100.7:7700")
-    link(links, A, seen)
-    link(links, B, "100.64.0.2:6")
+    links = make_links("198.51.100.7:7700")
+    add_neighbour(links, A, seen)
+    add_neighbour(links, B, "100.64.0.2:6")
     assert len(links.on_introduction(A, msg.IntroductionRequest(B), 1.0)) == (2 if can_punch else 1)

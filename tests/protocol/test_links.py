@@ -28,161 +28,163 @@ def links() -> Links:
     return Links(Membership(ME, "m:1", random.Random(1)), random.Random(2))
 
 
-def learn(links: Links, *keys: bytes, state: State = State.ALIVE, address: str = "x:1", linked: int = 8) -> None:
-    status = Status(links=linked)
+def add_members(
+    links: Links, *keys: bytes, state: State = State.ALIVE, address: str = "x:1", link_count: int = 8
+) -> None:
+    status = Status(links=link_count)
     links._membership.on_updates(b"?" * 32, [Update(k, address, 0, state, status) for k in keys], 0.0)
 
 
-def bury(links: Links, *keys: bytes, now: float, address: str = "x:1") -> None:
+def mark_dead(links: Links, *keys: bytes, now: float, address: str = "x:1") -> None:
     """Add these members, and declare them dead at `now`."""
-    learn(links, *keys, address=address)
+    add_members(links, *keys, address=address)
     for peer in keys:
-        links._membership._change(links._membership.members[peer], State.DEAD, now, "silent")
+        links._membership._change_state(links._membership.members[peer], State.DEAD, now, "silent")
 
 
-def dialed(effects: list[ev.Effect]) -> list[bytes]:
+def dialed_peers(effects: list[ev.Effect]) -> list[bytes]:
     return [effect.peer for effect in effects if isinstance(effect, ev.Dial)]
 
 
-def hung_up(effects: list[ev.Effect]) -> list[bytes]:
+def disconnected_peers(effects: list[ev.Effect]) -> list[bytes]:
     return [effect.peer for effect in effects if isinstance(effect, ev.HangUp)]
 
 
-def play(links: Links, seconds: float, start: float = 0.0) -> list[tuple[float, bytes]]:
+def refuse_all_dials(links: Links, seconds: float, start: float = 0.0) -> list[tuple[float, bytes]]:
     """Run for `seconds`, refusing every dial. Return (time, peer) of each dial."""
     dials = []
     for check in range(int(seconds / CHECK_EVERY_S)):
         now = start + check * CHECK_EVERY_S
-        for peer in dialed(links.on_tick(now)):
+        for peer in dialed_peers(links.on_tick(now)):
             dials.append((now, peer))
             links.on_link_refused(peer, "x:1", "UNREACHABLE", "nobody there", now)
     return dials
 
 
-def test_a_node_dials_until_it_has_enough(links: Links) -> None:
+def test_node_dials_until_it_has_wanted_number_of_links(links: Links) -> None:
     """Eight links are wanted, dials under way included."""
-    learn(links, *map(key, range(20)))
-    assert len(dialed(links.on_tick(0.0))) == LINKS_WANTED
-    assert dialed(links.on_tick(1.0)) == []
+    add_members(links, *map(key, range(20)))
+    assert len(dialed_peers(links.on_tick(0.0))) == LINKS_WANTED
+    assert dialed_peers(links.on_tick(1.0)) == []
 
 
-def test_of_two_the_lower_key_dials(links: Links) -> None:
+def test_lower_key_dials_first(links: Links) -> None:
     """This avoids double connections. The higher key dials after a grace period, or at once if it lacks links."""
     for number in (1, 2):
         links.on_link_up(LinkUp(key(number), True, ""), 0.0)
     lower = b"a" * 32
-    learn(links, lower)
-    assert dialed(links.on_tick(0.0)) == []
-    assert dialed(links.on_tick(GRACE_S)) == [lower]
+    add_members(links, lower)
+    assert dialed_peers(links.on_tick(0.0)) == []
+    assert dialed_peers(links.on_tick(GRACE_S)) == [lower]
     newcomer = Links(Membership(ME, "m:1", random.Random(1)), random.Random(2))
-    learn(newcomer, lower)
-    assert dialed(newcomer.on_tick(0.0)) == [lower]
+    add_members(newcomer, lower)
+    assert dialed_peers(newcomer.on_tick(0.0)) == [lower]
 
 
-def test_who_cannot_be_dialed_is_not(links: Links) -> None:
+def test_node_dials_neither_itself_nor_members_without_address(links: Links) -> None:
     """A node that only dials out has no address."""
-    learn(links, key(1), address="")
-    assert play(links, 10) == [] and links.dial_seed(ME, "m:1") == []
+    add_members(links, key(1), address="")
+    assert refuse_all_dials(links, 10) == [] and links.dial_seed(ME, "m:1") == []
 
 
 def test_a_seed_that_refused_is_dialed_again(links: Links) -> None:
     """The seed is not in the member table yet, so its address must be remembered separately."""
-    assert dialed(links.dial_seed(key(1), "x:1")) == [key(1)]
+    assert dialed_peers(links.dial_seed(key(1), "x:1")) == [key(1)]
     links.on_link_refused(key(1), "x:1", "UNREACHABLE", "not up yet", 0.0)
-    dials = [now for now, _ in play(links, 300)]
+    dials = [now for now, _ in refuse_all_dials(links, 300)]
     assert 10 < len(dials) < 30
     assert dials[0] < 2 and max(b - a for a, b in itertools.pairwise(dials)) < 2 * RETRY_MAX_S
 
 
-def test_the_dead_are_dialed_again_and_the_departed_are_not(links: Links) -> None:
+def test_dead_members_are_redialed_and_departed_ones_are_not(links: Links) -> None:
     """After a partition each side considers the other dead. Without a dial they would stay two swarms."""
-    learn(links, key(1), state=State.DEAD)
-    learn(links, key(2), state=State.LEFT)
-    assert {peer for _, peer in play(links, 60)} == {key(1)}
+    add_members(links, key(1), state=State.DEAD)
+    add_members(links, key(2), state=State.LEFT)
+    assert {peer for _, peer in refuse_all_dials(links, 60)} == {key(1)}
 
 
-def test_many_dead_cost_no_storm(links: Links) -> None:
+def test_dials_to_dead_members_are_rate_limited(links: Links) -> None:
     """One dial per two seconds, however many are lost."""
     for number in range(100):
-        bury(links, key(number), now=20.0 * number)
+        mark_dead(links, key(number), now=20.0 * number)
     assert not links._membership.alive()
-    assert len(play(links, 60, start=3_000.0)) <= 31
+    assert len(refuse_all_dials(links, 60, start=3_000.0)) <= 31
 
 
-def test_a_link_is_parted_from_politely(links: Links) -> None:
+def test_closing_a_link_is_announced(links: Links) -> None:
     """The other end would take a link that breaks unannounced for a crash."""
-    learn(links, *map(key, range(100)))
+    add_members(links, *map(key, range(100)))
     for number in range(LINKS_MAX):
         links.on_link_up(LinkUp(key(number), False, ""), float(number))
     effects = links.on_link_up(LinkUp(key(99), False, ""), 50.0)
     assert effects[-2:] == [ev.Send(key(0), Parting()), ev.HangUp(key(0))], "the oldest goes"
     assert len(links.up) == LINKS_MAX
-    assert not links.is_surprise(key(0)) and links.on_link_down(key(0), 50.1, "hung up") == []
+    assert not links.is_disconnect_unexpected(key(0)) and links.on_link_down(key(0), 50.1, "hung up") == []
 
 
-def test_an_announced_end_is_no_surprise(links: Links) -> None:
+def test_announced_disconnect_is_not_unexpected(links: Links) -> None:
     """The announcement applies only to the current link, not to a later one."""
     links.on_link_up(LinkUp(key(1), True, ""), 0.0)
-    assert links.is_surprise(key(1))
+    assert links.is_disconnect_unexpected(key(1))
     links.on_parting(key(1))
-    assert not links.is_surprise(key(1))
+    assert not links.is_disconnect_unexpected(key(1))
     assert links.on_link_down(key(1), 1.0, "lost")
     links.on_link_up(LinkUp(key(1), True, ""), 2.0)
-    assert links.is_surprise(key(1))
+    assert links.is_disconnect_unexpected(key(1))
 
 
-def test_links_are_rotated_where_there_are_others(links: Links) -> None:
+def test_links_are_rotated_in_large_swarm(links: Links) -> None:
     """Replacing a link about every 30 s mixes like random peers over time, and costs 1 kB per link."""
-    learn(links, *map(key, range(30)))
-    parted = 0
+    add_members(links, *map(key, range(30)))
+    rotations = 0
     for check in range(240):
         now = check * CHECK_EVERY_S
         effects = links.on_tick(now)
-        assert not hung_up(effects), "not before the replacement is up"
-        for peer in dialed(effects):
-            for old in hung_up(links.on_link_up(LinkUp(peer, True, ""), now)):
-                parted += 1
+        assert not disconnected_peers(effects), "not before the replacement is up"
+        for peer in dialed_peers(effects):
+            for old in disconnected_peers(links.on_link_up(LinkUp(peer, True, ""), now)):
+                rotations += 1
                 links.on_link_down(old, now, "hung up")
         assert len(links.up) == LINKS_WANTED
-    assert 3 <= parted <= 8
+    assert 3 <= rotations <= 8
 
 
 def test_a_small_swarm_rotates_nothing(links: Links) -> None:
     """Everybody is linked with everybody: closing a link would only have it opened again."""
-    learn(links, *map(key, range(4)))
+    add_members(links, *map(key, range(4)))
     for check in range(240):
         effects = links.on_tick(check * CHECK_EVERY_S)
         assert not any(isinstance(effect, ev.HangUp) for effect in effects)
-        for peer in dialed(effects):
+        for peer in dialed_peers(effects):
             links.on_link_up(LinkUp(peer, True, ""), check * CHECK_EVERY_S)
 
 
-def test_a_storm_of_newcomers_pushes_out_neither_training_nor_a_transfer(links: Links) -> None:
+def test_burst_of_newcomers_does_not_evict_links_in_use(links: Links) -> None:
     """Links to trained members and links with a download stay. Newcomers that are not being served are dropped."""
     trained, served, status = key(0), key(1), Status(1, Phase.TRAINING, links=8)
     links._membership.on_updates(trained, [Update(trained, "x:1", 0, State.ALIVE, status)], 0.0)
-    learn(links, *map(key, range(1, 60)))
-    links.spared = lambda: [served]
+    add_members(links, *map(key, range(1, 60)))
+    links.protected_peers = lambda: [served]
     for number in range(60):
         links.on_link_up(LinkUp(key(number), False, ""), float(number))
     assert len(links.up) == LINKS_MAX and trained in links.up and served in links.up
 
 
-def test_who_is_needed_now_is_dialed_beyond_the_wanted_links(links: Links) -> None:
+def test_seek_dials_beyond_wanted_number_of_links(links: Links) -> None:
     """A joiner whose donors are busy does not wait for its links to rotate; after a failure the back-off holds."""
     for number in range(LINKS_WANTED):
         links.on_link_up(LinkUp(key(number), True, ""), 0.0)
     needed = b"a" * 32
-    learn(links, needed)
-    assert dialed(links.on_tick(0.0)) == []
-    assert dialed(links.seek([needed], 0.0)) == [needed] and links.seek([needed], 0.0) == []
+    add_members(links, needed)
+    assert dialed_peers(links.on_tick(0.0)) == []
+    assert dialed_peers(links.seek([needed], 0.0)) == [needed] and links.seek([needed], 0.0) == []
     links.on_link_refused(needed, "x:1", "UNREACHABLE", "", 1.0)
-    assert links.seek([needed], 1.1) == [] and dialed(links.seek([needed], 60.0)) == [needed]
+    assert links.seek([needed], 1.1) == [] and dialed_peers(links.seek([needed], 60.0)) == [needed]
 
 
 def test_a_peers_addresses_are_dialed_in_turn(links: Links) -> None:
     """Each address is tried with a short timeout, and the back-off begins only after the last one."""
-    learn(links, key(1), address="a:1,b:1")
+    add_members(links, key(1), address="a:1,b:1")
     dials = []
     for check in range(120):
         now = check * CHECK_EVERY_S
@@ -196,7 +198,7 @@ def test_a_peers_addresses_are_dialed_in_turn(links: Links) -> None:
     assert dials[-1][0] - dials[-3][0] > 5, "and yet it backs off"
 
 
-def test_the_same_refusal_is_told_once(links: Links) -> None:
+def test_repeated_refusal_is_logged_once(links: Links) -> None:
     """Lost peers are redialed indefinitely, which must not flood the log. A different reason is logged again."""
 
     def refuse(now: float, code: str) -> list[ev.Effect]:
@@ -204,49 +206,49 @@ def test_the_same_refusal_is_told_once(links: Links) -> None:
 
     assert len(refuse(0.0, "UNREACHABLE")) == 1
     assert not any(refuse(float(now), "UNREACHABLE") for now in range(1, 500))
-    (news,) = refuse(500.0, "BAD_TICKET")
-    assert news.fields["untold"] == 499 and not news.fields["is_known"]  # type: ignore[union-attr]
-    (again,) = refuse(1_200.0, "BAD_TICKET")
-    assert again.fields["is_known"]  # type: ignore[union-attr]
+    (new_refusal,) = refuse(500.0, "BAD_TICKET")
+    assert new_refusal.fields["untold"] == 499 and not new_refusal.fields["is_known"]  # type: ignore[union-attr]
+    (repeated_refusal,) = refuse(1_200.0, "BAD_TICKET")
+    assert repeated_refusal.fields["is_known"]  # type: ignore[union-attr]
     for number in range(5_000):
         links.on_link_refused(number.to_bytes(32, "big"), "", "BAD_TICKET", "a stranger", 1.0)
     assert len(links._logged_refusals) <= 1_024
 
 
-def test_a_seed_that_left_is_looked_for_again(links: Links) -> None:
+def test_departed_seed_is_redialed_every_few_minutes(links: Links) -> None:
     """It may be restarted, and we may be the only member that knows its address."""
     links.dial_seed(key(1), "x:1")
     links.on_link_up(LinkUp(key(1), True, ""), 0.0)
-    learn(links, key(1), state=State.LEFT)
+    add_members(links, key(1), state=State.LEFT)
     links.on_link_down(key(1), 1.0, "it left")
-    times = [now for now, _ in play(links, 1_200, start=1.0)]
+    times = [now for now, _ in refuse_all_dials(links, 1_200, start=1.0)]
     assert 3 <= len(times) <= 14
 
 
 def test_a_peers_only_link_is_not_closed_to_make_room(links: Links) -> None:
     """The peer may not reach any other member, and would be declared dead. The link closes once it has others."""
-    learn(links, *map(key, range(40)), address="", linked=1)
+    add_members(links, *map(key, range(40)), address="", link_count=1)
     for number in range(40):
-        assert not hung_up(links.on_link_up(LinkUp(key(number), False, ""), float(number)))
-    assert not hung_up(links.on_tick(100.0))
+        assert not disconnected_peers(links.on_link_up(LinkUp(key(number), False, ""), float(number)))
+    assert not disconnected_peers(links.on_tick(100.0))
     for number in range(10, 40):
         links._membership.members[key(number)].status = Status(links=8)
-    assert hung_up(links.on_tick(101.0)) == [key(number) for number in range(10, 40 - LINKS_MAX)]
+    assert disconnected_peers(links.on_tick(101.0)) == [key(number) for number in range(10, 40 - LINKS_MAX)]
 
 
 def test_links_have_a_hard_limit(links: Links) -> None:
     """Each link costs memory. Links to well-connected peers stay, since they connect the rest to the swarm."""
     well_linked = list(map(key, range(LINKS_WANTED)))
-    learn(links, *well_linked)
-    learn(links, *map(key, range(LINKS_WANTED, 200)), address="", linked=1)
+    add_members(links, *well_linked)
+    add_members(links, *map(key, range(LINKS_WANTED, 200)), address="", link_count=1)
     for number in range(200):
         links.on_link_up(LinkUp(key(number), False, ""), float(number))
     assert len(links.up) == LINKS_HARD_MAX and {*well_linked, key(199)} <= links.up.keys()
 
 
-def test_a_meeting_point_is_dialed_in_turn_and_with_patience(links: Links) -> None:
+def test_meeting_point_is_dialed_with_full_timeout(links: Links) -> None:
     """Rendezvous, hole punching and relaying take longer than a direct connection."""
-    learn(links, key(1), address=f"a:1,{through('point:7701')}")
+    add_members(links, key(1), address=f"a:1,{through('point:7701')}")
     assert links.seek([key(1)], 0.0) == [ev.Dial(key(1), "a:1", 1.0)]
     links.on_link_refused(key(1), "a:1", "UNREACHABLE", "", 1.0)
     assert links.seek([key(1)], 1.0) == [ev.Dial(key(1), through("point:7701"), DIAL_PATIENCE_S)]
@@ -261,9 +263,9 @@ def test_a_meeting_point_is_dialed_in_turn_and_with_patience(links: Links) -> No
         ("192.0.2.7:7700,192.168.1.10:7700", "TICKET_REVOKED", False),
     ],
 )
-def test_a_private_address_that_fails_is_no_news_while_there_is_another_way(
-    links: Links, known: str, code: str, is_expected: bool
+def test_failed_dial_to_private_address_is_expected_if_peer_has_other_addresses(
+    links: Links, addresses: str, code: str, is_expected: bool
 ) -> None:
-    learn(links, key(1), address=known)
-    (note,) = links.on_link_refused(key(1), "192.168.1.10:7700", code, "why", 0.0)
-    assert note.fields.get("is_expected", False) == is_expected
+    add_members(links, key(1), address=addresses)
+    (event,) = links.on_link_refused(key(1), "192.168.1.10:7700", code, "why", 0.0)
+    assert event.fields.get("is_expected", False) == is_expected

@@ -8,28 +8,28 @@ import pytest
 
 from gossip.protocol.interface.messages import State, Status, Update
 from gossip.protocol.members.member import Member
-from gossip.protocol.members.member_table import GONE_KEPT, KEPT_S, forgettable
+from gossip.protocol.members.member_table import GONE_KEPT, KEPT_S, expired_keys
 from gossip.protocol.members.membership import MEMBERS_KNOWN_MAX, Membership
 from gossip.protocol.run_state.progress import RunProgress
 
 ME = b"m" * 32
 
 
-def gone(number: int, since: float = 0.0, state: State = State.DEAD) -> Member:
+def make_member(number: int, since: float = 0.0, state: State = State.DEAD) -> Member:
     return Member(number.to_bytes(32, "big"), "x:1", 0, state, Status(), 0.0, since=since)
 
 
-def test_the_newest_thousand_are_kept() -> None:
+def test_only_old_entries_beyond_the_limit_expire() -> None:
     """Living members never expire, nor do those that have been gone for less than an hour."""
-    members = [gone(n, since=float(n)) for n in range(GONE_KEPT + 10)]
-    members.append(gone(9_999, since=-1.0, state=State.ALIVE))
-    assert forgettable(members, KEPT_S) == []
-    assert sorted(forgettable(members, KEPT_S + 5.0)) == [member.key for member in members[:5]]
-    assert len(forgettable(members, 10 * KEPT_S)) == 10
+    members = [make_member(n, since=float(n)) for n in range(GONE_KEPT + 10)]
+    members.append(make_member(9_999, since=-1.0, state=State.ALIVE))
+    assert expired_keys(members, KEPT_S) == []
+    assert sorted(expired_keys(members, KEPT_S + 5.0)) == [member.key for member in members[:5]]
+    assert len(expired_keys(members, 10 * KEPT_S)) == 10
 
 
 @pytest.mark.slow
-def test_a_swarm_that_churns_for_months_has_room() -> None:
+def test_full_member_table_evicts_departed_members() -> None:
     """Newcomers are still admitted, and the swarm's clock keeps the evicted members' samples."""
     membership = Membership(ME, "m:1", random.Random(1))
     progress = RunProgress(membership, 10**9)
@@ -40,7 +40,7 @@ def test_a_swarm_that_churns_for_months_has_room() -> None:
         effects = membership.on_updates(peer, [update], float(number))
         assert [effect.name for effect in effects] == ["member_alive"]  # type: ignore[union-attr]
         progress.on_steps(10 * number, float(number))
-        membership._change(membership.members[peer], State.LEFT, float(number), "said so itself")
+        membership._change_state(membership.members[peer], State.LEFT, float(number), "said so itself")
     assert len(membership.members) <= MEMBERS_KNOWN_MAX
     before = progress.samples
     membership.on_tick(10 * KEPT_S, [])
@@ -49,21 +49,23 @@ def test_a_swarm_that_churns_for_months_has_room() -> None:
     assert progress.samples >= before
 
 
-def test_others_do_not_bring_back_whom_we_forgot() -> None:
+def test_reports_do_not_restore_expired_members() -> None:
     """Nodes expire entries at different times, so dead members would circulate forever. Living ones are added."""
     membership = Membership(ME, "m:1", random.Random(1))
     for number in range(GONE_KEPT):
-        member = gone(number)
+        member = make_member(number)
         membership.members[member.key] = member
-    late = [Update(b"l" * 32, "", 0, State.DEAD, Status()), Update(b"n" * 32, "", 0, State.ALIVE, Status())]
-    membership.on_updates(b"?" * 32, late, 1.0)
+    updates = [Update(b"l" * 32, "", 0, State.DEAD, Status()), Update(b"n" * 32, "", 0, State.ALIVE, Status())]
+    membership.on_updates(b"?" * 32, updates, 1.0)
     assert b"l" * 32 not in membership.members and b"n" * 32 in membership.members
 
 
-def test_news_are_mostly_of_the_living() -> None:
+def test_dead_members_do_not_crowd_living_ones_out_of_messages() -> None:
     """The table holds six living members and almost a thousand dead ones."""
     membership = Membership(ME, "m:1", random.Random(1))
     for number in range(1_000):
-        membership.members[gone(number).key] = gone(number, state=State.ALIVE if number < 6 else State.DEAD)
-    told = [update.state for _ in range(100) for update in membership._updates_for(b"?" * 32)[1:]]
-    assert told.count(State.ALIVE) > 100
+        membership.members[make_member(number).key] = make_member(
+            number, state=State.ALIVE if number < 6 else State.DEAD
+        )
+    sent_states = [update.state for _ in range(100) for update in membership._updates_for(b"?" * 32)[1:]]
+    assert sent_states.count(State.ALIVE) > 100

@@ -20,20 +20,22 @@ from gossip.protocol.members.membership import (
     Membership,
     is_trained,
 )
-from gossip.protocol.members.probes import PATIENCE, PROBE_TIMEOUT_S, PROBES_MAX, Probes
+from gossip.protocol.members.probes import PROBE_TIMEOUT_S, PROBES_MAX, TIMEOUT_ROUND_TRIPS, Probes
 
 ME, A, B, C = (letter * 32 for letter in (b"m", b"a", b"b", b"c"))
 
 
-def say(key: bytes, state: State = State.ALIVE, incarnation: int = 0, sequence: int = 1, **status: object) -> Update:
+def make_update(
+    key: bytes, state: State = State.ALIVE, incarnation: int = 0, sequence: int = 1, **status: object
+) -> Update:
     return Update(key, f"{key.hex()[:2]}:1", incarnation, state, Status(sequence=sequence, **status))  # type: ignore[arg-type]
 
 
-def names(effects: list[ev.Effect]) -> list[str]:
+def event_names(effects: list[ev.Effect]) -> list[str]:
     return [effect.name for effect in effects if isinstance(effect, ev.Emit)]
 
 
-def sent(effects: list[ev.Effect], kind: type) -> list[tuple[bytes, msg.Message]]:
+def sent_messages(effects: list[ev.Effect], kind: type) -> list[tuple[bytes, msg.Message]]:
     return [(e.peer, e.message) for e in effects if isinstance(e, ev.Send) and isinstance(e.message, kind)]
 
 
@@ -42,7 +44,7 @@ def membership() -> Membership:
     """Knows A, B and C, each by its own report."""
     table = Membership(ME, "m:1", random.Random(1))
     for key in (A, B, C):
-        table.on_updates(key, (say(key),), 0.0)
+        table.on_updates(key, (make_update(key),), 0.0)
     return table
 
 
@@ -59,11 +61,11 @@ def state_of(membership: Membership, key: bytes) -> State:
     return membership.members[key].state
 
 
-def probe_of(membership: Membership, target: bytes, now: float) -> int:
+def wait_for_probe(membership: Membership, target: bytes, now: float) -> int:
     """Let time pass until `target` is pinged. Returns the probe's number."""
     for _ in range(10):
         now += 2 * PROBE_INTERVAL_S
-        for peer, ping in sent(membership.on_tick(now, [target]), msg.Ping):
+        for peer, ping in sent_messages(membership.on_tick(now, [target]), msg.Ping):
             if peer == target:
                 return ping.number  # type: ignore[union-attr]
     raise AssertionError("never probed")
@@ -72,160 +74,164 @@ def probe_of(membership: Membership, target: bytes, now: float) -> int:
 # -- Reports --------------------------------------------------------------------------------------
 
 
-def test_a_reported_death_is_no_more_than_a_suspicion(membership: Membership) -> None:
+def test_reported_death_only_causes_suspicion(membership: Membership) -> None:
     """Anybody can say anything of others: only our own probe, or silence, makes a member dead."""
-    assert names(membership.on_updates(A, (say(B, State.DEAD),), 1.0)) == ["member_suspect"]
+    assert event_names(membership.on_updates(A, (make_update(B, State.DEAD),), 1.0)) == ["member_suspect"]
     assert membership.is_alive(B)
     wait(membership, 1.0, SUSPICION_S)
     assert state_of(membership, B) == State.DEAD
 
 
-def test_direct_contact_ends_a_suspicion_and_tells_the_suspect(membership: Membership) -> None:
+def test_direct_contact_clears_suspicion_and_notifies_suspect(membership: Membership) -> None:
     """The suspect must learn of the suspicion, because only it can refute it for the other members."""
-    membership.on_updates(A, (say(B, State.SUSPECT),), 1.0)
-    effects = membership.on_ping(B, msg.Ping(1, (say(B),)), 2.0)
+    membership.on_updates(A, (make_update(B, State.SUSPECT),), 1.0)
+    effects = membership.on_ping(B, msg.Ping(1, (make_update(B),)), 2.0)
     assert state_of(membership, B) == State.ALIVE
-    ((peer, news),) = sent(effects, msg.News)
+    ((peer, news),) = sent_messages(effects, msg.News)
     assert peer == B and news.updates[0].state == State.SUSPECT  # type: ignore[union-attr]
 
 
-def test_who_hears_that_it_is_dead_objects(membership: Membership) -> None:
+def test_node_refutes_report_of_its_own_death(membership: Membership) -> None:
     """Reports from other members cannot revive it."""
-    assert names(membership.on_updates(A, (say(ME, State.DEAD),), 1.0)) == ["refuted"]
+    assert event_names(membership.on_updates(A, (make_update(ME, State.DEAD),), 1.0)) == ["refuted"]
     assert (membership.own_update().incarnation, membership.own_update().state) == (1, State.ALIVE)
 
 
 def test_a_suspicion_of_us_is_refuted_by_a_higher_incarnation(membership: Membership) -> None:
     """The higher incarnation overrides the suspicion on every node."""
-    assert names(membership.on_updates(A, (say(ME, State.SUSPECT),), 1.0)) == ["refuted"]
+    assert event_names(membership.on_updates(A, (make_update(ME, State.SUSPECT),), 1.0)) == ["refuted"]
     assert membership.incarnation == 1
     other = Membership(A, "a:1", random.Random(2))
-    other.on_updates(B, (say(ME), say(ME, State.SUSPECT)), 1.0)
+    other.on_updates(B, (make_update(ME), make_update(ME, State.SUSPECT)), 1.0)
     other.on_updates(B, (membership.own_update(),), 1.1)
     assert state_of(other, ME) == State.ALIVE
 
 
-def test_the_dead_come_back_only_by_their_own_higher_incarnation(membership: Membership) -> None:
+def test_dead_member_is_revived_only_by_higher_incarnation(membership: Membership) -> None:
     """Otherwise stale reports could keep reviving it forever."""
-    membership.on_updates(A, (say(B, State.DEAD),), 0.0)
+    membership.on_updates(A, (make_update(B, State.DEAD),), 0.0)
     wait(membership, 0.0, SUSPICION_S)
-    membership.on_updates(A, (say(B, sequence=9),), 4.0)
+    membership.on_updates(A, (make_update(B, sequence=9),), 4.0)
     assert state_of(membership, B) == State.DEAD
-    assert sent(membership.on_updates(B, (say(B, sequence=10),), 5.0), msg.News), "it is told that it is dead"
-    membership.on_updates(A, (say(B, incarnation=1),), 6.0)
+    assert sent_messages(membership.on_updates(B, (make_update(B, sequence=10),), 5.0), msg.News), (
+        "it is told that it is dead"
+    )
+    membership.on_updates(A, (make_update(B, incarnation=1),), 6.0)
     assert state_of(membership, B) == State.ALIVE
 
 
-def test_a_goodbye_is_believed_and_retold(membership: Membership) -> None:
+def test_departure_is_accepted_and_forwarded(membership: Membership) -> None:
     """A departed member is no longer probed."""
-    assert names(membership.on_updates(A, (say(A, State.LEFT),), 1.0)) == ["member_left"]
+    assert event_names(membership.on_updates(A, (make_update(A, State.LEFT),), 1.0)) == ["member_left"]
     assert not membership.is_alive(A)
-    (_, news), *_ = sent(membership.tell_now([B]), msg.News)
+    (_, news), *_ = sent_messages(membership.broadcast_updates([B]), msg.News)
     assert (A, State.LEFT) in [(update.key, update.state) for update in news.updates]  # type: ignore[union-attr]
-    assert not sent(membership.on_tick(9.0, [A]), msg.Ping)
+    assert not sent_messages(membership.on_tick(9.0, [A]), msg.Ping)
 
 
-def test_a_liar_cannot_say_goodbye_for_us(membership: Membership) -> None:
+def test_false_report_of_departure_is_refuted(membership: Membership) -> None:
     """A departure made up by others is refuted like a death."""
-    membership.on_updates(A, (say(B, State.LEFT),), 1.0)
-    assert sent(membership.on_ping(B, msg.Ping(1, (say(B),)), 2.0), msg.News)
-    assert names(membership.on_updates(A, (say(ME, State.LEFT),), 1.0)) == ["refuted"]
+    membership.on_updates(A, (make_update(B, State.LEFT),), 1.0)
+    assert sent_messages(membership.on_ping(B, msg.Ping(1, (make_update(B),)), 2.0), msg.News)
+    assert event_names(membership.on_updates(A, (make_update(ME, State.LEFT),), 1.0)) == ["refuted"]
 
 
-def test_a_liar_cannot_carry_our_incarnation_out_of_reach(membership: Membership) -> None:
+def test_false_reports_cannot_raise_our_incarnation_quickly(membership: Membership) -> None:
     """Peers ignore jumps above 1,000, so after a faster rise they would ignore our refutations."""
-    lies = [say(ME, State.SUSPECT, incarnation=number) for number in range(5_000)]
+    lies = [make_update(ME, State.SUSPECT, incarnation=number) for number in range(5_000)]
     for start in range(0, 5_000, 250):
         membership.on_updates(A, lies[start : start + 250], 1.0 + start / 1e6)
     assert membership.incarnation == 1
-    effects = membership.on_updates(A, (say(ME, State.SUSPECT, incarnation=2**31),), 9.0)
-    assert names(effects) == ["incarnation_ignored"]
-    membership.on_updates(A, (say(ME, State.SUSPECT, incarnation=1),), 9.0 + REFUTE_EVERY_S)
+    effects = membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=2**31),), 9.0)
+    assert event_names(effects) == ["incarnation_ignored"]
+    membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=1),), 9.0 + REFUTE_EVERY_S)
     assert membership.incarnation == 2
 
 
-def test_what_a_peer_says_of_itself_is_taken_as_it_is(membership: Membership) -> None:
+def test_first_hand_record_overrides_higher_reported_incarnation(membership: Membership) -> None:
     """A lie about B at an incarnation B never had would otherwise stand for ever; a restarted B starts low."""
-    membership.on_updates(A, (say(B, incarnation=900, sequence=msg.COUNT_MAX, samples=10**15),), 1.0)
-    membership.on_updates(B, (say(B, incarnation=0, sequence=3, samples=32),), 2.0)
+    membership.on_updates(A, (make_update(B, incarnation=900, sequence=msg.COUNT_MAX, samples=10**15),), 1.0)
+    membership.on_updates(B, (make_update(B, incarnation=0, sequence=3, samples=32),), 2.0)
     assert membership.members[B].incarnation == 0 and membership.members[B].status.samples == 32
     assert state_of(membership, B) == State.ALIVE
-    assert names(membership.on_updates(A, (say(B, incarnation=INCARNATION_JUMP_MAX + 1),), 3.0)) == [
+    assert event_names(membership.on_updates(A, (make_update(B, incarnation=INCARNATION_JUMP_MAX + 1),), 3.0)) == [
         "incarnation_ignored"
     ]
-    membership.on_updates(b"n" * 32, (say(b"n" * 32, incarnation=5_000),), 3.0)
+    membership.on_updates(b"n" * 32, (make_update(b"n" * 32, incarnation=5_000),), 3.0)
     assert membership.is_alive(b"n" * 32), "a long-lived member may well have refuted a lot"
 
 
 def test_the_later_status_wins(membership: Membership) -> None:
     """Statuses take different paths, so an older one may arrive later."""
-    membership.on_updates(A, (say(B, sequence=5, samples=500),), 1.0)
-    membership.on_updates(C, (say(B, sequence=4, samples=400),), 2.0)
+    membership.on_updates(A, (make_update(B, sequence=5, samples=500),), 1.0)
+    membership.on_updates(C, (make_update(B, sequence=4, samples=400),), 2.0)
     assert membership.members[B].status.samples == 500
 
 
-def test_every_message_carries_ourselves_and_fills_up_with_news(membership: Membership) -> None:
+def test_message_carries_own_record_and_pending_changes(membership: Membership) -> None:
     """Each change is sent several times. Without pending changes a message stays small."""
     for number in range(20):
-        membership.on_updates(A, (say(bytes([number]) * 32),), 1.0)
-    ((_, full),) = sent(membership.tell_now([A]), msg.News)
+        membership.on_updates(A, (make_update(bytes([number]) * 32),), 1.0)
+    ((_, full),) = sent_messages(membership.broadcast_updates([A]), msg.News)
     assert full.updates[0].key == ME and len(full.updates) == msg.UPDATES_MAX  # type: ignore[union-attr]
     assert A not in [update.key for update in full.updates], "it knows itself"  # type: ignore[union-attr]
     for _ in range(200):
-        membership.tell_now([A])
-    ((_, quiet),) = sent(membership.tell_now([A]), msg.News)
+        membership.broadcast_updates([A])
+    ((_, quiet),) = sent_messages(membership.broadcast_updates([A]), msg.News)
     assert len(quiet.updates) == 4  # type: ignore[union-attr]
 
 
-def test_a_status_goes_without_news_of_others_where_all_are_linked(membership: Membership) -> None:
+def test_status_omits_other_members_in_fully_linked_swarm(membership: Membership) -> None:
     """It is sent forty times per run on every link, and would otherwise take an eighth of a short run's bytes."""
 
-    def told(*linked: bytes) -> set[int]:
-        return {len(news.updates) for _, news in sent(membership.tell_status(linked), msg.News)}  # type: ignore[union-attr]
+    def record_counts(*linked: bytes) -> set[int]:
+        return {len(news.updates) for _, news in sent_messages(membership.broadcast_status(linked), msg.News)}  # type: ignore[union-attr]
 
-    assert told(A, B, C) == {1}
-    assert told(A, B) == {3}
-    assert told(A, B, b"stranger" * 4) == {3, 4}
+    assert record_counts(A, B, C) == {1}
+    assert record_counts(A, B) == {3}
+    assert record_counts(A, B, b"stranger" * 4) == {3, 4}
     for key in (A, B):  # behind NAT, so that they have no link with each other
         membership.on_updates(key, (Update(key, "", 1, State.ALIVE, Status(sequence=2)),), 1.0)
-    assert told(A, B, C) == {3}
+    assert record_counts(A, B, C) == {3}
 
 
-def test_a_sample_names_the_living_first(membership: Membership) -> None:
+def test_member_list_puts_living_members_first(membership: Membership) -> None:
     """A newcomer needs somebody to talk to; of a large swarm it gets a random part."""
-    membership.on_updates(A, (say(A, State.LEFT),), 1.0)
+    membership.on_updates(A, (make_update(A, State.LEFT),), 1.0)
     assert [update.key for update in membership.sample(2).updates] == [ME, B, C]
     for number in range(50):
-        membership.on_updates(B, (say(bytes([number]) * 32),), 1.0)
+        membership.on_updates(B, (make_update(bytes([number]) * 32),), 1.0)
     assert len(membership.sample(10).updates) == 11
 
 
-def test_after_the_goodbye_nothing_is_refuted(membership: Membership) -> None:
+def test_departed_node_does_not_refute(membership: Membership) -> None:
     """Otherwise our own last reports would bring us back."""
     effects = membership.leave([A, B])
-    assert [news.updates[0].state for _, news in sent(effects, msg.News)] == [State.LEFT] * 2  # type: ignore[union-attr]
-    assert membership.on_updates(A, (say(ME, State.DEAD),), 1.0) == []
+    assert [news.updates[0].state for _, news in sent_messages(effects, msg.News)] == [State.LEFT] * 2  # type: ignore[union-attr]
+    assert membership.on_updates(A, (make_update(ME, State.DEAD),), 1.0) == []
 
 
 # -- Probes -----------------------------------------------------------------------------------------
 
 
-def test_silence_becomes_a_suspicion_and_then_a_death(membership: Membership) -> None:
+def test_unanswered_probe_leads_to_suspicion_then_death(membership: Membership) -> None:
     """The stages are a direct probe, indirect probes, suspicion and death, each with its own timeout."""
-    number = probe_of(membership, A, 0.0)
+    number = wait_for_probe(membership, A, 0.0)
     assert membership.next_deadline() > 2.0
-    asked = sent(membership.on_tick(2.0 + PROBE_TIMEOUT_S, [A, B, C]), msg.PingRequest)
-    assert sorted(peer for peer, _ in asked) == [B, C]
-    assert all(request.number == number and request.target == A for _, request in asked)  # type: ignore[union-attr]
+    requests = sent_messages(membership.on_tick(2.0 + PROBE_TIMEOUT_S, [A, B, C]), msg.PingRequest)
+    assert sorted(peer for peer, _ in requests) == [B, C]
+    assert all(request.number == number and request.target == A for _, request in requests)  # type: ignore[union-attr]
     effects = wait(membership, 2.0 + PROBE_TIMEOUT_S, PROBE_TIMEOUT_S, (A, B, C))
-    assert "member_suspect" in names(effects)
-    told = [peer for peer, news in sent(effects, msg.News) if news.updates[0].state or news.updates[1].state]  # type: ignore[union-attr]
-    assert sorted(told) == [A, B, C], "at once: so all wait together, and the suspect can refute"
+    assert "member_suspect" in event_names(effects)
+    notified = [
+        peer for peer, news in sent_messages(effects, msg.News) if news.updates[0].state or news.updates[1].state
+    ]  # type: ignore[union-attr]
+    assert sorted(notified) == [A, B, C], "at once: so all wait together, and the suspect can refute"
     wait(membership, 2.0 + 2 * PROBE_TIMEOUT_S, SUSPICION_S)
     assert state_of(membership, A) == State.DEAD
 
 
-def test_who_answers_slowly_is_given_longer() -> None:
+def test_probe_timeout_adapts_to_round_trip_time() -> None:
     """Answers after the timeout are measured too. A single slow answer is ignored."""
     probes = Probes()
 
@@ -235,24 +241,24 @@ def test_who_answers_slowly_is_given_longer() -> None:
         probes.measure(C, number, after_s / 2)  # an answer from the wrong peer
         probes.measure(peer, number, after_s)
 
-    assert probes.patience_s(A) == PROBE_TIMEOUT_S
+    assert probes.timeout_s(A) == PROBE_TIMEOUT_S
     answer(A, 1.5)
     answer(A, 1.2)
-    assert probes.patience_s(A) == PATIENCE * 1.2
-    assert probes.patience_s(B) == PATIENCE * 1.2, "an unmeasured peer gets the fastest peer's timeout"
+    assert probes.timeout_s(A) == TIMEOUT_ROUND_TRIPS * 1.2
+    assert probes.timeout_s(B) == TIMEOUT_ROUND_TRIPS * 1.2, "an unmeasured peer gets the fastest peer's timeout"
     answer(A, 3600.0)
-    assert probes.patience_s(A) == PATIENCE * 1.5, "the median ignores one outlier"
+    assert probes.timeout_s(A) == TIMEOUT_ROUND_TRIPS * 1.5, "the median ignores one outlier"
     answer(B, 0.01)
     answer(C, 4.8)
-    assert probes.patience_s(B) == probes.patience_s(C) == PROBE_TIMEOUT_S
+    assert probes.timeout_s(B) == probes.timeout_s(C) == PROBE_TIMEOUT_S
 
 
-def test_who_is_still_starting_is_not_slow(membership: Membership) -> None:
+def test_slow_answers_during_startup_do_not_extend_timeout(membership: Membership) -> None:
     """A starting node compiles kernels for seconds. That must not delay the detection of its later crash."""
     newcomer = b"d" * 32  # nobody told us of it yet
     for at in (0.0, 10.0, 20.0):
-        membership.on_ack(newcomer, msg.Ack(probe_of(membership, newcomer, at), ()), at + 6.0)
-    membership.on_updates(newcomer, (say(newcomer, State.ALIVE),), 30.0)
+        membership.on_ack(newcomer, msg.Ack(wait_for_probe(membership, newcomer, at), ()), at + 6.0)
+    membership.on_updates(newcomer, (make_update(newcomer, State.ALIVE),), 30.0)
     membership.on_tick(31.0, [])
     membership.on_link_broken(newcomer, 31.0, "reset")
     for tenths in range(int(10 * SUSPICION_S) + 2):
@@ -260,30 +266,34 @@ def test_who_is_still_starting_is_not_slow(membership: Membership) -> None:
     assert state_of(membership, newcomer) == State.DEAD
 
 
-def test_those_long_gone_delay_no_verdict(membership: Membership) -> None:
+def test_departed_members_do_not_slow_failure_detection(membership: Membership) -> None:
     """They stay in the table for their sample counts. Counting a thousand of them would make detection take 7 s."""
     before = membership.silence_s, membership._suspicion_s()
     for number in range(500):
         key = number.to_bytes(32, "big")
-        membership.on_updates(key, (say(key, State.LEFT),), 1.0)
+        membership.on_updates(key, (make_update(key, State.LEFT),), 1.0)
     assert len(membership.members) > 400
     assert membership.silence_s <= 2 * before[0] and membership._suspicion_s() == before[1]
 
 
-def test_what_others_still_say_of_one_we_just_heard_is_old(membership: Membership) -> None:
+def test_suspicion_is_ignored_right_after_direct_contact(membership: Membership) -> None:
     """Otherwise, with a one-second delay, nodes would keep passing a cleared suspicion back to each other."""
-    membership.on_updates(A, (say(B, State.SUSPECT),), 1.0)
+    membership.on_updates(A, (make_update(B, State.SUSPECT),), 1.0)
     membership.on_heard(B, 1.5)
-    assert names(membership.on_updates(C, (say(B, State.SUSPECT),), 2.0)) == []
-    assert names(membership.on_updates(C, (say(B, State.SUSPECT),), 1.5 + SUSPICION_S)) == ["member_suspect"]
+    assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), 2.0)) == []
+    assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), 1.5 + SUSPICION_S)) == [
+        "member_suspect"
+    ]
     membership.on_heard(B, 4.0)
     membership.on_link_closed(B)
-    assert names(membership.on_updates(C, (say(B, State.SUSPECT),), 4.1)) == ["member_suspect"], "others know better"
+    assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), 4.1)) == ["member_suspect"], (
+        "others know better"
+    )
 
 
-def test_a_helpers_answer_counts_and_a_strangers_does_not(membership: Membership) -> None:
+def test_indirect_ack_counts_only_from_peer_that_was_asked(membership: Membership) -> None:
     """Whoever was not asked cannot keep a dead member alive."""
-    number = probe_of(membership, A, 0.0)
+    number = wait_for_probe(membership, A, 0.0)
     membership.on_ack(B, msg.Ack(number), 2.1)
     assert membership.probes == 1
     membership.on_tick(2.0 + PROBE_TIMEOUT_S, [A, B])
@@ -293,44 +303,44 @@ def test_a_helpers_answer_counts_and_a_strangers_does_not(membership: Membership
     assert membership.probes == 0
 
 
-def test_we_probe_for_others_over_links_we_have(membership: Membership) -> None:
+def test_ping_request_is_served_only_for_linked_target(membership: Membership) -> None:
     """The answer is forwarded with the requester's probe number."""
-    ((target, ping),) = sent(membership.on_ping_request(A, msg.PingRequest(77, B), 1.0, [A, B]), msg.Ping)
+    ((target, ping),) = sent_messages(membership.on_ping_request(A, msg.PingRequest(77, B), 1.0, [A, B]), msg.Ping)
     assert target == B
-    acks = sent(membership.on_ack(B, msg.Ack(ping.number), 1.1), msg.Ack)  # type: ignore[union-attr]
+    acks = sent_messages(membership.on_ack(B, msg.Ack(ping.number), 1.1), msg.Ack)  # type: ignore[union-attr]
     assert [(peer, ack.number) for peer, ack in acks] == [(A, 77)]  # type: ignore[union-attr]
-    assert not sent(membership.on_ping_request(A, msg.PingRequest(78, C), 1.0, [A, B]), msg.Ping)
+    assert not sent_messages(membership.on_ping_request(A, msg.PingRequest(78, C), 1.0, [A, B]), msg.Ping)
 
 
 def test_probes_for_others_are_bounded(membership: Membership) -> None:
     """Excess requests are logged and dropped, so that a flood cannot exhaust memory."""
     for number in range(200):
         effects = membership.on_ping_request(A, msg.PingRequest(number, B), 1.0, [A, B])
-    assert membership.probes == PROBES_MAX and "probe_skipped" in names(effects)
+    assert membership.probes == PROBES_MAX and "probe_skipped" in event_names(effects)
 
 
 def test_a_broken_link_is_a_suspicion_and_a_closed_one_is_not(membership: Membership) -> None:
     """A crash resets its connections; a rotated link says nothing about the peer, nor does a ping lost with it."""
-    assert names(membership.on_link_broken(A, 1.0, "reset")) == ["member_suspect"]
-    probe_of(membership, B, 1.0)
+    assert event_names(membership.on_link_broken(A, 1.0, "reset")) == ["member_suspect"]
+    wait_for_probe(membership, B, 1.0)
     membership.on_link_closed(B)
     assert membership.probes == 0
     membership.on_tick(9.0, [])
     assert state_of(membership, B) == State.ALIVE
 
 
-def test_the_dead_are_probed_where_a_link_leads_to_them(membership: Membership) -> None:
+def test_dead_member_is_probed_if_linked(membership: Membership) -> None:
     """After a partition both ends of a link may consider each other dead, and one has to send first."""
-    membership.on_updates(B, (say(A, State.DEAD),), 0.0)
+    membership.on_updates(B, (make_update(A, State.DEAD),), 0.0)
     wait(membership, 0.0, SUSPICION_S)
     assert state_of(membership, A) == State.DEAD
-    assert probe_of(membership, A, 9.0)
+    assert wait_for_probe(membership, A, 9.0)
 
 
-def test_who_is_not_heard_of_for_long_is_suspected(membership: Membership) -> None:
+def test_member_without_new_status_is_suspected(membership: Membership) -> None:
     """Links are few: a member may die while nobody is linked to it, and nobody would ever probe it."""
     for now in range(60):
-        membership.on_updates(A, (say(A, sequence=now + 2), say(B, sequence=now + 2)), float(now))
+        membership.on_updates(A, (make_update(A, sequence=now + 2), make_update(B, sequence=now + 2)), float(now))
         membership.on_tick(float(now), [])
     assert (state_of(membership, A), state_of(membership, B)) == (State.ALIVE, State.ALIVE)
     assert state_of(membership, C) == State.DEAD
@@ -340,64 +350,64 @@ def test_who_is_not_heard_of_for_long_is_suspected(membership: Membership) -> No
 def test_larger_swarms_leave_more_time_to_refute(membership: Membership) -> None:
     """A refutation has further to go. With a fixed 3 s, 64 nodes had cascades of false deaths."""
     for number in range(60):
-        membership.on_updates(A, (say(bytes([number]) * 32),), 0.0)
-    membership.on_updates(A, (say(B, State.SUSPECT),), 1.0)
+        membership.on_updates(A, (make_update(bytes([number]) * 32),), 0.0)
+    membership.on_updates(A, (make_update(B, State.SUSPECT),), 1.0)
     wait(membership, 1.0, 1.5 * SUSPICION_S)
     assert state_of(membership, B) == State.SUSPECT
     wait(membership, 1.0 + 1.5 * SUSPICION_S, 0.6 * SUSPICION_S)
     assert state_of(membership, B) == State.DEAD
 
 
-def test_only_those_with_a_state_can_take_part(membership: Membership) -> None:
+def test_joining_member_does_not_count_as_trained(membership: Membership) -> None:
     """A joiner has nothing to average yet."""
-    membership.on_updates(A, (say(A, sequence=2, phase=Phase.TRAINING),), 1.0)
+    membership.on_updates(A, (make_update(A, sequence=2, phase=Phase.TRAINING),), 1.0)
     assert is_trained(membership.members[A]) and not is_trained(membership.members[B])
 
 
-def test_a_newcomer_learns_of_those_that_have_lived_long(membership: Membership) -> None:
+def test_unknown_member_is_accepted_with_high_incarnation(membership: Membership) -> None:
     """Incarnations grow with restarts and refutations, so the first one that we see can have any value."""
-    late = b"l" * 32
-    effects = membership.on_updates(A, (say(late, incarnation=INCARNATION_JUMP_MAX + 1),), 1.0)
-    assert names(effects) == ["member_alive"] and membership.is_alive(late)
+    new_key = b"l" * 32
+    effects = membership.on_updates(A, (make_update(new_key, incarnation=INCARNATION_JUMP_MAX + 1),), 1.0)
+    assert event_names(effects) == ["member_alive"] and membership.is_alive(new_key)
 
 
-def test_the_last_incarnation_is_no_crash(membership: Membership) -> None:
+def test_incarnation_does_not_overflow(membership: Membership) -> None:
     """Refutations stop at REFUTED_MAX to leave room for restarts, which stop at the wire format's maximum."""
     membership.incarnation = REFUTED_MAX - 5
     for second in range(1, 10):
         accused = membership.incarnation + 1
-        membership.on_updates(A, (say(ME, State.SUSPECT, incarnation=accused),), float(second))
+        membership.on_updates(A, (make_update(ME, State.SUSPECT, incarnation=accused),), float(second))
     assert membership.own_update().incarnation == REFUTED_MAX + 1
-    late = Membership(ME, "m:1", random.Random(1), incarnation=INCARNATION_MAX + 1)
-    late.set_address("m:2")
-    assert late.own_update().incarnation == INCARNATION_MAX
+    restarted = Membership(ME, "m:1", random.Random(1), incarnation=INCARNATION_MAX + 1)
+    restarted.set_address("m:2")
+    assert restarted.own_update().incarnation == INCARNATION_MAX
 
 
 def test_in_a_large_swarm_a_neighbour_makes_up_for_a_missed_refutation() -> None:
     """While hundreds join, a refutation may never find room in a message to us."""
-    we, neighbour = Membership(ME, "m:1", random.Random(1)), Membership(A, "a:1", random.Random(2))
-    crowd = [say(bytes([number]) * 32) for number in range(msg.UPDATES_MAX)]
-    we.on_updates(A, (say(A), *crowd, say(B, State.SUSPECT)), 0.0)
-    neighbour.on_updates(ME, (say(ME), *crowd, say(B, incarnation=1)), 0.0)
-    questions = [news for _, news in sent(wait(we, 0.0, 1.5, linked=(A,)), msg.News)]
-    assert questions and state_of(we, B) == State.SUSPECT
-    for _, answer in sent(neighbour.on_updates(ME, questions[0].updates, 1.5), msg.News):  # type: ignore[union-attr]
-        we.on_updates(A, answer.updates, 1.5)  # type: ignore[union-attr]
-    assert state_of(we, B) == State.ALIVE
+    membership, neighbour = Membership(ME, "m:1", random.Random(1)), Membership(A, "a:1", random.Random(2))
+    other_members = [make_update(bytes([number]) * 32) for number in range(msg.UPDATES_MAX)]
+    membership.on_updates(A, (make_update(A), *other_members, make_update(B, State.SUSPECT)), 0.0)
+    neighbour.on_updates(ME, (make_update(ME), *other_members, make_update(B, incarnation=1)), 0.0)
+    questions = [news for _, news in sent_messages(wait(membership, 0.0, 1.5, linked=(A,)), msg.News)]
+    assert questions and state_of(membership, B) == State.SUSPECT
+    for _, answer in sent_messages(neighbour.on_updates(ME, questions[0].updates, 1.5), msg.News):  # type: ignore[union-attr]
+        membership.on_updates(A, answer.updates, 1.5)  # type: ignore[union-attr]
+    assert state_of(membership, B) == State.ALIVE
 
 
-def test_a_newcomer_that_asks_again_gets_only_donors_and_news(membership: Membership) -> None:
+def test_repeated_member_request_gets_only_donors_and_changes(membership: Membership) -> None:
     """Two hundred newcomers that each got the whole list every few seconds would fill a home connection."""
 
-    def listed(peer: bytes, now: float) -> set[bytes]:
-        ((_, reply),) = sent(membership.on_members_request(peer, now), msg.Members)
+    def listed_keys(peer: bytes, now: float) -> set[bytes]:
+        ((_, reply),) = sent_messages(membership.on_members_request(peer, now), msg.Members)
         return {update.key for update in reply.updates}
 
-    late = b"d" * 32
-    membership.on_updates(B, (say(B, sequence=2, phase=Phase.TRAINING),), 0.5)
-    assert listed(A, 1.0) == listed(B, 1.0) == {ME, A, B, C}
-    membership.on_updates(late, (say(late),), 1.5)
-    assert listed(A, 2.0) == {ME, B, late}
-    assert listed(B, 2.0) == {ME, A, B, C, late}, "a member with a model looks for lost members"
+    new_key = b"d" * 32
+    membership.on_updates(B, (make_update(B, sequence=2, phase=Phase.TRAINING),), 0.5)
+    assert listed_keys(A, 1.0) == listed_keys(B, 1.0) == {ME, A, B, C}
+    membership.on_updates(new_key, (make_update(new_key),), 1.5)
+    assert listed_keys(A, 2.0) == {ME, B, new_key}
+    assert listed_keys(B, 2.0) == {ME, A, B, C, new_key}, "a member with a model looks for lost members"
     membership.on_link_closed(A)
-    assert listed(A, 3.0) == {ME, A, B, C, late}, "it may have restarted"
+    assert listed_keys(A, 3.0) == {ME, A, B, C, new_key}, "it may have restarted"

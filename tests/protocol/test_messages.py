@@ -49,12 +49,12 @@ UPDATE = msg.Update(KEY, "x:1", 0, msg.State.ALIVE, msg.Status())
         lambda: msg.Header(msg.PayloadKind.OFFER, 0, 0, 0, 0, -1),
     ],
 )
-def test_limits_hold(make) -> None:  # type: ignore[no-untyped-def]
+def test_message_with_out_of_range_field_raises(make) -> None:  # type: ignore[no-untyped-def]
     """An unchecked value from a peer could exhaust memory, distort a deadline or inject a terminal escape."""
     with pytest.raises(ValueError):
         make()
 
 
-def test_the_worse_state_has_the_higher_number() -> None:
+def test_states_are_ordered_by_precedence() -> None:
     """Of two reports with the same incarnation, the higher state wins."""
     assert msg.State.ALIVE < msg.State.SUSPECT < msg.State.DEAD < msg.State.LEFT

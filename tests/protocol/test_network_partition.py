@@ -7,10 +7,10 @@ import random
 from collections import Counter
 
 import pytest
-from test_links import ME, bury, key, learn, play
+from test_links import ME, add_members, key, mark_dead, refuse_all_dials
 
 from gossip.protocol.connections.links import CHECK_EVERY_S, CONNECT_QUICKLY_S, Links
-from gossip.protocol.connections.network_partition import PATIENCE_S
+from gossip.protocol.connections.network_partition import REDIAL_DURATION_S
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import State
 from gossip.protocol.interface.wire_events import LinkUp
@@ -22,65 +22,67 @@ def links() -> Links:
     return Links(Membership(ME, "m:1", random.Random(1)), random.Random(2))
 
 
-def test_a_lost_half_is_dialed_in_turn_twice_a_second(links: Links) -> None:
+def test_partitioned_members_are_dialed_in_turn_twice_a_second(links: Links) -> None:
     """The first successful dial after the partition heals reconnects both halves."""
-    learn(links, key(4), key(5), address="")
-    bury(links, key(1), key(2), key(3), now=1.0)
-    dials = play(links, 30, start=1.0)
+    add_members(links, key(4), key(5), address="")
+    mark_dead(links, key(1), key(2), key(3), now=1.0)
+    dials = refuse_all_dials(links, 30, start=1.0)
     times = [now for now, _ in dials]
     assert len(dials) >= 60 and max(b - a for a, b in itertools.pairwise(times)) <= CHECK_EVERY_S
     counts = Counter(peer for _, peer in dials)
     assert max(counts.values()) - min(counts.values()) <= 5
 
 
-def test_a_swallowed_dial_does_not_hold_up_the_next(links: Links) -> None:
+def test_unanswered_dial_does_not_delay_the_next(links: Links) -> None:
     """Dials across a partition get no reply, so they overlap and have a short timeout."""
-    bury(links, *map(key, range(8)), now=1.0)
+    mark_dead(links, *map(key, range(8)), now=1.0)
     effects = [effect for check in range(4) for effect in links.on_tick(1.0 + check * CHECK_EVERY_S)]
-    quick = [effect for effect in effects if isinstance(effect, ev.Dial) and effect.connect_s == CONNECT_QUICKLY_S]
-    assert len(quick) == len({dial.peer for dial in quick}) == 4
+    quick_dials = [
+        effect for effect in effects if isinstance(effect, ev.Dial) and effect.connect_s == CONNECT_QUICKLY_S
+    ]
+    assert len(quick_dials) == len({dial.peer for dial in quick_dials}) == 4
 
 
-def test_one_crash_among_several_is_no_partition(links: Links) -> None:
+def test_single_crash_is_not_a_partition(links: Links) -> None:
     """Nor are two crashes a minute apart. Losing the only peer does count as one."""
-    learn(links, key(4), key(5), address="")
-    bury(links, key(1), now=1.0)
-    assert len(play(links, 60, start=1.0)) < 15
-    bury(links, key(2), now=61.0)
-    assert len(play(links, 60, start=61.0)) < 30
+    add_members(links, key(4), key(5), address="")
+    mark_dead(links, key(1), now=1.0)
+    assert len(refuse_all_dials(links, 60, start=1.0)) < 15
+    mark_dead(links, key(2), now=61.0)
+    assert len(refuse_all_dials(links, 60, start=61.0)) < 30
     alone = Links(Membership(ME, "m:1", random.Random(1)), random.Random(2))
-    bury(alone, key(1), now=1.0)
-    assert len(play(alone, 60, start=1.0)) > 100
+    mark_dead(alone, key(1), now=1.0)
+    assert len(refuse_all_dials(alone, 60, start=1.0)) > 100
 
 
-def test_a_few_of_many_are_no_partition(links: Links) -> None:
+def test_small_fraction_of_deaths_is_not_a_partition(links: Links) -> None:
     """Two of twenty members die together, which is below the threshold of a quarter."""
-    learn(links, *map(key, range(10, 28)), address="")
-    bury(links, key(1), key(2), now=1.0)
-    assert len(play(links, 60, start=1.0)) < 30
+    add_members(links, *map(key, range(10, 28)), address="")
+    mark_dead(links, key(1), key(2), now=1.0)
+    assert len(refuse_all_dials(links, 60, start=1.0)) < 30
 
 
-def test_in_the_end_the_lost_are_dead_like_others(links: Links) -> None:
+def test_frequent_redialing_ends_after_ten_minutes(links: Links) -> None:
     """The usual back-off then applies. The start and the end of the partition are each logged once."""
-    learn(links, key(4), address="")
-    bury(links, key(1), key(2), now=1.0)
-    told = []
-    for check in range(int((PATIENCE_S + 60) / CHECK_EVERY_S)):
+    add_members(links, key(4), address="")
+    mark_dead(links, key(1), key(2), now=1.0)
+    events = []
+    for check in range(int((REDIAL_DURATION_S + 60) / CHECK_EVERY_S)):
         for effect in links.on_tick(1.0 + check * CHECK_EVERY_S):
             if isinstance(effect, ev.Dial):
                 links.on_link_refused(effect.peer, effect.address, "UNREACHABLE", "", 1.0 + check * CHECK_EVERY_S)
             elif isinstance(effect, ev.Emit):
-                told.append((effect.name, effect.fields.get("given_up")))
-    assert told == [("partition_suspected", None), ("partition_over", 2)]
-    assert len(play(links, 300, start=1.0 + PATIENCE_S + 60)) < 2 * 300 / 15
+                events.append((effect.name, effect.fields.get("given_up")))
+    assert events == [("partition_suspected", None), ("partition_over", 2)]
+    assert len(refuse_all_dials(links, 300, start=1.0 + REDIAL_DURATION_S + 60)) < 2 * 300 / 15
 
 
-def test_who_comes_back_is_dialed_no_more(links: Links) -> None:
+def test_reconnected_member_is_no_longer_dialed(links: Links) -> None:
     """It is asked for its member list, which leads to the rest of its half."""
-    learn(links, key(4), address="")
-    bury(links, key(1), key(2), now=1.0)
-    play(links, 5, start=1.0)
+    add_members(links, key(4), address="")
+    mark_dead(links, key(1), key(2), now=1.0)
+    refuse_all_dials(links, 5, start=1.0)
     effects = links.on_link_up(LinkUp(key(1), True, ""), 6.0)
     assert any(isinstance(effect, ev.Send) for effect in effects)
     links._membership.members[key(1)].state = State.ALIVE
-    assert {peer for _, peer in play(links, 5, start=6.0)} == {key(2)}
+    assert {peer for _, peer in refuse_all_dials(links, 5, start=6.0)} == {key(2)}

@@ -18,153 +18,170 @@ ME, A, B = b"m" * 32, b"z" * 32, b"b" * 32
 STEP = ev.StepsDone(8, 256, 0.5, 0.01, 0.02)
 
 
-def node(seeds: tuple[tuple[bytes, str], ...] = (), samples_total: int = 10**6) -> Node:
+def start_node(seeds: tuple[tuple[bytes, str], ...] = (), samples_total: int = 10**6) -> Node:
     settings = NodeSettings(
         key=ME, address="m:1", seeds=seeds, fragments=2, samples_total=samples_total, every_steps=8, blocks=0.1
     )
-    started = Node(settings, random.Random(1))
-    started.start(0.0)
-    return started
+    node = Node(settings, random.Random(1))
+    node.start(0.0)
+    return node
 
 
-def meet(me: Node, peer: bytes, phase: Phase = Phase.TRAINING, now: float = 0.0, **status: int) -> list[ev.Effect]:
-    effects = me.handle(LinkUp(peer, False, "x:1"), now)
+def connect_peer(
+    node: Node, peer: bytes, phase: Phase = Phase.TRAINING, now: float = 0.0, **status: int
+) -> list[ev.Effect]:
+    effects = node.handle(LinkUp(peer, False, "x:1"), now)
     update = Update(peer, "x:1", 0, State.ALIVE, Status(sequence=1, phase=phase, **status))
-    return effects + me.handle(ev.MessageReceived(peer, msg.News((update,))), now)
+    return effects + node.handle(ev.MessageReceived(peer, msg.News((update,))), now)
 
 
-def of(effects: list[ev.Effect], kind: type) -> list:  # type: ignore[type-arg]
+def effects_of_type(effects: list[ev.Effect], kind: type) -> list:  # type: ignore[type-arg]
     return [effect for effect in effects if isinstance(effect, kind)]
 
 
-def names(effects: list[ev.Effect]) -> list[str]:
-    return [effect.name for effect in of(effects, ev.Emit)]
+def event_names(effects: list[ev.Effect]) -> list[str]:
+    return [effect.name for effect in effects_of_type(effects, ev.Emit)]
 
 
 def test_a_joiner_trains_once_its_state_is_complete() -> None:
     """It starts at the swarm's progress, with a learning rate that ramps up."""
-    me = node(seeds=((A, "a:1"),), samples_total=1_000)
-    meet(me, A, samples=500, swarm_samples=500)
-    requests = of(me.handle(ev.Tick(), 0.1), ev.Send)
+    node = start_node(seeds=((A, "a:1"),), samples_total=1_000)
+    connect_peer(node, A, samples=500, swarm_samples=500)
+    requests = effects_of_type(node.handle(ev.Tick(), 0.1), ev.Send)
     assert [send.message.index for send in requests if isinstance(send.message, msg.FragmentRequest)] == [0]
     for index in (0, 1):
-        me.handle(ev.PayloadReceived(A, Header(PayloadKind.FRAGMENT, 0, index, 9), b"x"), 0.2)
-        assert me.phase == Phase.JOINING
-        effects = me.handle(ev.FragmentLoaded(A, index), 0.2)
-    assert of(effects, ev.CompareDonors) == [ev.CompareDonors((A,))] and me.phase == Phase.JOINING
-    effects = me.handle(ev.DonorsCompared((ev.DonorLoss(A, 0.4, 2.3),), 2.3), 0.3)
-    assert me.phase == Phase.TRAINING and names(effects)[:2] == ["donors_compared", "state_received"]
-    (place,) = of(effects, ev.SetProgress)
-    assert place.progress == 0.5 and place.per_step > 0 and of(effects, ev.StartTraining)[0].ramp_steps > 0
+        node.handle(ev.PayloadReceived(A, Header(PayloadKind.FRAGMENT, 0, index, 9), b"x"), 0.2)
+        assert node.phase == Phase.JOINING
+        effects = node.handle(ev.FragmentLoaded(A, index), 0.2)
+    assert effects_of_type(effects, ev.CompareDonors) == [ev.CompareDonors((A,))] and node.phase == Phase.JOINING
+    effects = node.handle(ev.DonorsCompared((ev.DonorLoss(A, 0.4, 2.3),), 2.3), 0.3)
+    assert node.phase == Phase.TRAINING and event_names(effects)[:2] == ["donors_compared", "state_received"]
+    (set_progress,) = effects_of_type(effects, ev.SetProgress)
+    assert (
+        set_progress.progress == 0.5
+        and set_progress.per_step > 0
+        and effects_of_type(effects, ev.StartTraining)[0].ramp_steps > 0
+    )
 
 
 def test_every_period_of_steps_begins_an_exchange() -> None:
     """The partner must be linked, alive and trained. Without one, training simply continues."""
-    me = node()
-    assert not of(me.handle(STEP, 1.0), ev.PickBlocks)
-    meet(me, A, Phase.JOINING)
-    assert not of(me.handle(STEP, 1.0), ev.PickBlocks)
-    meet(me, B)
-    assert of(me.handle(STEP, 1.0), ev.PickBlocks)[0].fraction == 0.1
+    node = start_node()
+    assert not effects_of_type(node.handle(STEP, 1.0), ev.PickBlocks)
+    connect_peer(node, A, Phase.JOINING)
+    assert not effects_of_type(node.handle(STEP, 1.0), ev.PickBlocks)
+    connect_peer(node, B)
+    assert effects_of_type(node.handle(STEP, 1.0), ev.PickBlocks)[0].fraction == 0.1
 
 
 def test_a_joiner_answers_no_offers() -> None:
     """It has no model yet, and refuses so that the sender does not wait."""
-    me = node(seeds=((A, "a:1"),))
-    meet(me, A)
-    (send, *_) = of(me.handle(ev.PayloadReceived(A, Header(PayloadKind.OFFER, 0, 1, 1), b"x"), 0.1), ev.Send)
+    node = start_node(seeds=((A, "a:1"),))
+    connect_peer(node, A)
+    (send, *_) = effects_of_type(
+        node.handle(ev.PayloadReceived(A, Header(PayloadKind.OFFER, 0, 1, 1), b"x"), 0.1), ev.Send
+    )
     assert send.message == msg.Refusal(PayloadKind.OFFER, 1, "NOT_READY")
 
 
-def test_a_refutation_does_not_wait_for_the_next_probe() -> None:
+def test_refutation_is_sent_to_all_neighbours_immediately() -> None:
     """A suspect has only seconds to refute, too little to wait for the next probe."""
-    me = node()
-    meet(me, A)
-    meet(me, B)
+    node = start_node()
+    connect_peer(node, A)
+    connect_peer(node, B)
     suspicion = Update(ME, "m:1", 0, State.SUSPECT, Status())
-    told = of(me.handle(ev.MessageReceived(A, msg.Ack(99, (suspicion,))), 1.0), ev.Send)
-    assert [send.peer for send in told] == [A, B]
-    assert all(send.message.updates[0].incarnation == 1 for send in told)
+    sends = effects_of_type(node.handle(ev.MessageReceived(A, msg.Ack(99, (suspicion,))), 1.0), ev.Send)
+    assert [send.peer for send in sends] == [A, B]
+    assert all(send.message.updates[0].incarnation == 1 for send in sends)
 
 
-def test_a_link_parted_from_is_no_crash() -> None:
+def test_announced_disconnect_causes_no_suspicion() -> None:
     """The same LinkDown, with and without a Parting before."""
-    me = node()
-    meet(me, A)
-    me.handle(ev.MessageReceived(A, msg.Parting()), 1.0)
-    assert names(me.handle(LinkDown(A, "lost"), 1.1)) == ["link_down"]
-    meet(me, A, now=2.0)
-    assert "member_suspect" in names(me.handle(LinkDown(A, "lost"), 3.0))
+    node = start_node()
+    connect_peer(node, A)
+    node.handle(ev.MessageReceived(A, msg.Parting()), 1.0)
+    assert event_names(node.handle(LinkDown(A, "lost"), 1.1)) == ["link_down"]
+    connect_peer(node, A, now=2.0)
+    assert "member_suspect" in event_names(node.handle(LinkDown(A, "lost"), 3.0))
 
 
-def test_a_goodbye_ends_the_link() -> None:
+def test_departure_message_closes_link() -> None:
     """A departed member needs no heartbeats."""
-    me = node()
-    meet(me, A)
-    effects = me.handle(ev.MessageReceived(A, msg.News((Update(A, "x:1", 0, State.LEFT, Status(2)),))), 1.0)
-    assert of(effects, ev.HangUp) == [ev.HangUp(A)] and A not in me.links.up
+    node = start_node()
+    connect_peer(node, A)
+    effects = node.handle(ev.MessageReceived(A, msg.News((Update(A, "x:1", 0, State.LEFT, Status(2)),))), 1.0)
+    assert effects_of_type(effects, ev.HangUp) == [ev.HangUp(A)] and A not in node.links.up
 
 
 def test_the_run_ends_by_the_swarms_clock() -> None:
     """The node stops training, averages and finishes once all members together have reached the total."""
-    me = node(samples_total=1_000)
-    meet(me, A, Phase.SETTLING, samples=900)
-    effects = me.handle(STEP, 1.0)
-    assert me.phase == Phase.SETTLING and of(effects, ev.StopTraining) and "settling" in names(effects)
-    assert of(me.handle(ev.Tick(), 1.0), ev.PickBlocks)[0].fraction == 1.0
-    (finish,) = of(me.handle(ev.Tick(), 20.0), ev.Finish)
+    node = start_node(samples_total=1_000)
+    connect_peer(node, A, Phase.SETTLING, samples=900)
+    effects = node.handle(STEP, 1.0)
+    assert (
+        node.phase == Phase.SETTLING
+        and effects_of_type(effects, ev.StopTraining)
+        and "settling" in event_names(effects)
+    )
+    assert effects_of_type(node.handle(ev.Tick(), 1.0), ev.PickBlocks)[0].fraction == 1.0
+    (finish,) = effects_of_type(node.handle(ev.Tick(), 20.0), ev.Finish)
     assert finish.reason == "the run is over: all 1,000 samples have been trained on"
-    assert me.phase == Phase.DONE and me.next_deadline() == math.inf
+    assert node.phase == Phase.DONE and node.next_deadline() == math.inf
 
 
-def test_of_two_last_exchanges_that_cross_one_goes() -> None:
+def test_only_one_of_two_crossing_final_offers_is_answered() -> None:
     """Each moves both nodes by half their distance: together they would swap two models that should become one."""
     for peer, is_answered in ((B, True), (A, False)):  # the offer of the lower key is answered
-        me = node(samples_total=1_000)
-        meet(me, peer, Phase.SETTLING, samples=900)
-        me.handle(STEP, 1.0)
+        node = start_node(samples_total=1_000)
+        connect_peer(node, peer, Phase.SETTLING, samples=900)
+        node.handle(STEP, 1.0)
         picks, now = [], 1.0
         while not picks:  # B should begin, so we offer only once it is overdue
-            now = me.life.settling.next_deadline()
-            picks = of(me.handle(ev.Tick(), now), ev.PickBlocks)
-        me.handle(ev.OfferReady(picks[0].exchange_id, b"ours"), now)
-        effects = me.handle(ev.PayloadReceived(peer, Header(PayloadKind.OFFER, 0, 1, 1), b"theirs"), now)
-        refused = [send.message.code for send in of(effects, ev.Send)]
-        assert refused == ([] if is_answered else ["BUSY"]) and bool(of(effects, ev.Respond)) is is_answered
+            now = node.life.settling.next_deadline()
+            picks = effects_of_type(node.handle(ev.Tick(), now), ev.PickBlocks)
+        node.handle(ev.OfferReady(picks[0].exchange_id, b"ours"), now)
+        effects = node.handle(ev.PayloadReceived(peer, Header(PayloadKind.OFFER, 0, 1, 1), b"theirs"), now)
+        refusal_codes = [send.message.code for send in effects_of_type(effects, ev.Send)]
+        assert (
+            refusal_codes == ([] if is_answered else ["BUSY"])
+            and bool(effects_of_type(effects, ev.Respond)) is is_answered
+        )
 
 
-def test_a_ruined_model_is_not_shared() -> None:
+def test_diverged_node_leaves_without_sending_its_model() -> None:
     """It leaves at once, with a reason that the user can act on."""
-    me = node()
-    meet(me, A)
-    effects = me.handle(ev.TrainingFailed(40, math.nan, 'layer 1 "relu": it broke'), 1.0)
-    (finish,) = of(effects, ev.Finish)
+    node = start_node()
+    connect_peer(node, A)
+    effects = node.handle(ev.TrainingFailed(40, math.nan, 'layer 1 "relu": it broke'), 1.0)
+    (finish,) = effects_of_type(effects, ev.Finish)
     assert finish.reason == (
         'the loss became nan at step 40, first in layer 1 "relu": it broke; a smaller learning rate may help'
     )
-    assert me.handle(STEP, 2.0) == []
+    assert node.handle(STEP, 2.0) == []
 
 
-def test_a_report_a_second() -> None:
+def test_status_is_reported_once_per_second() -> None:
     """The console, the launcher and the plots read these fields."""
-    me = node()
-    assert of(me.handle(ev.Tick(), 0.5), ev.MeasureTraffic) and not of(me.handle(ev.Tick(), 1.0), ev.MeasureTraffic)
-    me.handle(ev.Traffic(1, 2), 0.5)
-    me.handle(STEP, 1.0)
-    (status,) = of(me.handle(ev.Traffic(100, 200), 1.5), ev.Emit)
+    node = start_node()
+    assert effects_of_type(node.handle(ev.Tick(), 0.5), ev.MeasureTraffic) and not effects_of_type(
+        node.handle(ev.Tick(), 1.0), ev.MeasureTraffic
+    )
+    node.handle(ev.Traffic(1, 2), 0.5)
+    node.handle(STEP, 1.0)
+    (status,) = effects_of_type(node.handle(ev.Traffic(100, 200), 1.5), ev.Emit)
     expected = {"phase": "training", "step": 8, "samples": 256, "samples_per_s": 256.0, "bytes_sent": 100, "members": 1}
     assert expected.items() <= status.fields.items()
-    assert me.membership.status.samples == 256
+    assert node.membership.status.samples == 256
 
 
-def test_a_node_of_an_isolated_start_keeps_looking() -> None:
+def test_node_with_unreachable_seed_does_not_busy_loop() -> None:
     """It keeps dialing, with only a few ticks per second."""
-    me = node(seeds=((A, "a:1"),))
+    node = start_node(seeds=((A, "a:1"),))
     now, ticks = 0.0, 0
     while now < 60:
-        now = max(now, me.next_deadline())
-        me.handle(ev.Tick(), now)
-        assert me.next_deadline() > now
+        now = max(now, node.next_deadline())
+        node.handle(ev.Tick(), now)
+        assert node.next_deadline() > now
         ticks += 1
     assert ticks < 60 * 6
 
@@ -172,83 +189,83 @@ def test_a_node_of_an_isolated_start_keeps_looking() -> None:
 # -- Restarts -----------------------------------------------------------------------------------------
 
 
-def resumed_from(before: Node, seeds: tuple[tuple[bytes, str], ...] = (), **settings: float) -> Node:
-    """Return an unstarted node that resumes from the checkpoint of `before`, at 60 steps of 32 samples."""
-    notes = json.loads(json.dumps(before.notes(10.0)))
-    resumed = Resumed(steps=60, samples=1_920, notes=notes)
-    again = replace(before.settings, seeds=seeds, incarnation=1, resumed=resumed, **settings)  # type: ignore[arg-type]
-    return Node(again, random.Random(2))
+def resumed_from(previous: Node, seeds: tuple[tuple[bytes, str], ...] = (), **settings: float) -> Node:
+    """Return an unstarted node that resumes from the checkpoint of `previous`, at 60 steps of 32 samples."""
+    state = json.loads(json.dumps(previous.notes(10.0)))
+    resumed = Resumed(steps=60, samples=1_920, notes=state)
+    new_settings = replace(previous.settings, seeds=seeds, incarnation=1, resumed=resumed, **settings)  # type: ignore[arg-type]
+    return Node(new_settings, random.Random(2))
 
 
-def commanded(sequence: int, name: str, value: str = "") -> ev.MessageReceived:
+def owner_command(sequence: int, name: str, value: str = "") -> ev.MessageReceived:
     return ev.MessageReceived(b"c" * 32, msg.Command(sequence, name, value, b"s" * 64))
 
 
-def test_a_run_made_longer_is_still_longer_after_a_restart() -> None:
+def test_extended_run_length_survives_restart() -> None:
     """If the experiment's original total were checked first, the run would end for good."""
-    me = node(samples_total=1_000)
-    me.handle(commanded(5, "set samples", "5000"), 0.5)
-    me.handle(ev.StepsDone(60, 1_920, 0.5, 0.01, 0.02), 10.0)
-    back = resumed_from(me)
-    assert of(back.start(0.0), ev.StartTraining) and back.phase == Phase.TRAINING
-    assert not back.progress.is_over and back.progress.fraction < 0.5
+    node = start_node(samples_total=1_000)
+    node.handle(owner_command(5, "set samples", "5000"), 0.5)
+    node.handle(ev.StepsDone(60, 1_920, 0.5, 0.01, 0.02), 10.0)
+    restarted = resumed_from(node)
+    assert effects_of_type(restarted.start(0.0), ev.StartTraining) and restarted.phase == Phase.TRAINING
+    assert not restarted.progress.is_over and restarted.progress.fraction < 0.5
 
 
-def test_who_starts_into_a_pause_saves_the_owners_commands_at_once() -> None:
+def test_node_restarted_while_paused_saves_commands_immediately() -> None:
     """A command must survive a crash of all nodes, even during a pause."""
-    me = node()
-    me.handle(commanded(5, "pause"), 0.5)
-    back = resumed_from(me)
-    back.start(0.0)
-    assert back.phase == Phase.PAUSED
-    back.handle(commanded(6, "set lr", "0.01"), 1.0)
-    assert of(back.handle(ev.Tick(), 1.0), ev.SaveCheckpoint)
+    node = start_node()
+    node.handle(owner_command(5, "pause"), 0.5)
+    restarted = resumed_from(node)
+    restarted.start(0.0)
+    assert restarted.phase == Phase.PAUSED
+    restarted.handle(owner_command(6, "set lr", "0.01"), 1.0)
+    assert effects_of_type(restarted.handle(ev.Tick(), 1.0), ev.SaveCheckpoint)
 
 
 def test_a_peer_is_given_up_only_once_all_its_addresses_are_refused() -> None:
     """Behind a router, one of two addresses always fails quickly, while the other may still work."""
-    back = resumed_from(node(), seeds=((A, "192.0.2.5:7700,198.51.100.4:7700"),))
-    back.start(0.0)
-    back.handle(LinkRefused(A, "192.0.2.5:7700", "UNREACHABLE", "no route"), 0.01)
-    assert back.phase == Phase.JOINING
-    (dial,) = of(back.handle(ev.Tick(), 0.5), ev.Dial)
+    restarted = resumed_from(start_node(), seeds=((A, "192.0.2.5:7700,198.51.100.4:7700"),))
+    restarted.start(0.0)
+    restarted.handle(LinkRefused(A, "192.0.2.5:7700", "UNREACHABLE", "no route"), 0.01)
+    assert restarted.phase == Phase.JOINING
+    (dial,) = effects_of_type(restarted.handle(ev.Tick(), 0.5), ev.Dial)
     assert dial.address == "198.51.100.4:7700"
-    back.handle(LinkRefused(A, "198.51.100.4:7700", "UNREACHABLE", "no route"), 0.6)
-    assert back.phase == Phase.TRAINING
+    restarted.handle(LinkRefused(A, "198.51.100.4:7700", "UNREACHABLE", "no route"), 0.6)
+    assert restarted.phase == Phase.TRAINING
 
 
-def test_a_cap_owes_nothing_for_a_former_life() -> None:
+def test_upload_cap_ignores_bytes_sent_before_restart() -> None:
     """The traffic total continues across a restart, so only its increase counts against the cap."""
-    back = resumed_from(node(), upload_bytes_per_s=100_000.0)
-    back.start(0.0)
-    back.handle(ev.Traffic(10**9, 10**9), 1.0)
-    assert not back.pacing.bucket.is_in_debt(1.0)
-    back.handle(ev.Traffic(10**9 + 60_000, 10**9), 1.0)
-    assert back.pacing.bucket.is_in_debt(1.0)
+    restarted = resumed_from(start_node(), upload_bytes_per_s=100_000.0)
+    restarted.start(0.0)
+    restarted.handle(ev.Traffic(10**9, 10**9), 1.0)
+    assert not restarted.pacing.bucket.is_in_debt(1.0)
+    restarted.handle(ev.Traffic(10**9 + 60_000, 10**9), 1.0)
+    assert restarted.pacing.bucket.is_in_debt(1.0)
 
 
-def test_a_comparison_that_comes_too_late_starts_nothing_twice() -> None:
+def test_late_donor_comparison_does_not_restart_training() -> None:
     """The swarm vanishes while donors are compared, so the node has already fallen back to its own state."""
-    back = resumed_from(node(), seeds=((A, "a:1"),))
-    back.start(0.0)
-    meet(back, A, samples=900_000, swarm_samples=900_000)
-    told = Update(A, "a:1", 0, State.ALIVE, Status(2, Phase.TRAINING, samples=900_000, swarm_samples=900_000))
-    assert "far_behind" in names(back.handle(ev.MessageReceived(A, msg.Members((told,))), 0.1))
-    back.handle(ev.Tick(), 0.2)
+    restarted = resumed_from(start_node(), seeds=((A, "a:1"),))
+    restarted.start(0.0)
+    connect_peer(restarted, A, samples=900_000, swarm_samples=900_000)
+    update = Update(A, "a:1", 0, State.ALIVE, Status(2, Phase.TRAINING, samples=900_000, swarm_samples=900_000))
+    assert "far_behind" in event_names(restarted.handle(ev.MessageReceived(A, msg.Members((update,))), 0.1))
+    restarted.handle(ev.Tick(), 0.2)
     for index in (0, 1):
-        back.handle(ev.PayloadReceived(A, Header(PayloadKind.FRAGMENT, 0, index, 9), b"x"), 0.2)
-        effects = back.handle(ev.FragmentLoaded(A, index), 0.2)
-    assert of(effects, ev.CompareDonors) and back.phase == Phase.JOINING
-    back.handle(LinkDown(A, "lost"), 0.3)
-    effects = [effect for second in range(1, 14) for effect in back.handle(ev.Tick(), float(second))]
-    assert len(of(effects, ev.StartTraining)) == 1 and "state_given_up" in names(effects)
-    assert back.handle(ev.DonorsCompared((ev.DonorLoss(A, 0.4, 2.3),), 2.3), 14.0) == []
+        restarted.handle(ev.PayloadReceived(A, Header(PayloadKind.FRAGMENT, 0, index, 9), b"x"), 0.2)
+        effects = restarted.handle(ev.FragmentLoaded(A, index), 0.2)
+    assert effects_of_type(effects, ev.CompareDonors) and restarted.phase == Phase.JOINING
+    restarted.handle(LinkDown(A, "lost"), 0.3)
+    effects = [effect for second in range(1, 14) for effect in restarted.handle(ev.Tick(), float(second))]
+    assert len(effects_of_type(effects, ev.StartTraining)) == 1 and "state_given_up" in event_names(effects)
+    assert restarted.handle(ev.DonorsCompared((ev.DonorLoss(A, 0.4, 2.3),), 2.3), 14.0) == []
 
 
-def test_a_batch_that_was_found_is_kept() -> None:
+def test_automatic_batch_size_survives_restart() -> None:
     """The trainer resumes with this batch size, so the adaptation has to start from it too."""
-    me = Node(replace(node().settings, is_batch_free=True), random.Random(1))
-    assert me.batching is not None
-    me.batching.batch = 96
-    back = resumed_from(me).batching
-    assert back is not None and back.batch == 96
+    node = Node(replace(start_node().settings, is_batch_free=True), random.Random(1))
+    assert node.batching is not None
+    node.batching.batch = 96
+    restarted = resumed_from(node).batching
+    assert restarted is not None and restarted.batch == 96

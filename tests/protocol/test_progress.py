@@ -29,7 +29,7 @@ def train(progress: RunProgress, seconds: float, since: float = 0.0) -> int:
     return evaluations
 
 
-def begun(membership: Membership, samples_total: int = 10**9, time_s: float = math.inf) -> RunProgress:
+def start_progress(membership: Membership, samples_total: int = 10**9, time_s: float = math.inf) -> RunProgress:
     progress = RunProgress(membership, samples_total, time_s)
     progress.begin(0, 0.0)
     return progress
@@ -46,17 +46,17 @@ def test_the_first_bound_reached_ends_the_run(
     membership: Membership, samples_total: int, time_s: float, why: str
 ) -> None:
     """With either limit, the progress never exceeds 1, and forty evaluations become due."""
-    progress = begun(membership, samples_total, time_s)
+    progress = start_progress(membership, samples_total, time_s)
     assert train(progress, 50) == EVALUATIONS // 2 and progress.fraction == pytest.approx(0.5) and not progress.is_over
     assert train(progress, 100, since=50) == EVALUATIONS // 2
     assert progress.fraction == 1.0 and progress.end == why and membership.status.wants_end
 
 
-def test_steps_that_were_only_expected_do_not_end_the_run(membership: Membership) -> None:
+def test_extrapolated_samples_do_not_end_the_run(membership: Membership) -> None:
     """A trainer that stalls just before the end, to save or to evaluate, still makes its last steps."""
-    progress = begun(membership, 1_050)
-    for half in range(1, 21):
-        progress.on_steps(50 * half, half / 2)
+    progress = start_progress(membership, 1_050)
+    for half_seconds in range(1, 21):
+        progress.on_steps(50 * half_seconds, half_seconds / 2)
     progress.advance(11.0)
     assert progress.fraction == 1.0 and progress.evaluation_is_due() and not progress.is_over
     progress.on_steps(1_049, 11.01)
@@ -65,15 +65,15 @@ def test_steps_that_were_only_expected_do_not_end_the_run(membership: Membership
     assert progress.is_over
 
 
-def test_the_swarm_is_told(membership: Membership) -> None:
+def test_progress_is_published_in_status(membership: Membership) -> None:
     """Our status carries our count, our speed and how we read the swarm's clock and the run's time."""
-    train(begun(membership), 10)
+    train(start_progress(membership), 10)
     status = membership.status
     assert (status.samples, status.samples_per_s, status.swarm_samples, status.run_s) == (1_000, 100, 1_000, 10)
     assert not status.wants_end
 
 
-def test_a_wish_of_our_own_is_told_until_we_leave(membership: Membership) -> None:
+def test_vote_to_end_is_withdrawn_when_node_leaves(membership: Membership) -> None:
     """A node stopped by its user leaves no vote behind."""
     progress = RunProgress(membership, 10**9, target_accuracy=0.9)
     progress.begin(0, 0.0)
@@ -86,11 +86,11 @@ def test_a_wish_of_our_own_is_told_until_we_leave(membership: Membership) -> Non
     assert not membership.status.wants_end
 
 
-def test_what_a_newcomer_hears_of_the_end_is_no_verdict(membership: Membership) -> None:
+def test_newcomers_view_of_run_end_is_revised_by_later_reports(membership: Membership) -> None:
     """The first report may be false, and more reports correct the median."""
     progress = RunProgress(membership, 10_000)
-    for key, reads in ((A, 10**15), (B, 100)):
-        status = Status(1, Phase.TRAINING, swarm_samples=reads)
+    for key, reading in ((A, 10**15), (B, 100)):
+        status = Status(1, Phase.TRAINING, swarm_samples=reading)
         membership.on_updates(key, (Update(key, "x:1", 0, State.ALIVE, status),), 0.0)
         progress.advance(1.0 if key == A else 2.0)
         assert progress.is_over == (key == A)
@@ -102,29 +102,29 @@ def test_a_joiner_skips_the_evaluations_that_are_past(membership: Membership) ->
     """It starts at the swarm's progress, and evaluates only at the next scheduled point."""
     update = Update(A, "x:1", 0, State.ALIVE, Status(1, Phase.TRAINING, swarm_samples=5_000))
     membership.on_updates(A, (update,), 0.0)
-    progress = begun(membership, 10_000)
+    progress = start_progress(membership, 10_000)
     assert progress.fraction == 0.5 and not progress.evaluation_is_due()
 
 
-def test_a_later_life_goes_on_where_the_former_ended(membership: Membership) -> None:
+def test_progress_resumes_from_checkpoint(membership: Membership) -> None:
     """The samples, the run time and the evaluation count are all restored."""
-    before = begun(membership, 10_000)
+    before = start_progress(membership, 10_000)
     train(before, 50)
     after = RunProgress(membership, 10_000)
-    after.restore(json.loads(json.dumps(before.notes())))
+    after.restore(json.loads(json.dumps(before.state_dict())))
     after.begin(5_000, 1_000.0)
     assert (after.samples, after.run_s, after.evaluation_is_due()) == (5_000, 50.0, False)
 
 
 @pytest.mark.parametrize("saved_samples", [1_000, 1_020, 1_049])
-def test_a_later_life_begins_with_the_steps_that_were_made_not_those_expected(
-    membership: Membership, made: int
+def test_resumed_progress_uses_actual_instead_of_extrapolated_samples(
+    membership: Membership, saved_samples: int
 ) -> None:
     """The trainer stalls while it saves, and its last steps are not reported yet, so the saved estimate is off."""
-    before = begun(membership, 1_050)
+    before = start_progress(membership, 1_050)
     train(before, 10)
     before.advance(11.0)
     after = RunProgress(membership, 1_050)
-    after.restore(json.loads(json.dumps(before.notes())))
-    after.begin(made, 1_000.0)
-    assert before.samples == 1_100 and after.samples == made and not after.is_over
+    after.restore(json.loads(json.dumps(before.state_dict())))
+    after.begin(saved_samples, 1_000.0)
+    assert before.samples == 1_100 and after.samples == saved_samples and not after.is_over

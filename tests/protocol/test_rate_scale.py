@@ -23,38 +23,38 @@ class Member:
 
     def train(self, steps: int, distance: float | None, every: int = 2, share: float = 0.5) -> list[float]:
         """Train, and return the factors sent to the trainer. Offers arrive with `distance`, or never if it is None."""
-        told = []
+        factors = []
         for _ in range(steps // every):
             self.steps += every
             (effect,) = self.scale.on_steps(self.steps, self.progress, self.steps * STEP_S)
             assert isinstance(effect, SetRateScale)
-            told.append(effect.factor)
+            factors.append(effect.factor)
             if distance is not None:
                 self.scale.on_answered(share, distance)
-        return told
+        return factors
 
 
 def largest_change(factors: list[float]) -> float:
     return max(max(a / b, b / a) for a, b in itertools.pairwise(factors))
 
 
-def test_more_members_allow_more_and_each_adds_less() -> None:
+def test_factor_grows_with_members_with_diminishing_returns() -> None:
     factors = [Member(members).train(400, CLOSE)[-1] for members in (1, 2, 3, 4, 5)]
     gains = [b - a for a, b in itertools.pairwise(factors)]
     assert factors[0] == 1.0 and gains == sorted(gains, reverse=True) and 0 < gains[-1] < gains[0] < 1
     assert Member(4_096).train(400, CLOSE)[-1] < 13, "however many keys a bad member makes"
 
 
-def test_members_that_are_far_apart_train_at_about_one_nodes_rate() -> None:
+def test_factor_falls_to_one_as_distance_grows() -> None:
     factors = [Member(8).train(400, distance)[-1] for distance in (CLOSE, 0.1, 0.3, FAR)]
     assert factors == sorted(factors, reverse=True) and factors[0] > 3.5 and 1 <= factors[-1] < 1.25
 
 
-def test_members_that_nobody_exchanges_with_raise_nothing() -> None:
+def test_factor_stays_one_without_exchanges() -> None:
     assert set(Member(16).train(400, None)) == {1.0}
 
 
-def test_joins_and_deaths_change_it_gradually() -> None:
+def test_factor_changes_gradually_when_members_join_or_die() -> None:
     member = Member(2)
     factors = member.train(200, CLOSE)
     member.members = 16
@@ -66,14 +66,14 @@ def test_joins_and_deaths_change_it_gradually() -> None:
     assert largest_change(factors) < 1.6
 
 
-def test_a_node_that_is_cut_off_falls_back_before_anybody_is_declared_dead() -> None:
+def test_factor_falls_quickly_when_exchanges_stop() -> None:
     member = Member(8)
     factors = member.train(200, CLOSE) + member.train(90, None)
     assert factors[-1] < 1.02 and largest_change(factors) < 1.6
     assert member.train(200, CLOSE)[-1] > 3.5
 
 
-def test_a_node_that_gets_no_offers_for_a_while_is_not_cut_off_if_its_own_are_answered() -> None:
+def test_factor_is_kept_while_own_offers_are_answered() -> None:
     member = Member(8)
     before = member.train(200, CLOSE)[-1]
     for _ in range(10):
@@ -81,12 +81,12 @@ def test_a_node_that_gets_no_offers_for_a_while_is_not_cut_off_if_its_own_are_an
         assert member.train(20, None)[-1] == pytest.approx(before)
 
 
-def test_rare_exchanges_are_not_taken_for_none() -> None:
+def test_factor_is_kept_with_rare_but_regular_exchanges() -> None:
     """This is typical of long runs on slow connections, where models drift apart slowly."""
     assert min(Member(8).train(20_000, CLOSE, every=200)[-20:]) > 3.5
 
 
-def test_one_absurd_offer_is_soon_forgotten() -> None:
+def test_factor_recovers_from_one_infinite_distance() -> None:
     member = Member(8)
     before = member.train(200, CLOSE)[-1]
     member.scale.on_answered(0.5, math.inf)
@@ -94,27 +94,27 @@ def test_one_absurd_offer_is_soon_forgotten() -> None:
     assert min(factors) >= 1 and factors[-1] == pytest.approx(before, rel=0.02)
 
 
-def test_exchanges_are_asked_for_by_the_square_of_the_distance_and_ahead_of_the_warm_up() -> None:
-    def asked(distance: float, progress: float) -> float:
+def test_requested_share_grows_with_squared_distance_and_anticipates_warm_up() -> None:
+    def requested_share(distance: float, progress: float) -> float:
         member = Member(8, warmup=0.2)
         member.progress = progress
         member.train(400, distance)
         return member.scale.share_per_step()
 
-    assert asked(2 * CLOSE, 0.5) == pytest.approx(4 * asked(CLOSE, 0.5), rel=0.05)
-    assert asked(CLOSE, 0.1) == pytest.approx(asked(2 * CLOSE, 0.5))
+    assert requested_share(2 * CLOSE, 0.5) == pytest.approx(4 * requested_share(CLOSE, 0.5), rel=0.05)
+    assert requested_share(CLOSE, 0.1) == pytest.approx(requested_share(2 * CLOSE, 0.5))
 
 
-def test_the_warm_up_is_not_made_steeper() -> None:
+def test_factor_does_not_steepen_warm_up() -> None:
     """During the warm-up, models are close only because the learning rate is still low."""
     early, at_peak = Member(8, warmup=0.2), Member(8, warmup=0.2)
     early.progress, at_peak.progress = 0.05, 0.2
     assert early.train(400, 0.025)[-1] == pytest.approx(at_peak.train(400, 0.1)[-1])
 
 
-def test_they_are_dense_only_where_cpu_time_allows() -> None:
-    def every(step_s: float) -> int:
-        figures = Measurements(
+def test_scaled_rate_exchanges_are_frequent_only_if_cpu_time_allows() -> None:
+    def interval(step_s: float) -> int:
+        measurements = Measurements(
             step_s=step_s,
             step_cpu_s=step_s,
             exchange_cpu_s=0.001,
@@ -122,10 +122,10 @@ def test_they_are_dense_only_where_cpu_time_allows() -> None:
             share_wanted=1.0,
             cpu_share=DEFAULTS.scaling.pace(DEFAULTS.pace).cpu_share,
         )
-        return decide(figures, config=DEFAULTS.scaling.pace(DEFAULTS.pace)).every_steps
+        return decide(measurements, config=DEFAULTS.scaling.pace(DEFAULTS.pace)).every_steps
 
-    assert every(0.05) == 2 and every(0.0002) > 50
+    assert interval(0.05) == 2 and interval(0.0002) > 50
 
 
-def test_a_run_without_scaling_tells_its_trainer_nothing() -> None:
+def test_factor_is_not_sent_to_trainer_without_scaling() -> None:
     assert RateScale(lambda: 8, is_applied=False).on_steps(2, 0.5, 0.0) == []

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from gossip.protocol.chunks.readers import Readers, speed_to_tell
+from gossip.protocol.chunks.readers import Readers, speed_to_report
 
 CHUNKS = 4_000
 
@@ -16,7 +16,7 @@ def keys(count: int, seed: int = 1) -> list[bytes]:
     return [rng.randbytes(32) for _ in range(count)]
 
 
-def readers_of(weights: dict[bytes, float], chunks: int = CHUNKS) -> Readers:
+def make_readers(weights: dict[bytes, float], chunks: int = CHUNKS) -> Readers:
     readers = Readers(chunks)
     readers.set_weights(weights)
     return readers
@@ -25,19 +25,19 @@ def readers_of(weights: dict[bytes, float], chunks: int = CHUNKS) -> Readers:
 @pytest.mark.parametrize("seed", range(5))
 def test_each_member_reads_its_share(seed: int) -> None:
     weights = {key: 2.0 ** (number % 4) for number, key in enumerate(keys(8, seed))}
-    readers, read = readers_of(weights), []
+    readers, assigned = make_readers(weights), []
     for key, weight in weights.items():
         expected = CHUNKS * weight / sum(weights.values())
-        read += readers.read_by(key, range(CHUNKS))
+        assigned += readers.read_by(key, range(CHUNKS))
         assert len(readers.read_by(key, range(CHUNKS))) == pytest.approx(expected, abs=5 * expected**0.5)
-    assert sorted(read) == list(range(CHUNKS)), "each chunk has one reader"
+    assert sorted(assigned) == list(range(CHUNKS)), "each chunk has one reader"
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_members_find_the_same_readers_however_they_came_to_know_of_each_other(seed: int) -> None:
+def test_assignment_is_independent_of_membership_history(seed: int) -> None:
     rng, all_keys = random.Random(seed), keys(12, seed)
     weights = {key: 2.0 ** rng.randint(1, 6) for key in all_keys[:7]}
-    late = readers_of(weights, 300)
+    late = make_readers(weights, 300)
     early = Readers(300)
     for _ in range(10):  # others came and went, and were faster or slower
         early.set_weights({key: 2.0 ** rng.randint(1, 6) for key in rng.sample(all_keys, rng.randint(1, 12))})
@@ -48,27 +48,27 @@ def test_members_find_the_same_readers_however_they_came_to_know_of_each_other(s
 def test_a_join_and_a_death_move_the_fewest_chunks() -> None:
     """Only the chunks of the joining or dead member move, which is at most 1.3 times an even share."""
     *before, newcomer = keys(9)
-    readers = readers_of(dict.fromkeys(before, 1.0))
+    readers = make_readers(dict.fromkeys(before, 1.0))
     old = [readers.reader_of(chunk) for chunk in range(CHUNKS)]
     readers.set_weights(dict.fromkeys([*before, newcomer], 1.0))
     new = [readers.reader_of(chunk) for chunk in range(CHUNKS)]
     moved = sum(a != b for a, b in zip(old, new, strict=True))
     assert moved == new.count(newcomer) <= 1.3 * CHUNKS / 9
     chunk = new.index(newcomer)
-    assert readers.before(chunk, newcomer) == old[chunk]
+    assert readers.reader_without(chunk, newcomer) == old[chunk]
     readers.set_weights(dict.fromkeys(before, 1.0))
     assert [readers.reader_of(chunk) for chunk in range(CHUNKS)] == old
 
 
-def test_nobody_is_without_a_chunk() -> None:
+def test_every_member_gets_at_least_one_chunk() -> None:
     weights = dict.fromkeys(keys(50), 1.0)
-    readers = readers_of(weights, 10)
+    readers = make_readers(weights, 10)
     assert all(len(readers.read_by(key, range(10))) >= 1 for key in weights)
 
 
-def test_a_told_speed_is_steady() -> None:
+def test_reported_speed_ignores_small_changes() -> None:
     """Each change moves chunks, and speeds are measured anew each second."""
-    assert speed_to_tell(0, 1_000.0) == 10
-    assert speed_to_tell(10, 1_600.0) == speed_to_tell(10, 640.0) == 10
-    assert speed_to_tell(10, 2_000.0) == 11
-    assert speed_to_tell(0, 0.1) == 1
+    assert speed_to_report(0, 1_000.0) == 10
+    assert speed_to_report(10, 1_600.0) == speed_to_report(10, 640.0) == 10
+    assert speed_to_report(10, 2_000.0) == 11
+    assert speed_to_report(0, 0.1) == 1

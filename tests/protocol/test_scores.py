@@ -13,44 +13,50 @@ from gossip.protocol.run_state.scores import Scores
 A, B, C = (letter * 32 for letter in (b"a", b"b", b"c"))
 
 
-def told(membership: Membership, peer: bytes, scores: tuple[Score, ...], sequence: int = 1, **more: object) -> None:
+def receive_scores(
+    membership: Membership, peer: bytes, scores: tuple[Score, ...], sequence: int = 1, **fields: object
+) -> None:
     """Deliver a status of `peer` with these per-class results."""
-    status = Status(sequence=sequence, phase=Phase.SETTLING, scores=scores, **more)  # type: ignore[arg-type]
+    status = Status(sequence=sequence, phase=Phase.SETTLING, scores=scores, **fields)  # type: ignore[arg-type]
     state = State.LEFT if status.phase == Phase.DONE else State.ALIVE
     membership.on_updates(peer, (Update(peer, "h:1", 0, state, status),), 0.0)
 
 
-def test_everybody_s_samples_count_the_same() -> None:
+def test_accuracy_weights_all_members_samples_equally() -> None:
     """Each sample counts once, however often it is reported."""
     membership = Membership(A, "h:1", random.Random(1))
     scores = Scores(membership)
     assert scores.accuracy() is None
     scores.on_evaluated(((0, 8, 10),), is_last=False)
     for sequence in (1, 2):
-        told(membership, B, ((0, 5, 10), (2, 3, 20)), sequence)
+        receive_scores(membership, B, ((0, 5, 10), (2, 3, 20)), sequence)
     assert scores.by_class() == {0: (13, 20), 2: (3, 20)}
     assert scores.accuracy() == 16 / 40
 
 
-def test_many_classes_are_told_in_turn() -> None:
+def test_many_classes_are_reported_in_rotation() -> None:
     """A status holds only a few classes, so the receiver collects them over several statuses."""
-    own, other = Membership(A, "h:1", random.Random(1)), Membership(B, "h:2", random.Random(2))
-    mine, theirs = Scores(own), Scores(other)
+    sender, receiver = Membership(A, "h:1", random.Random(1)), Membership(B, "h:2", random.Random(2))
+    sender_scores, receiver_scores = Scores(sender), Scores(receiver)
     rows = tuple((label, label % 3, 3) for label in range(3 * SCORES_MAX - 5))
-    mine.on_evaluated(rows, is_last=False)
+    sender_scores.on_evaluated(rows, is_last=False)
     for sequence in range(3):
-        told(other, A, own.status.scores, sequence)
-        theirs.by_class()
-        mine.tell()
-    assert theirs.by_class() == mine.by_class() == {label: (right, samples) for label, right, samples in rows}
+        receive_scores(receiver, A, sender.status.scores, sequence)
+        receiver_scores.by_class()
+        sender_scores.publish()
+    assert (
+        receiver_scores.by_class()
+        == sender_scores.by_class()
+        == {label: (correct, samples) for label, correct, samples in rows}
+    )
 
 
-def test_who_left_early_counts_no_more() -> None:
+def test_scores_of_member_that_left_early_are_excluded() -> None:
     """They belong to an early model. A member that left after the final evaluation still counts."""
     membership = Membership(A, "h:1", random.Random(1))
     scores = Scores(membership)
-    told(membership, B, ((0, 1, 9),))
-    told(membership, C, ((1, 8, 9),))
+    receive_scores(membership, B, ((0, 1, 9),))
+    receive_scores(membership, C, ((1, 8, 9),))
     assert scores.accuracy() == 9 / 18
     for peer, is_last in ((B, False), (C, True)):
         status = Status(sequence=5, phase=Phase.DONE, scores=((1, 8, 9),), has_last_scores=is_last)
@@ -58,26 +64,26 @@ def test_who_left_early_counts_no_more() -> None:
     assert scores.by_class() == {1: (8, 9)}
 
 
-def test_the_final_evaluation_waits_for_everybodys_counts_but_not_for_ever() -> None:
+def test_final_evaluation_waits_for_all_scores_until_timeout() -> None:
     """All members then report the same accuracy. One that hangs delays the others by ten seconds."""
     membership = Membership(A, "h:1", random.Random(1))
     evaluation, scores = FinalEvaluation(membership), Scores(membership)
-    told(membership, B, ((0, 1, 9),))
+    receive_scores(membership, B, ((0, 1, 9),))
     evaluation.begin(100.0)
     assert not evaluation.is_over(100.5)
     scores.on_evaluated(((0, 8, 10),), is_last=True)
     assert not evaluation.is_over(101.0)
     assert evaluation.is_over(100.0 + WAIT_S)
-    told(membership, B, ((0, 2, 9),), sequence=2, has_last_scores=True)
+    receive_scores(membership, B, ((0, 2, 9),), sequence=2, has_last_scores=True)
     assert evaluation.is_over(102.0)
 
 
-def test_counts_of_a_member_s_own_copy_are_no_part_of_the_result() -> None:
+def test_final_result_excludes_scores_of_local_models() -> None:
     """A member that misses the final evaluation has only its local model's scores, which look perfect."""
     membership = Membership(A, "h:1", random.Random(1))
     scores = Scores(membership)
-    told(membership, B, ((0, 5, 5), (1, 9, 9)))
-    told(membership, C, ((2, 3, 4),), has_last_scores=True)
+    receive_scores(membership, B, ((0, 5, 5), (1, 9, 9)))
+    receive_scores(membership, C, ((2, 3, 4),), has_last_scores=True)
     scores.on_evaluated(((0, 8, 10),), is_last=True)
     assert scores.final() == {0: (8, 10), 2: (3, 4)}
     assert scores.missing() == {0: (5, 5), 1: (9, 9)}
@@ -85,29 +91,29 @@ def test_counts_of_a_member_s_own_copy_are_no_part_of_the_result() -> None:
 
 def test_the_final_evaluation_waits_for_all_classes_of_a_member_that_has_many() -> None:
     """Its first status after the final averaging has only some of them; the other rows are still of its own copy."""
-    own, other = Membership(A, "h:1", random.Random(1)), Membership(B, "h:2", random.Random(2))
-    mine, theirs, evaluation = Scores(own), Scores(other), FinalEvaluation(other)
-    own.set_status(phase=Phase.SETTLING)
+    sender, receiver = Membership(A, "h:1", random.Random(1)), Membership(B, "h:2", random.Random(2))
+    sender_scores, receiver_scores, evaluation = Scores(sender), Scores(receiver), FinalEvaluation(receiver)
+    sender.set_status(phase=Phase.SETTLING)
     labels = range(2 * SCORES_MAX + 1)
-    mine.on_evaluated([(label, 3, 3) for label in labels], is_last=False)
-    for sent in mine.tell_rest([B]):
-        other.on_updates(A, sent.message.updates, 0.0)
-    mine.on_evaluated([(label, 1, 3) for label in labels], is_last=True)
-    theirs.on_evaluated((), is_last=True)
+    sender_scores.on_evaluated([(label, 3, 3) for label in labels], is_last=False)
+    for send in sender_scores.send_remaining([B]):
+        receiver.on_updates(A, send.message.updates, 0.0)
+    sender_scores.on_evaluated([(label, 1, 3) for label in labels], is_last=True)
+    receiver_scores.on_evaluated((), is_last=True)
     evaluation.begin(0.0)
-    for sent in mine.tell_rest([B]):
-        assert not evaluation.is_over(0.1) and theirs.missing()
-        other.on_updates(A, sent.message.updates, 0.1)
-    assert evaluation.is_over(0.2) and mine.has_told_all
-    assert theirs.final() == dict.fromkeys(labels, (1, 3)) and not theirs.missing()
+    for send in sender_scores.send_remaining([B]):
+        assert not evaluation.is_over(0.1) and receiver_scores.missing()
+        receiver.on_updates(A, send.message.updates, 0.1)
+    assert evaluation.is_over(0.2) and sender_scores.has_sent_all
+    assert receiver_scores.final() == dict.fromkeys(labels, (1, 3)) and not receiver_scores.missing()
 
 
 def test_a_restart_remembers_the_samples_of_members_that_have_gone() -> None:
     before, after = (Membership(A, "h:1", random.Random(1)) for _ in range(2))
-    told(before, B, ((1, 8, 9),))
-    told(before, C, ((2, 3, 4),))
+    receive_scores(before, B, ((1, 8, 9),))
+    receive_scores(before, C, ((2, 3, 4),))
     scores = Scores(after)
-    scores.restore(json.loads(json.dumps(Scores(before).notes())))
-    told(after, C, ((2, 2, 4),), has_last_scores=True)
+    scores.restore(json.loads(json.dumps(Scores(before).state_dict())))
+    receive_scores(after, C, ((2, 2, 4),), has_last_scores=True)
     scores.on_evaluated(((0, 8, 10),), is_last=True)
     assert scores.missing() == {1: (8, 9)}
