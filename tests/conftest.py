@@ -18,7 +18,7 @@ LONGEST_FIRST = (
     "tests/released/", "tests/torch/",
 )  # fmt: skip
 # Tests of commands that are disabled on Windows. They run shells, and fakes of ssh, systemd and cloud tools.
-OF_POSIX_COMMANDS = re.compile(
+POSIX_ONLY_TESTS = re.compile(
     r"tests/(deploy/test_(containers|first_boot|forwarder|logout|measure_command|measuring|queues\w*|remote|rented|systemd)"
     r"|apps/queue/test_(backends|database|queue|remote_process|unit)|process/test_(allocations|remote_process))\.py"
 )
@@ -59,7 +59,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if not IS_WINDOWS:
         return
-    if OF_POSIX_COMMANDS.match(item.nodeid):
+    if POSIX_ONLY_TESTS.match(item.nodeid):
         pytest.skip("needs POSIX: gossip deploy, queue or unit")
     if marker := item.get_closest_marker("posix"):
         pytest.skip(f"needs POSIX: {marker.args[0]}")

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from drawn_messages import all_messages, few
+from drawn_messages import all_messages, update_lists
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -29,7 +29,7 @@ SPEC_HASH = b"the-spec"
 ME, PEER, OTHER = b"m" * 32, b"p" * 32, b"o" * 32
 
 
-class Bench:
+class EngineHarness:
     """An engine with a manual clock, and with a transport and workers that only record their calls."""
 
     def __init__(self, seeds: tuple[tuple[bytes, str], ...] = (), can_send: bool = True) -> None:
@@ -37,8 +37,8 @@ class Bench:
         self.can_send = can_send
         self.calls: list[tuple[Any, ...]] = []
         self.work: list[ev.Effect] = []
-        self.said: list[tuple[str, dict[str, Any]]] = []
-        self.useless: list[tuple[bytes, str, int]] = []
+        self.events: list[tuple[str, dict[str, Any]]] = []
+        self.unused_messages: list[tuple[bytes, str, int]] = []
         node_settings = NodeSettings(
             key=ME, address="me:1", seeds=seeds, fragments=3, samples_total=10**9, every_steps=8, blocks=0.1
         )
@@ -49,8 +49,8 @@ class Bench:
             transport=self,
             workers=self,
             ledger=Ledger(),
-            observe=lambda name, fields: self.said.append((name, fields)),
-            on_useless=lambda peer, code, wire_bytes: self.useless.append((peer, code, wire_bytes)),
+            observe=lambda name, fields: self.events.append((name, fields)),
+            on_useless=lambda peer, code, wire_bytes: self.unused_messages.append((peer, code, wire_bytes)),
         )
         self.engine.start()
 
@@ -70,8 +70,8 @@ class Bench:
     def submit(self, effect: ev.Effect) -> None:
         self.work.append(effect)
 
-    def names(self) -> list[str]:
-        return [name for name, _ in self.said]
+    def event_names(self) -> list[str]:
+        return [name for name, _ in self.events]
 
     def receive(self, message: msg.Message, peer: bytes = PEER) -> None:
         self.engine.on_transport(FramesReceived(peer, (wire.encode_message(message),)))
@@ -83,104 +83,104 @@ class Bench:
 
 def test_the_first_node_trains_at_once() -> None:
     """No seeds: there is nobody to wait for."""
-    bench = Bench()
-    assert [type(effect) for effect in bench.work] == [ev.SetProgress, ev.StartTraining]
+    harness = EngineHarness()
+    assert [type(effect) for effect in harness.work] == [ev.SetProgress, ev.StartTraining]
 
 
 def test_a_joiner_dials_its_seeds_and_trains_later() -> None:
     """It needs the swarm's model before it can train."""
-    bench = Bench(seeds=((PEER, "p:1"), (OTHER, "o:1")))
-    assert bench.calls == [("dial", PEER, "p:1"), ("dial", OTHER, "o:1")] and not bench.work
+    harness = EngineHarness(seeds=((PEER, "p:1"), (OTHER, "o:1")))
+    assert harness.calls == [("dial", PEER, "p:1"), ("dial", OTHER, "o:1")] and not harness.work
 
 
-def test_a_broken_message_ends_as_a_named_event() -> None:
+def test_malformed_message_is_logged_as_refused() -> None:
     """A peer's error never raises past the engine."""
-    bench = Bench()
-    bench.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness = EngineHarness()
+    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
     for frames in ((b"\xff",), (b"", b""), (b"a", b"b", b"c"), ()):
-        bench.engine.on_transport(FramesReceived(PEER, frames))
-    assert bench.names().count("message_refused") == 4
+        harness.engine.on_transport(FramesReceived(PEER, frames))
+    assert harness.event_names().count("message_refused") == 4
 
 
-def test_a_forged_command_costs_little_and_is_named() -> None:
+def test_forged_commands_are_refused_with_limited_signature_checks() -> None:
     """Any member can send one, so commands beyond the limit are refused without a check."""
-    bench = Bench()
-    bench.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness = EngineHarness()
+    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
     for sequence in range(1, 101):
-        bench.receive(msg.Command(sequence, "stop", "", bytes(64)))
-    codes = [fields["code"] for name, fields in bench.said if name == "message_refused"]
+        harness.receive(msg.Command(sequence, "stop", "", bytes(64)))
+    codes = [fields["code"] for name, fields in harness.events if name == "message_refused"]
     assert codes == ["BAD_SIGNATURE"] * CHECKS_AT_ONCE + ["TOO_MANY_COMMANDS"] * (100 - CHECKS_AT_ONCE)
-    bench.receive(msg.Command(1, "stop", "", bytes(64)), peer=OTHER)
-    assert bench.said[-1][1]["code"] == "BAD_SIGNATURE", "each peer has its own limit"
-    bench.receive(msg.Command(1, "set lr", "-1", bytes(64)), peer=OTHER)
-    assert bench.said[-1][0] == "command_ignored", "what would change nothing is not even verified"
+    harness.receive(msg.Command(1, "stop", "", bytes(64)), peer=OTHER)
+    assert harness.events[-1][1]["code"] == "BAD_SIGNATURE", "each peer has its own limit"
+    harness.receive(msg.Command(1, "set lr", "-1", bytes(64)), peer=OTHER)
+    assert harness.events[-1][0] == "command_ignored", "what would change nothing is not even verified"
 
 
-def test_what_led_to_nothing_is_counted_against_its_sender() -> None:
+def test_unused_messages_are_counted_against_sender() -> None:
     """Unreadable messages and unrequested payloads count. An offer that is answered does not."""
-    bench = Bench()
-    bench.engine.on_transport(LinkUp(PEER, False, "p:1"))
-    bench.engine.on_transport(FramesReceived(PEER, (b"\xff",)))
+    harness = EngineHarness()
+    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness.engine.on_transport(FramesReceived(PEER, (b"\xff",)))
 
     def send(kind: msg.PayloadKind) -> None:
         header = wire.encode_header(msg.Header(kind, 0, 1, 1), SPEC_HASH)
-        bench.engine.on_transport(FramesReceived(PEER, (header, bytes(1_000))))
+        harness.engine.on_transport(FramesReceived(PEER, (header, bytes(1_000))))
 
     send(msg.PayloadKind.OFFER)
-    assert [(peer, code) for peer, code, _ in bench.useless] == [(PEER, "DECODE_FAILED")]
-    known = [kind for kind in msg.PayloadKind if kind != msg.PayloadKind.UNKNOWN]
-    for kind in known:  # the same offer again, too
+    assert [(peer, code) for peer, code, _ in harness.unused_messages] == [(PEER, "DECODE_FAILED")]
+    known_kinds = [kind for kind in msg.PayloadKind if kind != msg.PayloadKind.UNKNOWN]
+    for kind in known_kinds:  # the same offer again, too
         send(kind)
-    assert [code for _, code, _ in bench.useless[1:]] == ["UNWANTED"] * len(known)
-    assert all(wire_bytes > 1_000 for _, _, wire_bytes in bench.useless[1:])
+    assert [code for _, code, _ in harness.unused_messages[1:]] == ["UNWANTED"] * len(known_kinds)
+    assert all(wire_bytes > 1_000 for _, _, wire_bytes in harness.unused_messages[1:])
 
 
-def test_what_the_transport_dropped_is_named() -> None:
+def test_frames_dropped_by_transport_are_logged() -> None:
     """Every drop is an event, whoever it came from."""
-    bench = Bench()
-    bench.engine.on_transport(FramesDropped(None, "TOO_LARGE", 3))
-    assert bench.said[-1] == ("frames_dropped", {"peer": "a stranger", "code": "TOO_LARGE", "count": 3})
+    harness = EngineHarness()
+    harness.engine.on_transport(FramesDropped(None, "TOO_LARGE", 3))
+    assert harness.events[-1] == ("frames_dropped", {"peer": "a stranger", "code": "TOO_LARGE", "count": 3})
 
 
-def test_what_could_not_be_sent_is_named() -> None:
+def test_failed_send_is_logged() -> None:
     """A control message that is lost without a trace would be hard to debug."""
-    bench = Bench(can_send=False)
-    bench.engine.on_transport(LinkUp(PEER, False, "p:1"))
-    assert ("send_dropped", {"peer": PEER.hex()[:8], "message": "News"}) in bench.said
+    harness = EngineHarness(can_send=False)
+    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    assert ("send_dropped", {"peer": PEER.hex()[:8], "message": "News"}) in harness.events
 
 
 def test_a_tick_leaves_nothing_due() -> None:
     """A deadline left in the past would have the live loop spin at 100 % of a core."""
-    bench = Bench(seeds=((PEER, "p:1"),))
-    while bench.time < 150.0:  # a minute without a donor, and it leaves
-        bench.tick(bench.engine.seconds_to_deadline())
-        assert bench.engine.seconds_to_deadline() > 0
+    harness = EngineHarness(seeds=((PEER, "p:1"),))
+    while harness.time < 150.0:  # a minute without a donor, and it leaves
+        harness.tick(harness.engine.seconds_to_deadline())
+        assert harness.engine.seconds_to_deadline() > 0
 
 
-def test_a_finished_node_is_deaf_and_asks_for_no_more_ticks() -> None:
+def test_finished_node_ignores_input_and_has_no_deadline() -> None:
     """It does not even answer a probe."""
-    bench = Bench()
-    bench.engine.handle(ev.StopRequested("enough"))
-    assert bench.engine.finished == "enough"
-    bench.calls.clear()
-    bench.receive(msg.Ping(1))
-    assert bench.calls == [] and bench.engine.seconds_to_deadline() == float("inf")
+    harness = EngineHarness()
+    harness.engine.handle(ev.StopRequested("enough"))
+    assert harness.engine.finished == "enough"
+    harness.calls.clear()
+    harness.receive(msg.Ping(1))
+    assert harness.calls == [] and harness.engine.seconds_to_deadline() == float("inf")
 
 
-def test_a_broken_invariant_is_not_swallowed() -> None:
+def test_broken_invariant_raises() -> None:
     """A bug of our own stops the node, unlike a peer's error."""
-    bench = Bench()
-    bench.engine.node.membership.members[ME] = Member(ME, "", 0, State.ALIVE, Status(), 0.0)
+    harness = EngineHarness()
+    harness.engine.node.membership.members[ME] = Member(ME, "", 0, State.ALIVE, Status(), 0.0)
     with pytest.raises(InvariantError, match="not in its own member table"):
-        check(bench.engine.node)
+        check(harness.engine.node)
 
 
 # -- Hostile but admitted ---------------------------------------------------------------------------------
 
-_ours = st.sampled_from([ME, PEER, OTHER, b"x" * 32])
-_near = st.builds(
+_known_keys = st.sampled_from([ME, PEER, OTHER, b"x" * 32])
+_plausible_update = st.builds(
     msg.Update,
-    key=_ours,
+    key=_known_keys,
     address=st.sampled_from(["", "p:1", "o:1"]),
     incarnation=st.sampled_from([0, 1, 2, 999, 1_001, 2**32 - 1]),
     state=st.sampled_from(msg.State),
@@ -191,15 +191,15 @@ _near = st.builds(
         samples=st.sampled_from([0, 10, msg.COUNT_MAX]),
     ),
 )
-_nears = st.lists(_near, max_size=8).map(tuple)
+_plausible_updates = st.lists(_plausible_update, max_size=8).map(tuple)
 _numbers = st.sampled_from([0, 1, 2, 3, 2**32 - 1])
 hostile_messages = st.one_of(
     all_messages,
-    st.builds(msg.News, _nears),
-    st.builds(msg.Members, _nears),
-    st.builds(msg.Ping, _numbers, _nears),
-    st.builds(msg.Ack, _numbers, _nears),
-    st.builds(msg.PingRequest, _numbers, _ours, few),
+    st.builds(msg.News, _plausible_updates),
+    st.builds(msg.Members, _plausible_updates),
+    st.builds(msg.Ping, _numbers, _plausible_updates),
+    st.builds(msg.Ack, _numbers, _plausible_updates),
+    st.builds(msg.PingRequest, _numbers, _known_keys, update_lists),
     st.builds(msg.FragmentRequest, st.integers(0, 4)),
     st.builds(msg.Refusal, st.sampled_from(msg.PayloadKind), _numbers, st.just("NO")),
 )
@@ -219,7 +219,7 @@ hostile_frames = st.one_of(
     ),
     st.lists(st.binary(max_size=60), max_size=3).map(tuple),
 )
-happenings = st.one_of(
+engine_inputs = st.one_of(
     st.builds(FramesReceived, st.sampled_from([PEER, OTHER]), hostile_frames),
     st.builds(LinkUp, st.sampled_from([PEER, OTHER]), st.booleans(), st.just("p:1")),
     st.builds(LinkDown, st.sampled_from([PEER, OTHER]), st.just("gone")),
@@ -228,7 +228,7 @@ happenings = st.one_of(
 )
 
 
-def _answers(effect: ev.Effect) -> list[ev.Input]:
+def _worker_results(effect: ev.Effect) -> list[ev.Input]:
     match effect:
         case ev.Respond(peer, header):
             return [ev.AnswerReady(peer, header.number, b"a", 1, 0)]
@@ -250,25 +250,25 @@ def _answers(effect: ev.Effect) -> list[ev.Input]:
 
 @pytest.mark.slow
 @settings(max_examples=150)
-@given(st.booleans(), st.lists(happenings, max_size=25))
-def test_no_peer_can_stop_a_node(is_joiner: bool, story: list[Any]) -> None:
+@given(st.booleans(), st.lists(engine_inputs, max_size=25))
+def test_no_peer_can_stop_a_node(is_joiner: bool, inputs: list[Any]) -> None:
     """Whatever admitted peers send, in whatever order: named events result, and every invariant holds."""
-    bench = Bench(seeds=((PEER, "p:1"),) if is_joiner else ())
-    bench.engine.node.exchanges._next_id = 1  # so that generated messages can match our exchange ids
-    bench.engine.on_transport(LinkUp(PEER, False, "p:1"))
+    harness = EngineHarness(seeds=((PEER, "p:1"),) if is_joiner else ())
+    harness.engine.node.exchanges._next_id = 1  # so that generated messages can match our exchange ids
+    harness.engine.on_transport(LinkUp(PEER, False, "p:1"))
     trained = msg.Status(1, msg.Phase.TRAINING)
-    bench.receive(msg.News((msg.Update(PEER, "p:1", 0, msg.State.ALIVE, trained),)))
-    for number, happening in enumerate(story):
-        if isinstance(happening, float):
-            bench.tick(happening)
-            bench.engine.handle(ev.StepsDone(8 * number, 256 * number, 1.0, 0.01, 0.02))
+    harness.receive(msg.News((msg.Update(PEER, "p:1", 0, msg.State.ALIVE, trained),)))
+    for number, next_input in enumerate(inputs):
+        if isinstance(next_input, float):
+            harness.tick(next_input)
+            harness.engine.handle(ev.StepsDone(8 * number, 256 * number, 1.0, 0.01, 0.02))
         else:
-            bench.engine.on_transport(happening)
-        while bench.work:
-            for answer in _answers(bench.work.pop(0)):
-                bench.engine.handle(answer)
-        check(bench.engine.node)
-        if bench.engine.finished is None:
-            bench.tick()
-            assert bench.engine.node.next_deadline() > bench.time
-    assert all(name and isinstance(fields, dict) for name, fields in bench.said)
+            harness.engine.on_transport(next_input)
+        while harness.work:
+            for answer in _worker_results(harness.work.pop(0)):
+                harness.engine.handle(answer)
+        check(harness.engine.node)
+        if harness.engine.finished is None:
+            harness.tick()
+            assert harness.engine.node.next_deadline() > harness.time
+    assert all(name and isinstance(fields, dict) for name, fields in harness.events)

@@ -21,61 +21,73 @@ from processes import spec_text
 from gossip.observe import read_events
 
 CHECKOUT = Path(__file__).parents[1]
-OLDEST = (3, 11)  # the minimum versions have no wheels for later Pythons
+OLDEST_PYTHON = (3, 11)  # the minimum versions have no wheels for later Pythons
 
 
-def floors() -> list[str]:
+def minimum_requirements() -> list[str]:
     """Return pip requirements that pin each dependency to its minimum version."""
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]
     lines = (CHECKOUT / "requirements.txt").read_text().splitlines()
-    wanted = [line for line in lines if line and not line.startswith("#")] + project["optional-dependencies"]["board"]
-    assert all(re.fullmatch(r'[a-z0-9-]+>=[0-9.]+(; python_version < "[0-9.]+")?', each) for each in wanted)
-    return [each.replace(">=", "==") for each in wanted]
+    requirements = [line for line in lines if line and not line.startswith("#")] + project["optional-dependencies"][
+        "board"
+    ]
+    assert all(
+        re.fullmatch(r'[a-z0-9-]+>=[0-9.]+(; python_version < "[0-9.]+")?', requirement) for requirement in requirements
+    )
+    return [requirement.replace(">=", "==") for requirement in requirements]
 
 
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The interpreter of a fresh virtual environment that has only the minimum versions installed."""
-    if sys.version_info[:2] != OLDEST:
-        pytest.skip(f"needs Python {OLDEST[0]}.{OLDEST[1]}, the oldest that gossip runs on")
+    if sys.version_info[:2] != OLDEST_PYTHON:
+        pytest.skip(f"needs Python {OLDEST_PYTHON[0]}.{OLDEST_PYTHON[1]}, the oldest that gossip runs on")
     folder = tmp_path_factory.mktemp("floors")
     subprocess.run([sys.executable, "-m", "venv", folder / "env"], check=True)
     python = folder / "env" / "bin" / "python"
     pip = [python, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-compile", "--retries", "1"]
-    found = subprocess.run(
-        [*pip, "--only-binary", ":all:", *floors()], capture_output=True, text=True, check=False, timeout=300
+    result = subprocess.run(
+        [*pip, "--only-binary", ":all:", *minimum_requirements()],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=300,
     )
-    if "(from versions: none)" in found.stderr:
+    if "(from versions: none)" in result.stderr:
         pytest.skip("needs a package registry that pip reaches")
-    assert found.returncode == 0, found.stderr
+    assert result.returncode == 0, result.stderr
     return python
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_the_lowest_versions_train_and_show_it(python: Path, tmp_path: Path) -> None:
+def test_minimum_versions_can_train_and_serve_board(python: Path, tmp_path: Path) -> None:
     """The request accepts gzip as browsers do, because live updates must not get stuck in a compression buffer."""
     (tmp_path / "small.toml").write_text(spec_text(train_samples=20_000, data_shards=1))
-    variables = os.environ | {"PYTHONPATH": str(CHECKOUT), "NUMBA_CACHE_DIR": str(tmp_path / "kernels")}
+    environment = os.environ | {"PYTHONPATH": str(CHECKOUT), "NUMBA_CACHE_DIR": str(tmp_path / "kernels")}
     gossip = [python, "-P", "-m", "gossip"]
     train = [*gossip, "train", "small.toml", "--nodes", "1", "--alone-steps", "0", "--run-dir", "runs/one"]
-    trained = subprocess.run(train, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
-    assert trained.returncode == 0, trained.stdout[-2000:] + trained.stderr[-2000:]
+    result = subprocess.run(train, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout[-2000:] + result.stderr[-2000:]
     assert any(event["event"] == "finished" for event in read_events(tmp_path / "runs/one/nodes/n0/events.jsonl"))
 
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as free_socket:
+        port = free_socket.getsockname()[1]
     board = subprocess.Popen(
-        [*gossip, "board", "runs", "--port", str(port)], cwd=tmp_path, env=variables, stdout=subprocess.PIPE, text=True
+        [*gossip, "board", "runs", "--port", str(port)],
+        cwd=tmp_path,
+        env=environment,
+        stdout=subprocess.PIPE,
+        text=True,
     )
     try:
         assert board.stdout is not None
         browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor(http.cookiejar.CookieJar()))
         browser.open(board.stdout.readline().strip(), timeout=60).close()
-        asked = f"http://localhost:{port}/api/live?id=one"
-        request = urllib.request.Request(asked, headers={"Accept-Encoding": "gzip"})
-        with browser.open(request, timeout=30) as news:
-            assert news.readline().startswith(b"id: ") and news.readline().startswith(b"data: {")
+        url = f"http://localhost:{port}/api/live?id=one"
+        request = urllib.request.Request(url, headers={"Accept-Encoding": "gzip"})
+        with browser.open(request, timeout=30) as stream:
+            assert stream.readline().startswith(b"id: ") and stream.readline().startswith(b"data: {")
     finally:
         board.terminate()
         board.wait()

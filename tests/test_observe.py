@@ -22,41 +22,41 @@ from gossip.observe import (
 )
 
 
-class Listener:
+class RecordingConsole:
     """A console that records its messages and events."""
 
     def __init__(self) -> None:
-        self.said: list[str] = []
+        self.lines: list[str] = []
         self.events: list[Event] = []
 
     def say(self, line: str) -> None:
-        self.said.append(line)
+        self.lines.append(line)
 
     def on_event(self, event: Event) -> None:
         self.events.append(event)
 
 
-def test_an_event_is_on_disk_before_the_next_thing_happens(tmp_path: Path) -> None:
-    listener = Listener()
+def test_event_is_flushed_immediately(tmp_path: Path) -> None:
+    console = RecordingConsole()
     with (tmp_path / "events.jsonl").open("a") as stream:
-        EventLog(stream, "n1", lambda: 12.34567, listener)("training", {"progress": 0.5})
-        assert list(read_events(tmp_path / "events.jsonl")) == listener.events
-    assert listener.events == [{"t": 12.3457, "node": "n1", "event": "training", "progress": 0.5}]
+        EventLog(stream, "n1", lambda: 12.34567, console)("training", {"progress": 0.5})
+        assert list(read_events(tmp_path / "events.jsonl")) == console.events
+    assert console.events == [{"t": 12.3457, "node": "n1", "event": "training", "progress": 0.5}]
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a POSIX system with /dev/full")
-def test_a_full_disk_is_said_once_and_training_goes_on() -> None:
+def test_full_disk_is_reported_once_and_does_not_raise() -> None:
     """Events that cannot be written are counted, and still reach the console."""
-    listener = Listener()
+    console = RecordingConsole()
     stream = Path("/dev/full").open("a")  # noqa: SIM115 - closing it fails too
-    observe = EventLog(stream, "n1", lambda: 1.0, listener)
+    observe = EventLog(stream, "n1", lambda: 1.0, console)
     for step in range(5):
         observe("status", {"step": step})
-    assert len(listener.said) == 1
-    assert "cannot write events any more" in listener.said[0]
-    assert "No space left" in listener.said[0]
+    assert len(console.lines) == 1
+    assert "cannot write events any more" in console.lines[0]
+    assert "No space left" in console.lines[0]
     assert observe.dropped == 5
-    assert [event["step"] for event in listener.events] == [0, 1, 2, 3, 4]
+    assert [event["step"] for event in console.events] == [0, 1, 2, 3, 4]
     with contextlib.suppress(OSError):
         stream.close()
 
@@ -68,11 +68,11 @@ def test_a_line_cut_short_by_a_crash_is_skipped(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("line", ["", "null", "3", "[]", "{}", '{"event":"x"}', '{"node":"x"}', "\x00"])
-def test_what_is_no_event(line: str) -> None:
+def test_parse_event_returns_none_for_invalid_line(line: str) -> None:
     assert parse_event(line) is None
 
 
-def test_a_file_is_replaced_whole_or_not_at_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_atomic_write_keeps_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "model"
     write_atomically(path, b"old")
 
@@ -86,11 +86,11 @@ def test_a_file_is_replaced_whole_or_not_at_all(tmp_path: Path, monkeypatch: pyt
     assert [entry.name for entry in tmp_path.iterdir()] == ["model"]
 
 
-def test_a_flood_of_one_event_is_thinned_and_counted(tmp_path: Path) -> None:
+def test_frequent_event_is_rate_limited_and_counted(tmp_path: Path) -> None:
     """Frequent exchanges or junk traffic must not fill the disk. Other events are not affected."""
-    listener, seconds = Listener(), iter([1.0] * (EVENTS_PER_S_MAX + 5) + [1.5, 2.0, 2.1])
+    console, seconds = RecordingConsole(), iter([1.0] * (EVENTS_PER_S_MAX + 5) + [1.5, 2.0, 2.1])
     with (tmp_path / "events.jsonl").open("a") as stream:
-        observe = EventLog(stream, "n1", lambda: next(seconds), listener)
+        observe = EventLog(stream, "n1", lambda: next(seconds), console)
         for _ in range(EVENTS_PER_S_MAX + 5):
             observe("frames_dropped", {})
         observe("status", {})
@@ -98,39 +98,39 @@ def test_a_flood_of_one_event_is_thinned_and_counted(tmp_path: Path) -> None:
         observe("frames_dropped", {})
     names = [event["event"] for event in read_events(tmp_path / "events.jsonl")]
     assert names == ["frames_dropped"] * EVENTS_PER_S_MAX + ["status"] + ["frames_dropped"] * 2
-    assert [event.get("left_out") for event in listener.events[-2:]] == [5, None]
+    assert [event.get("left_out") for event in console.events[-2:]] == [5, None]
 
 
-def test_a_run_of_weeks_does_not_fill_the_disk(tmp_path: Path) -> None:
+def test_log_rotation_keeps_three_files(tmp_path: Path) -> None:
     """They are read as one log, and each begins with the `started` event that has the node's key."""
     path = tmp_path / "events.jsonl"
     file = EventFile(path, bytes_max=2_000)
-    observe = EventLog(file, "n1", iter(range(10_000)).__next__, Listener())
+    observe = EventLog(file, "n1", iter(range(10_000)).__next__, RecordingConsole())
     observe("started", {"key": "aa"})
     for step in range(200):
         observe("status", {"step": step})
     file.close()
-    sizes = [each.stat().st_size for each in (*older_files(path), path)]
+    sizes = [log_file.stat().st_size for log_file in (*older_files(path), path)]
     assert len(list(tmp_path.iterdir())) == 3
     assert max(sizes) <= 2_000
     steps = [event["step"] for event in read_events(path) if event["event"] == "status"]
     assert steps == list(range(steps[0], 200))
-    for each in (*older_files(path), path):
-        assert next(read_events(each, with_older=False))["key"] == "aa"
+    for log_file in (*older_files(path), path):
+        assert next(read_events(log_file, with_older=False))["key"] == "aa"
 
 
-def test_a_log_goes_on_on_a_line_of_its_own(tmp_path: Path) -> None:
+def test_reopened_log_starts_new_line_after_truncated_one(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     path.write_text('{"t":1,"node":"a","event":"x"}\n{"t":2,"node":"a","ev')
     file = EventFile(path)
-    EventLog(file, "a", lambda: 3.0, Listener())("y", {})
+    EventLog(file, "a", lambda: 3.0, RecordingConsole())("y", {})
     file.close()
     assert [event["event"] for event in read_events(path)] == ["x", "y"]
     assert [event["event"] for event in read_events(path, names=("y", "z"))] == ["y"]
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.ENOSYS])
-def test_a_folder_that_cannot_be_synced_is_no_failure(
+def test_atomic_write_tolerates_unsupported_directory_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     """Some shared and network file systems can sync only files, and runs must work there."""
@@ -147,7 +147,7 @@ def test_a_folder_that_cannot_be_synced_is_no_failure(
 
 
 @pytest.mark.posix("fsync of folders")
-def test_a_folder_that_lost_data_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_atomic_write_raises_on_directory_fsync_io_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fsync(fd: int) -> None:
         if stat.S_ISDIR(os.fstat(fd).st_mode):
             raise OSError(errno.EIO, os.strerror(errno.EIO))

@@ -23,7 +23,7 @@ def run_python(*words: str, cwd: Path, **env: str) -> subprocess.CompletedProces
 
 
 @pytest.mark.parametrize("words", [("-c", "import gossip"), ("-m", "gossip", "--help")], ids=["import", "help"])
-def test_it_starts_light_and_at_once(words: tuple[str, ...], tmp_path: Path) -> None:
+def test_startup_is_fast_and_imports_no_heavy_packages(words: tuple[str, ...], tmp_path: Path) -> None:
     """`--help` must not wait for numba. CPU time is measured, because the machine may be busy."""
     resource = pytest.importorskip("resource", reason="needs POSIX")
     times_s = []
@@ -46,17 +46,17 @@ def package(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("name", ["hooks.py", "registry.py"])
-def test_import_refuses_the_other_gossip_in_our_folder(package: Path, name: str) -> None:
+def test_import_fails_if_unrelated_gossip_package_shares_folder(package: Path, name: str) -> None:
     """PyPI's `gossip` (hooks and signals) was installed first, then ours over it."""
     (package / name).touch()
     result = run_python("-c", "import gossip", cwd=package.parent, PYTHONPATH=str(package.parent))
     assert result.returncode != 0
-    last = result.stderr.splitlines()[-1]
-    assert last.startswith(f"ImportError: {package} also holds files of an unrelated package")
-    assert "pip uninstall gossip gossip-sgd" in last
+    last_line = result.stderr.splitlines()[-1]
+    assert last_line.startswith(f"ImportError: {package} also holds files of an unrelated package")
+    assert "pip uninstall gossip gossip-sgd" in last_line
 
 
-def test_the_command_refuses_when_the_other_init_replaced_ours(package: Path) -> None:
+def test_command_fails_if_unrelated_gossip_package_replaced_init(package: Path) -> None:
     """PyPI's `gossip` was installed after ours."""
     (package / "hooks.py").touch()
     (package / "__init__.py").write_text('"""Somebody else\'s."""\n', encoding="utf-8")
@@ -110,25 +110,25 @@ def test_an_sdist_installs_and_finds_its_recipes(tmp_path: Path) -> None:
     wheel = (*pip, "wheel", "--quiet", "--no-deps", "--no-build-isolation", "-w", str(wheels), str(sdist))
     result = run_python(*wheel, cwd=tmp_path)
     assert result.returncode == 0, result.stderr
-    (built,) = wheels.glob("*.whl")
-    with zipfile.ZipFile(built) as archive:
-        packed = archive.namelist()
-    assert all(name.startswith(("gossip/", "gossip_sgd-")) for name in packed), "`datasets` is Hugging Face's"
+    (wheel_path,) = wheels.glob("*.whl")
+    with zipfile.ZipFile(wheel_path) as archive:
+        wheel_files = archive.namelist()
+    assert all(name.startswith(("gossip/", "gossip_sgd-")) for name in wheel_files), "`datasets` is Hugging Face's"
     recipes = {f"gossip/_datasets/{path.name}" for path in CHECKOUT.glob("datasets/*.toml")}
-    assert {name for name in packed if "_datasets/" in name} == recipes
+    assert {name for name in wheel_files if "_datasets/" in name} == recipes
     venv.create(tmp_path / "env", with_pip=False)
     python = tmp_path / "env" / "bin" / "python"
-    install = (*pip, "--python", str(python), "install", "--quiet", "--no-deps", "--no-compile", str(built))
+    install = (*pip, "--python", str(python), "install", "--quiet", "--no-deps", "--no-compile", str(wheel_path))
     result = run_python(*install, cwd=tmp_path)
     assert result.returncode == 0, result.stderr
     # PYTHONPATH provides the test environment's packages but not its .pth files, so an editable gossip stays out.
-    lent = os.environ | {"PYTHONPATH": str(Path(pytest.__file__).parents[1])}
+    environment = os.environ | {"PYTHONPATH": str(Path(pytest.__file__).parents[1])}
     code = "import gossip; from gossip.data.recipes import find_recipe as f; print(gossip.__file__, f('glyphs').name)"
     for command, expected in (
         ([python, "-c", code], str(tmp_path / "env")),
         ([python, "-c", code], "glyphs"),
         ([python.with_name("gossip"), "--help"], "Start a node"),
     ):
-        result = subprocess.run(command, cwd=tmp_path, env=lent, capture_output=True, text=True, timeout=60)
+        result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60)
         assert result.returncode == 0, result.stderr
         assert expected in result.stdout

@@ -15,17 +15,17 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     for reports in terminalreporter.stats.values():
         for report in reports:
             if isinstance(report, pytest.TestReport):
-                group = group_of(report.nodeid)
+                group = group_name(report.nodeid)
                 seconds[group] += report.duration
                 if report.when == "call":
                     tests[group] += 1
     if seconds:
         terminalreporter.section("seconds per test group")
-    for group, took in seconds.most_common():
-        terminalreporter.line(f"{took:8.1f} s  {tests[group]:5} tests  {group}")
+    for group, duration_s in seconds.most_common():
+        terminalreporter.line(f"{duration_s:8.1f} s  {tests[group]:5} tests  {group}")
 
 
-def group_of(nodeid: str) -> str:
+def group_name(nodeid: str) -> str:
     """Return the group of a test, such as tests/sim for tests/sim/test_churn.py::test_x."""
     folders = PurePosixPath(nodeid.partition("::")[0]).parts
     return "/".join(folders[:2])

@@ -82,29 +82,29 @@ MAY_USE_THE_TERMINAL = {"cli", "__main__", "commands", "ui", "deploy", "data"}  
 IMPURE = {"time", "threading", "socket", "os", "logging", "numpy", "asyncio", "datetime", "secrets", "uuid"}
 
 
-def part_of(path: Path) -> str:
+def component_name(path: Path) -> str:
     """Return the component that a file belongs to, as a key of MAY_IMPORT."""
     names = path.relative_to(PACKAGE).with_suffix("").parts
     return ".".join(names[:2]) if names[0] == "apps" and len(names) > 2 else names[0]
 
 
-def name_of(path: Path) -> str:
+def relative_path(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
 @functools.cache
-def tree_of(path: Path) -> ast.Module:
+def parse_file(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"))
 
 
 @functools.cache
-def nodes_of(path: Path) -> list[ast.AST]:
-    return list(ast.walk(tree_of(path)))
+def ast_nodes(path: Path) -> list[ast.AST]:
+    return list(ast.walk(parse_file(path)))
 
 
 def imports(path: Path) -> Iterator[str]:
     """Yield every module that a file imports, including imports inside functions."""
-    for node in nodes_of(path):
+    for node in ast_nodes(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -114,17 +114,17 @@ def imports(path: Path) -> Iterator[str]:
             yield from (f"{module}.{alias.name}" if is_folder else module for alias in node.names)
 
 
-def packages_of(path: Path) -> set[str]:
+def imported_packages(path: Path) -> set[str]:
     return {module.split(".")[0] for module in imports(path)}
 
 
-def test_every_part_imports_only_what_it_may() -> None:
+def test_components_import_only_allowed_components() -> None:
     """A component can be understood without the layers above it. No lower layer imports an application."""
-    assert {part_of(path) for path in FILES} == set(MAY_IMPORT)
+    assert {component_name(path) for path in FILES} == set(MAY_IMPORT)
     assert not [
-        f"{name_of(path)} imports {module}"
+        f"{relative_path(path)} imports {module}"
         for path in FILES
-        for allowed in [(part_of(path), "errors", "platforms", *MAY_IMPORT[part_of(path)].split())]
+        for allowed in [(component_name(path), "errors", "platforms", *MAY_IMPORT[component_name(path)].split())]
         for module in imports(path)
         if module.startswith("gossip.") and not any(f"{module}.".startswith(f"gossip.{name}.") for name in allowed)
     ]
@@ -137,38 +137,45 @@ def test_there_are_no_circular_imports() -> None:
     files: dict[Path, set[Path]] = {}
     for path in FILES:
         if path.name != "__init__.py":  # those only re-export names
-            known = [names.get(module) or names.get(module.rpartition(".")[0]) for module in imports(path)]
-            files[path] = {other for other in known if other and other.name != "__init__.py"}
-    for group_of in (name_of, part_of, lambda path: name_of(path if path.parent == PACKAGE else path.parent)):
+            imported = [names.get(module) or names.get(module.rpartition(".")[0]) for module in imports(path)]
+            files[path] = {other for other in imported if other and other.name != "__init__.py"}
+    for group_key in (
+        relative_path,
+        component_name,
+        lambda path: relative_path(path if path.parent == PACKAGE else path.parent),
+    ):
         graph: dict[str, set[str]] = {}
         for path, others in files.items():
-            graph.setdefault(group_of(path), set()).update(set(map(group_of, others)) - {group_of(path)})
+            graph.setdefault(group_key(path), set()).update(set(map(group_key, others)) - {group_key(path)})
         try:
             TopologicalSorter(graph).prepare()
         except CycleError as error:
             pytest.fail(" -> ".join(error.args[1]))
 
 
-def test_the_lower_parts_need_few_packages() -> None:
+def test_lower_layers_import_only_allowed_third_party_packages() -> None:
     """The core runs on the standard library, the kernels on arrays alone."""
     assert not [
-        f"{name_of(path)} imports {package}"
+        f"{relative_path(path)} imports {package}"
         for path in FILES
-        if part_of(path) in MAY_DEPEND_ON
-        for package in packages_of(path) - {"gossip", *sys.stdlib_module_names, *MAY_DEPEND_ON[part_of(path)]}
+        if component_name(path) in MAY_DEPEND_ON
+        for package in imported_packages(path)
+        - {"gossip", *sys.stdlib_module_names, *MAY_DEPEND_ON[component_name(path)]}
     ]
 
 
 def test_only_the_user_interface_uses_the_terminal() -> None:
     """Everything else emits named events, which the console prints."""
-    assert {part_of(path) for path in FILES if packages_of(path) & TERMINAL_PACKAGES} <= MAY_USE_THE_TERMINAL
+    assert {
+        component_name(path) for path in FILES if imported_packages(path) & TERMINAL_PACKAGES
+    } <= MAY_USE_THE_TERMINAL
 
 
 def test_the_core_is_pure() -> None:
     """No clock, no global random numbers and no I/O: that is why the simulator can run the shipped code."""
     for path in PROTOCOL:
-        assert not IMPURE & packages_of(path), path
-        for node in nodes_of(path):
+        assert not IMPURE & imported_packages(path), path
+        for node in ast_nodes(path):
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random":
                 assert node.attr == "Random", f"{path}:{node.lineno}: random.{node.attr} has a hidden seed"
             if isinstance(node, ast.ImportFrom) and node.module == "random":
@@ -182,12 +189,12 @@ def test_the_core_iterates_over_no_set() -> None:
     for path in PROTOCOL:
         sets = {
             target.id
-            for node in nodes_of(path)
+            for node in ast_nodes(path)
             if isinstance(node, ast.Assign) and _is_set(node.value, set())
             for target in node.targets
             if isinstance(target, ast.Name)
         }
-        for node in nodes_of(path):
+        for node in ast_nodes(path):
             loops = [node.iter] if isinstance(node, ast.For | ast.comprehension) else []
             if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("list", "tuple", "next", "iter"):
                 loops += node.args[:1]
@@ -204,10 +211,10 @@ def _is_set(node: ast.expr, sets: set[str]) -> bool:
 def test_the_core_and_the_simulator_never_wait() -> None:
     """Their time is virtual, so waiting in real time is a bug, however it is spelled."""
     assert not [
-        f"{name_of(path)}:{node.lineno}"
+        f"{relative_path(path)}:{node.lineno}"
         for path in FILES
-        if part_of(path) in ("protocol", "sim")
-        for node in nodes_of(path)
+        if component_name(path) in ("protocol", "sim")
+        for node in ast_nodes(path)
         if isinstance(node, ast.Call)
         and getattr(node.func, "attr", getattr(node.func, "id", "")) in ("sleep", "wait", "select")
     ]
@@ -215,13 +222,13 @@ def test_the_core_and_the_simulator_never_wait() -> None:
 
 def test_every_module_has_a_docstring() -> None:
     """A file has one job, and its first line names it."""
-    assert not [name_of(path) for path in FILES if not ast.get_docstring(tree_of(path))]
+    assert not [relative_path(path) for path in FILES if not ast.get_docstring(parse_file(path))]
 
 
 def test_cores_and_memory_are_read_in_one_place() -> None:
     """platforms/limits.py accounts for container limits, which the machine's totals do not reflect."""
     assert not [
-        f"{name_of(path)} calls {call}"
+        f"{relative_path(path)} calls {call}"
         for path in FILES
         if path.name not in ("limits.py", "doctor.py")  # `gossip doctor` compares limits with totals
         for call in ("cpu_count", "sched_getaffinity", "virtual_memory", "Pool()")
@@ -229,12 +236,12 @@ def test_cores_and_memory_are_read_in_one_place() -> None:
     ]
 
 
-def test_the_light_parts_load_nothing_heavy() -> None:
+def test_importing_the_core_loads_no_heavy_packages() -> None:
     """`import gossip` takes milliseconds: numba alone would take a second."""
     heavy = "[name for name in ('numpy', 'numba', 'zmq', 'torch') if name in sys.modules]"
     code = f"import sys, gossip, gossip.protocol.node, gossip.engine; print({heavy})"
-    shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert shown.stdout.strip() == "[]"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert result.stdout.strip() == "[]"
 
 
 # Code for Linux hosts and clusters. The commands that use it are disabled on Windows.
@@ -242,7 +249,19 @@ FOR_LINUX_HOSTS = (
     "deploy/ssh/", "deploy/rented/", "deploy/queued_node.py", "deploy/systemd.py", "process/batch_systems.py",
     "process/remote_process.py", "apps/queue/supervisor.py",
 )  # fmt: skip
-OF_ONE_SYSTEM = {"fcntl", "resource", "pwd", "grp", "termios", "tty", "pty", "syslog", "msvcrt", "winreg", "_winapi"}
+PLATFORM_SPECIFIC_MODULES = {
+    "fcntl",
+    "resource",
+    "pwd",
+    "grp",
+    "termios",
+    "tty",
+    "pty",
+    "syslog",
+    "msvcrt",
+    "winreg",
+    "_winapi",
+}
 # APIs that are missing or behave differently on Windows. There, time.monotonic ticks every 16 ms: use
 # time.perf_counter.
 NOT_PORTABLE = re.compile(
@@ -254,7 +273,7 @@ NOT_PORTABLE = re.compile(
 )
 
 
-def not_portable(nodes: list[ast.AST]) -> list[str]:
+def non_portable_names(nodes: list[ast.AST]) -> list[str]:
     names = [f"{getattr(n.value, 'id', '')}.{n.attr}" for n in nodes if isinstance(n, ast.Attribute)]
     names += [f"{n.module}.{a.name}" for n in nodes if isinstance(n, ast.ImportFrom) for a in n.names]
     names += [f"{n.arg}=" for n in nodes if isinstance(n, ast.keyword)]
@@ -263,12 +282,16 @@ def not_portable(nodes: list[ast.AST]) -> list[str]:
 
 def test_only_the_platform_layer_depends_on_the_system() -> None:
     example = ast.parse("from os import getuid; Popen(a, pass_fds=b).terminate(); signal.SIGHUP, signal.SIGINT")
-    assert len(not_portable(list(ast.walk(example)))) == 4
-    outside = [path for path in FILES if part_of(path) != "platforms"]
-    assert not [f"{name_of(path)} imports {name}" for path in outside for name in packages_of(path) & OF_ONE_SYSTEM]
+    assert len(non_portable_names(list(ast.walk(example)))) == 4
+    outside = [path for path in FILES if component_name(path) != "platforms"]
     assert not [
-        f"{name_of(path)} uses {name}"
+        f"{relative_path(path)} imports {name}"
+        for path in outside
+        for name in imported_packages(path) & PLATFORM_SPECIFIC_MODULES
+    ]
+    assert not [
+        f"{relative_path(path)} uses {name}"
         for path in outside
         if not path.relative_to(PACKAGE).as_posix().startswith(FOR_LINUX_HOSTS)
-        for name in not_portable(nodes_of(path))
+        for name in non_portable_names(ast_nodes(path))
     ]

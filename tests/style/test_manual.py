@@ -44,12 +44,12 @@ def test_the_committed_reference_is_current(name: str) -> None:
     assert committed.splitlines() == generate.page(name).splitlines(), "make reference writes it again"
 
 
-def test_a_key_without_a_description_is_named() -> None:
+def test_key_table_reports_key_without_description() -> None:
     with pytest.raises(ValueError, match=r"differ in seed$"):
         generate.key_table("name: A name.\nowner: A key.", TOP_LEVEL, {})
 
 
-def test_a_threshold_gets_the_comment_above_or_beside_it() -> None:
+def test_config_field_is_described_by_comment_above_or_beside_it() -> None:
     comments = {name: comment for name, _, comment in code_reference.fields_of(PaceConfig)}
     assert comments["`every_min`"] and comments["`memory`"] and not comments["`every_max`"]
 

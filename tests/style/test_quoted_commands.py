@@ -18,10 +18,10 @@ FENCED = re.compile(r"^ *```(\w*)[^\n]*\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 # Matches a `gossip` command line and captures its arguments, up to a comment, a pipe, another command or two spaces.
 COMMAND = re.compile(r"(?:^\s*|\$ |\$\(|&& |\| |; |bin/|-m )gossip ((?:(?! [#|>&]|;|\)|  ).)+)")
 OPTION = re.compile(r"(?<![\w-])--?[a-z][a-z0-9-]*")
-OF_OTHER_PROGRAMS = {"--read-only", "--build-arg"}  # options that a page quotes without their command
+THIRD_PARTY_OPTIONS = {"--read-only", "--build-arg"}  # options that a page quotes without their command
 
 
-def quoted(text: str) -> Iterator[str]:
+def code_snippets(text: str) -> Iterator[str]:
     """Yield the lines of a page's fenced blocks, and its inline code."""
     for language, block in FENCED.findall(text):
         if language not in ("python", "json"):
@@ -30,11 +30,11 @@ def quoted(text: str) -> Iterator[str]:
         yield " ".join(span.split())
 
 
-def options_of(command: click.Command) -> set[str]:
-    return {"-h", "--help"} | {name for each in command.params for name in (*each.opts, *each.secondary_opts)}
+def option_names(command: click.Command) -> set[str]:
+    return {"-h", "--help"} | {name for param in command.params for name in (*param.opts, *param.secondary_opts)}
 
 
-def unknown_in(line: str) -> list[str]:
+def unknown_words(line: str) -> list[str]:
     """Return the unknown subcommand or options in `line`, the arguments of a `gossip` command."""
     command: click.Command = cli
     words = line.partition(" -- ")[0].split()  # the rest is another program's
@@ -45,38 +45,38 @@ def unknown_in(line: str) -> list[str]:
             command = command.commands["run"]  # its default
         else:
             return words[:1] if re.fullmatch(r"[a-z][a-z-]*", words[0]) else []  # or a placeholder, such as COMMAND
-    return [option for option in OPTION.findall(" ".join(words)) if option not in options_of(command)]
+    return [option for option in OPTION.findall(" ".join(words)) if option not in option_names(command)]
 
 
 @cache
 def all_options() -> set[str]:
     """Return the options of all gossip commands and of the repository's scripts, plus THIRD_PARTY_OPTIONS."""
 
-    def below(command: click.Command) -> set[str]:
+    def options_with_subcommands(command: click.Command) -> set[str]:
         children = command.commands.values() if isinstance(command, click.Group) else ()
-        return options_of(command).union(*map(below, children))
+        return option_names(command).union(*map(options_with_subcommands, children))
 
     scripts = [path for folder in ("analysis", "deploy", "examples") for path in (CHECKOUT / folder).rglob("*.py")]
     scripts.append(CHECKOUT / "tests/released/interface/scripts.json")  # for options that are declared as keywords
     source = "".join(path.read_text(encoding="utf-8") for path in scripts)
-    return below(cli) | set(re.findall(r'"(--[a-z0-9-]+)"', source)) | OF_OTHER_PROGRAMS
+    return options_with_subcommands(cli) | set(re.findall(r'"(--[a-z0-9-]+)"', source)) | THIRD_PARTY_OPTIONS
 
 
-def faults_of(text: str) -> list[str]:
+def find_errors(text: str) -> list[str]:
     """Return an error message for each unknown command or option that a Markdown page quotes."""
-    faults = []
-    for line in quoted(text):
+    errors = []
+    for line in code_snippets(text):
         for words in COMMAND.findall(line):
-            faults += [f"gossip {words}: no {word}" for word in unknown_in(words)]
+            errors += [f"gossip {words}: no {word}" for word in unknown_words(words)]
         if line.startswith("--"):  # an option quoted without its command
-            faults += [f"{line}: no {option}" for option in OPTION.findall(line)[:1] if option not in all_options()]
-    return faults
+            errors += [f"{line}: no {option}" for option in OPTION.findall(line)[:1] if option not in all_options()]
+    return errors
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: path.name)
 def test_quoted_commands_and_options_exist(page: Path) -> None:
     """Readers copy commands from the manual verbatim."""
-    assert faults_of(page.read_text(encoding="utf-8")) == []
+    assert find_errors(page.read_text(encoding="utf-8")) == []
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_quoted_commands_and_options_exist(page: Path) -> None:
         ("`gossip sweep a.toml --shrad 1`", "--shrad"),
     ],
 )
-def test_a_wrong_word_is_found(text: str, word: str) -> None:
+def test_misspelled_command_or_option_is_reported(text: str, word: str) -> None:
     """The test above would also pass if it found no commands at all."""
-    (fault,) = faults_of(text)
-    assert fault.endswith(f": no {word}")
+    (error,) = find_errors(text)
+    assert error.endswith(f": no {word}")

@@ -18,7 +18,7 @@ TEXT_BYTES_MAX = 2_000_000
 FORBIDDEN = re.compile("|".join(("/ho" + "me/[a-z]", "/ro" + "ot/", "/wo" + "rk/", "/Us" + "ers/[A-Za-z]")))
 
 
-def tracked() -> list[Path]:
+def tracked_files() -> list[Path]:
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     result = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=False)
     if result.returncode != 0:
@@ -28,18 +28,18 @@ def tracked() -> list[Path]:
 
 
 @pytest.mark.not_under_wine("has no git")
-def test_no_file_names_a_folder_of_one_machine() -> None:
+def test_no_file_contains_a_machine_specific_path() -> None:
     """A path into somebody's home directory does not work on other machines."""
-    found = []
-    for path in tracked():
+    violations = []
+    for path in tracked_files():
         try:
             lines = path.read_text(encoding="utf-8").splitlines()
         except UnicodeDecodeError:
             continue
-        found += [
+        violations += [
             f"{path.relative_to(CHECKOUT)}:{n}: {line}" for n, line in enumerate(lines, 1) if FORBIDDEN.search(line)
         ]
-    assert not found, "\n".join(found)
+    assert not violations, "\n".join(violations)
 
 
 @pytest.mark.parametrize("path", sorted(CHECKOUT.glob("deploy/experiments/*.toml")), ids=lambda path: path.name)
@@ -54,31 +54,33 @@ def test_files_named_in_the_readme_exist() -> None:
     blocks = re.findall(r"^```[^\n]*\n(.*?)^```", readme.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     words = " ".join(blocks).split()
     folders = [path.name for path in CHECKOUT.iterdir() if path.is_dir() and path.name not in ("runs", "build", "dist")]
-    named = [word for word in words if re.fullmatch(rf"({'|'.join(map(re.escape, folders))})/[\w./-]+\.\w+", word)]
-    assert [name for name in named if not (CHECKOUT / name).exists()] == []
+    mentioned_files = [
+        word for word in words if re.fullmatch(rf"({'|'.join(map(re.escape, folders))})/[\w./-]+\.\w+", word)
+    ]
+    assert [name for name in mentioned_files if not (CHECKOUT / name).exists()] == []
 
 
 def experiment_page() -> str:
     return (CHECKOUT / "docs" / "experiment.md").read_text(encoding="utf-8")
 
 
-def test_the_experiment_shown_is_the_one_that_is_shipped(tmp_path: Path) -> None:
+def test_documented_experiment_matches_shipped_preset(tmp_path: Path) -> None:
     """The first example in docs/experiment.md equals mnist-mlp.toml."""
     (tmp_path / "shown.toml").write_text(re.findall(r"^```toml\n(.*?)^```", experiment_page(), re.M | re.S)[0])
     assert spec.load(tmp_path / "shown.toml").hash == spec.load("mnist-mlp").hash
 
 
 @pytest.mark.not_under_wine("has no git")
-def test_links_between_pages_lead_somewhere() -> None:
+def test_markdown_link_targets_exist() -> None:
     """Checks both the linked file and the heading anchor, which is derived as on GitHub."""
-    for page in [path for path in tracked() if path.suffix == ".md"]:
+    for page in [path for path in tracked_files() if path.suffix == ".md"]:
         for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text(encoding="utf-8")):
             path, _, heading = target.partition("#")
             if "://" in target:
                 continue
-            there = page.parent / path if path else page
-            assert there.exists(), f"{page.relative_to(CHECKOUT)}: {target}"
-            titles = re.findall(r"^#+ (.*)$", there.read_text(encoding="utf-8"), re.MULTILINE) if heading else []
+            linked_file = page.parent / path if path else page
+            assert linked_file.exists(), f"{page.relative_to(CHECKOUT)}: {target}"
+            titles = re.findall(r"^#+ (.*)$", linked_file.read_text(encoding="utf-8"), re.MULTILINE) if heading else []
             names = [re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles]
             assert not heading or heading in names, f"{page.relative_to(CHECKOUT)}: {target}"
 
@@ -92,14 +94,14 @@ def make(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
     shutil.copy(CHECKOUT / "Makefile", folder)
     for name in ("requirements.txt", "pyproject.toml", "setup.py"):
         (folder / name).touch()
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
     return subprocess.run(
-        ["make", *words], cwd=folder, env=kept, capture_output=True, text=True, timeout=30, check=False
+        ["make", *words], cwd=folder, env=environment, capture_output=True, text=True, timeout=30, check=False
     )
 
 
 @pytest.mark.parametrize("goal", ["demo", "test", "check", "docs", "soak", "recording", "notebooks"])
-def test_a_bare_machine_is_told_what_to_install_in_one_line(tmp_path: Path, goal: str) -> None:
+def test_make_without_python_prints_one_line_install_hint(tmp_path: Path, goal: str) -> None:
     """A missing Python, an old one and one without venv all give this hint, and leave no partial .venv."""
     result = make(tmp_path, goal, "PYTHON=no-such-python")
     (line,) = result.stderr.splitlines()
@@ -107,7 +109,7 @@ def test_a_bare_machine_is_told_what_to_install_in_one_line(tmp_path: Path, goal
     assert result.returncode != 0 and result.stdout == "" and not (tmp_path / ".venv").exists()
 
 
-def test_nothing_is_installed_twice(tmp_path: Path) -> None:
+def test_make_reinstalls_only_when_requirements_change(tmp_path: Path) -> None:
     """If the stamp files are newer than their sources, make runs only the target's own command."""
     (tmp_path / ".venv" / "bin").mkdir(parents=True)
     make(tmp_path, "--version")
