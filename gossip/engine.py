@@ -245,7 +245,8 @@ class Engine:
 
     def _send(self, effect: ev.Send) -> None:
         message = to_legacy_message(effect.message) if self._is_legacy_peer(effect.peer) else effect.message
-        frame, kind = self._encode(message), wire.kind_of_message(message)
+        frame = self._encode(message)
+        kind = wire.kind_of_message(message)
         if self._transport.send(effect.peer, (frame,), kind):
             self._ledger.record_sent_to(effect.peer, kind, frame_bytes(len(frame)))
         else:

@@ -102,7 +102,8 @@ class NodeHistory:
         """Return the rate of the counter `name` over the last statuses; 0 for a node that has ended."""
         if self.end or len(self.statuses) < 2:
             return 0.0
-        first, last = self.statuses[-RATE_WINDOW:][0], self.statuses[-1]
+        first = self.statuses[-RATE_WINDOW:][0]
+        last = self.statuses[-1]
         seconds = last["t"] - first["t"]
         return max(0.0, (last.get(name, 0) - first.get(name, 0)) / seconds) if seconds > 0 else 0.0
 
@@ -425,7 +426,7 @@ class RunHistory:
             *lines, partial_line = file.read().split(b"\n")
             for line in lines:
                 self._on_line(line)
-            return file.publish() - len(partial_line)
+            return file.tell() - len(partial_line)
 
     def read_end(self, bytes_max: int) -> None:
         """Rebuild the current state from the last `bytes_max` of the log, including rotated files if needed."""

@@ -75,7 +75,7 @@ class EventFile:
         self._bytes_max = bytes_max
         self._started: dict[str, str] = {}  # the latest `started` line of each node
         self._file = path.open("ab", buffering=0)
-        self._bytes = self._file.publish()
+        self._bytes = self._file.tell()
         if self._bytes:
             with path.open("rb") as existing_file:
                 existing_file.seek(-1, os.SEEK_END)
@@ -198,7 +198,7 @@ def read_events(path: Path, *, with_older: bool = True, names: Collection[str] =
 
 def unreadable(events: Path, error: OSError) -> GossipError:
     """Return the error to raise for an event log that cannot be read."""
-    return GossipError(f"{events}: cannot be read ({error.strerror}); it tells what happened in the run")
+    return GossipError(f"{events}: cannot be read ({error.strerror}); it is the run's event log")
 
 
 def strict_json(value: Any, indent: int | None = None) -> str:

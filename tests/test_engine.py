@@ -252,7 +252,7 @@ def _worker_results(effect: ev.Effect) -> list[ev.Input]:
 @settings(max_examples=150)
 @given(st.booleans(), st.lists(engine_inputs, max_size=25))
 def test_no_peer_can_stop_a_node(is_joiner: bool, inputs: list[Any]) -> None:
-    """Whatever admitted peers send, in whatever order: named events result, and every invariant holds."""
+    """No sequence of messages from admitted peers raises an exception or breaks an invariant."""
     harness = EngineHarness(seeds=((PEER, "p:1"),) if is_joiner else ())
     harness.engine.node.exchanges._next_id = 1  # so that generated messages can match our exchange ids
     harness.engine.on_transport(LinkUp(PEER, False, "p:1"))

@@ -196,7 +196,8 @@ def test_only_present_parses_few_lines_of_long_log(tmp_path: Path, monkeypatch: 
     run = write_run(tmp_path, *events)
     parsed: list[str] = []
     monkeypatch.setattr(history, "parse_event", lambda line: parsed.append(line) or parse_event(line))
-    brief, brief_line_count = run.history(only_present=True), len(parsed)
+    brief = run.history(only_present=True)
+    brief_line_count = len(parsed)
     full = run.history()
     assert brief_line_count < 3_000 < len(parsed) - brief_line_count
     assert {name: node.state for name, node in brief.nodes.items()} == {

@@ -88,7 +88,8 @@ def test_failed_atomic_write_keeps_old_file(tmp_path: Path, monkeypatch: pytest.
 
 def test_frequent_event_is_rate_limited_and_counted(tmp_path: Path) -> None:
     """Frequent exchanges or junk traffic must not fill the disk. Other events are not affected."""
-    console, seconds = RecordingConsole(), iter([1.0] * (EVENTS_PER_S_MAX + 5) + [1.5, 2.0, 2.1])
+    console = RecordingConsole()
+    seconds = iter([1.0] * (EVENTS_PER_S_MAX + 5) + [1.5, 2.0, 2.1])
     with (tmp_path / "events.jsonl").open("a") as stream:
         observe = EventLog(stream, "n1", lambda: next(seconds), console)
         for _ in range(EVENTS_PER_S_MAX + 5):

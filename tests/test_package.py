@@ -90,7 +90,8 @@ def test_nothing_but_gossip_is_importable_from_the_checkout(tmp_path: Path) -> N
 @pytest.mark.timeout(600)
 def test_an_sdist_installs_and_finds_its_recipes(tmp_path: Path) -> None:
     """checkout -> sdist -> wheel -> a fresh environment that borrows only our dependencies."""
-    source, wheels = tmp_path / "source", tmp_path / "wheels"
+    source = tmp_path / "source"
+    wheels = tmp_path / "wheels"
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=CHECKOUT, capture_output=True, text=True, check=False)
     if tracked.returncode != 0:
         pytest.skip("needs a git checkout, to know which files a clone would hold")

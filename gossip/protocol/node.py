@@ -336,7 +336,9 @@ class Node:
         return effects
 
     def _on_payload(self, event: ev.PayloadReceived, now: float) -> list[ev.Effect]:
-        peer, header, body = event.peer, event.header, event.body
+        peer = event.peer
+        header = event.header
+        body = event.body
         if peer in self.membership.banned:
             return []
         effects = self.membership.on_heard(peer, now)
@@ -361,7 +363,8 @@ class Node:
         return effects + self.joiner.on_fragment(peer, header, body, now)
 
     def _on_unreadable(self, event: ev.PayloadUnreadable, now: float) -> list[ev.Effect]:
-        number, kind = event.header.number, event.header.kind
+        number = event.header.number
+        kind = event.header.kind
         log_event = ev.Emit(
             "payload_unreadable", {"peer": event.peer.hex()[:8], "code": event.code, "why": event.reason}
         )

@@ -259,7 +259,8 @@ def test_clock_resumes_from_checkpoint(harness: ClockHarness) -> None:
     harness.begin()
     harness.receive_status(A, 200)
     harness.train_for(2)
-    before, state = harness.clock.samples, json.loads(json.dumps(harness.clock.state_dict()))
+    before = harness.clock.samples
+    state = json.loads(json.dumps(harness.clock.state_dict()))
     restarted = ClockHarness()
     restarted.clock.restore(state)
     restarted.own_samples = harness.own_samples

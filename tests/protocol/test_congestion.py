@@ -32,7 +32,8 @@ def record_round_trips(
 
 def test_window_grows_until_queue_is_near_target() -> None:
     """Under a permanently long queue, it shrinks to its minimum and no further."""
-    window, link_bytes_per_s = CongestionWindow(CONFIG.ours_target_s), 125_000
+    window = CongestionWindow(CONFIG.ours_target_s)
+    link_bytes_per_s = 125_000
     for _ in range(300):
         queue_s = max(0.0, window.bytes / link_bytes_per_s - 0.1)
         window.on_trip(queue_s, window.bytes / 4, window.bytes, now=0.0)
@@ -52,7 +53,8 @@ def test_a_window_that_is_not_used_does_not_grow() -> None:
 
 def test_link_stops_counting_as_slow_after_calm_period() -> None:
     """Momentum is not averaged over slow links, so two late answers must not mark a link as slow for good."""
-    window, now = CongestionWindow(CONFIG.ours_target_s), 0.0
+    window = CongestionWindow(CONFIG.ours_target_s)
+    now = 0.0
     for queue_s, in_flight, is_slow in ((0.3, 50_000, True), (0.0, 50_000, True), (0.0, 1_000, False)):
         for _ in range(60):
             now += CONFIG.memory_s / 50

@@ -79,10 +79,10 @@ def test_late_answer_is_still_applied() -> None:
     exchanges = Exchanges()
     exchange_id = send_offer(exchanges)
     assert effect_types(exchanges.on_tick(DEADLINES.first_s)) == [ev.GiveUp, ev.Emit]
-    assert exchanges.counts().open == 0 and exchanges.counts().late_id == 1 and exchanges.failed == 1
+    assert exchanges.counts().open == 0 and exchanges.counts().late == 1 and exchanges.failed == 1
     assert effect_types(exchanges.on_answer(B, answer(exchange_id), b"half")) == [ev.Apply]
     exchanges.on_mixed(ev.Mixed(exchange_id, 1, 0), now=60.0)
-    assert exchanges.completed == 1 and exchanges.counts().late_id == 0
+    assert exchanges.completed == 1 and exchanges.counts().late == 0
 
 
 def test_a_lost_link_frees_the_slot_at_once() -> None:
@@ -102,7 +102,7 @@ def test_the_table_of_late_exchanges_is_bounded() -> None:
         logged += event_names(effects)
         exchanges.on_offer_ready(effects[-1].exchange_id, b"", 0, 0.0)  # type: ignore[union-attr]
         exchanges.on_tick(20.0 * index + DEADLINES.max_s)
-    assert exchanges.counts().late_id <= LATE_MAX + 1
+    assert exchanges.counts().late <= LATE_MAX + 1
     assert logged.count("exchange_evicted") >= 8
 
 
@@ -114,7 +114,7 @@ def test_unsent_offer_is_forgotten() -> None:
     (slow_offer,) = exchanges.begin(B, 0.1, 1.0, 0.0)
     exchanges.on_tick(DEADLINES.first_s)
     assert effect_types(exchanges.on_offer_ready(slow_offer.exchange_id, b"x", 0, 9.0)) == [ev.Forget, ev.Emit]  # type: ignore[union-attr]
-    assert exchanges.counts().late_id == exchanges.counts().open == 0
+    assert exchanges.counts().late == exchanges.counts().open == 0
 
 
 def test_refused_exchange_is_forgotten() -> None:
@@ -130,7 +130,8 @@ def test_refused_exchange_is_forgotten() -> None:
 
 def test_backoff_doubles_with_each_refusal() -> None:
     """Offers to a peer that cannot answer waste both connections: a slow hub refused 96 % of them."""
-    exchanges, now = Exchanges(), 0.0
+    exchanges = Exchanges()
+    now = 0.0
     for wait_s in (DEADLINES.min_s, 2 * DEADLINES.min_s, 4 * DEADLINES.min_s):
         exchanges.on_refusal(B, send_offer(exchanges), "BUSY", now)
         assert exchanges.is_backing_off(B, now + 0.9 * wait_s) and not exchanges.is_backing_off(B, now + wait_s)
@@ -213,7 +214,8 @@ def test_an_offer_is_answered_once() -> None:
 
 def test_crossing_offers_move_shared_blocks_only_once() -> None:
     """If both were answered in full, the models would swap places. The offer of the lower key takes effect."""
-    a, b = Exchanges(key=A), Exchanges(key=B, first_id=70)
+    a = Exchanges(key=A)
+    b = Exchanges(key=B, first_id=70)
     late_id = send_offer(a, now=-100.0)
     a.on_tick(0.0)
     own_id = send_offer(a)

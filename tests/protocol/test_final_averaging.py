@@ -59,7 +59,8 @@ def test_all_average_in_pieces_if_one_link_is_slow(membership: Membership, is_sl
 
 
 def test_pieces_count_before_the_plan_and_go_on_beyond_the_time_limit(membership: Membership) -> None:
-    averaging, piece = start_averaging(membership), AnswerReady(A, 1, b"", blocks=10, failed=0, offered=0.1)
+    averaging = start_averaging(membership)
+    piece = AnswerReady(A, 1, b"", blocks=10, failed=0, offered=0.1)
     membership.set_status(has_slow_link=True)
     averaging.choose_form(all_support_pieces=True)
     receive_status(membership, A, Phase.TRAINING)
@@ -73,7 +74,8 @@ def test_pieces_count_before_the_plan_and_go_on_beyond_the_time_limit(membership
 
 
 def test_pieces_begin_without_a_member_that_does_not_stop(membership: Membership) -> None:
-    averaging, after_timeout = start_averaging(membership), PATIENCE_S + 1
+    averaging = start_averaging(membership)
+    after_timeout = PATIENCE_S + 1
     membership.set_status(has_slow_link=True)
     averaging.choose_form(all_support_pieces=True)
     receive_status(membership, A, Phase.SETTLING)
@@ -199,7 +201,8 @@ def test_exchanges_at_the_end_begin_some_round_trips_apart(membership: Membershi
 
     def count_started(round_trip_s: float) -> int:
         """Return how many exchanges begin within PATIENCE_S."""
-        averaging, times = start_averaging(membership), int(PATIENCE_S / EXCHANGE_EVERY_S)
+        averaging = start_averaging(membership)
+        times = int(PATIENCE_S / EXCHANGE_EVERY_S)
         return sum(averaging.should_exchange(round_trip_s, rng.random(), n * EXCHANGE_EVERY_S) for n in range(times))
 
     assert count_started(0.001) >= (PATIENCE_S - 0.75) / EXCHANGE_EVERY_S - 1, (
@@ -218,7 +221,8 @@ def test_dimension_exchange_reaches_the_mean(count: int) -> None:
     keys = [bytes([number]) * 32 for number in range(count)]
     plans = {key: DimensionExchange(key, [other for other in keys if other != key], exchanges=2) for key in keys}
     values = {key: float(2**number) for number, key in enumerate(keys)}
-    mean, spread = sum(values.values()) / count, max(values.values())
+    mean = sum(values.values()) / count
+    spread = max(values.values())
     exchanges = 0
     while pairs := [(key, plan.partner) for key, plan in plans.items() if plan.partner and plan.is_first]:
         first = min(plans[key].round for key, _ in pairs)
@@ -293,7 +297,8 @@ def test_round_ends_although_the_partner_has_counted_one_more_piece(membership: 
 
 
 def test_silent_partners_turn_is_taken_over_before_the_time_limit(membership: Membership) -> None:
-    averaging, round_trip_s = answering_pieces(membership, 0.5), PATIENCE_S / 2
+    averaging = answering_pieces(membership, 0.5)
+    round_trip_s = PATIENCE_S / 2
     assert not averaging.should_exchange(round_trip_s, 0.5, 1.0)
     overdue_at = OVERDUE_S + 3 * round_trip_s
     assert not averaging.is_over([A], overdue_at) and averaging.should_exchange(round_trip_s, 0.5, overdue_at)

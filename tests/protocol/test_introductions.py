@@ -115,7 +115,8 @@ def test_an_introduction_to_a_forbidden_address_is_refused(address: str) -> None
 @pytest.mark.parametrize(("introducers", "limit"), [(1, intro.FROM_ONE_MAX), (5, intro.FOLLOWED_MAX)])
 def test_accepted_introductions_are_rate_limited(introducers: int, limit: int) -> None:
     """Each makes us connect to an address that another member has chosen."""
-    links, punches = make_links(), 0
+    links = make_links()
+    punches = 0
     for number in range(introducers):
         add_neighbour(links, bytes([number]) * 32, f"192.0.2.{number + 1}:7")
     for number in range(200):

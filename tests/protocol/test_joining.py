@@ -190,7 +190,8 @@ def test_timeout_adapts_to_fragment_interval(joiner: Joiner) -> None:
     """A fast donor times out within a second; a slow one does not time out between two fragments."""
     for step_s, timeout_s in ((0.05, TIMEOUT_MIN_S), (3.0, 6.0)):
         joiner = make_joiner(member_update(A), fragments=100)
-        todo, now = fragment_requests(joiner.on_tick(0.0, [A])), 0.0
+        todo = fragment_requests(joiner.on_tick(0.0, [A]))
+        now = 0.0
         for _ in range(40):
             now += step_s
             peer, index = todo.pop(0)
@@ -252,7 +253,8 @@ def test_a_refusal_sends_us_to_another_donor(joiner: Joiner) -> None:
 
 def test_backoff_from_busy_donor_doubles_with_jitter(joiner: Joiner) -> None:
     """Jitter keeps many newcomers from retrying together. A delivered fragment resets the back-off."""
-    now, backoffs = 0.0, []
+    now = 0.0
+    backoffs = []
     for _ in range(8):
         for _, index in fragment_requests(joiner.on_tick(now, [A])):
             joiner.on_refusal(A, index, "BUSY", (), now, [A])
@@ -279,7 +281,8 @@ def test_joiner_dials_suggested_donors_first() -> None:
 
 def test_member_list_is_requested_only_while_donors_are_lacking() -> None:
     """A list of members has tens of kilobytes: a hundred newcomers that ask every second would be a flood."""
-    with_two_donors, with_one_donor = make_joiner(member_update(A), member_update(B)), make_joiner(member_update(A))
+    with_two_donors = make_joiner(member_update(A), member_update(B))
+    with_one_donor = make_joiner(member_update(A))
 
     def requests(joiner: Joiner) -> int:
         effects = [effect for second in range(60) for effect in joiner.on_tick(float(second), [C])]
@@ -331,7 +334,8 @@ def bad_comparison(*peers: bytes) -> ev.DonorsCompared:
 
 
 def test_two_bad_donors_that_mask_each_other_are_replaced_in_turn() -> None:
-    joiner, members = joiner_with_accurate_members(A, B, C, D), [A, B, C, D]
+    joiner = joiner_with_accurate_members(A, B, C, D)
+    members = [A, B, C, D]
     download_all(joiner, [A, B])
     effects = joiner.on_compared(bad_comparison(A, B), 0.2, members)
     assert event_names(effects) == ["donors_compared", "donor_doubted"]
@@ -348,7 +352,10 @@ def test_two_bad_donors_that_mask_each_other_are_replaced_in_turn() -> None:
 def test_refetching_from_suspicious_donors_is_bounded(reachable: int, doubts: int) -> None:
     """All donors may be honest but lag behind. A part is discarded only if another member can serve it at once."""
     members = [bytes([number]) * 32 for number in range(8)]
-    joiner, linked, logged, now = joiner_with_accurate_members(*members), members[:reachable], [], 0.0
+    joiner = joiner_with_accurate_members(*members)
+    linked = members[:reachable]
+    logged = []
+    now = 0.0
     while not joiner.is_done:
         effects = joiner.on_tick(now, linked)
         while effects:
@@ -417,7 +424,9 @@ def test_one_donor_in_the_whole_swarm_is_compared_at_once() -> None:
 
 def run_until_give_up(joiner: Joiner, until_s: float) -> tuple[float, str, list[float]]:
     """Tick until the joiner gives up. Return the time, the reason, and the times of its `no_donor` events."""
-    progress, report_times, now = RunProgress(joiner._membership, 10**9), [], 0.0
+    progress = RunProgress(joiner._membership, 10**9)
+    report_times = []
+    now = 0.0
     while now < until_s:
         report_times += [now] * event_names(joiner.on_tick(now, [C])).count("no_donor")
         if why := joiner.give_up_reason(progress, now):

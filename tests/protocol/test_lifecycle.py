@@ -111,7 +111,8 @@ class LifecycleHarness:
 
     def serve_download(self, loss: float = 0.4, asked_from: int = 0) -> None:
         """Serve the fragment requests in `effects[asked_from:]`. With the default loss, the donors are trusted."""
-        joiner, now = self.lifecycle.joiner, self.now
+        joiner = self.lifecycle.joiner
+        now = self.now
         pending = [*self.effects[asked_from:], *joiner.on_tick(now, self.links.up)]
         while pending:
             match pending.pop(0):
@@ -129,7 +130,9 @@ class LifecycleHarness:
 
 def test_initial_source_of_state_depends_on_seeds_and_checkpoint() -> None:
     """A founder's state is its own, a newcomer's is the swarm's, and a node that comes back does not know yet."""
-    founder, newcomer, restarted = LifecycleHarness(), LifecycleHarness(SEEDS), LifecycleHarness(SEEDS, CHECKPOINT)
+    founder = LifecycleHarness()
+    newcomer = LifecycleHarness(SEEDS)
+    restarted = LifecycleHarness(SEEDS, CHECKPOINT)
     assert [harness.lifecycle.source for harness in (founder, newcomer, restarted)] == [
         Source.OWN,
         Source.SWARM,

@@ -161,7 +161,9 @@ def test_a_small_swarm_rotates_nothing(links: Links) -> None:
 
 def test_burst_of_newcomers_does_not_evict_links_in_use(links: Links) -> None:
     """Links to trained members and links with a download stay. Newcomers that are not being served are dropped."""
-    trained, served, status = key(0), key(1), Status(1, Phase.TRAINING, links=8)
+    trained = key(0)
+    served = key(1)
+    status = Status(1, Phase.TRAINING, links=8)
     links._membership.on_updates(trained, [Update(trained, "x:1", 0, State.ALIVE, status)], 0.0)
     add_members(links, *map(key, range(1, 60)))
     links.protected_peers = lambda: [served]

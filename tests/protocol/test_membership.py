@@ -50,7 +50,8 @@ def membership() -> Membership:
 
 def wait(membership: Membership, since: float, seconds: float, linked: tuple[bytes, ...] = ()) -> list[ev.Effect]:
     """Advance the time one deadline at a time. After a larger jump, the node would extend all its timeouts."""
-    effects, now = [], since
+    effects = []
+    now = since
     while now < since + seconds:
         now = min(since + seconds, max(now + 0.01, membership.next_deadline()))
         effects += membership.on_tick(now, linked)
@@ -292,7 +293,7 @@ def test_suspicion_is_ignored_right_after_direct_contact(membership: Membership)
 
 
 def test_indirect_ack_counts_only_from_peer_that_was_asked(membership: Membership) -> None:
-    """Whoever was not asked cannot keep a dead member alive."""
+    """A peer that was not asked cannot keep a dead member alive."""
     number = wait_for_probe(membership, A, 0.0)
     membership.on_ack(B, msg.Ack(number), 2.1)
     assert membership.probes == 1
@@ -385,7 +386,8 @@ def test_incarnation_does_not_overflow(membership: Membership) -> None:
 
 def test_in_a_large_swarm_a_neighbour_makes_up_for_a_missed_refutation() -> None:
     """While hundreds join, a refutation may never find room in a message to us."""
-    membership, neighbour = Membership(ME, "m:1", random.Random(1)), Membership(A, "a:1", random.Random(2))
+    membership = Membership(ME, "m:1", random.Random(1))
+    neighbour = Membership(A, "a:1", random.Random(2))
     other_members = [make_update(bytes([number]) * 32) for number in range(msg.UPDATES_MAX)]
     membership.on_updates(A, (make_update(A), *other_members, make_update(B, State.SUSPECT)), 0.0)
     neighbour.on_updates(ME, (make_update(ME), *other_members, make_update(B, incarnation=1)), 0.0)

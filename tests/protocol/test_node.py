@@ -135,7 +135,8 @@ def test_only_one_of_two_crossing_final_offers_is_answered() -> None:
         node = start_node(samples_total=1_000)
         connect_peer(node, peer, Phase.SETTLING, samples=900)
         node.handle(STEP, 1.0)
-        picks, now = [], 1.0
+        picks = []
+        now = 1.0
         while not picks:  # B should begin, so we offer only once it is overdue
             now = node.life.settling.next_deadline()
             picks = effects_of_type(node.handle(ev.Tick(), now), ev.PickBlocks)
@@ -177,7 +178,8 @@ def test_status_is_reported_once_per_second() -> None:
 def test_node_with_unreachable_seed_does_not_busy_loop() -> None:
     """It keeps dialing, with only a few ticks per second."""
     node = start_node(seeds=((A, "a:1"),))
-    now, ticks = 0.0, 0
+    now = 0.0
+    ticks = 0
     while now < 60:
         now = max(now, node.next_deadline())
         node.handle(ev.Tick(), now)

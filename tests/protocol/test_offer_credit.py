@@ -22,8 +22,10 @@ def count_answered_offers(
 
     The offers of `large_peer` are twenty times the size of the others'.
     """
-    membership, rng = Membership(ME, "m:1", random.Random(1)), random.Random(2)
-    credit, counts = OfferCredit(membership), Counter[bytes]()
+    membership = Membership(ME, "m:1", random.Random(1))
+    rng = random.Random(2)
+    credit = OfferCredit(membership)
+    counts = Counter[bytes]()
     credit.on_own_offer(own_blocks)
     for second in range(1, SECONDS + 1):
         for peer, speed in steps_per_s.items():

@@ -131,9 +131,12 @@ def report_steps(
     pacing: Pacing, step_s: float, seconds: float, begin_s: float = 0.0, **report_fields: float
 ) -> list[Emit]:
     """Send trainer reports for `seconds`, and return the logged events."""
-    events, now, steps = [], begin_s, round(begin_s / step_s)
+    events = []
+    now = begin_s
+    steps = round(begin_s / step_s)
     while now < begin_s + seconds:
-        steps, now = steps + 10, now + 10 * step_s
+        steps = steps + 10
+        now = now + 10 * step_s
         effects = pacing.on_steps(StepsDone(steps, 32 * steps, 1.0, step_s, step_s, step_s, **report_fields), now)
         events += [effect for effect in effects if isinstance(effect, Emit)]
     return events
@@ -186,7 +189,8 @@ def test_the_pace_follows_the_cost_of_the_first_exchanges_at_once() -> None:
 def test_shrunk_exchanges_send_no_more_per_step_than_requested(limit: dict[str, float]) -> None:
     """A narrow window makes exchanges smaller. It must not make them disproportionately more frequent."""
     measurements = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.004, share=0.0025)
-    unlimited, limited = decide(measurements), decide(replace(measurements, **limit))
+    unlimited = decide(measurements)
+    limited = decide(replace(measurements, **limit))
     assert limited.blocks < unlimited.blocks
     assert limited.blocks / limited.every_steps <= 1.05 * unlimited.blocks / unlimited.every_steps
 
@@ -261,7 +265,8 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
 
 @pytest.mark.parametrize(("setting", "expected"), [("auto", [2, 5, 8]), ("off", [])])
 def test_second_moments_go_with_the_share_of_offers_that_the_rule_asks_for(setting: str, expected: list[int]) -> None:
-    pacing, offers_with_moments = make_pacing(Exchanges(), has_second_moments=True, average_momentum=setting), []
+    pacing = make_pacing(Exchanges(), has_second_moments=True, average_momentum=setting)
+    offers_with_moments = []
     for number in range(9):
         with_moments = pacing.sends_moments(StepsDone(number, number, 1.0, 0.1, 0.1, second_moments=0.34))
         pacing.on_tried([PickBlocks(number, 0.1, False, with_moments)], number)
@@ -296,7 +301,8 @@ def test_projections_larger_than_an_exchange_do_not_shrink_offers_to_nothing() -
 
 
 def test_first_offers_are_three_small_ones_at_once() -> None:
-    pacing, shares = make_pacing(Exchanges(), has_measured_link=False, parameters=10**7), []
+    pacing = make_pacing(Exchanges(), has_measured_link=False, parameters=10**7)
+    shares = []
     report_steps(pacing, 0.03, 0.1)
     while pacing.is_wanted:
         shares.append(pacing.share_with(PEER))
@@ -306,7 +312,8 @@ def test_first_offers_are_three_small_ones_at_once() -> None:
 
 @pytest.mark.parametrize("step_s", [0.2, 0.8, 2.0])
 def test_streamed_model_with_long_steps_uses_most_of_its_cap_and_no_more(step_s: float) -> None:
-    cap, send_times = 100_000.0, []
+    cap = 100_000.0
+    send_times = []
     pacing = make_pacing(Exchanges(), upload_bytes_per_s=cap, is_streamed=True, parameters=10**8)
     report_steps(pacing, step_s, 1)
     size = int(pacing.decision.blocks * pacing._full_exchange_bytes)

@@ -41,18 +41,21 @@ def test_partners_are_chosen_uniformly() -> None:
 
 @pytest.mark.parametrize("count", [2, 4, 8])
 def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> None:
-    keys, blocks = [bytes([number]) * 32 for number in range(count)], 30
+    keys = [bytes([number]) * 32 for number in range(count)]
+    blocks = 30
     peers = {key: [other for other in keys if other != key] for key in keys}
     partners = {key: Partners(make_membership(key, peers[key]), random.Random(1)) for key in keys}
     last_partner = {key: np.zeros(blocks, np.int32) for key in keys}
     history = []
     for _ in range(count - 1):
-        next_partner, exchanges = {key: tags.copy() for key, tags in last_partner.items()}, Counter()
+        next_partner = {key: tags.copy() for key, tags in last_partner.items()}
+        exchanges = Counter()
         for key in keys:
             for peer in peers[key]:
                 turn = partners[key].turn_of(peer, peers[key])
                 due = Candidates.of(slice(0, blocks), np.zeros(blocks), last_partner[key], 0.01, peer, turn).is_turn
-                next_partner[key][due], next_partner[peer][due] = tag_of(peer), tag_of(key)
+                next_partner[key][due] = tag_of(peer)
+                next_partner[peer][due] = tag_of(key)
                 exchanges.update((side, block) for side in (key, peer) for block in np.flatnonzero(due))
         assert len(exchanges) == count * blocks and set(exchanges.values()) == {1}
         last_partner = next_partner
@@ -61,7 +64,8 @@ def test_partner_cycle_averages_each_block_in_perfect_matchings(count: int) -> N
 
 
 def test_partner_cycle_survives_lost_partner_and_weighs_less_in_large_offers() -> None:
-    partners, departed_tags = Partners(make_membership(), random.Random(1)), np.full(12, tag_of(b"gone"), np.int32)
+    partners = Partners(make_membership(), random.Random(1))
+    departed_tags = np.full(12, tag_of(b"gone"), np.int32)
 
     def weights(share: float, peer: bytes) -> np.ndarray:
         turn = partners.turn_of(peer, OTHERS)

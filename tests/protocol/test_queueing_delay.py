@@ -15,7 +15,9 @@ class Peer:
     """A simulated peer whose clock has the offset `ahead_s` and the relative rate error `drift`."""
 
     def __init__(self, key: bytes, ahead_s: float = 0.0, drift: float = 0.0) -> None:
-        self.key, self.ahead_s, self.drift = key, ahead_s, drift
+        self.key = key
+        self.ahead_s = ahead_s
+        self.drift = drift
 
     def clock(self, now: float) -> float:
         return self.ahead_s + now * (1 + self.drift)
@@ -33,7 +35,8 @@ class Peer:
 @pytest.mark.parametrize("ahead_s", [0.0, 1e7, -1e7, 2**32 / STAMPS_PER_S - 3.0, 12345.6789])
 def test_queue_is_attributed_to_correct_end(ahead_s: float) -> None:
     """This holds for any clock offset, including one near the point where stamps wrap around."""
-    queues, peer = QueueingDelay(), Peer(PEERS[0], ahead_s)
+    queues = QueueingDelay()
+    peer = Peer(PEERS[0], ahead_s)
     for index, (ours_s, remote_delay_s) in enumerate([(0.0, 0.0), (0.4, 0.0), (0.4, 0.0), (0.0, 0.7), (0.0, 0.7)]):
         assert peer.exchange(queues, 100.0 + index, 0.03 + ours_s, 0.02 + remote_delay_s)
         if index in (2, 4):
@@ -43,7 +46,8 @@ def test_queue_is_attributed_to_correct_end(ahead_s: float) -> None:
 
 def test_processing_time_does_not_count_as_queue() -> None:
     """The time that a peer needs to finish its step is not part of either one-way delay."""
-    queues, peer = QueueingDelay(), Peer(PEERS[0])
+    queues = QueueingDelay()
+    peer = Peer(PEERS[0])
     for index in range(6):
         peer.exchange(queues, 10.0 + 5 * index, 0.01, 0.01, processing_s=3.0 * (index % 2))
         assert max(queues.ours_s(10.0 + 5 * index), queues.remote_delay_s(PEERS[0])) < 1e-3
@@ -52,7 +56,9 @@ def test_processing_time_does_not_count_as_queue() -> None:
 @pytest.mark.parametrize("drift", [1e-4, -1e-4])
 def test_drifting_clocks_do_not_look_like_a_queue(drift: float) -> None:
     """Clocks drift ten times as much as a quartz does, for two hours, while queues vary at both ends."""
-    rng, queues, peer = random.Random(3), QueueingDelay(), Peer(PEERS[0], 50.0, drift)
+    rng = random.Random(3)
+    queues = QueueingDelay()
+    peer = Peer(PEERS[0], 50.0, drift)
     max_error_s = 0.0
     for index in range(14_400):
         now = 10.0 + 0.5 * index
@@ -68,7 +74,8 @@ def test_drifting_clocks_do_not_look_like_a_queue(drift: float) -> None:
 
 def test_standing_queue_is_not_mistaken_for_base_delay() -> None:
     """One-way minima expire because clocks drift. The round-trip minimum does not, and still reveals the queue."""
-    queues, peer = QueueingDelay(), Peer(PEERS[0])
+    queues = QueueingDelay()
+    peer = Peer(PEERS[0])
     peer.exchange(queues, 0.0, 0.02, 0.02)
     for index in range(3_600):
         peer.exchange(queues, 1.0 + index, 0.52, 0.02)
@@ -103,7 +110,8 @@ def test_one_dishonest_peer_cannot_skew_estimate_of_our_queue(lie_s: float) -> N
 @pytest.mark.parametrize("seed", range(20))
 def test_arbitrary_stamps_give_delays_within_round_trip(seed: int) -> None:
     """The table of peers also stays bounded."""
-    rng, queues = random.Random(seed), QueueingDelay()
+    rng = random.Random(seed)
+    queues = QueueingDelay()
     for index in range(2_000):
         peer = rng.randrange(2 * PEERS_MAX).to_bytes(32, "big")
         outbound = rng.choice([0, 1, STAMPS - 1, STAMPS // 2, rng.randrange(STAMPS), rng.randrange(3_000)])

@@ -18,7 +18,9 @@ CLOSE, FAR = 0.01, 1.0
 
 class Member:
     def __init__(self, members: int, warmup: float = 0.0) -> None:
-        self.members, self.steps, self.progress = members, 0, 0.5
+        self.members = members
+        self.steps = 0
+        self.progress = 0.5
         self.scale = RateScale(lambda: self.members, True, warmup)
 
     def train(self, steps: int, distance: float | None, every: int = 2, share: float = 0.5) -> list[float]:
@@ -107,8 +109,10 @@ def test_requested_share_grows_with_squared_distance_and_anticipates_warm_up() -
 
 def test_factor_does_not_steepen_warm_up() -> None:
     """During the warm-up, models are close only because the learning rate is still low."""
-    early, at_peak = Member(8, warmup=0.2), Member(8, warmup=0.2)
-    early.progress, at_peak.progress = 0.05, 0.2
+    early = Member(8, warmup=0.2)
+    at_peak = Member(8, warmup=0.2)
+    early.progress = 0.05
+    at_peak.progress = 0.2
     assert early.train(400, 0.025)[-1] == pytest.approx(at_peak.train(400, 0.1)[-1])
 
 

@@ -25,7 +25,8 @@ def make_readers(weights: dict[bytes, float], chunks: int = CHUNKS) -> Readers:
 @pytest.mark.parametrize("seed", range(5))
 def test_each_member_reads_its_share(seed: int) -> None:
     weights = {key: 2.0 ** (number % 4) for number, key in enumerate(keys(8, seed))}
-    readers, assigned = make_readers(weights), []
+    readers = make_readers(weights)
+    assigned = []
     for key, weight in weights.items():
         expected = CHUNKS * weight / sum(weights.values())
         assigned += readers.read_by(key, range(CHUNKS))
@@ -35,7 +36,8 @@ def test_each_member_reads_its_share(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_assignment_is_independent_of_membership_history(seed: int) -> None:
-    rng, all_keys = random.Random(seed), keys(12, seed)
+    rng = random.Random(seed)
+    all_keys = keys(12, seed)
     weights = {key: 2.0 ** rng.randint(1, 6) for key in all_keys[:7]}
     late = make_readers(weights, 300)
     early = Readers(300)

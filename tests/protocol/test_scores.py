@@ -36,8 +36,10 @@ def test_accuracy_weights_all_members_samples_equally() -> None:
 
 def test_many_classes_are_reported_in_rotation() -> None:
     """A status holds only a few classes, so the receiver collects them over several statuses."""
-    sender, receiver = Membership(A, "h:1", random.Random(1)), Membership(B, "h:2", random.Random(2))
-    sender_scores, receiver_scores = Scores(sender), Scores(receiver)
+    sender = Membership(A, "h:1", random.Random(1))
+    receiver = Membership(B, "h:2", random.Random(2))
+    sender_scores = Scores(sender)
+    receiver_scores = Scores(receiver)
     rows = tuple((label, label % 3, 3) for label in range(3 * SCORES_MAX - 5))
     sender_scores.on_evaluated(rows, is_last=False)
     for sequence in range(3):
@@ -67,7 +69,8 @@ def test_scores_of_member_that_left_early_are_excluded() -> None:
 def test_final_evaluation_waits_for_all_scores_until_timeout() -> None:
     """All members then report the same accuracy. One that hangs delays the others by ten seconds."""
     membership = Membership(A, "h:1", random.Random(1))
-    evaluation, scores = FinalEvaluation(membership), Scores(membership)
+    evaluation = FinalEvaluation(membership)
+    scores = Scores(membership)
     receive_scores(membership, B, ((0, 1, 9),))
     evaluation.begin(100.0)
     assert not evaluation.is_over(100.5)
@@ -91,8 +94,11 @@ def test_final_result_excludes_scores_of_local_models() -> None:
 
 def test_the_final_evaluation_waits_for_all_classes_of_a_member_that_has_many() -> None:
     """Its first status after the final averaging has only some of them; the other rows are still of its own copy."""
-    sender, receiver = Membership(A, "h:1", random.Random(1)), Membership(B, "h:2", random.Random(2))
-    sender_scores, receiver_scores, evaluation = Scores(sender), Scores(receiver), FinalEvaluation(receiver)
+    sender = Membership(A, "h:1", random.Random(1))
+    receiver = Membership(B, "h:2", random.Random(2))
+    sender_scores = Scores(sender)
+    receiver_scores = Scores(receiver)
+    evaluation = FinalEvaluation(receiver)
     sender.set_status(phase=Phase.SETTLING)
     labels = range(2 * SCORES_MAX + 1)
     sender_scores.on_evaluated([(label, 3, 3) for label in labels], is_last=False)

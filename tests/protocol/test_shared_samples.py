@@ -23,7 +23,8 @@ class Chain:
             if isinstance(effect, TakeShared):
                 self.received[sender].append(effect.parcel)
             elif isinstance(effect, SendPayload):
-                node, linked = self.nodes[effect.peer], self.links[effect.peer]
+                node = self.nodes[effect.peer]
+                linked = self.links[effect.peer]
                 self.deliver(effect.peer, node.on_piece(sender, effect.header.number, effect.body, 0.0, linked))
             elif isinstance(effect, Send) and isinstance(effect.message, SharedList):
                 self.deliver(effect.peer, self.nodes[effect.peer].on_list(sender, effect.message, 0.0))
@@ -42,7 +43,8 @@ def test_a_parcel_reaches_members_without_a_link_to_its_owner() -> None:
 
 def test_request_to_busy_member_is_repeated() -> None:
     """Exchanges have priority, so a member with a busy connection does not answer."""
-    node, owner = SharedSamples((), 0), SharedSamples([PARCEL], 0)
+    node = SharedSamples((), 0)
+    owner = SharedSamples([PARCEL], 0)
     (request,) = node.on_list(A, SharedList(((digest_of(PARCEL), len(PARCEL)),)), 0.0)
     assert isinstance(request, Send) and isinstance(request.message, SharedRequest)
     assert owner.on_request(B, request.message, is_busy=True) == []
@@ -53,7 +55,8 @@ def test_request_to_busy_member_is_repeated() -> None:
 
 def test_download_switches_source_and_rejects_wrong_digest() -> None:
     """A disconnects, and B sends data that does not match the announced digest."""
-    node, announcement = SharedSamples((), 0), SharedList(((digest_of(PARCEL), 10),))
+    node = SharedSamples((), 0)
+    announcement = SharedList(((digest_of(PARCEL), 10),))
     node.on_list(A, announcement, 0.0)
     node.on_list(B, announcement, 0.0)
     assert node.on_link_down(A, 1.0) == [Send(B, SharedRequest(digest_of(PARCEL), 0))]
@@ -73,7 +76,8 @@ def test_memory_is_bounded_despite_many_announced_parcels() -> None:
 
 
 def test_listing_parcels_again_with_larger_sizes_does_not_lift_the_bound() -> None:
-    node, digests = SharedSamples((), 0), [bytes([number]) * 16 for number in range(20)]
+    node = SharedSamples((), 0)
+    digests = [bytes([number]) * 16 for number in range(20)]
     for size in (1, SHARED_BYTES_MAX):
         node.on_list(A, SharedList(tuple((digest, size) for digest in digests)), 0.0)
     assert sum(node._sizes.values()) <= ALL_BYTES_MAX
@@ -88,7 +92,8 @@ def test_long_parcel_list_is_split_into_several_messages() -> None:
 
 def test_a_parcel_that_is_larger_than_listed_is_refused() -> None:
     """The bound counts listed sizes, so parcels listed as one byte each could fill the memory."""
-    node, parcel = SharedSamples((), 0), PARCEL[:PIECE_BYTES]
+    node = SharedSamples((), 0)
+    parcel = PARCEL[:PIECE_BYTES]
     node.on_list(A, SharedList(((digest_of(parcel), 1),)), 0.0)
     assert TakeShared(parcel) not in node.on_piece(A, 0, digest_of(parcel) + parcel, 0.0, [A])
     assert node.on_link_up(B) == []

@@ -48,7 +48,7 @@ def test_ending_requires_strict_majority(membership: Membership) -> None:
 
 
 def test_vote_of_member_that_finished_and_left_still_counts(membership: Membership) -> None:
-    """So the last member does not train on alone. A member that was merely stopped has no vote."""
+    """Otherwise the last member would train on alone. A member that was merely stopped has no vote."""
     stopping = Stopping(membership)
     for member_id in (1, 2):
         receive_vote(membership, member_id, wants_end=False, phase=Phase.DONE, state=State.LEFT)

@@ -97,7 +97,8 @@ class SharedSamples:
         download = self._download
         if download is None or (peer, offset) != (download.peer, len(download.content)):
             return []
-        digest, piece = body[:DIGEST_BYTES], body[DIGEST_BYTES:]
+        digest = body[:DIGEST_BYTES]
+        piece = body[DIGEST_BYTES:]
         if digest != download.digest or not piece:
             return []
         download.content += piece

@@ -168,7 +168,8 @@ class ChunkTransfer:
 
     def on_request(self, peer: bytes, request: msg.PieceRequest, is_busy: bool, now: float) -> list[Effect]:
         """Serve or refuse a request for a piece. `is_busy` means that our connection has a backlog."""
-        chunk, number = request.chunk, request.number
+        chunk = request.chunk
+        number = request.number
         has_chunk = chunk == msg.MANIFEST or (chunk < len(self._settings.sizes) and self.held >> chunk & 1)
         if not self._settings.sizes or not has_chunk:
             return [self._refuse(peer, number, "NO_SUCH_CHUNK")]

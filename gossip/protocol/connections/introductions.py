@@ -278,7 +278,8 @@ class Introductions:
         return msg.Neighbours(tuple(candidates), tuple(same_ip[: msg.NEIGHBOURS_MAX]))
 
     def _can_introduce(self, asker: bytes, wanted: bytes) -> bool:
-        requester, target = self._neighbours[asker], self._neighbours.get(wanted)
+        requester = self._neighbours[asker]
+        target = self._neighbours.get(wanted)
         if target is None or not self._membership.is_alive(wanted):
             return False
         if requester.ip == target.ip or (requester.is_listening_port and target.is_listening_port):
@@ -304,7 +305,8 @@ class Introductions:
             return [Send(asker, self._list_for(asker))]
         self._made_introductions.add(asker, now)
         self._membership.late_refutations.has_routers = True
-        requester, target = self._neighbours[asker], self._neighbours[wanted]
+        requester = self._neighbours[asker]
+        target = self._neighbours[wanted]
         # An end that we see at its listening port is dialed there. Otherwise the lower key dials, so that the roles are
         # the same if both ends ask at once. A client accepts no links, so it always dials.
         is_client = asker not in self._membership.members

@@ -140,7 +140,8 @@ class Links:
         """Link to members that are needed now, such as donors, even beyond LINKS_WANTED. Back-off still holds."""
         effects: list[Effect] = []
         for peer in peers:
-            member, retry = self._membership.members[peer], self._retry.get(peer)
+            member = self._membership.members[peer]
+            retry = self._retry.get(peer)
             if self._needs_introduction(peer):
                 effects += self.introductions.ask_for_lists(now)
                 effects += self.introductions.ask_for(peer, now)

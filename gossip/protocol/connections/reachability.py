@@ -201,5 +201,6 @@ def _advice(address: str) -> str:
     fixed_port = port if port.isdigit() and int(port) < EPHEMERAL_PORT_MIN else USUAL_PORT
     return (
         f"others cannot dial this node at {address}: it takes part all the same; to let newcomers join through it, "
-        f"forward TCP port {fixed_port} to this machine and pass --listen {fixed_port} --advertise HOST:{fixed_port}, or use --meet"
+        f"forward TCP port {fixed_port} to this machine and pass --listen {fixed_port} --advertise HOST:{fixed_port}, "
+        "or use --meet"
     )

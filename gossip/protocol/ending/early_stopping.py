@@ -52,7 +52,8 @@ def is_plateau(history: Sequence[Measured]) -> bool:
     Both the mean and the best value are compared: with non-IID data, one bad evaluation can hide the gain of several.
     """
     size = max(WINDOW_MIN, len(history) // 4)
-    previous, latest = history[-2 * size : -size], history[-size:]
+    previous = history[-2 * size : -size]
+    latest = history[-size:]
     if len(previous) < size or latest[-1].steps - previous[0].steps < WINDOW_STEPS_MIN:
         return False
     accuracy_gain = fmean(result.accuracy for result in latest) - fmean(result.accuracy for result in previous)

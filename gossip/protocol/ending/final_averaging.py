@@ -62,7 +62,7 @@ ANSWERED_SHARE = 0.9
 # The first pieces of a round, up to this fraction of the model, get more bits because they hold running statistics.
 FINE_SHARE = 0.05
 ROUNDING = 1e-9  # tolerance for rounding errors in a sum of fractions
-SLOWER_MAX = 10.0  # a partner's step is waited for if it is at most so many times as long as ours
+SLOWER_MAX = 10.0  # a partner's step is waited for if it is at most this many times as long as ours
 
 
 class FinalAveraging:

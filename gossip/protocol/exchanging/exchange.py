@@ -263,7 +263,8 @@ class Exchanges:
     def on_refusal(self, peer: bytes, exchange_id: int, code: str, now: float) -> list[Effect]:
         if not self.pending_offer(peer, exchange_id):
             return [self._dropped_event("refusal", peer, exchange_id)]
-        first_s, max_s = self._config.min_s, self._config.backoff_max_s
+        first_s = self._config.min_s
+        max_s = self._config.backoff_max_s
         self._backoffs.setdefault(peer, Backoff(min(first_s, max_s))).fail(now, max_s)
         return self._fail(exchange_id, code)
 
@@ -339,7 +340,8 @@ class Exchanges:
         )
 
     def on_answer_ready(self, event: ev.AnswerReady, step: int, now: float) -> list[Effect]:
-        peer, exchange_id = event.peer, event.exchange_id
+        peer = event.peer
+        exchange_id = event.exchange_id
         header, offer_lag = self._answering.pop((peer, exchange_id))
         self.answered += 1
         # The offer's incarnation goes back, so that the peer can tell whether it has restarted since.

@@ -144,7 +144,8 @@ def _explain_interval(measurements: Measurements, interval: int, delay_limit: fl
         return f"every {interval} steps: the round trip takes {_format_ms(measurements.round_trip_s)}, {step}"
     if math.ceil(cpu_limit) >= interval:
         return f"every {interval} steps: exchanging the whole model costs each side {cost} of CPU, {step}"
-    return f"every {interval} steps, as the update rule asks: a round trip of {_format_ms(measurements.round_trip_s)} is no limit"
+    round_trip = _format_ms(measurements.round_trip_s)
+    return f"every {interval} steps, as the update rule asks: a round trip of {round_trip} is no limit"
 
 
 def _limit_to_upload_cap(

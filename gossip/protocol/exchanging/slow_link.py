@@ -41,11 +41,12 @@ class SlowLinkWatch:
             return []
         averagings = bytes_per_s * run_s / self._model_bytes
         factor = math.ceil(AVERAGINGS_RECOMMENDED / averagings)
-        observation = f"at {_format_speed(bytes_per_s)}, this link averages the model only {averagings:.2g} times in the whole run"
+        speed = _format_speed(bytes_per_s)
+        observation = f"at {speed}, this link averages the model only {averagings:.2g} times in the whole run"
         consequence = "unless members have different data, they will hardly beat one machine alone"
         advice = (
-            f"an upload of {_format_speed(factor * bytes_per_s)}, a run {factor} times as long, or 1/{factor} of the trained "
-            "parameters, as with frozen layers or LoRA"
+            f"an upload of {_format_speed(factor * bytes_per_s)}, a run {factor} times as long, "
+            f"or 1/{factor} of the trained parameters, as with frozen layers or LoRA"
         )
         self._has_reported = True
         return [Emit.finding(KIND, observation, consequence, advice)]

@@ -47,7 +47,8 @@ class SmoothedTime:
 
     def measure(self, seconds: float) -> None:
         if self.mean_s == 0.0:
-            self.mean_s, self.deviation_s = seconds, seconds / 2
+            self.mean_s = seconds
+            self.deviation_s = seconds / 2
         else:
             self.deviation_s += (abs(seconds - self.mean_s) - self.deviation_s) / 4
             self.mean_s += (seconds - self.mean_s) / 8

@@ -4,9 +4,9 @@ When a link opens, each end sends a `Greeting` with its version and its features
 node ignores fields, kinds and features that it does not know. Older nodes send no greeting, and refuse all of these.
 
 To add a field, append it to its dataclass in messages.py, with a default that means "unknown". It is sent only where
-it differs from the default, and the engine removes it for older peers (`to_legacy_message`); a client has to call that itself.
-A node that does not know a field of `Status` drops it when it passes the status on. Use numbers, strings, bytes and
-tuples, within the limits in net/wire.py. Nested tuples, enums and the bodies of payloads cannot be extended: add a
+it differs from the default, and the engine removes it for older peers (`to_legacy_message`); a client has to call that
+itself. A node that does not know a field of `Status` drops it when it passes the status on. Use numbers, strings, bytes
+and tuples, within the limits in net/wire.py. Nested tuples, enums and the bodies of payloads cannot be extended: add a
 field or a kind instead.
 
 To add a kind of control message, add its dataclass to `Message`, append it to `_KINDS` in net/wire.py, and handle it in

@@ -86,7 +86,7 @@ class State(enum.IntEnum):
 
 @with_plain_members
 class Phase(enum.IntEnum):
-    """What a member is doing."""
+    """The stage of a member's life cycle."""
 
     JOINING = 0  # has no model of the swarm yet: can neither exchange nor give one to newcomers
     TRAINING = 1

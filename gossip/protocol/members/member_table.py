@@ -62,7 +62,8 @@ class MemberTable(dict[bytes, Member]):
     def set_state(self, member: Member, state: State, now: float) -> None:
         """Set the state that `member` is believed to be in."""
         self._remove_from_indices(member)
-        member.state, member.since = state, now
+        member.state = state
+        member.since = now
         self._add_to_indices(member)
         self.changed[member.key] = None
 
@@ -127,7 +128,8 @@ class MemberTable(dict[bytes, Member]):
 
         Gone members are drawn no more often than living ones, although an old swarm has far more of them.
         """
-        living, gone = self._keys_by_liveness[True].keys, self._keys_by_liveness[False].keys
+        living = self._keys_by_liveness[True].keys
+        gone = self._keys_by_liveness[False].keys
         pool_size = len(living) + min(len(living), len(gone))
         chosen = dict.fromkeys(exclude)
         excluded_count = len(chosen)

@@ -370,7 +370,10 @@ def _run_s_now(member: Member, now: float) -> float:
 
 
 def _correction_to(local_value: float, median: float, band: float, progress: float) -> float:
-    """Returns the correction that moves `local_value` to within `band` of `median`, clipped to [-progress / 2, progress]."""
+    """Returns the correction that moves `local_value` to within `band` of `median`.
+
+    It is clipped to [-progress / 2, progress], so that the clock runs at between half and double speed.
+    """
     if median > local_value + band:
         return min(median - band - local_value, progress)
     if median < local_value - band:

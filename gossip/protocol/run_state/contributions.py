@@ -33,7 +33,7 @@ SLACK_S = 30.0
 
 @dataclass(slots=True)
 class _Entry:
-    """What one other member contributes to our clock."""
+    """The contribution of one other member to our clock."""
 
     base: float  # its count when our clock began to include it
     median_samples_at_start: float  # `Contributions._median_samples` at that moment
