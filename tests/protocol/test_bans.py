@@ -96,7 +96,7 @@ def test_member_banned_while_offline_gets_ban_on_connect() -> None:
     assert node.handle(LinkUp(A, False, "x:1"), 60.0) == [ev.Send(A, ban(A)), ShutOut(A)]
     assert A not in node.links.up
     receive(node, status_news(A), 61.0, sender=B)
-    assert node.membership.members[A].state == State.LEFT, "its samples count, and it is gone"
+    assert node.membership.members[A].state == State.LEFT, "it is listed as departed, so its samples still count"
 
 
 def test_banned_node_stops_and_cannot_restart() -> None:
@@ -138,7 +138,7 @@ def test_unacknowledged_ban_is_resent_with_backoff() -> None:
     pause = Command(9, "pause", "", bytes(64))
     receive(node, pause, 7_300.0)
     assert pause in messages_to(receive(node, status_news(B), 7_303.0, sender=B), B), (
-        "a new command does not wait for that"
+        "a new command resets the back-off"
     )
 
 

@@ -67,7 +67,7 @@ def test_work_lost_by_kill_is_about_one_interval_including_write_time(disk_s: fl
         assert timing.on_tick(start_times[-1], get_state)
         timing.on_saved(ev.CheckpointSaved(step=8, bytes=100, copy_s=0.0, seconds=disk_s))
     lost_s = [after + disk_s - before for before, after in itertools.pairwise(start_times)]
-    assert max(lost_s) == pytest.approx(oldest_s), "and a slow disk is not written to all the time"
+    assert max(lost_s) == pytest.approx(oldest_s), "a slow disk makes the loss exceed the interval"
 
 
 def test_saved_event_reports_late_start() -> None:

@@ -71,7 +71,7 @@ def test_reports_are_extrapolated_for_a_limited_time(harness: ClockHarness) -> N
     harness.train_for(4)
     assert harness.clock.samples == pytest.approx(600 + 200 + 4 * 150)
     before = harness.train_for(EXTRAPOLATE_MAX_S).clock.samples
-    assert harness.train_for(10).clock.samples - before == pytest.approx(10 * RATE), "silent for longer: only we step"
+    assert harness.train_for(10).clock.samples - before == pytest.approx(10 * RATE), "A is no longer extrapolated"
 
 
 def test_dead_members_samples_stay_counted(harness: ClockHarness) -> None:
@@ -208,7 +208,7 @@ def test_leading_clock_slows_to_half_speed(harness: ClockHarness) -> None:
         harness.receive_status(B, harness.own_samples, swarm_samples=10**12)
         harness.train_for(0.5)
     assert harness.clock.samples - before == pytest.approx((1 + CORRECTION_DECAY) * 3 * 10 * RATE, rel=0.05), (
-        "back to its own sum"
+        "the correction decays"
     )
 
 

@@ -48,7 +48,7 @@ def test_new_command_is_stored_logged_and_forwarded_to_other_peers() -> None:
     assert sent_commands(effects) == [(B, 3), (C, 3)]
     assert event_names(effects) == ["command"]
     assert commands.is_paused
-    assert membership.status.command == 3, "others learn from our status that we know"
+    assert membership.status.command == 3, "our status publishes the latest command"
 
 
 def test_replayed_command_is_ignored() -> None:

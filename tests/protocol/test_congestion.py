@@ -44,7 +44,7 @@ def test_window_grows_until_queue_is_near_target() -> None:
 
 
 def test_a_window_that_is_not_used_does_not_grow() -> None:
-    """Else it would allow anything by the time it is needed (RFC 7661)."""
+    """Otherwise it would allow anything by the time it is needed (RFC 7661)."""
     window = CongestionWindow(CONFIG.ours_target_s)
     for _ in range(100):
         window.on_trip(0.0, 1_000, 1_000, now=0.0)

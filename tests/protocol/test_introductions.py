@@ -63,7 +63,7 @@ def test_lan_neighbour_is_introduced_with_our_public_ip_and_its_source_port(aske
 
 
 def test_a_member_is_out_of_reach_only_once_the_neighbours_have_answered() -> None:
-    """Else a newcomer with a fast first donor would never compare it with a second one."""
+    """Otherwise a newcomer with a fast first donor would never compare it with a second one."""
     links = make_links()
     add_neighbour(links, C, "192.0.2.3:7")
     add_member(links, A)

@@ -82,7 +82,7 @@ def joiner() -> Joiner:
 def deliver_all(
     joiner: Joiner, todo: list[tuple[bytes, int]], linked: list[bytes], now: float = 0.1
 ) -> list[ev.Effect]:
-    """Every donor delivers, until there is nothing left to ask for. Returns the last effects."""
+    """Deliver requested fragments until no request is left. Return the last effects."""
     effects: list[ev.Effect] = []
     while todo:
         peer, index = todo.pop(0)
@@ -373,7 +373,7 @@ def test_refetching_from_suspicious_donors_is_bounded(reachable: int, doubts: in
 
 
 def test_swarm_progress_during_download_does_not_make_donors_suspicious() -> None:
-    """Else a newcomer on a bad connection would fetch parts again and again, and never train."""
+    """Otherwise a newcomer on a bad connection would fetch parts again and again, and never train."""
     membership = Membership(b"m" * 32, "m:1", random.Random(1))
 
     def report_accuracy(sequence: int, accuracy: float) -> None:

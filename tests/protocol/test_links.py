@@ -117,7 +117,7 @@ def test_closing_a_link_is_announced(links: Links) -> None:
     for number in range(LINKS_MAX):
         links.on_link_up(LinkUp(key(number), False, ""), float(number))
     effects = links.on_link_up(LinkUp(key(99), False, ""), 50.0)
-    assert effects[-2:] == [ev.Send(key(0), Parting()), ev.HangUp(key(0))], "the oldest goes"
+    assert effects[-2:] == [ev.Send(key(0), Parting()), ev.HangUp(key(0))], "the oldest link is closed"
     assert len(links.up) == LINKS_MAX
     assert not links.is_disconnect_unexpected(key(0)) and links.on_link_down(key(0), 50.1, "hung up") == []
 
@@ -197,7 +197,7 @@ def test_a_peers_addresses_are_dialed_in_turn(links: Links) -> None:
                 links.on_link_refused(key(1), effect.address, "UNREACHABLE", "", now)
     assert [address for _, address in dials[:6]] == ["a:1", "b:1"] * 3
     assert all(second[0] - first[0] <= CHECK_EVERY_S for first, second in zip(dials[::2], dials[1::2], strict=False))
-    assert dials[-1][0] - dials[-3][0] > 5, "and yet it backs off"
+    assert dials[-1][0] - dials[-3][0] > 5, "it still backs off between rounds"
 
 
 def test_repeated_refusal_is_logged_once(links: Links) -> None:

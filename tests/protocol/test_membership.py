@@ -41,7 +41,7 @@ def sent_messages(effects: list[ev.Effect], kind: type) -> list[tuple[bytes, msg
 
 @pytest.fixture
 def membership() -> Membership:
-    """Knows A, B and C, each by its own report."""
+    """A member table with first-hand records of A, B and C."""
     table = Membership(ME, "m:1", random.Random(1))
     for key in (A, B, C):
         table.on_updates(key, (make_update(key),), 0.0)
@@ -76,7 +76,7 @@ def wait_for_probe(membership: Membership, target: bytes, now: float) -> int:
 
 
 def test_reported_death_only_causes_suspicion(membership: Membership) -> None:
-    """Anybody can say anything of others: only our own probe, or silence, makes a member dead."""
+    """Reports may be false, so a member is declared dead only after our own suspicion times out."""
     assert event_names(membership.on_updates(A, (make_update(B, State.DEAD),), 1.0)) == ["member_suspect"]
     assert membership.is_alive(B)
     wait(membership, 1.0, SUSPICION_S)
@@ -150,7 +150,7 @@ def test_false_reports_cannot_raise_our_incarnation_quickly(membership: Membersh
 
 
 def test_first_hand_record_overrides_higher_reported_incarnation(membership: Membership) -> None:
-    """A lie about B at an incarnation B never had would otherwise stand for ever; a restarted B starts low."""
+    """Otherwise a forged high incarnation could never be corrected, nor could B restart with a low one."""
     membership.on_updates(A, (make_update(B, incarnation=900, sequence=msg.COUNT_MAX, samples=10**15),), 1.0)
     membership.on_updates(B, (make_update(B, incarnation=0, sequence=3, samples=32),), 2.0)
     assert membership.members[B].incarnation == 0 and membership.members[B].status.samples == 32
@@ -175,7 +175,7 @@ def test_message_carries_own_record_and_pending_changes(membership: Membership) 
         membership.on_updates(A, (make_update(bytes([number]) * 32),), 1.0)
     ((_, full),) = sent_messages(membership.broadcast_updates([A]), msg.News)
     assert full.updates[0].key == ME and len(full.updates) == msg.UPDATES_MAX  # type: ignore[union-attr]
-    assert A not in [update.key for update in full.updates], "it knows itself"  # type: ignore[union-attr]
+    assert A not in [update.key for update in full.updates], "the recipient is omitted"  # type: ignore[union-attr]
     for _ in range(200):
         membership.broadcast_updates([A])
     ((_, quiet),) = sent_messages(membership.broadcast_updates([A]), msg.News)
@@ -197,7 +197,7 @@ def test_status_omits_other_members_in_fully_linked_swarm(membership: Membership
 
 
 def test_member_list_puts_living_members_first(membership: Membership) -> None:
-    """A newcomer needs somebody to talk to; of a large swarm it gets a random part."""
+    """A newcomer needs living members to connect to. In a large swarm it gets a random sample."""
     membership.on_updates(A, (make_update(A, State.LEFT),), 1.0)
     assert [update.key for update in membership.sample(2).updates] == [ME, B, C]
     for number in range(50):
@@ -206,7 +206,7 @@ def test_member_list_puts_living_members_first(membership: Membership) -> None:
 
 
 def test_departed_node_does_not_refute(membership: Membership) -> None:
-    """Otherwise our own last reports would bring us back."""
+    """A refutation would make the others consider it alive again."""
     effects = membership.leave([A, B])
     assert [news.updates[0].state for _, news in sent_messages(effects, msg.News)] == [State.LEFT] * 2  # type: ignore[union-attr]
     assert membership.on_updates(A, (make_update(ME, State.DEAD),), 1.0) == []
@@ -288,7 +288,7 @@ def test_suspicion_is_ignored_right_after_direct_contact(membership: Membership)
     membership.on_heard(B, 4.0)
     membership.on_link_closed(B)
     assert event_names(membership.on_updates(C, (make_update(B, State.SUSPECT),), 4.1)) == ["member_suspect"], (
-        "others know better"
+        "no link, so no grace"
     )
 
 

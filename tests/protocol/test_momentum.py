@@ -93,7 +93,7 @@ def test_optimizer_state_is_averaged_only_between_matching_optimizers(
     node = Node(settings, random.Random(1))
     node.start(0.0)
     connect_peer(node, A, has_second_moments=peer_has_second_moments)
-    assert node.membership.status.has_second_moments is has_second_moments, "as it tells others"
+    assert node.membership.status.has_second_moments is has_second_moments, "published in its status"
     (pick,) = effects_of_type(
         node.handle(ev.StepsDone(4, 256, 0.5, 0.01, 0.02, second_moments=1.0), 1.0), ev.PickBlocks
     )

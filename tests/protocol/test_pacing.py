@@ -102,7 +102,7 @@ def test_values_fixed_by_experiment_are_kept() -> None:
     assert decide(replace(MLP, cap_bytes_per_s=125_000), blocks=0.05).blocks == 0.05
     assert decide(replace(MLP, step_cpu_s=0.05), blocks=0.25).every_steps == math.ceil(0.25 / MLP.share)
     capped = replace(MLP, cap_bytes_per_s=125_000, momentum_steps_max=ALWAYS)
-    assert decide(capped).with_momentum, "on means on, also where bytes are scarce"
+    assert decide(capped).with_momentum, "the setting 'on' applies even under an upload cap"
     assert "0.5 of the model, as the experiment says, would take 0.3 s" in decide(capped, blocks=0.5).why
 
 
@@ -260,7 +260,7 @@ def test_long_steps_leave_time_for_many_small_exchanges() -> None:
     pacing.measurements = replace(pacing.measurements, step_s=0.01)
     pacing.is_wanted = True
     pacing.on_tried([PickBlocks(started_count, PEER, 0.01, False)], 2)
-    assert not pacing.is_wanted, "quick steps set the pace themselves"
+    assert not pacing.is_wanted, "with fast steps, only one exchange begins per period"
 
 
 @pytest.mark.parametrize(("setting", "expected"), [("auto", [2, 5, 8]), ("off", [])])
@@ -276,7 +276,7 @@ def test_second_moments_go_with_the_share_of_offers_that_the_rule_asks_for(setti
 
 
 def test_cpu_time_does_not_hold_back_a_window_that_still_grows() -> None:
-    """With costly exchanges, a run would begin at a fortieth of what the rule asks, and learn late that data differ."""
+    """Otherwise a run would start at a fortieth of the requested exchange rate, and detect non-IID data late."""
     measurements = replace(MLP, step_s=0.001, step_cpu_s=0.001, exchange_cpu_s=0.015, share=0.05, window_bytes=32_768)
     pace = decide(measurements)
     assert pace.is_bandwidth_limited and pace.every_steps / pace.blocks <= PACE.slack / measurements.share

@@ -346,7 +346,7 @@ class SwarmClock:
         return {"samples": self.samples, "run_s": self.run_s, **exact, **self._contributions.state_dict()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Restores `state`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
+        """Restores `state`, before `begin`. Raises KeyError, TypeError or ValueError if it is malformed."""
         self._contributions.restore(state)
         self.samples, self.run_s = float(state["samples"]), float(state["run_s"])
         self._floor = self.samples, self.run_s

@@ -207,7 +207,7 @@ class Commands:
         }
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Read `state` from a checkpoint. Raises ValueError or TypeError where they are malformed."""
+        """Read `state` from a checkpoint. Raises ValueError or TypeError if it is malformed."""
         self.restore_commands(
             Command(sequence, name, value, bytes.fromhex(signature))
             for sequence, name, value, signature in state.values()

@@ -233,7 +233,7 @@ class Contributions:
         return {"ordinary": self._median_samples, "entries": entries}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Restores `state`. Raises KeyError, TypeError or ValueError if they are malformed."""
+        """Restores `state`. Raises KeyError, TypeError or ValueError if it is malformed."""
         entries = {bytes.fromhex(key): _Entry(*entry) for key, entry in state["entries"].items()}
         self._median_samples = float(state["ordinary"])
         self._entries = entries

@@ -182,7 +182,7 @@ class RunProgress:
         return self.clock.state_dict() | self.early.state_dict() | state
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Restores `state`, before `begin`. Raises KeyError, TypeError or ValueError if they are malformed."""
+        """Restores `state`, before `begin`. Raises KeyError, TypeError or ValueError if it is malformed."""
         self.clock.restore(state)
         self.early.restore(state)
         self._stopping.restore(state["stopping"])

@@ -117,7 +117,7 @@ class Scores:
         return {key.hex(): rows for key, rows in rows_by_key.items()}
 
     def restore(self, state: Mapping[str, Sequence[Sequence[int]]]) -> None:
-        """Restores `state`. Raises TypeError or ValueError if they are malformed."""
+        """Restores `state`. Raises TypeError or ValueError if it is malformed."""
         self._restored = {
             bytes.fromhex(key): [(int(label), int(correct), int(samples)) for label, correct, samples in rows]
             for key, rows in state.items()
