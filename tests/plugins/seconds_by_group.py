@@ -1,4 +1,4 @@
-"""A table at the end of a test run: how long each group of tests took. Loaded with `pytest -p seconds_by_group`."""
+"""A pytest plugin that prints how long each group of tests took. Load it with `pytest -p seconds_by_group`."""
 
 from __future__ import annotations
 
@@ -9,22 +9,23 @@ import pytest
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """A group is a folder of tests/, or a file right in it; set-up and tear-down count."""
+    """Print the time of each folder or file directly under tests/, including set-up and tear-down."""
     seconds: Counter[str] = Counter()
     tests: Counter[str] = Counter()
     for reports in terminalreporter.stats.values():
         for report in reports:
             if isinstance(report, pytest.TestReport):
-                group = group_of(report.nodeid)
+                group = group_name(report.nodeid)
                 seconds[group] += report.duration
-                tests[group] += report.when == "call"
+                if report.when == "call":
+                    tests[group] += 1
     if seconds:
         terminalreporter.section("seconds per test group")
-    for group, took in seconds.most_common():
-        terminalreporter.line(f"{took:8.1f} s  {tests[group]:5} tests  {group}")
+    for group, duration_s in seconds.most_common():
+        terminalreporter.line(f"{duration_s:8.1f} s  {tests[group]:5} tests  {group}")
 
 
-def group_of(nodeid: str) -> str:
-    """tests/sim/test_churn.py::test_x -> tests/sim"""
+def group_name(nodeid: str) -> str:
+    """Return the group of a test, such as tests/sim for tests/sim/test_churn.py::test_x."""
     folders = PurePosixPath(nodeid.partition("::")[0]).parts
     return "/".join(folders[:2])

@@ -1,8 +1,8 @@
-"""Keeps a living member from being declared dead where its refutation comes late.
+"""Keeps a suspected member from being declared dead when its refutation (its claim to be alive) spreads slowly.
 
-In a large swarm a refutation competes with each join for room in messages, and behind routers a leaf (member.py) hears
-of the swarm by one way only. So there a node names its suspects to a few neighbours, which correct it, and a leaf gets
-time to dial again when its link breaks.
+In a large swarm, refutations compete with join announcements for space in messages. Behind NAT, a leaf (a member with
+only one or two links, see member.py) has few paths for news. In both cases a node sends its list of suspects to a few
+neighbours, which reply with any refutation that they know. A leaf also gets time to reconnect when its link breaks.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class LateRefutations:
     """Asks neighbours about our suspects, corrects theirs, and waits for leaves. It changes no member's state."""
 
     def __init__(self, members: MemberTable, rng: random.Random) -> None:
-        self.has_routers = False  # members of this swarm need introductions
+        self.has_routers = False  # some members are behind NAT routers, and need introductions
         self._members = members
         self._rng = rng
         self._redialing: dict[bytes, tuple[float, str]] = {}  # leaf -> when to suspect it, and why
@@ -36,31 +36,35 @@ class LateRefutations:
         self._redialing.pop(peer, None)
 
     def take_overdue_leaves(self, now: float) -> list[tuple[Member, str]]:
-        """The leaves that have not come back in time and are not suspected yet, each with how it was lost."""
+        """Remove and return (member, reason) for each unsuspected leaf that did not reconnect in time."""
         overdue = [peer for peer, (due_at, _) in self._redialing.items() if now >= due_at]
         lost = [(self._members.get(peer), self._redialing.pop(peer)[1]) for peer in overdue]
         return [(member, why) for member, why in lost if member is not None and member.state == State.ALIVE]
 
     def ask(self, now: float, linked: Iterable[bytes]) -> list[Effect]:
-        """Name our oldest suspects to a few neighbours, one of which may know of a refutation."""
+        """Send our oldest suspects to a few neighbours, one of which may know of a refutation."""
         if not self._may_miss_news():
             return []
         members = self._members
-        old = (member for member in members.suspects.values() if now - member.since >= PROBE_INTERVAL_S / 2)
-        suspects = tuple(member.update() for member in islice(old, UPDATES_MAX))
+        old_suspects = (member for member in members.suspects.values() if now - member.since >= PROBE_INTERVAL_S / 2)
+        suspects = tuple(member.update() for member in islice(old_suspects, UPDATES_MAX))
         if not suspects:
             return []
-        able = [peer for peer in linked if peer in members and members[peer].is_alive]
-        able = [peer for peer in able if members[peer].status.links > LINKS_FEW] or able
-        return [Send(peer, News(suspects)) for peer in self._rng.sample(able, min(INDIRECT_PROBES, len(able)))]
+        candidates = [peer for peer in linked if peer in members and members[peer].is_alive]
+        candidates = [peer for peer in candidates if members[peer].status.links > LINKS_FEW] or candidates
+        return [
+            Send(peer, News(suspects)) for peer in self._rng.sample(candidates, min(INDIRECT_PROBES, len(candidates)))
+        ]
 
     def correct(self, peer: bytes, updates: Sequence[Update]) -> list[Effect]:
         """Tell `peer` of the refutations that it has missed."""
         if not self._may_miss_news():
             return []
-        doubted = ((self._members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
-        newer = tuple(known.update() for known, told in doubted if known and known.incarnation > told.incarnation)
-        return [Send(peer, News(newer[:UPDATES_MAX]))] if newer else []
+        suspicions = ((self._members.get(u.key), u) for u in updates if u.state in (State.SUSPECT, State.DEAD))
+        refutations = tuple(
+            member.update() for member, update in suspicions if member and member.incarnation > update.incarnation
+        )
+        return [Send(peer, News(refutations[:UPDATES_MAX]))] if refutations else []
 
     def _may_miss_news(self) -> bool:
         return self.has_routers or self._members.living > UPDATES_MAX

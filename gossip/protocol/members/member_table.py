@@ -1,4 +1,4 @@
-"""The member table, with indices for what is asked of it many times a second.
+"""The member table, with indices for frequent queries.
 
 The number of living members, the suspects, the changes still to be sent and the members silent for longest are found
 without a scan of the table. In a swarm of a thousand such scans would take most of a node's time.
@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from itertools import islice, takewhile
 
 from gossip.protocol.interface.messages import Phase, State, Update
-from gossip.protocol.members.member import Member, ToldScores
+from gossip.protocol.members.member import Member, ReportedScores
 
 ENDING = (Phase.SETTLING, Phase.DONE)
-# Dead and departed members that are kept, or else the table would grow for months: the samples that they trained on
-# count, they may come back, and a peer that still believes one of them alive has to be corrected.
+# Dead and departed members are kept because their samples still count, they may come back, and a peer that believes
+# them alive has to be corrected. To bound the table, all but the newest GONE_KEPT are dropped after KEPT_S.
 GONE_KEPT = 1_024
 KEPT_S = 3_600.0
 
@@ -28,12 +28,12 @@ class MemberTable(dict[bytes, Member]):
         super().__init__()
         self.pending = PendingChanges()
         self.suspects: dict[bytes, Member] = {}
-        self.enders: dict[bytes, None] = {}  # members that want the run to end, or have ended it
-        self.scorers: dict[bytes, ToldScores] = {}  # of members that have told scores
+        self.ending_members: dict[bytes, None] = {}  # members that want the run to end, or have ended it
+        self.scores_by_member: dict[bytes, ReportedScores] = {}  # per-class scores of the members that report any
         self.changed: dict[bytes, None] = {}  # added, updated or removed since the swarm's clock last read this
         self._living: OrderedDict[bytes, Member] = OrderedDict()  # oldest status first
         self._gone: dict[bytes, Member] = {}
-        self._drawable = {True: IndexedSet(), False: IndexedSet()}  # keys by is_alive, for `draw`
+        self._keys_by_liveness = {True: IndexedSet(), False: IndexedSet()}  # keys by is_alive, for `draw`
 
     def __setitem__(self, key: bytes, member: Member) -> None:
         if key in self:
@@ -45,15 +45,15 @@ class MemberTable(dict[bytes, Member]):
     def __delitem__(self, key: bytes) -> None:
         self._remove_from_indices(self[key])
         self.pending.set_remaining(self[key], 0)
-        self.enders.pop(key, None)
-        self.scorers.pop(key, None)
+        self.ending_members.pop(key, None)
+        self.scores_by_member.pop(key, None)
         self.changed[key] = None
         super().__delitem__(key)
 
     # -- Changes -------------------------------------------------------------------------------------
 
     def hear(self, member: Member, update: Update, now: float, first_hand: bool) -> None:
-        """Take a status of `member`, from itself or through others; the later one stays."""
+        """Record a status of `member`, received directly (`first_hand`) or through others, and update the indices."""
         if member.hear(update, now, first_hand):
             self._mark_changed(member)
             if member.is_alive:
@@ -62,82 +62,84 @@ class MemberTable(dict[bytes, Member]):
     def set_state(self, member: Member, state: State, now: float) -> None:
         """Set the state that `member` is believed to be in."""
         self._remove_from_indices(member)
-        member.state, member.since = state, now
+        member.state = state
+        member.since = now
         self._add_to_indices(member)
         self.changed[member.key] = None
 
     def on_stall(self, seconds: float) -> None:
-        """This process stood still for so long, and the others perhaps too: their statuses are no older for that."""
+        """Exclude a pause of this process from the age of all statuses, since the others may have been paused too."""
         for member in self.values():
             member.heard_at += seconds
 
     def _mark_changed(self, member: Member) -> None:
         self.changed[member.key] = None
         if member.status.wants_end or member.status.phase in ENDING:
-            self.enders[member.key] = None
-        elif self.enders:
-            self.enders.pop(member.key, None)
+            self.ending_members[member.key] = None
+        elif self.ending_members:
+            self.ending_members.pop(member.key, None)
         if member.status.scores:
-            self.scorers.setdefault(member.key, ToldScores()).hear(member.status)
+            self.scores_by_member.setdefault(member.key, ReportedScores()).hear(member.status)
 
     def _add_to_indices(self, member: Member) -> None:
         (self._living if member.is_alive else self._gone)[member.key] = member
-        self._drawable[member.is_alive].add(member.key)
+        self._keys_by_liveness[member.is_alive].add(member.key)
         if member.state == State.SUSPECT:
             self.suspects[member.key] = member
 
     def _remove_from_indices(self, member: Member) -> None:
         del (self._living if member.is_alive else self._gone)[member.key]
-        self._drawable[member.is_alive].discard(member.key)
+        self._keys_by_liveness[member.is_alive].discard(member.key)
         self.suspects.pop(member.key, None)
 
     # -- Queries -------------------------------------------------------------------------------------
 
     @property
     def living(self) -> int:
-        """How many are alive, suspects included."""
+        """The number of living members, including suspects."""
         return len(self._living)
 
     def state_of(self, key: bytes) -> State | None:
-        """None for a peer that is no member."""
+        """Return the state of the member with this key, or None if there is no such member."""
         return self[key].state if key in self else None
 
     def alive(self) -> Iterable[Member]:
-        """Living members, oldest status first."""
+        """Return the living members, oldest status first."""
         return self._living.values()
 
     def silent_since(self, moment: float) -> list[Member]:
-        """Members in state ALIVE without a new status since `moment`."""
+        """Return the members in state ALIVE without a new status since `moment`."""
         silent = takewhile(lambda member: member.heard_at < moment, self._living.values())
         return [member for member in silent if member.state == State.ALIVE]
 
     def gone(self) -> Iterable[Member]:
-        """Members that are dead or have left."""
+        """Return the members that are dead or have left."""
         return self._gone.values()
 
-    def panel(self, rng: random.Random, count: int) -> list[Member]:
-        """All members where there are at most `count`, else about `count` random living ones."""
+    def random_members(self, rng: random.Random, count: int) -> list[Member]:
+        """Return a random sample of about `count` living members, or all members if there are at most `count`."""
         if len(self) <= count:
             return list(self.values())
-        living = self._drawable[True].keys
+        living = self._keys_by_liveness[True].keys
         return [self[key] for key in dict.fromkeys(rng.choices(living, k=count))] if living else []
 
-    def draw(self, rng: random.Random, count: int, but: Iterable[bytes] = ()) -> list[Member]:
-        """Up to `count` random members other than `but`.
+    def draw(self, rng: random.Random, count: int, exclude: Iterable[bytes] = ()) -> list[Member]:
+        """Return up to `count` random members other than `exclude`.
 
         Gone members are drawn no more often than living ones, although an old swarm has far more of them.
         """
-        living, gone = self._drawable[True].keys, self._drawable[False].keys
-        among = len(living) + min(len(living), len(gone))
-        found = dict.fromkeys(but)
-        excluded = len(found)
-        if among <= 2 * (excluded + count):
-            able = [key for key in (*living, *rng.sample(gone, among - len(living))) if key not in found]
-            return [self[key] for key in rng.sample(able, min(count, len(able)))]
-        while len(found) < excluded + count:
-            keys = living if rng.random() * among < len(living) else gone
-            found[keys[int(rng.random() * len(keys))]] = None
-        return [self[key] for key in islice(found, excluded, None)]
+        living = self._keys_by_liveness[True].keys
+        gone = self._keys_by_liveness[False].keys
+        pool_size = len(living) + min(len(living), len(gone))
+        chosen = dict.fromkeys(exclude)
+        excluded_count = len(chosen)
+        if pool_size <= 2 * (excluded_count + count):
+            candidates = [key for key in (*living, *rng.sample(gone, pool_size - len(living))) if key not in chosen]
+            return [self[key] for key in rng.sample(candidates, min(count, len(candidates)))]
+        while len(chosen) < excluded_count + count:
+            keys = living if rng.random() * pool_size < len(living) else gone
+            chosen[keys[int(rng.random() * len(keys))]] = None
+        return [self[key] for key in islice(chosen, excluded_count, None)]
 
 
 class IndexedSet:
@@ -145,52 +147,59 @@ class IndexedSet:
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
-        self._places: dict[bytes, int] = {}
+        self._index_by_key: dict[bytes, int] = {}
 
     def add(self, key: bytes) -> None:
-        self._places[key] = len(self.keys)
+        self._index_by_key[key] = len(self.keys)
         self.keys.append(key)
 
     def discard(self, key: bytes) -> None:
         """Remove `key`; the last one takes its place, so nothing else moves."""
-        place, last = self._places.pop(key), self.keys.pop()
+        index = self._index_by_key.pop(key)
+        last = self.keys.pop()
         if last != key:
-            self.keys[place], self._places[last] = last, place
+            self.keys[index] = last
+            self._index_by_key[last] = index
 
 
 class PendingChanges:
     """Members whose last change is still to be sent to others, and how many more times."""
 
     def __init__(self) -> None:
-        self._by_times: dict[int, dict[bytes, Member]] = {}
+        self._by_sends_left: dict[int, dict[bytes, Member]] = {}
 
     def set_remaining(self, member: Member, times: int) -> None:
         """Send the last change of `member` this many more times."""
         if member.sends_left:
-            bucket = self._by_times[member.sends_left]
+            bucket = self._by_sends_left[member.sends_left]
             del bucket[member.key]
             if not bucket:
-                del self._by_times[member.sends_left]
+                del self._by_sends_left[member.sends_left]
         member.sends_left = times
         if times:
-            self._by_times.setdefault(times, {})[member.key] = member
+            self._by_sends_left.setdefault(times, {})[member.key] = member
 
-    def least_told(self, count: int, but: bytes) -> list[Member]:
-        """Up to `count` members, those with the most sendings left first; never `but`."""
-        found: list[Member] = []
-        for times in sorted(self._by_times, reverse=True) if self._by_times else ():
-            for member in self._by_times[times].values():
-                if member.key != but:
-                    found.append(member)
-                    if len(found) == count:
-                        return found
-        return found
+    def least_sent(self, count: int, exclude: bytes) -> list[Member]:
+        """Return up to `count` members other than `exclude`, those whose change has been sent least often first."""
+        selected: list[Member] = []
+        for times in sorted(self._by_sends_left, reverse=True) if self._by_sends_left else ():
+            for member in self._by_sends_left[times].values():
+                if member.key != exclude:
+                    selected.append(member)
+                    if len(selected) == count:
+                        return selected
+        return selected
 
 
-def forgettable(members: Iterable[Member], now: float, room_for: int = 0) -> list[bytes]:
-    """Keys of the dead and departed beyond the newest GONE_KEPT that have been gone for longer than KEPT_S.
+def expired_keys(members: Iterable[Member], now: float, room_for: int = 0) -> list[bytes]:
+    """Return the keys of the dead and departed members that can be dropped from the table.
 
-    room_for: return at least this many, oldest first, as far as there are dead and departed members.
+    These are the members beyond the newest GONE_KEPT that have been gone for longer than KEPT_S.
+
+    Args:
+        members: All members in the table.
+        now: The current time in seconds.
+        room_for: Return at least this many if possible, by including the oldest entries that have not expired.
     """
     gone = sorted((member for member in members if not member.is_alive), key=lambda member: (-member.since, member.key))
     old = [member.key for member in gone[GONE_KEPT:] if now - member.since > KEPT_S]

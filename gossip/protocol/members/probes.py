@@ -1,4 +1,4 @@
-"""Probes under way, our own and those on behalf of others, and how long to wait for their answers.
+"""Tracks the liveness probes in flight, both our own and those on behalf of others, and their timeouts.
 
 The timeout follows the round trips measured for each peer.
 """
@@ -14,13 +14,13 @@ from gossip.protocol.interface.bookkeeping import put_newest
 PROBE_INTERVAL_S = 1.0
 INDIRECT_PROBES = 3  # members asked to probe a peer that did not answer us
 PROBE_TIMEOUT_S = 0.6  # shortest timeout: a direct probe and then an indirect one fit into two probe intervals
-# Timeout in round trips, where that is longer: satellite links, queues of seconds. With 0.6 s for every peer, eight
-# nodes whose messages take that long suspect each other in turn, and each sends 35 kB of such news per second.
-PATIENCE = 2
-ROUND_TRIP_MAX_S = 5.0  # measurements are cut to this: a longer one means that a machine was suspended
+# The timeout is at least this many round trips, for satellite links and long queues. With a fixed 0.6 s, eight nodes
+# whose messages take that long keep suspecting each other, and each sends 35 kB of suspicions per second.
+TIMEOUT_ROUND_TRIPS = 2
+ROUND_TRIP_MAX_S = 5.0  # measurements are clipped to this: a longer one means that a machine was suspended
 ROUND_TRIPS = 3  # measurements kept per peer: their median ignores one slow answer of a machine that was busy starting
 PROBES_MAX = 64  # including those on behalf of others
-REMEMBERED_MAX = 1_024  # probes whose answer may still come; also peers whose round trips are known
+REMEMBERED_MAX = 1_024  # size limit of the tables of sent probes and of round-trip times
 
 Asker = tuple[bytes, int] | None  # the peer that asked us to probe, and its own probe number; None for our own probes
 
@@ -34,43 +34,47 @@ class Probe:
 
 
 class Probes(dict[int, Probe]):
-    """Probes by number. The caller of `begin` keeps to PROBES_MAX."""
+    """The probes in flight, by number. The caller of `begin` must enforce PROBES_MAX."""
 
     def __init__(self) -> None:
         super().__init__()
         self._number = 0
-        self._asked: dict[int, tuple[bytes, float]] = {}  # number -> target and time sent, also after the timeout
+        self._sent_probes: dict[int, tuple[bytes, float]] = {}  # number -> target and time sent, also after the timeout
         self._round_trips_s: dict[bytes, tuple[float, ...]] = {}  # the last few, by peer
         self._shortest_s = 0.0  # shortest of all known round trips
 
     def begin(self, target: bytes, now: float, on_behalf_of: Asker, is_member: bool = True) -> int:
         """Register a probe and return its number.
 
-        is_member: its round trip is measured. A peer that is no member yet may take seconds to start, and is left out.
+        Args:
+            target: The peer to probe.
+            now: The current time in seconds.
+            on_behalf_of: The requesting peer and its probe number, or None for our own probe.
+            is_member: Whether to measure the round trip. A peer that is not a member yet may take seconds to start.
         """
         self._number = (self._number + 1) % 2**32
-        self[self._number] = Probe(target, now + self.patience_s(target), on_behalf_of)
+        self[self._number] = Probe(target, now + self.timeout_s(target), on_behalf_of)
         if is_member:
-            put_newest(self._asked, self._number, (target, now), REMEMBERED_MAX)
+            put_newest(self._sent_probes, self._number, (target, now), REMEMBERED_MAX)
         return self._number
 
-    def patience_s(self, target: bytes) -> float:
-        """Timeout for an answer of `target`.
+    def timeout_s(self, target: bytes) -> float:
+        """Return the timeout for a probe of `target`.
 
         With fewer than two measurements, the quickest peer's round trip is used: our own connection delays all answers.
         """
         round_trips_s = self._round_trips_s.get(target, ())
-        usual_s = median_low(round_trips_s) if len(round_trips_s) > 1 else self._shortest_s
-        return max(PROBE_TIMEOUT_S, PATIENCE * usual_s)
+        typical_s = median_low(round_trips_s) if len(round_trips_s) > 1 else self._shortest_s
+        return max(PROBE_TIMEOUT_S, TIMEOUT_ROUND_TRIPS * typical_s)
 
     def measure(self, peer: bytes, number: int, now: float) -> None:
         """Record the round trip of probe `number`, which `peer` has answered, perhaps long after the timeout."""
-        target, asked_at = self._asked.get(number, (b"", now))
+        target, sent_at = self._sent_probes.get(number, (b"", now))
         if target != peer:
             return
-        del self._asked[number]
+        del self._sent_probes[number]
         earlier_s = self._round_trips_s.get(peer, ())[1 - ROUND_TRIPS :]
-        put_newest(self._round_trips_s, peer, (*earlier_s, min(now - asked_at, ROUND_TRIP_MAX_S)), REMEMBERED_MAX)
+        put_newest(self._round_trips_s, peer, (*earlier_s, min(now - sent_at, ROUND_TRIP_MAX_S)), REMEMBERED_MAX)
         self._shortest_s = min(map(min, self._round_trips_s.values()))
 
     def forget(self, target: bytes) -> None:

@@ -1,7 +1,7 @@
-"""Shows this node's work to those who audit it, in pieces that they ask for.
+"""Serves audits: sends evidence of this node's training to an auditor, one requested part at a time.
 
-What is shown costs the trainer a step, and takes three bytes for each parameter. So only one audit is served at a time,
-and the next one has to wait: audits are no way to slow a node down. The work passes through here unread.
+Producing the evidence costs the trainer a step, and takes three bytes per parameter. So only one audit is served at a
+time, with a pause between audits, to keep them from slowing a node down. This module does not decode the evidence.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from gossip.protocol.interface.events import Effect, Emit, Send, SendPayload, ShowWork, WorkReady
 from gossip.protocol.interface.messages import PIECE_BYTES, Header, PayloadKind, Refusal, WorkRequest
 
-EVERY_S = 5.0  # between two audits
-EVERY_STEPS = 50  # between two audits, where steps are long: an audit then costs 2 % of the training at most
-SAME_PEER_S = 20.0  # before the same key may ask again
-SILENT_S = 5.0  # without a request before others may take an auditor's place
+EVERY_S = 5.0  # minimum time between two audits
+EVERY_STEPS = 50  # minimum steps between two audits: they then cost 2 % of the training at most
+SAME_PEER_S = 20.0  # minimum time between two audits by the same peer
+SILENT_S = 5.0  # an auditor that sends no request for this long may be replaced by another
 
 
 @dataclass(slots=True)
@@ -26,26 +26,34 @@ class _Audit:
     body: bytes | None = None  # None until the trainer is done
 
 
-class ShownWork:
-    """The audit that this node is subject to now, and who asked before."""
+class AuditResponder:
+    """Tracks the audit in progress, and rate-limits new ones."""
 
     def __init__(self, incarnation: int) -> None:
         self._incarnation = incarnation
         self._audit: _Audit | None = None
-        self._free_at = -math.inf
+        self._next_audit_at = -math.inf
         self._asked_at: dict[bytes, float] = {}
 
     def on_request(self, peer: bytes, request: WorkRequest, step_s: float, is_busy: bool, now: float) -> list[Effect]:
-        """step_s: what a step takes. is_busy: our connection has no room for more than exchanges."""
+        """Begin an audit, or serve the next part of the current one.
+
+        Args:
+            peer: The auditor.
+            request: The audit's number and the requested offset.
+            step_s: The duration of a training step.
+            is_busy: Whether exchanges need all of our bandwidth.
+            now: The current time in seconds.
+        """
         audit = self._audit
         if audit is None or (audit.peer, audit.number) != (peer, request.number):
             return self._begin(peer, request, step_s, now)
         audit.asked_at = now
         if audit.body is None:
-            return []  # its first piece is sent once it is there
+            return []  # `on_ready` will send the first part
         if is_busy:
             return [_refusal(peer, request.offset, "BUSY")]
-        return self._piece(audit, request.offset)
+        return self._send_part(audit, request.offset)
 
     def on_ready(self, event: WorkReady) -> list[Effect]:
         audit = self._audit
@@ -55,8 +63,8 @@ class ShownWork:
             self._audit = None
             return [_refusal(event.peer, 0, event.why)]
         audit.body = event.body
-        note = Emit("work_shown", {"peer": event.peer.hex()[:8], "bytes": len(event.body)})
-        return [note, *self._piece(audit, 0)]
+        log_event = Emit("work_shown", {"peer": event.peer.hex()[:8], "bytes": len(event.body)})
+        return [log_event, *self._send_part(audit, 0)]
 
     def on_link_down(self, peer: bytes) -> None:
         if self._audit is not None and self._audit.peer == peer:
@@ -66,22 +74,22 @@ class ShownWork:
         if request.offset:
             return [_refusal(peer, request.offset, "GONE")]
         self._asked_at = {key: at for key, at in self._asked_at.items() if now < at + SAME_PEER_S}
-        is_taken = self._audit is not None and now < self._audit.asked_at + SILENT_S
-        if is_taken or now < self._free_at or peer in self._asked_at:
+        is_occupied = self._audit is not None and now < self._audit.asked_at + SILENT_S
+        if is_occupied or now < self._next_audit_at or peer in self._asked_at:
             return [_refusal(peer, 0, "BUSY")]
-        self._free_at = now + max(EVERY_S, EVERY_STEPS * step_s)
+        self._next_audit_at = now + max(EVERY_S, EVERY_STEPS * step_s)
         self._asked_at[peer] = now
         self._audit = _Audit(peer, request.number, now)
         return [ShowWork(peer, request.number)]
 
-    def _piece(self, audit: _Audit, offset: int) -> list[Effect]:
-        """Each piece begins with the size of the whole."""
+    def _send_part(self, audit: _Audit, offset: int) -> list[Effect]:
+        """Send the part of the evidence at `offset`, prefixed with the total size."""
         assert audit.body is not None
-        piece = audit.body[offset : offset + PIECE_BYTES]
+        part = audit.body[offset : offset + PIECE_BYTES]
         header = Header(PayloadKind.WORK, self._incarnation, offset, 0)
-        effects: list[Effect] = [SendPayload(audit.peer, header, len(audit.body).to_bytes(4, "little") + piece)]
+        effects: list[Effect] = [SendPayload(audit.peer, header, len(audit.body).to_bytes(4, "little") + part)]
         if offset + PIECE_BYTES >= len(audit.body):
-            self._audit = None  # the last piece: it holds as much memory as the model
+            self._audit = None  # after the last part, free the evidence, which is about as large as the model
         return effects
 
 
