@@ -1,4 +1,4 @@
-"""What a person should know about the addresses that a node on this machine tells others."""
+"""Warnings to the user about the addresses that a node on this machine advertises."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from gossip.spec.addresses import WAYS_IN, are_for_one_network, unless_ipv6
 
 
 def ticket_note(addresses: Sequence[str]) -> str:
-    """Who cannot join with a ticket that names these members, and the remedy; "" if anybody can."""
+    """Return a warning with a remedy if a ticket with these addresses works only in the local network, else ""."""
     if not are_for_one_network(addresses):
         return ""
     if obstacle := virtual_network():
@@ -21,7 +21,7 @@ def ticket_note(addresses: Sequence[str]) -> str:
 
 
 def vpn_note(endpoint: str) -> str:
-    """Says that a node that listens at tcp://HOST:PORT withholds addresses; "" if it does not."""
+    """Return a notice if a VPN keeps a node listening at `endpoint` from advertising its public addresses, else ""."""
     if not endpoint.startswith(("tcp://[::]:", "tcp://0.0.0.0:", "tcp://[::ffff:0.0.0.0]:")) or not hidden_by_vpn():
         return ""
     return (

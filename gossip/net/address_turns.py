@@ -1,4 +1,4 @@
-"""Dials a member at each of its addresses in turn, for code that polls a transport itself because no engine does.
+"""Dials a member at each of its addresses in turn. Used by code that polls a transport without an `Engine`.
 
 A member behind a router lists private addresses first, which fail from outside, and its meeting points last.
 """
@@ -9,16 +9,16 @@ from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.routes import meeting_point_of, meeting_points_in
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
 
-MEETING_POINT_S = 8.0  # allowed for a dial through one: the call, the punch, then the relay
+MEETING_POINT_S = 8.0  # for a dial through a meeting point: the call, hole punching, then the relay
 
 
 def meeting_points_s(addresses: str) -> float:
-    """Seconds that dials through the meeting points among these comma-separated addresses may add."""
+    """Return the extra seconds to allow for the meeting points among these comma-separated addresses."""
     return MEETING_POINT_S * len(meeting_points_in(addresses))
 
 
 class AddressTurns:
-    """The dials under way. Give it every event of the transport."""
+    """Tries a member's next address whenever a dial fails. Pass every transport event to `absorbs`."""
 
     def __init__(self, transport: ZmqTransport) -> None:
         self._transport = transport
@@ -31,9 +31,12 @@ class AddressTurns:
         return len(self._untried)
 
     def dial(self, key: bytes, addresses: str, connect_s: float = DIAL_PATIENCE_S) -> None:
-        """Begin to dial, unless the member is linked or being dialed, or has no address.
+        """Start dialing a member, unless it is linked, is being dialed, or has no address.
 
-        connect_s: for the TCP connections to all of its own addresses together.
+        Args:
+            key: The member's public key.
+            addresses: Its addresses, separated by commas.
+            connect_s: The total TCP connect timeout, which is divided among the direct addresses.
         """
         if not addresses or key in self._untried or self._transport.is_up(key):
             return
@@ -49,7 +52,11 @@ class AddressTurns:
         self._transport.hang_up(key)
 
     def absorbs(self, event: WireEvent) -> bool:
-        """Take an event. True for a refusal after which another address is tried: the caller ignores that one."""
+        """Process a transport event, and dial the next address if it reports a failed dial.
+
+        Returns:
+            True if another address is being tried. The caller should then ignore the event.
+        """
         if isinstance(event, LinkRefused) and event.dialed and self._untried.get(event.peer):
             self._dial_next(event.peer)
             return True

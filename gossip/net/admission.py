@@ -16,32 +16,43 @@ _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 
 
 class Admission:
-    """zap: when this socket can be read, call `answer_zap`. spec: what a welcome holds if the hello asks for it."""
+    """Authenticates incoming connections.
+
+    Attributes:
+        zap: The socket for ZAP (ZeroMQ Authentication Protocol) requests. Call `answer_zap` when it is readable.
+        spec: The serialised experiment, which is sent to peers whose hello asks for it.
+    """
 
     def __init__(self, context: LinkContext) -> None:
         self.spec = b""
         self._guard = context.guard
         self._verifier: HelloVerifier | None = None
         self._banned: dict[bytes, None] = {}
-        self._expected: dict[bytes, tuple[bytes, str]] = {}  # by ZAP domain: the only key, and its IP address
+        # by ZAP domain: the only key allowed in it, and that peer's IP address
+        self._expected: dict[bytes, tuple[bytes, str]] = {}
         self._domains = 0
         self.zap = context.zmq_context.socket(zmq.REP)
         self.zap.bind(_ZAP_ENDPOINT)
         context.poller.register(self.zap, zmq.POLLIN)
 
     def admit(self, verifier: HelloVerifier, spec: bytes) -> None:
-        """Let peers in from now on."""
+        """Start admitting peers whose hello passes `verifier`."""
         self._verifier, self.spec = verifier, spec
 
     def ban(self, peer: bytes) -> None:
         self._banned[peer] = None
 
     def refuses(self, peer: bytes, now: float) -> bool:
-        """Is this key banned, or has it flooded us?"""
+        """Return whether this key is banned, or temporarily blocked for flooding."""
         return peer in self._banned or self._guard.refused_for(peer, now) > 0
 
     def expect(self, peer: bytes, host: str) -> bytes:
-        """A new ZAP domain, valid until `forget`, that only `peer` may enter. What it wastes is charged to `host`."""
+        """Create a ZAP domain that admits only `peer`, and is valid until `forget`.
+
+        Args:
+            peer: The expected public key.
+            host: The IP address that flood control charges for this peer's traffic.
+        """
         self._domains += 1
         domain = b"%d" % self._domains
         self._expected[domain] = peer, host
@@ -66,7 +77,7 @@ class Admission:
             self.zap.send_multipart([b"1.0", request[1], status, b"", user_id, b""])
 
     def verify(self, message: Message, peer: bytes) -> Admitted | HelloRefusal:
-        """Judge the first message of a connection."""
+        """Check that the first message of a connection is a valid hello."""
         if self._verifier is None:
             return HelloRefusal("NOT_READY", "this node is itself still joining; try again in a moment")
         if message.frame_count != 1:

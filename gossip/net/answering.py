@@ -1,6 +1,6 @@
-"""The accepting end of a punched or relayed link: a ROUTER that connects instead of listening, for one peer only.
+"""Accepts a hole-punched or relayed link, with a ROUTER socket that connects to one peer instead of listening.
 
-Each has a socket of its own, since only closing it stops libzmq from punching again.
+Each link needs its own socket, since libzmq retries a hole punch until the socket is closed.
 """
 
 from __future__ import annotations
@@ -20,9 +20,18 @@ from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, Wire
 
 
 class Answer(Acceptor):
-    """Connects by `way`, and accepts `peer` there. To be closed once `is_over`. Raises ZMQError.
+    """Opens a TCP connection, and accepts one peer's link on it. Close it once `is_over` returns True.
 
-    host: the peer's IP address, for flood control; a relay's is shared by all that use it.
+    Args:
+        context: The state that the node's links share.
+        admission: Authenticates the peer.
+        peer: The only public key to accept.
+        plan: How to connect.
+        host: The peer's IP address, for flood control. A relay's address would be shared by all of its users.
+        now: Monotonic time in seconds.
+
+    Raises:
+        ZMQError: If the socket cannot be opened or connected.
     """
 
     def __init__(
@@ -34,7 +43,7 @@ class Answer(Acceptor):
         self.peer, self.route, self.way = peer, way.route, way
         self.is_connected = False
         self._has_ended = False
-        self._end = now + (PUNCH_S if way.route is Route.PUNCHED else DIAL_PATIENCE_S)  # unless it is up
+        self._end = now + (PUNCH_S if way.route is Route.PUNCHED else DIAL_PATIENCE_S)  # ignored once the link is up
         try:
             way.connect(self.socket)
         except zmq.ZMQError:
@@ -46,7 +55,7 @@ class Answer(Acceptor):
         return bool(self._by_routing_id)
 
     def prolong(self, now: float) -> None:
-        """Go on punching for another PUNCH_S."""
+        """Keep hole punching for another PUNCH_S seconds."""
         self._end = max(self._end, now + PUNCH_S)
 
     def is_over(self, now: float) -> bool:

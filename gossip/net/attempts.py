@@ -14,16 +14,21 @@ from gossip.net.source_port import SourcePort
 from gossip.net.ways import Way
 from gossip.protocol.interface.routes import Route
 
-TURNS_MAX = 1_024  # addresses that are remembered to be dialed by the detour next
+TURNS_MAX = 1_024  # most addresses that are remembered as needing the detour
 
 
 class Detour:
-    """Another way to members that this machine cannot reach by itself."""
+    """An indirect route, such as a local proxy, to members that this machine cannot reach directly."""
 
     def __init__(self, lead: Callable[[str], str]) -> None:
-        """lead(IP:PORT) -> the IP:PORT to dial in its place. It may raise OSError."""
+        """Create a detour.
+
+        Args:
+            redirect: Maps a member's IP:PORT to the IP:PORT to dial instead. It may raise OSError.
+        """
         self.lead = lead
-        # IP:PORT that did not answer us directly. The next dial takes the detour alone: all of its time may be needed.
+        # Addresses that did not answer directly. Their next dial uses only the detour, which may need the whole
+        # timeout.
         self._turns: dict[str, bool] = {}
 
     def begin_turn(self, number: str) -> None:
@@ -32,25 +37,33 @@ class Detour:
             del self._turns[next(iter(self._turns))]
 
     def end_turn(self, number: str) -> bool:
-        """Whether this dial takes the detour alone. The one after it does not."""
+        """Return whether the address is marked as not directly reachable, and clear the mark."""
         return self._turns.pop(number, False)
 
 
 class Attempts:
-    """Connects to the IP addresses of one host, one after the other, each with a new socket; then by the detour.
+    """Tries each IP address of a host with a new socket, first directly and then through the detour.
 
-    Or by one given Way. source: plain dials come from its port where they can.
-    A subclass (dialing.py) decides when to go on, and uses the connection.
-    Raises ZMQError where the process may have no more sockets.
+    Alternatively, `follow` connects in one specific way. A subclass (dialing.py) decides when to move on to the next
+    address, and uses the connection.
+
+    Args:
+        context: The state that the node's links share.
+        peer: The peer's public key.
+        detour: The fallback route, if there is one.
+        source: The local port that direct dials use where possible.
+
+    Raises:
+        ZMQError: If the process cannot open more sockets.
     """
 
     def __init__(
         self, context: LinkContext, peer: bytes, detour: Detour | None = None, source: SourcePort | None = None
     ) -> None:
         self.peer = peer
-        self.way = Way(Route.DIALED, "")  # the current one
+        self.way = Way(Route.DIALED, "")  # how the current attempt connects
         self.is_detour = False
-        self.share = 1.0  # of the dial's time: what each IP address gets
+        self.share = 1.0  # the fraction of the dial's timeout that each attempt gets
         self._context, self._detour, self._source = context, detour, source
         self._has_begun = False  # the system has accepted the current attempt
         self._untried: list[tuple[str, Detour | None]] = []
@@ -60,19 +73,23 @@ class Attempts:
         """Connect to the first of `numbers`, IP:PORT each. Raises ZMQError if libzmq cannot dial it."""
         detour = self._detour
         turns = [number for number in numbers if detour.end_turn(number)] if detour else []
-        ways = [detour] if turns else [None, detour] if detour else [None]
-        self._untried = [(number, way) for way in ways for number in turns or numbers]
+        routes: list[Detour | None] = [None]  # None stands for the direct route
+        if turns:
+            routes = [detour]
+        elif detour:
+            routes = [None, detour]
+        self._untried = [(number, route) for route in routes for number in turns or numbers]
         self.share = 1 / len(self._untried)
         self._connect(*self._untried.pop(0))
 
     def follow(self, way: Way) -> None:
-        """Connect by `way` alone. Raises ZMQError."""
+        """Connect only as `way` describes, without fallbacks. Raises ZMQError if libzmq cannot dial."""
         self._reopen(way)
         self.way = way
         way.connect(self.socket)
 
     def note_event(self, event: int, fd: int) -> tcp.Connection | None:
-        """Take note of an event of the monitor. Returns the connection if it has just been made."""
+        """Record an event of the socket's monitor. Return the TCP connection if it has just been established."""
         self._has_begun = self._has_begun or event in (zmq.EVENT_CONNECT_DELAYED, zmq.EVENT_CONNECTED)
         connection = tcp.connection_of(fd) if event == zmq.EVENT_CONNECTED else None
         self.way.on_connected(connection)
@@ -81,7 +98,7 @@ class Attempts:
     def try_any_port(self) -> bool:
         """Dial the same address from any port, if the system has refused the source port.
 
-        It does while an earlier connection between the same two ports is still closing.
+        That happens while an earlier connection between the same two ports is still closing.
         """
         if self.way.route is Route.DIALED and self.way.source_port and not self._has_begun:
             with contextlib.suppress(zmq.ZMQError):

@@ -1,6 +1,8 @@
-"""Reaches peers through meeting points, and is reached there: call -> introduction -> punch -> relay if that fails.
+"""Connects peers through meeting points (rendezvous servers), in both directions.
 
-Keeps a MeetingSession for each point, and says which connections to make. The transport makes them.
+The caller asks the meeting point for a peer, and the point introduces the two. They then try TCP hole punching, and
+fall back to the point's relay. This module keeps a MeetingSession for each point and decides which connections to open.
+The transport opens them.
 """
 
 from __future__ import annotations
@@ -29,16 +31,17 @@ from gossip.protocol.interface.routes import Route, meeting_point_of
 from gossip.protocol.interface.wire_events import AddressTried, LinkRefused
 
 POINT_FAILED = "POINT_FAILED"  # the code of a dial that fails because the point is down, busy or has no relay
-NO_NETWORK = "NO_NETWORK"  # of one that cannot leave this machine
-_CODES = {"NOT_THERE": "UNREACHABLE", NO_NETWORK: NO_NETWORK}  # of failed calls that are not the point's fault
-SESSIONS_MAX = 16  # each has a thread, and other members choose the points that we call at
-CALLERS_MAX = 256  # introductions that are remembered until their relay is wanted
-_NO_CONNECTION = ("UNREACHABLE", "NO_HANDSHAKE")  # failures of a punch that a relay may cure
-_UNKNOWN_HOST = "0.0.0.0"  # for flood control, callers whose address the point does not tell count as one
+NO_NETWORK = "NO_NETWORK"  # the code of a dial that fails because this machine has no network access
+# dial codes for call failures that the meeting point did not cause
+_CODES = {"NOT_THERE": "UNREACHABLE", NO_NETWORK: NO_NETWORK}
+SESSIONS_MAX = 16  # limited because each session has a thread, and other members choose the meeting points
+CALLERS_MAX = 256  # most introductions that are remembered in case the caller requests a relay
+_NO_CONNECTION = ("UNREACHABLE", "NO_HANDSHAKE")  # hole punching failures after which the relay is tried
+_UNKNOWN_HOST = "0.0.0.0"  # flood control treats all callers with an unknown address as this host
 
 
 class Connect(NamedTuple):
-    """Dial, or only try, `peer` by this way, and report a failure to `goes_on`."""
+    """Tells the transport to dial `peer`, or only to probe its address. Report a failure to `Calls.goes_on`."""
 
     peer: bytes
     address: str
@@ -47,7 +50,7 @@ class Connect(NamedTuple):
 
 
 class Accept(NamedTuple):
-    """Answer a caller by this way. seen: its IP:PORT according to the point, or ""."""
+    """Tells the transport to accept a caller's link. `seen` is its IP:PORT as the meeting point sees it, or ""."""
 
     peer: bytes
     way: Way
@@ -69,7 +72,7 @@ class _Stage(enum.Enum):
 
 @dataclass(slots=True, eq=False)
 class _Call:
-    """One dial or trial of ours, until its last way has been handed out."""
+    """An outgoing dial or address probe, tracked until it has no fallback left."""
 
     peer: bytes
     address: str
@@ -79,10 +82,13 @@ class _Call:
     deadline: float  # for the point's answer
     stage: _Stage = _Stage.CALLING
     token: str = ""
-    handshake: LinkRefused | AddressTried | None = None  # the failure of a punch that had got its connection
+    handshake: LinkRefused | AddressTried | None = None  # set if hole punching connected but the handshake failed
 
     def failure(self, reason: str, code: str = POINT_FAILED) -> LinkRefused | AddressTried:
-        """A later call may succeed. A peer that was reached directly has not failed for lack of a relay."""
+        """Return the event that reports this call as failed. A later call may still succeed.
+
+        If the peer was reached directly, report the failed handshake instead of the missing relay.
+        """
         if self.handshake is not None:
             return self.handshake
         if self.is_trial:
@@ -91,32 +97,42 @@ class _Call:
 
 
 class Calls:
-    """source_port: the one we punch from. wake: is called, from another thread, when `poll` has news."""
+    """Manages a node's registrations and calls at meeting points.
+
+    Args:
+        keys: The node's key pair.
+        source_port: The local port for hole punching.
+        wake: Called from another thread when `poll` has something to return.
+    """
 
     def __init__(self, keys: KeyPair, source_port: int, wake: Callable[[], None]) -> None:
         self._keys, self._source_port, self._wake = keys, source_port, wake
         self._sessions: dict[str, MeetingSession] = {}  # by point, the most recently used last
-        self._problems: dict[str, str] = {}  # by point at which we wait; "" while it has registered us
-        self._outages: dict[str, str] = {}  # those of the problems that are more than a wait for the first answer
+        self._problems: dict[str, str] = {}  # by point: why we are not registered there, or "" if we are
+        self._outages: dict[str, str] = {}  # like `_problems`, but without points whose first answer is still pending
         self._calls: list[_Call] = []
         self._callers: dict[tuple[str, str], Introduced] = {}  # by point and token
 
     def wait_at(self, points: Sequence[str]) -> None:
-        """Register at these points, HOST:PORT each, and again after each loss."""
+        """Register at these meeting points (HOST:PORT each), and register again after every disconnect."""
         for point in points:
             self._problems.setdefault(point, f"the meeting point {point} does not answer")
             self._session(point).register()
 
     def problem(self) -> str:
-        """Why no point has registered us; "" if one has, or if we wait at none."""
+        """Return why no meeting point has registered us; "" if one has, or if none is configured."""
         return "; ".join(self._problems.values()) if all(self._problems.values()) else ""
 
     def outages(self) -> dict[str, str]:
-        """The points at which we should wait but cannot, each with why."""
+        """Return the reason for each of our meeting points that is unreachable."""
         return dict(self._outages)
 
     def call(self, peer: bytes, address: str, now: float, *, is_trial: bool, may_punch: bool = True) -> None:
-        """Begin to reach `peer` at an address through a meeting point. Raises NetworkError."""
+        """Start connecting to `peer` through the meeting point in `address`.
+
+        Raises:
+            NetworkError: If the address is invalid, or too many meeting points are in use.
+        """
         point = tcp.checked_address(meeting_point_of(tcp.checked_address(address)))
         if point not in self._sessions and len(self._sessions) >= SESSIONS_MAX:
             self._close_idle_session()
@@ -128,7 +144,7 @@ class Calls:
         return any(call.peer == peer and not call.is_trial for call in self._calls)
 
     def count(self, *, is_trial: bool) -> int:
-        """The dials, or the trials, that wait for a point's answer, and so have no socket."""
+        """Count the dials, or the probes, that are waiting for a meeting point's answer and so have no socket."""
         return sum(call.is_trial == is_trial and call.stage is not _Stage.PUNCHING for call in self._calls)
 
     def cancel(self, peer: bytes) -> None:
@@ -136,7 +152,11 @@ class Calls:
         self._calls = [call for call in self._calls if call.peer != peer or call.is_trial]
 
     def goes_on(self, result: LinkRefused | AddressTried, now: float) -> bool:
-        """Take the result of a dial or trial. True: it was a punch, and is not final, since the relay comes next."""
+        """Process the result of a dial or probe, and request the relay if hole punching has failed.
+
+        Returns:
+            True if the relay is being tried, so that the result is not final.
+        """
         ours = result.peer, result.address, isinstance(result, AddressTried), _Stage.PUNCHING
         call = next(
             (call for call in self._calls if (call.peer, call.address, call.is_trial, call.stage) == ours), None
@@ -170,7 +190,7 @@ class Calls:
         return self._sessions[point]
 
     def _close_idle_session(self) -> None:
-        """Raises NetworkError if none is idle."""
+        """Close the least recently used idle session. Raises NetworkError if none is idle."""
         in_use = {*self._problems, *(call.session.point for call in self._calls)}
         idle = next((point for point in self._sessions if point not in in_use), None)
         if idle is None:
@@ -225,12 +245,19 @@ class Calls:
 
 
 def _answer_by(now: float) -> float:
-    """A session reports a timeout itself, with its cause. But it ignores the request for a relay whose token is old."""
+    """Return the deadline for a meeting point's answer.
+
+    It is slightly later than the session's own timeout, which reports the cause. It is needed because the session
+    silently ignores a relay request with an expired token.
+    """
     return now + CALL_TIMEOUT_S + 0.5
 
 
 def _punch(introduced: Introduced) -> Way | None:
-    """The punch that an introduction asks for. None without an address, or to this machine, where SYNs cannot cross."""
+    """Return how to hole-punch to the introduced peer.
+
+    Return None if it has no address, or is on this machine, where TCP simultaneous open does not work.
+    """
     if not tcp.is_number(introduced.address):
         return None
     host = tcp.parse_ip(tcp.host_of(introduced.address))

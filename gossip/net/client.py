@@ -1,7 +1,7 @@
 """Connects to a swarm without joining it: asks for the member list, and sends the owner's commands.
 
 A client announces no status of its own. So no member counts it, exchanges with it, or suspects it when it is gone. It
-knows what the members it is linked with know, and dials further ones where that is not enough.
+learns about the swarm from the members it is linked with, and dials more members when it needs to.
 """
 
 from __future__ import annotations
@@ -48,9 +48,11 @@ from gossip.util.text import first_of
 WELCOME_TIMEOUT_S = 4.0  # from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
 ASK_EVERY_S = 0.3  # between requests for the member list while a command spreads
-DIALS_AT_ONCE = 4  # dials to members that have not confirmed a command; each tells of its neighbours too
-NAMES_WITHIN_S = 1.5  # for members' versions and names: one behind a firewall must not delay `gossip status` for long
-VISITS_AT_ONCE, VISITS_MAX = 8, 64  # members dialed for these; each lists about eight peers
+DIALS_AT_ONCE = 4  # concurrent dials to members that have not confirmed a command; each also reports on its neighbours
+# Timeout for collecting versions and names. A member behind a firewall must not delay `gossip status` for long.
+NAMES_WITHIN_S = 1.5
+# Members dialed to collect names, concurrently and in total. Each lists about eight peers.
+VISITS_AT_ONCE, VISITS_MAX = 8, 64
 MEMBERS_MAX = 4_096
 ADDRESSES_SHOWN = 3  # per reason, in an error message
 
@@ -59,7 +61,7 @@ Endpoint = tuple[str, bytes]  # a member to dial: HOST:PORT or several with comm
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What a peer told us about a member."""
+    """A member's latest known state, and the peer that reported it."""
 
     update: Update
     told_by: bytes  # the peer's public key
@@ -78,24 +80,31 @@ class SwarmClient:
     """One connection to a swarm. Use it as a context manager: leaving it closes the links."""
 
     def __init__(self, permit: Permit, endpoints: Iterable[Endpoint], swarm: bytes = b"") -> None:
-        """endpoints: the members to dial, best first. swarm: the swarm's id; b"" where it follows from its key.
+        """Connect to the first member that admits this client.
 
-        Raises NetworkError, one sentence, where none lets us in.
+        Args:
+            permit: Proves the right to connect.
+            endpoints: The members to dial, best first.
+            swarm: The swarm's id; b"" to derive it from the swarm key.
+
+        Raises:
+            NetworkError: If no member admits the client.
         """
         self.members: dict[bytes, Seen] = {}
-        self.registers: dict[str, Command] = {}  # the owner's latest command for each, its signature verified
+        self.registers: dict[str, Command] = {}  # the owner's latest verified command for each setting
         self.names = MemberNames()  # complete only after `collect_names`
         self._list_names: set[bytes] = set()  # peers that answer a GreetingsRequest
-        self._has_listed: dict[bytes, bool] = {}  # peers that were sent one: has the answer come?
+        # for each peer that was sent a GreetingsRequest: whether it has answered
+        self._has_listed: dict[bytes, bool] = {}
         self._visits: set[bytes] = set()  # members being dialed for names
-        self._visited: set[bytes] = set()  # members that were, successfully or not
+        self._visited: set[bytes] = set()  # members already dialed for names, successfully or not
         self._listed_at = 0.0  # when the last member list came
         self._linked: dict[bytes, None] = {}
         self._dialed: set[bytes] = set()  # members that were dialed for a lasting link
         self._swarm_id = swarm
-        self._key = b""  # the swarm's secret one, once a member has let us in
+        self._key = b""  # the secret swarm key, once a member has admitted us
         self._command: Command | None = None  # is sent over every new link
-        self._new_key: SwarmKey | None = None  # likewise, but only to `_entitled`
+        self._new_key: SwarmKey | None = None  # is sent over new links to `_entitled`
         self._entitled: list[bytes] = []  # members that were there before the ban: others may have come with old keys
         self._transport = ZmqTransport(KeyPair.new(), Ledger())
         self._transport.use_permit(permit)
@@ -116,7 +125,7 @@ class SwarmClient:
 
     @property
     def is_linked(self) -> bool:
-        """Is any member connected?"""
+        """Whether any member is connected."""
         return bool(self._linked)
 
     @property
@@ -125,7 +134,10 @@ class SwarmClient:
         return [command.value for command in self.registers.values() if command.name == BAN]
 
     def living(self) -> list[Seen]:
-        """Members that are alive. A banned one is none, whatever it and members of older versions say."""
+        """Return the members that are alive.
+
+        Banned members are excluded, even if they or older nodes report them alive.
+        """
         banned = self.banned
         return [seen for seen in self.members.values() if seen.is_alive and seen.update.key.hex() not in banned]
 
@@ -139,10 +151,13 @@ class SwarmClient:
     look = refresh  # its name until version 0.3.0
 
     def collect_names(self, within_s: float = NAMES_WITHIN_S, also: Iterable[bytes] = ()) -> None:
-        """Fill `names`: ask the linked members, and dial others while a living member is missing from their lists.
+        """Fill `names` by asking the linked members, and dial more while a live member's name is missing.
 
-        Call `refresh` first. also: members to dial in any case; their meeting points get time on top of `within_s`.
-        New links are closed afterwards.
+        Call `refresh` first. Links that this opens are closed afterwards.
+
+        Args:
+            within_s: The timeout in seconds.
+            also: Keys of members to dial in any case. Dials through their meeting points extend the timeout.
         """
         self._has_listed, visited_before = {}, set(self._visited)
         for key in also:
@@ -169,20 +184,26 @@ class SwarmClient:
             self._dials.hang_up(key)
 
     def listen(self, seconds: float) -> None:
-        """Process messages for so long, or until the last link is gone."""
+        """Process messages for `seconds`, or until the last link closes."""
         self._wait(lambda: not self._linked, seconds)
 
     def say(self, command: Command, within_s: float, key: SwarmKey | None = None) -> list[Seen]:
-        """Send the swarm a command. Returns the living members whose status has not confirmed it in time.
+        """Send a command to the swarm, and wait for the members to confirm it.
 
-        key: the swarm's new one, with a ban.
+        Args:
+            command: The signed command.
+            within_s: The timeout in seconds.
+            key: The new swarm key, if the command is a ban.
+
+        Returns:
+            The live members whose status has not confirmed the command in time.
         """
-        # After a ban, the member that let us in may be the banned one; after a rollback, all start again: dial others.
+        # Our links may close: a ban may hit the member that admitted us, and a rollback restarts all members.
         is_cut_off = command.name in (BAN, ROLLBACK)
         self._command = command
         self._on_command(command)
         if key is not None:
-            self._transport.use_keys(FixedKeys(key.key, spare=(self._key,)))  # some do not know the new one yet
+            self._transport.use_keys(FixedKeys(key.key, spare=(self._key,)))  # some members still use the old key
             self._new_key, self._key = key, key.key
             self._entitled = [seen.update.key for seen in self.living()]
         began = time.perf_counter()
@@ -191,7 +212,7 @@ class SwarmClient:
         there = self.living() if command.name == ROLLBACK else []
 
         def missing() -> list[Seen]:
-            if there:  # each confirms it, and then starts again
+            if there:  # members confirm a rollback and then restart, so they may not be alive now
                 now = [self.members[seen.update.key] for seen in there]
                 return [seen for seen in now if seen.update.status.command < command.sequence]
             return [seen for seen in self.living() if seen.update.status.command < command.sequence]
@@ -255,7 +276,10 @@ class SwarmClient:
     # -- Receiving -----------------------------------------------------------------------------------
 
     def _wait(self, is_so: Callable[[], bool], timeout_s: float, ask: bool = False) -> bool:
-        """Process messages until `is_so()` holds (True) or time is up. ask: keep requesting the member list."""
+        """Process messages until `is_so` returns True, and return False on a timeout.
+
+        With `ask`, request the member list periodically while waiting.
+        """
         deadline = time.perf_counter() + timeout_s
         ask_at = time.perf_counter() + ASK_EVERY_S
         while not is_so():
@@ -304,7 +328,7 @@ class SwarmClient:
             self._merge(peer, update)
 
     def _merge(self, peer: bytes, update: Update) -> None:
-        """Keep the latest update of a member, by incarnation and status number; from the same peer always the last."""
+        """Store a member's update if it is at least as new as the stored one, or comes from the same peer."""
         known = self.members.get(update.key)
         if known is None and len(self.members) >= MEMBERS_MAX:
             return
@@ -351,7 +375,7 @@ def _version(update: Update) -> tuple[int, int]:
 
 
 def _failure(endpoints: Sequence[Endpoint], refused: dict[bytes, LinkRefused]) -> str:
-    """One sentence: the addresses dialed and why each failed, each reason once."""
+    """Return an error message that lists the dialed addresses, grouped by the reason for their failure."""
     if not endpoints:
         return "no member's address is known there yet: try again once the node trains, or give a ticket"
     addresses: dict[str, list[str]] = {}
@@ -362,4 +386,6 @@ def _failure(endpoints: Sequence[Endpoint], refused: dict[bytes, LinkRefused]) -
     reasons = "; ".join(f"{first_of(where, ADDRESSES_SHOWN)}: {reason}" for reason, where in addresses.items())
     dialed = [address for address, _ in endpoints]
     limit = f" at these addresses, which work in one network only{unless_ipv6(dialed)}"
-    return f"no member answers{limit * are_for_one_network(dialed)}: {reasons}"
+    if not are_for_one_network(dialed):
+        limit = ""
+    return f"no member answers{limit}: {reasons}"

@@ -1,4 +1,4 @@
-"""What a node shows when it dials: a ticket's permit or, as a member, one that it makes from a key of the swarm."""
+"""Chooses the permit with which a node authenticates: a ticket's, or one that a member derives from a swarm key."""
 
 from __future__ import annotations
 
@@ -10,16 +10,21 @@ from gossip.net.security import MEMBER_PERMIT_S, Keyring, Permit, mint_permit
 
 
 class Credentials:
-    """permit: a ticket's. keys: the swarm's; None until we are a member."""
+    """A node's credentials for outgoing links.
+
+    Attributes:
+        permit: The permit of the ticket that the node joins with.
+        keys: The current and earlier swarm keys; None until the node is a member.
+    """
 
     def __init__(self, wall_clock: Callable[[], float]) -> None:
         self.permit: Permit | None = None
         self.keys: Keyring | None = None
         self._wall_clock = wall_clock
-        self._refused: Counter[bytes] = Counter()  # by peer that we dial: how many of the swarm's keys, so far
+        self._refused: Counter[bytes] = Counter()  # how many swarm keys each dialed peer has rejected
 
     def permit_for(self, peer: bytes) -> Permit:
-        """Raises NetworkError if we have neither a ticket nor a key."""
+        """Return the permit to present to `peer`. Raises NetworkError if we have neither a ticket nor a key."""
         if self.keys is not None:
             keys = self.keys.keys_for(peer)[self._refused[peer] :]
             key = keys[0] if keys else self.keys.key  # `peer` may have been banned since
@@ -29,7 +34,7 @@ class Credentials:
         return self.permit
 
     def turn_key(self, peer: bytes) -> bool:
-        """`peer` does not know the key that we dialed it with. Is there an earlier one to try?"""
+        """Record that `peer` rejected a swarm key, and return whether there is an earlier key to try."""
         self._refused[peer] += 1
         return self.keys is not None and self._refused[peer] < len(self.keys.keys_for(peer))
 

@@ -1,4 +1,4 @@
-"""An outgoing link to one peer: (host name looked up ->) dialing -> up -> over, or dialing -> refused.
+"""Opens an outgoing link to one peer: resolves its host name, connects, sends the hello, and waits for the welcome.
 
 A link is never reopened: another dial makes a new one. The socket's `curve_serverkey` is the peer's public key, so only
 the holder of that key can finish the handshake.
@@ -35,7 +35,7 @@ from gossip.protocol.interface.wire_events import (
 # From the dial to the welcome. Short enough to report a wrong ticket or a dead seed within 5 s, end to end.
 DIAL_TIMEOUT_S = DIAL_PATIENCE_S
 
-# The stages of a link before it is up, in their order, and what it means if it ends there.
+# The stages that a dial goes through, in order, each with the error message for a dial that fails there.
 _FAILURES = {
     "UNREACHABLE": "nothing answers there; is that node running, and its port open to us?",
     "NO_HANDSHAKE": "the connection ends during the handshake: that node has stopped and something else has its port, "
@@ -50,7 +50,7 @@ _FAILURES_BY_ROUTE = {
     (Route.RELAYED, "NO_HANDSHAKE"): "that member did not come to the meeting point's relay, or it bans our key",
 }
 
-Target = Future[list[str]] | Way  # the IP addresses to dial, once they are looked up; or the one way to take
+Target = Future[list[str]] | Way  # a pending lookup of IP addresses, or one specific way to connect
 
 
 class Trial(Attempts):
@@ -74,7 +74,7 @@ class Trial(Attempts):
                 raise
 
     def outcome(self, now: float) -> AddressTried | None:
-        """The result, or None while there is none yet."""
+        """Return the result, or None while there is none yet."""
         if self._numbers is not None and self._numbers.done():
             numbers, self._numbers = self._numbers, None
             try:
@@ -114,10 +114,22 @@ class DialedLink(Attempts):
         is_member: bool,
         connect_s: float,
     ) -> None:
-        """Raises ZMQError if libzmq cannot dial.
+        """Start dialing.
 
-        is_member: the hello's permit is one that we made ourselves, just now. connect_s: timeout of the TCP connection;
-        libzmq's own is the kernel's, two minutes.
+        Args:
+            context: The state that the node's links share.
+            peer: The peer's public key.
+            address: The peer's advertised address.
+            target: The IP addresses to try, or how to connect.
+            now: Monotonic time in seconds.
+            detour: The fallback route, if there is one.
+            source: The local port to dial from.
+            hello: The first message to send.
+            is_member: Whether this node has just created the hello's permit from a swarm key.
+            connect_s: The TCP connect timeout. libzmq's default is the kernel's, two minutes.
+
+        Raises:
+            ZMQError: If libzmq cannot dial.
         """
         super().__init__(context, peer, detour, source)
         self.address = address
@@ -127,7 +139,8 @@ class DialedLink(Attempts):
         self._welcome_by = now + DIAL_TIMEOUT_S
         self._connect_s = connect_s
         self._connect_by = math.inf  # set once the IP addresses are known
-        self._stage = self._furthest = "UNREACHABLE"  # at the current IP address, and at any so far
+        # the stage reached at the current IP address, and the furthest at any address
+        self._stage = self._furthest = "UNREACHABLE"
         self._numbers = None if isinstance(target, Way) else target  # None once we connect
         self._hello = hello
         self._opening_bytes = len(routing_id_with(context.greeting)) + message_bytes([hello])
@@ -149,19 +162,23 @@ class DialedLink(Attempts):
 
     @property
     def is_punching(self) -> bool:
-        """Is this a punch that has no connection yet?"""
+        """Whether this link is still waiting for hole punching to connect."""
         return self.way.route is Route.PUNCHED and not self.is_connected
 
     @property
     def deadline(self) -> float:
-        """When the current IP address is given up, unless it has got further by then."""
+        """The time at which the current stage of the attempt times out."""
         return min(self._welcome_by, self._connect_by) if self._stage == "UNREACHABLE" else self._welcome_by
 
     def send(self, frames: Sequence[bytes]) -> bool:
         return queue(self.socket, frames)
 
     def read(self, now: float) -> Iterator[WireEvent]:
-        """Take events before messages, and act on them after: what came before the link broke is still read."""
+        """Yield events for the pending messages and socket events.
+
+        Socket events are collected first but handled last, so that messages which arrived before a disconnect are still
+        delivered.
+        """
         events = list(monitor_events(self.monitor))
         if any(event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in events):
             self._meter = LinkMeter(self._context.ledger, dialed=True, now=now)
@@ -260,9 +277,9 @@ class DialedLink(Attempts):
         return LinkUp(self.peer, dialed=True, address=self.address, greeting=reply.greeting, route=route, seen=seen)
 
     def _reason(self, refusal: HelloRefusal) -> str:
-        """Why we were refused, for a person.
+        """Return the message to show the user for a refusal.
 
-        A member has no ticket that could expire: it made its permit just now. If that has expired, the clocks differ.
+        A member creates a fresh permit for each dial. If the peer considers it expired, their clocks differ.
         """
         if refusal.code == "TICKET_EXPIRED" and self._is_member:
             return (

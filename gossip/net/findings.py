@@ -9,7 +9,14 @@ OK, WARN, BAD, UNKNOWN = "ok", "warn", "bad", "unknown"
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """verdict: OK, WARN (works, with a price), BAD (a node would fail), UNKNOWN (could not be checked)."""
+    """The result of one diagnostic check.
+
+    Attributes:
+        name: What was checked.
+        verdict: OK, WARN (works, with a drawback), BAD (a node would fail) or UNKNOWN (could not be checked).
+        found: A description of what the check observed.
+        fix: A command or advice that fixes the problem, or "".
+    """
 
     name: str
     verdict: str

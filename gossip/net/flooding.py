@@ -1,11 +1,10 @@
-"""Limits the time that others can waste on this machine, by messages that lead to nothing and by new links.
+"""Rate-limits peers that waste this machine's CPU time with useless messages or new connections.
 
-Whatever is dropped, refused or unreadable is charged with the CPU time that it costs, to the sender's key and to its
-address. A key that has wasted more than healthy peers ever do is cut off, and refused for a time that doubles with each
-repetition. An address that has wasted too much gets no new links for some seconds. Those that are open stay, since
-other keys may share the address.
+The estimated CPU cost of each dropped, refused or unreadable message is charged to the sender's key and IP address. A
+key that exceeds its budget is disconnected and blocked, for a time that doubles with each repetition. An address that
+exceeds its budget cannot open new links for some seconds. Its open links stay, since other keys may share the address.
 
-Knows keys, addresses and seconds, no sockets.
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -18,32 +17,33 @@ from dataclasses import dataclass
 from gossip.net.tcp import parse_ip
 from gossip.protocol.interface.wire_events import PeerCutOff
 
-# CPU time that useless data cost: reading and reporting a message, each of its parts, and decryption by the byte.
+# Estimated CPU seconds to read and report a message, to read each of its frames, and to decrypt each byte.
 MESSAGE_S, PART_S, BYTE_S = 100e-6, 2e-6, 3e-9
-LINK_S = 2e-3  # and a new connection, with the answer to its first message
-# What a key may waste at once, and then per second. In simulated healthy swarms of up to 40 nodes, none owed more than
-# 0.011 s. After we hang up, up to 32 exchanges of 1 MiB may still arrive: 0.1 s.
+LINK_S = 2e-3  # CPU seconds to accept a connection and answer its first message
+# A key's budget in CPU seconds: the burst, and the refill per second. In simulated healthy swarms of up to 40 nodes, no
+# key used more than 0.011 s. After we hang up, up to 32 exchanges of 1 MiB may still arrive, which cost 0.1 s.
 KEY_S_MAX, KEY_SHARE = 0.25, 0.01
-KEY_LINK_S = 5e-3  # a new link, to its key: 50 at once, then two a second. Healthy peers open two a minute.
-# The same for an address: 250 links at once, then five a second. A hundred nodes that start together behind one address
-# open about a hundred links to the node that they join, within the first minute. To close an
-# address for longer each time was tried: a crowd of 500 then took seven minutes to get in.
+# Charged to a key for each new link. Allows 50 at once, then two a second; healthy peers open two a minute.
+KEY_LINK_S = 5e-3
+# An address's budget, which allows 250 links at once, then five a second. A hundred nodes that start together behind
+# one address open about a hundred links to the node that they join, within the first minute. Blocks of addresses do not
+# grow with repetition: when they did, 500 nodes took seven minutes to join.
 ADDRESS_S_MAX, ADDRESS_SHARE = 0.5, 0.01
-REFUSED_S = 5e-3  # a connection with a refused key, to its address
-CLOSED_S = 10.0  # how long an address gets no new links once it owes too much
+REFUSED_S = 5e-3  # charged to an address for each connection with a blocked key
+CLOSED_S = 10.0  # how long an address that exceeds its budget cannot open links
 REFUSED_FIRST_S, REFUSED_MAX_S = 60.0, 3600.0  # how long a key is refused: doubles each time, up to the maximum
-REMEMBERED_MAX = 4_096  # keys, and addresses
+REMEMBERED_MAX = 4_096  # most entries in each table of keys or addresses
 
 
 class _Debts:
-    """Seconds wasted by each debtor. `share` seconds are forgiven per second."""
+    """Tracks the CPU seconds charged to each sender. Each bucket drains by `share` seconds per second."""
 
     def __init__(self, seconds_max: float, share: float) -> None:
         self._seconds_max, self._share = seconds_max, share
         self._owed: dict[Hashable, tuple[float, float]] = {}  # (seconds, when)
 
     def add(self, debtor: Hashable, seconds: float, now: float) -> None:
-        """Charge a debtor. It never owes more than twice what is allowed, so that an end is in sight."""
+        """Charge a sender. The level is capped at twice the limit, which bounds the time to recover."""
         owed = min(2 * self._seconds_max, self._owes(debtor, now) + seconds)
         self._owed.pop(debtor, None)
         self._owed[debtor] = owed, now
@@ -59,7 +59,7 @@ class _Debts:
 
 @dataclass(slots=True)
 class _Bill:
-    """What a peer has wasted, and by what in the first place."""
+    """The CPU time and links charged to a peer since the last check, and the most expensive cause."""
 
     seconds: float = 0.0
     links: int = 0
@@ -79,7 +79,7 @@ class _Refused:
 
 
 class FloodGuard:
-    """What every key and address has wasted, and whom to refuse because of it."""
+    """Tracks the CPU time that each key and address wastes, and blocks those that exceed their budget."""
 
     def __init__(self) -> None:
         self._keys = _Debts(KEY_S_MAX, KEY_SHARE)
@@ -90,7 +90,7 @@ class FloodGuard:
         self._closed: dict[str, float] = {}  # until when each address gets no new links
 
     def allows_link(self, host: str, now: float) -> bool:
-        """Charge an address, an IP, for a new connection. False: it is to be closed at once."""
+        """Charge the IP address `host` for a new connection. Return False if the connection must be closed at once."""
         network = network_of(host)
         if self._addresses.is_over(network, now):
             self._closed[network] = now + CLOSED_S
@@ -100,20 +100,20 @@ class FloodGuard:
         return True
 
     def closed(self, now: float) -> list[str]:
-        """The addresses, as `network_of` writes them, that get no new links now."""
+        """Return the addresses that may not open new links now, in the format of `network_of`."""
         self._closed = {network: until for network, until in self._closed.items() if now < until}
         return list(self._closed)
 
     def on_useless(self, peer: bytes, code: str, wire_bytes: int, parts: int = 1) -> None:
-        """A message of `peer` led to nothing. code: why."""
+        """Charge `peer` for a message that was discarded for the reason `code`."""
         self._bills[peer].add(MESSAGE_S + parts * PART_S + wire_bytes * BYTE_S, f"useless messages ({code})")
 
     def on_endless(self, peer: bytes) -> None:
-        """`peer` sent a message without an end, or far more than was read, which took much memory: once is enough."""
+        """Charge `peer` for filling memory with an unfinished message or unread data. One offence blocks it."""
         self._bills[peer].add(2 * KEY_S_MAX, "a message without an end")
 
     def judge(self, now: float) -> list[PeerCutOff]:
-        """Whom to cut off because of what came since the last call."""
+        """Apply the charges since the last call, and return the peers to disconnect."""
         verdicts = []
         for peer, bill in self._bills.items():
             if peer in self._network_of:
@@ -125,7 +125,10 @@ class FloodGuard:
         return verdicts
 
     def may_enter(self, peer: bytes, host: str, now: float) -> bool:
-        """Count a connection from `host`, an IP address, that has proved the key `peer`. False: that key is refused."""
+        """Record a connection from the IP address `host`, authenticated as `peer`.
+
+        Return False if the key is blocked.
+        """
         network = network_of(host)
         if self.refused_for(peer, now):
             self._addresses.add(network, REFUSED_S, now)
@@ -137,7 +140,7 @@ class FloodGuard:
         return True
 
     def refused_for(self, peer: bytes, now: float) -> float:
-        """For how many more seconds no link with this key is allowed."""
+        """Return the seconds for which this key remains blocked; 0 if it is not blocked."""
         refused = self._refused.get(peer)
         return max(0.0, refused.until - now) if refused is not None else 0.0
 
@@ -151,7 +154,7 @@ class FloodGuard:
 
 
 def network_of(host: str) -> str:
-    """What counts as one address: an IPv4 address, or the /64 network of an IPv6 address, as one machine may have."""
+    """Return the unit of rate limiting for `host`: its IPv4 address, or its IPv6 /64, which one machine may own."""
     try:
         address = parse_ip(host)
     except ValueError:

@@ -1,6 +1,6 @@
-"""All the links that this node accepts: at its listening socket, if it has one, and by answering punches and relays.
+"""Manages the links that this node accepts: at its listening socket, by hole punching, and through relays.
 
-A peer has one such link at a time: a newer one replaces the older, whichever way each has come.
+A peer has one incoming link at a time. A newer link replaces the older one, whichever route each uses.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from gossip.net.sockets import LinkContext
 from gossip.net.ways import Way
 from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkUp, WireEvent
 
-ANSWERS_MAX = 64  # punched and relayed links that we accept, up or on their way; each takes three sockets
+ANSWERS_MAX = 64  # most hole-punched and relayed links to accept, open or connecting; each takes three sockets
 
 
 class Incoming:
-    """The listener and the answers, behind one Admission."""
+    """Combines the listening socket and the per-peer acceptors, which share one Admission."""
 
     def __init__(self, context: LinkContext) -> None:
         self._context = context
@@ -37,7 +37,10 @@ class Incoming:
         return self.listener
 
     def answer(self, peer: bytes, way: Way, host: str, now: float) -> list[WireEvent]:
-        """Connect by `way`, and accept `peer` there, unless it is refused. host: its IP address, for flood control."""
+        """Connect as `way` describes, and accept a link from `peer` there, unless it is blocked.
+
+        `host` is the peer's IP address, for flood control. Returns a FramesDropped event if a limit is exceeded.
+        """
         if self.admission.refuses(peer, now):
             return []
         if same := next(self._punches(way.number), None):
@@ -50,11 +53,11 @@ class Incoming:
         return [FramesDropped(None, "TOO_MANY_LINKS", 1)]
 
     def is_punching(self, number: str) -> bool:
-        """Is a punch from IP:PORT being answered, and not yet a link?"""
+        """Return whether hole punching with this IP:PORT is in progress."""
         return any(self._punches(number))
 
     def send(self, peer: bytes, frames: Sequence[bytes]) -> bool:
-        """False: `peer` has no link here, or its queue is full."""
+        """Queue a message. Return False if `peer` has no incoming link, or its queue is full."""
         return any(acceptor.send(peer, frames) for acceptor in self._acceptors() if acceptor.is_up(peer))
 
     def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
@@ -63,7 +66,7 @@ class Incoming:
             acceptor.hang_up(peer, now, linger_s)
 
     def poll(self, ready: Container[object], now: float) -> Iterator[WireEvent]:
-        """What has happened. ready: the sockets that can be read."""
+        """Read the sockets that are in `ready`, handle timeouts, and yield the resulting events."""
         if self.admission.zap in ready:
             self.admission.answer_zap(now)
         for acceptor in self._acceptors():
@@ -83,7 +86,7 @@ class Incoming:
         return min((acceptor.next_deadline() for acceptor in self._acceptors()), default=math.inf)
 
     def close(self) -> None:
-        """Queued messages get LINGER_S to be sent."""
+        """Close all incoming links. Queued messages get LINGER_S to be sent."""
         for answer in self._answers:
             answer.close(LINGER_S if answer.is_connected else 0)
         self._answers.clear()

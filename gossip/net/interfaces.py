@@ -1,4 +1,4 @@
-"""The addresses at which others may reach this machine: what a node advertises without --advertise.
+"""Finds the addresses at which others may reach this machine. A node advertises them unless --advertise is set.
 
 Whether they can be reached from outside is not known here; protocol/connections/reachability.py tests it.
 """
@@ -23,7 +23,7 @@ _TEMPORARY, _DUPLICATE, _DEPRECATED = 0x01, 0x08, 0x20  # IFA_F_* of Linux
 
 
 def reachable_hosts(host: str) -> list[str]:
-    """`host`, or for a wildcard this machine's own addresses, best first. IPv6 in brackets.
+    """Return `host`, or for a wildcard this machine's own addresses, best first. IPv6 in brackets.
 
     Global addresses come first, as everybody can use them. A private one costs each peer outside the local network a
     failed attempt. "::" listens on IPv4 too. Loopback is returned only where there is nothing else.
@@ -40,12 +40,12 @@ def reachable_hosts(host: str) -> list[str]:
 
 
 def outgoing_address() -> str:
-    """Ours in packets to the internet, IPv4 if there is one; "" on a machine that is offline."""
+    """Return this machine's source address for internet traffic, preferably IPv4; "" if it is offline."""
     return source_address(*_FAR_AWAY[4]) or source_address(*_FAR_AWAY[6])
 
 
 def vpn_interface() -> str:
-    """The VPN through which this machine reaches the internet, or "".
+    """Return the VPN through which this machine reaches the internet, or "".
 
     The kernel is asked which way packets take, since OpenVPN and WireGuard leave the default route in place.
     """
@@ -60,7 +60,7 @@ def vpn_interface() -> str:
 
 
 def hidden_by_vpn() -> list[IPAddress]:
-    """The global addresses outside the VPN, if one is in use. They would tell where this machine is."""
+    """Return the global addresses outside the VPN, if one is in use. They would reveal this machine's location."""
     vpn = vpn_interface()
     return [address for name, address in _addresses() if name != vpn and address.is_global] if vpn else []
 
@@ -68,10 +68,14 @@ def hidden_by_vpn() -> list[IPAddress]:
 def best_first(
     found: Iterable[tuple[str, IPAddress]], sources: Sequence[str], flags: Mapping[IPAddress, int] | None = None
 ) -> list[IPAddress]:
-    """The addresses worth advertising, of (interface, address) pairs: one per interface, IP version and scope.
+    """Select the addresses to advertise, best first: one per interface, IP version and scope.
 
-    sources: those in outgoing packets, which are preferred, with the others of their /64. flags: of IPv6 addresses.
     A stable address comes before a temporary one, which lasts for days at most (RFC 8981).
+
+    Args:
+        candidates: (interface, address) pairs.
+        sources: The source addresses of outgoing packets. They and the others in their /64 are preferred.
+        flags: The kernel's flags of each IPv6 address.
     """
     prefixes = [parse_ip(source).packed[:8] for source in sources if source]
 
@@ -88,7 +92,7 @@ def best_first(
 
 
 def link_local_interfaces() -> list[int]:
-    """The index numbers of the interfaces through which other machines may have link-local addresses."""
+    """Return the index numbers of the interfaces through which other machines may have link-local addresses."""
     names = [name for name, entries in psutil.net_if_addrs().items() if any(map(_is_link_local, entries))]
     names = [name for name in names if not name.startswith(INWARD_INTERFACES)] or names
     return [index for index, name in socket.if_nameindex() if name in names]
@@ -99,7 +103,7 @@ def _is_link_local(entry: Any) -> bool:
 
 
 def _addresses() -> list[tuple[str, IPAddress]]:
-    """(interface, address) of each address that other machines may be able to reach."""
+    """Return (interface, address) of each address that other machines may be able to reach."""
     is_up = {name: state.isup for name, state in psutil.net_if_stats().items()}
     found = []
     for name, entries in psutil.net_if_addrs().items():

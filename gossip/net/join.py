@@ -1,7 +1,7 @@
-"""Joins a swarm with a ticket: dials the members it names, its seeds, until one of them lets this node in.
+"""Joins a swarm with a ticket: dials the members that it lists (the seeds) until one of them admits this node.
 
-A newcomer may know nothing but its ticket. The answer to its hello, the welcome, holds the swarm's key and, if it has
-none, the experiment. So the engine is made afterwards, complete, and protocol/ never handles a node without either.
+A newcomer may have nothing but its ticket. It sends a hello, and the seed replies with a welcome that contains the
+swarm key and, if needed, the experiment. The engine is created afterwards, so protocol/ can rely on having both.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from gossip.spec.addresses import WAYS_IN, are_for_one_network, is_loopback, unl
 
 JOIN_TIMEOUT_S = 4.0  # dead seeds must be reported within 5 s, and starting Python and ending it take 0.5 s
 REDIAL_S = 0.25  # until a seed's addresses are dialed again, after the last of them has failed
-# Least time for one TCP connection. Where three of a seed's four addresses never answer, the fourth is tried in time.
+# Minimum TCP connect timeout. If three of a seed's four addresses never answer, the fourth is still tried in time.
 CONNECT_S_MIN = 0.75
-REGISTER_S = 5.0  # wait for a meeting point: the lookup of its name, a connection, and two round trips
+REGISTER_S = 5.0  # timeout for registering at a meeting point: a name lookup, a connection, and two round trips
 
 # Refusals that may be temporary: a seed that is just starting causes them too. Every other refusal is final.
 MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY", POINT_FAILED, NO_NETWORK})
@@ -40,29 +40,29 @@ NETWORK_ADVICE = "check this machine's connection and firewall"
 
 
 def _connect_s_of(address: str, addresses: Sequence[str]) -> float:
-    """How long to wait for a TCP connection to one of a member's addresses, which are tried in turn."""
+    """Return how long to wait for a TCP connection to one of a member's addresses, which are tried in turn."""
     if meeting_point_of(address):
         return DIAL_PATIENCE_S
-    if any(map(meeting_point_of, addresses)):  # the others rarely work then, and nothing is lost with them
+    if any(map(meeting_point_of, addresses)):  # direct addresses then rarely work, and the meeting point is a fallback
         return CONNECT_S_MIN
     return max(CONNECT_S_MIN, DIAL_PATIENCE_S / len(addresses))
 
 
 class _Seed:
-    """A member to dial, at one address right after the other, and after REDIAL_S at all of them again."""
+    """A member to dial. Its addresses are tried in turn, and all of them again after REDIAL_S."""
 
     def __init__(self, key: bytes, addresses: str) -> None:
         self.key = key
         self.addresses = addresses.split(",")
         self.dial_at = 0.0
-        self.refused: dict[str, LinkRefused] = {}  # by address, the latest
-        self.is_final = False  # it has refused us for good, at whatever address
+        self.refused: dict[str, LinkRefused] = {}  # the latest refusal at each address
+        self.is_final = False  # the seed has refused us permanently
         self._address_index = 0
         self._through_points = [address for address in self.addresses if meeting_point_of(address)]
 
     @property
     def needs_s(self) -> float:
-        """The longest that it takes to try each meeting point once; 0 once that is done, or where there is none."""
+        """The longest time needed to try each meeting point once; 0 if all have been tried, or there are none."""
         if self.is_final or all(address in self.refused for address in self._through_points):
             return 0.0
         return sum(MEETING_POINT_S if meeting_point_of(address) else DIAL_PATIENCE_S for address in self.addresses)
@@ -89,11 +89,11 @@ class _Seed:
 
     @property
     def point_codes(self) -> set[str]:
-        """How the dials through its meeting points have failed."""
+        """The error codes of the failed dials through this seed's meeting points."""
         return {why.code for address, why in self.refused.items() if address in self._through_points}
 
     def reasons(self, timeout_s: float) -> list[str]:
-        """Each address and why it failed, for a person. Meeting points come first: they are the likely way in."""
+        """Return an error message for each address. Meeting points come first, as they are the likeliest to work."""
         refused = sorted(self.refused.items(), key=lambda each: not meeting_point_of(each[0]))
         heard = [f"{described(address)}: {why.code}, {why.reason}" for address, why in refused]
         unheard = [address for address in self.addresses if address not in self.refused and not self.is_final]
@@ -103,11 +103,22 @@ class _Seed:
 def join_swarm(
     transport: ZmqTransport, ticket: Ticket, timeout_s: float = JOIN_TIMEOUT_S, spec: bytes = b""
 ) -> Welcome:
-    """Become a member through the first of the ticket's seeds that lets us in; the link to it stays up.
+    """Join a swarm through the first of the ticket's seeds that admits this node.
 
-    The transport's next `poll` returns the other events of the meantime, that link's LinkUp included.
-    timeout_s: is exceeded where a seed's meeting points have not all been tried by then.
-    spec: canonical bytes of the spec we insist on; empty to take the swarm's. Raises NetworkError.
+    The link to that seed stays up. The transport's next `poll` returns the other events that arrived meanwhile,
+    including that link's LinkUp.
+
+    Args:
+        transport: The node's transport.
+        ticket: The invitation to the swarm.
+        timeout_s: How long to try. It is extended until each seed's meeting points have been tried.
+        spec: The canonical bytes of the experiment that the swarm must run; empty to accept any.
+
+    Returns:
+        The seed's welcome, which holds the swarm key.
+
+    Raises:
+        NetworkError: If the ticket has expired, or no seed admits this node.
     """
     late_s = time.time() - ticket.expiry
     if late_s > CLOCK_SKEW_S:
@@ -138,24 +149,25 @@ def join_swarm(
                 transport.become_member(welcome.swarm_key, welcome.spec or spec)
                 transport.put_back(happened)
                 return welcome
-    for refusal in (each for seed in seeds.values() for each in seed.refused.values()):
-        if refusal.code == "BAD_RULE":  # every member says the same
+    for refusal in (refusal for seed in seeds.values() for refusal in seed.refused.values()):
+        if refusal.code == "BAD_RULE":  # every other member would refuse too
             raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
     reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
     if any(seed.is_final for seed in seeds.values()):
         advice = ""
     elif any(seed.point_codes == {NO_NETWORK} for seed in seeds.values()):
         advice = f". To get in, {NETWORK_ADVICE}"
-    elif any(seed.point_codes - {NO_NETWORK} == {POINT_FAILED} for seed in seeds.values()):  # no point knows better
+    # every meeting point that could be dialed has failed
+    elif any(seed.point_codes - {NO_NETWORK} == {POINT_FAILED} for seed in seeds.values()):
         advice = f". To get in, {POINT_ADVICE}"
     else:
-        advice = advice_for([each for each, _ in ticket.seeds])
+        advice = advice_for([addresses for addresses, _ in ticket.seeds])
     told = "; ".join(dict.fromkeys(reasons)).replace("?; ", "? ")
     raise NetworkError(f"could not join: {told}{advice.removeprefix('.') if told.endswith('?') else advice}")
 
 
 def advice_for(seeds: Sequence[str]) -> str:
-    """Sentences to append to an error, where none of the members at these addresses has answered."""
+    """Return the advice to append to the error when no member at these addresses has answered."""
     addresses = [address for several in seeds for address in several.split(",")]
     if are_for_one_network(seeds):
         return (
@@ -168,9 +180,9 @@ def advice_for(seeds: Sequence[str]) -> str:
 
 
 def _is_decided(seeds: dict[bytes, _Seed]) -> bool:
-    """Has every seed failed, and is dialing again pointless?
+    """Return whether every seed has failed and retrying is pointless.
 
-    It is where one seed has refused us for good, as the others would too, or where no failure is temporary.
+    Retrying is pointless if one seed has refused permanently, as the others would too, or if no failure is temporary.
     """
     if not all(seed.has_answered for seed in seeds.values()):
         return False

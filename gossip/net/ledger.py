@@ -1,7 +1,7 @@
 """Counts traffic: bytes and messages by direction and kind, as they go over TCP.
 
 The size of a message follows the framing of ZMTP 3.1 and CURVE as libzmq 4.3.5 does it; headers of TCP and IP packets
-are not counted. The live transport and the simulated one enter the same numbers. Every constant was measured with a
+are not counted. The live transport and the simulated one record the same numbers. Every constant was measured with a
 recording TCP proxy, and the sums against the kernel's interface counters (tests/net/test_ledger_namespace.py).
 """
 
@@ -33,19 +33,19 @@ PACKET_HEADER_BYTES = 52
 PACKET_DATA_BYTES = 1448
 ACKNOWLEDGED_BYTES = 2 * PACKET_DATA_BYTES
 
-# Peers with counts of their own. A node that runs for months meets thousands, and its last event lists them all.
+# Most peers that are counted individually. A node that runs for months meets thousands, and its last event lists all.
 PEERS_MAX = 256
 OTHERS = b""  # the key under which all further peers are counted
 
 
 def frame_bytes(size: int) -> int:
-    """One frame of `size` bytes, as it goes over TCP."""
+    """Return the bytes that a frame with `size` bytes of content takes on the TCP stream."""
     body = size + CURVE_OVERHEAD_BYTES
     return body + (2 if body <= SHORT_FRAME_BYTES_MAX else 9)
 
 
 def message_bytes(frames: Iterable[bytes]) -> int:
-    """A whole message, as it goes over TCP; each of its frames is encrypted on its own."""
+    """Return the bytes that a message takes on the TCP stream. Each frame is encrypted separately."""
     return sum(map(frame_bytes, map(len, frames)))
 
 
@@ -57,14 +57,14 @@ class Traffic(NamedTuple):
 
 
 class Gain(NamedTuple):
-    """Bytes of one kind of part, before and after compression."""
+    """The bytes of one kind of payload section, before and after compression."""
 
     raw: int
     stored: int
 
 
 class Ledger:
-    """Bytes and messages by direction and kind, bytes sent by peer, and what lz4 saved by kind of part.
+    """Counts bytes and messages by direction and kind, bytes sent to each peer, and the savings of lz4.
 
     Kinds: "exchange", "membership", "state" and "data" for messages (wire.py); "handshake" (with hello and welcome),
     "heartbeat" and "dropped" (received, but not a message we read) for the rest.
@@ -86,24 +86,27 @@ class Ledger:
         self._messages[direction, kind] += messages
 
     def record_heartbeats(self, count: int) -> None:
-        """Count the PINGs and PONGs of so many intervals on one link, which are the same both ways."""
+        """Count the PINGs and PONGs of `count` heartbeat intervals on one link, in both directions."""
         size, messages = count * HEARTBEAT_BYTES, 2 * count
         for way in _HEARTBEATS:
             self._bytes[way] += size
             self._messages[way] += messages
 
     def record_sent_to(self, peer: bytes, what: str, wire_bytes: int) -> None:
-        """Count a message by its receiver, beside `record`. what: finer than its kind, such as "offer" or "answer"."""
+        """Count a message's bytes for its receiver. Call it in addition to `record`.
+
+        `what` is more specific than the message's kind, for example "offer" or "answer".
+        """
         is_room = peer in self._sent_to or len(self._sent_to) < PEERS_MAX
         self._sent_to[peer if is_room else OTHERS][what] += wire_bytes
 
     def record_gain(self, part: str, raw: int, stored: int) -> None:
-        """Count a part of `raw` bytes that was sent as `stored` bytes (equal where lz4 did not shrink it)."""
+        """Count a payload section of `raw` bytes that lz4 compressed to `stored` bytes (equal if it did not shrink)."""
         self._raw[part] += raw
         self._stored[part] += stored
 
     def notes(self) -> dict[str, dict[str, list[int]]]:
-        """The totals, as plain JSON for a checkpoint."""
+        """Return the totals, as plain JSON for a checkpoint."""
         return {way: {kind: list(traffic) for kind, traffic in kinds.items()} for way, kinds in self.totals().items()}
 
     def restore(self, notes: Mapping[str, Mapping[str, Sequence[int]]]) -> None:
@@ -116,7 +119,7 @@ class Ledger:
                 self._earlier_messages[direction] += messages
 
     def totals(self) -> dict[Direction, dict[str, Traffic]]:
-        """Traffic by direction and kind, kinds in alphabetical order."""
+        """Return traffic by direction and kind, kinds in alphabetical order."""
         totals: dict[Direction, dict[str, Traffic]] = {"sent": {}, "received": {}}
         for direction, kind in sorted(self._bytes):
             key = (direction, kind)
@@ -127,22 +130,24 @@ class Ledger:
         return sum(size for (way, _), size in self._bytes.items() if way == direction)
 
     def metered_bytes(self, direction: Direction) -> int:
-        """Bytes since this process began as a provider counts them: with packet headers and acknowledgements, at most.
+        """Return an upper bound on the bytes that an internet provider has counted since this process began.
 
-        Each message counts as a packet of its own, and is acknowledged alone.
+        This includes packet headers and acknowledgements. Each message counts as a separate packet, with its own
+        acknowledgement.
         """
-        ways: tuple[Direction, Direction] = (direction, "received" if direction == "sent" else "sent")
-        (ours, our_messages), (theirs, their_messages) = (
-            (self.total_bytes(way) - self._earlier[way], self._count(way) - self._earlier_messages[way]) for way in ways
-        )
-        packets = our_messages + ours // PACKET_DATA_BYTES + their_messages + theirs // ACKNOWLEDGED_BYTES
-        return ours + PACKET_HEADER_BYTES * packets
+        reverse: Direction = "received" if direction == "sent" else "sent"
+        data_bytes = self.total_bytes(direction) - self._earlier[direction]
+        messages = self._count(direction) - self._earlier_messages[direction]
+        reverse_bytes = self.total_bytes(reverse) - self._earlier[reverse]
+        reverse_messages = self._count(reverse) - self._earlier_messages[reverse]
+        packets = messages + data_bytes // PACKET_DATA_BYTES + reverse_messages + reverse_bytes // ACKNOWLEDGED_BYTES
+        return data_bytes + PACKET_HEADER_BYTES * packets
 
     def _count(self, direction: Direction) -> int:
         return sum(count for (way, _), count in self._messages.items() if way == direction)
 
     def sent_to(self) -> dict[bytes, dict[str, int]]:
-        """Bytes sent by peer and by what they were, without handshakes and heartbeats."""
+        """Return the bytes sent to each peer by category, without handshakes and heartbeats."""
         return {peer: dict(sorted(sent.items())) for peer, sent in sorted(self._sent_to.items())}
 
     def gains(self) -> dict[str, Gain]:
@@ -150,7 +155,7 @@ class Ledger:
 
 
 class LinkMeter:
-    """Counts what one open link costs without any message: its handshake at once, heartbeats as time passes."""
+    """Counts the overhead of one open link: its handshake at once, and its heartbeats as time passes."""
 
     def __init__(self, ledger: Ledger, *, dialed: bool, now: float) -> None:
         self._ledger = ledger

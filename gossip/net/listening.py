@@ -44,14 +44,15 @@ class Listener(Acceptor):
         close_in_forks(self)
 
     def descriptor(self) -> int:
-        """The listening socket's; -1 once libzmq has closed it."""
+        """Return the listening socket's file descriptor, or -1 once libzmq has closed it."""
         with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as ours:
             if ours.getsockname()[1:2] == (self.port,):
                 return self._listening_fd
         return -1
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
-        if (closed := self._context.guard.closed(now)) != self._ignored:
+        closed = self._context.guard.closed(now)
+        if closed != self._ignored:
             self._ignore(closed)
         yield from super().on_time(now)
 
@@ -67,7 +68,8 @@ class Listener(Acceptor):
 
     def _ignore(self, networks: list[str]) -> None:
         self._ignored = networks
-        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as ours:  # else they are closed one by one
+        # if the filter cannot be set, `_on_accepted` closes each connection instead
+        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as ours:
             packet_filter.ignore(ours, networks)
 
     def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:

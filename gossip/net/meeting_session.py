@@ -1,7 +1,7 @@
-"""A node's control connection to one meeting point: it waits there for calls, and calls others.
+"""Keeps a node's control connection to a meeting point (rendezvous server), to receive calls and to call others.
 
-The connection comes from the port from which the node punches, so that the point sees what the router makes of that
-port. The point is not trusted: its frames are checked, its introductions are limited, and CURVE decides who a peer is.
+The connection uses the node's hole-punching port, so the point sees the public port that the router maps it to. The
+point is not trusted: its frames are validated, its introductions are rate-limited, and CURVE authenticates peers.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ CALL_TIMEOUT_S = 4.0
 CONNECT_TIMEOUT_S = 3.0  # for each IP address of the point
 KEEP_ALIVE_S = 15.0  # well within the time for which routers remember a connection
 ANSWER_TIMEOUT_S = 10.0  # for a hello or a keep-alive
-HANG_UP_S = 30.0  # after its last call, if the node does not wait there
+HANG_UP_S = 30.0  # a node that does not register disconnects this long after its last call
 RETRY_FIRST_S, RETRY_MAX_S = 0.5, 15.0  # before the next connection; doubles each time
-_EVENTS_MAX = 1_024  # that nobody has taken
-# Failures to connect that the point has no part in.
+_EVENTS_MAX = 1_024  # most events that are queued for `events`
+# Connection failures that are caused by this machine.
 _NO_ROUTE = "this machine has no route to it (it is offline, or lacks that IP version)"
 _FORBIDDEN = "this machine's firewall forbids the connection"
 _OWN_FAULTS: dict[int | None, str] = {
@@ -57,7 +57,7 @@ _REFUSALS = {
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """The point passes calls on to us. seen: our IP:PORT as it sees it."""
+    """The point now forwards calls to us. `seen` is our IP:PORT as the point observes it."""
 
     seen: str
 
@@ -71,9 +71,9 @@ class Lost:
 
 @dataclass(frozen=True, slots=True)
 class Introduced:
-    """Punch now, from `source_port` to `address` (IP:PORT). If that is "", RelayWanted follows by itself.
+    """The point has introduced a peer: start hole punching from `source_port` to `address` (IP:PORT).
 
-    peer: for the callee, only what the caller claims to be.
+    If `address` is "", RelayWanted follows automatically. At the callee, `peer` is only the key that the caller claims.
     """
 
     token: str
@@ -93,7 +93,10 @@ class RelayWanted:
 
 @dataclass(frozen=True, slots=True)
 class CallFailed:
-    """code: UNREACHABLE (the point is), NO_NETWORK (because of this machine), NOT_THERE, BUSY or NO_RELAY."""
+    """A call has failed.
+
+    `code` is UNREACHABLE (the point is down), NO_NETWORK (this machine is at fault), NOT_THERE, BUSY or NO_RELAY.
+    """
 
     peer: bytes
     code: str
@@ -111,10 +114,14 @@ class _Question(NamedTuple):
 
 
 class MeetingSession:
-    """Keeps the connection on a thread of its own, while the node waits or calls. Any thread may use its methods.
+    """Keeps the connection open on a background thread while the node is registered or calling. Thread-safe.
 
-    point: HOST:PORT. source_port: shared with the node's other sockets; any port is used if it is 0 or cannot be had.
-    wake: is called from the session's thread after each event, and must not block.
+    Args:
+        point: The meeting point's HOST:PORT.
+        keys: The node's key pair.
+        source_port: The local port, shared with the node's other sockets. If it is 0 or unavailable, any port is used.
+        wake: Called from the session's thread after each event. It must not block.
+        registers: Whether to register at once.
     """
 
     def __init__(
@@ -142,19 +149,22 @@ class MeetingSession:
         self._thread.start()
 
     def register(self) -> None:
-        """Wait at the point from now on. Registered follows, after each reconnection too."""
+        """Register to receive calls. A Registered event follows, and again after each reconnection."""
         self._post(self._start_waiting)
 
     def call(self, peer: bytes) -> None:
-        """Introduced or CallFailed follows within CALL_TIMEOUT_S."""
+        """Ask to be introduced to `peer`. Introduced or CallFailed follows within CALL_TIMEOUT_S."""
         self._post(lambda: self._ask(peer, frames.Call(next(self._numbers), self._keys.public, peer)))
 
     def ask_for_relay(self, token: str) -> None:
-        """For the caller: RelayWanted follows at both ends, or CallFailed. Ignored if the token is used or expired."""
+        """Request a relay for a call of ours.
+
+        RelayWanted follows at both ends, or CallFailed. The request is ignored if the token is used or expired.
+        """
         self._post(lambda: self._ask_for_relay(token))
 
     def events(self) -> list[MeetingEvent]:
-        """Takes what has happened, oldest first."""
+        """Remove and return the queued events, oldest first."""
         with self._lock:
             taken = list(self._events)
             self._events.clear()
@@ -227,8 +237,8 @@ class MeetingSession:
                 retry_s = RETRY_FIRST_S
             self._on_lost(why)
             self._is_needed.clear()
-            with contextlib.suppress(TimeoutError):  # a new call does not wait
-                async with asyncio.timeout(retry_s * random.uniform(0.5, 1.0)):  # nor do all nodes return at once
+            with contextlib.suppress(TimeoutError):  # a new call ends the backoff early
+                async with asyncio.timeout(retry_s * random.uniform(0.5, 1.0)):  # jitter spreads out the reconnections
                     await self._is_needed.wait()
             retry_s = min(2 * retry_s, RETRY_MAX_S)
 
@@ -242,7 +252,7 @@ class MeetingSession:
                 self._fail(number, code, f"the meeting point {self.point} cannot be reached: {why}")
 
     async def _connect_and_talk(self) -> str:
-        """Returns why the connection has failed or ended; "" if it was no longer needed."""
+        """Connect and handle frames. Return why the connection failed or ended; "" if it was no longer needed."""
         self._proof = b""
         try:
             reader, writer = await asyncio.open_connection(sock=await self._connect())
@@ -264,7 +274,7 @@ class MeetingSession:
         return ""
 
     async def _connect(self) -> socket.socket:
-        """A connection to the first of the point's IP addresses that answers. Raises OSError or NetworkError."""
+        """Return a connection to the first of the point's IP addresses that answers. Raises OSError or NetworkError."""
         answer = self._names.look_up(self.point)
         while not answer.done():
             await self._is_looked_up.wait()
@@ -283,7 +293,10 @@ class MeetingSession:
         raise failure
 
     async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Returns when the connection is no longer needed. Raises OSError, NetworkError or PeerError."""
+        """Handle frames and send keep-alives while the connection is needed.
+
+        Raises OSError, NetworkError or PeerError.
+        """
         parser = frames.Parser()
         writer.write(frames.encode(frames.Hello()))
         is_answer_due, sent_at = True, time.perf_counter()
@@ -351,7 +364,7 @@ class MeetingSession:
 
 
 async def _connection(address: str, source_port: int) -> socket.socket:
-    """A connection to IP:PORT from a port that other sockets use too. Raises OSError."""
+    """Return a connection to IP:PORT from a port that other sockets use too. Raises OSError."""
     host, _, port = address.rpartition(":")
     family, kind, _, _, place = socket.getaddrinfo(
         host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST

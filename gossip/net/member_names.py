@@ -1,4 +1,4 @@
-"""What a client knows of members' versions and chosen names: from their own greetings, and from their peers.
+"""Collects members' software versions and display names, from their own greetings and from their peers' reports.
 
 A member can choose any name, and can lie about its peers. So each claim is kept together with its source.
 """
@@ -21,7 +21,7 @@ _LOOKALIKES = str.maketrans(
 
 
 class Claim(NamedTuple):
-    """version: "" for 0.3.0 and older, which do not tell it. name: "" for none."""
+    """A member's reported version and name. `version` is "" for 0.3.0 and older; `name` is "" if it has none."""
 
     version: str
     name: str
@@ -41,16 +41,16 @@ class MemberNames:
         self._listed[peer] = {key: Claim(version, name) for key, version, name in greetings.members}
 
     def of(self, key: bytes) -> Claim | None:
-        """What the member says itself, else what most of its peers say; None if nobody has told."""
+        """Return the member's own claim, else the most common one among its peers; None if there is no claim."""
         claims = self._claims(key)
         return Counter([claim for claim in claims if claim.name] or claims).most_common(1)[0][0] if claims else None
 
     def may_be_called(self, key: bytes, name: str) -> bool:
-        """Does anybody give this member `name`, or a name that looks like it?"""
+        """Return whether any claim gives this member `name`, or a name that looks like it."""
         return any(claim.name and _outline(claim.name) == _outline(name) for claim in self._claims(key))
 
     def is_confirmed(self, key: bytes, name: str, trusted: bytes) -> bool:
-        """Has the member itself told exactly this name, to us or to the node with the key `trusted`?"""
+        """Return whether the member itself sent exactly this name, to us or to the node with the key `trusted`."""
         own = self._own.get(key)
         claim = own if own is not None and own.version else self._listed.get(trusted, {}).get(key)
         return claim is not None and claim.name == name
@@ -65,6 +65,6 @@ class MemberNames:
 
 
 def _outline(name: str) -> str:
-    """The same text for most names that are hard to tell apart: by case, spaces, accents or the alphabet."""
+    """Normalise a name so that most lookalikes, which differ in case, spaces, accents or alphabet, compare equal."""
     letters = (sign for sign in unicodedata.normalize("NFKD", name) if unicodedata.category(sign)[0] not in "MZ")
     return "".join(letters).casefold().translate(_LOOKALIKES)

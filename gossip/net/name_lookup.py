@@ -18,28 +18,32 @@ from gossip.net.interfaces import link_local_interfaces
 
 # Most threads that may wait for a name server: a lookup cannot be interrupted, and members choose the names.
 LOOKUPS_MAX = 32
-NUMBERS_MAX = 4  # IP addresses of one name; a dial tries one after the other
+NUMBERS_MAX = 4  # most IP addresses to return for one name; a dial tries them in turn
 
 
 class NameLookup:
-    """Resolves addresses. `wake` is called, from another thread, when an answer is there."""
+    """Resolves host names in the background. `wake` is called from another thread when a lookup finishes."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self._wake = wake
         self._running: dict[str, Future[list[str]]] = {}
 
     def look_up(self, address: str) -> Future[list[str]]:
-        """HOST:PORT with an IP address for its host: up to NUMBERS_MAX of them, best first.
+        """Start resolving HOST:PORT.
 
-        The future holds a NetworkError where the name cannot be resolved, and may take very long. Raises NetworkError
-        where too many lookups are running.
+        Returns:
+            A future with up to NUMBERS_MAX IP:PORT strings, best first, or with a NetworkError if the name cannot be
+            resolved. It may take very long to complete.
+
+        Raises:
+            NetworkError: If too many lookups are running.
         """
         answer: Future[list[str]] = Future()
         if tcp.is_number(address):
             answer.set_result(_scoped(address))
             return answer
         self._running = {name: answer for name, answer in self._running.items() if not answer.done()}
-        if address not in self._running:  # another dial waits for the lookup that is running
+        if address not in self._running:  # concurrent dials of one address share a lookup
             if len(self._running) >= LOOKUPS_MAX:
                 raise NetworkError(f"{LOOKUPS_MAX} other names are being looked up already")
             self._running[address] = answer
@@ -50,14 +54,17 @@ class NameLookup:
     def _run(self, address: str, answer: Future[list[str]]) -> None:
         try:
             answer.set_result(_numbers(address))
-        except (OSError, UnicodeError) as error:  # UnicodeError: what cannot be a name, like "a..b"
+        except (OSError, UnicodeError) as error:  # UnicodeError: an invalid name, like "a..b"
             why = getattr(error, "strerror", None) or str(error)
             answer.set_exception(NetworkError(f"the name {tcp.host_of(address)} cannot be looked up: {why}"))
         self._wake()
 
 
 def _numbers(address: str) -> list[str]:
-    """IP:PORT of each result: those with a route first, of these IPv4 first, as some nodes listen only on IPv4."""
+    """Resolve HOST:PORT to a list of IP:PORT.
+
+    Routable addresses come first, and among those IPv4, as some nodes listen only on IPv4.
+    """
     host, _, port = address.rpartition(":")
     found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
     choices = dict.fromkeys((family, _with_scope(place)) for family, _, _, _, place in found)
@@ -67,13 +74,13 @@ def _numbers(address: str) -> list[str]:
 
 
 def _with_scope(place: tuple) -> str:
-    """The IP address in a socket address. A link-local one gets its interface appended, which is a separate field."""
+    """Return the IP address in a socket address, with "%interface" appended if it is link-local."""
     scope = place[3] if len(place) == 4 else 0
     return f"{place[0].partition('%')[0]}%{scope}" if scope else str(place[0])
 
 
 def _scoped(address: str) -> list[str]:
-    """A numeric address as it is. A link-local one lacks its interface: then once for each interface of ours."""
+    """Return `[address]`, or for a link-local IPv6 address one copy scoped to each local interface."""
     host, _, port = address.rpartition(":")
     number = host.strip("[]")
     if ":" not in number or not ipaddress.ip_address(number).is_link_local:

@@ -42,7 +42,7 @@ DIAL_BACK_S = 7.0
 PINGS = 7
 FRAGMENTS = 6  # up to 800 kB in all
 FRAGMENT_S, DOWNLOAD_S = 10.0, 5.0  # timeout of one fragment; time after which no further one is requested
-SLOW_ROUND_TRIP_S, SLOW_BYTES_PER_S = 0.5, 20_000.0  # from here on the finding is a warning
+SLOW_ROUND_TRIP_S, SLOW_BYTES_PER_S = 0.5, 20_000.0  # beyond these thresholds the finding is a warning
 AUTO = 'leave every_steps and blocks to the nodes ("auto"): they adapt'
 
 
@@ -55,9 +55,15 @@ class Checkup:
 
 
 def check_network(machine: NodeSpec, ticket: Ticket | None, meet: Sequence[str] = ()) -> Checkup:
-    """Run all checks, for a node with these settings: some ten seconds, up to half a minute over a slow connection.
+    """Run all network checks. This takes about ten seconds, or up to half a minute over a slow connection.
 
-    meet: meeting points at which it would wait.
+    Args:
+        machine: The settings that a node on this machine would use.
+        ticket: The swarm to test against; None skips the checks that need a member.
+        meet: The meeting points at which the node would register.
+
+    Returns:
+        The findings, and the swarm's experiment if a member has sent it.
     """
     checkup = Checkup([])
     say = checkup.findings.append
@@ -91,7 +97,10 @@ def _listen(transport: ZmqTransport, endpoint: str) -> Finding:
 
 
 def _meeting_point(point: str) -> Finding:
-    """Can a node register there? With a transport of its own, as one is content with any of its meeting points."""
+    """Check that a node can register at `point`.
+
+    It uses a new transport, since a transport reports success as soon as any of its meeting points works.
+    """
     with contextlib.closing(ZmqTransport(KeyPair.new(), Ledger())) as transport:
         transport.listen("tcp://127.0.0.1:0")
         transport.wait_at([point])
@@ -103,7 +112,7 @@ def _meeting_point(point: str) -> Finding:
 
 
 def _expiry(ticket: Ticket) -> Finding:
-    """Is the ticket still valid? Its expiry is the only wall-clock time that a swarm tells us."""
+    """Check that the ticket is still valid. Its expiry is the only wall-clock time that we get from a swarm."""
     left_s = ticket.expiry - time.time()
     if left_s < -CLOCK_SKEW_S:
         fix = f"ask for a new one (gossip ticket RUN, there); or: {shell.SET_CLOCK}"
@@ -112,7 +121,10 @@ def _expiry(ticket: Ticket) -> Finding:
 
 
 def _check_members(transport: ZmqTransport, ticket: Ticket, points: Sequence[str], checkup: Checkup) -> None:
-    """points: the meeting points at which a node of this machine would wait."""
+    """Connect to the ticket's members and measure one link.
+
+    `points` are the meeting points that this node would use.
+    """
     say = checkup.findings.append
     transport.use_permit(ticket.permit)
     greeted = [key for addresses, key in ticket.seeds if _is_let_in(transport, key, addresses, checkup)]
@@ -137,7 +149,7 @@ def _check_members(transport: ZmqTransport, ticket: Ticket, points: Sequence[str
 
 
 def _excused(dial_back: Finding, points: Sequence[str]) -> Finding:
-    """A node that can wait at a meeting point need not be dialed directly."""
+    """Turn a failed dial-back into OK if the node can be reached through one of the meeting points."""
     if dial_back.verdict == WARN:
         for point in dict.fromkeys(points):
             if _meeting_point(point).verdict == OK:
@@ -146,7 +158,10 @@ def _excused(dial_back: Finding, points: Sequence[str]) -> Finding:
 
 
 def _is_let_in(transport: ZmqTransport, key: bytes, addresses: str, checkup: Checkup) -> bool:
-    """Try a member's addresses in turn. One that waits at a meeting point is expected to fail at its own."""
+    """Try a member's addresses in turn, record the findings, and return whether it admitted us.
+
+    Failures of its direct addresses are expected, and left out, if it is reached through a meeting point.
+    """
     failed: list[Finding] = []
     for address in addresses.split(","):
         findings = list(_attempt(transport, key, address))
@@ -161,7 +176,8 @@ def _is_let_in(transport: ZmqTransport, key: bytes, addresses: str, checkup: Che
 def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Finding]:
     point = meeting_point_of(address)
     if not point:
-        yield (connected := _tcp(address))
+        connected = _tcp(address)
+        yield connected
         if connected.verdict != OK:
             return
     transport.dial(key, address)
@@ -169,7 +185,11 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
     verdict = next((event for event in events if isinstance(event, LinkUp | LinkRefused) and event.peer == key), None)
     name = f"hello {described(address)}"
     if isinstance(verdict, LinkUp):
-        route = "; the link is relayed" if verdict.route == Route.RELAYED else "; the link is direct" if point else ""
+        route = ""
+        if verdict.route == Route.RELAYED:
+            route = "; the link is relayed"
+        elif point:
+            route = "; the link is direct"
         yield Finding(name, OK, f"handshake done, welcome{route}")
         return
     code, reason = (verdict.code, verdict.reason) if verdict else ("NO_WELCOME", "no answer")
@@ -179,7 +199,7 @@ def _attempt(transport: ZmqTransport, key: bytes, address: str) -> Iterator[Find
 
 
 def _nobody(ticket: Ticket) -> Finding:
-    found = f"none of the {len(ticket.seeds)} this ticket names lets us in"
+    found = f"none of the {len(ticket.seeds)} members that this ticket names lets us in"
     addresses = ",".join(address for address, _ in ticket.seeds)
     if are_for_one_network(address for address, _ in ticket.seeds):
         found += f"; its addresses cannot be reached from another network{unless_ipv6([addresses])}"
@@ -235,7 +255,9 @@ class _MemberCheck:
                 break
             times.append(time.perf_counter() - began)
         if not times:
-            return Finding("round trip", BAD, f"no answer within {ANSWER_S:g} s", "gossip status, at the member's")
+            return Finding(
+                "round trip", BAD, f"no answer within {ANSWER_S:g} s", "on the member's machine: gossip status"
+            )
         median = statistics.median(times)
         found = f"{1e3 * median:.1f} ms ({1e3 * min(times):.1f} to {1e3 * max(times):.1f}, {len(times)} pings)"
         fix = "" if median < SLOW_ROUND_TRIP_S else AUTO
@@ -257,7 +279,7 @@ class _MemberCheck:
             found = f"no part of the member's model arrived within {FRAGMENT_S:g} s"
             return Finding("download", WARN, found, AUTO)
         if not received:
-            return Finding("download", UNKNOWN, "not measured: the member serves others just now", "")
+            return Finding("download", UNKNOWN, "not measured: the member is busy serving others", "")
         rate = received / seconds
         found = f"{8e-6 * rate:,.1f} Mbit/s ({received / 1e3:,.0f} kB of its state in {seconds:.2f} s)"
         fix = "" if rate > SLOW_BYTES_PER_S else AUTO
@@ -288,7 +310,10 @@ class _MemberCheck:
         return Finding("dial back", WARN, f"{answer.code}: nobody can dial {address}; links we dial still work", fix)
 
     def _ask(self, request: Message, is_answer: Callable[[Any], bool], timeout_s: float) -> Message | int | None:
-        """The first message, or size of a payload in bytes, that `is_answer` accepts; None where none comes in time."""
+        """Send `request`, and return the first reply that `is_answer` accepts, or None on a timeout.
+
+        A payload is represented by its size in bytes.
+        """
         self._transport.send(self._member, (wire.encode_message(request),), wire.kind_of_message(request))
         for event in _events(self._transport, timeout_s):
             if isinstance(event, FramesReceived) and event.peer == self._member:

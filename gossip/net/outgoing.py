@@ -1,11 +1,11 @@
-"""The links that this node opens, and its tests of addresses: by a plain dial, a punch, or a call at a meeting point.
+"""Manages outgoing links and address probes, made by a direct dial, by TCP hole punching or through a meeting point.
 
-A peer may be dialed and punched at the same time. The first of the two that comes up ends the other, unless that is
-connected already: the peer then keeps the newer.
+A direct dial and a hole punch to the same peer may run concurrently. The first to come up cancels the other, unless
+that has already connected. The peer then keeps the newer link.
 
-Two nodes have one pair of ports for all their punches, so the first punch keeps it, and a later one in the other
-direction only waits. To start again in the other role was tried: a SYN with a new sequence number leaves both ends in
-SYN-RECEIVED, and Linux routers then let no later punch between these ports through.
+All hole punches between two nodes use the same pair of ports. So the first punch keeps the pair, and a later punch in
+the opposite direction only waits. Restarting in the other role does not work: a SYN with a new sequence number leaves
+both ends in SYN-RECEIVED, and Linux routers then block later punches between these ports.
 """
 
 from __future__ import annotations
@@ -36,10 +36,16 @@ TRIALS_MAX = 8  # tests of other members' addresses at the same time
 
 
 class Outgoing:
-    """Methods return what has happened at once.
+    """Opens and tracks a node's outgoing links. Methods return immediate events; later ones come from `poll`.
 
-    incoming: accepts the links that others punch or call for. hello_for(peer): may raise NetworkError.
-    is_up(peer): has it any link, according to the events so far?
+    Args:
+        context: The state that the node's links share.
+        incoming: Accepts the links that peers request by hole punching or at a meeting point.
+        credentials: Chooses the swarm key for each peer.
+        detour: The fallback route, if there is one.
+        hello_for: Builds the hello for a peer. It may raise NetworkError.
+        is_up: Returns whether a peer has any link, according to the events so far.
+        wake: Called from another thread when `poll` has something to do.
     """
 
     def __init__(
@@ -63,7 +69,7 @@ class Outgoing:
         self._names = NameLookup(wake)
 
     def dial(self, peer: bytes, address: str, now: float, connect_s: float = DIAL_PATIENCE_S) -> list[WireEvent]:
-        """Nothing happens if `peer` is up, or is being dialed."""
+        """Start dialing `peer`, unless it is linked or already being dialed."""
         is_dialed = any(link.peer == peer and not _is_introduced(link) for link in self.links)
         if is_dialed or self._is_up(peer) or self.calls.is_calling(peer):
             return []
@@ -77,7 +83,10 @@ class Outgoing:
         return []
 
     def punch(self, peer: bytes, address: str, dials: bool, now: float) -> list[WireEvent]:
-        """With `dials`, nothing happens if `peer` is up, or is being punched."""
+        """Start hole punching to `peer` at IP:PORT, as the dialing side if `dials` is set, else as the accepting side.
+
+        The dialing side does nothing if `peer` is linked, or if a punch is already in progress.
+        """
         if not tcp.is_number(address):
             return [LinkRefused(peer, address, "CANNOT_DIAL", "a punch needs IP:PORT, and no name")] if dials else []
         way = Way(Route.PUNCHED, address, self.source.port)
@@ -99,7 +108,7 @@ class Outgoing:
         return []
 
     def send(self, peer: bytes, frames: Sequence[bytes]) -> bool | None:
-        """Whether the message is queued; None if `peer` has no link here."""
+        """Queue a message. Return whether it was queued, or None if `peer` has no outgoing link."""
         link = self._newest.get(peer)
         return link.send(frames) if link is not None else None
 
@@ -113,9 +122,9 @@ class Outgoing:
             self._drop(link, linger_s if link.is_up else 0, now)
 
     def poll(self, ready: Container[object], now: float) -> Iterator[WireEvent]:
-        """What has happened. ready: the sockets that can be read."""
+        """Read the sockets that are in `ready`, handle timeouts, and yield the resulting events."""
         for link in list(self.links):
-            if not link.is_over:  # else another link has just made it needless
+            if not link.is_over:  # an earlier iteration may have closed it as redundant
                 yield from self._poll_link(link, ready, now)
         for trial in list(self._trials):
             if (tried := trial.outcome(now)) is not None:
@@ -131,7 +140,7 @@ class Outgoing:
         return min((one.deadline for one in waiting), default=math.inf)
 
     def close(self, now: float) -> None:
-        """Queued messages get LINGER_S to be sent."""
+        """Close all outgoing links. Queued messages get LINGER_S to be sent."""
         self.calls.close()
         while self._trials:
             self._trials.pop().close(0)
@@ -170,11 +179,11 @@ class Outgoing:
         if refusal.code not in OTHER_KEY_CODES or not self._credentials.turn_key(link.peer):
             self._credentials.start_over(link.peer)
             return [refusal]
-        # Only a new introduction can repeat a punch. That one takes the earlier key.
+        # A hole punch can only be retried after a new introduction, and will then use the earlier key.
         return [refusal] if _is_introduced(link) else self.dial(link.peer, link.address, now)
 
     def _follow(self, step: Step, now: float) -> list[WireEvent]:
-        """Do what a call needs next."""
+        """Carry out the next action of a call at a meeting point."""
         match step:
             case Accept():
                 return self._accept(step, now)
@@ -192,7 +201,7 @@ class Outgoing:
     def _connect(
         self, peer: bytes, address: str, way: Way | None, now: float, connect_s: float = DIAL_PATIENCE_S
     ) -> list[WireEvent]:
-        """way: None for a plain dial of `address`."""
+        """Open a link as `way` describes, or by a direct dial of `address` if it is None."""
         if way is not None and self._incoming.is_punching(way.number):
             way = way._replace(is_idle=True)
         try:
@@ -226,7 +235,7 @@ class Outgoing:
         return self._incoming.answer(accept.peer, accept.way, accept.host, now)
 
     def _check_may_dial(self, peer: bytes, now: float) -> None:
-        """Raises NetworkError."""
+        """Raise NetworkError if `peer` is this node or is blocked, or if too many links are open."""
         if peer == self._context.keys.public:
             raise NetworkError("this key is our own")
         if refused_s := self._context.guard.refused_for(peer, now):
@@ -243,5 +252,8 @@ class Outgoing:
 
 
 def _is_introduced(link: DialedLink) -> bool:
-    """Is it a punch that a member has arranged? One by a meeting point has that point's address."""
+    """Return whether another member arranged this hole punch.
+
+    A punch arranged by a meeting point has that point's address instead.
+    """
     return link.way.punches(link.address)

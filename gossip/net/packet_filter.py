@@ -1,7 +1,7 @@
-"""Has the kernel ignore new connections from some addresses, at no cost to us. Only on Linux.
+"""Makes the Linux kernel drop new connections from blocked addresses, before they cost this process CPU time.
 
-libzmq accepts every connection, and begins a handshake before we hear of it, which takes about 1 ms. So a packet filter
-(classic BPF) on the listening socket drops the packets that ask for one. Connections that are open do not notice.
+libzmq accepts every connection and starts a handshake, which takes about 1 ms, before we are notified. So a packet
+filter (classic BPF) on the listening socket drops the connection requests. Open connections are not affected.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import struct
 import sys
 from collections.abc import Iterable
 
-NETWORKS_MAX = 64  # in one filter: the kernel runs it for every packet that asks for a connection
+NETWORKS_MAX = 64  # most networks in the filter, which the kernel runs for every connection request
 
 _ATTACH, _DETACH = 26, 27  # SO_ATTACH_FILTER and SO_DETACH_FILTER, which Python has no names for
 _IP_HEADER = 0xFFF00000  # SKF_NET_OFF: where the IP header begins
@@ -35,7 +35,7 @@ def ignore(listening: socket.socket, networks: Iterable[str]) -> None:
 
 
 def _drop(network: ipaddress.IPv4Network | ipaddress.IPv6Network) -> list[_Instruction]:
-    """Drop a packet from an IPv4 address, or from a /64 network; go on behind this block with any other."""
+    """Return BPF instructions that drop packets from an IPv4 address or an IPv6 /64, and fall through for others."""
     source, words = (12, 1) if network.version == 4 else (8, 2)
     address = network.network_address.packed
     block: list[_Instruction] = [(_RETURN, 0, 0, 0)]

@@ -1,17 +1,18 @@
-"""Who may connect: key pairs, and the hello, the first message on every link.
+"""Authenticates links: key pairs, permits, the hello (the first message on every link) and its reply, the welcome.
 
 CURVE proves which key the peer has; the hello proves that this key may enter the swarm. It carries a permit's id and
 expiry, and an HMAC made with the permit's key. That key is itself an HMAC made with the swarm key, so every member can
 verify a hello alone. A ticket contains a permit. A member holds the swarm key and makes a new permit for each hello, so
 members and newcomers are verified in the same way. Nobody can join with an expired ticket, but those who joined with it
 before stay members. The swarm key changes when the owner bans a member (protocol/run_state/swarm_keys.py). A permit
-made with an earlier one admits only members that were away then.
+made with an earlier key admits only members that were offline when the key changed.
 
-Both ends also send a greeting. Version 0.3.0 and older refuse a longer hello and a longer welcome, but accept any
+Both ends also send a greeting, which states their version, name and features.
+Version 0.3.0 and older refuse a longer hello and a longer welcome, but accept any
 ZeroMQ routing id. So the dialer's greeting is in its routing id, which CURVE encrypts, and the listener puts its own
 into the welcome only if it has found one there. Later versions may append to the hello and to the greeting.
 
-Knows bytes and keys, no sockets. These frames are parsed here and nowhere else.
+This module opens no sockets. These frames are parsed here and nowhere else.
 """
 
 from __future__ import annotations
@@ -53,9 +54,9 @@ _PREFIX = struct.Struct("!4sB")
 _OUR_PREFIX = _PREFIX.pack(_MAGIC, PROTOCOL_VERSION)
 _HELLO = struct.Struct("!8sI32s8sB")  # permit id, expiry, mac, spec hash, length of the address
 _REFUSED, _WELCOMED, _GREETED = b"\x00", b"\x01", b"\x02"  # _GREETED: a welcome that begins with a greeting
-_UNIQUE_BYTES = 8  # random ones in a routing id: a listener ignores a second connection with the same id
+_UNIQUE_BYTES = 8  # random bytes in a routing id, since a listener ignores a second connection with the same id
 
-# Of a permit made with another key: the swarm's own may have changed on one of the two sides.
+# Refusal codes for a permit made with a different key. The swarm key may have changed on either side.
 OTHER_KEY_CODES = ("BAD_TICKET", "TICKET_REVOKED")
 REFUSAL_CODES = ("BAD_VERSION", "BAD_HELLO", *OTHER_KEY_CODES, "TICKET_EXPIRED", "BAD_SPEC", "BAD_RULE", "NOT_READY")
 
@@ -76,7 +77,7 @@ class KeyPair:
         return cls(z85.decode(zmq.curve_public(z85.encode(secret))), secret)
 
     def derived(self, purpose: bytes) -> bytes:
-        """Another secret of this node's, 32 bytes, which does not reveal its key."""
+        """Derive a 32-byte secret for `purpose`, which does not reveal the node's secret key."""
         return hmac.digest(self.secret, purpose, "sha256")
 
 
@@ -84,7 +85,11 @@ KEY_FILE_HEAD = "gossip secret key 1: "
 
 
 def load_or_create_keys(path: Path) -> KeyPair:
-    """The key pair in `path`, made on first use, readable by its owner only. Raises NetworkError."""
+    """Load the key pair in `path`, or create the file, readable only by its owner.
+
+    Raises:
+        NetworkError: If the file cannot be created or read, or is invalid.
+    """
     keys = KeyPair.new()
     try:
         create_secret(path, KEY_FILE_HEAD, keys.secret)
@@ -94,7 +99,7 @@ def load_or_create_keys(path: Path) -> KeyPair:
 
 
 def load_keys(path: Path) -> KeyPair:
-    """The key pair in `path`. Raises NetworkError."""
+    """Load the key pair in `path`. Raises NetworkError if the file is unreadable, invalid or not private."""
     expected = "a gossip key file; delete it and a new identity is made"
     return KeyPair.from_secret(read_secret(path, KEY_FILE_HEAD, expected))
 
@@ -112,28 +117,28 @@ class Permit:
 
 
 class Keyring(Protocol):
-    """The swarm's keys, as far as a node knows them; `SwarmKeys` once its engine runs."""
+    """The swarm keys that a node knows. `SwarmKeys` implements this once the node's engine runs."""
 
     @property
     def key(self) -> bytes:
-        """The latest."""
+        """The current swarm key."""
 
     @property
     def began(self) -> int:
-        """0 for the swarm's first key: then no ban has changed it."""
+        """The sequence number of the ban that introduced the current key; 0 for the swarm's first key."""
 
     @property
     def earlier(self) -> tuple[EarlierKey, ...]: ...
     def may_use(self, peer: bytes, earlier: EarlierKey) -> bool:
-        """Does this earlier key still admit `peer`?"""
+        """Return whether this earlier key still admits `peer`."""
 
     def keys_for(self, peer: bytes) -> list[bytes]:
-        """The keys to dial `peer` with, one after the other."""
+        """Return the keys to try, in order, when dialing `peer`."""
 
 
 @dataclass(frozen=True, slots=True)
 class FixedKeys:
-    """The keyring of a node whose engine does not run yet, and of a client. spare: more keys to dial with."""
+    """A constant keyring, for clients and for nodes without an engine yet. `spare` holds fallback keys to dial with."""
 
     key: bytes = field(repr=False)
     spare: tuple[bytes, ...] = field(default=(), repr=False)
@@ -152,13 +157,13 @@ def permit_key(swarm_key: bytes, permit_id: bytes, expiry: int) -> bytes:
 
 
 def mint_permit(swarm_key: bytes, *, valid_for_s: float, now: float) -> Permit:
-    """A new permit. Every holder of the swarm key can make one. now: unix seconds, by the wall clock."""
+    """Create a permit that expires `valid_for_s` after `now` (Unix time). Any holder of the swarm key can do so."""
     permit_id, expiry = secrets.token_bytes(8), min(int(now + valid_for_s), 2**32 - 1)
     return Permit(permit_id, expiry, permit_key(swarm_key, permit_id, expiry))
 
 
 def spec_hash(canonical: bytes) -> bytes:
-    """First 8 bytes of the SHA-256 of a spec's canonical form; NO_SPEC for no spec."""
+    """Return the first 8 bytes of the SHA-256 of a spec's canonical form, or NO_SPEC if it is empty."""
     return hashlib.sha256(canonical).digest()[:8] if canonical else NO_SPEC
 
 
@@ -178,14 +183,22 @@ def _mac(key: bytes, dialer: bytes, listener: bytes) -> bytes:
 
 
 def make_hello(permit: Permit, own: bytes, peer: bytes, spec: bytes, address: str) -> bytes:
-    """The hello from `own` to `peer`, both public keys. It is worthless between any other two."""
+    """Encode a hello, which is valid only between these two public keys.
+
+    Args:
+        permit: Proves the right to enter the swarm.
+        own_key: The dialer's public key.
+        peer: The listener's public key.
+        spec: The dialer's canonical experiment; empty to request the swarm's.
+        address: Where the dialer listens, or "".
+    """
     text = address.encode("ascii")
     mac = _mac(permit.key, own, peer)
     return _OUR_PREFIX + _HELLO.pack(permit.permit_id, permit.expiry, mac, spec_hash(spec), len(text)) + text
 
 
 def parse_hello(frame: bytes) -> Hello:
-    """Bytes after the address are ignored. Raises PeerError, BAD_VERSION or BAD_HELLO."""
+    """Parse a hello, ignoring any bytes after the address. Raises PeerError (BAD_VERSION, BAD_HELLO)."""
     _check_prefix(frame, HELLO_BYTES_MAX, "BAD_HELLO")
     start = _PREFIX.size + _HELLO.size
     if len(frame) < start:
@@ -201,12 +214,12 @@ def parse_hello(frame: bytes) -> Hello:
 
 
 def routing_id_with(greeting: Greeting) -> bytes:
-    """A new routing id for a socket that dials; ZeroMQ allows 255 bytes."""
+    """Return a unique routing id that carries `greeting`, for a dialing socket. ZeroMQ allows 255 bytes."""
     return _MAGIC + secrets.token_bytes(_UNIQUE_BYTES) + encode_greeting(greeting)
 
 
 def greeting_in(routing_id: bytes) -> Greeting:
-    """The greeting in a dialer's routing id; NO_GREETING if there is none that can be read."""
+    """Return the greeting in a dialer's routing id; NO_GREETING if there is none that can be read."""
     if routing_id.startswith(_MAGIC):
         with contextlib.suppress(PeerError):
             return decode_greeting(routing_id[len(_MAGIC) + _UNIQUE_BYTES :])
@@ -228,7 +241,12 @@ def _check_prefix(frame: bytes, bytes_max: int, code: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """Admitted by `seed`. `spec` is the swarm's canonical spec if the hello had none or named no owner, else empty."""
+    """The reply to an accepted hello.
+
+    Attributes:
+        seed: The public key of the member that admitted us.
+        spec: The swarm's canonical spec if the hello had none or named no owner, else empty.
+    """
 
     seed: bytes
     swarm_key: bytes = field(repr=False)
@@ -238,16 +256,16 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class HelloRefusal:
-    """Not admitted: a code to count, and a sentence for the person at the other end."""
+    """The reply to a rejected hello: an error code, and a message for the dialer's user."""
 
     code: str
     reason: str
 
 
 def rule_refusal(dialer: Greeting, listener: Greeting) -> HelloRefusal | None:
-    """Why two nodes cannot train together; None if their rules and codecs have the same names, or one is a client.
+    """Return a refusal if two nodes use different update rules or codecs; None if they match, or one is a client.
 
-    Both ends ask, because version 0.4.0 does not. So no link opens between such nodes.
+    Both ends of a link check this, because version 0.4.0 does not.
     """
     if not (dialer.rule and listener.rule) or (dialer.rule, dialer.codec) == (listener.rule, listener.codec):
         return None
@@ -272,7 +290,7 @@ class Admitted:
     peer: bytes
     address: str
     wants_spec: bool
-    swarm_key: bytes = field(repr=False)  # that the permit was made with
+    swarm_key: bytes = field(repr=False)  # the key that the permit was made with
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,13 +301,13 @@ class HelloVerifier:
     own_public_key: bytes
     spec_hash: bytes
     wall_clock: Callable[[], float]
-    # Of the swarm's spec without its owner, as an experiment file has it. A peer that joins with such a file is
-    # admitted, and gets the spec with the owner.
+    # The hash of the swarm's spec without its owner, as in an experiment file. A peer that joins with such a file is
+    # admitted, and is sent the spec with the owner.
     file_hash: bytes = NO_SPEC
-    backbone: str = ""  # the spec's, which a peer with another spec is told
+    backbone: str = ""  # the experiment's pretrained backbone, named in BAD_SPEC refusals
 
     def verify(self, frame: bytes, peer: bytes) -> Admitted | HelloRefusal:
-        """Check a hello. peer: the key that CURVE has proved for its link."""
+        """Check a hello from `peer`, the public key that CURVE has authenticated for the link."""
         try:
             hello = parse_hello(frame)
         except PeerError as error:
@@ -313,7 +331,7 @@ class HelloVerifier:
         return Admitted(peer, hello.address, hello.spec_hash != self.spec_hash, swarm_key)
 
     def _key_of(self, hello: Hello, peer: bytes) -> bytes | HelloRefusal:
-        """The swarm's key that the hello's permit was made with, if that admits `peer`."""
+        """Return the swarm's key that the hello's permit was made with, if that admits `peer`."""
 
         def is_made_with(swarm_key: bytes) -> bool:
             key = permit_key(swarm_key, hello.permit_id, hello.expiry)
@@ -330,7 +348,7 @@ class HelloVerifier:
 
 
 def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = None) -> bytes:
-    """greeting: None for a peer that has sent none, and could not read ours."""
+    """Encode a welcome. Pass no `greeting` for a peer that has sent none, since it could not parse ours."""
     head = _WELCOMED
     if greeting is not None:
         encoded = encode_greeting(greeting)
@@ -349,7 +367,7 @@ def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:
         return _parse_refusal(frame[6:])
     _check_prefix(frame, REPLY_BYTES_MAX, "BAD_WELCOME")
     kind, body = frame[_PREFIX.size : _PREFIX.size + 1], frame[_PREFIX.size + 1 :]
-    start = 1 + body[0] if kind == _GREETED and body else 0  # of the swarm's key
+    start = 1 + body[0] if kind == _GREETED and body else 0  # offset of the swarm key
     if kind not in (_WELCOMED, _GREETED) or len(body) < start + KEY_BYTES:
         raise PeerError("BAD_WELCOME", "neither a welcome nor a refusal")
     try:
@@ -360,7 +378,7 @@ def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:
 
 
 def _parse_refusal(text: bytes) -> HelloRefusal:
-    """A stranger's text may end up on a terminal: keep known codes, printable characters, and 300 bytes at most."""
+    """Parse and sanitise a refusal, which may be printed: keep known codes, printable characters, and 300 bytes."""
     code, _, reason = text[:300].decode("utf-8", errors="replace").partition(" ")
     printable = "".join(letter if letter.isprintable() else "?" for letter in reason)
     return HelloRefusal(code if code in REFUSAL_CODES else "REFUSED", printable or "no reason given")

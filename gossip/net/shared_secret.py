@@ -1,8 +1,8 @@
-"""One secret for all machines of a swarm, in the place of tickets: `gossip node --secret FILE`.
+"""Lets all machines of a swarm use one shared secret instead of tickets: `gossip node --secret FILE`.
 
-For containers and batch jobs, where nobody carries a ticket from the first node to the others. The swarm's key, the
-owner's key and the first node's identity are derived from the secret. So the others know whom to dial before the first
-node has ever run. If it loses its disk it begins the very same swarm again, in which the others find it.
+This suits containers and batch jobs, where nobody copies a ticket from the first node to the others. The swarm key, the
+owner's key and the first node's identity are derived from the secret, so the others know its key before it has ever
+run. If the first node loses its disk, it recreates the same swarm, and the others reconnect to it.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from gossip.spec.addresses import typed_addresses
 from gossip.util.text import decode
 
 CHARS_MIN = 32  # a shorter text could be guessed: everybody who reaches a node can try
-# How long a node knocks at the first one. All are started together, and the first may have to fetch its data.
+# How long a node keeps dialing the first node. All start together, and the first may have to download its data.
 PATIENCE_S = 300.0
 
 
 class SharedSecret:
-    """What follows from the secret. Anybody who has it can begin the swarm, join it, and command it as its owner."""
+    """The keys derived from a shared secret. Anybody who has it can start the swarm, join it, and act as its owner."""
 
     def __init__(self, text: str) -> None:
         self._text = text.encode()
@@ -42,7 +42,10 @@ class SharedSecret:
         return OwnerKey(self._derive("owner key"))
 
     def ticket(self, address: str, *, now: float) -> Ticket:
-        """A ticket that knocks at the first node. address: its HOST:PORT. Raises NetworkError."""
+        """Return a ticket for joining through the first node at HOST:PORT.
+
+        Raises NetworkError if `address` is invalid.
+        """
         place = checked_addresses(typed_addresses(address))
         return mint(self.swarm_key, [(place, self.first_node.public)], now=now)
 
@@ -51,9 +54,16 @@ class SharedSecret:
 
 
 def read_shared_secret(path: Path, *, may_create: bool) -> SharedSecret:
-    """The secret in a file; the first node may make one. Raises NetworkError.
+    """Read the shared secret from a file.
 
-    Who else can read the file is not checked: those who mount secrets into containers choose its mode themselves.
+    The file's permissions are not checked, since whoever mounts a secret into a container chooses its mode.
+
+    Args:
+        path: The file.
+        may_create: Whether to create a missing file with a random secret, as the first node does.
+
+    Raises:
+        NetworkError: If the file cannot be created or read, or the secret is too short.
     """
     if may_create:
         with contextlib.suppress(FileExistsError):

@@ -1,4 +1,4 @@
-"""What all our ZeroMQ sockets have in common: options, size limits, and how messages and events are read."""
+"""Options, size limits and read helpers that all of a node's ZeroMQ sockets share."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
 
-# So that a flood of messages, or of their parts, cannot keep `poll` from returning.
+# Limits per read, so that a flood of messages or frames cannot keep `poll` from returning.
 MESSAGES_PER_READ_MAX, PARTS_PER_READ_MAX = 256, 4_096
 
 # Plain numbers: arithmetic on pyzmq's enums runs in Python, and takes longer than the call that they are for.
@@ -66,7 +66,7 @@ def queue(to: zmq.Socket, frames: Sequence[bytes]) -> bool:
 
 
 def _has_message(source: zmq.Socket) -> bool:
-    """Asking is several times cheaper than the exception of a `recv` that finds nothing."""
+    """Return whether a message is waiting. This is several times cheaper than catching the exception of `recv`."""
     return bool(cast(int, source.get(zmq.EVENTS)) & _POLLIN)
 
 
@@ -83,9 +83,13 @@ class Message(NamedTuple):
 
 
 def messages(source: zmq.Socket, *, is_routed: bool = False) -> Iterator[Message]:
-    """The messages that have arrived, without waiting. MAXMSGSIZE does not limit the number of frames, so we count.
+    """Yield the messages that have arrived, without blocking.
 
-    is_routed: `source` is a ROUTER, which puts a routing id first that was not sent over the network.
+    Frames are counted here, because MAXMSGSIZE does not limit their number.
+
+    Args:
+        source: The socket to read.
+        is_routed: Whether it is a ROUTER, which prepends a routing id that was not sent over the network.
     """
     parts = 0
     for _ in range(MESSAGES_PER_READ_MAX):
@@ -107,7 +111,7 @@ def messages(source: zmq.Socket, *, is_routed: bool = False) -> Iterator[Message
 
 
 def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
-    """(event, value) for each event of a socket. The value is a file descriptor where the event has one."""
+    """Yield (event, value) for each event of a socket. The value is a file descriptor where the event has one."""
     while _has_message(monitor):
         try:
             event = parse_monitor_message(monitor.recv_multipart(zmq.NOBLOCK))
@@ -117,9 +121,9 @@ def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
 
 
 class LinkContext:
-    """What all links of one node share: its identity, one poller for their sockets, and the counts of what arrives.
+    """The state that all links of a node share: its identity, the socket poller, and the traffic counters.
 
-    kind_of: names received frames in the ledger.
+    `kind_of` maps a received message's frames to the kind of traffic under which the ledger counts them.
     """
 
     def __init__(
@@ -128,10 +132,14 @@ class LinkContext:
         self.keys, self.greeting, self.ledger, self._kind_of = keys, greeting, ledger, kind_of
         self.guard = FloodGuard()
         self.poller = zmq.Poller()
-        self.zmq_context = zmq.Context()  # our own: the ZAP address exists once in each, and `term` ends all of it
+        # not shared, since a context has one ZAP address, and `term` ends all of its sockets
+        self.zmq_context = zmq.Context()
 
     def open(self, kind: int, events: int = zmq.EVENT_ALL) -> tuple[zmq.Socket, zmq.Socket]:
-        """A socket, and the monitor that reports its events; both are polled. Raises ZMQError if none is left."""
+        """Open a socket and its event monitor, and add both to the poller.
+
+        Raises ZMQError if no socket is available.
+        """
         opened = self.zmq_context.socket(kind)
         try:
             for option, value in _OPTIONS.items():
@@ -166,7 +174,7 @@ class LinkContext:
         return FramesReceived(peer, frames)
 
     def drop(self, peer: bytes | None, message: Message, code: str) -> FramesDropped:
-        """Count the message in the ledger all the same, and charge it to its sender."""
+        """Discard a message, count it in the ledger, and charge it to its sender for flood control."""
         self.ledger.record("received", "dropped", message.wire_bytes)
         if peer:
             self.guard.on_useless(peer, code, message.wire_bytes, message.frame_count)

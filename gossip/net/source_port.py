@@ -1,7 +1,7 @@
-"""The one port from which a node dials.
+"""Reserves the local port from which a node opens all its connections, which makes hole punching possible.
 
-Most home routers give all connections from one inside port the same outside port (RFC 5382, section 4.1). So where
-one peer sees a node connect from, another can reach it, once the node connects to that one too.
+Most home routers map all connections from one inside port to the same outside port (RFC 5382, section 4.1). So a second
+peer can reach the node at the address that the first peer sees, once the node also connects to the second.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from gossip.platforms.forks import close_in_forks
 
 
 class SourcePort:
-    """Holds a free port, for IPv4 and IPv6, until `close`. port: 0 where the system gives none."""
+    """Reserves a free port for IPv4 and IPv6 until `close`. `port` is 0 if none could be reserved."""
 
     def __init__(self) -> None:
         self._held = _hold(socket.AF_INET6) or _hold(socket.AF_INET)
@@ -22,11 +22,11 @@ class SourcePort:
         close_in_forks(self)
 
     def descriptor(self) -> int:
-        """The one that holds the port; -1 after `close`."""
+        """Return the file descriptor of the socket that reserves the port, or -1 after `close`."""
         return -1 if self._held is None else self._held.fileno()
 
     def for_dial(self, number: str) -> int:
-        """The port to dial IP:PORT from; 0 for any, where no router can lie between."""
+        """Return the local port to dial IP:PORT from; 0 (any port) if no router can be on the path."""
         host = tcp.parse_ip(tcp.host_of(number))
         return 0 if host.is_loopback or host.is_link_local else self.port
 
@@ -36,7 +36,10 @@ class SourcePort:
 
 
 def _hold(family: int) -> socket.socket | None:
-    """A bound socket that never listens: sockets with SO_REUSEADDR, as libzmq's, may then bind its port too."""
+    """Return a bound socket that never listens, or None.
+
+    Sockets with SO_REUSEADDR, like libzmq's, can share its port.
+    """
     with contextlib.suppress(OSError), contextlib.ExitStack() as on_failure:
         held = on_failure.enter_context(socket.socket(family, socket.SOCK_STREAM))
         if family == socket.AF_INET6:

@@ -29,14 +29,14 @@ IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def checked_address(text: str) -> str:
-    """`text` if it reads HOST:PORT, with an IPv6 host in brackets. Raises NetworkError."""
+    """Return `text` if it has the form HOST:PORT, with an IPv6 host in brackets. Raises NetworkError."""
     if not is_address(text):
         raise NetworkError(f"address {_shown(text)}: expected {ADDRESS_EXPECTED}")
     return text
 
 
 def checked_addresses(text: str) -> str:
-    """`text` if it is one address or several with commas between. Raises NetworkError."""
+    """Return `text` if it is one address or several with commas between. Raises NetworkError."""
     if not are_addresses(text):
         raise NetworkError(f"address {_shown(text)}: expected {ADVERTISE_EXPECTED}")
     return text
@@ -47,28 +47,31 @@ def _shown(text: str) -> str:
 
 
 def host_of(address: str) -> str:
-    """The host in HOST:PORT, without brackets."""
+    """Return the host in HOST:PORT, without brackets."""
     return address.rpartition(":")[0].strip("[]")
 
 
 def parse_ip(host: str) -> IPAddress:
-    """Without brackets and interface. Raises ValueError. libzmq writes IPv4 as ::ffff:IP; that becomes IPv4 again."""
+    """Parse an IP address, ignoring brackets and an interface suffix. Raises ValueError if it is invalid.
+
+    libzmq writes IPv4 addresses as ::ffff:IP. These are converted back to IPv4.
+    """
     ip = ipaddress.ip_address(host.strip("[]").partition("%")[0])
     return getattr(ip, "ipv4_mapped", None) or ip
 
 
 def host_text(ip: IPAddress) -> str:
-    """As it stands before a port: IPv6 in brackets."""
+    """Format an IP address for use in HOST:PORT, with IPv6 in brackets."""
     return f"[{ip}]" if ip.version == 6 else str(ip)
 
 
 def number_of(place: tuple) -> str:
-    """A socket address as IP:PORT, without its interface, whose name is valid on this machine only."""
+    """Format a socket address as IP:PORT, without its interface, whose name is valid on this machine only."""
     return f"{host_text(parse_ip(place[0]))}:{place[1]}"
 
 
 def is_number(text: str) -> bool:
-    """Does `text` read IP:PORT, and not name a host?"""
+    """Return whether `text` is IP:PORT with a literal IP address instead of a host name."""
     try:
         ipaddress.ip_address(host_of(text))
     except ValueError:
@@ -77,7 +80,7 @@ def is_number(text: str) -> bool:
 
 
 def source_address(family: int, target: str) -> str:
-    """The address of ours that packets to `target`, an IP address, would carry; "" without a route. Sends nothing."""
+    """Return the local address of packets to the IP address `target`, or "" if there is no route. Sends nothing."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((target, 9))
@@ -96,7 +99,10 @@ class Connection(NamedTuple):
 
 @contextlib.contextmanager
 def shared(fd: int) -> Iterator[socket.socket]:
-    """The socket behind a descriptor that libzmq owns, through a duplicate. Raises OSError, also for a file."""
+    """Yield a socket for a duplicate of a descriptor that libzmq owns.
+
+    Raises OSError if it is closed or not a socket.
+    """
     duplicate = socket.dup(fd)
     try:
         ours = socket.socket(fileno=duplicate)
@@ -108,7 +114,7 @@ def shared(fd: int) -> Iterator[socket.socket]:
 
 
 def connection_of(fd: int) -> Connection | None:
-    """The connection that has the descriptor `fd` now; None if it is closed or no connected socket."""
+    """Return the connection that has the descriptor `fd` now; None if it is closed or no connected socket."""
     try:
         with shared(fd) as ours:
             return Connection(fd, ours.getsockname(), ours.getpeername())
@@ -117,7 +123,7 @@ def connection_of(fd: int) -> Connection | None:
 
 
 def seen(connection: Connection | None) -> str:
-    """IP:PORT of a connection's other end; "" for none."""
+    """Return the IP:PORT of a connection's remote end, or "" for None."""
     return number_of(connection.remote) if connection is not None else ""
 
 
@@ -139,7 +145,7 @@ def cut(connection: Connection) -> None:
 
 
 def received_bytes(connection: Connection) -> int:
-    """Bytes received over a connection so far; 0 if it is closed, or where the system does not say (Linux does)."""
+    """Return the bytes received over a connection; 0 if it is closed, or the system does not report it (Linux does)."""
     with contextlib.suppress(OSError), shared(connection.fd) as ours:
         if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
             return bytes_received(ours)
@@ -147,14 +153,14 @@ def received_bytes(connection: Connection) -> int:
 
 
 def missing_guards() -> str:
-    """What a node cannot protect itself against on this system, in one line; "" on Linux."""
+    """Return a one-line warning about the flood protections that this system lacks; "" on Linux."""
     if sys.platform == "linux":
         return ""
     return "the guards against endless messages and floods of connections need Linux, and are off on this system"
 
 
 class Inflow:
-    """Closes a connection whose unread bytes pile up: of a message that does not end, or of too many messages.
+    """Closes a connection whose unread bytes pile up, because a message never ends or too many arrive.
 
     libzmq keeps the frames of a message until the last one is there. It limits the size of each, not their number, so
     one peer could fill our memory. What the kernel has received and we have not read is the most that libzmq keeps.
@@ -168,7 +174,7 @@ class Inflow:
         close_in_forks(self)
 
     def descriptor(self) -> int:
-        """The connection's; -1 once libzmq has closed it."""
+        """Return the connection's file descriptor, or -1 once libzmq has closed it."""
         known = self.connection
         return known.fd if known is not None and connection_of(known.fd) == known else -1
 
@@ -176,9 +182,11 @@ class Inflow:
         self._unread -= wire_bytes
 
     def is_endless(self, now: float, *, is_known: bool) -> bool:
-        """Check, if that is due, whether too many bytes are unread; if so, close the connection.
+        """Close the connection if too many bytes are unread, and return whether it was closed.
 
-        is_known: the peer has sent its hello, which is short; until then less is allowed.
+        Args:
+            now: Monotonic time in seconds. The check runs at most every CHECK_EVERY_S.
+            has_hello: Whether the peer has sent its hello. Until then the limit is lower, since a hello is short.
         """
         if now < self._check_at or self.connection is None:
             return False

@@ -23,7 +23,8 @@ SEEDS_MAX = 8
 TEXT_CHARS_MAX = 4_096
 
 _VERSION = 1
-# Made with a key that came with a ban. Versions before 0.3.0 take the swarm's id from the key, and would obey no owner.
+# The version of tickets whose swarm key was replaced by a ban. Releases before 0.3.0 must reject them: they derive the
+# swarm's id from the key, and so could not verify the owner's commands.
 _VERSION_AFTER_BAN = 2
 _HEAD = struct.Struct("!B8s8s32sIB")  # version, swarm id, ticket id, ticket key, expiry, number of seeds
 _CHECKSUM_BYTES = 4
@@ -62,9 +63,17 @@ def mint(
     now: float,
     swarm: bytes = b"",
 ) -> Ticket:
-    """A new ticket. `seeds`: up to 8 members' addresses and public keys. `now` is the wall clock.
+    """Create a ticket.
 
-    swarm: the swarm's id, which follows from its first key; b"" where `swarm_key` is that one.
+    Args:
+        swarm_key: The current swarm key.
+        seeds: (address, public key) of 1 to 8 members to dial.
+        valid_for_s: The ticket's lifetime in seconds.
+        now: The current Unix time.
+        swarm: The swarm's id; b"" to derive it from `swarm_key`, which must then be the swarm's first key.
+
+    Raises:
+        NetworkError: If an address or the number of seeds is invalid.
     """
     if not 1 <= len(seeds) <= SEEDS_MAX:
         raise NetworkError(f"a ticket names 1 to {SEEDS_MAX} members to contact, not {len(seeds)}")
@@ -75,12 +84,16 @@ def mint(
 
 
 def swarm_id(swarm_key: bytes) -> bytes:
-    """8 bytes that identify a swarm and reveal nothing about its key: the first one, whatever bans have changed."""
+    """Derive a swarm's public 8-byte id from its first key. The id stays the same when a ban replaces the key."""
     return hmac.digest(swarm_key, b"gossip swarm id", "sha256")[:8]
 
 
 def parse_ticket(text: str) -> Ticket:
-    """The ticket in a text. Raises NetworkError: one sentence, which never quotes the ticket, as that is a secret."""
+    """Parse a ticket, ignoring the text that is often copied along with it.
+
+    Raises:
+        NetworkError: If the ticket is invalid. The message never quotes the ticket, which is a secret.
+    """
     if len(text) > TEXT_CHARS_MAX:
         raise NetworkError(f"this ticket is {len(text)} characters long, expected at most {TEXT_CHARS_MAX}")
     plain = _AROUND.sub("", text.replace("\0", ""))  # NULs: UTF-16 text from standard input

@@ -1,4 +1,4 @@
-"""The engine's Transport port over ZeroMQ: dial, hang up and send; `poll` returns what has happened.
+"""Implements the engine's Transport interface over ZeroMQ: dial, hang up, send, and poll for events.
 
 Combines the links that we accept (incoming.py) with those that we open (outgoing.py). Two nodes may dial each other
 at once, and then have two links. The peer still comes up once, with the first link, and goes down with the last.
@@ -56,9 +56,11 @@ WAIT_S_MAX = 1.0  # longest wait in `poll`: connections are checked, and heartbe
 
 
 class ZmqTransport:
-    """A node's links.
+    """Manages all of a node's links.
 
-    key: its public key. address: what it tells others to dial, HOST:PORT or several with commas; "": it only dials out.
+    Attributes:
+        key: The node's public key.
+        address: The advertised HOST:PORT, or several separated by commas; "" if the node only dials out.
     """
 
     def __init__(
@@ -75,16 +77,26 @@ class ZmqTransport:
         rule: str = "",
         codec: str = DEFAULT_CODEC,
     ) -> None:
-        """advertise: replaces the address listened on, also by "none". kind_of: names received frames in the ledger.
+        """Create a transport that has no links and does not listen yet.
 
-        detour: another way to peers that we cannot reach directly. name: told to every peer; it must pass `is_name`.
-        rule, codec: their names. Nodes with others get no link; a client has no rule, and may link to any node.
+        Args:
+            keys: The node's key pair.
+            ledger: Counts the traffic.
+            advertise: The address to advertise instead of the listening address; "none" to advertise neither.
+            traffic_kind: Maps received frames to their kind in the ledger.
+            clock: Returns monotonic seconds.
+            wall_clock: Returns the Unix time, for the expiry of permits.
+            detour: A fallback route to peers that cannot be reached directly.
+            name: The display name that is sent to every peer. It must pass `is_name`.
+            rule: The update rule's name. Nodes with different rules cannot link. A client has none, and can link to any
+                node.
+            codec: The codec's name, which must match like the rule's.
         """
         self.key = keys.public
         advertise = typed_addresses(advertise)
         self.address = self._own = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
         self._mapped = ""
-        self._points: list[str] = []  # meeting points at which we wait
+        self._points: list[str] = []  # meeting points at which we register
         self._says_where_it_listens = not advertise
         self._addresses_at = math.inf  # when to check this machine's addresses again
         self.endpoint = ""  # tcp://HOST:PORT as bound, once we listen
@@ -119,7 +131,7 @@ class ZmqTransport:
     # Identity
 
     def derived_secret(self, purpose: bytes) -> bytes:
-        """32 bytes that follow from this node's secret key, for another purpose than links."""
+        """Derive a 32-byte secret for `purpose` from this node's secret key."""
         return self._context.keys.derived(purpose)
 
     def use_permit(self, permit: Permit, spec: bytes = b"") -> None:
@@ -127,12 +139,12 @@ class ZmqTransport:
         self._credentials.permit, self._spec = permit, spec
 
     def become_member(self, swarm_key: bytes, spec: bytes) -> None:
-        """From now on let others in, and connect with permits made from the swarm key. spec: canonical bytes."""
+        """Start admitting peers, and dial with permits made from the swarm key. `spec` is the canonical experiment."""
         self._spec = spec
         self.use_keys(FixedKeys(swarm_key))
 
     def use_keys(self, keys: Keyring) -> None:
-        """Let others in, and connect, with these keys of the swarm, which may change at any time."""
+        """Use this keyring to admit and to dial peers. Its keys may change at any time."""
         self._credentials.keys = keys
         file_hash = spec_hash(without_owner(self._spec))
         verifier = HelloVerifier(
@@ -157,9 +169,9 @@ class ZmqTransport:
         self._outgoing.calls.wait_at(self._points)
 
     def meeting_problem(self, timeout_s: float) -> str:
-        """Wait until a meeting point has registered us. Returns "", or after `timeout_s` why none has, for a person.
+        """Wait until a meeting point has registered us. Return "", or an error message after `timeout_s`.
 
-        The next `poll` returns the events of the meantime.
+        Events that arrive meanwhile are returned by the next `poll`.
         """
         deadline = time.perf_counter() + timeout_s
         happened = self.poll(0)
@@ -169,35 +181,42 @@ class ZmqTransport:
         return self._outgoing.calls.problem()
 
     def meeting_outages(self) -> dict[str, str]:
-        """The meeting points at which we should wait but cannot, as of the last `poll`, each with why."""
+        """Return the reason for each of our meeting points that was unreachable at the last `poll`."""
         return self._outgoing.calls.outages()
 
     def set_mapped_address(self, address: str) -> None:
         """Advertise first the HOST:PORT that the router forwards to us; "" for none. Any thread may call this.
 
-        `address` has it after the next `poll`, which returns AddressChanged, or after `wait_at`.
+        `self.address` includes it after the next `poll`, which returns AddressChanged, or after `wait_at`.
         """
         self._mapped, self._addresses_at = address, -math.inf
         self.wake()
 
-    # What the engine calls
+    # Methods for the engine
 
     def dial(self, peer: bytes, address: str, connect_s: float = DIAL_PATIENCE_S) -> None:
-        """Open a link. LinkUp or LinkRefused follows within 3 s, the lookup of a name included.
+        """Open a link. LinkUp or LinkRefused follows within 3 s, including any name lookup.
 
-        A member that does not know the swarm's latest key is dialed again with an earlier one, and has 3 s once more.
-        Through a meeting point, its answers take a round trip each (4 s at most), and a punch up to PUNCH_S more.
+        A member that does not know the latest swarm key is dialed again with an earlier key, which takes up to 3 s
+        more. Through a meeting point, each of the point's answers adds a round trip (4 s at most), and hole punching up
+        to PUNCH_S. No event follows if `peer` is linked or already being dialed.
 
-        No event follows if `peer` is up or being dialed already. connect_s: timeout of the TCP connection alone.
+        Args:
+            peer: The peer's public key.
+            address: One of its advertised addresses.
+            connect_s: The timeout of the TCP connection alone.
         """
         self._take(self._outgoing.dial(peer, address, self._clock(), connect_s))
 
     def punch(self, peer: bytes, address: str, dials: bool) -> None:
-        """Carry out a `Punch`, also beside a dial. With `dials`, no event follows if `peer` is up or being punched."""
+        """Start hole punching to `peer` at IP:PORT, even while it is being dialed.
+
+        `dials` selects the dialing side. There, no event follows if `peer` is linked or a punch is already in progress.
+        """
         self._take(self._outgoing.punch(peer, address, dials, self._clock()))
 
     def try_address(self, peer: bytes, address: str) -> None:
-        """Test whether `peer` answers at `address`, without a link. AddressTried follows as soon as a dial's result."""
+        """Test whether `peer` answers at `address`, without a link. AddressTried follows within a dial's timeout."""
         self._take(self._outgoing.try_address(peer, address, self._clock()))
         self.wake()  # an IP address needs no lookup: `poll` can go on at once
 
@@ -206,7 +225,7 @@ class ZmqTransport:
         self._end_links(peer, LINGER_S, "we hung up")
 
     def send(self, peer: bytes, frames: Sequence[bytes], kind: str) -> bool:
-        """Queue 1 frame (control) or 2 (payload). False: `peer` is not up, or its queue is full."""
+        """Queue 1 frame (control) or 2 (payload). Return False if `peer` is not linked, or its queue is full."""
         is_queued = self._outgoing.send(peer, frames)
         if is_queued is None:
             is_queued = self._incoming.send(peer, frames)
@@ -222,10 +241,10 @@ class ZmqTransport:
         self._wake_reader.close()
         self._wake_writer.close()
 
-    # What the live loop calls
+    # Methods for the main loop
 
     def poll(self, timeout_s: float) -> list[WireEvent]:
-        """What has happened since the last call, in order. Waits for the first event, `timeout_s` at most."""
+        """Return the events since the last call, in order. Waits up to `timeout_s` for the first one."""
         self._cut_off_floods()
         ready = dict(self._context.poller.poll(self._wait_ms(timeout_s)))
         for fd in [fd for fd in self._watched if fd in ready]:
@@ -244,7 +263,7 @@ class ZmqTransport:
 
     def wake(self) -> None:
         """Make `poll` return now. Any thread may call this, even after `close`."""
-        with contextlib.suppress(OSError):  # closed, or full of earlier wakes, which do as well
+        with contextlib.suppress(OSError):  # the socket is closed, or full of pending wake-ups
             self._wake_writer.send(b"!")
 
     def call_soon(self, action: Callable[[], object]) -> None:
@@ -253,7 +272,7 @@ class ZmqTransport:
         self.wake()
 
     def watch(self, fd: int, on_readable: Callable[[], object]) -> None:
-        """Have `poll` call `on_readable` whenever `fd` can be read, its end included."""
+        """Have `poll` call `on_readable` whenever `fd` is readable or at end of file."""
         self._watched[fd] = on_readable
         self._context.poller.register(fd, zmq.POLLIN)
 
@@ -262,7 +281,7 @@ class ZmqTransport:
         self._inputs[:0] = inputs
 
     def on_useless(self, peer: bytes, code: str, wire_bytes: int) -> None:
-        """A message that `poll` returned turned out to be useless, for the reason `code`. Too many end the link."""
+        """Charge `peer` for a message that was discarded for the reason `code`. Too many of these close its link."""
         self._context.guard.on_useless(peer, code, wire_bytes)
 
     def ban(self, peer: bytes) -> None:
@@ -274,7 +293,7 @@ class ZmqTransport:
         return self._links_up[peer] > 0
 
     def welcome_from(self, peer: bytes) -> Welcome | None:
-        """The welcome that `peer` answered our dial with, if that link is still there."""
+        """Return the welcome that `peer` answered our dial with, if that link is still there."""
         return self._outgoing.welcome_from(peer)
 
     def _hello_for(self, peer: bytes) -> bytes:

@@ -13,7 +13,7 @@ _CONTAINER_HOSTS = ("10.0.2.100", "192.168.65.")  # default addresses: of slirp4
 
 
 def virtual_network() -> str:
-    """Why no other computer reaches this one, and the remedy, as part of a sentence; "" on an ordinary machine."""
+    """Return why other computers cannot reach this one, with the remedy, as part of a sentence; "" if nothing is known."""
     if any(mark.exists() for mark in CONTAINER_MARKS):
         if outgoing_address().startswith(_CONTAINER_HOSTS):
             return (
@@ -29,7 +29,7 @@ def virtual_network() -> str:
 
 
 def _wsl_mode() -> str:
-    """Versions without wslinfo have NAT."""
+    """Return WSL's networking mode. Versions without wslinfo always use NAT."""
     try:
         return subprocess.check_output(["wslinfo", "--networking-mode"], text=True, timeout=2).strip()
     except (OSError, subprocess.SubprocessError):

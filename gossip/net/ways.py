@@ -1,4 +1,4 @@
-"""How one ZeroMQ socket gets its TCP connection: by a plain dial, by simultaneous open, or through a relay.
+"""Describes how a ZeroMQ socket connects: directly, by hole punching (TCP simultaneous open), or through a relay.
 
 libzmq makes the connection in each case, and then owns it, so no byte of a link is copied in Python.
 """
@@ -18,24 +18,28 @@ from gossip.protocol.interface.routes import Route
 # this is short against a round trip.
 RETRY_MS = 5
 
-# A punch fails up to 200 times a second, and libzmq stops all links while the queue of a monitor is full.
+# Hole punching retries up to 200 times a second. These events are not monitored, because libzmq stalls all links while
+# a monitor's queue is full.
 _BUT_RETRIES = zmq.EVENT_ALL & ~(zmq.EVENT_CONNECT_DELAYED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_CLOSED)
 
 
 class Way(NamedTuple):
-    """One way to connect. libzmq repeats a punch, also after its connection has ended, until the socket is closed."""
+    """The route and endpoints of one connection attempt.
+
+    libzmq repeats a hole punch until the socket is closed, even after the connection has ended.
+    """
 
     route: Route
     number: str  # IP:PORT of the peer, or of the relay
     source_port: int = 0  # 0: any
     opening: bytes = b""  # tells a relay which link this is
-    is_idle: bool = False  # it never connects: a punch in the other direction has its pair of ports
+    is_idle: bool = False  # do not connect, because a punch in the opposite direction is using the same ports
 
     def punches(self, number: str) -> bool:
         return self.route is Route.PUNCHED and self.number == number
 
     def open(self, context: LinkContext, kind: int) -> tuple[zmq.Socket, zmq.Socket]:
-        """A socket for this way, and its monitor. Raises ZMQError where the process has no sockets left."""
+        """Open a socket for this route, and its monitor. Raises ZMQError if the process has no sockets left."""
         if self.route is not Route.PUNCHED:
             return context.open(kind)
         opened, monitor = context.open(kind, _BUT_RETRIES)
@@ -43,7 +47,7 @@ class Way(NamedTuple):
         return opened, monitor
 
     def connect(self, opened: zmq.Socket) -> None:
-        """Raises ZMQError if libzmq cannot dial the number."""
+        """Start connecting the socket. Raises ZMQError if libzmq cannot dial the address."""
         if self.is_idle:
             return
         # Our own address and no wildcard, since BSD lets two sockets share a port only if their addresses differ.
@@ -53,7 +57,7 @@ class Way(NamedTuple):
         opened.connect(f"tcp://{source}{self.number}")
 
     def on_connected(self, connection: tcp.Connection | None) -> None:
-        """Send the opening, if there is one.
+        """Send the relay token (`opening`) over a new connection, if there is one.
 
         libzmq sends the 10 bytes of its signature, and then waits for the other end's. The relay takes the opening out,
         whether it comes before or after them. libzmq's SOCKS client would do this too, but 4.3.5 overruns a buffer

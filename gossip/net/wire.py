@@ -90,7 +90,7 @@ _HEADER = struct.Struct("<BB8sIIQII")
 
 
 def encode_message(message: Message) -> bytes:
-    """`message` as one control frame. Its limits were checked when it was made."""
+    """Encode `message` as one control frame. Its size limits were checked when it was constructed."""
     values: list[Any] = [VERSION, _NUMBER_OF[type(message)], *_values(message)]
     updates = getattr(message, "updates", None)
     if not updates:
@@ -105,9 +105,10 @@ def encode_message(message: Message) -> bytes:
 
 
 def decode_message(frame: bytes) -> Message:
-    """The message in a control frame; `Unknown` for a later version's kind.
+    """Decode a control frame. A kind of message from a later version becomes `Unknown`.
 
-    Raises PeerError (BAD_VERSION, TOO_LARGE, DECODE_FAILED).
+    Raises:
+        PeerError: BAD_VERSION, TOO_LARGE or DECODE_FAILED.
     """
     if len(frame) > CONTROL_BYTES_MAX:
         raise PeerError("TOO_LARGE", f"control frame of {len(frame)} bytes, at most {CONTROL_BYTES_MAX}")
@@ -139,9 +140,10 @@ def encode_header(header: Header, spec_hash: bytes) -> bytes:
 
 
 def decode_header(frame: bytes, spec_hash: bytes) -> Header:
-    """A payload's header; for a later version's kind, one of kind UNKNOWN.
+    """Decode a payload's header. A kind of payload from a later version becomes UNKNOWN.
 
-    Raises PeerError (BAD_VERSION, BAD_SPEC, DECODE_FAILED).
+    Raises:
+        PeerError: BAD_VERSION, DECODE_FAILED, or BAD_SPEC if the payload's experiment does not have `spec_hash`.
     """
     if not _HEADER.size <= len(frame) <= HEADER_BYTES_MAX:
         raise PeerError(
@@ -161,12 +163,12 @@ def decode_header(frame: bytes, spec_hash: bytes) -> Header:
 
 
 def encode_greeting(greeting: Greeting) -> bytes:
-    """At most 239 bytes."""
+    """Encode a greeting in at most 239 bytes."""
     return msgpack.packb(_values(greeting))
 
 
 def decode_greeting(data: bytes) -> Greeting:
-    """Raises PeerError (DECODE_FAILED)."""
+    """Decode a greeting. Raises PeerError (DECODE_FAILED) if it is invalid."""
     try:
         return msgspec.convert(_named(Greeting, _list(msgpack.unpackb(data))), Greeting, strict=True)
     except _UNREADABLE as error:
@@ -174,7 +176,7 @@ def decode_greeting(data: bytes) -> Greeting:
 
 
 def kind_of_message(message: Message) -> str:
-    """The kind of traffic under which the ledger counts `message`."""
+    """Return the kind of traffic under which the ledger counts `message`."""
     if isinstance(message, messages.Refusal):
         return kind_of_payload(message.kind)
     return _TRAFFIC_OF_MESSAGE.get(type(message), "membership")
@@ -185,7 +187,7 @@ def kind_of_payload(kind: int) -> str:
 
 
 def _packed(update: messages.Update) -> bytes:
-    """One update as msgpack, kept in the update itself: most are sent many times."""
+    """Encode a member update as msgpack, and cache the bytes in it, since most updates are sent many times."""
     status = _values(update.status)
     if len(status) == 17:  # version 0.3.0 sends `scores` and `has_last_scores` together
         status.append(False)
@@ -195,7 +197,7 @@ def _packed(update: messages.Update) -> bytes:
 
 
 def _values(item: Any) -> list[Any]:
-    """The fields in their order, without optional ones at the end that have their defaults."""
+    """Return a dataclass's field values in order, without trailing optional fields that have their defaults."""
     kind = type(item)
     values, defaults = [getattr(item, name) for name in _FIELDS[kind]], _DEFAULTS[kind]
     while len(values) > _REQUIRED[kind] and values[-1] == defaults[len(values) - 1]:
@@ -204,7 +206,7 @@ def _values(item: Any) -> list[Any]:
 
 
 def _build(kind: type[Message], values: Sequence[Any]) -> Message:
-    """Fields in their order -> the dataclass, with msgspec checking every type."""
+    """Build a message from its field values, with msgspec checking every type."""
     named = _named(kind, values)
     if kind is messages.Refusal and type(named["kind"]) is int and named["kind"] not in _PAYLOAD_KINDS:
         return messages.Unknown()
@@ -220,7 +222,7 @@ def _update(values: Any) -> dict[str, Any]:
 
 
 def _named(kind: type, values: Sequence[Any]) -> dict[str, Any]:
-    """The values by the names of their fields. Values after the last known field are dropped."""
+    """Return the values by the names of their fields. Values after the last known field are dropped."""
     if len(values) < _REQUIRED[kind]:
         raise ValueError(f"{kind.__name__} has {len(values)} fields, expected at least {_REQUIRED[kind]}")
     return dict(zip(_FIELDS[kind], values, strict=False))
@@ -233,7 +235,7 @@ def _list(value: Any) -> list[Any]:
 
 
 def kind_of_frames(frames: Sequence[bytes]) -> str:
-    """The kind of traffic under which the ledger counts received frames: from their kind byte, without parsing.
+    """Return the kind of traffic under which the ledger counts received frames, from their kind byte alone.
 
     Unknown kinds count as membership, since their bytes have to be counted too.
     """

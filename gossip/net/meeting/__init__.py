@@ -1,1 +1,1 @@
-"""Meeting points: where nodes that nobody can dial wait for calls, are introduced, and are relayed if need be."""
+"""Meeting points: rendezvous servers that introduce nodes behind NAT to each other, and relay their links if needed."""

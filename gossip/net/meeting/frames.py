@@ -1,8 +1,8 @@
-"""What a node and a meeting point say to each other, and its form in bytes.
+"""Defines and encodes the frames that a node and a meeting point (rendezvous server) exchange.
 
 A frame is one byte for its kind, one for the length of its body, and the body. Later versions may append to a body.
 A relay connection to the same port begins with another byte (opening.py). Frames are not encrypted: they hold
-public keys, addresses and one-time tokens. Knows bytes, no sockets.
+public keys, addresses and one-time tokens. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,14 +23,19 @@ NOT_THERE, BUSY, NO_RELAY = 1, 2, 3  # codes of a Refusal
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """From the node, first."""
+    """The first frame that a node sends."""
 
     magic: bytes = MAGIC
 
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """The answer to Hello. key: an X25519 key that the point has made for this connection. seen: the node's place."""
+    """The answer to Hello.
+
+    Attributes:
+        key: An X25519 public key that the meeting point has generated for this connection.
+        seen: The node's packed address, as the meeting point observes it.
+    """
 
     magic: bytes
     key: bytes
@@ -39,7 +44,7 @@ class Challenge:
 
 @dataclass(frozen=True, slots=True)
 class Register:
-    """From the node: calls for `key` are to come here. proof: see proof.py."""
+    """A node's request to receive the calls for `key`. `proof` shows that it owns the key (proof.py)."""
 
     key: bytes
     proof: bytes
@@ -52,7 +57,13 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """From the node. number: above 0; the answer repeats it. caller: a claim, which CURVE checks later."""
+    """A node's request to be introduced to another node.
+
+    Attributes:
+        number: A positive request id, which the answer repeats.
+        caller: The public key that the caller claims to have. The CURVE handshake verifies it later.
+        callee: The public key of the node to reach.
+    """
 
     number: int
     caller: bytes
@@ -61,9 +72,13 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """To both ends of a call, each with a token of its own. number: 0 for the callee.
+    """Tells each end of a call about the other end.
 
-    place: of the other end; NO_PLACE if it uses another IP version.
+    Attributes:
+        number: The call's request id; 0 for the callee.
+        token: A one-time relay token, different for each end.
+        peer: The other end's public key.
+        place: The other end's packed address; NO_PLACE if it uses another IP version.
     """
 
     number: int
@@ -82,7 +97,7 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class RelayRequest:
-    """From the caller, when it gives up the direct link."""
+    """The caller's request for a relay, sent when the direct connection has failed."""
 
     number: int
     token: bytes
@@ -90,14 +105,14 @@ class RelayRequest:
 
 @dataclass(frozen=True, slots=True)
 class RelayOffer:
-    """To both ends of a call: open a relay connection with this token."""
+    """Tells each end of a call to open a relay connection with this token."""
 
     token: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class KeepAlive:
-    """From the node, and back."""
+    """Keeps an idle connection open. The node sends it, and the meeting point echoes it."""
 
 
 Frame = Hello | Challenge | Register | Accepted | Call | Introduction | Refusal | RelayRequest | RelayOffer | KeepAlive
@@ -123,13 +138,17 @@ def encode(frame: Frame) -> bytes:
 
 
 class Parser:
-    """Cuts a stream into frames. Between two feeds it keeps less than one frame."""
+    """Splits a byte stream into frames. It buffers at most one incomplete frame."""
 
     def __init__(self) -> None:
         self._unread = bytearray()
 
     def feed(self, data: bytes) -> Iterator[Frame]:
-        """The frames that `data` completes. Raises PeerError (MALFORMED, OVERSIZED), after which the stream is lost."""
+        """Append `data` to the stream, and yield the frames that it completes.
+
+        Raises:
+            PeerError: MALFORMED or OVERSIZED. The stream cannot be parsed any further.
+        """
         unread = self._unread
         unread += data
         while unread:
@@ -149,12 +168,12 @@ class Parser:
 
 
 def place_of(ip: ipaddress.IPv4Address | ipaddress.IPv6Address, port: int) -> bytes:
-    """An IP address and a port in 18 bytes. IPv4 is mapped into IPv6 (RFC 4291, section 2.5.5.2)."""
+    """Pack an IP address and a port into 18 bytes. IPv4 is mapped into IPv6 (RFC 4291, section 2.5.5.2)."""
     return (bytes(10) + b"\xff\xff" + ip.packed)[-16:] + port.to_bytes(2)
 
 
 def address_of(place: bytes) -> str:
-    """IP:PORT of a place; "" for one that no TCP connection can come from, such as NO_PLACE."""
+    """Unpack an address to IP:PORT. Return "" if no TCP connection can come from it, as for NO_PLACE."""
     ip6, port = ipaddress.IPv6Address(place[:16]), int.from_bytes(place[16:])
     ip = ip6.ipv4_mapped or ip6
     if not port or ip.is_unspecified or ip.is_multicast:

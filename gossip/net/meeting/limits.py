@@ -1,4 +1,4 @@
-"""The limits of a meeting point, and what it counts."""
+"""Resource limits and statistics of a meeting point (rendezvous server)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ DAY_S = 86_400.0
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """So many a second in the long run, and `burst` at once."""
+    """A rate limit: `per_s` per second on average, and up to `burst` at once."""
 
     per_s: float
     burst: float
@@ -17,21 +17,24 @@ class Rate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """An "address" is an IPv4 address or an IPv6 /64: a home, or a school, has one."""
+    """The limits that a meeting point enforces.
 
-    connections_max: int = 10_000  # of both kinds; each waiting node has one
-    connections_by_address_max: int = 512  # a class of 50 behind one router, each with 8 relayed links
-    introductions_max: int = 10_000  # whose tokens are still valid
+    An "address" is an IPv4 address or an IPv6 /64, which a whole home or school may share.
+    """
+
+    connections_max: int = 10_000  # control and relay connections; each registered node has one
+    connections_by_address_max: int = 512  # enough for 50 students behind one router, each with 8 relayed links
+    introductions_max: int = 10_000  # introductions whose tokens are still valid
     relays_max: int = 1_000
 
     frames_by_connection: Rate = Rate(50, 200)
-    calls_by_connection: Rate = Rate(4, 32)  # less than a callee takes, so that one caller leaves room for others
+    calls_by_connection: Rate = Rate(4, 32)  # below `calls_by_callee`, so that one caller cannot lock out others
     calls_by_address: Rate = Rate(50, 500)
-    calls_by_callee: Rate = Rate(10, 64)  # a whole class joins with one ticket
+    calls_by_callee: Rate = Rate(10, 64)  # a whole classroom may join with the same ticket
 
-    greeting_s: float = 5.0  # until a new connection has said what it wants
-    idle_s: float = 50.0  # three keep-alives of a waiting node; a relayed link has a heartbeat every second
-    token_s: float = 20.0
+    greeting_s: float = 5.0  # timeout for the first frame of a new connection
+    idle_s: float = 50.0  # idle timeout: three keep-alive intervals; a relayed link has a heartbeat every second
+    token_s: float = 20.0  # lifetime of a relay token
 
     relay_bytes_per_s: float = 2_500_000.0  # of each link, in each direction: 20 mbit/s
     relay_bytes_per_day: float = 100e9  # of all links together; 0 for no relay
@@ -42,15 +45,15 @@ DEFAULTS = Limits()
 
 @dataclass(slots=True)
 class Counters:
-    """The first four are about the present, the others totals since the start."""
+    """A meeting point's statistics. The first four fields are current values, the others totals since the start."""
 
     connections: int = 0
-    waiting: int = 0
+    waiting: int = 0  # registered nodes
     relays: int = 0
-    is_day_used_up: bool = False  # the relay's bytes for these 24 hours
+    is_day_used_up: bool = False  # whether the relay's daily byte budget is exhausted
     introductions: int = 0
     relayed_bytes: int = 0
-    not_there: int = 0  # calls for a key that does not wait here
+    not_there: int = 0  # calls for a key that is not registered
     over_limit: int = 0  # connections, calls and relays that a limit has refused or ended
     timed_out: int = 0
     malformed: int = 0
@@ -61,20 +64,23 @@ class Counters:
 class Allowance:
     """A token bucket, full at first. Times are monotonic seconds."""
 
-    __slots__ = ("_at", "_balance", "_rate")
+    __slots__ = ("_balance", "_rate", "_refilled_at")
 
     def __init__(self, rate: Rate, now: float) -> None:
         self._rate, self._balance, self._at = rate, rate.burst, now
 
     def take(self, now: float) -> bool:
-        """Deducts one, if there is one."""
+        """Take one token if one is available, and return whether it was."""
         if self._refilled(now) < 1:
             return False
         self._balance -= 1
         return True
 
     def spend(self, amount: float, now: float) -> float:
-        """Deducts `amount` in any case. Returns the seconds until the debt is paid; 0 if there is none."""
+        """Take `amount` tokens, even if that overdraws the bucket.
+
+        Return the seconds until it is back at zero, or 0.
+        """
         self._balance = self._refilled(now) - amount
         return max(0.0, -self._balance / self._rate.per_s)
 

@@ -1,8 +1,10 @@
-"""How a relay connection begins: with a one-time token, which the point removes from the stream. It answers nothing.
+"""Encodes and parses the opening of a relay connection: a marker and a one-time token.
+
+The meeting point removes the opening from the stream, and sends no reply.
 
 libzmq makes the connection and writes ZMTP's signature, while the node writes the token into the same connection, so
 either may come first. libzmq then waits for the other end. Its SOCKS5 client could send a token by itself, but is not
-safe with an untrusted proxy: in 4.3.5, a reply that arrives in pieces overruns its buffer. Knows bytes, no sockets.
+safe with an untrusted proxy: in 4.3.5, a reply that arrives in pieces overruns its buffer. No I/O is done here.
 """
 
 from __future__ import annotations
@@ -12,25 +14,29 @@ from gossip.net.meeting.frames import TOKEN_BYTES
 
 _MARK = b"\x80gsmt"
 _OPENING_BYTES = len(_MARK) + TOKEN_BYTES
-_SIGNATURE, _SIGNATURE_BYTES = 0xFF, 10  # its first byte, and its length (ZeroMQ RFC 23)
+_SIGNATURE, _SIGNATURE_BYTES = 0xFF, 10  # the first byte and the length of the ZMTP signature (ZeroMQ RFC 23)
 _HELD_BYTES_MAX = 64  # a whole ZMTP greeting
 FIRST_BYTES = (_MARK[0], _SIGNATURE)  # no control frame begins with one of these
 
 
 def relay_opening(token: str) -> bytes:
-    """What a node writes into a relay connection. token: in hexadecimal, as events have it."""
+    """Return the bytes that a node writes into a new relay connection. `token` is in hexadecimal."""
     return _MARK + bytes.fromhex(token)
 
 
 class OpeningReader:
-    """Reads a relay connection until the other end is there."""
+    """Extracts the token from a relay connection, and buffers its other bytes until the peer connects."""
 
     def __init__(self) -> None:
-        self.held = b""  # for the other end
+        self.held = b""  # bytes to forward once the peer connects
         self._has_token = False
 
     def feed(self, data: bytes) -> bytes:
-        """The token, once, when `data` completes it; else b"". Raises PeerError (MALFORMED, OVERSIZED)."""
+        """Append `data` to the stream. Return the token if `data` completes it, else b"".
+
+        Raises:
+            PeerError: MALFORMED if there is no token; OVERSIZED if too much arrives before the peer connects.
+        """
         self.held += data
         token = b"" if self._has_token else self._cut_token()
         if len(self.held) > _HELD_BYTES_MAX:

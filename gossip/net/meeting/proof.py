@@ -1,4 +1,4 @@
-"""Proves to a meeting point that a node holds the secret of its CURVE key, which cannot sign.
+"""Proves to a meeting point that a node owns its CURVE key. Such keys cannot sign, so a key agreement is used.
 
 The point makes an X25519 key for each connection. Both sides compute the shared secret, and the node sends an HMAC made
 with it, so a proof is worthless on any other connection. A dishonest point may present a member's key as its own. It
@@ -17,13 +17,13 @@ _PURPOSE = b"gossip meeting point: register 1"
 
 
 def prove(secret: bytes, challenge: bytes) -> bytes:
-    """The proof of a node's secret key. Raises PeerError if the challenge is no usable key."""
+    """Return the proof that the node holds `secret`. Raises PeerError if `challenge` is not a usable public key."""
     own = X25519PrivateKey.from_private_bytes(secret)
     return _mac(own, challenge, challenge + own.public_key().public_bytes_raw())
 
 
 class Verifier:
-    """The point's side, for one connection. `challenge` is sent to the node."""
+    """Checks a node's proof for one connection to the meeting point. Send `challenge` to the node first."""
 
     def __init__(self) -> None:
         self._own = X25519PrivateKey.generate()

@@ -1,6 +1,7 @@
-"""Copies bytes between the two connections of a relayed link, within the caps. They are encrypted end to end.
+"""Forwards the end-to-end encrypted bytes of a relayed link between its two connections, within the rate limits.
 
-Buffers are small: when one end is slow, the point stops reading from the other, whose pacing then sees the delay.
+Buffers are small. When the receiver is slow, the relay stops reading from the sender, whose congestion control then
+sees the delay.
 """
 
 from __future__ import annotations
@@ -12,15 +13,15 @@ import time
 
 from gossip.net.meeting.limits import DAY_S, Allowance, Counters, Limits, Rate
 
-READ_BYTES = 32_768  # at a time; also the most that waits to be sent before reading stops
+READ_BYTES = 32_768  # bytes per read; also the size of the write buffer at which reading pauses
 _BURST_S = 0.1
-# The kernel's receive buffer grows to megabytes by itself, which is seconds of delay before a slow end. It is fixed at
-# the cap times a long round trip instead, unless that is more than Linux grants by default (twice net.core.rmem_max).
+# The kernel grows a receive buffer to megabytes, which adds seconds of delay if the receiver is slow. So its size is
+# fixed at the rate limit times a long round trip, unless that exceeds Linux's default maximum (2 * net.core.rmem_max).
 _ROUND_TRIP_S, _RECEIVE_BYTES_MAX = 0.1, 425_984
 
 
 class DailyBudget:
-    """The bytes that all relays may still copy. It starts anew every 24 hours."""
+    """The bytes that all relays together may still forward. It resets every 24 hours."""
 
     def __init__(self, bytes_per_day: float, now: float) -> None:
         self._bytes_per_day = self._left = bytes_per_day
@@ -55,7 +56,8 @@ class Direction:
         sink.set_write_buffer_limits(READ_BYTES)
         with contextlib.suppress(OSError, AttributeError):  # not every system has this option
             sink.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, READ_BYTES)
-        if (window := max(2 * READ_BYTES, rate * _ROUND_TRIP_S)) <= _RECEIVE_BYTES_MAX:
+        window = max(2 * READ_BYTES, rate * _ROUND_TRIP_S)
+        if window <= _RECEIVE_BYTES_MAX:
             with contextlib.suppress(OSError):
                 source.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, int(window))
 

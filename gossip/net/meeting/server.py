@@ -21,10 +21,15 @@ _SPARE_FILES = 4 * _BACKLOG
 
 
 class MeetingPoint:
-    """Listens from its creation, and serves while the context lasts.
+    """A rendezvous and relay server. It listens once created, and serves inside its `with` block.
 
-    port: 0 for any. host: "" for every IPv4 and IPv6 address. Raises NetworkError if they cannot be used.
-    `limits` has fewer connections than asked for if the system allows too few open files.
+    Args:
+        port: The TCP port; 0 picks a free one.
+        host: The address to listen on; "" for every IPv4 and IPv6 address.
+        limits: The limits to enforce. `connections_max` is lowered if the system allows too few open files.
+
+    Raises:
+        NetworkError: If it cannot listen at that host and port.
     """
 
     def __init__(self, port: int, host: str = "", limits: Limits = DEFAULTS) -> None:
@@ -35,7 +40,7 @@ class MeetingPoint:
         self.port: int = self._listener.getsockname()[1]
         self.ip: str = self._listener.getsockname()[0]
         self._tables = Tables(self.limits)
-        self._loop = asyncio.SelectorEventLoop()  # it reads one socket at a time, so all can share a buffer
+        self._loop = asyncio.SelectorEventLoop()  # reads one socket at a time, so all connections can share a buffer
         self._is_over = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="meeting-point", daemon=True)
 
@@ -49,7 +54,7 @@ class MeetingPoint:
         self._loop.close()
 
     def counters(self) -> Counters:
-        """A copy, for any thread."""
+        """Return a copy of the statistics. Any thread may call this."""
         return dataclasses.replace(self._tables.counters)
 
     def _run(self) -> None:
@@ -77,7 +82,7 @@ def _listen(host: str, port: int) -> socket.socket:
     family = socket.AF_INET6 if has_both or ":" in host else socket.AF_INET
     try:
         listener = socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=has_both)
-    except (OSError, TypeError) as error:  # TypeError: what cannot be a name
+    except (OSError, TypeError) as error:  # TypeError: an invalid host name
         number = getattr(error, "errno", None) or 0
         why = socket_error_text(number) if number > 0 else "no such host"
         raise NetworkError(

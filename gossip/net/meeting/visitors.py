@@ -1,7 +1,7 @@
-"""The connections of a meeting point, and its tables: who waits, who was introduced, and who is relayed.
+"""Handles a meeting point's client connections (visitors): their registrations, introductions and relays.
 
-All of it runs on one event loop. Whoever breaks the protocol is counted and disconnected. The point tells a node no
-address but that from which the other end of a call has connected, so a caller cannot aim anybody at a third party.
+Everything runs on one event loop. A client that breaks the protocol is counted and disconnected. A node only ever
+learns the address from which the other end of a call has connected, so a caller cannot direct it at a third party.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from gossip.net.meeting.proof import Verifier
 from gossip.net.meeting.relay import READ_BYTES, DailyBudget, Direction
 
 _CONTROL_READ_BYTES = 1_024  # at a time, so that one connection cannot hold up the others
-_UNSENT_BYTES_MAX = 8_192  # of a control connection, beyond the kernel's buffer: that node does not read
+_UNSENT_BYTES_MAX = 8_192  # a control connection with more unsent bytes, beyond the kernel's buffer, is closed
 
 
 @dataclass(slots=True)
 class _Origin:
-    """What all connections from one address share."""
+    """The call rate limit and the connection count of one source address."""
 
     calls: Allowance
     connections: int = 0
@@ -79,21 +79,24 @@ class Tables:
         if other := visitor.other:
             visitor.other = other.other = None
             self.counters.relays -= 1
-            other.transport.close()  # after sending what it holds
+            other.transport.close()  # flushes its write buffer first
         self.counters.connections, self.counters.waiting = len(self.visitors), len(self._waiting)
 
     def sweep(self, now: float) -> None:
-        """Ends what has expired."""
+        """Close timed-out connections, and drop expired tokens and idle addresses."""
         for visitor in [visitor for visitor in self.visitors if now >= visitor.expires_at]:
             self.counters.timed_out += 1
             visitor.transport.abort()
         self._by_token = {token: call for token, call in self._by_token.items() if now < call.expires_at}
         self.counters.is_day_used_up = self.limits.relay_bytes_per_day > 0 and self._budget.is_used_up(now)
-        # An address is remembered until its allowance is full again, so that reconnecting gains nothing.
+        # An address is remembered until its token bucket is full again, so that reconnecting gains nothing.
         self._origins = {at: it for at, it in self._origins.items() if it.connections or not it.calls.is_full(now)}
 
     def register(self, visitor: Visitor) -> None:
-        """The newer of two connections with one key counts: the older is that of a node that has restarted."""
+        """Route the calls for the visitor's key to it.
+
+        An older connection with that key predates a restart, and is closed.
+        """
         if older := self._waiting.get(visitor.key):
             older.transport.abort()
         self._waiting[visitor.key] = visitor
@@ -133,11 +136,15 @@ class Tables:
             self._offer_relay(introduced)
 
     def pair(self, visitor: Visitor, token: bytes, now: float) -> None:
-        """Uses up a token, and starts the relay if the other end is there. Raises PeerError."""
+        """Redeem a relay token, and start relaying if the other end has connected.
+
+        Raises PeerError for an invalid token.
+        """
         introduced = self._by_token.pop(token, None)
         if introduced is None or not introduced.is_offered:
             raise PeerError("REPLAYED", "no relay is offered for this token")
-        if (first := introduced.first) is None:
+        first = introduced.first
+        if first is None:
             introduced.first, visitor.expires_at = visitor, introduced.expires_at
         elif first.transport.is_closing():
             visitor.transport.abort()
@@ -173,12 +180,12 @@ class Visitor(asyncio.BufferedProtocol):
 
     def __init__(self, tables: Tables) -> None:
         limits, now = tables.limits, time.perf_counter()
-        self.key = b""  # once it is proven
+        self.key = b""  # set once the node has proved that it owns the key
         self.expires_at = now + limits.greeting_s
         self.calls_made = Allowance(limits.calls_by_connection, now)
         self.calls_taken = Allowance(limits.calls_by_callee, now)
-        self.other: Visitor | None = None  # of a relayed link
-        self.direction: Direction | None = None  # from here to the other
+        self.other: Visitor | None = None  # the other end of a relayed link
+        self.direction: Direction | None = None  # forwards this connection's bytes to the other end
         self._tables = tables
         self._frames = Allowance(limits.frames_by_connection, now)
         self._reader: frames.Parser | OpeningReader | None = None
@@ -235,7 +242,7 @@ class Visitor(asyncio.BufferedProtocol):
             self.transport.abort()
 
     def _read(self, data: bytes, now: float) -> None:
-        """Raises PeerError, whose code names a counter."""
+        """Parse and handle received bytes. Raises PeerError, whose code names a field of `Counters`."""
         if self._reader is None:
             self._reader = OpeningReader() if data[0] in FIRST_BYTES else frames.Parser()
         if isinstance(self._reader, OpeningReader):

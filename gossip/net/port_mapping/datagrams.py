@@ -1,4 +1,4 @@
-"""One request to the router over UDP, repeated until it is answered. PCP and NAT-PMP both work this way."""
+"""Sends a UDP request to the router, and repeats it until it is answered. Used by PCP and NAT-PMP."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _DATAGRAM_BYTES_MAX = 2048  # PCP allows 1,100; an answer to a UPnP search has a
 
 
 def ask(gateway: Gateway, request: bytes, is_answer: Callable[[bytes], bool], timeout_s: float) -> bytes:
-    """The first datagram from the gateway's port that `is_answer` accepts. Raises NoAnswerError."""
+    """Send `request`, and return the first reply that `is_answer` accepts. Raises NoAnswerError if none arrives."""
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             udp.connect((gateway.host, gateway.pcp_port))  # the kernel drops what any other address sends
@@ -26,7 +26,7 @@ def ask(gateway: Gateway, request: bytes, is_answer: Callable[[bytes], bool], ti
 
 
 def answers(udp: socket.socket, send: Callable[[], object], timeout_s: float) -> Iterator[tuple[bytes, str]]:
-    """Each datagram that arrives within `timeout_s`, with its sender's host. Calls `send` at doubling intervals."""
+    """Yield (datagram, sender's host) for `timeout_s` seconds, and call `send` at doubling intervals."""
     for attempt in range(_TRIES):
         send()
         deadline = time.perf_counter() + timeout_s * 2**attempt / (2**_TRIES - 1)

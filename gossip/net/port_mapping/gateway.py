@@ -13,14 +13,19 @@ from gossip.platforms.network import gateway_address
 
 
 def default_gateway() -> Gateway:
-    """Raises MappingError if there is none that may be asked, or if the routing table cannot be read."""
+    """Return the router to ask for a port mapping.
+
+    Raises:
+        MappingError: If there is no router, a VPN or virtual network rules it out, or the routing table cannot be read.
+    """
     if obstacle := virtual_network():
         raise WrongRouterError(obstacle)
     try:
         host = gateway_address()
     except (OSError, subprocess.TimeoutExpired) as error:
         raise MappingError(f"this machine's routing table cannot be read ({error})") from error
-    if (vpn := vpn_interface()) and not (host and source_address(socket.AF_INET, host) == outgoing_address()):
+    vpn = vpn_interface()
+    if vpn and not (host and source_address(socket.AF_INET, host) == outgoing_address()):
         raise WrongRouterError(f"this machine uses a VPN ({vpn}), and a port at the router would reveal its address")
     if not host:
         raise MappingError("this machine has no IPv4 route through a router (it is offline, or IPv6 only)")

@@ -1,4 +1,4 @@
-"""What the three protocols have in common: the router, a client, the lease that it gets, and how it fails."""
+"""Types and errors that the PCP, NAT-PMP and UPnP clients share."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Gateway(NamedTuple):
     """A router's IPv4 address, and where it takes requests."""
 
     host: str
-    pcp_port: int = 5351  # NAT-PMP's too
+    pcp_port: int = 5351  # NAT-PMP uses the same port
     ssdp_port: int = 1900
     ssdp_group: str | None = "239.255.255.250"  # None: search by unicast alone
 
@@ -73,7 +73,7 @@ class NoPublicAddressError(MappingError):
 
 
 def require_public(host: IPv4Address) -> IPv4Address:
-    """`host`. Raises NoPublicAddressError if it is private, reserved, or a provider's (100.64.0.0/10)."""
+    """Return `host`, or raise NoPublicAddressError if it is private, reserved or carrier-grade NAT (100.64.0.0/10)."""
     if not host.is_global or host.is_multicast:
         raise NoPublicAddressError(host)
     return host

@@ -32,23 +32,31 @@ from gossip.net.port_mapping.upnp import UpnpClient
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """How long a mapping lasts, and how long the router is waited for."""
+    """The lease duration, renewal intervals and timeouts of a port mapping, in seconds."""
 
     lease_s: int = 120  # how long a mapping outlives a crash; the least that PCP routers should grant (RFC 6887, 15)
     renewal_s_min: float = 4.0  # RFC 6887, 11.2.1
     renewal_s_max: float = 60.0  # also how long a restart or a new address of the router goes unnoticed
     answer_s: float = 1.25  # for each protocol; a router may delay its answer to a UPnP search by 1 s
-    open_s: float = 6.0  # three silent protocols, and time for UPnP's HTTP requests
+    open_s: float = 6.0  # allows all three protocols to time out, plus UPnP's HTTP requests
     close_s: float = 0.9
 
 
 class PortMapping:
-    """Has the router forward a TCP port from its public IPv4 address to `port` of this machine.
+    """Asks the router to forward a TCP port from its public IPv4 address to this machine.
 
-    `on_change` is called on the mapping's thread: with the new IP:PORT, or with "" when the mapping is lost.
-    The router is asked again until `close`, also if `open` has failed. `protocol` is "PCP", "NAT-PMP" or "UPnP" once a
-    port is mapped. secret: 12 bytes or more that a restart keeps, for PCP's nonce. A router refuses any other nonce
-    while the lease lasts (RFC 6887, 11.3).
+    Requests are repeated until `close`, even if `open` has failed.
+
+    Args:
+        port: The local port.
+        on_change: Called on the mapping's thread with the new IP:PORT, or with "" when the mapping is lost.
+        secret: At least 12 bytes that stay the same across restarts, for PCP's nonce. A router refuses any other nonce
+            while the lease lasts (RFC 6887, 11.3).
+        find_gateway: Returns the router to ask.
+        timing: Overrides the default durations.
+
+    Attributes:
+        protocol: "PCP", "NAT-PMP" or "UPnP" once a port is mapped.
     """
 
     def __init__(
@@ -68,7 +76,7 @@ class PortMapping:
         self._find_gateway = find_gateway
         self._timing = timing or Timing()
         self._nonce = secret[:NONCE_BYTES] or secrets.token_bytes(NONCE_BYTES)
-        self._held: Client | None = None  # the one that holds the mapping
+        self._held: Client | None = None  # the client that holds the mapping
         self._first: Future[str] = Future()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="port-mapping", daemon=True)
@@ -76,7 +84,7 @@ class PortMapping:
     def open(self) -> str:
         """Map the port, and return the outside IP:PORT. Call it once. Blocks for `Timing.open_s` at most.
 
-        Raises NetworkError with the cause and the ways out.
+        Raises NetworkError with the cause and the workarounds.
         """
         self._thread.start()
         wait([self._first], self._timing.open_s)
@@ -99,15 +107,16 @@ class PortMapping:
             self._thread.join(self._timing.close_s)
 
     def _run(self) -> None:
-        """Renew when half of the remaining time has passed. A mapping counts as lost once that time has run out.
+        """Keep the port mapped until `close`, renewing the lease when half of its remaining time has passed.
 
-        Without a mapping the waits double: after a reboot the network is usually there within seconds.
+        A mapping counts as lost once its lease has expired. Without a mapping, retries back off exponentially: after a
+        reboot the network is usually up within seconds.
         """
         timing, reported, expires_at, wait_s = self._timing, "", 0.0, 0.0
         while not self._closed.wait(wait_s):
             try:
                 lease = self._map()
-            except Exception as error:  # `open` raises the first one, whatever it is
+            except Exception as error:  # `open` re-raises the first error, of any type
                 is_lost = (
                     isinstance(error, NoPublicAddressError | WrongRouterError) or time.perf_counter() >= expires_at
                 )
@@ -128,7 +137,7 @@ class PortMapping:
             _remove(self._held)
 
     def _map(self) -> Lease:
-        """A lease from the first protocol that grants one. Raises MappingError."""
+        """Return a lease from the first protocol that grants one. Raises MappingError."""
         gateway = self._find_gateway()
         refusals = []
         for client in self._clients(gateway):
@@ -152,7 +161,7 @@ class PortMapping:
         )
 
     def _clients(self, gateway: Gateway) -> list[Client]:
-        """The one that holds the mapping, then new ones: a restarted router may have other protocols and ports."""
+        """Return the clients to try: the active one, then new ones, as a restarted router may use other protocols or ports."""
         held = [self._held] if self._held and self._held.gateway == gateway else []
         given = (gateway, self._port, self._timing.answer_s)
         return [*held, PcpClient(*given, self._nonce), NatPmpClient(*given), UpnpClient(*given)]

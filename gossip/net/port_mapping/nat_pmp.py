@@ -25,7 +25,7 @@ _RESULTS = {  # section 3.5
 
 
 class NatPmpClient(Client):
-    """See `Client`."""
+    """Maps a port with NAT-PMP."""
 
     protocol = "NAT-PMP"
 
@@ -45,7 +45,10 @@ class NatPmpClient(Client):
         return self._ask(request, _MAPPING, begins_with=self.port.to_bytes(2))
 
     def _ask(self, request: bytes, body: struct.Struct, begins_with: bytes = b"") -> tuple[int, ...]:
-        """The fields of the answer's `body`. A refusal may come without one."""
+        """Send `request`, and return the answer's fields, unpacked with `body`.
+
+        A refusal, which may have no body, raises MappingError.
+        """
 
         def is_answer(answer: bytes) -> bool:
             if len(answer) < _HEADER.size:

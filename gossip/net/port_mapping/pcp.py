@@ -30,7 +30,7 @@ _RESULTS = {  # section 7.4
 
 @dataclass
 class PcpClient(Client):
-    """See `Client`. The router lets only requests with the same `nonce` renew or remove a mapping."""
+    """Maps a port with PCP. The router lets only requests with the same `nonce` renew or remove a mapping."""
 
     protocol = "PCP"
     nonce: bytes
@@ -68,7 +68,7 @@ class PcpClient(Client):
 
 
 def _is_other_version(answer: bytes) -> bool:
-    """A router with only NAT-PMP says so in its own format, without the nonce (section 9)."""
+    """Return whether this is the "unsupported version" reply of a NAT-PMP router, which has no nonce (section 9)."""
     return len(answer) >= 4 and answer[0] != _VERSION and answer[3] == _UNSUPPORTED_VERSION
 
 

@@ -19,7 +19,7 @@ from gossip.net.port_mapping.ssdp import is_on
 _TIMEOUT_S = 10.0  # for one connect or read
 _ANSWER_BYTES_MAX = 2**18  # a description has a few kB
 _CONNECTION = re.compile(r"urn:[\w.-]+:service:WAN(IP|PPP)Connection:\d", re.ASCII)
-_ELEMENT = re.compile(r"<(?:[\w-]++:)?(\w++)[^<>]*+>([^<]*)")  # no XML parser, which one stray "&" would stop
+_ELEMENT = re.compile(r"<(?:[\w-]++:)?(\w++)[^<>]*+>([^<]*)")  # an XML parser would fail on a stray "&"
 _ENVELOPE = (
     '<?xml version="1.0"?>\r\n<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/" '
     's:encodingStyle="http://schemas.xmlsoap.org/soap/encoding/"><s:Body>{}</s:Body></s:Envelope>\r\n'
@@ -41,7 +41,12 @@ class Service(NamedTuple):
     url: str
 
     def call(self, action: str, **arguments: object) -> dict[str, str]:
-        """The answer's fields. Arguments are sent in the given order. Raises RefusedError, NoAnswerError."""
+        """Call a SOAP action with the arguments in the given order, and return the fields of the response.
+
+        Raises:
+            RefusedError: If the router returns an error.
+            NoAnswerError: If the router does not respond.
+        """
         given = "".join(f"<{name}>{value}</{name}>" for name, value in arguments.items())
         body = _ENVELOPE.format(f'<u:{action} xmlns:u="{self.kind}">{given}</u:{action}>')
         headers = {"Content-Type": 'text/xml; charset="utf-8"', "SOAPAction": f'"{self.kind}#{action}"'}
@@ -49,7 +54,7 @@ class Service(NamedTuple):
 
 
 def services(gateway: Gateway, url: str) -> list[Service]:
-    """Those in the description at `url`; at least one. Raises MappingError."""
+    """Return the WAN connection services in the device description at `url`. Raises MappingError if there are none."""
     description = _request(url, None, {})
     base, found = _fields(description).get("URLBase") or url, []
     for fields in map(_fields, re.split(r"<(?:\w++:)?service[\s>]", description)):
@@ -71,7 +76,8 @@ def _request(url: str, body: bytes | None, headers: dict[str, str]) -> str:
                 text = response.read(_ANSWER_BYTES_MAX).decode(errors="replace")
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise NoAnswerError(f"UPnP: {error}") from error
-    if "errorCode" in (fields := _fields(text)) or response.status != http.client.OK:
+    fields = _fields(text)
+    if "errorCode" in fields or response.status != http.client.OK:
         raise RefusedError(fields.get("errorCode", f"HTTP {response.status}"), fields.get("errorDescription", ""))
     return text
 

@@ -15,7 +15,13 @@ _LOCATION = re.compile(rb"^location:[ \t]*([!-~]+)[ \t]*\r?$", re.IGNORECASE | r
 
 
 def find_description(gateway: Gateway, timeout_s: float) -> str:
-    """A URL on the gateway, named by the gateway. Raises NoAnswerError."""
+    """Return the URL of the gateway's device description.
+
+    Only replies that come from the gateway and point to the gateway are accepted.
+
+    Raises:
+        NoAnswerError: If no such reply arrives within `timeout_s`.
+    """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             own = source_address(socket.AF_INET, gateway.host) or "0.0.0.0"
@@ -31,12 +37,15 @@ def find_description(gateway: Gateway, timeout_s: float) -> str:
 
 
 def is_on(gateway: Gateway, url: str) -> bool:
-    """Whether a request for `url` goes to the gateway."""
+    """Return whether a request for `url` goes to the gateway."""
     return re.match(rf"http://{re.escape(gateway.host)}(:[0-9]{{1,5}})?/", url) is not None
 
 
 def _search(udp: socket.socket, gateway: Gateway) -> None:
-    """Routers with UPnP 1.0 answer only to multicast, which some networks block. So both are tried."""
+    """Send the search by unicast and by multicast.
+
+    UPnP 1.0 routers answer only multicast, which some networks block.
+    """
     for host in filter(None, (gateway.host, gateway.ssdp_group)):
         lines = ["M-SEARCH * HTTP/1.1", f"HOST: {host}:{gateway.ssdp_port}", 'MAN: "ssdp:discover"', "MX: 1"]
         with contextlib.suppress(OSError):

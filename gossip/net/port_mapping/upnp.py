@@ -12,23 +12,23 @@ from gossip.net.port_mapping.ssdp import find_description
 from gossip.net.tcp import source_address
 
 _DESCRIPTION = "gossip"  # shown in the router's list of mappings
-_OTHER_PORTS = 4  # tried where the wanted one is refused: with UPnP, the client chooses
+_OTHER_PORTS = 4  # random ports to try if the requested port is refused; with UPnP, the client chooses
 # Error codes. The standard refuses a timed lease with 725; some routers say "invalid arguments" or "action failed".
 _MAY_NEED_PERMANENT = ("725", "402", "501")
 _CONFLICT = "718"
 
 
 class UpnpClient(Client):
-    """See `Client`. `timeout_s` limits the search; a router that stalls an HTTP request can block for longer."""
+    """Maps a port with UPnP. `timeout_s` limits the search; a stalled HTTP request can block for longer."""
 
     protocol = "UPnP"
 
     def __init__(self, gateway: Gateway, port: int, timeout_s: float) -> None:
         super().__init__(gateway, port, timeout_s)
         self._services: list[Service] = []
-        self._service = Service("", "")  # the one in use
+        self._service = Service("", "")  # the service in use
         self._own_host = ""
-        self._outside_port = 0  # 0 until one is mapped
+        self._outside_port = 0  # 0 until a port is mapped
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
         self._services = self._services or services(self.gateway, find_description(self.gateway, self.timeout_s))
@@ -55,7 +55,7 @@ class UpnpClient(Client):
         return self._service.call(action, NewRemoteHost="", NewExternalPort=port, NewProtocol="TCP", **more)
 
     def _entry(self, port: int) -> dict[str, str]:
-        """What the router lists for an outside port; empty if it is free."""
+        """Return the router's mapping for an outside port; empty if the port is free."""
         try:
             entry = self._call("GetSpecificPortMappingEntry", port)
         except RefusedError:
@@ -63,7 +63,10 @@ class UpnpClient(Client):
         return entry if entry.get("NewInternalClient") else {}
 
     def _is_taken(self, port: int) -> bool:
-        """Whether somebody else has mapped it. Some routers would let us overwrite or delete that mapping."""
+        """Return whether another program has mapped `port`.
+
+        Some routers would let us overwrite or delete its mapping.
+        """
         if not (entry := self._entry(port)):
             return False
         is_by_gossip = port == self._outside_port or entry.get("NewPortMappingDescription") == _DESCRIPTION
@@ -87,7 +90,10 @@ class UpnpClient(Client):
 
 
 def _connected(offered: list[Service]) -> tuple[Service, IPv4Address]:
-    """The service that has a public address, and that address. DSL routers list idle ones too. Raises MappingError."""
+    """Return the service that has a public address, and that address.
+
+    DSL routers also list idle services. Raises MappingError if no service has a public address.
+    """
     failures: list[MappingError] = []
     for service in sorted(offered, key=_is_idle) if len(offered) > 1 else offered:
         try:
