@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from gossip.codec.work import WORK_BYTES_MAX, Work, decode_work
 from gossip.errors import PeerError
 from gossip.live.fetcher import Fetcher, Timeouts
-from gossip.net.address_turns import meeting_points_s
+from gossip.net.address_turns import meeting_points_timeout_s
 from gossip.net.client import ANSWER_TIMEOUT_S, Endpoint, Seen, SwarmClient
 from gossip.net.security import Permit
 from gossip.protocol.connections.targets import is_forbidden, is_numeric
@@ -115,7 +115,7 @@ class Auditor(SwarmClient):
     def _dial(self, seen: Seen) -> None:
         key, addresses = seen.update.key, seen.update.address
         self._dials.dial(key, addresses)
-        self._wait(lambda: key not in self._dials, DIAL_S + meeting_points_s(addresses))
+        self._wait(lambda: key not in self._dials, DIAL_S + meeting_points_timeout_s(addresses))
 
     def _get_introduced(self, key: bytes) -> None:
         """Punch a link to a member that cannot be dialed. Asks linked members first, then others that can be dialed."""

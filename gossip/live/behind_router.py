@@ -12,7 +12,7 @@ from functools import partial
 from gossip.errors import NetworkError
 from gossip.live.node_folder import NodeOptions
 from gossip.net.address_notes import vpn_note
-from gossip.net.join import REGISTER_S
+from gossip.net.join import REGISTER_TIMEOUT_S
 from gossip.net.port_mapping import PortMapping
 from gossip.net.transport import ZmqTransport
 from gossip.observe import Observer
@@ -52,7 +52,7 @@ class BehindRouter:
         if options.open_port:
             self._open_port(say, is_needed=begins and not points)
             transport.wait_at(points)  # takes the router's address into ours at once
-        if begins and self._own_points and (problem := transport.meeting_problem(REGISTER_S)):
+        if begins and self._own_points and (problem := transport.meeting_problem(REGISTER_TIMEOUT_S)):
             raise NetworkError(
                 f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"
             )

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from gossip.errors import PeerError
 from gossip.net import wire
-from gossip.net.address_turns import AddressTurns
+from gossip.net.address_turns import MultiAddressDialer
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.messages import PIECE_BYTES, Message, PayloadKind, Refusal
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
@@ -57,7 +57,7 @@ class Fetcher:
         self._transport, self._spec_hash, self._kind = transport, spec_hash, kind
         self._on_other, self._seeds = on_other, seeds
         self._linked: set[bytes] = set()
-        self._dials = AddressTurns(transport)
+        self._dials = MultiAddressDialer(transport)
         self._dial_at = 0.0
 
     def dial(self, key: bytes, addresses: str) -> None:
@@ -75,7 +75,7 @@ class Fetcher:
                 self.dial(key, address)
         replies = []
         for event in self._transport.poll(max(0.0, timeout_s)):
-            if self._dials.absorbs(event):
+            if self._dials.retry_if_refused(event):
                 continue
             if isinstance(event, LinkUp):
                 self._linked.add(event.peer)

@@ -174,7 +174,7 @@ def member_to_ban(
         for key in known
         if key not in banned and names.get(key[:8]) != given and chosen.may_be_called(bytes.fromhex(key), given)
     ]
-    claims = {key: claim for key in known if (claim := chosen.of(bytes.fromhex(key))) is not None}
+    claims = {key: claim for key in known if (claim := chosen.lookup(bytes.fromhex(key))) is not None}
     shown = {key[:8]: claim.name for key, claim in claims.items() if claim.name} | names
     if not claimants and not meant and (gone := [key for key in banned if key in claims and claims[key].name == given]):
         raise SpecError(f"{given}: {_listed(gone, shown)} is banned already")

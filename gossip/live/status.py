@@ -29,7 +29,7 @@ def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
     A node's "version" and "chosen_name" are None where they are not known: call `client.collect_names` first.
     """
     latest_s = max((seen.update.status.run_s for seen in client.living()), default=0.0)
-    nodes = [_node(seen, names, latest_s) | _claimed(client.names.of(key)) for key, seen in client.members.items()]
+    nodes = [_node(seen, names, latest_s) | _claimed(client.names.lookup(key)) for key, seen in client.members.items()]
     unheard = _unheard(client)
     nodes = [node | {"state": UNHEARD} if bytes.fromhex(node["key"]) in unheard else node for node in nodes]
     living = [seen for seen in client.living() if seen.update.key not in unheard]

@@ -22,7 +22,7 @@ from zmq.utils import z85
 from gossip.net import tcp
 from gossip.net.admission import Admission
 from gossip.net.ledger import LinkMeter, message_bytes
-from gossip.net.security import Admitted, encode_refusal, encode_welcome, greeting_in, rule_refusal
+from gossip.net.security import Admitted, encode_refusal, encode_welcome, parse_routing_id, rule_refusal
 from gossip.net.sockets import (
     HANDSHAKE_FAILURES,
     LinkContext,
@@ -40,12 +40,12 @@ LINGER_S = 0.5  # time that queued messages get to be sent before a connection i
 
 
 @dataclass(slots=True)
-class _Accepted:
+class _AcceptedConnection:
     """One connection. `peer` and `routing_id` are empty until its first message."""
 
     fd: int
-    inflow: tcp.Inflow
-    cut_at: float | None  # when to close it; None keeps it open
+    inflow: tcp.BacklogGuard
+    close_at: float | None  # when to close it; None keeps it open
     peer: bytes = b""
     routing_id: bytes = b""
     is_up: bool = False
@@ -65,26 +65,26 @@ class Acceptor:
     ) -> None:
         self.socket, self.monitor = socket, monitor
         self._context, self._admission = context, admission
-        self._by_fd: dict[int, _Accepted] = {}
-        self._by_routing_id: dict[bytes, _Accepted] = {}
-        self._up: dict[bytes, _Accepted] = {}  # each peer's newest open link
+        self._by_fd: dict[int, _AcceptedConnection] = {}
+        self._by_routing_id: dict[bytes, _AcceptedConnection] = {}
+        self._links_by_peer: dict[bytes, _AcceptedConnection] = {}  # each peer's newest open link
         self._events: deque[tuple[int, int]] = deque()  # (event, descriptor), not yet acted on
-        self._found_gone: list[bytes] = []  # peers to which a send failed because the connection had closed
+        self._unreachable_peers: list[bytes] = []  # peers to which a send failed because the connection had closed
         socket.curve_server = True
         socket.zap_domain = zap_domain
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # a send to an unknown peer fails instead of being dropped
 
     def is_up(self, peer: bytes) -> bool:
-        return peer in self._up
+        return peer in self._links_by_peer
 
     def send(self, peer: bytes, frames: Sequence[bytes]) -> bool:
-        link = self._up[peer]
+        link = self._links_by_peer[peer]
         try:
             return queue(self.socket, [link.routing_id, *frames])
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
-            self._found_gone.append(peer)
+            self._unreachable_peers.append(peer)
             return False
 
     def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
@@ -107,24 +107,24 @@ class Acceptor:
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
         """Remove dead connections, count heartbeats, and enforce the timeouts and the limit on unread bytes."""
-        for peer in self._found_gone:
-            if peer in self._up:
-                yield from self._forget(self._up[peer], now)
-        self._found_gone.clear()
+        for peer in self._unreachable_peers:
+            if peer in self._links_by_peer:
+                yield from self._remove(self._links_by_peer[peer], now)
+        self._unreachable_peers.clear()
         for link in self._by_fd.values():
             if link.meter is not None:
                 link.meter.settle(now)
-            if link.cut_at is not None and now >= link.cut_at:
-                link.cut_at = None
+            if link.close_at is not None and now >= link.close_at:
+                link.close_at = None
                 if link.inflow.connection is not None:
                     tcp.cut(link.inflow.connection)
-            if link.inflow.is_endless(now, is_known=bool(link.routing_id)):
+            if link.inflow.close_if_overflowing(now, is_known=bool(link.routing_id)):
                 if link.peer:
-                    self._context.guard.on_endless(link.peer)
+                    self._context.guard.on_backlog_overflow(link.peer)
                 yield FramesDropped(link.peer or None, "ENDLESS", 1)
 
     def next_deadline(self) -> float:
-        return min((link.cut_at for link in self._by_fd.values() if link.cut_at is not None), default=float("inf"))
+        return min((link.close_at for link in self._by_fd.values() if link.close_at is not None), default=float("inf"))
 
     def close(self, linger_s: float) -> None:
         self._context.close(self.socket, self.monitor, linger_s)
@@ -143,7 +143,7 @@ class Acceptor:
     def _on_first_message(self, message: Message, now: float) -> Iterator[WireEvent]:
         frame = message.frames[0]
         peer, fd = z85.decode(str(frame.get("User-Id"))), int(frame.get("__fd"))
-        yield from self._catch_up(fd, now)
+        yield from self._process_events_until_accept(fd, now)
         link = self._by_fd.get(fd)
         if link is None or link.routing_id:  # from a connection that is gone already
             yield self._context.drop(peer, message, "NOT_ADMITTED")
@@ -157,7 +157,7 @@ class Acceptor:
         self._context.ledger.record("received", "handshake", len(sent_id) + message.wire_bytes)
         verdict = self._admission.verify(message, peer)
         if isinstance(verdict, Admitted):
-            verdict = rule_refusal(greeting_in(link.routing_id), self._context.greeting) or verdict
+            verdict = rule_refusal(parse_routing_id(link.routing_id), self._context.greeting) or verdict
         if isinstance(verdict, Admitted):
             yield from self._welcome(link, verdict, now)
         else:
@@ -165,37 +165,44 @@ class Acceptor:
             self._close_soon(link, now)
             yield LinkRefused(peer, "", verdict.code, verdict.reason, dialed=False)
 
-    def _catch_up(self, fd: int, now: float) -> Iterator[WireEvent]:
+    def _process_events_until_accept(self, fd: int, now: float) -> Iterator[WireEvent]:
         """Act on events up to the last accept of `fd`, which may have belonged to another connection before.
 
         libzmq's only I/O thread reports an accept before it delivers a frame, so that event is there by now.
         """
         self._events.extend(monitor_events(self.monitor))
-        beginnings = (zmq.EVENT_ACCEPTED, fd), (zmq.EVENT_CONNECTED, fd)
-        accepts = [n for n, event in enumerate(self._events, 1) if event in beginnings]
-        for _ in range(max(accepts, default=0)):
+        open_events = (zmq.EVENT_ACCEPTED, fd), (zmq.EVENT_CONNECTED, fd)
+        accept_positions = [n for n, event in enumerate(self._events, 1) if event in open_events]
+        for _ in range(max(accept_positions, default=0)):
             yield from self._on_event(*self._events.popleft(), now)
 
-    def _welcome(self, link: _Accepted, verdict: Admitted, now: float) -> Iterator[WireEvent]:
+    def _welcome(self, link: _AcceptedConnection, verdict: Admitted, now: float) -> Iterator[WireEvent]:
         """Send the welcome message, and mark the link as up.
 
         The link replaces an older link with the same key, since that node or its network has restarted.
         """
-        theirs = greeting_in(link.routing_id)
-        ours = None if theirs is NO_GREETING else self._context.greeting
+        peer_greeting = parse_routing_id(link.routing_id)
+        local_greeting = None if peer_greeting is NO_GREETING else self._context.greeting
         spec = self._admission.spec if verdict.wants_spec else b""
-        if not self._reply(link, encode_welcome(verdict.swarm_key, spec, ours)):
+        if not self._reply(link, encode_welcome(verdict.swarm_key, spec, local_greeting)):
             return
-        older = self._up.get(link.peer)
-        if older is not None:
-            self._close_soon(older, now)
+        old_link = self._links_by_peer.get(link.peer)
+        if old_link is not None:
+            self._close_soon(old_link, now)
             yield LinkDown(link.peer, REPLACED)
-        link.is_up, link.cut_at = True, None
-        self._up[link.peer] = link
-        seen = tcp.seen(link.inflow.connection) if self.route is not Route.RELAYED else ""
-        yield LinkUp(link.peer, dialed=False, address=verdict.address, greeting=theirs, route=self.route, seen=seen)
+        link.is_up, link.close_at = True, None
+        self._links_by_peer[link.peer] = link
+        observed_address = tcp.seen(link.inflow.connection) if self.route is not Route.RELAYED else ""
+        yield LinkUp(
+            link.peer,
+            dialed=False,
+            address=verdict.address,
+            greeting=peer_greeting,
+            route=self.route,
+            seen=observed_address,
+        )
 
-    def _reply(self, link: _Accepted, frame: bytes) -> bool:
+    def _reply(self, link: _AcceptedConnection, frame: bytes) -> bool:
         try:
             is_queued = queue(self.socket, [link.routing_id, frame])
         except zmq.ZMQError as error:
@@ -205,21 +212,21 @@ class Acceptor:
         self._context.ledger.record("sent", "handshake", message_bytes([frame]))
         return is_queued
 
-    def _close_soon(self, link: _Accepted, now: float, linger_s: float = LINGER_S) -> None:
+    def _close_soon(self, link: _AcceptedConnection, now: float, linger_s: float = LINGER_S) -> None:
         if link.is_up:
-            del self._up[link.peer]
-        link.is_up, link.cut_at = False, now + linger_s
+            del self._links_by_peer[link.peer]
+        link.is_up, link.close_at = False, now + linger_s
 
     def _add(self, fd: int, connection: tcp.Connection | None, now: float) -> None:
-        self._by_fd[fd] = _Accepted(fd, tcp.Inflow(connection, now), now + HELLO_TIMEOUT_S)
+        self._by_fd[fd] = _AcceptedConnection(fd, tcp.BacklogGuard(connection, now), now + HELLO_TIMEOUT_S)
 
     def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
         if event in HANDSHAKE_FAILURES:
             yield FramesDropped(None, "HANDSHAKE_FAILED", 1)
         elif event == zmq.EVENT_DISCONNECTED and fd in self._by_fd:
-            yield from self._forget(self._by_fd[fd], now)
+            yield from self._remove(self._by_fd[fd], now)
 
-    def _forget(self, link: _Accepted, now: float) -> Iterator[WireEvent]:
+    def _remove(self, link: _AcceptedConnection, now: float) -> Iterator[WireEvent]:
         del self._by_fd[link.fd]
         self._by_routing_id.pop(link.routing_id, None)
         if link.meter is not None:
@@ -227,5 +234,5 @@ class Acceptor:
         if not link.routing_id:  # noise, a failed handshake, or silence
             yield FramesDropped(None, "NO_HELLO", 1)
         if link.is_up:
-            del self._up[link.peer]
+            del self._links_by_peer[link.peer]
             yield LinkDown(link.peer, "the connection was lost")

@@ -9,16 +9,16 @@ from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.routes import meeting_point_of, meeting_points_in
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
 
-MEETING_POINT_S = 8.0  # for a dial through a meeting point: the call, hole punching, then the relay
+MEETING_POINT_TIMEOUT_S = 8.0  # for a dial through a meeting point: the call, hole punching, then the relay
 
 
-def meeting_points_s(addresses: str) -> float:
+def meeting_points_timeout_s(addresses: str) -> float:
     """Return the extra seconds to allow for the meeting points among these comma-separated addresses."""
-    return MEETING_POINT_S * len(meeting_points_in(addresses))
+    return MEETING_POINT_TIMEOUT_S * len(meeting_points_in(addresses))
 
 
-class AddressTurns:
-    """Tries a member's next address whenever a dial fails. Pass every transport event to `absorbs`."""
+class MultiAddressDialer:
+    """Tries a member's next address whenever a dial fails. Pass every transport event to `retry_if_refused`."""
 
     def __init__(self, transport: ZmqTransport) -> None:
         self._transport = transport
@@ -40,9 +40,10 @@ class AddressTurns:
         """
         if not addresses or key in self._untried or self._transport.is_up(key):
             return
-        each = addresses.split(",")
+        candidates = addresses.split(",")
         self._untried[key] = [
-            (one, DIAL_PATIENCE_S if meeting_point_of(one) else connect_s / len(each)) for one in each
+            (address, DIAL_PATIENCE_S if meeting_point_of(address) else connect_s / len(candidates))
+            for address in candidates
         ]
         self._dial_next(key)
 
@@ -51,7 +52,7 @@ class AddressTurns:
         self._untried.pop(key, None)
         self._transport.hang_up(key)
 
-    def absorbs(self, event: WireEvent) -> bool:
+    def retry_if_refused(self, event: WireEvent) -> bool:
         """Process a transport event, and dial the next address if it reports a failed dial.
 
         Returns:

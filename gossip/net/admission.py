@@ -30,7 +30,7 @@ class Admission:
         self._banned: dict[bytes, None] = {}
         # by ZAP domain: the only key allowed in it, and that peer's IP address
         self._expected: dict[bytes, tuple[bytes, str]] = {}
-        self._domains = 0
+        self._domain_count = 0
         self.zap = context.zmq_context.socket(zmq.REP)
         self.zap.bind(_ZAP_ENDPOINT)
         context.poller.register(self.zap, zmq.POLLIN)
@@ -44,7 +44,7 @@ class Admission:
 
     def refuses(self, peer: bytes, now: float) -> bool:
         """Return whether this key is banned, or temporarily blocked for flooding."""
-        return peer in self._banned or self._guard.refused_for(peer, now) > 0
+        return peer in self._banned or self._guard.blocked_seconds_left(peer, now) > 0
 
     def expect(self, peer: bytes, host: str) -> bytes:
         """Create a ZAP domain that admits only `peer`, and is valid until `forget`.
@@ -53,8 +53,8 @@ class Admission:
             peer: The expected public key.
             host: The IP address that flood control charges for this peer's traffic.
         """
-        self._domains += 1
-        domain = b"%d" % self._domains
+        self._domain_count += 1
+        domain = b"%d" % self._domain_count
         self._expected[domain] = peer, host
         return domain
 
@@ -72,8 +72,8 @@ class Admission:
             except zmq.Again:
                 return
             domain, host, mechanism, keys = request[2], request[3].decode(), request[5], request[6:]
-            is_welcome = mechanism == b"CURVE" and len(keys) == 1 and self._may_enter(keys[0], domain, host, now)
-            status, user_id = (b"200", z85.encode(keys[0])) if is_welcome else (b"400", b"")
+            is_allowed = mechanism == b"CURVE" and len(keys) == 1 and self._may_enter(keys[0], domain, host, now)
+            status, user_id = (b"200", z85.encode(keys[0])) if is_allowed else (b"400", b"")
             self.zap.send_multipart([b"1.0", request[1], status, b"", user_id, b""])
 
     def verify(self, message: Message, peer: bytes) -> Admitted | HelloRefusal:
@@ -89,7 +89,7 @@ class Admission:
 
     def _may_enter(self, key: bytes, domain: bytes, host: str, now: float) -> bool:
         if domain != ANYBODY:
-            expected, host = self._expected.get(domain, (b"", ""))
-            if key != expected:
+            expected_key, host = self._expected.get(domain, (b"", ""))
+            if key != expected_key:
                 return False
         return key not in self._banned and self._guard.may_enter(key, host, now)

@@ -19,7 +19,7 @@ from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, WireEvent
 
 
-class Answer(Acceptor):
+class ConnectingAcceptor(Acceptor):
     """Opens a TCP connection, and accepts one peer's link on it. Close it once `is_over` returns True.
 
     Args:
@@ -37,13 +37,15 @@ class Answer(Acceptor):
     def __init__(
         self, context: LinkContext, admission: Admission, peer: bytes, way: Way, host: str, now: float
     ) -> None:
-        opened = way.open(context, zmq.ROUTER)
+        socket_and_monitor = way.open(context, zmq.ROUTER)
         self._domain = admission.expect(peer, host)
-        super().__init__(context, admission, self._domain, *opened)
+        super().__init__(context, admission, self._domain, *socket_and_monitor)
         self.peer, self.route, self.way = peer, way.route, way
         self.is_connected = False
         self._has_ended = False
-        self._end = now + (PUNCH_S if way.route is Route.PUNCHED else DIAL_PATIENCE_S)  # ignored once the link is up
+        self._deadline = now + (
+            PUNCH_S if way.route is Route.PUNCHED else DIAL_PATIENCE_S
+        )  # ignored once the link is up
         try:
             way.connect(self.socket)
         except zmq.ZMQError:
@@ -54,20 +56,20 @@ class Answer(Acceptor):
     def has_hello(self) -> bool:
         return bool(self._by_routing_id)
 
-    def prolong(self, now: float) -> None:
+    def extend_deadline(self, now: float) -> None:
         """Keep hole punching for another PUNCH_S seconds."""
-        self._end = max(self._end, now + PUNCH_S)
+        self._deadline = max(self._deadline, now + PUNCH_S)
 
     def is_over(self, now: float) -> bool:
-        return self._has_ended or (now >= self._end and not self.is_up(self.peer))
+        return self._has_ended or (now >= self._deadline and not self.is_up(self.peer))
 
     def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
         if peer == self.peer:
             super().hang_up(peer, now, linger_s)
-            self._end = now + (linger_s if self.has_hello else 0.0)  # nothing is queued before the hello
+            self._deadline = now + (linger_s if self.has_hello else 0.0)  # nothing is queued before the hello
 
     def next_deadline(self) -> float:
-        return math.inf if self.is_up(self.peer) else self._end
+        return math.inf if self.is_up(self.peer) else self._deadline
 
     def close(self, linger_s: float) -> None:
         self._admission.forget(self._domain)
@@ -77,7 +79,7 @@ class Answer(Acceptor):
         if event == zmq.EVENT_CONNECTED and not self.is_connected:
             connection = tcp.connection_of(fd)
             self.is_connected = True
-            self._end = now + HELLO_TIMEOUT_S
+            self._deadline = now + HELLO_TIMEOUT_S
             self.way.on_connected(connection)
             self._add(fd, connection, now)
             return

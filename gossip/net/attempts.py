@@ -14,37 +14,37 @@ from gossip.net.source_port import SourcePort
 from gossip.net.ways import Way
 from gossip.protocol.interface.routes import Route
 
-TURNS_MAX = 1_024  # most addresses that are remembered as needing the detour
+DETOUR_ADDRESSES_MAX = 1_024  # most addresses that are remembered as needing the detour
 
 
 class Detour:
     """An indirect route, such as a local proxy, to members that this machine cannot reach directly."""
 
-    def __init__(self, lead: Callable[[str], str]) -> None:
+    def __init__(self, redirect: Callable[[str], str]) -> None:
         """Create a detour.
 
         Args:
             redirect: Maps a member's IP:PORT to the IP:PORT to dial instead. It may raise OSError.
         """
-        self.lead = lead
+        self.redirect = redirect
         # Addresses that did not answer directly. Their next dial uses only the detour, which may need the whole
         # timeout.
-        self._turns: dict[str, bool] = {}
+        self._unreachable: dict[str, bool] = {}
 
-    def begin_turn(self, number: str) -> None:
-        self._turns[number] = True
-        if len(self._turns) > TURNS_MAX:
-            del self._turns[next(iter(self._turns))]
+    def mark_unreachable(self, address: str) -> None:
+        self._unreachable[address] = True
+        if len(self._unreachable) > DETOUR_ADDRESSES_MAX:
+            del self._unreachable[next(iter(self._unreachable))]
 
-    def end_turn(self, number: str) -> bool:
+    def pop_unreachable(self, address: str) -> bool:
         """Return whether the address is marked as not directly reachable, and clear the mark."""
-        return self._turns.pop(number, False)
+        return self._unreachable.pop(address, False)
 
 
 class Attempts:
     """Tries each IP address of a host with a new socket, first directly and then through the detour.
 
-    Alternatively, `follow` connects in one specific way. A subclass (dialing.py) decides when to move on to the next
+    Alternatively, `connect_with` connects in one specific way. A subclass (dialing.py) decides when to move on to the next
     address, and uses the connection.
 
     Args:
@@ -63,32 +63,32 @@ class Attempts:
         self.peer = peer
         self.way = Way(Route.DIALED, "")  # how the current attempt connects
         self.is_detour = False
-        self.share = 1.0  # the fraction of the dial's timeout that each attempt gets
+        self.timeout_fraction = 1.0  # the fraction of the dial's timeout that each attempt gets
         self._context, self._detour, self._source = context, detour, source
         self._has_begun = False  # the system has accepted the current attempt
         self._untried: list[tuple[str, Detour | None]] = []
         self.socket, self.monitor = self._open(self.way)
 
-    def begin(self, numbers: Sequence[str]) -> None:
-        """Connect to the first of `numbers`, IP:PORT each. Raises ZMQError if libzmq cannot dial it."""
+    def begin(self, addresses: Sequence[str]) -> None:
+        """Connect to the first of `addresses`, IP:PORT each. Raises ZMQError if libzmq cannot dial it."""
         detour = self._detour
-        turns = [number for number in numbers if detour.end_turn(number)] if detour else []
+        detour_addresses = [address for address in addresses if detour.pop_unreachable(address)] if detour else []
         routes: list[Detour | None] = [None]  # None stands for the direct route
-        if turns:
+        if detour_addresses:
             routes = [detour]
         elif detour:
             routes = [None, detour]
-        self._untried = [(number, route) for route in routes for number in turns or numbers]
-        self.share = 1 / len(self._untried)
+        self._untried = [(address, route) for route in routes for address in detour_addresses or addresses]
+        self.timeout_fraction = 1 / len(self._untried)
         self._connect(*self._untried.pop(0))
 
-    def follow(self, way: Way) -> None:
+    def connect_with(self, way: Way) -> None:
         """Connect only as `way` describes, without fallbacks. Raises ZMQError if libzmq cannot dial."""
         self._reopen(way)
         self.way = way
         way.connect(self.socket)
 
-    def note_event(self, event: int, fd: int) -> tcp.Connection | None:
+    def on_monitor_event(self, event: int, fd: int) -> tcp.Connection | None:
         """Record an event of the socket's monitor. Return the TCP connection if it has just been established."""
         self._has_begun = self._has_begun or event in (zmq.EVENT_CONNECT_DELAYED, zmq.EVENT_CONNECTED)
         connection = tcp.connection_of(fd) if event == zmq.EVENT_CONNECTED else None
@@ -102,29 +102,29 @@ class Attempts:
         """
         if self.way.route is Route.DIALED and self.way.source_port and not self._has_begun:
             with contextlib.suppress(zmq.ZMQError):
-                self.follow(self.way._replace(source_port=0))
+                self.connect_with(self.way._replace(source_port=0))
                 return True
         return False
 
     def try_next(self) -> bool:
         """Connect to the next IP address; False if there is none."""
         while self._untried:
-            number, way = self._untried.pop(0)
-            if way is not None:
-                way.begin_turn(number)
+            address, detour = self._untried.pop(0)
+            if detour is not None:
+                detour.mark_unreachable(address)
             with contextlib.suppress(zmq.ZMQError):
                 self._reopen(self.way)
-                self._connect(number, way)
+                self._connect(address, detour)
                 return True
         return False
 
-    def _connect(self, number: str, detour: Detour | None) -> None:
+    def _connect(self, address: str, detour: Detour | None) -> None:
         try:
-            place = detour.lead(number) if detour else number
+            target = detour.redirect(address) if detour else address
         except OSError as error:
             raise zmq.ZMQError(zmq.EHOSTUNREACH) from error
-        source_port = self._source.for_dial(number) if self._source and not detour else 0
-        self.way, self.is_detour, self._has_begun = Way(Route.DIALED, place, source_port), bool(detour), False
+        source_port = self._source.for_dial(address) if self._source and not detour else 0
+        self.way, self.is_detour, self._has_begun = Way(Route.DIALED, target, source_port), bool(detour), False
         self.way.connect(self.socket)
 
     def _open(self, way: Way) -> tuple[zmq.Socket, zmq.Socket]:
@@ -133,9 +133,9 @@ class Attempts:
         return socket, monitor
 
     def _reopen(self, way: Way) -> None:
-        opened = self._open(way)
+        socket_and_monitor = self._open(way)
         self.close(0)
-        self.socket, self.monitor = opened
+        self.socket, self.monitor = socket_and_monitor
 
     def close(self, linger_s: float) -> None:
         self._context.close(self.socket, self.monitor, linger_s)

@@ -46,22 +46,22 @@ class Connect(NamedTuple):
     peer: bytes
     address: str
     way: Way
-    is_trial: bool
+    is_probe: bool
 
 
 class Accept(NamedTuple):
-    """Tells the transport to accept a caller's link. `seen` is its IP:PORT as the meeting point sees it, or ""."""
+    """Tells the transport to accept a caller's link. `observed_address` is its IP:PORT as the meeting point sees it, or ""."""
 
     peer: bytes
     way: Way
-    seen: str
+    observed_address: str
 
     @property
     def host(self) -> str:
-        return tcp.host_of(self.seen) or _UNKNOWN_HOST
+        return tcp.host_of(self.observed_address) or _UNKNOWN_HOST
 
 
-Step = Connect | Accept | LinkRefused | AddressTried
+CallAction = Connect | Accept | LinkRefused | AddressTried
 
 
 class _Stage(enum.Enum):
@@ -76,22 +76,24 @@ class _Call:
 
     peer: bytes
     address: str
-    is_trial: bool
+    is_probe: bool
     may_punch: bool
     session: MeetingSession
     deadline: float  # for the point's answer
     stage: _Stage = _Stage.CALLING
     token: str = ""
-    handshake: LinkRefused | AddressTried | None = None  # set if hole punching connected but the handshake failed
+    handshake_failure: LinkRefused | AddressTried | None = (
+        None  # set if hole punching connected but the handshake failed
+    )
 
     def failure(self, reason: str, code: str = POINT_FAILED) -> LinkRefused | AddressTried:
         """Return the event that reports this call as failed. A later call may still succeed.
 
         If the peer was reached directly, report the failed handshake instead of the missing relay.
         """
-        if self.handshake is not None:
-            return self.handshake
-        if self.is_trial:
+        if self.handshake_failure is not None:
+            return self.handshake_failure
+        if self.is_probe:
             return AddressTried(self.peer, self.address, "UNREACHABLE")
         return LinkRefused(self.peer, self.address, code, reason)
 
@@ -127,7 +129,7 @@ class Calls:
         """Return the reason for each of our meeting points that is unreachable."""
         return dict(self._outages)
 
-    def call(self, peer: bytes, address: str, now: float, *, is_trial: bool, may_punch: bool = True) -> None:
+    def call(self, peer: bytes, address: str, now: float, *, is_probe: bool, may_punch: bool = True) -> None:
         """Start connecting to `peer` through the meeting point in `address`.
 
         Raises:
@@ -137,19 +139,19 @@ class Calls:
         if point not in self._sessions and len(self._sessions) >= SESSIONS_MAX:
             self._close_idle_session()
         session = self._session(point)
-        self._calls.append(_Call(peer, address, is_trial, may_punch, session, _answer_by(now)))
+        self._calls.append(_Call(peer, address, is_probe, may_punch, session, _answer_deadline(now)))
         session.call(peer)
 
     def is_calling(self, peer: bytes) -> bool:
-        return any(call.peer == peer and not call.is_trial for call in self._calls)
+        return any(call.peer == peer and not call.is_probe for call in self._calls)
 
-    def count(self, *, is_trial: bool) -> int:
+    def count(self, *, is_probe: bool) -> int:
         """Count the dials, or the probes, that are waiting for a meeting point's answer and so have no socket."""
-        return sum(call.is_trial == is_trial and call.stage is not _Stage.PUNCHING for call in self._calls)
+        return sum(call.is_probe == is_probe and call.stage is not _Stage.PUNCHING for call in self._calls)
 
     def cancel(self, peer: bytes) -> None:
         """Forget the dial of `peer`."""
-        self._calls = [call for call in self._calls if call.peer != peer or call.is_trial]
+        self._calls = [call for call in self._calls if call.peer != peer or call.is_probe]
 
     def goes_on(self, result: LinkRefused | AddressTried, now: float) -> bool:
         """Process the result of a dial or probe, and request the relay if hole punching has failed.
@@ -157,20 +159,20 @@ class Calls:
         Returns:
             True if the relay is being tried, so that the result is not final.
         """
-        ours = result.peer, result.address, isinstance(result, AddressTried), _Stage.PUNCHING
+        expected = result.peer, result.address, isinstance(result, AddressTried), _Stage.PUNCHING
         call = next(
-            (call for call in self._calls if (call.peer, call.address, call.is_trial, call.stage) == ours), None
+            (call for call in self._calls if (call.peer, call.address, call.is_probe, call.stage) == expected), None
         )
         if call is None:
             return False
         if result.code not in _NO_CONNECTION:
             self._calls.remove(call)
             return False
-        call.handshake = result if result.code == "NO_HANDSHAKE" else None
+        call.handshake_failure = result if result.code == "NO_HANDSHAKE" else None
         self._ask_for_relay(call, now)
         return True
 
-    def poll(self, now: float) -> Iterator[Step]:
+    def poll(self, now: float) -> Iterator[CallAction]:
         for session in list(self._sessions.values()):
             for event in session.events():
                 yield from self._on_event(session, event, now)
@@ -183,8 +185,8 @@ class Calls:
             self._sessions.popitem()[1].close()
 
     def _session(self, point: str) -> MeetingSession:
-        known = self._sessions.pop(point, None)
-        self._sessions[point] = known or MeetingSession(
+        session = self._sessions.pop(point, None)
+        self._sessions[point] = session or MeetingSession(
             point, self._keys, source_port=self._source_port, wake=self._wake
         )
         return self._sessions[point]
@@ -197,15 +199,15 @@ class Calls:
             raise NetworkError(f"{SESSIONS_MAX} other meeting points are in use already")
         self._sessions.pop(idle).close()
 
-    def _on_event(self, session: MeetingSession, event: MeetingEvent, now: float) -> Iterator[Step]:
+    def _on_event(self, session: MeetingSession, event: MeetingEvent, now: float) -> Iterator[CallAction]:
         calls = [call for call in self._calls if call.session is session]
         match event:
             case Registered():
                 self._problems[session.point] = ""
                 self._outages.pop(session.point, None)
-            case Lost(why=why) if session.point in self._problems:
-                self._problems[session.point] = f"the meeting point {session.point} cannot be reached: {why}"
-                self._outages[session.point] = why
+            case Lost(why=reason) if session.point in self._problems:
+                self._problems[session.point] = f"the meeting point {session.point} cannot be reached: {reason}"
+                self._outages[session.point] = reason
             case Introduced(is_caller=False):
                 yield from self._on_called(session.point, event)
             case Introduced(peer=peer):
@@ -217,34 +219,41 @@ class Calls:
                     yield Accept(caller.peer, way, caller.address)
                 elif call := next((call for call in calls if call.token == token), None):
                     self._calls.remove(call)
-                    yield Connect(call.peer, call.address, way, call.is_trial)
+                    yield Connect(call.peer, call.address, way, call.is_probe)
             case CallFailed(peer, code, reason):
-                if call := next((one for one in calls if one.peer == peer and one.stage is not _Stage.PUNCHING), None):
+                if call := next(
+                    (
+                        candidate
+                        for candidate in calls
+                        if candidate.peer == peer and candidate.stage is not _Stage.PUNCHING
+                    ),
+                    None,
+                ):
                     self._calls.remove(call)
                     yield call.failure(reason, _CODES.get(code, POINT_FAILED))
 
-    def _on_called(self, point: str, introduced: Introduced) -> Iterator[Step]:
-        self._callers[point, introduced.token] = introduced
+    def _on_called(self, point: str, introduction: Introduced) -> Iterator[CallAction]:
+        self._callers[point, introduction.token] = introduction
         if len(self._callers) > CALLERS_MAX:
             del self._callers[next(iter(self._callers))]
-        if way := _punch(introduced):
-            yield Accept(introduced.peer, way, introduced.address)
+        if way := _punch_plan(introduction):
+            yield Accept(introduction.peer, way, introduction.address)
 
-    def _on_introduced(self, call: _Call, introduced: Introduced, now: float) -> Iterator[Step]:
-        call.token = introduced.token
-        if call.may_punch and (way := _punch(introduced)):
+    def _on_introduced(self, call: _Call, introduction: Introduced, now: float) -> Iterator[CallAction]:
+        call.token = introduction.token
+        if call.may_punch and (way := _punch_plan(introduction)):
             call.stage = _Stage.PUNCHING
-            yield Connect(call.peer, call.address, way, call.is_trial)
+            yield Connect(call.peer, call.address, way, call.is_probe)
         else:
             self._ask_for_relay(call, now)
 
     @staticmethod
     def _ask_for_relay(call: _Call, now: float) -> None:
-        call.stage, call.deadline = _Stage.ASKING_FOR_RELAY, _answer_by(now)
+        call.stage, call.deadline = _Stage.ASKING_FOR_RELAY, _answer_deadline(now)
         call.session.ask_for_relay(call.token)
 
 
-def _answer_by(now: float) -> float:
+def _answer_deadline(now: float) -> float:
     """Return the deadline for a meeting point's answer.
 
     It is slightly later than the session's own timeout, which reports the cause. It is needed because the session
@@ -253,14 +262,14 @@ def _answer_by(now: float) -> float:
     return now + CALL_TIMEOUT_S + 0.5
 
 
-def _punch(introduced: Introduced) -> Way | None:
+def _punch_plan(introduction: Introduced) -> Way | None:
     """Return how to hole-punch to the introduced peer.
 
     Return None if it has no address, or is on this machine, where TCP simultaneous open does not work.
     """
-    if not tcp.is_number(introduced.address):
+    if not tcp.is_number(introduction.address):
         return None
-    host = tcp.parse_ip(tcp.host_of(introduced.address))
+    host = tcp.parse_ip(tcp.host_of(introduction.address))
     if host.is_loopback or host.is_unspecified:
         return None
-    return Way(Route.PUNCHED, introduced.address, introduced.source_port)
+    return Way(Route.PUNCHED, introduction.address, introduction.source_port)

@@ -14,7 +14,7 @@ from gossip import spec
 from gossip.errors import NetworkError, PeerError
 from gossip.identity.owner import SwarmName, verifier
 from gossip.net import wire
-from gossip.net.address_turns import AddressTurns, meeting_points_s
+from gossip.net.address_turns import MultiAddressDialer, meeting_points_timeout_s
 from gossip.net.ledger import Ledger
 from gossip.net.member_names import MemberNames
 from gossip.net.security import FixedKeys, KeyPair, Permit
@@ -50,9 +50,9 @@ ANSWER_TIMEOUT_S = 3.0
 ASK_EVERY_S = 0.3  # between requests for the member list while a command spreads
 DIALS_AT_ONCE = 4  # concurrent dials to members that have not confirmed a command; each also reports on its neighbours
 # Timeout for collecting versions and names. A member behind a firewall must not delay `gossip status` for long.
-NAMES_WITHIN_S = 1.5
+NAMES_TIMEOUT_S = 1.5
 # Members dialed to collect names, concurrently and in total. Each lists about eight peers.
-VISITS_AT_ONCE, VISITS_MAX = 8, 64
+NAME_DIALS_AT_ONCE, NAME_DIALS_MAX = 8, 64
 MEMBERS_MAX = 4_096
 ADDRESSES_SHOWN = 3  # per reason, in an error message
 
@@ -93,22 +93,24 @@ class SwarmClient:
         self.members: dict[bytes, Seen] = {}
         self.registers: dict[str, Command] = {}  # the owner's latest verified command for each setting
         self.names = MemberNames()  # complete only after `collect_names`
-        self._list_names: set[bytes] = set()  # peers that answer a GreetingsRequest
+        self._name_providers: set[bytes] = set()  # peers that answer a GreetingsRequest
         # for each peer that was sent a GreetingsRequest: whether it has answered
-        self._has_listed: dict[bytes, bool] = {}
-        self._visits: set[bytes] = set()  # members being dialed for names
-        self._visited: set[bytes] = set()  # members already dialed for names, successfully or not
-        self._listed_at = 0.0  # when the last member list came
+        self._names_received: dict[bytes, bool] = {}
+        self._name_dials: set[bytes] = set()  # members being dialed for names
+        self._dialed_for_names: set[bytes] = set()  # members already dialed for names, successfully or not
+        self._member_list_at = 0.0  # when the last member list came
         self._linked: dict[bytes, None] = {}
         self._dialed: set[bytes] = set()  # members that were dialed for a lasting link
         self._swarm_id = swarm
         self._key = b""  # the secret swarm key, once a member has admitted us
         self._command: Command | None = None  # is sent over every new link
-        self._new_key: SwarmKey | None = None  # is sent over new links to `_entitled`
-        self._entitled: list[bytes] = []  # members that were there before the ban: others may have come with old keys
+        self._new_key: SwarmKey | None = None  # is sent over new links to `_new_key_recipients`
+        self._new_key_recipients: list[
+            bytes
+        ] = []  # members that were there before the ban: others may have come with old keys
         self._transport = ZmqTransport(KeyPair.new(), Ledger())
         self._transport.use_permit(permit)
-        self._dials = AddressTurns(self._transport)
+        self._dials = MultiAddressDialer(self._transport)
         try:
             self._connect(list(endpoints)[:LINKS_DIALED_MAX])
         except BaseException:
@@ -139,18 +141,18 @@ class SwarmClient:
         Banned members are excluded, even if they or older nodes report them alive.
         """
         banned = self.banned
-        return [seen for seen in self.members.values() if seen.is_alive and seen.update.key.hex() not in banned]
+        return [record for record in self.members.values() if record.is_alive and record.update.key.hex() not in banned]
 
     def refresh(self, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
         """Ask all linked members for their member lists, and wait for one. Raises NetworkError where none comes."""
         asked_at = time.perf_counter()
-        self._ask()
-        if not self._wait(lambda: self._listed_at > asked_at, timeout_s):
+        self._request_members()
+        if not self._wait(lambda: self._member_list_at > asked_at, timeout_s):
             raise NetworkError(f"the member we reached did not answer within {timeout_s:g} s; is its machine busy?")
 
     look = refresh  # its name until version 0.3.0
 
-    def collect_names(self, within_s: float = NAMES_WITHIN_S, also: Iterable[bytes] = ()) -> None:
+    def collect_names(self, within_s: float = NAMES_TIMEOUT_S, also: Iterable[bytes] = ()) -> None:
         """Fill `names` by asking the linked members, and dial more while a live member's name is missing.
 
         Call `refresh` first. Links that this opens are closed afterwards.
@@ -159,27 +161,32 @@ class SwarmClient:
             within_s: The timeout in seconds.
             also: Keys of members to dial in any case. Dials through their meeting points extend the timeout.
         """
-        self._has_listed, visited_before = {}, set(self._visited)
+        self._names_received, dialed_before = {}, set(self._dialed_for_names)
         for key in also:
-            self._visit(key)
-        within_s += max((meeting_points_s(self.members[key].update.address) for key in self._visits), default=0.0)
+            self._dial_for_names(key)
+        within_s += max(
+            (meeting_points_timeout_s(self.members[key].update.address) for key in self._name_dials), default=0.0
+        )
 
         def is_complete() -> bool:
-            for peer in self._list_names.intersection(self._linked).difference(self._has_listed):
-                self._has_listed[peer] = False
+            for peer in self._name_providers.intersection(self._linked).difference(self._names_received):
+                self._names_received[peer] = False
                 self._send((peer,), GreetingsRequest())
-            if any(not has_listed and peer in self._linked for peer, has_listed in self._has_listed.items()):
+            if any(not has_answered and peer in self._linked for peer, has_answered in self._names_received.items()):
                 return False
-            living = [seen.update.key for seen in self.living()]
-            missing = [key for key in living if self.names.of(key) is None]
-            for key in (*missing, *living) if missing else ():  # a member behind NAT is known to its peers only
-                if len(self._visits) < VISITS_AT_ONCE and len(self._visited) < len(visited_before) + VISITS_MAX:
-                    self._visit(key)
-            return not self._visits
+            alive_keys = [record.update.key for record in self.living()]
+            missing = [key for key in alive_keys if self.names.lookup(key) is None]
+            for key in (*missing, *alive_keys) if missing else ():  # a member behind NAT is known to its peers only
+                if (
+                    len(self._name_dials) < NAME_DIALS_AT_ONCE
+                    and len(self._dialed_for_names) < len(dialed_before) + NAME_DIALS_MAX
+                ):
+                    self._dial_for_names(key)
+            return not self._name_dials
 
         self._wait(is_complete, within_s)
-        self._visits.clear()
-        for key in self._visited - visited_before - self._dialed:
+        self._name_dials.clear()
+        for key in self._dialed_for_names - dialed_before - self._dialed:
             self._linked.pop(key, None)
             self._dials.hang_up(key)
 
@@ -199,68 +206,68 @@ class SwarmClient:
             The live members whose status has not confirmed the command in time.
         """
         # Our links may close: a ban may hit the member that admitted us, and a rollback restarts all members.
-        is_cut_off = command.name in (BAN, ROLLBACK)
+        may_lose_links = command.name in (BAN, ROLLBACK)
         self._command = command
         self._on_command(command)
         if key is not None:
             self._transport.use_keys(FixedKeys(key.key, spare=(self._key,)))  # some members still use the old key
             self._new_key, self._key = key, key.key
-            self._entitled = [seen.update.key for seen in self.living()]
-        began = time.perf_counter()
-        self._say_to(self._linked)
+            self._new_key_recipients = [record.update.key for record in self.living()]
+        start_time = time.perf_counter()
+        self._send_command(self._linked)
 
-        there = self.living() if command.name == ROLLBACK else []
+        members_before_rollback = self.living() if command.name == ROLLBACK else []
 
-        def missing() -> list[Seen]:
-            if there:  # members confirm a rollback and then restart, so they may not be alive now
-                now = [self.members[seen.update.key] for seen in there]
-                return [seen for seen in now if seen.update.status.command < command.sequence]
-            return [seen for seen in self.living() if seen.update.status.command < command.sequence]
+        def unconfirmed_members() -> list[Seen]:
+            if members_before_rollback:  # members confirm a rollback and then restart, so they may not be alive now
+                current_records = [self.members[record.update.key] for record in members_before_rollback]
+                return [record for record in current_records if record.update.status.command < command.sequence]
+            return [record for record in self.living() if record.update.status.command < command.sequence]
 
-        def everybody_knows() -> bool:
-            if is_cut_off or time.perf_counter() > began + ASK_EVERY_S:
-                self._dial_unconfirmed(missing())
-            return not missing() or not (self._linked or is_cut_off)
+        def is_done() -> bool:
+            if may_lose_links or time.perf_counter() > start_time + ASK_EVERY_S:
+                self._dial_unconfirmed(unconfirmed_members())
+            return not unconfirmed_members() or not (self._linked or may_lose_links)
 
-        self._wait(everybody_knows, within_s, ask=True)
-        return missing()
+        self._wait(is_done, within_s, poll_members=True)
+        return unconfirmed_members()
 
     # -- Connecting ----------------------------------------------------------------------------------
 
     def _connect(self, endpoints: Sequence[Endpoint]) -> None:
         """Dial all members at once, each at its addresses in turn, until the first lets us in. Raises NetworkError."""
-        refused: dict[bytes, LinkRefused] = {}
+        refusals: dict[bytes, LinkRefused] = {}
         for addresses, key in endpoints:
             self._dialed.add(key)
             self._dials.dial(key, addresses)
-        slowest_s = max((meeting_points_s(addresses) for addresses, _ in endpoints), default=0.0)
+        slowest_s = max((meeting_points_timeout_s(addresses) for addresses, _ in endpoints), default=0.0)
         deadline = time.perf_counter() + WELCOME_TIMEOUT_S + slowest_s
         while not self._linked and self._dials and time.perf_counter() < deadline:
             for event in self._transport.poll(deadline - time.perf_counter()):
                 if isinstance(event, LinkRefused):
-                    if not self._dials.absorbs(event):
-                        refused[event.peer] = event
+                    if not self._dials.retry_if_refused(event):
+                        refusals[event.peer] = event
                     continue
                 if isinstance(event, LinkUp) and not self._linked:
                     self._on_welcome(event.peer)
                 self._on_event(event)
         if not self._linked:
-            raise NetworkError(_failure(endpoints, refused))
+            raise NetworkError(_failure_message(endpoints, refusals))
 
-    def _visit(self, key: bytes) -> None:
+    def _dial_for_names(self, key: bytes) -> None:
         """Dial a member for its greeting and its list, unless that was done before or it has no address."""
-        seen = self.members.get(key)
+        record = self.members.get(key)
         if (
-            seen is not None
-            and seen.is_alive
-            and seen.update.address
-            and key not in self._visited
+            record is not None
+            and record.is_alive
+            and record.update.address
+            and key not in self._dialed_for_names
             and key not in self._linked
         ):
-            self._visited.add(key)
-            self._visits.add(key)
-            has_several = "," in seen.update.address
-            self._dials.dial(key, seen.update.address, NAMES_WITHIN_S if has_several else DIAL_PATIENCE_S)
+            self._dialed_for_names.add(key)
+            self._name_dials.add(key)
+            has_several = "," in record.update.address
+            self._dials.dial(key, record.update.address, NAMES_TIMEOUT_S if has_several else DIAL_PATIENCE_S)
 
     def _on_welcome(self, peer: bytes) -> None:
         """Learn the experiment and the owner's public key from the member's welcome. Raises NetworkError."""
@@ -275,41 +282,41 @@ class SwarmClient:
 
     # -- Receiving -----------------------------------------------------------------------------------
 
-    def _wait(self, is_so: Callable[[], bool], timeout_s: float, ask: bool = False) -> bool:
-        """Process messages until `is_so` returns True, and return False on a timeout.
+    def _wait(self, condition: Callable[[], bool], timeout_s: float, poll_members: bool = False) -> bool:
+        """Process messages until `condition` returns True, and return False on a timeout.
 
-        With `ask`, request the member list periodically while waiting.
+        With `poll_members`, request the member list periodically while waiting.
         """
         deadline = time.perf_counter() + timeout_s
-        ask_at = time.perf_counter() + ASK_EVERY_S
-        while not is_so():
+        next_poll_at = time.perf_counter() + ASK_EVERY_S
+        while not condition():
             now = time.perf_counter()
             if now >= deadline:
                 return False
-            if ask and now >= ask_at:
-                ask_at = now + ASK_EVERY_S
-                self._ask()
-            for event in self._transport.poll(min(deadline, ask_at) - now if ask else deadline - now):
+            if poll_members and now >= next_poll_at:
+                next_poll_at = now + ASK_EVERY_S
+                self._request_members()
+            for event in self._transport.poll(min(deadline, next_poll_at) - now if poll_members else deadline - now):
                 self._on_event(event)
         return True
 
     def _on_event(self, event: WireEvent) -> None:
-        if self._dials.absorbs(event):
+        if self._dials.retry_if_refused(event):
             return
         match event:
             case LinkUp(peer=peer, greeting=greeting):
                 self._linked[peer] = None
-                self._visits.discard(peer)
+                self._name_dials.discard(peer)
                 self.names.on_greeting(peer, greeting)
                 if greeting.supports(Feature.LISTS_GREETINGS):
-                    self._list_names.add(peer)
+                    self._name_providers.add(peer)
                 self._send((peer,), MembersRequest())
-                self._say_to((peer,))
+                self._send_command((peer,))
             case LinkDown(peer=peer):
                 self._linked.pop(peer, None)
-                self._list_names.discard(peer)
+                self._name_providers.discard(peer)
             case LinkRefused(peer=peer):
-                self._visits.discard(peer)
+                self._name_dials.discard(peer)
             case FramesReceived(peer=peer, frames=(frame,)):
                 try:
                     self._on_message(peer, wire.decode_message(frame))
@@ -321,48 +328,48 @@ class SwarmClient:
             self._on_command(message)
         if isinstance(message, Greetings):
             self.names.on_list(peer, message)
-            self._has_listed[peer] = True
+            self._names_received[peer] = True
         if isinstance(message, Members):
-            self._listed_at = time.perf_counter()
+            self._member_list_at = time.perf_counter()
         for update in getattr(message, "updates", ()):
             self._merge(peer, update)
 
     def _merge(self, peer: bytes, update: Update) -> None:
         """Store a member's update if it is at least as new as the stored one, or comes from the same peer."""
-        known = self.members.get(update.key)
-        if known is None and len(self.members) >= MEMBERS_MAX:
+        previous = self.members.get(update.key)
+        if previous is None and len(self.members) >= MEMBERS_MAX:
             return
-        if known is None or known.told_by == peer or _version(update) >= _version(known.update):
+        if previous is None or previous.told_by == peer or _version(update) >= _version(previous.update):
             self.members[update.key] = Seen(update, peer, time.perf_counter())
 
     def _on_command(self, command: Command) -> None:
         register = register_of(command)
         if not register or not self._verify(command):
             return
-        held = self.registers.get(register)
-        if held is None or command.sequence > held.sequence:
+        previous_command = self.registers.get(register)
+        if previous_command is None or command.sequence > previous_command.sequence:
             self.registers[register] = command
 
     # -- Sending -------------------------------------------------------------------------------------
 
-    def _say_to(self, peers: Iterable[bytes]) -> None:
+    def _send_command(self, peers: Iterable[bytes]) -> None:
         """Send the latest command and, after a ban, the swarm's new key."""
         if self._command is not None:
             self._send(peers, self._command)
         if self._new_key is not None:
-            self._send([peer for peer in peers if peer in self._entitled], self._new_key)
+            self._send([peer for peer in peers if peer in self._new_key_recipients], self._new_key)
 
-    def _ask(self) -> None:
+    def _request_members(self) -> None:
         self._send(self._linked, MembersRequest())
 
-    def _dial_unconfirmed(self, silent: Iterable[Seen]) -> None:
+    def _dial_unconfirmed(self, unconfirmed: Iterable[Seen]) -> None:
         """Dial some of the members that have not confirmed a command: the news may not have reached our links yet."""
-        for seen in silent:
+        for record in unconfirmed:
             if len(self._dials) >= DIALS_AT_ONCE or len(self._linked) >= LINKS_DIALED_MAX // 2:
                 return
-            if seen.update.address and seen.update.key not in self._dialed:
-                self._dialed.add(seen.update.key)
-                self._dials.dial(seen.update.key, seen.update.address)
+            if record.update.address and record.update.key not in self._dialed:
+                self._dialed.add(record.update.key)
+                self._dials.dial(record.update.key, record.update.address)
 
     def _send(self, peers: Iterable[bytes], message: Message) -> None:
         frame, kind = wire.encode_message(message), wire.kind_of_message(message)
@@ -374,18 +381,20 @@ def _version(update: Update) -> tuple[int, int]:
     return update.incarnation, update.status.sequence
 
 
-def _failure(endpoints: Sequence[Endpoint], refused: dict[bytes, LinkRefused]) -> str:
+def _failure_message(endpoints: Sequence[Endpoint], refusals: dict[bytes, LinkRefused]) -> str:
     """Return an error message that lists the dialed addresses, grouped by the reason for their failure."""
     if not endpoints:
         return "no member's address is known there yet: try again once the node trains, or give a ticket"
     addresses: dict[str, list[str]] = {}
     for address, key in endpoints:
-        refusal = refused.get(key)
+        refusal = refusals.get(key)
         reason = f"{refusal.code}, {refusal.reason}" if refusal else "no answer"
         addresses.setdefault(reason, []).append(described(address))
-    reasons = "; ".join(f"{first_of(where, ADDRESSES_SHOWN)}: {reason}" for reason, where in addresses.items())
-    dialed = [address for address, _ in endpoints]
-    limit = f" at these addresses, which work in one network only{unless_ipv6(dialed)}"
-    if not are_for_one_network(dialed):
-        limit = ""
-    return f"no member answers{limit}: {reasons}"
+    reasons = "; ".join(
+        f"{first_of(failed_addresses, ADDRESSES_SHOWN)}: {reason}" for reason, failed_addresses in addresses.items()
+    )
+    dialed_addresses = [address for address, _ in endpoints]
+    network_note = f" at these addresses, which work in one network only{unless_ipv6(dialed_addresses)}"
+    if not are_for_one_network(dialed_addresses):
+        network_note = ""
+    return f"no member answers{network_note}: {reasons}"

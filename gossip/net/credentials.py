@@ -21,23 +21,23 @@ class Credentials:
         self.permit: Permit | None = None
         self.keys: Keyring | None = None
         self._wall_clock = wall_clock
-        self._refused: Counter[bytes] = Counter()  # how many swarm keys each dialed peer has rejected
+        self._rejection_counts: Counter[bytes] = Counter()  # how many swarm keys each dialed peer has rejected
 
     def permit_for(self, peer: bytes) -> Permit:
         """Return the permit to present to `peer`. Raises NetworkError if we have neither a ticket nor a key."""
         if self.keys is not None:
-            keys = self.keys.keys_for(peer)[self._refused[peer] :]
+            keys = self.keys.keys_for(peer)[self._rejection_counts[peer] :]
             key = keys[0] if keys else self.keys.key  # `peer` may have been banned since
             return mint_permit(key, valid_for_s=MEMBER_PERMIT_S, now=self._wall_clock())
         if self.permit is None:
             raise NetworkError("no ticket: this node belongs to no swarm yet")
         return self.permit
 
-    def turn_key(self, peer: bytes) -> bool:
+    def try_earlier_key(self, peer: bytes) -> bool:
         """Record that `peer` rejected a swarm key, and return whether there is an earlier key to try."""
-        self._refused[peer] += 1
-        return self.keys is not None and self._refused[peer] < len(self.keys.keys_for(peer))
+        self._rejection_counts[peer] += 1
+        return self.keys is not None and self._rejection_counts[peer] < len(self.keys.keys_for(peer))
 
-    def start_over(self, peer: bytes) -> None:
+    def reset(self, peer: bytes) -> None:
         """Dial `peer` with the latest key next time."""
-        self._refused.pop(peer, None)
+        self._rejection_counts.pop(peer, None)

@@ -16,7 +16,7 @@ from gossip.errors import NetworkError, PeerError
 from gossip.net import tcp
 from gossip.net.attempts import Attempts, Detour
 from gossip.net.ledger import LinkMeter, message_bytes
-from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, Welcome, parse_reply, routing_id_with, rule_refusal
+from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, Welcome, make_routing_id, parse_reply, rule_refusal
 from gossip.net.sockets import HANDSHAKE_FAILURES, LinkContext, Message, messages, monitor_events, queue
 from gossip.net.source_port import SourcePort
 from gossip.net.ways import Way
@@ -43,7 +43,9 @@ _FAILURES = {
     "NO_WELCOME": "it did not answer our hello",
 }
 # The kernel accepts connections for a process that does not run.
-_SILENT = "the port is open, but silent: that node is suspended or overloaded, or another program has its port"
+_SILENT_PORT_REASON = (
+    "the port is open, but silent: that node is suspended or overloaded, or another program has its port"
+)
 _FAILURES_BY_ROUTE = {
     (Route.PUNCHED, "UNREACHABLE"): "no direct connection came about: one of the two routers does not allow it",
     (Route.RELAYED, "UNREACHABLE"): "the meeting point takes no connection for its relay",
@@ -53,7 +55,7 @@ _FAILURES_BY_ROUTE = {
 Target = Future[list[str]] | Way  # a pending lookup of IP addresses, or one specific way to connect
 
 
-class Trial(Attempts):
+class AddressProbe(Attempts):
     """Tests whether `peer` answers at `address`, by a handshake alone: no hello, no link. Raises ZMQError."""
 
     def __init__(
@@ -61,30 +63,30 @@ class Trial(Attempts):
     ) -> None:
         super().__init__(context, peer, detour)
         self.address = address
-        self._end = now + DIAL_TIMEOUT_S
-        self.deadline = self._end  # for the current IP address
+        self._final_deadline = now + DIAL_TIMEOUT_S
+        self.deadline = self._final_deadline  # for the current IP address
         self._code = "UNREACHABLE"  # the result if nothing more happens
-        self._numbers = None if isinstance(target, Way) else target
+        self._lookup = None if isinstance(target, Way) else target
         if isinstance(target, Way):
-            self.deadline = now + PUNCH_S if target.route is Route.PUNCHED else self._end
+            self.deadline = now + PUNCH_S if target.route is Route.PUNCHED else self._final_deadline
             try:
-                self.follow(target)
+                self.connect_with(target)
             except zmq.ZMQError:
                 self.close(0)
                 raise
 
     def outcome(self, now: float) -> AddressTried | None:
         """Return the result, or None while there is none yet."""
-        if self._numbers is not None and self._numbers.done():
-            numbers, self._numbers = self._numbers, None
+        if self._lookup is not None and self._lookup.done():
+            lookup, self._lookup = self._lookup, None
             try:
-                self.begin(numbers.result())
+                self.begin(lookup.result())
             except (NetworkError, zmq.ZMQError):
                 return AddressTried(self.peer, self.address, self._code)
-            self.deadline = now + (self._end - now) * self.share
+            self.deadline = now + (self._final_deadline - now) * self.timeout_fraction
         has_failed = now >= self.deadline
         for event, fd in monitor_events(self.monitor):
-            self.note_event(event, fd)
+            self.on_monitor_event(event, fd)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 return AddressTried(self.peer, self.address, "")
             if event == zmq.EVENT_CONNECTED:
@@ -92,8 +94,8 @@ class Trial(Attempts):
             has_failed = has_failed or event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED)
         if not has_failed:
             return None
-        if now < self._end and self.try_next():
-            self.deadline = min(self._end, now + DIAL_TIMEOUT_S * self.share)
+        if now < self._final_deadline and self.try_next():
+            self.deadline = min(self._final_deadline, now + DIAL_TIMEOUT_S * self.timeout_fraction)
             return None
         return AddressTried(self.peer, self.address, self._code)
 
@@ -136,22 +138,22 @@ class DialedLink(Attempts):
         self.is_up = False
         self.is_over = False
         self.welcome: Welcome | None = None  # set once the link is up
-        self._welcome_by = now + DIAL_TIMEOUT_S
+        self._welcome_deadline = now + DIAL_TIMEOUT_S
         self._connect_s = connect_s
-        self._connect_by = math.inf  # set once the IP addresses are known
+        self._connect_deadline = math.inf  # set once the IP addresses are known
         # the stage reached at the current IP address, and the furthest at any address
-        self._stage = self._furthest = "UNREACHABLE"
-        self._numbers = None if isinstance(target, Way) else target  # None once we connect
+        self._stage = self._furthest_stage = "UNREACHABLE"
+        self._lookup = None if isinstance(target, Way) else target  # None once we connect
         self._hello = hello
-        self._opening_bytes = len(routing_id_with(context.greeting)) + message_bytes([hello])
+        self._opening_bytes = len(make_routing_id(context.greeting)) + message_bytes([hello])
         self._is_member = is_member
         self._meter: LinkMeter | None = None
-        self._inflow = tcp.Inflow(None, now)
+        self._inflow = tcp.BacklogGuard(None, now)
         try:
             if isinstance(target, Way):
-                self._take_way(target, now)
+                self._dial_with_plan(target, now)
             elif target.done() and not target.exception():
-                self._dial_numbers(target.result(), now)
+                self._dial_addresses(target.result(), now)
         except zmq.ZMQError:
             self.close(0)
             raise
@@ -168,7 +170,11 @@ class DialedLink(Attempts):
     @property
     def deadline(self) -> float:
         """The time at which the current stage of the attempt times out."""
-        return min(self._welcome_by, self._connect_by) if self._stage == "UNREACHABLE" else self._welcome_by
+        return (
+            min(self._welcome_deadline, self._connect_deadline)
+            if self._stage == "UNREACHABLE"
+            else self._welcome_deadline
+        )
 
     def send(self, frames: Sequence[bytes]) -> bool:
         return queue(self.socket, frames)
@@ -184,8 +190,8 @@ class DialedLink(Attempts):
             self._meter = LinkMeter(self._context.ledger, dialed=True, now=now)
             self._context.ledger.record("sent", "handshake", self._opening_bytes)
         for event, fd in events:
-            if connection := self.note_event(event, fd):
-                self._inflow = tcp.Inflow(connection, now)
+            if connection := self.on_monitor_event(event, fd):
+                self._inflow = tcp.BacklogGuard(connection, now)
         for message in messages(self.socket):
             self._inflow.on_message(message.wire_bytes)
             yield self._context.receive(self.peer, message) if self.is_up else self._on_reply(message)
@@ -199,12 +205,12 @@ class DialedLink(Attempts):
     def on_time(self, now: float) -> Iterator[WireEvent]:
         if self._meter is not None:
             self._meter.settle(now)
-        if self._numbers is not None and self._numbers.done():
-            yield from self._on_numbers(self._numbers, now)
+        if self._lookup is not None and self._lookup.done():
+            yield from self._on_lookup_done(self._lookup, now)
         if not self.is_up and not self.is_over and now >= self.deadline:
             yield from self._give_up(now)
-        if self._inflow.is_endless(now, is_known=True):
-            self._context.guard.on_endless(self.peer)
+        if self._inflow.close_if_overflowing(now, is_known=True):
+            self._context.guard.on_backlog_overflow(self.peer)
             yield FramesDropped(self.peer, "ENDLESS", 1)
 
     def end(self, linger_s: float, now: float) -> None:
@@ -216,49 +222,49 @@ class DialedLink(Attempts):
 
     def _open(self, way: Way) -> tuple[zmq.Socket, zmq.Socket]:
         socket, monitor = super()._open(way)
-        socket.setsockopt(zmq.ROUTING_ID, routing_id_with(self._context.greeting))
+        socket.setsockopt(zmq.ROUTING_ID, make_routing_id(self._context.greeting))
         return socket, monitor
 
-    def _dial_numbers(self, numbers: Sequence[str], now: float) -> None:
-        self._numbers = None
-        self.begin(numbers)
-        self._say_hello(now)
+    def _dial_addresses(self, addresses: Sequence[str], now: float) -> None:
+        self._lookup = None
+        self.begin(addresses)
+        self._queue_hello(now)
 
-    def _take_way(self, way: Way, now: float) -> None:
+    def _dial_with_plan(self, way: Way, now: float) -> None:
         if way.route is Route.PUNCHED:
             self._connect_s = PUNCH_S
-            self._welcome_by += PUNCH_S
-        self.follow(way)
-        self._say_hello(now)
+            self._welcome_deadline += PUNCH_S
+        self.connect_with(way)
+        self._queue_hello(now)
 
-    def _say_hello(self, now: float) -> None:
+    def _queue_hello(self, now: float) -> None:
         """Queue the hello, always the link's first frame: libzmq sends it after the handshake.
 
         If the connection has failed already there is no queue for it, and the monitor is about to report that.
         """
-        self._connect_by = now + min(self._connect_s, DIAL_TIMEOUT_S * self.share)
+        self._connect_deadline = now + min(self._connect_s, DIAL_TIMEOUT_S * self.timeout_fraction)
         queue(self.socket, [self._hello])
 
-    def _on_numbers(self, numbers: Future[list[str]], now: float) -> Iterator[WireEvent]:
+    def _on_lookup_done(self, lookup: Future[list[str]], now: float) -> Iterator[WireEvent]:
         try:
-            self._dial_numbers(numbers.result(), now)
+            self._dial_addresses(lookup.result(), now)
         except (NetworkError, zmq.ZMQError) as error:
             yield self._fail("UNREACHABLE", str(error))
 
     def _give_up(self, now: float) -> Iterator[WireEvent]:
         """Give up the current IP address, and go on to the next if there is one."""
-        if now < self._welcome_by and (self.try_any_port() or self.try_next()):
+        if now < self._welcome_deadline and (self.try_any_port() or self.try_next()):
             self._stage = "UNREACHABLE"
-            self._say_hello(now)
+            self._queue_hello(now)
         else:
-            yield self._fail(self._furthest, self._what_failed(now))
+            yield self._fail(self._furthest_stage, self._failure_reason(now))
 
-    def _what_failed(self, now: float) -> str:
-        if self._numbers is not None:
+    def _failure_reason(self, now: float) -> str:
+        if self._lookup is not None:
             return f"the name {tcp.host_of(self.address)} is still being looked up; is this machine's name server up?"
-        is_silent = self._stage == self._furthest == "NO_HANDSHAKE" and now >= self._welcome_by
-        usual = _SILENT if is_silent else _FAILURES[self._furthest]
-        return _FAILURES_BY_ROUTE.get((self.way.route, self._furthest), usual)
+        is_silent = self._stage == self._furthest_stage == "NO_HANDSHAKE" and now >= self._welcome_deadline
+        default_reason = _SILENT_PORT_REASON if is_silent else _FAILURES[self._furthest_stage]
+        return _FAILURES_BY_ROUTE.get((self.way.route, self._furthest_stage), default_reason)
 
     def _on_reply(self, message: Message) -> WireEvent:
         """Read the peer's first message, which answers our hello: a welcome or a refusal."""
@@ -273,8 +279,10 @@ class DialedLink(Attempts):
             return self._fail(refusal.code, refusal.reason)
         self.is_up, self.welcome = True, reply
         route = self.way.route
-        seen = "" if route is Route.RELAYED or self.is_detour else tcp.seen(self._inflow.connection)
-        return LinkUp(self.peer, dialed=True, address=self.address, greeting=reply.greeting, route=route, seen=seen)
+        observed_address = "" if route is Route.RELAYED or self.is_detour else tcp.seen(self._inflow.connection)
+        return LinkUp(
+            self.peer, dialed=True, address=self.address, greeting=reply.greeting, route=route, seen=observed_address
+        )
 
     def _reason(self, refusal: HelloRefusal) -> str:
         """Return the message to show the user for a refusal.
@@ -289,9 +297,9 @@ class DialedLink(Attempts):
 
     def _on_event(self, event: int, now: float) -> Iterator[WireEvent]:
         if event == zmq.EVENT_CONNECTED:
-            self._reach("NO_HANDSHAKE")
+            self._enter_stage("NO_HANDSHAKE")
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            self._reach("NO_WELCOME")
+            self._enter_stage("NO_WELCOME")
         elif event in HANDSHAKE_FAILURES:
             yield FramesDropped(self.peer, "HANDSHAKE_FAILED", 1)
         elif event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED) and not self.is_over:
@@ -301,9 +309,9 @@ class DialedLink(Attempts):
             else:
                 yield from self._give_up(now)
 
-    def _reach(self, stage: str) -> None:
+    def _enter_stage(self, stage: str) -> None:
         self._stage = stage
-        self._furthest = max(self._furthest, stage, key=list(_FAILURES).index)
+        self._furthest_stage = max(self._furthest_stage, stage, key=list(_FAILURES).index)
 
     def _fail(self, code: str, reason: str) -> LinkRefused:
         self.is_over = True

@@ -22,58 +22,58 @@ MESSAGE_S, PART_S, BYTE_S = 100e-6, 2e-6, 3e-9
 LINK_S = 2e-3  # CPU seconds to accept a connection and answer its first message
 # A key's budget in CPU seconds: the burst, and the refill per second. In simulated healthy swarms of up to 40 nodes, no
 # key used more than 0.011 s. After we hang up, up to 32 exchanges of 1 MiB may still arrive, which cost 0.1 s.
-KEY_S_MAX, KEY_SHARE = 0.25, 0.01
+KEY_S_MAX, KEY_REFILL_RATE = 0.25, 0.01
 # Charged to a key for each new link. Allows 50 at once, then two a second; healthy peers open two a minute.
 KEY_LINK_S = 5e-3
 # An address's budget, which allows 250 links at once, then five a second. A hundred nodes that start together behind
 # one address open about a hundred links to the node that they join, within the first minute. Blocks of addresses do not
 # grow with repetition: when they did, 500 nodes took seven minutes to join.
-ADDRESS_S_MAX, ADDRESS_SHARE = 0.5, 0.01
+ADDRESS_S_MAX, ADDRESS_REFILL_RATE = 0.5, 0.01
 REFUSED_S = 5e-3  # charged to an address for each connection with a blocked key
-CLOSED_S = 10.0  # how long an address that exceeds its budget cannot open links
+ADDRESS_BLOCK_S = 10.0  # how long an address that exceeds its budget cannot open links
 REFUSED_FIRST_S, REFUSED_MAX_S = 60.0, 3600.0  # how long a key is refused: doubles each time, up to the maximum
 REMEMBERED_MAX = 4_096  # most entries in each table of keys or addresses
 
 
-class _Debts:
-    """Tracks the CPU seconds charged to each sender. Each bucket drains by `share` seconds per second."""
+class _LeakyBuckets:
+    """Tracks the CPU seconds charged to each sender. Each bucket drains by `drain_rate` seconds per second."""
 
-    def __init__(self, seconds_max: float, share: float) -> None:
-        self._seconds_max, self._share = seconds_max, share
-        self._owed: dict[Hashable, tuple[float, float]] = {}  # (seconds, when)
+    def __init__(self, seconds_max: float, drain_rate: float) -> None:
+        self._seconds_max, self._drain_rate = seconds_max, drain_rate
+        self._levels: dict[Hashable, tuple[float, float]] = {}  # (seconds, when)
 
-    def add(self, debtor: Hashable, seconds: float, now: float) -> None:
+    def add(self, sender: Hashable, seconds: float, now: float) -> None:
         """Charge a sender. The level is capped at twice the limit, which bounds the time to recover."""
-        owed = min(2 * self._seconds_max, self._owes(debtor, now) + seconds)
-        self._owed.pop(debtor, None)
-        self._owed[debtor] = owed, now
-        _forget_oldest(self._owed)
+        level = min(2 * self._seconds_max, self._level(sender, now) + seconds)
+        self._levels.pop(sender, None)
+        self._levels[sender] = level, now
+        _forget_oldest(self._levels)
 
-    def is_over(self, debtor: Hashable, now: float) -> bool:
-        return self._owes(debtor, now) > self._seconds_max
+    def is_over_limit(self, sender: Hashable, now: float) -> bool:
+        return self._level(sender, now) > self._seconds_max
 
-    def _owes(self, debtor: Hashable, now: float) -> float:
-        seconds, since = self._owed.get(debtor, (0.0, now))
-        return max(0.0, seconds - (now - since) * self._share)
+    def _level(self, sender: Hashable, now: float) -> float:
+        seconds, since = self._levels.get(sender, (0.0, now))
+        return max(0.0, seconds - (now - since) * self._drain_rate)
 
 
 @dataclass(slots=True)
-class _Bill:
+class _Charges:
     """The CPU time and links charged to a peer since the last check, and the most expensive cause."""
 
     seconds: float = 0.0
     links: int = 0
-    what: str = "one new link after the other"
+    cause: str = "one new link after the other"
     _largest_s: float = 0.0
 
-    def add(self, seconds: float, what: str) -> None:
+    def add(self, seconds: float, cause: str) -> None:
         self.seconds += seconds
         if seconds > self._largest_s:
-            self._largest_s, self.what = seconds, what
+            self._largest_s, self.cause = seconds, cause
 
 
 @dataclass(slots=True)
-class _Refused:
+class _Penalty:
     until: float
     seconds: float  # how long it was refused the last time
 
@@ -82,46 +82,46 @@ class FloodGuard:
     """Tracks the CPU time that each key and address wastes, and blocks those that exceed their budget."""
 
     def __init__(self) -> None:
-        self._keys = _Debts(KEY_S_MAX, KEY_SHARE)
-        self._addresses = _Debts(ADDRESS_S_MAX, ADDRESS_SHARE)
-        self._bills: defaultdict[bytes, _Bill] = defaultdict(_Bill)  # by key, since the last `judge`
-        self._network_of: dict[bytes, str] = {}  # by key: where its last link came from
-        self._refused: dict[bytes, _Refused] = {}
-        self._closed: dict[str, float] = {}  # until when each address gets no new links
+        self._keys = _LeakyBuckets(KEY_S_MAX, KEY_REFILL_RATE)
+        self._addresses = _LeakyBuckets(ADDRESS_S_MAX, ADDRESS_REFILL_RATE)
+        self._charges: defaultdict[bytes, _Charges] = defaultdict(_Charges)  # by key, since the last `peers_to_cut_off`
+        self._network_by_key: dict[bytes, str] = {}  # by key: where its last link came from
+        self._penalties: dict[bytes, _Penalty] = {}
+        self._blocked_until: dict[str, float] = {}  # until when each address gets no new links
 
     def allows_link(self, host: str, now: float) -> bool:
         """Charge the IP address `host` for a new connection. Return False if the connection must be closed at once."""
-        network = network_of(host)
-        if self._addresses.is_over(network, now):
-            self._closed[network] = now + CLOSED_S
-            _forget_oldest(self._closed)
+        network = rate_limit_network(host)
+        if self._addresses.is_over_limit(network, now):
+            self._blocked_until[network] = now + ADDRESS_BLOCK_S
+            _forget_oldest(self._blocked_until)
             return False
         self._addresses.add(network, LINK_S, now)
         return True
 
-    def closed(self, now: float) -> list[str]:
-        """Return the addresses that may not open new links now, in the format of `network_of`."""
-        self._closed = {network: until for network, until in self._closed.items() if now < until}
-        return list(self._closed)
+    def blocked_networks(self, now: float) -> list[str]:
+        """Return the addresses that may not open new links now, in the format of `rate_limit_network`."""
+        self._blocked_until = {network: until for network, until in self._blocked_until.items() if now < until}
+        return list(self._blocked_until)
 
     def on_useless(self, peer: bytes, code: str, wire_bytes: int, parts: int = 1) -> None:
         """Charge `peer` for a message that was discarded for the reason `code`."""
-        self._bills[peer].add(MESSAGE_S + parts * PART_S + wire_bytes * BYTE_S, f"useless messages ({code})")
+        self._charges[peer].add(MESSAGE_S + parts * PART_S + wire_bytes * BYTE_S, f"useless messages ({code})")
 
-    def on_endless(self, peer: bytes) -> None:
+    def on_backlog_overflow(self, peer: bytes) -> None:
         """Charge `peer` for filling memory with an unfinished message or unread data. One offence blocks it."""
-        self._bills[peer].add(2 * KEY_S_MAX, "a message without an end")
+        self._charges[peer].add(2 * KEY_S_MAX, "a message without an end")
 
-    def judge(self, now: float) -> list[PeerCutOff]:
+    def peers_to_cut_off(self, now: float) -> list[PeerCutOff]:
         """Apply the charges since the last call, and return the peers to disconnect."""
         verdicts = []
-        for peer, bill in self._bills.items():
-            if peer in self._network_of:
-                self._addresses.add(self._network_of[peer], bill.seconds, now)
-            self._keys.add(peer, bill.seconds + bill.links * KEY_LINK_S, now)
-            if self._keys.is_over(peer, now) and not self.refused_for(peer, now):
-                verdicts.append(PeerCutOff(peer, f"it floods this node: {bill.what}", self._refuse(peer, now)))
-        self._bills.clear()
+        for peer, charges in self._charges.items():
+            if peer in self._network_by_key:
+                self._addresses.add(self._network_by_key[peer], charges.seconds, now)
+            self._keys.add(peer, charges.seconds + charges.links * KEY_LINK_S, now)
+            if self._keys.is_over_limit(peer, now) and not self.blocked_seconds_left(peer, now):
+                verdicts.append(PeerCutOff(peer, f"it floods this node: {charges.cause}", self._refuse(peer, now)))
+        self._charges.clear()
         return verdicts
 
     def may_enter(self, peer: bytes, host: str, now: float) -> bool:
@@ -129,31 +129,31 @@ class FloodGuard:
 
         Return False if the key is blocked.
         """
-        network = network_of(host)
-        if self.refused_for(peer, now):
+        network = rate_limit_network(host)
+        if self.blocked_seconds_left(peer, now):
             self._addresses.add(network, REFUSED_S, now)
             return False
-        self._network_of.pop(peer, None)
-        self._network_of[peer] = network
-        _forget_oldest(self._network_of)
-        self._bills[peer].links += 1
+        self._network_by_key.pop(peer, None)
+        self._network_by_key[peer] = network
+        _forget_oldest(self._network_by_key)
+        self._charges[peer].links += 1
         return True
 
-    def refused_for(self, peer: bytes, now: float) -> float:
+    def blocked_seconds_left(self, peer: bytes, now: float) -> float:
         """Return the seconds for which this key remains blocked; 0 if it is not blocked."""
-        refused = self._refused.get(peer)
-        return max(0.0, refused.until - now) if refused is not None else 0.0
+        penalty = self._penalties.get(peer)
+        return max(0.0, penalty.until - now) if penalty is not None else 0.0
 
     def _refuse(self, peer: bytes, now: float) -> float:
-        before = self._refused.pop(peer, None)
-        is_repeated = before is not None and now < before.until + REFUSED_MAX_S
-        seconds = min(REFUSED_MAX_S, 2 * before.seconds) if before and is_repeated else REFUSED_FIRST_S
-        self._refused[peer] = _Refused(now + seconds, seconds)
-        _forget_oldest(self._refused)
+        previous = self._penalties.pop(peer, None)
+        is_repeated = previous is not None and now < previous.until + REFUSED_MAX_S
+        seconds = min(REFUSED_MAX_S, 2 * previous.seconds) if previous and is_repeated else REFUSED_FIRST_S
+        self._penalties[peer] = _Penalty(now + seconds, seconds)
+        _forget_oldest(self._penalties)
         return seconds
 
 
-def network_of(host: str) -> str:
+def rate_limit_network(host: str) -> str:
     """Return the unit of rate limiting for `host`: its IPv4 address, or its IPv6 /64, which one machine may own."""
     try:
         address = parse_ip(host)

@@ -13,13 +13,15 @@ import zmq
 
 from gossip.net.accepting import LINGER_S, Acceptor
 from gossip.net.admission import Admission
-from gossip.net.answering import Answer
+from gossip.net.answering import ConnectingAcceptor
 from gossip.net.listening import Listener
 from gossip.net.sockets import LinkContext
 from gossip.net.ways import Way
 from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkUp, WireEvent
 
-ANSWERS_MAX = 64  # most hole-punched and relayed links to accept, open or connecting; each takes three sockets
+CONNECTING_ACCEPTORS_MAX = (
+    64  # most hole-punched and relayed links to accept, open or connecting; each takes three sockets
+)
 
 
 class Incoming:
@@ -29,32 +31,32 @@ class Incoming:
         self._context = context
         self.admission = Admission(context)
         self.listener: Listener | None = None
-        self._answers: list[Answer] = []
+        self._connectors: list[ConnectingAcceptor] = []
 
     def listen(self, endpoint: str) -> Listener:
         """Accept links at tcp://HOST:PORT. Raises NetworkError."""
         self.listener = Listener(self._context, self.admission, endpoint)
         return self.listener
 
-    def answer(self, peer: bytes, way: Way, host: str, now: float) -> list[WireEvent]:
+    def accept_peer(self, peer: bytes, way: Way, host: str, now: float) -> list[WireEvent]:
         """Connect as `way` describes, and accept a link from `peer` there, unless it is blocked.
 
         `host` is the peer's IP address, for flood control. Returns a FramesDropped event if a limit is exceeded.
         """
         if self.admission.refuses(peer, now):
             return []
-        if same := next(self._punches(way.number), None):
-            same.prolong(now)
+        if pending_punch := next(self._pending_punches(way.address), None):
+            pending_punch.extend_deadline(now)
             return []
-        if len(self._answers) < ANSWERS_MAX and self._context.guard.allows_link(host, now):
+        if len(self._connectors) < CONNECTING_ACCEPTORS_MAX and self._context.guard.allows_link(host, now):
             with contextlib.suppress(zmq.ZMQError):
-                self._answers.append(Answer(self._context, self.admission, peer, way, host, now))
+                self._connectors.append(ConnectingAcceptor(self._context, self.admission, peer, way, host, now))
                 return []
         return [FramesDropped(None, "TOO_MANY_LINKS", 1)]
 
-    def is_punching(self, number: str) -> bool:
+    def is_punching(self, address: str) -> bool:
         """Return whether hole punching with this IP:PORT is in progress."""
-        return any(self._punches(number))
+        return any(self._pending_punches(address))
 
     def send(self, peer: bytes, frames: Sequence[bytes]) -> bool:
         """Queue a message. Return False if `peer` has no incoming link, or its queue is full."""
@@ -76,30 +78,34 @@ class Incoming:
                         yield from self._replace(event.peer, acceptor, now)
                     yield event
             yield from acceptor.on_time(now)
-        for answer in [answer for answer in self._answers if answer.is_over(now)]:
-            if answer.is_up(answer.peer):
-                yield LinkDown(answer.peer, "the connection was lost")
-            self._answers.remove(answer)
-            answer.close(0)
+        for connector in [connector for connector in self._connectors if connector.is_over(now)]:
+            if connector.is_up(connector.peer):
+                yield LinkDown(connector.peer, "the connection was lost")
+            self._connectors.remove(connector)
+            connector.close(0)
 
     def next_deadline(self) -> float:
         return min((acceptor.next_deadline() for acceptor in self._acceptors()), default=math.inf)
 
     def close(self) -> None:
         """Close all incoming links. Queued messages get LINGER_S to be sent."""
-        for answer in self._answers:
-            answer.close(LINGER_S if answer.is_connected else 0)
-        self._answers.clear()
+        for connector in self._connectors:
+            connector.close(LINGER_S if connector.is_connected else 0)
+        self._connectors.clear()
         if self.listener is not None:
             self.listener.close(LINGER_S)
             self.listener = None
         self.admission.close()
 
     def _acceptors(self) -> Sequence[Acceptor]:
-        return [self.listener, *self._answers] if self.listener else self._answers
+        return [self.listener, *self._connectors] if self.listener else self._connectors
 
-    def _punches(self, number: str) -> Iterator[Answer]:
-        return (answer for answer in self._answers if answer.way.punches(number) and not answer.has_hello)
+    def _pending_punches(self, address: str) -> Iterator[ConnectingAcceptor]:
+        return (
+            connector
+            for connector in self._connectors
+            if connector.way.is_punch_to(address) and not connector.has_hello
+        )
 
     def _replace(self, peer: bytes, newer: Acceptor, now: float) -> Iterator[WireEvent]:
         for older in self._acceptors():

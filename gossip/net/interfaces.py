@@ -16,8 +16,14 @@ from gossip.net.tcp import IPAddress, host_text, parse_ip, source_address
 from gossip.platforms.network import INWARD_INTERFACES, TUNNEL_INTERFACES, ipv6_flags
 
 # Reserved for documentation. Only the route to them is looked up; nothing is sent.
-_FAR_AWAY = {4: (socket.AF_INET, "192.0.2.1"), 6: (socket.AF_INET6, "2001:db8::1")}
-_PROVIDERS = ("ww", "rmnet", "clat", "v4-", "venet")  # point-to-point, but no VPN: mobile networks, 464XLAT, OpenVZ
+_ROUTE_PROBES = {4: (socket.AF_INET, "192.0.2.1"), 6: (socket.AF_INET6, "2001:db8::1")}
+_PROVIDER_INTERFACES = (
+    "ww",
+    "rmnet",
+    "clat",
+    "v4-",
+    "venet",
+)  # point-to-point, but no VPN: mobile networks, 464XLAT, OpenVZ
 _WSL_NAME_SERVER = "10.255.255.254"  # on the loopback interface
 _TEMPORARY, _DUPLICATE, _DEPRECATED = 0x01, 0x08, 0x20  # IFA_F_* of Linux
 
@@ -29,19 +35,23 @@ def reachable_hosts(host: str) -> list[str]:
     failed attempt. "::" listens on IPv4 too. Loopback is returned only where there is nothing else.
     Addresses that a VPN hides are left out.
     """
-    listened = parse_ip(host)
-    if not listened.is_unspecified:
-        return [host_text(listened)]
-    versions = (4,) if listened.version == 4 else (4, 6)
-    sources = [source_address(*_FAR_AWAY[version]) for version in versions]
-    hidden = hidden_by_vpn()
-    found = [(name, address) for name, address in _addresses() if address.version in versions and address not in hidden]
-    return [host_text(address) for address in best_first(found, sources, ipv6_flags())] or ["127.0.0.1"]
+    bind_ip = parse_ip(host)
+    if not bind_ip.is_unspecified:
+        return [host_text(bind_ip)]
+    versions = (4,) if bind_ip.version == 4 else (4, 6)
+    sources = [source_address(*_ROUTE_PROBES[version]) for version in versions]
+    hidden_addresses = hidden_by_vpn()
+    candidates = [
+        (name, address)
+        for name, address in _addresses()
+        if address.version in versions and address not in hidden_addresses
+    ]
+    return [host_text(address) for address in rank_addresses(candidates, sources, ipv6_flags())] or ["127.0.0.1"]
 
 
 def outgoing_address() -> str:
     """Return this machine's source address for internet traffic, preferably IPv4; "" if it is offline."""
-    return source_address(*_FAR_AWAY[4]) or source_address(*_FAR_AWAY[6])
+    return source_address(*_ROUTE_PROBES[4]) or source_address(*_ROUTE_PROBES[6])
 
 
 def vpn_interface() -> str:
@@ -49,11 +59,11 @@ def vpn_interface() -> str:
 
     The kernel is asked which way packets take, since OpenVPN and WireGuard leave the default route in place.
     """
-    found, source = _addresses(), outgoing_address()
-    name = next((name for name, address in found if str(address) == source), "")
-    if not name or all(other == name for other, _ in found):  # a VPN runs over another interface
+    candidates, source = _addresses(), outgoing_address()
+    name = next((name for name, address in candidates if str(address) == source), "")
+    if not name or all(other == name for other, _ in candidates):  # a VPN runs over another interface
         return ""
-    if name.startswith(_PROVIDERS) or (name.startswith("ppp") and parse_ip(source).is_global):
+    if name.startswith(_PROVIDER_INTERFACES) or (name.startswith("ppp") and parse_ip(source).is_global):
         return ""
     state = psutil.net_if_stats().get(name)
     return name if TUNNEL_INTERFACES.search(name) or (state and "pointopoint" in state.flags) else ""
@@ -65,8 +75,8 @@ def hidden_by_vpn() -> list[IPAddress]:
     return [address for name, address in _addresses() if name != vpn and address.is_global] if vpn else []
 
 
-def best_first(
-    found: Iterable[tuple[str, IPAddress]], sources: Sequence[str], flags: Mapping[IPAddress, int] | None = None
+def rank_addresses(
+    candidates: Iterable[tuple[str, IPAddress]], sources: Sequence[str], flags: Mapping[IPAddress, int] | None = None
 ) -> list[IPAddress]:
     """Select the addresses to advertise, best first: one per interface, IP version and scope.
 
@@ -79,12 +89,12 @@ def best_first(
     """
     prefixes = [parse_ip(source).packed[:8] for source in sources if source]
 
-    def rank(one: tuple[str, IPAddress]) -> tuple[object, ...]:
-        name, ip = one
-        flaws = (flags or {}).get(ip, 0) & (_TEMPORARY | _DUPLICATE | _DEPRECATED)
-        return not ip.is_global, ip.packed[:8] not in prefixes, flaws, str(ip) not in sources, ip.version, name
+    def rank(candidate: tuple[str, IPAddress]) -> tuple[object, ...]:
+        name, ip = candidate
+        penalty_flags = (flags or {}).get(ip, 0) & (_TEMPORARY | _DUPLICATE | _DEPRECATED)
+        return not ip.is_global, ip.packed[:8] not in prefixes, penalty_flags, str(ip) not in sources, ip.version, name
 
-    ranked = sorted(found, key=rank)
+    ranked = sorted(candidates, key=rank)
     best: dict[tuple[str, int, bool], IPAddress] = {}
     for name, address in ranked:
         best.setdefault((name, address.version, address.is_global), address)
@@ -105,14 +115,16 @@ def _is_link_local(entry: Any) -> bool:
 def _addresses() -> list[tuple[str, IPAddress]]:
     """Return (interface, address) of each address that other machines may be able to reach."""
     is_up = {name: state.isup for name, state in psutil.net_if_stats().items()}
-    found = []
+    candidates = []
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:
             if entry.family not in (socket.AF_INET, socket.AF_INET6) or not is_up.get(name, True):
                 continue
             address = parse_ip(entry.address)
             if not (address.is_loopback or address.is_link_local or address.is_unspecified or address.is_multicast):
-                found.append((name, address))
+                candidates.append((name, address))
     return [
-        one for one in found if not one[0].startswith(INWARD_INTERFACES) and one != ("lo", parse_ip(_WSL_NAME_SERVER))
-    ] or found
+        candidate
+        for candidate in candidates
+        if not candidate[0].startswith(INWARD_INTERFACES) and candidate != ("lo", parse_ip(_WSL_NAME_SERVER))
+    ] or candidates

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 
 from gossip.errors import NetworkError
-from gossip.net.address_turns import MEETING_POINT_S
+from gossip.net.address_turns import MEETING_POINT_TIMEOUT_S
 from gossip.net.calls import NO_NETWORK, POINT_FAILED
 from gossip.net.security import CLOCK_SKEW_S, Welcome
 from gossip.net.tickets import Ticket
@@ -23,10 +23,10 @@ JOIN_TIMEOUT_S = 4.0  # dead seeds must be reported within 5 s, and starting Pyt
 REDIAL_S = 0.25  # until a seed's addresses are dialed again, after the last of them has failed
 # Minimum TCP connect timeout. If three of a seed's four addresses never answer, the fourth is still tried in time.
 CONNECT_S_MIN = 0.75
-REGISTER_S = 5.0  # timeout for registering at a meeting point: a name lookup, a connection, and two round trips
+REGISTER_TIMEOUT_S = 5.0  # timeout for registering at a meeting point: a name lookup, a connection, and two round trips
 
 # Refusals that may be temporary: a seed that is just starting causes them too. Every other refusal is final.
-MAY_PASS = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY", POINT_FAILED, NO_NETWORK})
+TRANSIENT_CODES = frozenset({"UNREACHABLE", "NO_HANDSHAKE", "NO_WELCOME", "NOT_READY", POINT_FAILED, NO_NETWORK})
 
 ADVICE = (
     ". If the members that this ticket names have left, ask one that trains now for a new ticket: `gossip ticket RUN`, "
@@ -39,7 +39,7 @@ POINT_ADVICE = (
 NETWORK_ADVICE = "check this machine's connection and firewall"
 
 
-def _connect_s_of(address: str, addresses: Sequence[str]) -> float:
+def _connect_timeout_s(address: str, addresses: Sequence[str]) -> float:
     """Return how long to wait for a TCP connection to one of a member's addresses, which are tried in turn."""
     if meeting_point_of(address):
         return DIAL_PATIENCE_S
@@ -55,49 +55,55 @@ class _Seed:
         self.key = key
         self.addresses = addresses.split(",")
         self.dial_at = 0.0
-        self.refused: dict[str, LinkRefused] = {}  # the latest refusal at each address
+        self.refusals: dict[str, LinkRefused] = {}  # the latest refusal at each address
         self.is_final = False  # the seed has refused us permanently
         self._address_index = 0
-        self._through_points = [address for address in self.addresses if meeting_point_of(address)]
+        self._meeting_addresses = [address for address in self.addresses if meeting_point_of(address)]
 
     @property
-    def needs_s(self) -> float:
+    def required_timeout_s(self) -> float:
         """The longest time needed to try each meeting point once; 0 if all have been tried, or there are none."""
-        if self.is_final or all(address in self.refused for address in self._through_points):
+        if self.is_final or all(address in self.refusals for address in self._meeting_addresses):
             return 0.0
-        return sum(MEETING_POINT_S if meeting_point_of(address) else DIAL_PATIENCE_S for address in self.addresses)
+        return sum(
+            MEETING_POINT_TIMEOUT_S if meeting_point_of(address) else DIAL_PATIENCE_S for address in self.addresses
+        )
 
     def dial(self, transport: ZmqTransport) -> None:
         self.dial_at = float("inf")  # until this dial is refused
         address = self.addresses[self._address_index]
-        transport.dial(self.key, address, _connect_s_of(address, self.addresses))
+        transport.dial(self.key, address, _connect_timeout_s(address, self.addresses))
 
     def on_refused(self, refusal: LinkRefused, now: float) -> None:
-        self.refused[refusal.address] = refusal
-        self.is_final = refusal.code not in MAY_PASS and refusal.code != "CANNOT_DIAL"
+        self.refusals[refusal.address] = refusal
+        self.is_final = refusal.code not in TRANSIENT_CODES and refusal.code != "CANNOT_DIAL"
         self._address_index = (self._address_index + 1) % len(self.addresses)
-        if not self.is_final and (self._address_index or self.may_pass):
+        if not self.is_final and (self._address_index or self.may_retry):
             self.dial_at = now + (0.0 if self._address_index else REDIAL_S)
 
     @property
-    def may_pass(self) -> bool:
-        return not self.is_final and any(refusal.code in MAY_PASS for refusal in self.refused.values())
+    def may_retry(self) -> bool:
+        return not self.is_final and any(refusal.code in TRANSIENT_CODES for refusal in self.refusals.values())
 
     @property
     def has_answered(self) -> bool:
-        return self.is_final or len(self.refused) == len(self.addresses)
+        return self.is_final or len(self.refusals) == len(self.addresses)
 
     @property
     def point_codes(self) -> set[str]:
         """The error codes of the failed dials through this seed's meeting points."""
-        return {why.code for address, why in self.refused.items() if address in self._through_points}
+        return {refusal.code for address, refusal in self.refusals.items() if address in self._meeting_addresses}
 
     def reasons(self, timeout_s: float) -> list[str]:
         """Return an error message for each address. Meeting points come first, as they are the likeliest to work."""
-        refused = sorted(self.refused.items(), key=lambda each: not meeting_point_of(each[0]))
-        heard = [f"{described(address)}: {why.code}, {why.reason}" for address, why in refused]
-        unheard = [address for address in self.addresses if address not in self.refused and not self.is_final]
-        return heard + [f"{described(address)}: NO_WELCOME, no answer within {timeout_s:g} s" for address in unheard]
+        refusals = sorted(self.refusals.items(), key=lambda item: not meeting_point_of(item[0]))
+        messages = [f"{described(address)}: {refusal.code}, {refusal.reason}" for address, refusal in refusals]
+        unanswered_addresses = [
+            address for address in self.addresses if address not in self.refusals and not self.is_final
+        ]
+        return messages + [
+            f"{described(address)}: NO_WELCOME, no answer within {timeout_s:g} s" for address in unanswered_addresses
+        ]
 
 
 def join_swarm(
@@ -120,36 +126,39 @@ def join_swarm(
     Raises:
         NetworkError: If the ticket has expired, or no seed admits this node.
     """
-    late_s = time.time() - ticket.expiry
-    if late_s > CLOCK_SKEW_S:
-        expired = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ticket.expiry))
+    expired_for_s = time.time() - ticket.expiry
+    if expired_for_s > CLOCK_SKEW_S:
+        expiry_text = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(ticket.expiry))
         raise NetworkError(
-            f"this ticket expired on {expired}; ask a member for a new one (or set this machine's clock)"
+            f"this ticket expired on {expiry_text}; ask a member for a new one (or set this machine's clock)"
         )
     transport.use_permit(ticket.permit, spec)
-    began = time.perf_counter()
-    happened: list[WireEvent] = []
+    start_time = time.perf_counter()
+    other_events: list[WireEvent] = []
     seeds = {key: _Seed(key, addresses) for addresses, key in reversed(ticket.seeds)}
-    while not _is_decided(seeds):
-        now, deadline = time.perf_counter(), began + max([timeout_s, *(seed.needs_s for seed in seeds.values())])
+    while not _should_give_up(seeds):
+        now, deadline = (
+            time.perf_counter(),
+            start_time + max([timeout_s, *(seed.required_timeout_s for seed in seeds.values())]),
+        )
         if now >= deadline:
             break
         for seed in seeds.values():
             if seed.dial_at <= now:
                 seed.dial(transport)
-        news = transport.poll(max(0.0, min([deadline, *(seed.dial_at for seed in seeds.values())]) - now))
-        for event in news:
+        events = transport.poll(max(0.0, min([deadline, *(seed.dial_at for seed in seeds.values())]) - now))
+        for event in events:
             if isinstance(event, LinkRefused) and event.dialed:
                 seeds[event.peer].on_refused(event, time.perf_counter())
             else:
-                happened.append(event)
-        welcomes = [transport.welcome_from(event.peer) for event in news if isinstance(event, LinkUp)]
+                other_events.append(event)
+        welcomes = [transport.welcome_from(event.peer) for event in events if isinstance(event, LinkUp)]
         for welcome in welcomes:
             if welcome is not None:
                 transport.become_member(welcome.swarm_key, welcome.spec or spec)
-                transport.put_back(happened)
+                transport.put_back(other_events)
                 return welcome
-    for refusal in (refusal for seed in seeds.values() for refusal in seed.refused.values()):
+    for refusal in (refusal for seed in seeds.values() for refusal in seed.refusals.values()):
         if refusal.code == "BAD_RULE":  # every other member would refuse too
             raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
     reasons = [reason for _, key in ticket.seeds for reason in seeds[key].reasons(timeout_s)]
@@ -162,13 +171,13 @@ def join_swarm(
         advice = f". To get in, {POINT_ADVICE}"
     else:
         advice = advice_for([addresses for addresses, _ in ticket.seeds])
-    told = "; ".join(dict.fromkeys(reasons)).replace("?; ", "? ")
-    raise NetworkError(f"could not join: {told}{advice.removeprefix('.') if told.endswith('?') else advice}")
+    details = "; ".join(dict.fromkeys(reasons)).replace("?; ", "? ")
+    raise NetworkError(f"could not join: {details}{advice.removeprefix('.') if details.endswith('?') else advice}")
 
 
 def advice_for(seeds: Sequence[str]) -> str:
     """Return the advice to append to the error when no member at these addresses has answered."""
-    addresses = [address for several in seeds for address in several.split(",")]
+    addresses = [address for seed in seeds for address in seed.split(",")]
     if are_for_one_network(seeds):
         return (
             f". This ticket works in one network only{unless_ipv6(seeds)}. From the same network, check that its "
@@ -179,11 +188,11 @@ def advice_for(seeds: Sequence[str]) -> str:
     return f"{ADVICE}. If they run behind a router or firewall, start one with {WAYS_IN}"
 
 
-def _is_decided(seeds: dict[bytes, _Seed]) -> bool:
+def _should_give_up(seeds: dict[bytes, _Seed]) -> bool:
     """Return whether every seed has failed and retrying is pointless.
 
     Retrying is pointless if one seed has refused permanently, as the others would too, or if no failure is temporary.
     """
     if not all(seed.has_answered for seed in seeds.values()):
         return False
-    return any(seed.is_final for seed in seeds.values()) or not any(seed.may_pass for seed in seeds.values())
+    return any(seed.is_final for seed in seeds.values()) or not any(seed.may_retry for seed in seeds.values())

@@ -75,8 +75,8 @@ class Ledger:
     def __init__(self) -> None:
         self._bytes: Counter[tuple[Direction, str]] = Counter()
         self._messages: Counter[tuple[Direction, str]] = Counter()
-        self._earlier: Counter[Direction] = Counter()  # bytes before this process began
-        self._earlier_messages: Counter[Direction] = Counter()
+        self._restored_bytes: Counter[Direction] = Counter()  # bytes before this process began
+        self._restored_messages: Counter[Direction] = Counter()
         self._raw: Counter[str] = Counter()
         self._stored: Counter[str] = Counter()
         self._sent_to: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
@@ -88,17 +88,17 @@ class Ledger:
     def record_heartbeats(self, count: int) -> None:
         """Count the PINGs and PONGs of `count` heartbeat intervals on one link, in both directions."""
         size, messages = count * HEARTBEAT_BYTES, 2 * count
-        for way in _HEARTBEATS:
-            self._bytes[way] += size
-            self._messages[way] += messages
+        for key in _HEARTBEATS:
+            self._bytes[key] += size
+            self._messages[key] += messages
 
-    def record_sent_to(self, peer: bytes, what: str, wire_bytes: int) -> None:
+    def record_sent_to(self, peer: bytes, category: str, wire_bytes: int) -> None:
         """Count a message's bytes for its receiver. Call it in addition to `record`.
 
-        `what` is more specific than the message's kind, for example "offer" or "answer".
+        `category` is more specific than the message's kind, for example "offer" or "answer".
         """
-        is_room = peer in self._sent_to or len(self._sent_to) < PEERS_MAX
-        self._sent_to[peer if is_room else OTHERS][what] += wire_bytes
+        has_room = peer in self._sent_to or len(self._sent_to) < PEERS_MAX
+        self._sent_to[peer if has_room else OTHERS][category] += wire_bytes
 
     def record_gain(self, part: str, raw: int, stored: int) -> None:
         """Count a payload section of `raw` bytes that lz4 compressed to `stored` bytes (equal if it did not shrink)."""
@@ -107,16 +107,19 @@ class Ledger:
 
     def notes(self) -> dict[str, dict[str, list[int]]]:
         """Return the totals, as plain JSON for a checkpoint."""
-        return {way: {kind: list(traffic) for kind, traffic in kinds.items()} for way, kinds in self.totals().items()}
+        return {
+            direction: {kind: list(traffic) for kind, traffic in kinds.items()}
+            for direction, kinds in self.totals().items()
+        }
 
-    def restore(self, notes: Mapping[str, Mapping[str, Sequence[int]]]) -> None:
+    def restore(self, state: Mapping[str, Mapping[str, Sequence[int]]]) -> None:
         """Add the totals from a checkpoint."""
-        for way, kinds in notes.items():
-            direction: Direction = "received" if way == "received" else "sent"
+        for direction_name, kinds in state.items():
+            direction: Direction = "received" if direction_name == "received" else "sent"
             for kind, (wire_bytes, messages) in kinds.items():
                 self.record(direction, kind, wire_bytes, messages)
-                self._earlier[direction] += wire_bytes
-                self._earlier_messages[direction] += messages
+                self._restored_bytes[direction] += wire_bytes
+                self._restored_messages[direction] += messages
 
     def totals(self) -> dict[Direction, dict[str, Traffic]]:
         """Return traffic by direction and kind, kinds in alphabetical order."""
@@ -127,7 +130,7 @@ class Ledger:
         return totals
 
     def total_bytes(self, direction: Direction) -> int:
-        return sum(size for (way, _), size in self._bytes.items() if way == direction)
+        return sum(size for (entry_direction, _), size in self._bytes.items() if entry_direction == direction)
 
     def metered_bytes(self, direction: Direction) -> int:
         """Return an upper bound on the bytes that an internet provider has counted since this process began.
@@ -136,15 +139,15 @@ class Ledger:
         acknowledgement.
         """
         reverse: Direction = "received" if direction == "sent" else "sent"
-        data_bytes = self.total_bytes(direction) - self._earlier[direction]
-        messages = self._count(direction) - self._earlier_messages[direction]
-        reverse_bytes = self.total_bytes(reverse) - self._earlier[reverse]
-        reverse_messages = self._count(reverse) - self._earlier_messages[reverse]
+        data_bytes = self.total_bytes(direction) - self._restored_bytes[direction]
+        messages = self._total_messages(direction) - self._restored_messages[direction]
+        reverse_bytes = self.total_bytes(reverse) - self._restored_bytes[reverse]
+        reverse_messages = self._total_messages(reverse) - self._restored_messages[reverse]
         packets = messages + data_bytes // PACKET_DATA_BYTES + reverse_messages + reverse_bytes // ACKNOWLEDGED_BYTES
         return data_bytes + PACKET_HEADER_BYTES * packets
 
-    def _count(self, direction: Direction) -> int:
-        return sum(count for (way, _), count in self._messages.items() if way == direction)
+    def _total_messages(self, direction: Direction) -> int:
+        return sum(count for (entry_direction, _), count in self._messages.items() if entry_direction == direction)
 
     def sent_to(self) -> dict[bytes, dict[str, int]]:
         """Return the bytes sent to each peer by category, without handshakes and heartbeats."""
@@ -160,15 +163,15 @@ class LinkMeter:
     def __init__(self, ledger: Ledger, *, dialed: bool, now: float) -> None:
         self._ledger = ledger
         self._opened_at = now
-        self._beats_entered = 0
-        ours, theirs = HANDSHAKE_DIALER_BYTES, HANDSHAKE_LISTENER_BYTES
-        ledger.record("sent", "handshake", ours if dialed else theirs)
-        ledger.record("received", "handshake", theirs if dialed else ours)
+        self._beats_recorded = 0
+        dialer_bytes, listener_bytes = HANDSHAKE_DIALER_BYTES, HANDSHAKE_LISTENER_BYTES
+        ledger.record("sent", "handshake", dialer_bytes if dialed else listener_bytes)
+        ledger.record("received", "handshake", listener_bytes if dialed else dialer_bytes)
 
     def settle(self, now: float) -> None:
         """Count the heartbeats since the last call."""
         beats = int((now - self._opened_at) / HEARTBEAT_INTERVAL_S)
-        due = beats - self._beats_entered
-        if due > 0:
-            self._ledger.record_heartbeats(due)
-            self._beats_entered = beats
+        new_beats = beats - self._beats_recorded
+        if new_beats > 0:
+            self._ledger.record_heartbeats(new_beats)
+            self._beats_recorded = beats

@@ -35,7 +35,7 @@ class Listener(Acceptor):
         events = zmq.EVENT_ALL & ~zmq.EVENT_BIND_FAILED  # sending that event can overwrite the errno of `bind`
         super().__init__(context, admission, ANYBODY, *context.open(zmq.ROUTER, events))
         self._listening_fd = -1
-        self._ignored: list[str] = []  # addresses whose new connections the kernel ignores
+        self._ignored_networks: list[str] = []  # addresses whose new connections the kernel ignores
         try:
             self.host, self.port = self._bind(endpoint)
         except BaseException:  # a socket left open would keep the context from terminating
@@ -45,15 +45,15 @@ class Listener(Acceptor):
 
     def descriptor(self) -> int:
         """Return the listening socket's file descriptor, or -1 once libzmq has closed it."""
-        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as ours:
-            if ours.getsockname()[1:2] == (self.port,):
+        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as sock:
+            if sock.getsockname()[1:2] == (self.port,):
                 return self._listening_fd
         return -1
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
-        closed = self._context.guard.closed(now)
-        if closed != self._ignored:
-            self._ignore(closed)
+        blocked_networks = self._context.guard.blocked_networks(now)
+        if blocked_networks != self._ignored_networks:
+            self._ignore(blocked_networks)
         yield from super().on_time(now)
 
     def _bind(self, endpoint: str) -> tuple[str, int]:
@@ -67,10 +67,10 @@ class Listener(Acceptor):
         return host, int(port)
 
     def _ignore(self, networks: list[str]) -> None:
-        self._ignored = networks
+        self._ignored_networks = networks
         # if the filter cannot be set, `_on_accepted` closes each connection instead
-        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as ours:
-            packet_filter.ignore(ours, networks)
+        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as sock:
+            packet_filter.ignore(sock, networks)
 
     def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
         if event == zmq.EVENT_ACCEPTED:
@@ -82,7 +82,7 @@ class Listener(Acceptor):
 
     def _on_accepted(self, fd: int, now: float) -> Iterator[WireEvent]:
         if fd in self._by_fd:
-            yield from self._forget(self._by_fd[fd], now)
+            yield from self._remove(self._by_fd[fd], now)
         connection = tcp.connection_of(fd)
         if connection is not None and connection.local[1] != self.port:
             connection = None  # closed already, and its descriptor reused

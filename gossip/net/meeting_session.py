@@ -22,7 +22,7 @@ from typing import NamedTuple
 from gossip.errors import NetworkError, PeerError
 from gossip.net.interfaces import outgoing_address
 from gossip.net.meeting import frames
-from gossip.net.meeting.limits import DEFAULTS, Allowance
+from gossip.net.meeting.limits import DEFAULTS, RateLimiter
 from gossip.net.meeting.opening import relay_opening as relay_opening
 from gossip.net.meeting.proof import prove
 from gossip.net.name_lookup import NameLookup
@@ -39,7 +39,7 @@ _EVENTS_MAX = 1_024  # most events that are queued for `events`
 # Connection failures that are caused by this machine.
 _NO_ROUTE = "this machine has no route to it (it is offline, or lacks that IP version)"
 _FORBIDDEN = "this machine's firewall forbids the connection"
-_OWN_FAULTS: dict[int | None, str] = {
+_LOCAL_ERRORS: dict[int | None, str] = {
     **dict.fromkeys((errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT), _NO_ROUTE),
     **dict.fromkeys((errno.EPERM, errno.EACCES), _FORBIDDEN),
 }
@@ -66,7 +66,7 @@ class Registered:
 class Lost:
     """The point cannot be reached. Reported once for each outage."""
 
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class CallFailed:
 MeetingEvent = Registered | Lost | Introduced | RelayWanted | CallFailed
 
 
-class _Question(NamedTuple):
+class _Request(NamedTuple):
     """A frame that the point has yet to answer."""
 
     peer: bytes
@@ -133,16 +133,16 @@ class MeetingSession:
         self._events: collections.deque[MeetingEvent] = collections.deque(maxlen=_EVENTS_MAX)
         self._lock = threading.RLock()  # for `_is_closed`
         self._is_closed = self._is_lost = False
-        self._numbers = itertools.count(1)
-        self._questions: dict[int, _Question] = {}
+        self._request_ids = itertools.count(1)
+        self._pending_requests: dict[int, _Request] = {}
         self._tokens: dict[str, bytes] = {}  # the peer of each introduction for which no relay is offered yet
-        self._incoming = Allowance(DEFAULTS.calls_by_callee, time.perf_counter())
-        self._asked_at = 0.0
+        self._incoming_call_limit = RateLimiter(DEFAULTS.calls_by_callee, time.perf_counter())
+        self._last_request_at = 0.0
         self._writer: asyncio.StreamWriter | None = None  # once the point has greeted us
         self._proof = b""  # for the latest connection; empty if the point has not greeted us on it
-        self._seen = self._proxy = ""
+        self._observed_address = self._proxy = ""
         self._is_needed, self._is_looked_up = asyncio.Event(), asyncio.Event()
-        self._names = NameLookup(lambda: self._post(self._is_looked_up.set))
+        self._resolver = NameLookup(lambda: self._post(self._is_looked_up.set))
         self._loop = asyncio.SelectorEventLoop()
         self._task = self._loop.create_task(self._stay_connected())
         self._thread = threading.Thread(target=self._run, name="meeting", daemon=True)
@@ -150,11 +150,11 @@ class MeetingSession:
 
     def register(self) -> None:
         """Register to receive calls. A Registered event follows, and again after each reconnection."""
-        self._post(self._start_waiting)
+        self._post(self._register)
 
     def call(self, peer: bytes) -> None:
         """Ask to be introduced to `peer`. Introduced or CallFailed follows within CALL_TIMEOUT_S."""
-        self._post(lambda: self._ask(peer, frames.Call(next(self._numbers), self._keys.public, peer)))
+        self._post(lambda: self._send_request(peer, frames.Call(next(self._request_ids), self._keys.public, peer)))
 
     def ask_for_relay(self, token: str) -> None:
         """Request a relay for a call of ours.
@@ -166,9 +166,9 @@ class MeetingSession:
     def events(self) -> list[MeetingEvent]:
         """Remove and return the queued events, oldest first."""
         with self._lock:
-            taken = list(self._events)
+            events = list(self._events)
             self._events.clear()
-        return taken
+        return events
 
     def close(self) -> None:
         """Ends the connection and the thread. `wake` is not called afterwards."""
@@ -200,7 +200,7 @@ class MeetingSession:
         if self._writer and not self._writer.is_closing():
             self._writer.write(frames.encode(frame))
 
-    def _start_waiting(self) -> None:
+    def _register(self) -> None:
         if not self._registers:
             self._registers = True
             self._is_needed.set()
@@ -209,55 +209,55 @@ class MeetingSession:
 
     def _ask_for_relay(self, token: str) -> None:
         if peer := self._tokens.get(token):
-            self._ask(peer, frames.RelayRequest(next(self._numbers), bytes.fromhex(token)))
+            self._send_request(peer, frames.RelayRequest(next(self._request_ids), bytes.fromhex(token)))
 
-    def _ask(self, peer: bytes, frame: frames.Call | frames.RelayRequest) -> None:
-        self._questions[frame.number] = _Question(peer, frame)
-        self._asked_at = time.perf_counter()
+    def _send_request(self, peer: bytes, frame: frames.Call | frames.RelayRequest) -> None:
+        self._pending_requests[frame.number] = _Request(peer, frame)
+        self._last_request_at = time.perf_counter()
         reason = f"the meeting point {self.point} does not answer"
         self._loop.call_later(CALL_TIMEOUT_S, self._fail, frame.number, "UNREACHABLE", reason)
         self._is_needed.set()
         self._send(frame)
 
     def _fail(self, number: int, code: str, reason: str) -> None:
-        if question := self._questions.pop(number, None):
-            self._report(CallFailed(question.peer, code, reason))
+        if request := self._pending_requests.pop(number, None):
+            self._report(CallFailed(request.peer, code, reason))
 
     async def _stay_connected(self) -> None:
         retry_s = RETRY_FIRST_S
         while True:
-            while not (self._registers or self._questions):
+            while not (self._registers or self._pending_requests):
                 self._is_needed.clear()
                 await self._is_needed.wait()
             began_at = time.perf_counter()
-            why = await self._connect_and_talk()
-            if not why or (self._proof and not self._registers and not self._questions):
+            reason = await self._connect_and_serve()
+            if not reason or (self._proof and not self._registers and not self._pending_requests):
                 continue
             if time.perf_counter() - began_at > RETRY_MAX_S and self._proof:
                 retry_s = RETRY_FIRST_S
-            self._on_lost(why)
+            self._on_lost(reason)
             self._is_needed.clear()
             with contextlib.suppress(TimeoutError):  # a new call ends the backoff early
                 async with asyncio.timeout(retry_s * random.uniform(0.5, 1.0)):  # jitter spreads out the reconnections
                     await self._is_needed.wait()
             retry_s = min(2 * retry_s, RETRY_MAX_S)
 
-    def _on_lost(self, why: str) -> None:
+    def _on_lost(self, reason: str) -> None:
         if not self._is_lost:
             self._is_lost = True
-            self._report(Lost(why))
+            self._report(Lost(reason))
         if not self._proof:  # else the point may have restarted, and the next connection asks again
-            code = "NO_NETWORK" if why in _OWN_FAULTS.values() else "UNREACHABLE"
-            for number in list(self._questions):
-                self._fail(number, code, f"the meeting point {self.point} cannot be reached: {why}")
+            code = "NO_NETWORK" if reason in _LOCAL_ERRORS.values() else "UNREACHABLE"
+            for number in list(self._pending_requests):
+                self._fail(number, code, f"the meeting point {self.point} cannot be reached: {reason}")
 
-    async def _connect_and_talk(self) -> str:
+    async def _connect_and_serve(self) -> str:
         """Connect and handle frames. Return why the connection failed or ended; "" if it was no longer needed."""
         self._proof = b""
         try:
             reader, writer = await asyncio.open_connection(sock=await self._connect())
             try:
-                await self._talk(reader, writer)
+                await self._serve(reader, writer)
             finally:
                 self._writer, self.is_registered = None, False
                 writer.transport.abort()
@@ -267,7 +267,7 @@ class MeetingSession:
             return str(error)
         except OSError as error:
             return (
-                _OWN_FAULTS.get(error.errno, socket_error_text(error.errno).lower())
+                _LOCAL_ERRORS.get(error.errno, socket_error_text(error.errno).lower())
                 if error.errno
                 else "it does not answer"
             )
@@ -275,24 +275,24 @@ class MeetingSession:
 
     async def _connect(self) -> socket.socket:
         """Return a connection to the first of the point's IP addresses that answers. Raises OSError or NetworkError."""
-        answer = self._names.look_up(self.point)
-        while not answer.done():
+        lookup = self._resolver.look_up(self.point)
+        while not lookup.done():
             await self._is_looked_up.wait()
             self._is_looked_up.clear()
-        if answer.exception() and not outgoing_address():
+        if lookup.exception() and not outgoing_address():
             raise NetworkError(_NO_ROUTE)
         failure: Exception = NetworkError("its name has no address")
-        for self._proxy in answer.result():
+        for self._proxy in lookup.result():
             for port in dict.fromkeys((self._source_port, 0)):
                 try:
-                    return await _connection(self._proxy, port)
+                    return await _open_connection(self._proxy, port)
                 except OSError as error:
                     failure = error
                     if error.errno not in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES):
                         break
         raise failure
 
-    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Handle frames and send keep-alives while the connection is needed.
 
         Raises OSError, NetworkError or PeerError.
@@ -300,10 +300,10 @@ class MeetingSession:
         parser = frames.Parser()
         writer.write(frames.encode(frames.Hello()))
         is_answer_due, sent_at = True, time.perf_counter()
-        while self._registers or self._questions or time.perf_counter() < self._asked_at + HANG_UP_S:
-            left_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.perf_counter()
+        while self._registers or self._pending_requests or time.perf_counter() < self._last_request_at + HANG_UP_S:
+            remaining_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.perf_counter()
             try:
-                async with asyncio.timeout(left_s):
+                async with asyncio.timeout(remaining_s):
                     data = await reader.read(1_024)
             except TimeoutError:
                 if is_answer_due:
@@ -324,26 +324,26 @@ class MeetingSession:
         if not isinstance(frame, frames.Challenge) or frame.magic != frames.MAGIC:
             raise PeerError("MALFORMED", "no challenge of this version")
         self._proof = prove(self._keys.secret, frame.key)
-        self._writer, self._seen = writer, frames.address_of(frame.seen)
+        self._writer, self._observed_address = writer, frames.unpack_address(frame.seen)
         if self._registers:
             self._send(frames.Register(self._keys.public, self._proof))
         else:
             self._is_lost = False
-        for question in self._questions.values():
-            self._send(question.frame)
+        for request in self._pending_requests.values():
+            self._send(request.frame)
 
     def _on_frame(self, frame: frames.Frame, source_port: int) -> None:
         match frame:
             case frames.Accepted() if self._registers and not self.is_registered:
                 self.is_registered, self._is_lost = True, False
-                self._report(Registered(self._seen))
+                self._report(Registered(self._observed_address))
             case frames.Introduction():
                 self._on_introduction(frame, source_port)
             case frames.RelayOffer(token) if self._tokens.pop(token.hex(), None):
-                self._questions = {
-                    number: question
-                    for number, question in self._questions.items()
-                    if question.frame != frames.RelayRequest(number, token)
+                self._pending_requests = {
+                    number: request
+                    for number, request in self._pending_requests.items()
+                    if request.frame != frames.RelayRequest(number, token)
                 }
                 self._report(RelayWanted(token.hex(), self._proxy))
             case frames.Refusal(number, code):
@@ -351,34 +351,34 @@ class MeetingSession:
                 self._fail(number, name, reason.format(self.point))
 
     def _on_introduction(self, frame: frames.Introduction, source_port: int) -> None:
-        if question := self._questions.pop(frame.number, None):
-            peer = question.peer
-        elif not frame.number and self.is_registered and self._incoming.take(time.perf_counter()):
+        if request := self._pending_requests.pop(frame.number, None):
+            peer = request.peer
+        elif not frame.number and self.is_registered and self._incoming_call_limit.take(time.perf_counter()):
             peer = frame.peer
         else:
             return
         token = frame.token.hex()
         self._tokens[token] = peer
         self._loop.call_later(DEFAULTS.token_s, self._tokens.pop, token, None)
-        self._report(Introduced(token, peer, frames.address_of(frame.place), bool(frame.number), source_port))
+        self._report(Introduced(token, peer, frames.unpack_address(frame.place), bool(frame.number), source_port))
 
 
-async def _connection(address: str, source_port: int) -> socket.socket:
+async def _open_connection(address: str, source_port: int) -> socket.socket:
     """Return a connection to IP:PORT from a port that other sockets use too. Raises OSError."""
     host, _, port = address.rpartition(":")
-    family, kind, _, _, place = socket.getaddrinfo(
+    family, kind, _, _, sockaddr = socket.getaddrinfo(
         host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
     )[0]
-    made = socket.socket(family, kind, socket.IPPROTO_TCP)
+    sock = socket.socket(family, kind, socket.IPPROTO_TCP)
     try:
-        made.setblocking(False)
-        share_port(made)
+        sock.setblocking(False)
+        share_port(sock)
         # Close by a reset: TIME_WAIT would block the next connection, which has the same ports and addresses.
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
-        made.bind(("", source_port))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
+        sock.bind(("", source_port))
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            await asyncio.get_running_loop().sock_connect(made, place)
+            await asyncio.get_running_loop().sock_connect(sock, sockaddr)
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock

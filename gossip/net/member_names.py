@@ -31,40 +31,48 @@ class MemberNames:
     """Versions and names, by the members' public keys."""
 
     def __init__(self) -> None:
-        self._own: dict[bytes, Claim] = {}  # from the greeting on our own link
-        self._listed: dict[bytes, dict[bytes, Claim]] = {}  # by the member that lists them
+        self._direct_claims: dict[bytes, Claim] = {}  # from the greeting on our own link
+        self._peer_claims: dict[bytes, dict[bytes, Claim]] = {}  # by the member that lists them
 
     def on_greeting(self, peer: bytes, greeting: Greeting) -> None:
-        self._own[peer] = Claim(greeting.version, greeting.name)
+        self._direct_claims[peer] = Claim(greeting.version, greeting.name)
 
     def on_list(self, peer: bytes, greetings: Greetings) -> None:
-        self._listed[peer] = {key: Claim(version, name) for key, version, name in greetings.members}
+        self._peer_claims[peer] = {key: Claim(version, name) for key, version, name in greetings.members}
 
-    def of(self, key: bytes) -> Claim | None:
+    def lookup(self, key: bytes) -> Claim | None:
         """Return the member's own claim, else the most common one among its peers; None if there is no claim."""
         claims = self._claims(key)
         return Counter([claim for claim in claims if claim.name] or claims).most_common(1)[0][0] if claims else None
 
     def may_be_called(self, key: bytes, name: str) -> bool:
         """Return whether any claim gives this member `name`, or a name that looks like it."""
-        return any(claim.name and _outline(claim.name) == _outline(name) for claim in self._claims(key))
+        return any(claim.name and _normalise(claim.name) == _normalise(name) for claim in self._claims(key))
 
     def is_confirmed(self, key: bytes, name: str, trusted: bytes) -> bool:
         """Return whether the member itself sent exactly this name, to us or to the node with the key `trusted`."""
-        own = self._own.get(key)
-        claim = own if own is not None and own.version else self._listed.get(trusted, {}).get(key)
+        direct_claim = self._direct_claims.get(key)
+        claim = (
+            direct_claim
+            if direct_claim is not None and direct_claim.version
+            else self._peer_claims.get(trusted, {}).get(key)
+        )
         return claim is not None and claim.name == name
 
     def _claims(self, key: bytes) -> list[Claim]:
-        own = self._own.get(key)
-        listed = [claims[key] for claims in self._listed.values() if key in claims]
-        if own is None:
-            return listed
+        direct_claim = self._direct_claims.get(key)
+        peer_claims = [claims[key] for claims in self._peer_claims.values() if key in claims]
+        if direct_claim is None:
+            return peer_claims
         # An older member sends no greeting, but its peers may know its name.
-        return [own] if own.version else [own, *(claim for claim in listed if not claim.version)]
+        return (
+            [direct_claim]
+            if direct_claim.version
+            else [direct_claim, *(claim for claim in peer_claims if not claim.version)]
+        )
 
 
-def _outline(name: str) -> str:
+def _normalise(name: str) -> str:
     """Normalise a name so that most lookalikes, which differ in case, spaces, accents or alphabet, compare equal."""
-    letters = (sign for sign in unicodedata.normalize("NFKD", name) if unicodedata.category(sign)[0] not in "MZ")
+    letters = (char for char in unicodedata.normalize("NFKD", name) if unicodedata.category(char)[0] not in "MZ")
     return "".join(letters).casefold().translate(_LOOKALIKES)

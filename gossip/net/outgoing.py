@@ -19,9 +19,9 @@ from gossip.errors import NetworkError
 from gossip.net import tcp
 from gossip.net.accepting import LINGER_S
 from gossip.net.attempts import Detour
-from gossip.net.calls import Accept, Calls, Connect, Step
+from gossip.net.calls import Accept, CallAction, Calls, Connect
 from gossip.net.credentials import Credentials
-from gossip.net.dialing import DialedLink, Trial
+from gossip.net.dialing import AddressProbe, DialedLink
 from gossip.net.incoming import Incoming
 from gossip.net.name_lookup import NameLookup
 from gossip.net.security import OTHER_KEY_CODES, Welcome
@@ -64,9 +64,9 @@ class Outgoing:
         self.source = SourcePort()
         self.calls = Calls(context.keys, self.source.port, wake)
         self.links: list[DialedLink] = []
-        self._newest: dict[bytes, DialedLink] = {}  # by peer: the link that has come up last
-        self._trials: list[Trial] = []
-        self._names = NameLookup(wake)
+        self._newest_links: dict[bytes, DialedLink] = {}  # by peer: the link that has come up last
+        self._probes: list[AddressProbe] = []
+        self._resolver = NameLookup(wake)
 
     def dial(self, peer: bytes, address: str, now: float, connect_s: float = DIAL_PATIENCE_S) -> list[WireEvent]:
         """Start dialing `peer`, unless it is linked or already being dialed."""
@@ -77,7 +77,7 @@ class Outgoing:
             return self._connect(peer, address, None, now, connect_s)
         try:
             self._check_may_dial(peer, now)
-            self.calls.call(peer, address, now, is_trial=False)
+            self.calls.call(peer, address, now, is_probe=False)
         except NetworkError as error:
             return [LinkRefused(peer, address, "CANNOT_DIAL", str(error))]
         return []
@@ -97,23 +97,23 @@ class Outgoing:
         return self._connect(peer, address, way, now)
 
     def try_address(self, peer: bytes, address: str, now: float) -> list[WireEvent]:
-        if len(self._trials) + self.calls.count(is_trial=True) >= TRIALS_MAX:
+        if len(self._probes) + self.calls.count(is_probe=True) >= TRIALS_MAX:
             return [AddressTried(peer, address, "CANNOT_DIAL")]
         if not meeting_point_of(address):
-            return self._try(peer, address, None, now)
+            return self._start_probe(peer, address, None, now)
         try:  # a link with that peer may have the only pair of ports that a punch can use
-            self.calls.call(peer, address, now, is_trial=True, may_punch=not self._is_up(peer))
+            self.calls.call(peer, address, now, is_probe=True, may_punch=not self._is_up(peer))
         except NetworkError:
             return [AddressTried(peer, address, "CANNOT_DIAL")]
         return []
 
     def send(self, peer: bytes, frames: Sequence[bytes]) -> bool | None:
         """Queue a message. Return whether it was queued, or None if `peer` has no outgoing link."""
-        link = self._newest.get(peer)
+        link = self._newest_links.get(peer)
         return link.send(frames) if link is not None else None
 
     def welcome_from(self, peer: bytes) -> Welcome | None:
-        link = self._newest.get(peer)
+        link = self._newest_links.get(peer)
         return link.welcome if link is not None else None
 
     def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
@@ -126,24 +126,24 @@ class Outgoing:
         for link in list(self.links):
             if not link.is_over:  # an earlier iteration may have closed it as redundant
                 yield from self._poll_link(link, ready, now)
-        for trial in list(self._trials):
-            if (tried := trial.outcome(now)) is not None:
-                self._trials.remove(trial)
-                trial.close(0)
-                if not self.calls.goes_on(tried, now):
-                    yield tried
-        for step in self.calls.poll(now):
-            yield from self._follow(step, now)
+        for probe in list(self._probes):
+            if (result := probe.outcome(now)) is not None:
+                self._probes.remove(probe)
+                probe.close(0)
+                if not self.calls.goes_on(result, now):
+                    yield result
+        for action in self.calls.poll(now):
+            yield from self._run_action(action, now)
 
     def next_deadline(self) -> float:
-        waiting: list[DialedLink | Trial] = [*(link for link in self.links if not link.is_up), *self._trials]
-        return min((one.deadline for one in waiting), default=math.inf)
+        attempts: list[DialedLink | AddressProbe] = [*(link for link in self.links if not link.is_up), *self._probes]
+        return min((attempt.deadline for attempt in attempts), default=math.inf)
 
     def close(self, now: float) -> None:
         """Close all outgoing links. Queued messages get LINGER_S to be sent."""
         self.calls.close()
-        while self._trials:
-            self._trials.pop().close(0)
+        while self._probes:
+            self._probes.pop().close(0)
         for link in list(self.links):
             self._drop(link, LINGER_S if link.is_up else 0, now)
         self.source.close()
@@ -166,48 +166,48 @@ class Outgoing:
             yield event
 
     def _on_up(self, link: DialedLink, now: float) -> None:
-        self._credentials.start_over(link.peer)
+        self._credentials.reset(link.peer)
         self.calls.cancel(link.peer)
         if not link.is_over:
-            self._newest[link.peer] = link
+            self._newest_links[link.peer] = link
             for other in [other for other in self.links if other.peer == link.peer and not other.is_connected]:
                 self._drop(other, 0, now)
 
     def _on_refused(self, link: DialedLink, refusal: LinkRefused, now: float) -> list[WireEvent]:
         if self.calls.goes_on(refusal, now):
             return []
-        if refusal.code not in OTHER_KEY_CODES or not self._credentials.turn_key(link.peer):
-            self._credentials.start_over(link.peer)
+        if refusal.code not in OTHER_KEY_CODES or not self._credentials.try_earlier_key(link.peer):
+            self._credentials.reset(link.peer)
             return [refusal]
         # A hole punch can only be retried after a new introduction, and will then use the earlier key.
         return [refusal] if _is_introduced(link) else self.dial(link.peer, link.address, now)
 
-    def _follow(self, step: Step, now: float) -> list[WireEvent]:
+    def _run_action(self, action: CallAction, now: float) -> list[WireEvent]:
         """Carry out the next action of a call at a meeting point."""
-        match step:
+        match action:
             case Accept():
-                return self._accept(step, now)
+                return self._accept(action, now)
             case Connect(peer, address, way, is_trial=True):
-                return self._try(peer, address, way, now)
+                return self._start_probe(peer, address, way, now)
             case Connect(peer, address, way) if not self._is_up(peer):
                 return self._connect(peer, address, way, now)
             case Connect(peer):
                 self.calls.cancel(peer)
                 return []
             case LinkRefused(peer=peer):
-                self._credentials.start_over(peer)
-        return [step]
+                self._credentials.reset(peer)
+        return [action]
 
     def _connect(
         self, peer: bytes, address: str, way: Way | None, now: float, connect_s: float = DIAL_PATIENCE_S
     ) -> list[WireEvent]:
         """Open a link as `way` describes, or by a direct dial of `address` if it is None."""
-        if way is not None and self._incoming.is_punching(way.number):
+        if way is not None and self._incoming.is_punching(way.address):
             way = way._replace(is_idle=True)
         try:
             self._check_may_dial(peer, now)
             hello = self._hello_for(peer)
-            target = way or self._names.look_up(tcp.checked_address(address))
+            target = way or self._resolver.look_up(tcp.checked_address(address))
             is_member = self._credentials.keys is not None
             link = DialedLink(
                 self._context, peer, address, target, now, self._detour, self.source, hello, is_member, connect_s
@@ -218,37 +218,39 @@ class Outgoing:
         self.links.append(link)
         return []
 
-    def _try(self, peer: bytes, address: str, way: Way | None, now: float) -> list[WireEvent]:
+    def _start_probe(self, peer: bytes, address: str, way: Way | None, now: float) -> list[WireEvent]:
         try:
-            target = way or self._names.look_up(tcp.checked_address(address))
-            trial = Trial(self._context, peer, address, target, now, self._detour)
+            target = way or self._resolver.look_up(tcp.checked_address(address))
+            probe = AddressProbe(self._context, peer, address, target, now, self._detour)
         except (NetworkError, zmq.ZMQError):
-            tried = AddressTried(peer, address, "CANNOT_DIAL")
-            return [] if self.calls.goes_on(tried, now) else [tried]
-        self._trials.append(trial)
+            result = AddressTried(peer, address, "CANNOT_DIAL")
+            return [] if self.calls.goes_on(result, now) else [result]
+        self._probes.append(probe)
         return []
 
     def _accept(self, accept: Accept, now: float) -> list[WireEvent]:
-        ours = (link for link in self.links if not link.is_up and not link.way.is_idle)
-        if any(link.way.punches(accept.way.number) for link in ours):
+        pending_links = (link for link in self.links if not link.is_up and not link.way.is_idle)
+        if any(link.way.is_punch_to(accept.way.address) for link in pending_links):
             return []
-        return self._incoming.answer(accept.peer, accept.way, accept.host, now)
+        return self._incoming.accept_peer(accept.peer, accept.way, accept.host, now)
 
     def _check_may_dial(self, peer: bytes, now: float) -> None:
         """Raise NetworkError if `peer` is this node or is blocked, or if too many links are open."""
         if peer == self._context.keys.public:
             raise NetworkError("this key is our own")
-        if refused_s := self._context.guard.refused_for(peer, now):
+        if refused_s := self._context.guard.blocked_seconds_left(peer, now):
             raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
-        if len(self.links) + self.calls.count(is_trial=False) >= LINKS_DIALED_MAX:
+        if len(self.links) + self.calls.count(is_probe=False) >= LINKS_DIALED_MAX:
             raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
 
     def _drop(self, link: DialedLink, linger_s: float, now: float) -> None:
         self.links.remove(link)
         link.end(linger_s, now)
-        if self._newest.get(link.peer) is link:
-            del self._newest[link.peer]
-            self._newest.update((other.peer, other) for other in self.links if other.peer == link.peer and other.is_up)
+        if self._newest_links.get(link.peer) is link:
+            del self._newest_links[link.peer]
+            self._newest_links.update(
+                (other.peer, other) for other in self.links if other.peer == link.peer and other.is_up
+            )
 
 
 def _is_introduced(link: DialedLink) -> bool:
@@ -256,4 +258,4 @@ def _is_introduced(link: DialedLink) -> bool:
 
     A punch arranged by a meeting point has that point's address instead.
     """
-    return link.way.punches(link.address)
+    return link.way.is_punch_to(link.address)

@@ -21,25 +21,25 @@ _BYTE, _WORD, _SHIFT_RIGHT, _IF_EQUAL, _RETURN = 0x30, 0x20, 0x74, 0x15, 0x06
 _Instruction = tuple[int, int, int, int]  # code, jumps if true and if false, operand
 
 
-def ignore(listening: socket.socket, networks: Iterable[str]) -> None:
+def ignore(listener: socket.socket, networks: Iterable[str]) -> None:
     """Ignore new connections from these IP addresses or networks, and from no others. Raises OSError."""
     if sys.platform != "linux":
         return
-    blocks = [_drop(ipaddress.ip_network(network)) for network in list(networks)[:NETWORKS_MAX]]
-    if not blocks:
-        listening.setsockopt(socket.SOL_SOCKET, _DETACH, 0)
+    rules = [_drop_rule(ipaddress.ip_network(network)) for network in list(networks)[:NETWORKS_MAX]]
+    if not rules:
+        listener.setsockopt(socket.SOL_SOCKET, _DETACH, 0)
         return
-    program = [*(instruction for block in blocks for instruction in block), (_RETURN, 0, 0, 0xFFFFFFFF)]
+    program = [*(instruction for rule in rules for instruction in rule), (_RETURN, 0, 0, 0xFFFFFFFF)]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
-    listening.setsockopt(socket.SOL_SOCKET, _ATTACH, struct.pack("HP", len(program), ctypes.addressof(code)))
+    listener.setsockopt(socket.SOL_SOCKET, _ATTACH, struct.pack("HP", len(program), ctypes.addressof(code)))
 
 
-def _drop(network: ipaddress.IPv4Network | ipaddress.IPv6Network) -> list[_Instruction]:
+def _drop_rule(network: ipaddress.IPv4Network | ipaddress.IPv6Network) -> list[_Instruction]:
     """Return BPF instructions that drop packets from an IPv4 address or an IPv6 /64, and fall through for others."""
-    source, words = (12, 1) if network.version == 4 else (8, 2)
+    source_offset, words = (12, 1) if network.version == 4 else (8, 2)
     address = network.network_address.packed
-    block: list[_Instruction] = [(_RETURN, 0, 0, 0)]
+    rule: list[_Instruction] = [(_RETURN, 0, 0, 0)]
     for word in reversed(range(words)):
         expected = int.from_bytes(address[4 * word : 4 * word + 4], "big")
-        block[:0] = [(_WORD, 0, 0, _IP_HEADER + source + 4 * word), (_IF_EQUAL, 0, len(block), expected)]
-    return [(_BYTE, 0, 0, _IP_HEADER), (_SHIFT_RIGHT, 0, 0, 4), (_IF_EQUAL, 0, len(block), network.version), *block]
+        rule[:0] = [(_WORD, 0, 0, _IP_HEADER + source_offset + 4 * word), (_IF_EQUAL, 0, len(rule), expected)]
+    return [(_BYTE, 0, 0, _IP_HEADER), (_SHIFT_RIGHT, 0, 0, 4), (_IF_EQUAL, 0, len(rule), network.version), *rule]

@@ -76,7 +76,7 @@ class KeyPair:
     def from_secret(cls, secret: bytes) -> KeyPair:
         return cls(z85.decode(zmq.curve_public(z85.encode(secret))), secret)
 
-    def derived(self, purpose: bytes) -> bytes:
+    def derive_secret(self, purpose: bytes) -> bytes:
         """Derive a 32-byte secret for `purpose`, which does not reveal the node's secret key."""
         return hmac.digest(self.secret, purpose, "sha256")
 
@@ -182,7 +182,7 @@ def _mac(key: bytes, dialer: bytes, listener: bytes) -> bytes:
     return hmac.digest(key, dialer + listener, "sha256")
 
 
-def make_hello(permit: Permit, own: bytes, peer: bytes, spec: bytes, address: str) -> bytes:
+def make_hello(permit: Permit, own_key: bytes, peer: bytes, spec: bytes, address: str) -> bytes:
     """Encode a hello, which is valid only between these two public keys.
 
     Args:
@@ -193,7 +193,7 @@ def make_hello(permit: Permit, own: bytes, peer: bytes, spec: bytes, address: st
         address: Where the dialer listens, or "".
     """
     text = address.encode("ascii")
-    mac = _mac(permit.key, own, peer)
+    mac = _mac(permit.key, own_key, peer)
     return _OUR_PREFIX + _HELLO.pack(permit.permit_id, permit.expiry, mac, spec_hash(spec), len(text)) + text
 
 
@@ -213,12 +213,12 @@ def parse_hello(frame: bytes) -> Hello:
     return Hello(permit_id, expiry, mac, spec, address)
 
 
-def routing_id_with(greeting: Greeting) -> bytes:
+def make_routing_id(greeting: Greeting) -> bytes:
     """Return a unique routing id that carries `greeting`, for a dialing socket. ZeroMQ allows 255 bytes."""
     return _MAGIC + secrets.token_bytes(_UNIQUE_BYTES) + encode_greeting(greeting)
 
 
-def greeting_in(routing_id: bytes) -> Greeting:
+def parse_routing_id(routing_id: bytes) -> Greeting:
     """Return the greeting in a dialer's routing id; NO_GREETING if there is none that can be read."""
     if routing_id.startswith(_MAGIC):
         with contextlib.suppress(PeerError):
@@ -312,25 +312,25 @@ class HelloVerifier:
             hello = parse_hello(frame)
         except PeerError as error:
             return HelloRefusal(error.code, str(error).removeprefix(f"{error.code}: "))
-        swarm_key = self._key_of(hello, peer)
+        swarm_key = self._matching_swarm_key(hello, peer)
         if isinstance(swarm_key, HelloRefusal):
             return swarm_key
-        late_s = self.wall_clock() - hello.expiry
-        if late_s > CLOCK_SKEW_S:
+        expired_for_s = self.wall_clock() - hello.expiry
+        if expired_for_s > CLOCK_SKEW_S:
             return HelloRefusal(
                 "TICKET_EXPIRED",
-                f"it expired {late_s:.0f} s ago by this member's clock; ask a member for a new ticket",
+                f"it expired {expired_for_s:.0f} s ago by this member's clock; ask a member for a new ticket",
             )
         if hello.spec_hash not in (NO_SPEC, self.spec_hash, self.file_hash):
-            of_backbone = f", whose backbone is {self.backbone}" if self.backbone else ""
+            backbone_note = f", whose backbone is {self.backbone}" if self.backbone else ""
             return HelloRefusal(
                 "BAD_SPEC",
-                f"experiment {hello.spec_hash.hex()} is not this swarm's {self.spec_hash.hex()}{of_backbone}; "
+                f"experiment {hello.spec_hash.hex()} is not this swarm's {self.spec_hash.hex()}{backbone_note}; "
                 "join without a spec and the swarm sends its own",
             )
         return Admitted(peer, hello.address, hello.spec_hash != self.spec_hash, swarm_key)
 
-    def _key_of(self, hello: Hello, peer: bytes) -> bytes | HelloRefusal:
+    def _matching_swarm_key(self, hello: Hello, peer: bytes) -> bytes | HelloRefusal:
         """Return the swarm's key that the hello's permit was made with, if that admits `peer`."""
 
         def is_made_with(swarm_key: bytes) -> bool:
@@ -343,8 +343,10 @@ class HelloVerifier:
             if is_made_with(earlier.key):
                 return earlier.key if self.keys.may_use(peer, earlier) else HelloRefusal("TICKET_REVOKED", REVOKED)
         # A member that has joined since a ban does not know the keys before it.
-        or_old = ", or from before its owner banned a member" if self.keys.began else ""
-        return HelloRefusal("BAD_TICKET", f"this ticket is not one of this swarm's{or_old}; ask a member for a new one")
+        ban_note = ", or from before its owner banned a member" if self.keys.began else ""
+        return HelloRefusal(
+            "BAD_TICKET", f"this ticket is not one of this swarm's{ban_note}; ask a member for a new one"
+        )
 
 
 def encode_welcome(swarm_key: bytes, spec: bytes, greeting: Greeting | None = None) -> bytes:

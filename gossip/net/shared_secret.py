@@ -46,11 +46,11 @@ class SharedSecret:
 
         Raises NetworkError if `address` is invalid.
         """
-        place = checked_addresses(typed_addresses(address))
-        return mint(self.swarm_key, [(place, self.first_node.public)], now=now)
+        addresses = checked_addresses(typed_addresses(address))
+        return mint(self.swarm_key, [(addresses, self.first_node.public)], now=now)
 
-    def _derive(self, what: str) -> bytes:
-        return hmac.digest(self._text, f"gossip {what} 1".encode(), "sha256")
+    def _derive(self, purpose: str) -> bytes:
+        return hmac.digest(self._text, f"gossip {purpose} 1".encode(), "sha256")
 
 
 def read_shared_secret(path: Path, *, may_create: bool) -> SharedSecret:

@@ -38,7 +38,7 @@ _OPTIONS = {
     zmq.MAXMSGSIZE: BODY_BYTES_MAX + 64,
     zmq.SNDHWM: QUEUE_MESSAGES,
     # No limit: libzmq 4.3.5 aborts the process if a link with a full receive queue is reset and a heartbeat is due
-    # (its issue 4364). `tcp.Inflow` limits the bytes instead.
+    # (its issue 4364). `tcp.BacklogGuard` limits the bytes instead.
     zmq.RCVHWM: 0,
     zmq.IPV6: 1,
     zmq.LINGER: 0,
@@ -52,16 +52,16 @@ HANDSHAKE_FAILURES = (
 )
 
 
-def queue(to: zmq.Socket, frames: Sequence[bytes]) -> bool:
+def queue(socket: zmq.Socket, frames: Sequence[bytes]) -> bool:
     """Hand a message to libzmq without waiting; False if its queue is full. A ROUTER may raise EHOSTUNREACH."""
     for _ in range(2):
         try:
             for frame in frames[:-1]:
-                to.send(frame, _MORE_FRAMES)
-            to.send(frames[-1], _LAST_FRAME)
+                socket.send(frame, _MORE_FRAMES)
+            socket.send(frames[-1], _LAST_FRAME)
             return True
         except zmq.Again:
-            to.get(zmq.EVENTS)  # makes libzmq notice what has left the queue; send alone checks only now and then
+            socket.get(zmq.EVENTS)  # makes libzmq notice what has left the queue; send alone checks only now and then
     return False
 
 
@@ -91,23 +91,23 @@ def messages(source: zmq.Socket, *, is_routed: bool = False) -> Iterator[Message
         source: The socket to read.
         is_routed: Whether it is a ROUTER, which prepends a routing id that was not sent over the network.
     """
-    parts = 0
+    total_frames = 0
     for _ in range(MESSAGES_PER_READ_MAX):
-        if parts > PARTS_PER_READ_MAX or not _has_message(source):
+        if total_frames > PARTS_PER_READ_MAX or not _has_message(source):
             return
         try:
             routing_id = source.recv(zmq.NOBLOCK) if is_routed else b""
             frame = source.recv(zmq.NOBLOCK, copy=False)
         except zmq.Again:
             return
-        kept, count, wire_bytes = [frame], 1, frame_bytes(len(frame))
+        frames, count, wire_bytes = [frame], 1, frame_bytes(len(frame))
         while frame.more:
             frame = source.recv(copy=False)
             count, wire_bytes = count + 1, wire_bytes + frame_bytes(len(frame))
-            if len(kept) < 3:
-                kept.append(frame)
-        parts += count
-        yield Message(routing_id, tuple(kept), count, wire_bytes)
+            if len(frames) < 3:
+                frames.append(frame)
+        total_frames += count
+        yield Message(routing_id, tuple(frames), count, wire_bytes)
 
 
 def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
@@ -123,13 +123,13 @@ def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
 class LinkContext:
     """The state that all links of a node share: its identity, the socket poller, and the traffic counters.
 
-    `kind_of` maps a received message's frames to the kind of traffic under which the ledger counts them.
+    `traffic_kind` maps a received message's frames to the kind of traffic under which the ledger counts them.
     """
 
     def __init__(
-        self, keys: KeyPair, greeting: Greeting, ledger: Ledger, kind_of: Callable[[Sequence[bytes]], str]
+        self, keys: KeyPair, greeting: Greeting, ledger: Ledger, traffic_kind: Callable[[Sequence[bytes]], str]
     ) -> None:
-        self.keys, self.greeting, self.ledger, self._kind_of = keys, greeting, ledger, kind_of
+        self.keys, self.greeting, self.ledger, self._traffic_kind = keys, greeting, ledger, traffic_kind
         self.guard = FloodGuard()
         self.poller = zmq.Poller()
         # not shared, since a context has one ZAP address, and `term` ends all of its sockets
@@ -140,26 +140,26 @@ class LinkContext:
 
         Raises ZMQError if no socket is available.
         """
-        opened = self.zmq_context.socket(kind)
+        socket = self.zmq_context.socket(kind)
         try:
             for option, value in _OPTIONS.items():
-                opened.setsockopt(option, value)
-            opened.curve_publickey = z85.encode(self.keys.public)
-            opened.curve_secretkey = z85.encode(self.keys.secret)
-            monitor = opened.get_monitor_socket(events)
+                socket.setsockopt(option, value)
+            socket.curve_publickey = z85.encode(self.keys.public)
+            socket.curve_secretkey = z85.encode(self.keys.secret)
+            monitor = socket.get_monitor_socket(events)
         except zmq.ZMQError:
-            opened.close(linger=0)  # left open it would keep the context from terminating
+            socket.close(linger=0)  # left open it would keep the context from terminating
             raise
-        self.poller.register(opened, zmq.POLLIN)
+        self.poller.register(socket, zmq.POLLIN)
         self.poller.register(monitor, zmq.POLLIN)
-        return opened, monitor
+        return socket, monitor
 
-    def close(self, opened: zmq.Socket, monitor: zmq.Socket, linger_s: float) -> None:
-        self.poller.unregister(opened)
+    def close(self, socket: zmq.Socket, monitor: zmq.Socket, linger_s: float) -> None:
+        self.poller.unregister(socket)
         self.poller.unregister(monitor)
-        opened.disable_monitor()
+        socket.disable_monitor()
         monitor.close(linger=0)
-        opened.close(linger=int(linger_s * 1000))
+        socket.close(linger=int(linger_s * 1000))
 
     def receive(self, peer: bytes, message: Message) -> FramesReceived | FramesDropped:
         """Accept one frame (control) or two (payload), each within its limit. Anything else is dropped, with a code."""
@@ -170,7 +170,7 @@ class LinkContext:
         if any(size > limit for size, limit in zip(sizes, limits, strict=True)):
             return self.drop(peer, message, "TOO_LARGE")
         frames = message.bodies()
-        self.ledger.record("received", self._kind_of(frames), message.wire_bytes)
+        self.ledger.record("received", self._traffic_kind(frames), message.wire_bytes)
         return FramesReceived(peer, frames)
 
     def drop(self, peer: bytes | None, message: Message, code: str) -> FramesDropped:

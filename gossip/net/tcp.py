@@ -31,18 +31,18 @@ IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 def checked_address(text: str) -> str:
     """Return `text` if it has the form HOST:PORT, with an IPv6 host in brackets. Raises NetworkError."""
     if not is_address(text):
-        raise NetworkError(f"address {_shown(text)}: expected {ADDRESS_EXPECTED}")
+        raise NetworkError(f"address {_quote_truncated(text)}: expected {ADDRESS_EXPECTED}")
     return text
 
 
 def checked_addresses(text: str) -> str:
     """Return `text` if it is one address or several with commas between. Raises NetworkError."""
     if not are_addresses(text):
-        raise NetworkError(f"address {_shown(text)}: expected {ADVERTISE_EXPECTED}")
+        raise NetworkError(f"address {_quote_truncated(text)}: expected {ADVERTISE_EXPECTED}")
     return text
 
 
-def _shown(text: str) -> str:
+def _quote_truncated(text: str) -> str:
     return f"{text!r}" if len(text) <= 80 else f"{text[:80]!r}... ({len(text)} characters)"
 
 
@@ -65,9 +65,9 @@ def host_text(ip: IPAddress) -> str:
     return f"[{ip}]" if ip.version == 6 else str(ip)
 
 
-def number_of(place: tuple) -> str:
+def number_of(sockaddr: tuple) -> str:
     """Format a socket address as IP:PORT, without its interface, whose name is valid on this machine only."""
-    return f"{host_text(parse_ip(place[0]))}:{place[1]}"
+    return f"{host_text(parse_ip(sockaddr[0]))}:{sockaddr[1]}"
 
 
 def is_number(text: str) -> bool:
@@ -105,19 +105,19 @@ def shared(fd: int) -> Iterator[socket.socket]:
     """
     duplicate = socket.dup(fd)
     try:
-        ours = socket.socket(fileno=duplicate)
+        sock = socket.socket(fileno=duplicate)
     except OSError:
         socket.close(duplicate)
         raise
-    with ours:
-        yield ours
+    with sock:
+        yield sock
 
 
 def connection_of(fd: int) -> Connection | None:
     """Return the connection that has the descriptor `fd` now; None if it is closed or no connected socket."""
     try:
-        with shared(fd) as ours:
-            return Connection(fd, ours.getsockname(), ours.getpeername())
+        with shared(fd) as sock:
+            return Connection(fd, sock.getsockname(), sock.getpeername())
     except OSError:
         return None
 
@@ -129,9 +129,9 @@ def seen(connection: Connection | None) -> str:
 
 def write(connection: Connection, data: bytes) -> None:
     """Send a few bytes over a new connection that libzmq owns, unless it is closed already."""
-    with contextlib.suppress(OSError), shared(connection.fd) as ours:
-        if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
-            ours.send(data)
+    with contextlib.suppress(OSError), shared(connection.fd) as sock:
+        if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
+            sock.send(data)
 
 
 def cut(connection: Connection) -> None:
@@ -139,16 +139,16 @@ def cut(connection: Connection) -> None:
 
     The duplicate is made first and checked second: a connection that reuses the number in between is never closed.
     """
-    with contextlib.suppress(OSError), shared(connection.fd) as ours:  # OSError: already gone
-        if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
-            end_zmq_connection(ours)
+    with contextlib.suppress(OSError), shared(connection.fd) as sock:  # OSError: already gone
+        if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
+            end_zmq_connection(sock)
 
 
 def received_bytes(connection: Connection) -> int:
     """Return the bytes received over a connection; 0 if it is closed, or the system does not report it (Linux does)."""
-    with contextlib.suppress(OSError), shared(connection.fd) as ours:
-        if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
-            return bytes_received(ours)
+    with contextlib.suppress(OSError), shared(connection.fd) as sock:
+        if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
+            return bytes_received(sock)
     return 0
 
 
@@ -159,7 +159,7 @@ def missing_guards() -> str:
     return "the guards against endless messages and floods of connections need Linux, and are off on this system"
 
 
-class Inflow:
+class BacklogGuard:
     """Closes a connection whose unread bytes pile up, because a message never ends or too many arrive.
 
     libzmq keeps the frames of a message until the last one is there. It limits the size of each, not their number, so
@@ -169,32 +169,32 @@ class Inflow:
     def __init__(self, connection: Connection | None, now: float) -> None:
         self.connection = connection
         self._unread = 0.0  # bytes at the last check, less those read since
-        self._at, self._received = now, 0
-        self._check_at = now
+        self._last_check_at, self._received = now, 0
+        self._next_check_at = now
         close_in_forks(self)
 
     def descriptor(self) -> int:
         """Return the connection's file descriptor, or -1 once libzmq has closed it."""
-        known = self.connection
-        return known.fd if known is not None and connection_of(known.fd) == known else -1
+        connection = self.connection
+        return connection.fd if connection is not None and connection_of(connection.fd) == connection else -1
 
     def on_message(self, wire_bytes: int) -> None:
         self._unread -= wire_bytes
 
-    def is_endless(self, now: float, *, is_known: bool) -> bool:
+    def close_if_overflowing(self, now: float, *, is_known: bool) -> bool:
         """Close the connection if too many bytes are unread, and return whether it was closed.
 
         Args:
             now: Monotonic time in seconds. The check runs at most every CHECK_EVERY_S.
             has_hello: Whether the peer has sent its hello. Until then the limit is lower, since a hello is short.
         """
-        if now < self._check_at or self.connection is None:
+        if now < self._next_check_at or self.connection is None:
             return False
-        self._check_at = now + CHECK_EVERY_S
+        self._next_check_at = now + CHECK_EVERY_S
         received = received_bytes(self.connection)
-        heartbeats = 2 * HEARTBEAT_BYTES * (now - self._at)
+        heartbeats = 2 * HEARTBEAT_BYTES * (now - self._last_check_at)
         self._unread = max(0.0, self._unread + received - self._received - heartbeats)
-        self._at, self._received = now, received
+        self._last_check_at, self._received = now, received
         if self._unread <= (UNFINISHED_BYTES_MAX if is_known else CONTROL_BYTES_MAX):
             return False
         cut(self.connection)

@@ -30,7 +30,7 @@ _HEAD = struct.Struct("!B8s8s32sIB")  # version, swarm id, ticket id, ticket key
 _CHECKSUM_BYTES = 4
 # Text that people copy along with a ticket, to be removed: the command before it, its other options, the line that
 # `gossip ticket` prints below it, and a space as mail encodes it.
-_AROUND = re.compile(r"\A.*\bjoin(=3D|\b)|\s--[a-z].*|\bvalid until\b.*|=20", re.DOTALL)
+_SURROUNDING_TEXT = re.compile(r"\A.*\bjoin(=3D|\b)|\s--[a-z].*|\bvalid until\b.*|=20", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,9 +78,11 @@ def mint(
     if not 1 <= len(seeds) <= SEEDS_MAX:
         raise NetworkError(f"a ticket names 1 to {SEEDS_MAX} members to contact, not {len(seeds)}")
     permit = mint_permit(swarm_key, valid_for_s=valid_for_s, now=now)
-    checked = tuple((checked_addresses(address), key) for address, key in seeds)
-    first = swarm_id(swarm_key)
-    return Ticket(swarm or first, permit.permit_id, permit.key, permit.expiry, checked, swarm not in (b"", first))
+    valid_seeds = tuple((checked_addresses(address), key) for address, key in seeds)
+    derived_id = swarm_id(swarm_key)
+    return Ticket(
+        swarm or derived_id, permit.permit_id, permit.key, permit.expiry, valid_seeds, swarm not in (b"", derived_id)
+    )
 
 
 def swarm_id(swarm_key: bytes) -> bytes:
@@ -96,8 +98,8 @@ def parse_ticket(text: str) -> Ticket:
     """
     if len(text) > TEXT_CHARS_MAX:
         raise NetworkError(f"this ticket is {len(text)} characters long, expected at most {TEXT_CHARS_MAX}")
-    plain = _AROUND.sub("", text.replace("\0", ""))  # NULs: UTF-16 text from standard input
-    letters = re.sub("[^A-Za-z0-9]", "", plain).upper()  # without line breaks, quotation marks and `> `
+    stripped_text = _SURROUNDING_TEXT.sub("", text.replace("\0", ""))  # NULs: UTF-16 text from standard input
+    letters = re.sub("[^A-Za-z0-9]", "", stripped_text).upper()  # without line breaks, quotation marks and `> `
     try:
         raw = base64.b32decode(letters + "=" * (-len(letters) % 8))
     except (binascii.Error, ValueError):

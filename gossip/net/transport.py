@@ -69,7 +69,7 @@ class ZmqTransport:
         ledger: Ledger,
         *,
         advertise: str = "",
-        kind_of: Callable[[Sequence[bytes]], str] = wire.kind_of_frames,
+        traffic_kind: Callable[[Sequence[bytes]], str] = wire.kind_of_frames,
         clock: Callable[[], float] = time.perf_counter,
         wall_clock: Callable[[], float] = time.time,
         detour: Detour | None = None,
@@ -94,11 +94,11 @@ class ZmqTransport:
         """
         self.key = keys.public
         advertise = typed_addresses(advertise)
-        self.address = self._own = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
-        self._mapped = ""
+        self.address = self._local_address = tcp.checked_addresses(advertise) if advertise not in ("", NONE) else ""
+        self._mapped_address = ""
         self._points: list[str] = []  # meeting points at which we register
-        self._says_where_it_listens = not advertise
-        self._addresses_at = math.inf  # when to check this machine's addresses again
+        self._advertises_listener = not advertise
+        self._next_address_check_at = math.inf  # when to check this machine's addresses again
         self.endpoint = ""  # tcp://HOST:PORT as bound, once we listen
         self.dropped: Counter[str] = Counter()  # everything ever dropped, by code
         self._clock = clock
@@ -107,7 +107,7 @@ class ZmqTransport:
         self._spec = b""
 
         greeting = Greeting(version=__version__, name=name, rule=rule, codec=codec)
-        self._context = LinkContext(keys, greeting, ledger, kind_of)
+        self._context = LinkContext(keys, greeting, ledger, traffic_kind)
         self._incoming = Incoming(self._context)
         self._outgoing = Outgoing(
             self._context,
@@ -122,7 +122,7 @@ class ZmqTransport:
         self._inputs: list[WireEvent] = []
         self._drops: Counter[tuple[bytes | None, str]] = Counter()
         self._watched: dict[int, Callable[[], object]] = {}
-        self._soon: deque[Callable[[], object]] = deque()
+        self._callbacks: deque[Callable[[], object]] = deque()
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_reader.setblocking(False)
         self._wake_writer.setblocking(False)
@@ -132,7 +132,7 @@ class ZmqTransport:
 
     def derived_secret(self, purpose: bytes) -> bytes:
         """Derive a 32-byte secret for `purpose` from this node's secret key."""
-        return self._context.keys.derived(purpose)
+        return self._context.keys.derive_secret(purpose)
 
     def use_permit(self, permit: Permit, spec: bytes = b"") -> None:
         """Connect with a ticket's permit from now on. An empty spec asks the swarm for its own."""
@@ -155,17 +155,17 @@ class ZmqTransport:
     def listen(self, endpoint: str) -> None:
         """Accept links at tcp://HOST:PORT; port 0 picks a free one. Raises NetworkError."""
         listener = self._incoming.listen(endpoint)
-        if self._says_where_it_listens:
-            self._own = self._address_of(listener)
-            self.address = self._advertised()
-            self._addresses_at = self._clock() + ADDRESSES_EVERY_S
+        if self._advertises_listener:
+            self._local_address = self._listener_addresses(listener)
+            self.address = self._advertised_address()
+            self._next_address_check_at = self._clock() + ADDRESSES_EVERY_S
         self.endpoint = f"tcp://{listener.host}:{listener.port}"
 
     def wait_at(self, points: Sequence[str]) -> None:
         """Register at these meeting points, HOST:PORT each, until `close`, and advertise them. Does not wait."""
         self._points = list(dict.fromkeys([*self._points, *points]))[:MEETING_POINTS_MAX]
-        self._addresses_at = -math.inf
-        self.address = self._advertised()
+        self._next_address_check_at = -math.inf
+        self.address = self._advertised_address()
         self._outgoing.calls.wait_at(self._points)
 
     def meeting_problem(self, timeout_s: float) -> str:
@@ -174,10 +174,10 @@ class ZmqTransport:
         Events that arrive meanwhile are returned by the next `poll`.
         """
         deadline = time.perf_counter() + timeout_s
-        happened = self.poll(0)
-        while self._outgoing.calls.problem() and (left_s := deadline - time.perf_counter()) > 0:
-            happened += self.poll(left_s)
-        self.put_back(happened)
+        events = self.poll(0)
+        while self._outgoing.calls.problem() and (remaining_s := deadline - time.perf_counter()) > 0:
+            events += self.poll(remaining_s)
+        self.put_back(events)
         return self._outgoing.calls.problem()
 
     def meeting_outages(self) -> dict[str, str]:
@@ -189,7 +189,7 @@ class ZmqTransport:
 
         `self.address` includes it after the next `poll`, which returns AddressChanged, or after `wait_at`.
         """
-        self._mapped, self._addresses_at = address, -math.inf
+        self._mapped_address, self._next_address_check_at = address, -math.inf
         self.wake()
 
     # Methods for the engine
@@ -206,18 +206,18 @@ class ZmqTransport:
             address: One of its advertised addresses.
             connect_s: The timeout of the TCP connection alone.
         """
-        self._take(self._outgoing.dial(peer, address, self._clock(), connect_s))
+        self._queue_events(self._outgoing.dial(peer, address, self._clock(), connect_s))
 
     def punch(self, peer: bytes, address: str, dials: bool) -> None:
         """Start hole punching to `peer` at IP:PORT, even while it is being dialed.
 
         `dials` selects the dialing side. There, no event follows if `peer` is linked or a punch is already in progress.
         """
-        self._take(self._outgoing.punch(peer, address, dials, self._clock()))
+        self._queue_events(self._outgoing.punch(peer, address, dials, self._clock()))
 
     def try_address(self, peer: bytes, address: str) -> None:
         """Test whether `peer` answers at `address`, without a link. AddressTried follows within a dial's timeout."""
-        self._take(self._outgoing.try_address(peer, address, self._clock()))
+        self._queue_events(self._outgoing.try_address(peer, address, self._clock()))
         self.wake()  # an IP address needs no lookup: `poll` can go on at once
 
     def hang_up(self, peer: bytes) -> None:
@@ -249,12 +249,12 @@ class ZmqTransport:
         ready = dict(self._context.poller.poll(self._wait_ms(timeout_s)))
         for fd in [fd for fd in self._watched if fd in ready]:
             self._watched[fd]()
-        while self._soon:
-            self._soon.popleft()()
+        while self._callbacks:
+            self._callbacks.popleft()()
         now = self._clock()
-        self._take(self._incoming.poll(ready, now))
-        self._take(self._outgoing.poll(ready, now))
-        if now >= self._addresses_at:
+        self._queue_events(self._incoming.poll(ready, now))
+        self._queue_events(self._outgoing.poll(ready, now))
+        if now >= self._next_address_check_at:
             self._check_addresses(now)
         dropped = [FramesDropped(*source, count) for source, count in self._drops.items()]
         inputs, self._inputs = self._inputs + dropped, []
@@ -268,7 +268,7 @@ class ZmqTransport:
 
     def call_soon(self, action: Callable[[], object]) -> None:
         """Have the next `poll` call `action`. Any thread may call this."""
-        self._soon.append(action)
+        self._callbacks.append(action)
         self.wake()
 
     def watch(self, fd: int, on_readable: Callable[[], object]) -> None:
@@ -299,9 +299,9 @@ class ZmqTransport:
     def _hello_for(self, peer: bytes) -> bytes:
         return make_hello(self._credentials.permit_for(peer), self.key, peer, self._spec, self.address)
 
-    def _take(self, happened: Iterable[WireEvent]) -> None:
+    def _queue_events(self, events: Iterable[WireEvent]) -> None:
         """Pass on only a peer's first LinkUp and last LinkDown, and add up what was dropped."""
-        for event in happened:
+        for event in events:
             match event:
                 case LinkUp(peer=peer):
                     self._links_up[peer] += 1
@@ -319,7 +319,7 @@ class ZmqTransport:
                     self._inputs.append(event)
 
     def _cut_off_floods(self) -> None:
-        for verdict in self._context.guard.judge(self._clock()):
+        for verdict in self._context.guard.peers_to_cut_off(self._clock()):
             self._end_links(verdict.peer, 0, verdict.why)
             self._inputs.append(verdict)
 
@@ -330,20 +330,20 @@ class ZmqTransport:
             self._inputs.append(LinkDown(peer, reason))
 
     def _check_addresses(self, now: float) -> None:
-        self._addresses_at = now + ADDRESSES_EVERY_S
-        if self._incoming.listener is not None and self._says_where_it_listens:
-            own = self._address_of(self._incoming.listener)
-            if own and not own.startswith("127."):  # all it has while it is offline
-                self._own = own
-        if (address := self._advertised()) != self.address:
+        self._next_address_check_at = now + ADDRESSES_EVERY_S
+        if self._incoming.listener is not None and self._advertises_listener:
+            local_address = self._listener_addresses(self._incoming.listener)
+            if local_address and not local_address.startswith("127."):  # all it has while it is offline
+                self._local_address = local_address
+        if (address := self._advertised_address()) != self.address:
             self.address = address
             self._inputs.append(AddressChanged(address))
 
-    def _advertised(self) -> str:
-        return with_meeting_points(",".join(filter(None, (self._mapped, self._own))), self._points)
+    def _advertised_address(self) -> str:
+        return with_meeting_points(",".join(filter(None, (self._mapped_address, self._local_address))), self._points)
 
     @staticmethod
-    def _address_of(listener: Listener) -> str:
+    def _listener_addresses(listener: Listener) -> str:
         return joined(f"{host}:{listener.port}" for host in reachable_hosts(listener.host))
 
     def _wait_ms(self, timeout_s: float) -> int:

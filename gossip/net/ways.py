@@ -20,7 +20,7 @@ RETRY_MS = 5
 
 # Hole punching retries up to 200 times a second. These events are not monitored, because libzmq stalls all links while
 # a monitor's queue is full.
-_BUT_RETRIES = zmq.EVENT_ALL & ~(zmq.EVENT_CONNECT_DELAYED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_CLOSED)
+_EVENTS_WITHOUT_RETRIES = zmq.EVENT_ALL & ~(zmq.EVENT_CONNECT_DELAYED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_CLOSED)
 
 
 class Way(NamedTuple):
@@ -30,31 +30,33 @@ class Way(NamedTuple):
     """
 
     route: Route
-    number: str  # IP:PORT of the peer, or of the relay
+    address: str  # IP:PORT of the peer, or of the relay
     source_port: int = 0  # 0: any
     opening: bytes = b""  # tells a relay which link this is
     is_idle: bool = False  # do not connect, because a punch in the opposite direction is using the same ports
 
-    def punches(self, number: str) -> bool:
-        return self.route is Route.PUNCHED and self.number == number
+    def is_punch_to(self, address: str) -> bool:
+        return self.route is Route.PUNCHED and self.address == address
 
     def open(self, context: LinkContext, kind: int) -> tuple[zmq.Socket, zmq.Socket]:
         """Open a socket for this route, and its monitor. Raises ZMQError if the process has no sockets left."""
         if self.route is not Route.PUNCHED:
             return context.open(kind)
-        opened, monitor = context.open(kind, _BUT_RETRIES)
-        opened.reconnect_ivl = RETRY_MS
-        return opened, monitor
+        sock, monitor = context.open(kind, _EVENTS_WITHOUT_RETRIES)
+        sock.reconnect_ivl = RETRY_MS
+        return sock, monitor
 
-    def connect(self, opened: zmq.Socket) -> None:
+    def connect(self, sock: zmq.Socket) -> None:
         """Start connecting the socket. Raises ZMQError if libzmq cannot dial the address."""
         if self.is_idle:
             return
         # Our own address and no wildcard, since BSD lets two sockets share a port only if their addresses differ.
-        host = tcp.host_of(self.number)
-        ours = tcp.source_address(socket.AF_INET6 if ":" in host else socket.AF_INET, host) if self.source_port else ""
-        source = f"{tcp.number_of((ours, self.source_port))};" if ours else ""
-        opened.connect(f"tcp://{source}{self.number}")
+        host = tcp.host_of(self.address)
+        local_ip = (
+            tcp.source_address(socket.AF_INET6 if ":" in host else socket.AF_INET, host) if self.source_port else ""
+        )
+        source = f"{tcp.number_of((local_ip, self.source_port))};" if local_ip else ""
+        sock.connect(f"tcp://{source}{self.address}")
 
     def on_connected(self, connection: tcp.Connection | None) -> None:
         """Send the relay token (`opening`) over a new connection, if there is one.

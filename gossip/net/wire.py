@@ -60,45 +60,48 @@ _KINDS: tuple[type[Message], ...] = (
     messages.IntroductionRequest,
     messages.Introduction,
 )
-_TRAFFIC_OF_MESSAGE: dict[type, str] = {
+_TRAFFIC_BY_MESSAGE: dict[type, str] = {
     **dict.fromkeys((messages.FragmentRequest, messages.WorkRequest), "state"),
     **dict.fromkeys((messages.Holdings, messages.PieceRequest, messages.SharedList, messages.SharedRequest), "data"),
 }
-_TRAFFIC_OF: dict[int, str] = {
+_TRAFFIC_BY_PAYLOAD: dict[int, str] = {
     PayloadKind.FRAGMENT: "state",
     PayloadKind.WORK: "state",
     PayloadKind.PIECE: "data",
     PayloadKind.SHARED: "data",
 }
-_NUMBER_OF = {kind: number for number, kind in enumerate(_KINDS)}
+_NUMBER_BY_KIND = {kind: number for number, kind in enumerate(_KINDS)}
 _FIELDS = {
     kind: {field.name: field.default for field in dataclasses.fields(kind) if field.init}
     for kind in (*_KINDS, messages.Update, messages.Status, Greeting)
 }
 # Fields that are always sent. Later ones are left out where they have their defaults, so that older nodes can read the
 # message. A status had 15 fields in version 0.1.0.
-_REQUIRED = {
+_REQUIRED_FIELD_COUNTS = {
     kind: FIELDS_OF_0_3.get(kind, sum(default is dataclasses.MISSING for default in defaults.values()))
     for kind, defaults in _FIELDS.items()
 } | {messages.Status: 15, Greeting: 3}
 _DEFAULTS = {kind: tuple(defaults.values()) for kind, defaults in _FIELDS.items()}
 _PAYLOAD_KINDS = frozenset(PayloadKind) - {PayloadKind.UNKNOWN}
 _UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # with a number that answers no request
-_UNREADABLE = (ValueError, TypeError, LookupError, RecursionError, msgspec.ValidationError, msgpack.UnpackException)
+_DECODE_ERRORS = (ValueError, TypeError, LookupError, RecursionError, msgspec.ValidationError, msgpack.UnpackException)
 _PACKER = msgpack.Packer()
 _HEADER = struct.Struct("<BB8sIIQII")
 
 
 def encode_message(message: Message) -> bytes:
     """Encode `message` as one control frame. Its size limits were checked when it was constructed."""
-    values: list[Any] = [VERSION, _NUMBER_OF[type(message)], *_values(message)]
+    values: list[Any] = [VERSION, _NUMBER_BY_KIND[type(message)], *_values(message)]
     updates = getattr(message, "updates", None)
     if not updates:
         return msgpack.packb(values)
     parts = [_PACKER.pack_array_header(len(values))]
     for value in values:
         if value is updates:
-            parts += [_PACKER.pack_array_header(len(updates)), *[each.packed or _packed(each) for each in updates]]
+            parts += [
+                _PACKER.pack_array_header(len(updates)),
+                *[update.packed or _pack_update(update) for update in updates],
+            ]
         else:
             parts.append(_PACKER.pack(value))
     return b"".join(parts)
@@ -129,7 +132,7 @@ def decode_message(frame: bytes) -> Message:
         return _build(_KINDS[number], fields) if number < len(_KINDS) else messages.Unknown()
     except PeerError:
         raise
-    except _UNREADABLE as error:
+    except _DECODE_ERRORS as error:
         raise PeerError("DECODE_FAILED", f"control frame: {error!s:.200}") from error
 
 
@@ -170,8 +173,8 @@ def encode_greeting(greeting: Greeting) -> bytes:
 def decode_greeting(data: bytes) -> Greeting:
     """Decode a greeting. Raises PeerError (DECODE_FAILED) if it is invalid."""
     try:
-        return msgspec.convert(_named(Greeting, _list(msgpack.unpackb(data))), Greeting, strict=True)
-    except _UNREADABLE as error:
+        return msgspec.convert(_fields_by_name(Greeting, _require_list(msgpack.unpackb(data))), Greeting, strict=True)
+    except _DECODE_ERRORS as error:
         raise PeerError("DECODE_FAILED", f"greeting: {error!s:.200}") from error
 
 
@@ -179,14 +182,14 @@ def kind_of_message(message: Message) -> str:
     """Return the kind of traffic under which the ledger counts `message`."""
     if isinstance(message, messages.Refusal):
         return kind_of_payload(message.kind)
-    return _TRAFFIC_OF_MESSAGE.get(type(message), "membership")
+    return _TRAFFIC_BY_MESSAGE.get(type(message), "membership")
 
 
 def kind_of_payload(kind: int) -> str:
-    return _TRAFFIC_OF.get(kind, "exchange")
+    return _TRAFFIC_BY_PAYLOAD.get(kind, "exchange")
 
 
-def _packed(update: messages.Update) -> bytes:
+def _pack_update(update: messages.Update) -> bytes:
     """Encode a member update as msgpack, and cache the bytes in it, since most updates are sent many times."""
     status = _values(update.status)
     if len(status) == 17:  # version 0.3.0 sends `scores` and `has_last_scores` together
@@ -200,35 +203,35 @@ def _values(item: Any) -> list[Any]:
     """Return a dataclass's field values in order, without trailing optional fields that have their defaults."""
     kind = type(item)
     values, defaults = [getattr(item, name) for name in _FIELDS[kind]], _DEFAULTS[kind]
-    while len(values) > _REQUIRED[kind] and values[-1] == defaults[len(values) - 1]:
+    while len(values) > _REQUIRED_FIELD_COUNTS[kind] and values[-1] == defaults[len(values) - 1]:
         values.pop()
     return values
 
 
 def _build(kind: type[Message], values: Sequence[Any]) -> Message:
     """Build a message from its field values, with msgspec checking every type."""
-    named = _named(kind, values)
-    if kind is messages.Refusal and type(named["kind"]) is int and named["kind"] not in _PAYLOAD_KINDS:
+    fields = _fields_by_name(kind, values)
+    if kind is messages.Refusal and type(fields["kind"]) is int and fields["kind"] not in _PAYLOAD_KINDS:
         return messages.Unknown()
-    if "updates" in named:
-        named["updates"] = [_update(update) for update in _list(named["updates"])]
-    return msgspec.convert(named, kind, builtin_types=(bytes,), strict=True)
+    if "updates" in fields:
+        fields["updates"] = [_update_fields(update) for update in _require_list(fields["updates"])]
+    return msgspec.convert(fields, kind, builtin_types=(bytes,), strict=True)
 
 
-def _update(values: Any) -> dict[str, Any]:
-    named = _named(messages.Update, _list(values))
-    named["status"] = _named(messages.Status, _list(named["status"]))
-    return named
+def _update_fields(values: Any) -> dict[str, Any]:
+    fields = _fields_by_name(messages.Update, _require_list(values))
+    fields["status"] = _fields_by_name(messages.Status, _require_list(fields["status"]))
+    return fields
 
 
-def _named(kind: type, values: Sequence[Any]) -> dict[str, Any]:
+def _fields_by_name(kind: type, values: Sequence[Any]) -> dict[str, Any]:
     """Return the values by the names of their fields. Values after the last known field are dropped."""
-    if len(values) < _REQUIRED[kind]:
-        raise ValueError(f"{kind.__name__} has {len(values)} fields, expected at least {_REQUIRED[kind]}")
+    if len(values) < _REQUIRED_FIELD_COUNTS[kind]:
+        raise ValueError(f"{kind.__name__} has {len(values)} fields, expected at least {_REQUIRED_FIELD_COUNTS[kind]}")
     return dict(zip(_FIELDS[kind], values, strict=False))
 
 
-def _list(value: Any) -> list[Any]:
+def _require_list(value: Any) -> list[Any]:
     if not isinstance(value, list):
         raise TypeError(f"expected a list, got {type(value).__name__}")
     return value
@@ -245,4 +248,4 @@ def kind_of_frames(frames: Sequence[bytes]) -> str:
     kind = _KINDS[first[2]] if len(first) > 2 and first[2] < len(_KINDS) else messages.Unknown
     if kind is messages.Refusal and len(first) > 3:
         return kind_of_payload(first[3])
-    return _TRAFFIC_OF_MESSAGE.get(kind, "membership")
+    return _TRAFFIC_BY_MESSAGE.get(kind, "membership")

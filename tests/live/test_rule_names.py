@@ -83,7 +83,7 @@ def test_default_names_are_not_sent_and_the_longest_fit() -> None:
         for name in ("a" * msg.RULE_NAME_CHARS_MAX, "b" * msg.RULE_NAME_CHARS_MAX)
     )
     refusal = security.rule_refusal(a, b)
-    assert len(security.routing_id_with(a)) <= 255
+    assert len(security.make_routing_id(a)) <= 255
     assert refusal and security.parse_reply(security.encode_refusal(refusal), b"") == refusal
 
 

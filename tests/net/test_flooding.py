@@ -12,7 +12,7 @@ import pytest
 from loopback import BUSY_S, MakeNode, connect, poll_until
 
 from gossip.net import flooding, packet_filter, tcp
-from gossip.net.flooding import FloodGuard, network_of
+from gossip.net.flooding import FloodGuard, rate_limit_network
 from gossip.net.ledger import message_bytes
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, PeerCutOff
@@ -60,21 +60,21 @@ def test_what_was_under_way_when_we_hung_up_is_no_flood() -> None:
 def test_a_key_is_refused_for_longer_each_time_and_only_that_key() -> None:
     guard, now, refused = FloodGuard(), 0.0, []
     for _ in range(8):
-        guard.on_endless(PEER)
+        guard.on_backlog_overflow(PEER)
         (verdict,) = guard.judge(now)
         refused.append(verdict.refused_s)
-        assert guard.refused_for(PEER, now) == verdict.refused_s and not guard.refused_for(OTHER, now)
+        assert guard.blocked_seconds_left(PEER, now) == verdict.refused_s and not guard.blocked_seconds_left(OTHER, now)
         now += verdict.refused_s
-        assert not guard.refused_for(PEER, now)
+        assert not guard.blocked_seconds_left(PEER, now)
     assert refused == [60, 120, 240, 480, 960, 1920, 3600, 3600]
-    guard.on_endless(PEER)
+    guard.on_backlog_overflow(PEER)
     assert guard.judge(now + 2 * flooding.REFUSED_MAX_S)[0].refused_s == 60, "that was long ago"
 
 
 def test_a_key_that_returns_begins_anew() -> None:
     guard = FloodGuard()
     for _ in range(1_000):
-        guard.on_endless(PEER)
+        guard.on_backlog_overflow(PEER)
     guard.judge(0.0)
     assert guard.may_enter(PEER, HOST, flooding.REFUSED_FIRST_S)
     assert not guard.judge(flooding.REFUSED_FIRST_S)
@@ -107,7 +107,7 @@ def test_new_keys_do_not_help_an_address() -> None:
             assert guard.may_enter(number.to_bytes(32, "big"), HOST, now)
             accepted += 1
         assert not guard.judge(now)
-    burst, per_s = flooding.ADDRESS_S_MAX / flooding.LINK_S, flooding.ADDRESS_SHARE / flooding.LINK_S
+    burst, per_s = flooding.ADDRESS_S_MAX / flooding.LINK_S, flooding.ADDRESS_REFILL_RATE / flooding.LINK_S
     assert accepted <= burst + 60 * per_s + 2
     assert guard.allows_link("192.0.2.2", 60.0)
 
@@ -130,7 +130,7 @@ def test_tables_are_bounded() -> None:
     guard = FloodGuard()
     for number in range(flooding.REMEMBERED_MAX + 100):
         guard.may_enter(number.to_bytes(32, "big"), f"10.0.{number // 256}.{number % 256}", 0.0)
-        guard.on_endless(number.to_bytes(32, "big"))
+        guard.on_backlog_overflow(number.to_bytes(32, "big"))
         guard.judge(0.0)
     tables = guard._refused, guard._network_of, guard._keys._owed, guard._addresses._owed
     assert [len(table) for table in tables] == [flooding.REMEMBERED_MAX] * 4
@@ -148,7 +148,7 @@ def test_tables_are_bounded() -> None:
     ],
 )
 def test_one_machine_has_many_ipv6_addresses(host: str, network: str) -> None:
-    assert network_of(host) == network
+    assert rate_limit_network(host) == network
 
 
 # On links
@@ -191,7 +191,7 @@ def test_an_address_with_too_many_links_gets_no_more_and_keeps_those(
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_the_kernel_ignores_an_address_and_its_open_connections_stay(host: str) -> None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    own, others = network_of(host), ["192.0.2.1", "2001:db8::/64"]
+    own, others = rate_limit_network(host), ["192.0.2.1", "2001:db8::/64"]
     with contextlib.ExitStack() as stack:
         listening = stack.enter_context(socket.create_server((host, 0), family=family))
 
@@ -215,7 +215,7 @@ def test_the_kernel_ignores_an_address_and_its_open_connections_stay(host: str) 
 
 
 def test_a_flood_of_links_closes_its_address_for_a_while(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flooding, "CLOSED_S", 0.5)
+    monkeypatch.setattr(flooding, "ADDRESS_BLOCK_S", 0.5)
     node, late = make_node(), make_node()
     guard = node._context.guard
     while guard.allows_link("127.0.0.1", time.perf_counter()):
@@ -230,7 +230,7 @@ def test_who_sends_a_message_without_an_end_is_refused(make_node: MakeNode, monk
     """libzmq itself sends none, so the check is made up."""
     node, other = make_node(), make_node()
     connect(other, node)
-    monkeypatch.setattr(tcp.Inflow, "is_endless", lambda inflow, now, is_known: is_known)
+    monkeypatch.setattr(tcp.BacklogGuard, "close_if_overflowing", lambda inflow, now, is_known: is_known)
     poll_until(lambda: node.all(PeerCutOff), node)
     monkeypatch.undo()
     assert "without an end" in node.all(PeerCutOff)[0].why

@@ -13,7 +13,7 @@ from gossip.commands import meet
 from gossip.errors import NetworkError
 from gossip.net import interfaces, virtual_networks
 from gossip.net.address_notes import ticket_note
-from gossip.net.interfaces import best_first, reachable_hosts
+from gossip.net.interfaces import rank_addresses, reachable_hosts
 from gossip.net.port_mapping.gateway import default_gateway
 
 
@@ -22,7 +22,7 @@ def test_global_addresses_come_first_and_one_of_a_kind_is_enough() -> None:
     texts = ["10.0.0.4", "192.168.1.9", "2a01::2", "2a01::1", "fd00::1", "8.8.4.4"]
     names = ["wifi", "cable", "cable", "cable", "cable", "cable"]
     found = [(name, ipaddress.ip_address(text)) for name, text in zip(names, texts, strict=True)]
-    best = [str(address) for address in best_first(found, ["2a01::1", "192.168.1.9"])]
+    best = [str(address) for address in rank_addresses(found, ["2a01::1", "192.168.1.9"])]
     assert best == ["2a01::1", "8.8.4.4", "192.168.1.9", "10.0.0.4", "fd00::1"]
 
 

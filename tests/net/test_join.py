@@ -29,7 +29,7 @@ from gossip.backbones.catalog import BACKBONES
 from gossip.errors import NetworkError
 from gossip.live.node_start import enter
 from gossip.net import dialing
-from gossip.net.join import MAY_PASS, join_swarm
+from gossip.net.join import TRANSIENT_CODES, join_swarm
 from gossip.net.security import KeyPair, Welcome
 from gossip.net.tickets import Ticket, mint, parse_ticket
 from gossip.protocol.interface.messages import Greeting
@@ -91,7 +91,7 @@ def test_a_failed_join_says_why_in_time(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch, trouble: str, sentence: str
 ) -> None:
     """A failure that may be temporary is retried until the time is up; a final refusal ends the join at once."""
-    may_pass = sentence in MAY_PASS
+    may_pass = sentence in TRANSIENT_CODES
     timeout_s = 1.5 if may_pass else 2 * BUSY_S
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0 if may_pass else 2 * BUSY_S)
     clock = (lambda: time.time() + 3600) if trouble == "expired by the member's clock" else time.time

@@ -122,7 +122,7 @@ class Scene:
         """Plays the point until a node is registered."""
         wire = Wire(self.stack.enter_context(listener.accept()[0]))
         wire.next(frames.Hello)
-        wire.send(frames.Challenge(frames.MAGIC, Verifier().challenge, frames.NO_PLACE))
+        wire.send(frames.Challenge(frames.MAGIC, Verifier().challenge, frames.NO_ADDRESS))
         wire.next(frames.Register)
         wire.send(frames.Accepted())
         return wire
@@ -406,7 +406,7 @@ def test_a_dishonest_point_cannot_make_a_node_dial_without_limit(scene: Scene, m
     node = scene.node(registers=True)
     wire = scene.accept(listener)
     node.next(Registered)
-    unasked = frames.Introduction(7, bytes(16), bytes(32), frames.NO_PLACE)
+    unasked = frames.Introduction(7, bytes(16), bytes(32), frames.NO_ADDRESS)
     wire.send(unasked, frames.RelayOffer(bytes(16)), *[dataclasses.replace(unasked, number=0)] * 50)
     wire.socket.sendall(b"nonsense")
     assert not any(node.next(Introduced).is_caller for _ in range(3))

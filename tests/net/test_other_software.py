@@ -188,7 +188,7 @@ def test_a_message_that_does_not_end_is_cut() -> None:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         sender = stack.enter_context(socket.create_connection(server.getsockname()))
         receiver = stack.enter_context(server.accept()[0])
-        inflow = tcp.Inflow(tcp.connection_of(receiver.fileno()), 0.0)
+        inflow = tcp.BacklogGuard(tcp.connection_of(receiver.fileno()), 0.0)
 
         def send(count: int) -> None:
             for _ in range(count):
@@ -198,11 +198,11 @@ def test_a_message_that_does_not_end_is_cut() -> None:
         for second in range(1, 4):  # whole messages may be as many as they like
             send(2)
             inflow.on_message(2 * CONTROL_BYTES_MAX)
-            assert not inflow.is_endless(second, is_known=False)
+            assert not inflow.close_if_overflowing(second, is_known=False)
         send(2)
         inflow.on_message(100)  # a short one that is read does not excuse the rest
-        assert not inflow.is_endless(4.0, is_known=True), "a member's message may be long"
-        assert inflow.is_endless(5.0, is_known=False)
+        assert not inflow.close_if_overflowing(4.0, is_known=True), "a member's message may be long"
+        assert inflow.close_if_overflowing(5.0, is_known=False)
         assert sender.recv(1) == b"", "the connection is over"
 
 

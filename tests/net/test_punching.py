@@ -205,7 +205,7 @@ def test_a_punch_takes_no_name_and_answers_are_limited(
     make_node: MakeNode, crossing: Crossing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """libzmq would look a name up in the thread that sends all heartbeats."""
-    monkeypatch.setattr(incoming, "ANSWERS_MAX", 2)
+    monkeypatch.setattr(incoming, "CONNECTING_ACCEPTORS_MAX", 2)
     node = make_node()
     for dials in (True, False):
         node.punch(b"p" * 32, "localhost:7", dials)

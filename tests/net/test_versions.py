@@ -211,7 +211,7 @@ def test_both_ends_of_a_link_learn_the_others_greeting(make_node: MakeNode) -> N
 def test_a_greeting_cannot_write_to_the_terminal(fields: object) -> None:
     """A dialer with a greeting that cannot be read counts as one without."""
     encoded = msgpack.packb(fields)
-    assert security.greeting_in(b"gsip" + bytes(8) + encoded) is msg.NO_GREETING
+    assert security.parse_routing_id(b"gsip" + bytes(8) + encoded) is msg.NO_GREETING
     with pytest.raises(PeerError, match="BAD_WELCOME"):
         security.parse_reply(b"gsip\x01\x02" + bytes([len(encoded)]) + encoded + bytes(32), KEY)
 

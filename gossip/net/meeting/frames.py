@@ -17,7 +17,7 @@ from gossip.errors import PeerError
 MAGIC = b"gsmt\x01"  # the last byte is the version
 BODY_BYTES_MAX = 128
 TOKEN_BYTES = 16
-NO_PLACE = bytes(18)
+NO_ADDRESS = bytes(18)
 NOT_THERE, BUSY, NO_RELAY = 1, 2, 3  # codes of a Refusal
 
 
@@ -78,7 +78,7 @@ class Introduction:
         number: The call's request id; 0 for the callee.
         token: A one-time relay token, different for each end.
         peer: The other end's public key.
-        place: The other end's packed address; NO_PLACE if it uses another IP version.
+        place: The other end's packed address; NO_ADDRESS if it uses another IP version.
     """
 
     number: int
@@ -167,14 +167,14 @@ class Parser:
             yield frame_type(*fields)
 
 
-def place_of(ip: ipaddress.IPv4Address | ipaddress.IPv6Address, port: int) -> bytes:
+def pack_address(ip: ipaddress.IPv4Address | ipaddress.IPv6Address, port: int) -> bytes:
     """Pack an IP address and a port into 18 bytes. IPv4 is mapped into IPv6 (RFC 4291, section 2.5.5.2)."""
     return (bytes(10) + b"\xff\xff" + ip.packed)[-16:] + port.to_bytes(2)
 
 
-def address_of(place: bytes) -> str:
-    """Unpack an address to IP:PORT. Return "" if no TCP connection can come from it, as for NO_PLACE."""
-    ip6, port = ipaddress.IPv6Address(place[:16]), int.from_bytes(place[16:])
+def unpack_address(packed: bytes) -> str:
+    """Unpack an address to IP:PORT. Return "" if no TCP connection can come from it, as for NO_ADDRESS."""
+    ip6, port = ipaddress.IPv6Address(packed[:16]), int.from_bytes(packed[16:])
     ip = ip6.ipv4_mapped or ip6
     if not port or ip.is_unspecified or ip.is_multicast:
         return ""

@@ -61,17 +61,17 @@ class Counters:
     replayed: int = 0  # proofs and tokens that are used up, expired or forged: the point cannot tell these apart
 
 
-class Allowance:
+class RateLimiter:
     """A token bucket, full at first. Times are monotonic seconds."""
 
     __slots__ = ("_balance", "_rate", "_refilled_at")
 
     def __init__(self, rate: Rate, now: float) -> None:
-        self._rate, self._balance, self._at = rate, rate.burst, now
+        self._rate, self._balance, self._refilled_at = rate, rate.burst, now
 
     def take(self, now: float) -> bool:
         """Take one token if one is available, and return whether it was."""
-        if self._refilled(now) < 1:
+        if self._refill(now) < 1:
             return False
         self._balance -= 1
         return True
@@ -81,13 +81,13 @@ class Allowance:
 
         Return the seconds until it is back at zero, or 0.
         """
-        self._balance = self._refilled(now) - amount
+        self._balance = self._refill(now) - amount
         return max(0.0, -self._balance / self._rate.per_s)
 
     def is_full(self, now: float) -> bool:
-        return self._refilled(now) >= self._rate.burst
+        return self._refill(now) >= self._rate.burst
 
-    def _refilled(self, now: float) -> float:
-        self._balance = min(self._rate.burst, self._balance + (now - self._at) * self._rate.per_s)
-        self._at = now
+    def _refill(self, now: float) -> float:
+        self._balance = min(self._rate.burst, self._balance + (now - self._refilled_at) * self._rate.per_s)
+        self._refilled_at = now
         return self._balance

@@ -12,23 +12,23 @@ from __future__ import annotations
 from gossip.errors import PeerError
 from gossip.net.meeting.frames import TOKEN_BYTES
 
-_MARK = b"\x80gsmt"
-_OPENING_BYTES = len(_MARK) + TOKEN_BYTES
+_MARKER = b"\x80gsmt"
+_OPENING_BYTES = len(_MARKER) + TOKEN_BYTES
 _SIGNATURE, _SIGNATURE_BYTES = 0xFF, 10  # the first byte and the length of the ZMTP signature (ZeroMQ RFC 23)
-_HELD_BYTES_MAX = 64  # a whole ZMTP greeting
-FIRST_BYTES = (_MARK[0], _SIGNATURE)  # no control frame begins with one of these
+_BUFFERED_BYTES_MAX = 64  # a whole ZMTP greeting
+FIRST_BYTES = (_MARKER[0], _SIGNATURE)  # no control frame begins with one of these
 
 
 def relay_opening(token: str) -> bytes:
     """Return the bytes that a node writes into a new relay connection. `token` is in hexadecimal."""
-    return _MARK + bytes.fromhex(token)
+    return _MARKER + bytes.fromhex(token)
 
 
 class OpeningReader:
     """Extracts the token from a relay connection, and buffers its other bytes until the peer connects."""
 
     def __init__(self) -> None:
-        self.held = b""  # bytes to forward once the peer connects
+        self.buffered = b""  # bytes to forward once the peer connects
         self._has_token = False
 
     def feed(self, data: bytes) -> bytes:
@@ -37,18 +37,18 @@ class OpeningReader:
         Raises:
             PeerError: MALFORMED if there is no token; OVERSIZED if too much arrives before the peer connects.
         """
-        self.held += data
-        token = b"" if self._has_token else self._cut_token()
-        if len(self.held) > _HELD_BYTES_MAX:
+        self.buffered += data
+        token = b"" if self._has_token else self._extract_token()
+        if len(self.buffered) > _BUFFERED_BYTES_MAX:
             raise PeerError("OVERSIZED", "data before the other end is there")
         return token
 
-    def _cut_token(self) -> bytes:
-        start = _SIGNATURE_BYTES if self.held.startswith(bytes([_SIGNATURE])) else 0
-        opening = self.held[start : start + _OPENING_BYTES]
-        if not _MARK.startswith(opening[: len(_MARK)]):
+    def _extract_token(self) -> bytes:
+        start = _SIGNATURE_BYTES if self.buffered.startswith(bytes([_SIGNATURE])) else 0
+        opening = self.buffered[start : start + _OPENING_BYTES]
+        if not _MARKER.startswith(opening[: len(_MARKER)]):
             raise PeerError("MALFORMED", "a relay connection without a token")
         if len(opening) < _OPENING_BYTES:
             return b""
-        self.held, self._has_token = self.held[:start] + self.held[start + _OPENING_BYTES :], True
-        return opening[len(_MARK) :]
+        self.buffered, self._has_token = self.buffered[:start] + self.buffered[start + _OPENING_BYTES :], True
+        return opening[len(_MARKER) :]

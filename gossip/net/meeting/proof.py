@@ -18,27 +18,27 @@ _PURPOSE = b"gossip meeting point: register 1"
 
 def prove(secret: bytes, challenge: bytes) -> bytes:
     """Return the proof that the node holds `secret`. Raises PeerError if `challenge` is not a usable public key."""
-    own = X25519PrivateKey.from_private_bytes(secret)
-    return _mac(own, challenge, challenge + own.public_key().public_bytes_raw())
+    private_key = X25519PrivateKey.from_private_bytes(secret)
+    return _mac(private_key, challenge, challenge + private_key.public_key().public_bytes_raw())
 
 
 class Verifier:
     """Checks a node's proof for one connection to the meeting point. Send `challenge` to the node first."""
 
     def __init__(self) -> None:
-        self._own = X25519PrivateKey.generate()
-        self.challenge = self._own.public_key().public_bytes_raw()
+        self._private_key = X25519PrivateKey.generate()
+        self.challenge = self._private_key.public_key().public_bytes_raw()
 
     def accepts(self, key: bytes, proof: bytes) -> bool:
         try:
-            return hmac.compare_digest(proof, _mac(self._own, key, self.challenge + key))
+            return hmac.compare_digest(proof, _mac(self._private_key, key, self.challenge + key))
         except PeerError:
             return False
 
 
-def _mac(own: X25519PrivateKey, other: bytes, both_keys: bytes) -> bytes:
+def _mac(private_key: X25519PrivateKey, public_key: bytes, both_keys: bytes) -> bytes:
     try:
-        shared = own.exchange(X25519PublicKey.from_public_bytes(other))
+        shared_secret = private_key.exchange(X25519PublicKey.from_public_bytes(public_key))
     except ValueError as error:  # with a point of small order, anybody knows the secret (RFC 7748, section 6.1)
         raise PeerError("MALFORMED", "a key of small order") from error
-    return hmac.digest(shared, _PURPOSE + both_keys, "sha256")
+    return hmac.digest(shared_secret, _PURPOSE + both_keys, "sha256")

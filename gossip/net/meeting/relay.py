@@ -11,7 +11,7 @@ import contextlib
 import socket
 import time
 
-from gossip.net.meeting.limits import DAY_S, Allowance, Counters, Limits, Rate
+from gossip.net.meeting.limits import DAY_S, Counters, Limits, Rate, RateLimiter
 
 READ_BYTES = 32_768  # bytes per read; also the size of the write buffer at which reading pauses
 _BURST_S = 0.1
@@ -24,19 +24,19 @@ class DailyBudget:
     """The bytes that all relays together may still forward. It resets every 24 hours."""
 
     def __init__(self, bytes_per_day: float, now: float) -> None:
-        self._bytes_per_day = self._left = bytes_per_day
+        self._bytes_per_day = self._bytes_left = bytes_per_day
         self._renewed_at = now
 
     def is_used_up(self, now: float) -> bool:
         if now >= self._renewed_at + DAY_S:
-            self._left, self._renewed_at = self._bytes_per_day, now
-        return self._left <= 0
+            self._bytes_left, self._renewed_at = self._bytes_per_day, now
+        return self._bytes_left <= 0
 
     def spend(self, size: int) -> None:
-        self._left -= size
+        self._bytes_left -= size
 
 
-class Direction:
+class Forwarder:
     """One direction of a relayed link. Reads from `source` unless the rate is exceeded or `sink` is full."""
 
     def __init__(
@@ -49,7 +49,7 @@ class Direction:
     ) -> None:
         self._source, self._sink, self._budget, self._counters = source, sink, budget, counters
         rate = limits.relay_bytes_per_s
-        self._allowance = Allowance(Rate(rate, rate * _BURST_S), time.perf_counter())
+        self._rate_limiter = RateLimiter(Rate(rate, rate * _BURST_S), time.perf_counter())
         self._is_sink_full = self._is_too_fast = False
         # A low cap gets short reads, so that the pause after one does not hold up the link's heartbeats.
         self.read_bytes = int(max(256, min(READ_BYTES, rate * _BURST_S)))
@@ -69,19 +69,19 @@ class Direction:
             self._budget.spend(len(data))
             self._counters.relayed_bytes += len(data)
             self._sink.write(data)
-            if wait_s := self._allowance.spend(len(data), now):
+            if wait_s := self._rate_limiter.spend(len(data), now):
                 self._set_too_fast(True)
                 asyncio.get_running_loop().call_later(wait_s, self._set_too_fast, False)
 
     def set_sink_full(self, is_full: bool) -> None:
         self._is_sink_full = is_full
-        self._steer()
+        self._pause_or_resume()
 
     def _set_too_fast(self, is_too_fast: bool) -> None:
         self._is_too_fast = is_too_fast
-        self._steer()
+        self._pause_or_resume()
 
-    def _steer(self) -> None:
+    def _pause_or_resume(self) -> None:
         if self._is_sink_full or self._is_too_fast:
             self._source.pause_reading()
         else:

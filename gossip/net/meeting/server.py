@@ -11,7 +11,7 @@ import time
 
 from gossip.errors import NetworkError
 from gossip.net.meeting.limits import DEFAULTS, Counters, Limits
-from gossip.net.meeting.visitors import Tables, Visitor
+from gossip.net.meeting.visitors import MeetingState, Visitor
 from gossip.platforms.limits import allow_open_files
 from gossip.platforms.network import socket_error_text
 
@@ -33,15 +33,15 @@ class MeetingPoint:
     """
 
     def __init__(self, port: int, host: str = "", limits: Limits = DEFAULTS) -> None:
-        files = allow_open_files(limits.connections_max + _SPARE_FILES)
-        connections_max = min(limits.connections_max, max(files - _SPARE_FILES, files // 2))
+        open_files_max = allow_open_files(limits.connections_max + _SPARE_FILES)
+        connections_max = min(limits.connections_max, max(open_files_max - _SPARE_FILES, open_files_max // 2))
         self.limits = dataclasses.replace(limits, connections_max=connections_max)
         self._listener = _listen(host, port)
         self.port: int = self._listener.getsockname()[1]
         self.ip: str = self._listener.getsockname()[0]
-        self._tables = Tables(self.limits)
+        self._state = MeetingState(self.limits)
         self._loop = asyncio.SelectorEventLoop()  # reads one socket at a time, so all connections can share a buffer
-        self._is_over = asyncio.Event()
+        self._stop_event = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="meeting-point", daemon=True)
 
     def __enter__(self) -> MeetingPoint:
@@ -49,44 +49,44 @@ class MeetingPoint:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._loop.call_soon_threadsafe(self._is_over.set)
+        self._loop.call_soon_threadsafe(self._stop_event.set)
         self._thread.join()
         self._loop.close()
 
     def counters(self) -> Counters:
         """Return a copy of the statistics. Any thread may call this."""
-        return dataclasses.replace(self._tables.counters)
+        return dataclasses.replace(self._state.counters)
 
     def _run(self) -> None:
         self._loop.run_until_complete(self._serve())
 
     async def _serve(self) -> None:
-        tables, limits = self._tables, self.limits
-        server = await self._loop.create_server(lambda: Visitor(tables), sock=self._listener, backlog=_BACKLOG)
+        state, limits = self._state, self.limits
+        server = await self._loop.create_server(lambda: Visitor(state), sock=self._listener, backlog=_BACKLOG)
         sweep_every_s = min(limits.greeting_s, limits.idle_s, limits.token_s) / 5
-        while not self._is_over.is_set():
+        while not self._stop_event.is_set():
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._is_over.wait(), sweep_every_s)
-            tables.sweep(time.perf_counter())
+                await asyncio.wait_for(self._stop_event.wait(), sweep_every_s)
+            state.sweep(time.perf_counter())
         self._loop.remove_reader(self._listener)
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})  # connections that are being accepted
         server.close()
-        for visitor in list(tables.visitors):
+        for visitor in list(state.visitors):
             visitor.transport.abort()
         await asyncio.sleep(0)  # lets them close
 
 
 def _listen(host: str, port: int) -> socket.socket:
     host = host.strip("[]")
-    has_both = host in ("", "::") and socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if has_both or ":" in host else socket.AF_INET
+    is_dual_stack = host in ("", "::") and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if is_dual_stack or ":" in host else socket.AF_INET
     try:
-        listener = socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=has_both)
+        listener = socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual_stack)
     except (OSError, TypeError) as error:  # TypeError: an invalid host name
-        number = getattr(error, "errno", None) or 0
-        why = socket_error_text(number) if number > 0 else "no such host"
+        error_number = getattr(error, "errno", None) or 0
+        reason = socket_error_text(error_number) if error_number > 0 else "no such host"
         raise NetworkError(
-            f"a meeting point cannot listen on port {port}{f' of {host}' if host else ''} ({why}); "
+            f"a meeting point cannot listen on port {port}{f' of {host}' if host else ''} ({reason}); "
             f"choose another port{', or an address of this machine' if host else ''}"
         ) from error
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it

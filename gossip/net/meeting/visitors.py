@@ -15,10 +15,10 @@ from typing import cast
 
 from gossip.errors import PeerError
 from gossip.net.meeting import frames
-from gossip.net.meeting.limits import Allowance, Counters, Limits
+from gossip.net.meeting.limits import Counters, Limits, RateLimiter
 from gossip.net.meeting.opening import FIRST_BYTES, OpeningReader
 from gossip.net.meeting.proof import Verifier
-from gossip.net.meeting.relay import READ_BYTES, DailyBudget, Direction
+from gossip.net.meeting.relay import READ_BYTES, DailyBudget, Forwarder
 
 _CONTROL_READ_BYTES = 1_024  # at a time, so that one connection cannot hold up the others
 _UNSENT_BYTES_MAX = 8_192  # a control connection with more unsent bytes, beyond the kernel's buffer, is closed
@@ -28,12 +28,12 @@ _UNSENT_BYTES_MAX = 8_192  # a control connection with more unsent bytes, beyond
 class _Origin:
     """The call rate limit and the connection count of one source address."""
 
-    calls: Allowance
+    call_limit: RateLimiter
     connections: int = 0
 
 
 @dataclass(slots=True)
-class _Introduced:
+class _Introduction:
     """A call whose tokens are valid. Both pairs name the caller first."""
 
     visitors: tuple[Visitor, Visitor]
@@ -43,7 +43,7 @@ class _Introduced:
     first: Visitor | None = None  # the relay connection that waits for the other
 
 
-class Tables:
+class MeetingState:
     """The state of a meeting point. Times are monotonic seconds."""
 
     def __init__(self, limits: Limits) -> None:
@@ -52,13 +52,13 @@ class Tables:
         self.buffer = memoryview(bytearray(READ_BYTES))  # for every read: its content is copied at once
         self.visitors: dict[Visitor, _Origin] = {}
         self._origins: dict[bytes, _Origin] = {}
-        self._waiting: dict[bytes, Visitor] = {}
-        self._by_token: dict[bytes, _Introduced] = {}
+        self._registered: dict[bytes, Visitor] = {}
+        self._by_token: dict[bytes, _Introduction] = {}
         self._budget = DailyBudget(limits.relay_bytes_per_day, time.perf_counter())
 
     def admit(self, visitor: Visitor, now: float) -> bool:
         limits, address = self.limits, visitor.ip.packed[:8]
-        origin = self._origins.get(address) or _Origin(Allowance(limits.calls_by_address, now))
+        origin = self._origins.get(address) or _Origin(RateLimiter(limits.calls_by_address, now))
         if (
             len(self.visitors) >= limits.connections_max
             or origin.connections >= limits.connections_by_address_max
@@ -74,13 +74,13 @@ class Tables:
     def remove(self, visitor: Visitor) -> None:
         if origin := self.visitors.pop(visitor, None):
             origin.connections -= 1
-        if self._waiting.get(visitor.key) is visitor:
-            del self._waiting[visitor.key]
-        if other := visitor.other:
-            visitor.other = other.other = None
+        if self._registered.get(visitor.key) is visitor:
+            del self._registered[visitor.key]
+        if relay_peer := visitor.relay_peer:
+            visitor.relay_peer = relay_peer.relay_peer = None
             self.counters.relays -= 1
-            other.transport.close()  # flushes its write buffer first
-        self.counters.connections, self.counters.waiting = len(self.visitors), len(self._waiting)
+            relay_peer.transport.close()  # flushes its write buffer first
+        self.counters.connections, self.counters.waiting = len(self.visitors), len(self._registered)
 
     def sweep(self, now: float) -> None:
         """Close timed-out connections, and drop expired tokens and idle addresses."""
@@ -90,62 +90,68 @@ class Tables:
         self._by_token = {token: call for token, call in self._by_token.items() if now < call.expires_at}
         self.counters.is_day_used_up = self.limits.relay_bytes_per_day > 0 and self._budget.is_used_up(now)
         # An address is remembered until its token bucket is full again, so that reconnecting gains nothing.
-        self._origins = {at: it for at, it in self._origins.items() if it.connections or not it.calls.is_full(now)}
+        self._origins = {
+            address: origin
+            for address, origin in self._origins.items()
+            if origin.connections or not origin.call_limit.is_full(now)
+        }
 
     def register(self, visitor: Visitor) -> None:
         """Route the calls for the visitor's key to it.
 
         An older connection with that key predates a restart, and is closed.
         """
-        if older := self._waiting.get(visitor.key):
-            older.transport.abort()
-        self._waiting[visitor.key] = visitor
-        self.counters.waiting = len(self._waiting)
+        if previous := self._registered.get(visitor.key):
+            previous.transport.abort()
+        self._registered[visitor.key] = visitor
+        self.counters.waiting = len(self._registered)
 
     def call(self, caller: Visitor, call: frames.Call, now: float) -> None:
-        if not (caller.calls_made.take(now) and self.visitors[caller].calls.take(now)):
+        if not (caller.outgoing_call_limit.take(now) and self.visitors[caller].call_limit.take(now)):
             return self._refuse(caller, call.number, frames.BUSY)
-        callee = self._waiting.get(call.callee)
+        callee = self._registered.get(call.callee)
         if callee is None or callee is caller:
             self.counters.not_there += 1
             return caller.send(frames.Refusal(call.number, frames.NOT_THERE))
-        if len(self._by_token) + 2 > 2 * self.limits.introductions_max or not callee.calls_taken.take(now):
+        if len(self._by_token) + 2 > 2 * self.limits.introductions_max or not callee.incoming_call_limit.take(now):
             return self._refuse(caller, call.number, frames.BUSY)
         can_punch = caller.ip.version == callee.ip.version
         if not can_punch and not self._can_relay(now):
             return self._refuse(caller, call.number, frames.NO_RELAY)
         tokens = secrets.token_bytes(frames.TOKEN_BYTES), secrets.token_bytes(frames.TOKEN_BYTES)
-        introduced = _Introduced((caller, callee), tokens, now + self.limits.token_s)
-        self._by_token |= dict.fromkeys(tokens, introduced)
+        introduction = _Introduction((caller, callee), tokens, now + self.limits.token_s)
+        self._by_token |= dict.fromkeys(tokens, introduction)
         self.counters.introductions += 1
-        places = (caller.place, callee.place) if can_punch else (frames.NO_PLACE, frames.NO_PLACE)
-        callee.send(frames.Introduction(0, tokens[1], call.caller, places[0]))
-        caller.send(frames.Introduction(call.number, tokens[0], call.callee, places[1]))
+        addresses = (
+            (caller.packed_address, callee.packed_address) if can_punch else (frames.NO_ADDRESS, frames.NO_ADDRESS)
+        )
+        callee.send(frames.Introduction(0, tokens[1], call.caller, addresses[0]))
+        caller.send(frames.Introduction(call.number, tokens[0], call.callee, addresses[1]))
         if not can_punch:
-            self._offer_relay(introduced)
+            self._offer_relay(introduction)
         return None
 
     def request_relay(self, caller: Visitor, request: frames.RelayRequest, now: float) -> None:
-        introduced = self._by_token.get(request.token)
-        if introduced is None or request.token != introduced.tokens[0] or introduced.is_offered:
+        introduction = self._by_token.get(request.token)
+        if introduction is None or request.token != introduction.tokens[0] or introduction.is_offered:
             self.counters.replayed += 1
             caller.send(frames.Refusal(request.number, frames.NO_RELAY))
         elif not self._can_relay(now):
             self._refuse(caller, request.number, frames.NO_RELAY)
         else:
-            self._offer_relay(introduced)
+            self._offer_relay(introduction)
 
     def pair(self, visitor: Visitor, token: bytes, now: float) -> None:
         """Redeem a relay token, and start relaying if the other end has connected.
 
         Raises PeerError for an invalid token.
         """
-        introduced = self._by_token.pop(token, None)
-        if introduced is None or not introduced.is_offered:
+        introduction = self._by_token.pop(token, None)
+        if introduction is None or not introduction.is_offered:
             raise PeerError("REPLAYED", "no relay is offered for this token")
-        first = introduced.first
+        first = introduction.first
         if first is None:
-            introduced.first, visitor.expires_at = visitor, introduced.expires_at
+            introduction.first, visitor.expires_at = visitor, introduction.expires_at
         elif first.transport.is_closing():
             visitor.transport.abort()
         elif not self._can_relay(now):
@@ -154,16 +160,18 @@ class Tables:
             visitor.transport.abort()
         else:
             self.counters.relays += 1
-            for one, other in ((first, visitor), (visitor, first)):
-                one.other, one.expires_at = other, now + self.limits.idle_s
-                one.start_copying(Direction(one.transport, other.transport, self.limits, self._budget, self.counters))
+            for source, sink in ((first, visitor), (visitor, first)):
+                source.relay_peer, source.expires_at = sink, now + self.limits.idle_s
+                source.start_copying(
+                    Forwarder(source.transport, sink.transport, self.limits, self._budget, self.counters)
+                )
 
     def _can_relay(self, now: float) -> bool:
         return self.counters.relays < self.limits.relays_max and not self._budget.is_used_up(now)
 
-    def _offer_relay(self, introduced: _Introduced) -> None:
-        introduced.is_offered = True
-        for visitor, token in zip(introduced.visitors, introduced.tokens, strict=True):
+    def _offer_relay(self, introduction: _Introduction) -> None:
+        introduction.is_offered = True
+        for visitor, token in zip(introduction.visitors, introduction.tokens, strict=True):
             visitor.send(frames.RelayOffer(token))
 
     def _refuse(self, caller: Visitor, number: int, code: int) -> None:
@@ -176,18 +184,18 @@ class Visitor(asyncio.BufferedProtocol):
 
     transport: asyncio.Transport
     ip: ipaddress.IPv4Address | ipaddress.IPv6Address
-    place: bytes
+    packed_address: bytes
 
-    def __init__(self, tables: Tables) -> None:
-        limits, now = tables.limits, time.perf_counter()
+    def __init__(self, state: MeetingState) -> None:
+        limits, now = state.limits, time.perf_counter()
         self.key = b""  # set once the node has proved that it owns the key
         self.expires_at = now + limits.greeting_s
-        self.calls_made = Allowance(limits.calls_by_connection, now)
-        self.calls_taken = Allowance(limits.calls_by_callee, now)
-        self.other: Visitor | None = None  # the other end of a relayed link
-        self.direction: Direction | None = None  # forwards this connection's bytes to the other end
-        self._tables = tables
-        self._frames = Allowance(limits.frames_by_connection, now)
+        self.outgoing_call_limit = RateLimiter(limits.calls_by_connection, now)
+        self.incoming_call_limit = RateLimiter(limits.calls_by_callee, now)
+        self.relay_peer: Visitor | None = None  # the other end of a relayed link
+        self.forwarder: Forwarder | None = None  # forwards this connection's bytes to the other end
+        self._state = state
+        self._frame_limit = RateLimiter(limits.frames_by_connection, now)
         self._reader: frames.Parser | OpeningReader | None = None
         self._verifier: Verifier | None = None
 
@@ -197,22 +205,22 @@ class Visitor(asyncio.BufferedProtocol):
             return self.transport.abort()
         ip = ipaddress.ip_address(source[0].partition("%")[0])
         self.ip = getattr(ip, "ipv4_mapped", None) or ip
-        self.place = frames.place_of(self.ip, source[1])
-        if not self._tables.admit(self, time.perf_counter()):
+        self.packed_address = frames.pack_address(self.ip, source[1])
+        if not self._state.admit(self, time.perf_counter()):
             self.transport.abort()
         return None
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._tables.remove(self)
+        self._state.remove(self)
 
     def get_buffer(self, size_hint: int) -> memoryview:
-        return self._tables.buffer[: self.direction.read_bytes if self.direction else _CONTROL_READ_BYTES]
+        return self._state.buffer[: self.forwarder.read_bytes if self.forwarder else _CONTROL_READ_BYTES]
 
     def buffer_updated(self, size: int) -> None:
-        data, now, counters = bytes(self._tables.buffer[:size]), time.perf_counter(), self._tables.counters
-        if self.direction:
-            self.expires_at = now + self._tables.limits.idle_s
-            self.direction.copy(data, now)
+        data, now, counters = bytes(self._state.buffer[:size]), time.perf_counter(), self._state.counters
+        if self.forwarder:
+            self.expires_at = now + self._state.limits.idle_s
+            self.forwarder.copy(data, now)
             return
         try:
             self._read(data, now)
@@ -222,23 +230,23 @@ class Visitor(asyncio.BufferedProtocol):
             self.transport.abort()
 
     def pause_writing(self) -> None:
-        if self.other and self.other.direction:
-            self.other.direction.set_sink_full(True)
+        if self.relay_peer and self.relay_peer.forwarder:
+            self.relay_peer.forwarder.set_sink_full(True)
 
     def resume_writing(self) -> None:
-        if self.other and self.other.direction:
-            self.other.direction.set_sink_full(False)
+        if self.relay_peer and self.relay_peer.forwarder:
+            self.relay_peer.forwarder.set_sink_full(False)
 
-    def start_copying(self, direction: Direction) -> None:
-        self.direction = direction
-        direction.copy(cast(OpeningReader, self._reader).held, time.perf_counter())
+    def start_copying(self, forwarder: Forwarder) -> None:
+        self.forwarder = forwarder
+        forwarder.copy(cast(OpeningReader, self._reader).buffered, time.perf_counter())
 
     def send(self, frame: frames.Frame) -> None:
         if self.transport.is_closing():
             return
         self.transport.write(frames.encode(frame))
         if self.transport.get_write_buffer_size() > _UNSENT_BYTES_MAX:
-            self._tables.counters.over_limit += 1
+            self._state.counters.over_limit += 1
             self.transport.abort()
 
     def _read(self, data: bytes, now: float) -> None:
@@ -247,20 +255,20 @@ class Visitor(asyncio.BufferedProtocol):
             self._reader = OpeningReader() if data[0] in FIRST_BYTES else frames.Parser()
         if isinstance(self._reader, OpeningReader):
             if token := self._reader.feed(data):
-                self._tables.pair(self, token, now)
+                self._state.pair(self, token, now)
             return
         for frame in self._reader.feed(data):
-            if not self._frames.take(now):
+            if not self._frame_limit.take(now):
                 raise PeerError("OVER_LIMIT", "too many frames")
             self._on_frame(frame, now)
-            self.expires_at = now + self._tables.limits.idle_s
+            self.expires_at = now + self._state.limits.idle_s
 
     def _on_frame(self, frame: frames.Frame, now: float) -> None:
         if self._verifier is None:
             if frame != frames.Hello():
                 raise PeerError("MALFORMED", "no hello of this version")
             self._verifier = Verifier()
-            self.send(frames.Challenge(frames.MAGIC, self._verifier.challenge, self.place))
+            self.send(frames.Challenge(frames.MAGIC, self._verifier.challenge, self.packed_address))
             return
         match frame:
             case frames.KeepAlive():
@@ -269,11 +277,11 @@ class Visitor(asyncio.BufferedProtocol):
                 if self.key or not self._verifier.accepts(key, proof):
                     raise PeerError("REPLAYED", "no fresh proof of this key")
                 self.key = key
-                self._tables.register(self)
+                self._state.register(self)
                 self.send(frames.Accepted())
             case frames.Call() if frame.number:
-                self._tables.call(self, frame, now)
+                self._state.call(self, frame, now)
             case frames.RelayRequest():
-                self._tables.request_relay(self, frame, now)
+                self._state.request_relay(self, frame, now)
             case _:
                 raise PeerError("MALFORMED", f"an unexpected {type(frame).__name__}")

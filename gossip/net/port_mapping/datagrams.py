@@ -30,8 +30,8 @@ def answers(udp: socket.socket, send: Callable[[], object], timeout_s: float) ->
     for attempt in range(_TRIES):
         send()
         deadline = time.perf_counter() + timeout_s * 2**attempt / (2**_TRIES - 1)
-        while (left_s := deadline - time.perf_counter()) > 0:
-            udp.settimeout(left_s)
+        while (remaining_s := deadline - time.perf_counter()) > 0:
+            udp.settimeout(remaining_s)
             try:
                 datagram, (host, _) = udp.recvfrom(_DATAGRAM_BYTES_MAX)
             except TimeoutError:

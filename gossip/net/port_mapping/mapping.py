@@ -76,8 +76,8 @@ class PortMapping:
         self._find_gateway = find_gateway
         self._timing = timing or Timing()
         self._nonce = secret[:NONCE_BYTES] or secrets.token_bytes(NONCE_BYTES)
-        self._held: Client | None = None  # the client that holds the mapping
-        self._first: Future[str] = Future()
+        self._active_client: Client | None = None  # the client that holds the mapping
+        self._first_result: Future[str] = Future()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="port-mapping", daemon=True)
 
@@ -87,17 +87,17 @@ class PortMapping:
         Raises NetworkError with the cause and the workarounds.
         """
         self._thread.start()
-        wait([self._first], self._timing.open_s)
+        wait([self._first_result], self._timing.open_s)
         try:
-            if self._first.cancel():
+            if self._first_result.cancel():
                 raise MappingError(f"the router did not finish answering within {self._timing.open_s:g} s")
-            return self._first.result()
+            return self._first_result.result()
         except MappingError as error:
             where = "on every router on the way" if isinstance(error, NoPublicAddressError) else "on the router"
-            by_hand = f", or forward TCP port {self._port} by hand {where} and pass --advertise"
+            manual_advice = f", or forward TCP port {self._port} by hand {where} and pass --advertise"
             raise NetworkError(
                 f"cannot open port {self._port}: {error}; use a meeting point (--meet HOST:PORT)"
-                + ("" if isinstance(error, WrongRouterError) else by_hand)
+                + ("" if isinstance(error, WrongRouterError) else manual_advice)
             ) from error
 
     def close(self) -> None:
@@ -112,7 +112,7 @@ class PortMapping:
         A mapping counts as lost once its lease has expired. Without a mapping, retries back off exponentially: after a
         reboot the network is usually up within seconds.
         """
-        timing, reported, expires_at, wait_s = self._timing, "", 0.0, 0.0
+        timing, reported_address, expires_at, wait_s = self._timing, "", 0.0, 0.0
         while not self._closed.wait(wait_s):
             try:
                 lease = self._map()
@@ -120,21 +120,21 @@ class PortMapping:
                 is_lost = (
                     isinstance(error, NoPublicAddressError | WrongRouterError) or time.perf_counter() >= expires_at
                 )
-                address = "" if is_lost else reported
+                address = "" if is_lost else reported_address
                 with contextlib.suppress(InvalidStateError):
-                    self._first.set_exception(error)
+                    self._first_result.set_exception(error)
             else:
                 address, expires_at = lease.address, time.perf_counter() + min(lease.lifetime_s, timing.lease_s)
                 with contextlib.suppress(InvalidStateError):  # `open` has ended
-                    self._first.set_result(address)
-                    reported = address
-            if address != reported and not self._closed.is_set():
-                reported = address
+                    self._first_result.set_result(address)
+                    reported_address = address
+            if address != reported_address and not self._closed.is_set():
+                reported_address = address
                 self._on_change(address)
             wait_s = (expires_at - time.perf_counter()) / 2 if address else 2 * wait_s
             wait_s = min(max(wait_s, timing.renewal_s_min), timing.renewal_s_max)
-        if self._held:
-            _remove(self._held)
+        if self._active_client:
+            _remove(self._active_client)
 
     def _map(self) -> Lease:
         """Return a lease from the first protocol that grants one. Raises MappingError."""
@@ -152,7 +152,7 @@ class PortMapping:
             except MappingError as error:
                 refusals.append(str(error))
             else:
-                self._held, self._outside_port, self.protocol = client, lease.port, client.protocol
+                self._active_client, self._outside_port, self.protocol = client, lease.port, client.protocol
                 return lease
         if refusals:
             raise MappingError(f"the router at {gateway.host} refused ({', '.join(refusals)})")
@@ -162,9 +162,9 @@ class PortMapping:
 
     def _clients(self, gateway: Gateway) -> list[Client]:
         """Return the clients to try: the active one, then new ones, as a restarted router may use other protocols or ports."""
-        held = [self._held] if self._held and self._held.gateway == gateway else []
-        given = (gateway, self._port, self._timing.answer_s)
-        return [*held, PcpClient(*given, self._nonce), NatPmpClient(*given), UpnpClient(*given)]
+        active_clients = [self._active_client] if self._active_client and self._active_client.gateway == gateway else []
+        args = (gateway, self._port, self._timing.answer_s)
+        return [*active_clients, PcpClient(*args, self._nonce), NatPmpClient(*args), UpnpClient(*args)]
 
     def _request(self, client: Client) -> Lease:
         try:

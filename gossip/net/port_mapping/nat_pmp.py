@@ -30,8 +30,8 @@ class NatPmpClient(Client):
     protocol = "NAT-PMP"
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
-        (number,) = self._ask(bytes([_VERSION, _ADDRESS]), _HOST)
-        host = require_public(IPv4Address(number))
+        (packed_ip,) = self._ask(bytes([_VERSION, _ADDRESS]), _HOST)
+        host = require_public(IPv4Address(packed_ip))
         _, port, granted_s = self._map(outside_port, lifetime_s)
         if not (port and granted_s):
             raise MappingError("NAT-PMP: no port granted")
@@ -42,9 +42,9 @@ class NatPmpClient(Client):
 
     def _map(self, outside_port: int, lifetime_s: int) -> tuple[int, ...]:
         request = _MAP_REQUEST.pack(_VERSION, _MAP_TCP, self.port, outside_port, lifetime_s)
-        return self._ask(request, _MAPPING, begins_with=self.port.to_bytes(2))
+        return self._ask(request, _MAPPING, body_prefix=self.port.to_bytes(2))
 
-    def _ask(self, request: bytes, body: struct.Struct, begins_with: bytes = b"") -> tuple[int, ...]:
+    def _ask(self, request: bytes, body: struct.Struct, body_prefix: bytes = b"") -> tuple[int, ...]:
         """Send `request`, and return the answer's fields, unpacked with `body`.
 
         A refusal, which may have no body, raises MappingError.
@@ -54,7 +54,7 @@ class NatPmpClient(Client):
             if len(answer) < _HEADER.size:
                 return False
             version, opcode, result = _HEADER.unpack_from(answer)
-            has_body = len(answer) >= _HEADER.size + body.size and answer.startswith(begins_with, _HEADER.size)
+            has_body = len(answer) >= _HEADER.size + body.size and answer.startswith(body_prefix, _HEADER.size)
             return (version, opcode) == (_VERSION, _RESPONSE | request[1]) and (result != 0 or has_body)
 
         answer = ask(self.gateway, request, is_answer, self.timeout_s)

@@ -47,10 +47,15 @@ class PcpClient(Client):
         self._map(outside_port=0, lifetime_s=0)
 
     def _map(self, outside_port: int, lifetime_s: int) -> bytes:
-        own = source_address(socket.AF_INET, self.gateway.host) or "0.0.0.0"
-        request = _REQUEST_HEADER.pack(_VERSION, _MAP, lifetime_s, _as_ipv6(own))
+        local_ip = source_address(socket.AF_INET, self.gateway.host) or "0.0.0.0"
+        request = _REQUEST_HEADER.pack(_VERSION, _MAP, lifetime_s, _as_ipv6(local_ip))
         request += _MAPPING.pack(self.nonce, socket.IPPROTO_TCP, self.port, outside_port, _as_ipv6("0.0.0.0"))
-        answer = ask(self.gateway, request, lambda one: _is_other_version(one) or self._is_ours(one), self.timeout_s)
+        answer = ask(
+            self.gateway,
+            request,
+            lambda reply: _is_other_version(reply) or self._matches_request(reply),
+            self.timeout_s,
+        )
         if _is_other_version(answer):
             raise NoAnswerError(f"the router at {self.gateway.host} does not speak PCP")
         _, _, result, _ = _RESPONSE_HEADER.unpack_from(answer)
@@ -58,7 +63,7 @@ class PcpClient(Client):
             raise MappingError(f"PCP: {_RESULTS.get(result, f'error {result}')}")
         return answer
 
-    def _is_ours(self, answer: bytes) -> bool:
+    def _matches_request(self, answer: bytes) -> bool:
         if len(answer) < _RESPONSE_HEADER.size + _MAPPING.size:
             return False
         version, opcode, _, _ = _RESPONSE_HEADER.unpack_from(answer)

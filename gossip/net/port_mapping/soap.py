@@ -14,7 +14,7 @@ from typing import NamedTuple
 from urllib.parse import urljoin
 
 from gossip.net.port_mapping.interface import Gateway, MappingError, NoAnswerError
-from gossip.net.port_mapping.ssdp import is_on
+from gossip.net.port_mapping.ssdp import is_gateway_url
 
 _TIMEOUT_S = 10.0  # for one connect or read
 _ANSWER_BYTES_MAX = 2**18  # a description has a few kB
@@ -47,8 +47,8 @@ class Service(NamedTuple):
             RefusedError: If the router returns an error.
             NoAnswerError: If the router does not respond.
         """
-        given = "".join(f"<{name}>{value}</{name}>" for name, value in arguments.items())
-        body = _ENVELOPE.format(f'<u:{action} xmlns:u="{self.kind}">{given}</u:{action}>')
+        arguments_xml = "".join(f"<{name}>{value}</{name}>" for name, value in arguments.items())
+        body = _ENVELOPE.format(f'<u:{action} xmlns:u="{self.kind}">{arguments_xml}</u:{action}>')
         headers = {"Content-Type": 'text/xml; charset="utf-8"', "SOAPAction": f'"{self.kind}#{action}"'}
         return _fields(_request(self.url, body.encode(), headers))
 
@@ -56,15 +56,15 @@ class Service(NamedTuple):
 def services(gateway: Gateway, url: str) -> list[Service]:
     """Return the WAN connection services in the device description at `url`. Raises MappingError if there are none."""
     description = _request(url, None, {})
-    base, found = _fields(description).get("URLBase") or url, []
+    base, wan_services = _fields(description).get("URLBase") or url, []
     for fields in map(_fields, re.split(r"<(?:\w++:)?service[\s>]", description)):
         with contextlib.suppress(KeyError, ValueError):
             service = Service(fields["serviceType"], urljoin(base, fields["controlURL"]))
-            if _CONNECTION.fullmatch(service.kind) and is_on(gateway, service.url):
-                found.append(service)
-    if not found:
+            if _CONNECTION.fullmatch(service.kind) and is_gateway_url(gateway, service.url):
+                wan_services.append(service)
+    if not wan_services:
         raise MappingError("UPnP: it has no service of its own that forwards ports")
-    return found
+    return wan_services
 
 
 def _request(url: str, body: bytes | None, headers: dict[str, str]) -> str:

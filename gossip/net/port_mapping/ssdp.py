@@ -24,19 +24,19 @@ def find_description(gateway: Gateway, timeout_s: float) -> str:
     """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
-            own = source_address(socket.AF_INET, gateway.host) or "0.0.0.0"
-            udp.bind((own, 0))
-            udp.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(own))
+            local_ip = source_address(socket.AF_INET, gateway.host) or "0.0.0.0"
+            udp.bind((local_ip, 0))
+            udp.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton(local_ip))
             for answer, sender in answers(udp, lambda: _search(udp, gateway), timeout_s):
                 location = _LOCATION.search(answer)
-                if sender == gateway.host and location and is_on(gateway, location[1].decode()):
+                if sender == gateway.host and location and is_gateway_url(gateway, location[1].decode()):
                     return location[1].decode()
     except OSError as error:
         raise NoAnswerError(f"the router at {gateway.host} cannot be searched for ({error})") from error
     raise NoAnswerError(f"the router at {gateway.host} does not answer")
 
 
-def is_on(gateway: Gateway, url: str) -> bool:
+def is_gateway_url(gateway: Gateway, url: str) -> bool:
     """Return whether a request for `url` goes to the gateway."""
     return re.match(rf"http://{re.escape(gateway.host)}(:[0-9]{{1,5}})?/", url) is not None
 

@@ -27,13 +27,13 @@ class UpnpClient(Client):
         super().__init__(gateway, port, timeout_s)
         self._services: list[Service] = []
         self._service = Service("", "")  # the service in use
-        self._own_host = ""
+        self._local_ip = ""
         self._outside_port = 0  # 0 until a port is mapped
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
         self._services = self._services or services(self.gateway, find_description(self.gateway, self.timeout_s))
-        self._service, host = _connected(self._services)
-        self._own_host = source_address(socket.AF_INET, self.gateway.host)
+        self._service, host = _find_connected_service(self._services)
+        self._local_ip = source_address(socket.AF_INET, self.gateway.host)
         refusal = MappingError("UPnP: every port that was tried is taken")
         for port in (outside_port, *random.SystemRandom().sample(range(49152, 65536), _OTHER_PORTS)):
             try:
@@ -51,8 +51,8 @@ class UpnpClient(Client):
         if self._outside_port and not self._is_taken(self._outside_port):
             self._call("DeletePortMapping", self._outside_port)
 
-    def _call(self, action: str, port: int, **more: object) -> dict[str, str]:
-        return self._service.call(action, NewRemoteHost="", NewExternalPort=port, NewProtocol="TCP", **more)
+    def _call(self, action: str, port: int, **arguments: object) -> dict[str, str]:
+        return self._service.call(action, NewRemoteHost="", NewExternalPort=port, NewProtocol="TCP", **arguments)
 
     def _entry(self, port: int) -> dict[str, str]:
         """Return the router's mapping for an outside port; empty if the port is free."""
@@ -70,14 +70,14 @@ class UpnpClient(Client):
         if not (entry := self._entry(port)):
             return False
         is_by_gossip = port == self._outside_port or entry.get("NewPortMappingDescription") == _DESCRIPTION
-        inside = entry["NewInternalClient"], entry.get("NewInternalPort")
-        return inside != (self._own_host, str(self.port)) or not is_by_gossip
+        target = entry["NewInternalClient"], entry.get("NewInternalPort")
+        return target != (self._local_ip, str(self.port)) or not is_by_gossip
 
     def _add(self, port: int, lifetime_s: int, *, may_replace: bool = True) -> None:
-        inside = {"NewInternalPort": self.port, "NewInternalClient": self._own_host, "NewEnabled": 1}
+        target = {"NewInternalPort": self.port, "NewInternalClient": self._local_ip, "NewEnabled": 1}
         try:
             self._call(
-                "AddPortMapping", port, **inside, NewPortMappingDescription=_DESCRIPTION, NewLeaseDuration=lifetime_s
+                "AddPortMapping", port, **target, NewPortMappingDescription=_DESCRIPTION, NewLeaseDuration=lifetime_s
             )
         except RefusedError as error:
             if error.code in _MAY_NEED_PERMANENT and lifetime_s:
@@ -89,13 +89,13 @@ class UpnpClient(Client):
                 raise
 
 
-def _connected(offered: list[Service]) -> tuple[Service, IPv4Address]:
+def _find_connected_service(candidates: list[Service]) -> tuple[Service, IPv4Address]:
     """Return the service that has a public address, and that address.
 
     DSL routers also list idle services. Raises MappingError if no service has a public address.
     """
     failures: list[MappingError] = []
-    for service in sorted(offered, key=_is_idle) if len(offered) > 1 else offered:
+    for service in sorted(candidates, key=_is_idle) if len(candidates) > 1 else candidates:
         try:
             host = service.call("GetExternalIPAddress").get("NewExternalIPAddress", "")
             return service, require_public(IPv4Address(host))
