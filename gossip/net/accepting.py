@@ -118,7 +118,7 @@ class Acceptor:
                 link.close_at = None
                 if link.inflow.connection is not None:
                     tcp.cut(link.inflow.connection)
-            if link.inflow.close_if_overflowing(now, is_known=bool(link.routing_id)):
+            if link.inflow.close_if_overflowing(now, has_hello=bool(link.routing_id)):
                 if link.peer:
                     self._context.guard.on_backlog_overflow(link.peer)
                 yield FramesDropped(link.peer or None, "ENDLESS", 1)
@@ -192,7 +192,7 @@ class Acceptor:
             yield LinkDown(link.peer, REPLACED)
         link.is_up, link.close_at = True, None
         self._links_by_peer[link.peer] = link
-        observed_address = tcp.seen(link.inflow.connection) if self.route is not Route.RELAYED else ""
+        observed_address = tcp.remote_address(link.inflow.connection) if self.route is not Route.RELAYED else ""
         yield LinkUp(
             link.peer,
             dialed=False,

@@ -11,7 +11,7 @@ from zmq.utils import z85
 from gossip.net.security import Admitted, HelloRefusal, HelloVerifier
 from gossip.net.sockets import LinkContext, Message
 
-ANYBODY = b"gossip"  # the ZAP domain of the listening socket
+LISTENER_DOMAIN = b"gossip"  # the ZAP domain of the listening socket
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 
 
@@ -88,7 +88,7 @@ class Admission:
         self.zap.close(linger=0)
 
     def _may_enter(self, key: bytes, domain: bytes, host: str, now: float) -> bool:
-        if domain != ANYBODY:
+        if domain != LISTENER_DOMAIN:
             expected_key, host = self._expected.get(domain, (b"", ""))
             if key != expected_key:
                 return False

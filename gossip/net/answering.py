@@ -14,7 +14,7 @@ from gossip.net import tcp
 from gossip.net.accepting import HELLO_TIMEOUT_S, Acceptor
 from gossip.net.admission import Admission
 from gossip.net.sockets import LinkContext
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, WireEvent
 
@@ -35,19 +35,19 @@ class ConnectingAcceptor(Acceptor):
     """
 
     def __init__(
-        self, context: LinkContext, admission: Admission, peer: bytes, way: Way, host: str, now: float
+        self, context: LinkContext, admission: Admission, peer: bytes, plan: ConnectPlan, host: str, now: float
     ) -> None:
-        socket_and_monitor = way.open(context, zmq.ROUTER)
+        socket_and_monitor = plan.open(context, zmq.ROUTER)
         self._domain = admission.expect(peer, host)
         super().__init__(context, admission, self._domain, *socket_and_monitor)
-        self.peer, self.route, self.way = peer, way.route, way
+        self.peer, self.route, self.plan = peer, plan.route, plan
         self.is_connected = False
         self._has_ended = False
         self._deadline = now + (
-            PUNCH_S if way.route is Route.PUNCHED else DIAL_PATIENCE_S
+            PUNCH_S if plan.route is Route.PUNCHED else DIAL_PATIENCE_S
         )  # ignored once the link is up
         try:
-            way.connect(self.socket)
+            plan.connect(self.socket)
         except zmq.ZMQError:
             self.close(0)
             raise
@@ -77,10 +77,10 @@ class ConnectingAcceptor(Acceptor):
 
     def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
         if event == zmq.EVENT_CONNECTED and not self.is_connected:
-            connection = tcp.connection_of(fd)
+            connection = tcp.connection_from_fd(fd)
             self.is_connected = True
             self._deadline = now + HELLO_TIMEOUT_S
-            self.way.on_connected(connection)
+            self.plan.on_connected(connection)
             self._add(fd, connection, now)
             return
         self._has_ended = self._has_ended or event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED)

@@ -11,7 +11,7 @@ from zmq.utils import z85
 from gossip.net import tcp
 from gossip.net.sockets import LinkContext
 from gossip.net.source_port import SourcePort
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
 
 DETOUR_ADDRESSES_MAX = 1_024  # most addresses that are remembered as needing the detour
@@ -61,13 +61,13 @@ class Attempts:
         self, context: LinkContext, peer: bytes, detour: Detour | None = None, source: SourcePort | None = None
     ) -> None:
         self.peer = peer
-        self.way = Way(Route.DIALED, "")  # how the current attempt connects
+        self.plan = ConnectPlan(Route.DIALED, "")  # how the current attempt connects
         self.is_detour = False
         self.timeout_fraction = 1.0  # the fraction of the dial's timeout that each attempt gets
         self._context, self._detour, self._source = context, detour, source
         self._has_begun = False  # the system has accepted the current attempt
         self._untried: list[tuple[str, Detour | None]] = []
-        self.socket, self.monitor = self._open(self.way)
+        self.socket, self.monitor = self._open(self.plan)
 
     def begin(self, addresses: Sequence[str]) -> None:
         """Connect to the first of `addresses`, IP:PORT each. Raises ZMQError if libzmq cannot dial it."""
@@ -82,17 +82,17 @@ class Attempts:
         self.timeout_fraction = 1 / len(self._untried)
         self._connect(*self._untried.pop(0))
 
-    def connect_with(self, way: Way) -> None:
-        """Connect only as `way` describes, without fallbacks. Raises ZMQError if libzmq cannot dial."""
-        self._reopen(way)
-        self.way = way
-        way.connect(self.socket)
+    def connect_with(self, plan: ConnectPlan) -> None:
+        """Connect only as `plan` describes, without fallbacks. Raises ZMQError if libzmq cannot dial."""
+        self._reopen(plan)
+        self.plan = plan
+        plan.connect(self.socket)
 
     def on_monitor_event(self, event: int, fd: int) -> tcp.Connection | None:
         """Record an event of the socket's monitor. Return the TCP connection if it has just been established."""
         self._has_begun = self._has_begun or event in (zmq.EVENT_CONNECT_DELAYED, zmq.EVENT_CONNECTED)
-        connection = tcp.connection_of(fd) if event == zmq.EVENT_CONNECTED else None
-        self.way.on_connected(connection)
+        connection = tcp.connection_from_fd(fd) if event == zmq.EVENT_CONNECTED else None
+        self.plan.on_connected(connection)
         return connection
 
     def try_any_port(self) -> bool:
@@ -100,9 +100,9 @@ class Attempts:
 
         That happens while an earlier connection between the same two ports is still closing.
         """
-        if self.way.route is Route.DIALED and self.way.source_port and not self._has_begun:
+        if self.plan.route is Route.DIALED and self.plan.source_port and not self._has_begun:
             with contextlib.suppress(zmq.ZMQError):
-                self.connect_with(self.way._replace(source_port=0))
+                self.connect_with(self.plan._replace(source_port=0))
                 return True
         return False
 
@@ -113,7 +113,7 @@ class Attempts:
             if detour is not None:
                 detour.mark_unreachable(address)
             with contextlib.suppress(zmq.ZMQError):
-                self._reopen(self.way)
+                self._reopen(self.plan)
                 self._connect(address, detour)
                 return True
         return False
@@ -124,16 +124,16 @@ class Attempts:
         except OSError as error:
             raise zmq.ZMQError(zmq.EHOSTUNREACH) from error
         source_port = self._source.for_dial(address) if self._source and not detour else 0
-        self.way, self.is_detour, self._has_begun = Way(Route.DIALED, target, source_port), bool(detour), False
-        self.way.connect(self.socket)
+        self.plan, self.is_detour, self._has_begun = ConnectPlan(Route.DIALED, target, source_port), bool(detour), False
+        self.plan.connect(self.socket)
 
-    def _open(self, way: Way) -> tuple[zmq.Socket, zmq.Socket]:
-        socket, monitor = way.open(self._context, zmq.DEALER)
+    def _open(self, plan: ConnectPlan) -> tuple[zmq.Socket, zmq.Socket]:
+        socket, monitor = plan.open(self._context, zmq.DEALER)
         socket.curve_serverkey = z85.encode(self.peer)
         return socket, monitor
 
-    def _reopen(self, way: Way) -> None:
-        socket_and_monitor = self._open(way)
+    def _reopen(self, plan: ConnectPlan) -> None:
+        socket_and_monitor = self._open(plan)
         self.close(0)
         self.socket, self.monitor = socket_and_monitor
 

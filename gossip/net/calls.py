@@ -26,7 +26,7 @@ from gossip.net.meeting_session import (
     relay_opening,
 )
 from gossip.net.security import KeyPair
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route, meeting_point_of
 from gossip.protocol.interface.wire_events import AddressTried, LinkRefused
 
@@ -41,11 +41,11 @@ _UNKNOWN_HOST = "0.0.0.0"  # flood control treats all callers with an unknown ad
 
 
 class Connect(NamedTuple):
-    """Tells the transport to dial `peer`, or only to probe its address. Report a failure to `Calls.goes_on`."""
+    """Tells the transport to dial `peer`, or only to probe its address. Report a failure to `Calls.fall_back_to_relay`."""
 
     peer: bytes
     address: str
-    way: Way
+    plan: ConnectPlan
     is_probe: bool
 
 
@@ -53,12 +53,12 @@ class Accept(NamedTuple):
     """Tells the transport to accept a caller's link. `observed_address` is its IP:PORT as the meeting point sees it, or ""."""
 
     peer: bytes
-    way: Way
+    plan: ConnectPlan
     observed_address: str
 
     @property
     def host(self) -> str:
-        return tcp.host_of(self.observed_address) or _UNKNOWN_HOST
+        return tcp.parse_host(self.observed_address) or _UNKNOWN_HOST
 
 
 CallAction = Connect | Accept | LinkRefused | AddressTried
@@ -153,7 +153,7 @@ class Calls:
         """Forget the dial of `peer`."""
         self._calls = [call for call in self._calls if call.peer != peer or call.is_probe]
 
-    def goes_on(self, result: LinkRefused | AddressTried, now: float) -> bool:
+    def fall_back_to_relay(self, result: LinkRefused | AddressTried, now: float) -> bool:
         """Process the result of a dial or probe, and request the relay if hole punching has failed.
 
         Returns:
@@ -214,12 +214,12 @@ class Calls:
                 if call := next((call for call in calls if call.peer == peer and call.stage is _Stage.CALLING), None):
                     yield from self._on_introduced(call, event, now)
             case RelayWanted(token=token, proxy=proxy):
-                way = Way(Route.RELAYED, proxy, opening=relay_opening(token))
+                plan = ConnectPlan(Route.RELAYED, proxy, opening=relay_opening(token))
                 if caller := self._callers.pop((session.point, token), None):
-                    yield Accept(caller.peer, way, caller.address)
+                    yield Accept(caller.peer, plan, caller.address)
                 elif call := next((call for call in calls if call.token == token), None):
                     self._calls.remove(call)
-                    yield Connect(call.peer, call.address, way, call.is_probe)
+                    yield Connect(call.peer, call.address, plan, call.is_probe)
             case CallFailed(peer, code, reason):
                 if call := next(
                     (
@@ -236,14 +236,14 @@ class Calls:
         self._callers[point, introduction.token] = introduction
         if len(self._callers) > CALLERS_MAX:
             del self._callers[next(iter(self._callers))]
-        if way := _punch_plan(introduction):
-            yield Accept(introduction.peer, way, introduction.address)
+        if plan := _punch_plan(introduction):
+            yield Accept(introduction.peer, plan, introduction.address)
 
     def _on_introduced(self, call: _Call, introduction: Introduced, now: float) -> Iterator[CallAction]:
         call.token = introduction.token
-        if call.may_punch and (way := _punch_plan(introduction)):
+        if call.may_punch and (plan := _punch_plan(introduction)):
             call.stage = _Stage.PUNCHING
-            yield Connect(call.peer, call.address, way, call.is_probe)
+            yield Connect(call.peer, call.address, plan, call.is_probe)
         else:
             self._ask_for_relay(call, now)
 
@@ -262,14 +262,14 @@ def _answer_deadline(now: float) -> float:
     return now + CALL_TIMEOUT_S + 0.5
 
 
-def _punch_plan(introduction: Introduced) -> Way | None:
+def _punch_plan(introduction: Introduced) -> ConnectPlan | None:
     """Return how to hole-punch to the introduced peer.
 
     Return None if it has no address, or is on this machine, where TCP simultaneous open does not work.
     """
-    if not tcp.is_number(introduction.address):
+    if not tcp.is_numeric_address(introduction.address):
         return None
-    host = tcp.parse_ip(tcp.host_of(introduction.address))
+    host = tcp.parse_ip(tcp.parse_host(introduction.address))
     if host.is_loopback or host.is_unspecified:
         return None
-    return Way(Route.PUNCHED, introduction.address, introduction.source_port)
+    return ConnectPlan(Route.PUNCHED, introduction.address, introduction.source_port)

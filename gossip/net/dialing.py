@@ -19,7 +19,7 @@ from gossip.net.ledger import LinkMeter, message_bytes
 from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, Welcome, make_routing_id, parse_reply, rule_refusal
 from gossip.net.sockets import HANDSHAKE_FAILURES, LinkContext, Message, messages, monitor_events, queue
 from gossip.net.source_port import SourcePort
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
@@ -52,7 +52,7 @@ _FAILURES_BY_ROUTE = {
     (Route.RELAYED, "NO_HANDSHAKE"): "that member did not come to the meeting point's relay, or it bans our key",
 }
 
-Target = Future[list[str]] | Way  # a pending lookup of IP addresses, or one specific way to connect
+Target = Future[list[str]] | ConnectPlan  # a pending lookup of IP addresses, or one specific way to connect
 
 
 class AddressProbe(Attempts):
@@ -66,8 +66,8 @@ class AddressProbe(Attempts):
         self._final_deadline = now + DIAL_TIMEOUT_S
         self.deadline = self._final_deadline  # for the current IP address
         self._code = "UNREACHABLE"  # the result if nothing more happens
-        self._lookup = None if isinstance(target, Way) else target
-        if isinstance(target, Way):
+        self._lookup = None if isinstance(target, ConnectPlan) else target
+        if isinstance(target, ConnectPlan):
             self.deadline = now + PUNCH_S if target.route is Route.PUNCHED else self._final_deadline
             try:
                 self.connect_with(target)
@@ -143,14 +143,14 @@ class DialedLink(Attempts):
         self._connect_deadline = math.inf  # set once the IP addresses are known
         # the stage reached at the current IP address, and the furthest at any address
         self._stage = self._furthest_stage = "UNREACHABLE"
-        self._lookup = None if isinstance(target, Way) else target  # None once we connect
+        self._lookup = None if isinstance(target, ConnectPlan) else target  # None once we connect
         self._hello = hello
         self._opening_bytes = len(make_routing_id(context.greeting)) + message_bytes([hello])
         self._is_member = is_member
         self._meter: LinkMeter | None = None
         self._inflow = tcp.BacklogGuard(None, now)
         try:
-            if isinstance(target, Way):
+            if isinstance(target, ConnectPlan):
                 self._dial_with_plan(target, now)
             elif target.done() and not target.exception():
                 self._dial_addresses(target.result(), now)
@@ -165,7 +165,7 @@ class DialedLink(Attempts):
     @property
     def is_punching(self) -> bool:
         """Whether this link is still waiting for hole punching to connect."""
-        return self.way.route is Route.PUNCHED and not self.is_connected
+        return self.plan.route is Route.PUNCHED and not self.is_connected
 
     @property
     def deadline(self) -> float:
@@ -209,7 +209,7 @@ class DialedLink(Attempts):
             yield from self._on_lookup_done(self._lookup, now)
         if not self.is_up and not self.is_over and now >= self.deadline:
             yield from self._give_up(now)
-        if self._inflow.close_if_overflowing(now, is_known=True):
+        if self._inflow.close_if_overflowing(now, has_hello=True):
             self._context.guard.on_backlog_overflow(self.peer)
             yield FramesDropped(self.peer, "ENDLESS", 1)
 
@@ -220,8 +220,8 @@ class DialedLink(Attempts):
             self._meter.settle(now)
         self.close(linger_s)
 
-    def _open(self, way: Way) -> tuple[zmq.Socket, zmq.Socket]:
-        socket, monitor = super()._open(way)
+    def _open(self, plan: ConnectPlan) -> tuple[zmq.Socket, zmq.Socket]:
+        socket, monitor = super()._open(plan)
         socket.setsockopt(zmq.ROUTING_ID, make_routing_id(self._context.greeting))
         return socket, monitor
 
@@ -230,11 +230,11 @@ class DialedLink(Attempts):
         self.begin(addresses)
         self._queue_hello(now)
 
-    def _dial_with_plan(self, way: Way, now: float) -> None:
-        if way.route is Route.PUNCHED:
+    def _dial_with_plan(self, plan: ConnectPlan, now: float) -> None:
+        if plan.route is Route.PUNCHED:
             self._connect_s = PUNCH_S
             self._welcome_deadline += PUNCH_S
-        self.connect_with(way)
+        self.connect_with(plan)
         self._queue_hello(now)
 
     def _queue_hello(self, now: float) -> None:
@@ -261,10 +261,12 @@ class DialedLink(Attempts):
 
     def _failure_reason(self, now: float) -> str:
         if self._lookup is not None:
-            return f"the name {tcp.host_of(self.address)} is still being looked up; is this machine's name server up?"
+            return (
+                f"the name {tcp.parse_host(self.address)} is still being looked up; is this machine's name server up?"
+            )
         is_silent = self._stage == self._furthest_stage == "NO_HANDSHAKE" and now >= self._welcome_deadline
         default_reason = _SILENT_PORT_REASON if is_silent else _FAILURES[self._furthest_stage]
-        return _FAILURES_BY_ROUTE.get((self.way.route, self._furthest_stage), default_reason)
+        return _FAILURES_BY_ROUTE.get((self.plan.route, self._furthest_stage), default_reason)
 
     def _on_reply(self, message: Message) -> WireEvent:
         """Read the peer's first message, which answers our hello: a welcome or a refusal."""
@@ -278,8 +280,10 @@ class DialedLink(Attempts):
         if refusal := rule_refusal(self._context.greeting, reply.greeting):
             return self._fail(refusal.code, refusal.reason)
         self.is_up, self.welcome = True, reply
-        route = self.way.route
-        observed_address = "" if route is Route.RELAYED or self.is_detour else tcp.seen(self._inflow.connection)
+        route = self.plan.route
+        observed_address = (
+            "" if route is Route.RELAYED or self.is_detour else tcp.remote_address(self._inflow.connection)
+        )
         return LinkUp(
             self.peer, dialed=True, address=self.address, greeting=reply.greeting, route=route, seen=observed_address
         )

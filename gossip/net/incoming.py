@@ -16,7 +16,7 @@ from gossip.net.admission import Admission
 from gossip.net.answering import ConnectingAcceptor
 from gossip.net.listening import Listener
 from gossip.net.sockets import LinkContext
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkUp, WireEvent
 
 CONNECTING_ACCEPTORS_MAX = (
@@ -38,19 +38,19 @@ class Incoming:
         self.listener = Listener(self._context, self.admission, endpoint)
         return self.listener
 
-    def accept_peer(self, peer: bytes, way: Way, host: str, now: float) -> list[WireEvent]:
-        """Connect as `way` describes, and accept a link from `peer` there, unless it is blocked.
+    def accept_peer(self, peer: bytes, plan: ConnectPlan, host: str, now: float) -> list[WireEvent]:
+        """Connect as `plan` describes, and accept a link from `peer` there, unless it is blocked.
 
         `host` is the peer's IP address, for flood control. Returns a FramesDropped event if a limit is exceeded.
         """
         if self.admission.refuses(peer, now):
             return []
-        if pending_punch := next(self._pending_punches(way.address), None):
+        if pending_punch := next(self._pending_punches(plan.address), None):
             pending_punch.extend_deadline(now)
             return []
         if len(self._connectors) < CONNECTING_ACCEPTORS_MAX and self._context.guard.allows_link(host, now):
             with contextlib.suppress(zmq.ZMQError):
-                self._connectors.append(ConnectingAcceptor(self._context, self.admission, peer, way, host, now))
+                self._connectors.append(ConnectingAcceptor(self._context, self.admission, peer, plan, host, now))
                 return []
         return [FramesDropped(None, "TOO_MANY_LINKS", 1)]
 
@@ -104,7 +104,7 @@ class Incoming:
         return (
             connector
             for connector in self._connectors
-            if connector.way.is_punch_to(address) and not connector.has_hello
+            if connector.plan.is_punch_to(address) and not connector.has_hello
         )
 
     def _replace(self, peer: bytes, newer: Acceptor, now: float) -> Iterator[WireEvent]:

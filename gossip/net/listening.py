@@ -11,7 +11,7 @@ import zmq
 from gossip.errors import NetworkError
 from gossip.net import packet_filter, tcp
 from gossip.net.accepting import Acceptor
-from gossip.net.admission import ANYBODY, Admission
+from gossip.net.admission import LISTENER_DOMAIN, Admission
 from gossip.net.sockets import LinkContext
 from gossip.platforms.forks import close_in_forks
 from gossip.protocol.interface.wire_events import FramesDropped, WireEvent
@@ -33,7 +33,7 @@ class Listener(Acceptor):
         if not is_endpoint(endpoint):
             raise NetworkError(f"cannot listen at {endpoint!r}: expected {ENDPOINT_EXPECTED}")
         events = zmq.EVENT_ALL & ~zmq.EVENT_BIND_FAILED  # sending that event can overwrite the errno of `bind`
-        super().__init__(context, admission, ANYBODY, *context.open(zmq.ROUTER, events))
+        super().__init__(context, admission, LISTENER_DOMAIN, *context.open(zmq.ROUTER, events))
         self._listening_fd = -1
         self._ignored_networks: list[str] = []  # addresses whose new connections the kernel ignores
         try:
@@ -45,7 +45,7 @@ class Listener(Acceptor):
 
     def descriptor(self) -> int:
         """Return the listening socket's file descriptor, or -1 once libzmq has closed it."""
-        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as sock:
+        with contextlib.suppress(OSError), tcp.borrow_socket(self._listening_fd) as sock:
             if sock.getsockname()[1:2] == (self.port,):
                 return self._listening_fd
         return -1
@@ -69,7 +69,7 @@ class Listener(Acceptor):
     def _ignore(self, networks: list[str]) -> None:
         self._ignored_networks = networks
         # if the filter cannot be set, `_on_accepted` closes each connection instead
-        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as sock:
+        with contextlib.suppress(OSError), tcp.borrow_socket(self._listening_fd) as sock:
             packet_filter.ignore(sock, networks)
 
     def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
@@ -83,7 +83,7 @@ class Listener(Acceptor):
     def _on_accepted(self, fd: int, now: float) -> Iterator[WireEvent]:
         if fd in self._by_fd:
             yield from self._remove(self._by_fd[fd], now)
-        connection = tcp.connection_of(fd)
+        connection = tcp.connection_from_fd(fd)
         if connection is not None and connection.local[1] != self.port:
             connection = None  # closed already, and its descriptor reused
         if connection is not None and not self._context.guard.allows_link(connection.remote[0], now):

@@ -39,7 +39,7 @@ class NameLookup:
             NetworkError: If too many lookups are running.
         """
         future: Future[list[str]] = Future()
-        if tcp.is_number(address):
+        if tcp.is_numeric_address(address):
             future.set_result(_expand_link_local(address))
             return future
         self._running = {name: future for name, future in self._running.items() if not future.done()}
@@ -56,7 +56,7 @@ class NameLookup:
             future.set_result(_resolve(address))
         except (OSError, UnicodeError) as error:  # UnicodeError: an invalid name, like "a..b"
             reason = getattr(error, "strerror", None) or str(error)
-            future.set_exception(NetworkError(f"the name {tcp.host_of(address)} cannot be looked up: {reason}"))
+            future.set_exception(NetworkError(f"the name {tcp.parse_host(address)} cannot be looked up: {reason}"))
         self._wake()
 
 

@@ -27,12 +27,12 @@ from gossip.net.name_lookup import NameLookup
 from gossip.net.security import OTHER_KEY_CODES, Welcome
 from gossip.net.sockets import LinkContext
 from gossip.net.source_port import SourcePort
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route, meeting_point_of
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, AddressTried, LinkRefused, LinkUp, WireEvent
 
 LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
-TRIALS_MAX = 8  # tests of other members' addresses at the same time
+ADDRESS_PROBES_MAX = 8  # tests of other members' addresses at the same time
 
 
 class Outgoing:
@@ -87,17 +87,17 @@ class Outgoing:
 
         The dialing side does nothing if `peer` is linked, or if a punch is already in progress.
         """
-        if not tcp.is_number(address):
+        if not tcp.is_numeric_address(address):
             return [LinkRefused(peer, address, "CANNOT_DIAL", "a punch needs IP:PORT, and no name")] if dials else []
-        way = Way(Route.PUNCHED, address, self.source.port)
+        plan = ConnectPlan(Route.PUNCHED, address, self.source.port)
         if not dials:
-            return self._accept(Accept(peer, way, address), now)
+            return self._accept(Accept(peer, plan, address), now)
         if self._is_up(peer) or any(link.peer == peer and _is_introduced(link) for link in self.links):
             return []
-        return self._connect(peer, address, way, now)
+        return self._connect(peer, address, plan, now)
 
     def try_address(self, peer: bytes, address: str, now: float) -> list[WireEvent]:
-        if len(self._probes) + self.calls.count(is_probe=True) >= TRIALS_MAX:
+        if len(self._probes) + self.calls.count(is_probe=True) >= ADDRESS_PROBES_MAX:
             return [AddressTried(peer, address, "CANNOT_DIAL")]
         if not meeting_point_of(address):
             return self._start_probe(peer, address, None, now)
@@ -130,7 +130,7 @@ class Outgoing:
             if (result := probe.outcome(now)) is not None:
                 self._probes.remove(probe)
                 probe.close(0)
-                if not self.calls.goes_on(result, now):
+                if not self.calls.fall_back_to_relay(result, now):
                     yield result
         for action in self.calls.poll(now):
             yield from self._run_action(action, now)
@@ -174,7 +174,7 @@ class Outgoing:
                 self._drop(other, 0, now)
 
     def _on_refused(self, link: DialedLink, refusal: LinkRefused, now: float) -> list[WireEvent]:
-        if self.calls.goes_on(refusal, now):
+        if self.calls.fall_back_to_relay(refusal, now):
             return []
         if refusal.code not in OTHER_KEY_CODES or not self._credentials.try_earlier_key(link.peer):
             self._credentials.reset(link.peer)
@@ -187,10 +187,10 @@ class Outgoing:
         match action:
             case Accept():
                 return self._accept(action, now)
-            case Connect(peer, address, way, is_trial=True):
-                return self._start_probe(peer, address, way, now)
-            case Connect(peer, address, way) if not self._is_up(peer):
-                return self._connect(peer, address, way, now)
+            case Connect(peer, address, plan, is_trial=True):
+                return self._start_probe(peer, address, plan, now)
+            case Connect(peer, address, plan) if not self._is_up(peer):
+                return self._connect(peer, address, plan, now)
             case Connect(peer):
                 self.calls.cancel(peer)
                 return []
@@ -199,40 +199,40 @@ class Outgoing:
         return [action]
 
     def _connect(
-        self, peer: bytes, address: str, way: Way | None, now: float, connect_s: float = DIAL_PATIENCE_S
+        self, peer: bytes, address: str, plan: ConnectPlan | None, now: float, connect_s: float = DIAL_PATIENCE_S
     ) -> list[WireEvent]:
-        """Open a link as `way` describes, or by a direct dial of `address` if it is None."""
-        if way is not None and self._incoming.is_punching(way.address):
-            way = way._replace(is_idle=True)
+        """Open a link as `plan` describes, or by a direct dial of `address` if it is None."""
+        if plan is not None and self._incoming.is_punching(plan.address):
+            plan = plan._replace(is_idle=True)
         try:
             self._check_may_dial(peer, now)
             hello = self._hello_for(peer)
-            target = way or self._resolver.look_up(tcp.checked_address(address))
+            target = plan or self._resolver.look_up(tcp.checked_address(address))
             is_member = self._credentials.keys is not None
             link = DialedLink(
                 self._context, peer, address, target, now, self._detour, self.source, hello, is_member, connect_s
             )
         except (NetworkError, zmq.ZMQError) as error:
             refusal = LinkRefused(peer, address, "CANNOT_DIAL", str(error))
-            return [] if self.calls.goes_on(refusal, now) else [refusal]
+            return [] if self.calls.fall_back_to_relay(refusal, now) else [refusal]
         self.links.append(link)
         return []
 
-    def _start_probe(self, peer: bytes, address: str, way: Way | None, now: float) -> list[WireEvent]:
+    def _start_probe(self, peer: bytes, address: str, plan: ConnectPlan | None, now: float) -> list[WireEvent]:
         try:
-            target = way or self._resolver.look_up(tcp.checked_address(address))
+            target = plan or self._resolver.look_up(tcp.checked_address(address))
             probe = AddressProbe(self._context, peer, address, target, now, self._detour)
         except (NetworkError, zmq.ZMQError):
             result = AddressTried(peer, address, "CANNOT_DIAL")
-            return [] if self.calls.goes_on(result, now) else [result]
+            return [] if self.calls.fall_back_to_relay(result, now) else [result]
         self._probes.append(probe)
         return []
 
     def _accept(self, accept: Accept, now: float) -> list[WireEvent]:
-        pending_links = (link for link in self.links if not link.is_up and not link.way.is_idle)
-        if any(link.way.is_punch_to(accept.way.address) for link in pending_links):
+        pending_links = (link for link in self.links if not link.is_up and not link.plan.is_idle)
+        if any(link.plan.is_punch_to(accept.plan.address) for link in pending_links):
             return []
-        return self._incoming.accept_peer(accept.peer, accept.way, accept.host, now)
+        return self._incoming.accept_peer(accept.peer, accept.plan, accept.host, now)
 
     def _check_may_dial(self, peer: bytes, now: float) -> None:
         """Raise NetworkError if `peer` is this node or is blocked, or if too many links are open."""
@@ -258,4 +258,4 @@ def _is_introduced(link: DialedLink) -> bool:
 
     A punch arranged by a meeting point has that point's address instead.
     """
-    return link.way.is_punch_to(link.address)
+    return link.plan.is_punch_to(link.address)

@@ -27,7 +27,7 @@ class SourcePort:
 
     def for_dial(self, address: str) -> int:
         """Return the local port to dial IP:PORT from; 0 (any port) if no router can be on the path."""
-        host = tcp.parse_ip(tcp.host_of(address))
+        host = tcp.parse_ip(tcp.parse_host(address))
         return 0 if host.is_loopback or host.is_link_local else self.port
 
     def close(self) -> None:

@@ -46,7 +46,7 @@ def _quote_truncated(text: str) -> str:
     return f"{text!r}" if len(text) <= 80 else f"{text[:80]!r}... ({len(text)} characters)"
 
 
-def host_of(address: str) -> str:
+def parse_host(address: str) -> str:
     """Return the host in HOST:PORT, without brackets."""
     return address.rpartition(":")[0].strip("[]")
 
@@ -65,15 +65,15 @@ def host_text(ip: IPAddress) -> str:
     return f"[{ip}]" if ip.version == 6 else str(ip)
 
 
-def number_of(sockaddr: tuple) -> str:
+def format_sockaddr(sockaddr: tuple) -> str:
     """Format a socket address as IP:PORT, without its interface, whose name is valid on this machine only."""
     return f"{host_text(parse_ip(sockaddr[0]))}:{sockaddr[1]}"
 
 
-def is_number(text: str) -> bool:
+def is_numeric_address(text: str) -> bool:
     """Return whether `text` is IP:PORT with a literal IP address instead of a host name."""
     try:
-        ipaddress.ip_address(host_of(text))
+        ipaddress.ip_address(parse_host(text))
     except ValueError:
         return False
     return is_address(text)
@@ -98,7 +98,7 @@ class Connection(NamedTuple):
 
 
 @contextlib.contextmanager
-def shared(fd: int) -> Iterator[socket.socket]:
+def borrow_socket(fd: int) -> Iterator[socket.socket]:
     """Yield a socket for a duplicate of a descriptor that libzmq owns.
 
     Raises OSError if it is closed or not a socket.
@@ -113,23 +113,23 @@ def shared(fd: int) -> Iterator[socket.socket]:
         yield sock
 
 
-def connection_of(fd: int) -> Connection | None:
+def connection_from_fd(fd: int) -> Connection | None:
     """Return the connection that has the descriptor `fd` now; None if it is closed or no connected socket."""
     try:
-        with shared(fd) as sock:
+        with borrow_socket(fd) as sock:
             return Connection(fd, sock.getsockname(), sock.getpeername())
     except OSError:
         return None
 
 
-def seen(connection: Connection | None) -> str:
+def remote_address(connection: Connection | None) -> str:
     """Return the IP:PORT of a connection's remote end, or "" for None."""
-    return number_of(connection.remote) if connection is not None else ""
+    return format_sockaddr(connection.remote) if connection is not None else ""
 
 
 def write(connection: Connection, data: bytes) -> None:
     """Send a few bytes over a new connection that libzmq owns, unless it is closed already."""
-    with contextlib.suppress(OSError), shared(connection.fd) as sock:
+    with contextlib.suppress(OSError), borrow_socket(connection.fd) as sock:
         if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
             sock.send(data)
 
@@ -139,14 +139,14 @@ def cut(connection: Connection) -> None:
 
     The duplicate is made first and checked second: a connection that reuses the number in between is never closed.
     """
-    with contextlib.suppress(OSError), shared(connection.fd) as sock:  # OSError: already gone
+    with contextlib.suppress(OSError), borrow_socket(connection.fd) as sock:  # OSError: already gone
         if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
             end_zmq_connection(sock)
 
 
 def received_bytes(connection: Connection) -> int:
     """Return the bytes received over a connection; 0 if it is closed, or the system does not report it (Linux does)."""
-    with contextlib.suppress(OSError), shared(connection.fd) as sock:
+    with contextlib.suppress(OSError), borrow_socket(connection.fd) as sock:
         if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
             return bytes_received(sock)
     return 0
@@ -176,12 +176,12 @@ class BacklogGuard:
     def descriptor(self) -> int:
         """Return the connection's file descriptor, or -1 once libzmq has closed it."""
         connection = self.connection
-        return connection.fd if connection is not None and connection_of(connection.fd) == connection else -1
+        return connection.fd if connection is not None and connection_from_fd(connection.fd) == connection else -1
 
     def on_message(self, wire_bytes: int) -> None:
         self._unread -= wire_bytes
 
-    def close_if_overflowing(self, now: float, *, is_known: bool) -> bool:
+    def close_if_overflowing(self, now: float, *, has_hello: bool) -> bool:
         """Close the connection if too many bytes are unread, and return whether it was closed.
 
         Args:
@@ -195,7 +195,7 @@ class BacklogGuard:
         heartbeats = 2 * HEARTBEAT_BYTES * (now - self._last_check_at)
         self._unread = max(0.0, self._unread + received - self._received - heartbeats)
         self._last_check_at, self._received = now, received
-        if self._unread <= (UNFINISHED_BYTES_MAX if is_known else CONTROL_BYTES_MAX):
+        if self._unread <= (UNFINISHED_BYTES_MAX if has_hello else CONTROL_BYTES_MAX):
             return False
         cut(self.connection)
         return True

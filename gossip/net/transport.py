@@ -69,7 +69,7 @@ class ZmqTransport:
         ledger: Ledger,
         *,
         advertise: str = "",
-        traffic_kind: Callable[[Sequence[bytes]], str] = wire.kind_of_frames,
+        kind_of: Callable[[Sequence[bytes]], str] = wire.kind_of_frames,
         clock: Callable[[], float] = time.perf_counter,
         wall_clock: Callable[[], float] = time.time,
         detour: Detour | None = None,
@@ -83,7 +83,7 @@ class ZmqTransport:
             keys: The node's key pair.
             ledger: Counts the traffic.
             advertise: The address to advertise instead of the listening address; "none" to advertise neither.
-            traffic_kind: Maps received frames to their kind in the ledger.
+            kind_of: Maps received frames to their kind in the ledger.
             clock: Returns monotonic seconds.
             wall_clock: Returns the Unix time, for the expiry of permits.
             detour: A fallback route to peers that cannot be reached directly.
@@ -107,7 +107,7 @@ class ZmqTransport:
         self._spec = b""
 
         greeting = Greeting(version=__version__, name=name, rule=rule, codec=codec)
-        self._context = LinkContext(keys, greeting, ledger, traffic_kind)
+        self._context = LinkContext(keys, greeting, ledger, kind_of)
         self._incoming = Incoming(self._context)
         self._outgoing = Outgoing(
             self._context,

@@ -23,7 +23,7 @@ RETRY_MS = 5
 _EVENTS_WITHOUT_RETRIES = zmq.EVENT_ALL & ~(zmq.EVENT_CONNECT_DELAYED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_CLOSED)
 
 
-class Way(NamedTuple):
+class ConnectPlan(NamedTuple):
     """The route and endpoints of one connection attempt.
 
     libzmq repeats a hole punch until the socket is closed, even after the connection has ended.
@@ -51,11 +51,11 @@ class Way(NamedTuple):
         if self.is_idle:
             return
         # Our own address and no wildcard, since BSD lets two sockets share a port only if their addresses differ.
-        host = tcp.host_of(self.address)
+        host = tcp.parse_host(self.address)
         local_ip = (
             tcp.source_address(socket.AF_INET6 if ":" in host else socket.AF_INET, host) if self.source_port else ""
         )
-        source = f"{tcp.number_of((local_ip, self.source_port))};" if local_ip else ""
+        source = f"{tcp.format_sockaddr((local_ip, self.source_port))};" if local_ip else ""
         sock.connect(f"tcp://{source}{self.address}")
 
     def on_connected(self, connection: tcp.Connection | None) -> None:

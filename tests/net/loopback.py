@@ -25,7 +25,7 @@ from gossip.protocol.interface.messages import NO_GREETING
 from gossip.protocol.interface.wire_events import WireEvent
 
 # What takes milliseconds, on a machine that others use too. Whatever must not be waited for takes twice as long.
-BUSY_S = 15.0
+TIMEOUT_S = 15.0
 SWARM_KEY = b"s" * 32
 SPEC = b'{"name":"test"}'
 
@@ -71,7 +71,7 @@ def link_context() -> Iterator[LinkContext]:
         yield context
 
 
-def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: float = BUSY_S) -> None:
+def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: float = TIMEOUT_S) -> None:
     """Let the nodes run by turns until `is_done`."""
     deadline = time.perf_counter() + within_s
     while not is_done():
@@ -147,5 +147,7 @@ def play_in_own_network(prepare: str, script: str) -> None:
         pytest.skip(f"needs a POSIX system with a network namespace: {getattr(error, 'stderr', error)}")
     environment = os.environ | {"PYTHONPATH": f"{here}{os.pathsep}{here.parents[1]}"}
     command = [*inside, f'{prepare} && exec "$0" -c "$1"', sys.executable, script]
-    played = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=2 * BUSY_S, check=False)
+    played = subprocess.run(
+        command, env=environment, capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False
+    )
     assert played.returncode == 0, played.stderr

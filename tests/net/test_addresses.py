@@ -9,7 +9,7 @@ import time
 import pytest
 import zmq
 from loopback import (
-    BUSY_S,
+    TIMEOUT_S,
     SPEC,
     SWARM_KEY,
     MakeNode,
@@ -127,14 +127,14 @@ def test_an_address_from_a_peer_is_no_libzmq_command(make_node: MakeNode, addres
 
 def test_a_dial_that_is_swallowed_is_given_up_when_told(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """A lost half of the swarm is dialed twice a second: three seconds for each would be six sockets at all times."""
-    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 2 * BUSY_S)
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 2 * TIMEOUT_S)
     node = make_node(listens=False)
     with swallowing_address() as silent:
         began = time.perf_counter()
         node.dial(b"k" * 32, silent, connect_s=0.2)
         poll_until(lambda: node.all(LinkRefused), node)
     assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
-    assert 0.2 <= time.perf_counter() - began < BUSY_S
+    assert 0.2 <= time.perf_counter() - began < TIMEOUT_S
 
 
 @pytest.mark.slow

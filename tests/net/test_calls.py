@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from crossing import Crossing
-from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, poll_until, running, ticket_of
+from loopback import TIMEOUT_S, LoopbackNode, MakeNode, closed_address, poll_until, running, ticket_of
 
 from gossip.net import answering, calls, dialing
 from gossip.net import meeting_session as client
@@ -15,14 +15,14 @@ from gossip.net.join import join_swarm
 from gossip.net.meeting.limits import Limits
 from gossip.net.meeting.server import MeetingPoint
 from gossip.net.meeting_session import Introduced
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route, through
 from gossip.protocol.interface.wire_events import AddressTried, FramesReceived, LinkDown, LinkRefused, LinkUp
 
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", BUSY_S)
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", TIMEOUT_S)
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def point() -> Iterator[MeetingPoint]:
 def waiting(make_node: MakeNode, point: MeetingPoint) -> LoopbackNode:
     node = make_node(listens=False)
     node.wait_at([f"127.0.0.1:{point.port}"])
-    assert node.meeting_problem(BUSY_S) == ""
+    assert node.meeting_problem(TIMEOUT_S) == ""
     return node
 
 
@@ -50,8 +50,8 @@ def refusal_of(a: LoopbackNode, peer: bytes, address: str, *others: LoopbackNode
 
 
 def punch_at(monkeypatch: pytest.MonkeyPatch, crossing: Crossing, seconds: float) -> None:
-    def punch(introduced: Introduced) -> Way:
-        return Way(Route.PUNCHED, crossing.addresses[introduced.is_caller], introduced.source_port)
+    def punch(introduced: Introduced) -> ConnectPlan:
+        return ConnectPlan(Route.PUNCHED, crossing.addresses[introduced.is_caller], introduced.source_port)
 
     monkeypatch.setattr(calls, "_punch", punch)
     monkeypatch.setattr(dialing, "PUNCH_S", seconds)
@@ -78,7 +78,7 @@ def test_a_punched_link_needs_no_relay_and_outlasts_the_point(
 ) -> None:
     crossing = Crossing()
     crossing.open()
-    punch_at(monkeypatch, crossing, BUSY_S)
+    punch_at(monkeypatch, crossing, TIMEOUT_S)
     try:
         with MeetingPoint(0, host="127.0.0.1") as point:
             a, b = make_node(), waiting(make_node, point)
@@ -110,7 +110,7 @@ def test_a_dial_and_a_trial_take_the_relay_after_a_failed_punch(
 def test_a_newcomer_joins_by_a_ticket_that_names_only_a_meeting_point(make_node: MakeNode, point: MeetingPoint) -> None:
     member, newcomer = waiting(make_node, point), make_node(is_member=False)
     with running(member):
-        assert join_swarm(newcomer, ticket_of(member), BUSY_S).seed == member.key
+        assert join_swarm(newcomer, ticket_of(member), TIMEOUT_S).seed == member.key
 
 
 def test_a_relayed_link_is_charged_to_the_address_that_the_point_reports(
@@ -165,14 +165,14 @@ def test_a_node_waits_again_at_a_point_that_has_restarted(make_node: MakeNode, m
     poll_until(lambda: b.meeting_problem(0), b)
     assert f"the meeting point 127.0.0.1:{first.port} cannot be reached" in b.meeting_problem(0)
     with MeetingPoint(first.port, host="127.0.0.1"):
-        assert b.meeting_problem(BUSY_S) == "" and not b.meeting_outages()
+        assert b.meeting_problem(TIMEOUT_S) == "" and not b.meeting_outages()
         call(make_node(), b)
 
 
 def test_one_point_that_works_is_enough(make_node: MakeNode, point: MeetingPoint) -> None:
     node = make_node()
     node.wait_at([closed_address(), f"127.0.0.1:{point.port}"])
-    assert node.meeting_problem(BUSY_S) == ""
+    assert node.meeting_problem(TIMEOUT_S) == ""
     poll_until(node.meeting_outages, node)
     assert node.meeting_outages() == {closed_address(): "connection refused"}
 
@@ -194,7 +194,7 @@ def test_a_failed_handshake_is_not_blamed_on_the_missing_relay(
 ) -> None:
     """The direct connection is made, but to a node with another key."""
     other = make_node()
-    monkeypatch.setattr(calls, "_punch", lambda told: told.is_caller and calls.Way(Route.DIALED, other.address))
+    monkeypatch.setattr(calls, "_punch", lambda told: told.is_caller and calls.ConnectPlan(Route.DIALED, other.address))
     with MeetingPoint(0, host="127.0.0.1", limits=Limits(relay_bytes_per_day=0)) as point:
         b = waiting(make_node, point)
         assert refusal_of(make_node(), b.key, b.address, b, other).code == "NO_HANDSHAKE"

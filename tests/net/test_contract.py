@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from loopback import BUSY_S, LoopbackNode, poll_until
+from loopback import TIMEOUT_S, LoopbackNode, poll_until
 
 from gossip.net.ledger import Ledger, message_bytes
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, QUEUE_MESSAGES
@@ -93,7 +93,7 @@ class Simulated(Ground):
         return SimHost(self._network, self._hosts)
 
     def until(self, is_done: Callable[[], object]) -> None:
-        assert self._world.run(self._world.now() + BUSY_S, lambda: bool(is_done()))
+        assert self._world.run(self._world.now() + TIMEOUT_S, lambda: bool(is_done()))
 
     def stall(self, sender: Host) -> None:
         """What `sender` says reaches nobody from now on, and waits."""

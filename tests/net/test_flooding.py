@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 
 import pytest
-from loopback import BUSY_S, MakeNode, connect, poll_until
+from loopback import TIMEOUT_S, MakeNode, connect, poll_until
 
 from gossip.net import flooding, packet_filter, tcp
 from gossip.net.flooding import FloodGuard, rate_limit_network
@@ -205,13 +205,13 @@ def test_the_kernel_ignores_an_address_and_its_open_connections_stay(host: str) 
         earlier = stack.enter_context(socket.create_connection(listening.getsockname()[:2]))
         accepted = stack.enter_context(listening.accept()[0])
         packet_filter.ignore(listening, others)
-        assert connects(BUSY_S)
+        assert connects(TIMEOUT_S)
         packet_filter.ignore(listening, [*others, own])
         assert not connects(0.1)
         earlier.sendall(b"still here")
         assert accepted.recv(10) == b"still here"
         packet_filter.ignore(listening, [])
-        assert connects(BUSY_S)
+        assert connects(TIMEOUT_S)
 
 
 def test_a_flood_of_links_closes_its_address_for_a_while(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,7 +230,7 @@ def test_who_sends_a_message_without_an_end_is_refused(make_node: MakeNode, monk
     """libzmq itself sends none, so the check is made up."""
     node, other = make_node(), make_node()
     connect(other, node)
-    monkeypatch.setattr(tcp.BacklogGuard, "close_if_overflowing", lambda inflow, now, is_known: is_known)
+    monkeypatch.setattr(tcp.BacklogGuard, "close_if_overflowing", lambda inflow, now, has_hello: has_hello)
     poll_until(lambda: node.all(PeerCutOff), node)
     monkeypatch.undo()
     assert "without an end" in node.all(PeerCutOff)[0].why

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from loopback import (
-    BUSY_S,
+    TIMEOUT_S,
     SPEC,
     SWARM_KEY,
     LoopbackNode,
@@ -92,8 +92,8 @@ def test_a_failed_join_says_why_in_time(
 ) -> None:
     """A failure that may be temporary is retried until the time is up; a final refusal ends the join at once."""
     may_pass = sentence in TRANSIENT_CODES
-    timeout_s = 1.5 if may_pass else 2 * BUSY_S
-    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0 if may_pass else 2 * BUSY_S)
+    timeout_s = 1.5 if may_pass else 2 * TIMEOUT_S
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0 if may_pass else 2 * TIMEOUT_S)
     clock = (lambda: time.time() + 3600) if trouble == "expired by the member's clock" else time.time
     member = make_node(wall_clock=clock, is_member=trouble != "the seed is itself joining")
     newcomer = make_node(is_member=False)
@@ -112,7 +112,7 @@ def test_a_failed_join_says_why_in_time(
         join_swarm(newcomer, ticket, timeout_s=timeout_s, spec=b"other" if trouble == "another spec" else b"")
     took_s = time.perf_counter() - began
     assert took_s >= timeout_s or not may_pass
-    assert took_s < BUSY_S
+    assert took_s < TIMEOUT_S
     assert "\n" not in str(refusal.value)
 
 
@@ -167,8 +167,8 @@ def test_one_members_refusal_of_a_ticket_is_enough(make_node: MakeNode) -> None:
     gone.close()
     began = time.perf_counter()
     with running(member), pytest.raises(NetworkError, match=r"BAD_TICKET.*UNREACHABLE"):
-        join_swarm(newcomer, ticket_of(member, gone, swarm_key=b"x" * 32), timeout_s=2 * BUSY_S)
-    assert time.perf_counter() - began < BUSY_S
+        join_swarm(newcomer, ticket_of(member, gone, swarm_key=b"x" * 32), timeout_s=2 * TIMEOUT_S)
+    assert time.perf_counter() - began < TIMEOUT_S
 
 
 def test_a_member_whose_clock_is_off_is_told_so_and_not_sent_for_a_ticket(make_node: MakeNode) -> None:

@@ -25,7 +25,7 @@ from gossip.net.meeting.proof import Verifier, prove
 from gossip.net.meeting.server import MeetingPoint
 from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSession, Registered, RelayWanted
 from gossip.net.security import KeyPair
-from gossip.net.tcp import shared
+from gossip.net.tcp import borrow_socket
 
 PATIENCE_S = 10.0
 SIGNATURE = b"\xff" + bytes(7) + b"\x01\x7f"  # what libzmq sends first
@@ -182,7 +182,7 @@ def test_libzmq_links_through_the_relay_with_curve(scene: Scene) -> None:
         assert monitor.poll(int(PATIENCE_S * 1000))
         while (event := recv_monitor_message(monitor))["event"] != zmq.EVENT_CONNECTED:
             assert monitor.poll(int(PATIENCE_S * 1000))
-        with shared(event["value"]) as connection:
+        with borrow_socket(event["value"]) as connection:
             connection.send(relay_opening(offer.token))
     dealer[0].send(bytes(200_000))
     name, body = router[0].recv_multipart()

@@ -6,7 +6,7 @@ import random
 import time
 from typing import Any
 
-from loopback import BUSY_S, SWARM_KEY, LoopbackNode, MakeNode, connect, poll_until, running
+from loopback import TIMEOUT_S, SWARM_KEY, LoopbackNode, MakeNode, connect, poll_until, running
 
 import gossip
 from gossip import spec
@@ -51,8 +51,8 @@ def test_a_member_behind_nat_is_named_by_a_peer_that_the_client_has_to_dial(make
     poll_until(lambda: hidden.key in cores[0].membership.members, first, second)
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=time.time())
     with running(first, second, hidden), SwarmClient(permit, [(first.address, first.key)]) as client:
-        client.refresh(BUSY_S)
-        client.collect_names(BUSY_S)
+        client.refresh(TIMEOUT_S)
+        client.collect_names(TIMEOUT_S)
         names = [client.names.of(each.key) for each in (first, second, hidden)]
         assert names == [Claim(gossip.__version__, name) for name in ("Anna", "", "Carl")]
         assert not client.names.is_confirmed(hidden.key, "Carl", trusted=first.key)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from loopback import BUSY_S, LoopbackNode, MakeNode, closed_port, connect, poll_until
+from loopback import TIMEOUT_S, LoopbackNode, MakeNode, closed_port, connect, poll_until
 
 from gossip.net import dialing, name_lookup
 from gossip.net.security import KeyPair
@@ -24,7 +24,7 @@ def name_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
         if host == "unknown.example":
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         if host != "quick.example":
-            assert answers.wait(4 * BUSY_S)
+            assert answers.wait(4 * TIMEOUT_S)
         return [
             (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", port, 0, 0)),
             (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)),
@@ -52,14 +52,14 @@ def test_a_name_is_dialed_and_ipv4_comes_first(make_node: MakeNode, name_server:
 def test_an_answer_that_comes_late_wakes_the_loop(
     make_node: MakeNode, name_server: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 4 * BUSY_S)
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 4 * TIMEOUT_S)
     a, b = make_node(), make_node()
     a.dial(b.key, named("slow.example", b))
     a.poll(0)
     name_server.set()
     began = time.perf_counter()
-    a.poll(2 * BUSY_S)  # returns for the answer, not for the dial's deadline
-    assert time.perf_counter() - began < BUSY_S
+    a.poll(2 * TIMEOUT_S)  # returns for the answer, not for the dial's deadline
+    assert time.perf_counter() - began < TIMEOUT_S
     poll_until(lambda: a.is_up(b.key), a, b)
 
 
@@ -110,4 +110,4 @@ def test_closing_does_not_wait_for_a_name(name_server: threading.Event) -> None:
     node.dial(b"k" * 32, f"slow.example:{closed_port()}")
     began = time.perf_counter()
     node.close()
-    assert time.perf_counter() - began < BUSY_S  # and the name is known after four times that
+    assert time.perf_counter() - began < TIMEOUT_S  # and the name is known after four times that

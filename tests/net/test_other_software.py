@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 import zmq
-from loopback import BUSY_S, LoopbackNode, closed_address, closed_port, connect, play_in_own_network, poll_until
+from loopback import TIMEOUT_S, LoopbackNode, closed_address, closed_port, connect, play_in_own_network, poll_until
 
 from gossip.net import tcp
 from gossip.platforms import IS_WINDOWS
@@ -74,7 +74,7 @@ def codes_of_dials(address: str) -> list[str]:
 
     thread = threading.Thread(target=dial, daemon=True)  # one that hangs must not take the tests with it
     thread.start()
-    thread.join(2 * BUSY_S)
+    thread.join(2 * TIMEOUT_S)
     return codes
 
 
@@ -188,7 +188,7 @@ def test_a_message_that_does_not_end_is_cut() -> None:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         sender = stack.enter_context(socket.create_connection(server.getsockname()))
         receiver = stack.enter_context(server.accept()[0])
-        inflow = tcp.BacklogGuard(tcp.connection_of(receiver.fileno()), 0.0)
+        inflow = tcp.BacklogGuard(tcp.connection_from_fd(receiver.fileno()), 0.0)
 
         def send(count: int) -> None:
             for _ in range(count):
@@ -198,11 +198,11 @@ def test_a_message_that_does_not_end_is_cut() -> None:
         for second in range(1, 4):  # whole messages may be as many as they like
             send(2)
             inflow.on_message(2 * CONTROL_BYTES_MAX)
-            assert not inflow.close_if_overflowing(second, is_known=False)
+            assert not inflow.close_if_overflowing(second, has_hello=False)
         send(2)
         inflow.on_message(100)  # a short one that is read does not excuse the rest
-        assert not inflow.close_if_overflowing(4.0, is_known=True), "a member's message may be long"
-        assert inflow.close_if_overflowing(5.0, is_known=False)
+        assert not inflow.close_if_overflowing(4.0, has_hello=True), "a member's message may be long"
+        assert inflow.close_if_overflowing(5.0, has_hello=False)
         assert sender.recv(1) == b"", "the connection is over"
 
 
@@ -232,6 +232,6 @@ def test_looking_at_a_connection_keeps_no_descriptor(tmp_path: Path) -> None:
     with (tmp_path / "file").open("w") as file, socket.socket() as unconnected:
         before = os.listdir("/proc/self/fd")  # noqa: PTH208
         for fd in (file.fileno(), unconnected.fileno()):
-            assert tcp.connection_of(fd) is None
+            assert tcp.connection_from_fd(fd) is None
             tcp.cut(tcp.Connection(fd, (), ()))
         assert os.listdir("/proc/self/fd") == before  # noqa: PTH208

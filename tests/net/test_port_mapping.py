@@ -23,8 +23,8 @@ from gossip.net.port_mapping.nat_pmp import NatPmpClient
 from gossip.net.port_mapping.pcp import PcpClient
 from gossip.platforms import network
 
-BUSY_S = 30.0
-QUICK = Timing(renewal_s_min=0.01, renewal_s_max=0.01, answer_s=0.03, open_s=BUSY_S, close_s=BUSY_S)
+TIMEOUT_S = 30.0
+QUICK = Timing(renewal_s_min=0.01, renewal_s_max=0.01, answer_s=0.03, open_s=TIMEOUT_S, close_s=TIMEOUT_S)
 CLIENTS = {"PCP": "PcpClient", "NAT-PMP": "NatPmpClient", "UPnP": "UpnpClient"}
 each_protocol = pytest.mark.parametrize("protocol", CLIENTS)
 
@@ -42,7 +42,7 @@ class Home:
         self.router.protocols = set(protocols)
         for name in map(CLIENTS.get, protocols):
             client = getattr(mapping, name)
-            self._monkeypatch.setattr(mapping, name, lambda at, port, _, *more, c=client: c(at, port, BUSY_S, *more))
+            self._monkeypatch.setattr(mapping, name, lambda at, port, _, *more, c=client: c(at, port, TIMEOUT_S, *more))
 
     def open(self, secret: bytes = b"", **timing: float) -> str:
         self.mapping = PortMapping(
@@ -56,7 +56,7 @@ class Home:
         return self.mapping.open()
 
     def next_change(self) -> str:
-        return self.changes.get(timeout=BUSY_S)
+        return self.changes.get(timeout=TIMEOUT_S)
 
     def wait_for_renewal(self) -> None:
         grants = self.router.grants
@@ -70,7 +70,7 @@ def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
 
 
 def wait_until(is_done: Callable[[], object]) -> None:
-    deadline = time.perf_counter() + BUSY_S
+    deadline = time.perf_counter() + TIMEOUT_S
     while not is_done():
         assert time.perf_counter() < deadline
         time.sleep(0.002)
@@ -173,7 +173,7 @@ def test_older_upnp_routers_keep_the_same_port(home: Home, timed_lease_error: in
 
 def test_a_port_that_another_machine_got_after_a_restart_is_not_removed(home: Home) -> None:
     home.speaks("UPnP")
-    home.open(renewal_s_max=BUSY_S)
+    home.open(renewal_s_max=TIMEOUT_S)
     home.router.table[7700] = ("192.168.1.11", 7700, "gossip", 120)
     home.mapping.close()
     assert 7700 in home.router.table

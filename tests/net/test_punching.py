@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 from crossing import Crossing
-from loopback import BUSY_S, LoopbackNode, MakeNode, closed_address, connect, poll_until, swallowing_address
+from loopback import TIMEOUT_S, LoopbackNode, MakeNode, closed_address, connect, poll_until, swallowing_address
 
 from gossip.net import answering, dialing, incoming, tcp
 from gossip.net.source_port import SourcePort
@@ -18,8 +18,8 @@ from gossip.protocol.interface.wire_events import REPLACED, FramesReceived, Link
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    punch_for(monkeypatch, BUSY_S)
-    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", BUSY_S)
+    punch_for(monkeypatch, TIMEOUT_S)
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", TIMEOUT_S)
 
 
 @pytest.fixture
@@ -183,7 +183,7 @@ def test_a_punch_runs_beside_a_dial_and_ends_it(make_node: MakeNode, crossing: C
     """The dial goes to the peer's address in its own home, where nothing answers us."""
     a, b = make_node(), make_node()
     with swallowing_address() as private:
-        a.dial(b.key, private, BUSY_S)
+        a.dial(b.key, private, TIMEOUT_S)
         punch(a, b, crossing)
     assert [link.address for link in a._outgoing.links] == [crossing.addresses[0]]
     assert a.said == [LinkUp(b.key, dialed=True, address=crossing.addresses[0])]

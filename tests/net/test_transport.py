@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 from loopback import (
-    BUSY_S,
+    TIMEOUT_S,
     LoopbackNode,
     MakeNode,
     closed_address,
@@ -197,7 +197,7 @@ for _ in range(200):
     while not other.send(busy.key, [b"news"], "membership"):
         other.poll(0.001)
 time.sleep(0.2)
-with tcp.shared(other._outgoing.links[0]._inflow.connection.fd) as connection:
+with tcp.borrow_socket(other._outgoing.links[0]._inflow.connection.fd) as connection:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # closing resets it
 other.close()
 time.sleep(1.2)  # a heartbeat is due
@@ -253,7 +253,7 @@ def test_closing_leaves_no_thread_no_descriptor_and_takes_less_than_a_second() -
         began = time.perf_counter()
         a.close()
         b.close()
-        assert time.perf_counter() - began < BUSY_S
+        assert time.perf_counter() - began < TIMEOUT_S
     # The kernel lists a thread for a moment after it was joined. What an earlier test held may go meanwhile.
     poll_until(lambda: all(now <= then for now, then in zip(held(), before, strict=True)))
     a.close()
