@@ -1,1 +1,1 @@
-"""A person's identity: a phrase of words, from which the keys of that person's nodes come back after a lost disk."""
+"""Keys and identities: the swarm owner's signing key, and the recovery phrase from which a user's node keys derive."""

@@ -1,6 +1,6 @@
-"""Writes and reads key files: one line with a head that names the kind of key, and 32 bytes in hex.
+"""Writes and reads key files: one line with a prefix that names the kind of key, then 32 bytes in hex.
 
-Only the file's owner may be able to read it.
+A key file must be readable only by its owner.
 """
 
 from __future__ import annotations
@@ -13,11 +13,16 @@ from gossip.platforms.files import open_descriptor, privacy_advice
 from gossip.util.text import decode
 
 SECRET_BYTES = 32
-BYTES_MAX = 1024  # read from a file: enough even for one that was sent by mail, in UTF-16
+BYTES_MAX = 1024  # most bytes to read; enough even for a key that was sent by mail, in UTF-16
 
 
 def create_secret(path: Path, head: str, secret: bytes) -> None:
-    """Write a new file, mode 0600. Raises FileExistsError, and NetworkError where it cannot be made."""
+    """Write `head` and `secret` to a new key file with mode 0600.
+
+    Raises:
+        FileExistsError: If the file exists.
+        NetworkError: If it cannot be created for another reason.
+    """
     try:
         fd = open_descriptor(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
@@ -31,9 +36,15 @@ def create_secret(path: Path, head: str, secret: bytes) -> None:
 
 
 def read_secret(path: Path, head: str, expected: str) -> bytes:
-    """The 32 bytes of a file made with this head. Raises NetworkError, one sentence.
+    """Return the 32-byte secret in a key file.
 
-    expected: the end of the error message: what the file should be, and what to do if it is not.
+    Args:
+        path: The file.
+        prefix: The text that the file must begin with.
+        expected: The end of the error message: what the file should be, and what to do if it is not.
+
+    Raises:
+        NetworkError: If the file is unreadable, invalid, or readable by other users.
     """
     try:
         text = _letters_and_digits(decode(path.read_bytes()[:BYTES_MAX]))
@@ -52,5 +63,5 @@ def read_secret(path: Path, head: str, expected: str) -> bytes:
 
 
 def _letters_and_digits(text: str) -> str:
-    """Letters and digits only, in lower case: drops line breaks, quotation marks and what else mail programs add."""
+    """Keep only letters and digits, in lower case. This drops the line breaks and quotes that mail programs add."""
     return "".join(filter(str.isalnum, text)).lower()

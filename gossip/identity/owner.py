@@ -1,9 +1,8 @@
-"""The owner's key pair (Ed25519), and what is signed with it: commands, and entries in directories of runs.
+"""The swarm owner's Ed25519 key pair, which signs commands and entries in public directories of runs.
 
 The spec holds the public key. The holder of the private key can pause, resume and stop the run, and change its learning
 rate and length, on all nodes and from anywhere. Every node checks the signature by itself. No node needs the private
-key, so it can be kept offline.
-This module knows keys and bytes, not where files lie, and no network.
+key, so it can be kept offline. Callers choose the file paths and do the networking.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from gossip.protocol.interface.messages import SIGNATURE_BYTES, Command, SwarmKe
 
 _HEAD = "gossip owner key 1: "
 _PREFIX = b"gossip command 1\0"
-_ENTRY_PREFIX = b"gossip directory entry 1\0"  # no signature of an entry may serve for a command
+_ENTRY_PREFIX = b"gossip directory entry 1\0"  # differs from the commands' prefix, so that a signature cannot be reused
 _FRAME = struct.Struct("!8s8sQBB")  # spec hash, swarm id, sequence, lengths of name and value
 
 
@@ -39,7 +38,7 @@ class OwnerKey:
     """The owner's private key."""
 
     def __init__(self, secret: bytes) -> None:
-        """secret: 32 bytes."""
+        """Create the key from its 32 secret bytes."""
         self.secret = secret
         self._key = Ed25519PrivateKey.from_private_bytes(secret)
 
@@ -60,33 +59,39 @@ class OwnerKey:
             raise NetworkError(f"{path}: exists already; choose another name, a key is never overwritten") from error
 
     def command(self, swarm: SwarmName, sequence: int, name: str, value: str = "") -> Command:
+        """Return a signed command for `swarm`."""
         return Command(sequence, name, value, self._key.sign(signed_bytes(swarm, sequence, name, value)))
 
     def swarm_key(self, swarm: SwarmName, sequence: int, key: bytes) -> SwarmKey:
-        """The swarm's new secret key, for its members. sequence: of the ban that it comes with."""
+        """Return a signed message with the new swarm key.
+
+        `sequence` is the sequence number of the ban that caused it.
+        """
         unsigned = SwarmKey(sequence, key, bytes(SIGNATURE_BYTES)).as_command()
         return SwarmKey(sequence, key, self.command(swarm, sequence, unsigned.name, unsigned.value).signature)
 
     def sign_entry(self, content: bytes) -> bytes:
-        """The signature of an entry in a directory of runs."""
+        """Return the signature of an entry in a directory of runs."""
         return self._key.sign(_ENTRY_PREFIX + content)
 
 
 def load_owner_key(path: Path) -> OwnerKey:
-    """Raises NetworkError, one sentence."""
+    """Load an owner's key. Raises NetworkError if the file is unreadable, invalid, or not private."""
     return OwnerKey(read_secret(path, _HEAD, "a gossip owner key file; gossip owner-key FILE makes one"))
 
 
 def signed_bytes(swarm: SwarmName, sequence: int, name: str, value: str) -> bytes:
-    """The bytes that are signed. Lengths come first, so that no two commands have the same bytes."""
+    """Return the bytes that are signed. Lengths come first, so that no two commands have the same bytes."""
     frame = _FRAME.pack(swarm.spec_hash, swarm.swarm_id, sequence, len(name), len(value))
     return _PREFIX + frame + name.encode("ascii") + value.encode("ascii")
 
 
 def verifier(owner: str, swarm: SwarmName) -> Callable[[Command], bool]:
-    """The check that every node makes: did the owner sign this command for this swarm? Takes about 60 us.
+    """Return a function that checks whether the owner has signed a command for this swarm. A check takes about 60 us.
 
-    owner: the public key in the spec, 64 hex digits; "" for a swarm without an owner, where no command is accepted.
+    Args:
+        owner: The public key in the spec, as 64 hex digits. If it is "", no command is accepted.
+        swarm: The swarm that commands must be addressed to.
     """
     if not owner:
         return lambda command: False
@@ -103,7 +108,7 @@ def verifier(owner: str, swarm: SwarmName) -> Callable[[Command], bool]:
 
 
 def is_signed_entry(owner: str, content: bytes, signature: bytes) -> bool:
-    """Whether an entry in a directory was signed with this owner's key. owner: the public key, 64 hex digits."""
+    """Return whether a directory entry was signed by `owner`, a public key in 64 hex digits."""
     try:
         Ed25519PublicKey.from_public_bytes(bytes.fromhex(owner)).verify(signature, _ENTRY_PREFIX + content)
     except (InvalidSignature, ValueError):

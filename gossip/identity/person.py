@@ -1,9 +1,9 @@
-"""The identity file of a person, and the keys of that person's nodes.
+"""Stores a user's identity, and derives the keys of that user's nodes from it.
 
-Every node needs a key of its own: two running ones with the same key push each other out of the swarm. So keys follow
-from the identity, the swarm, and a number: 0 for the person's first node in that swarm, 1 for a second one beside it. A
-lost disk takes the list of numbers with it, and the next node gets number 0, the lost key, again. Nobody can tell from
-two keys that they belong to the same person.
+Every node needs its own key, because two running nodes with the same key evict each other from the swarm. So a key is
+derived from the identity, the swarm, and a number: 0 for the user's first node in that swarm, 1 for the second. If the
+disk is lost and the identity restored, numbering restarts at 0, which recovers the lost key. Nobody can tell from two
+keys that they belong to the same user.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Person(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int = FORMAT
     secret: str  # SECRET_BYTES in hex
-    name: str = ""  # that others are told
+    name: str = ""  # the display name that other members see
 
     @classmethod
     def new(cls) -> Person:
@@ -45,19 +45,19 @@ class Person(msgspec.Struct, frozen=True, kw_only=True):
         return phrase_of(bytes.fromhex(self.secret))
 
     def called(self, name: str) -> Person:
-        """The same person with another name; "" for none. Raises SpecError."""
+        """Return a copy with a new display name, or with none for "". Raises SpecError if the name is invalid."""
         name = name.strip()
         if not is_name(name):
             raise SpecError(f"{name!r:.80}: a name has at most {NAME_CHARS_MAX} characters, all of them visible")
         return msgspec.structs.replace(self, name=name)
 
     def node_secret(self, swarm: bytes, number: int) -> bytes:
-        """The secret key of this person's node with that number in a swarm, 32 bytes. swarm: its id."""
+        """Derive the 32-byte secret key of this user's node `number` in the swarm with the id `swarm`."""
         purpose = b"gossip node key 1\0" + swarm + number.to_bytes(4, "big")
         return hmac.digest(bytes.fromhex(self.secret), purpose, "sha256")
 
     def save(self) -> None:
-        """Raises SpecError."""
+        """Write the identity file, readable only by its owner. Raises SpecError if it cannot be written."""
         path = identity_file()
         with writing_to(path, "make room, or set XDG_CONFIG_HOME"):
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -69,7 +69,7 @@ def identity_file() -> Path:
 
 
 def read_person() -> Person | None:
-    """Who uses this machine; None without an identity. Raises SpecError."""
+    """Load this user's identity, or return None if there is none. Raises SpecError if the file is unreadable."""
     path = identity_file()
     try:
         person = msgspec.json.decode(path.read_bytes(), type=Person)
@@ -85,34 +85,41 @@ def read_person() -> Person | None:
 
 
 def chosen_name(node_name: str = "") -> str:
-    """The name that a node tells its peers: its person's, else its own unless that is the default. Raises SpecError."""
+    """Return the display name to send to peers: the user's name, else `node_name` unless it is the default, else "".
+
+    Raises:
+        SpecError: If the identity file is unreadable.
+    """
     person = read_person()
-    return (person and person.name) or (node_name if node_name != "node" and is_name(node_name) else "")
+    if person and person.name:
+        return person.name
+    return node_name if node_name != "node" and is_name(node_name) else ""
 
 
 class NodeNumber:
-    """One of a person's nodes in a swarm. Its number is taken while the node runs, and while its run folder exists."""
+    """Reserves a number, and so a key, for one of a user's nodes while it runs or its run folder exists."""
 
     def __init__(self, person: Person, swarm: bytes) -> None:
-        """Take the lowest free number. swarm: its id. Raises SpecError."""
+        """Reserve the lowest free number in the swarm with this id. Raises SpecError if that cannot be recorded."""
         folder = identity_file().parent / "nodes"
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            self._path, self._lock, number = next(
-                (path, lock, number)
-                for number in itertools.count()
-                if (lock := _free(path := folder / f"{swarm.hex()}-{number}"))
-            )
+            for number in itertools.count():
+                self._path = folder / f"{swarm.hex()}-{number}"
+                lock = _free(self._path)
+                if lock:
+                    self._lock = lock
+                    break
         except OSError as error:
             advice = "make room, or make it writable"
-            if error.errno == errno.EROFS:  # as in the sandbox of a unit that does not list this folder
+            if error.errno == errno.EROFS:  # as in the sandbox of a systemd unit that does not list this folder
                 advice = "make it writable; for an installed volunteer, repeat gossip volunteer --install"
             raise SpecError(f"{folder}: cannot be written ({error.strerror}); {advice}") from error
         self.secret = person.node_secret(swarm, number)
 
     def keep_for(self, run: Path) -> None:
-        """This folder keeps the key from now on."""
-        with contextlib.suppress(OSError):  # a full disk: the next thing to be written there says so
+        """Keep the number reserved for as long as the folder `run` holds a node key."""
+        with contextlib.suppress(OSError):  # a full disk is reported by the next write
             self._path.write_text(str(run.absolute()), encoding="utf-8", errors="surrogateescape")
 
     def release(self) -> None:
@@ -120,7 +127,7 @@ class NodeNumber:
 
 
 def _free(path: Path) -> Lock | None:
-    """The lock on a number's file, unless a node has that number. Raises OSError."""
+    """Lock a number's file and return the lock, or None if a node uses that number. Raises OSError."""
     try:
         lock = Lock(open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600))
     except BlockingIOError:

@@ -1,4 +1,4 @@
-"""The words of a phrase: 2,048 common ones of 4 to 8 letters. No two begin with the same four letters."""
+"""The word list for recovery phrases: 2,048 common words of 4 to 8 letters, which differ in their first four."""
 
 from __future__ import annotations
 

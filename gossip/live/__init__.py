@@ -1,1 +1,1 @@
-"""Nodes on real machines: ZeroMQ sockets, keys and tickets, threads, files."""
+"""Runs nodes on real machines, with real sockets, threads and files. `gossip.sim` is the simulated counterpart."""

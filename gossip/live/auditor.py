@@ -1,4 +1,4 @@
-"""Asks members of a swarm to show their work, without being a member. `gossip.training.audit` judges it."""
+"""Downloads evidence of members' training work, without joining their swarm. `gossip.training.audit` verifies it."""
 
 from __future__ import annotations
 
@@ -28,17 +28,18 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, LinkRefused, LinkUp, WireEvent
 
-DIAL_S = 5.0  # for a link to a member
+DIAL_S = 5.0  # timeout for opening a link to a member
 INTRODUCERS_MAX = 8  # members that are asked to introduce us to one that cannot be dialed
-PUNCHES_MAX = 2  # per member: a further one would fail at the same routers
-# For the first piece, and for each further one. A member computes one gradient for it, after the step in hand. To make
-# up for thousands of steps takes longer, unless they take less than a millisecond.
+PUNCHES_MAX = 2  # hole punching attempts per member; more would fail at the same routers
+# Timeouts for the first part of the evidence, and for each later part. An honest member only has to finish its current
+# step and compute one gradient. A cheater would have to catch up on thousands of steps, which takes longer unless a
+# step takes less than a millisecond.
 FIRST_S, PIECE_S = 10.0, 10.0
-STEPS_WAITED = 3  # the first piece may take so many of the member's steps, where that is longer
-FREE_S = 60.0  # until a member has time for another audit
-SLOWEST_BYTES_PER_S = 20_000  # of a member that is waited for
-AGAIN_S = 0.5  # after a refusal
-LENGTH_BYTES = 4  # of the whole, before each piece
+STEPS_WAITED = 3  # the first part may take this many of the member's steps, if that is longer
+FREE_S = 60.0  # longest wait until a busy member accepts another audit
+SLOWEST_BYTES_PER_S = 20_000  # a slower download times out
+AGAIN_S = 0.5  # delay before a refused request is repeated
+LENGTH_BYTES = 4  # size of the prefix of each part, which holds the total length
 
 REASONS = {
     "OWN_DATA": "it trains on data of its own, which nobody else has",
@@ -53,9 +54,15 @@ REASONS = {
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """What a member has shown, or why it has not.
+    """The evidence that a member has sent for an audit, or the reason why it sent none.
 
-    told: what it had said of itself before. seconds: from our first request until its first piece was here.
+    Attributes:
+        number: The random challenge of this audit.
+        work: The decoded evidence; None on failure.
+        why: The reason for the failure, or "".
+        told: The status that the member reported just before the audit.
+        seconds: The time from the first request until the first part arrived.
+        bytes: The size of the evidence.
     """
 
     number: int
@@ -67,17 +74,25 @@ class Shown:
 
 
 class Auditor(SwarmClient):
-    """A client to which members show their work. Use it as a context manager, as any client."""
+    """A swarm client that downloads audit evidence from members. Use it as a context manager."""
 
     def __init__(self, permit: Permit, endpoints: Iterable[Endpoint]) -> None:
         self._unreachable: dict[bytes, str] = {}  # members that could not be dialed, and why
         self._introducers: dict[bytes, str] = {}  # members that can introduce us, and where we see them: IP:PORT
-        self._answers: dict[bytes, Introduction | Neighbours] = {}  # their latest, to an IntroductionRequest
+        self._answers: dict[bytes, Introduction | Neighbours] = {}  # each introducer's latest answer
         super().__init__(permit, endpoints)
         self._fetcher = Fetcher(self._transport, self.experiment.hash, PayloadKind.WORK, self._on_event)
 
     def work_of(self, seen: Seen, dim: int) -> Shown:
-        """Let a member show its work. dim: how many parameters its model has."""
+        """Request and download a member's evidence of its training work.
+
+        Args:
+            member: The member to audit.
+            dim: The number of parameters in the model.
+
+        Returns:
+            The evidence, or the reason why there is none.
+        """
         was_linked = seen.update.key in self._linked
         shown = self._work_of(seen, dim)
         # While the caller computes, nobody reads our links. A member closes one whose queue stays full.
@@ -104,7 +119,7 @@ class Auditor(SwarmClient):
             return Shown(number, why=f"what it shows cannot be read: {error}")
 
     def _reach(self, seen: Seen) -> str:
-        """Link with a member. Returns why that cannot be, or ""."""
+        """Open a link to a member. Return "" on success, else the reason for the failure."""
         key = seen.update.key
         self._unreachable.pop(key, None)
         self._dial(seen)
@@ -118,7 +133,10 @@ class Auditor(SwarmClient):
         self._wait(lambda: key not in self._dials, DIAL_S + meeting_points_timeout_s(addresses))
 
     def _get_introduced(self, key: bytes) -> None:
-        """Punch a link to a member that cannot be dialed. Asks linked members first, then others that can be dialed."""
+        """Reach a member that cannot be dialed by hole punching.
+
+        Other members are asked to introduce us, linked ones first.
+        """
         others = [seen for seen in self.living() if seen.update.key in self._linked]
         others += [seen for seen in self.living() if seen.update.key not in self._linked and seen.update.address]
         punches = 0
@@ -132,7 +150,10 @@ class Auditor(SwarmClient):
         self._unreachable.setdefault(key, ": it has no address, and no member could introduce us to it")
 
     def _introduction(self, introducer: bytes, key: bytes) -> Introduction | None:
-        """Ask for one. None if it is declined, or names another member or an address that must not be dialed."""
+        """Ask `introducer` for an introduction to the member `key`.
+
+        Return None if it declines, or if its answer names another member or a forbidden address.
+        """
         if introducer not in self._introducers or introducer not in self._linked:
             return None
         self._answers.pop(introducer, None)
@@ -151,7 +172,10 @@ class Auditor(SwarmClient):
         self._unreachable[key] = ": the routers let no direct link through; try from a machine with a public address"
 
     def _status_of(self, key: bytes) -> Status:
-        """What a linked member says of itself: others could make it claim anything. Nothing if it does not tell."""
+        """Ask a linked member for its own status, since second-hand reports could be forged.
+
+        Return an empty one on a timeout.
+        """
 
         asked_at = time.perf_counter()
 
@@ -164,7 +188,7 @@ class Auditor(SwarmClient):
         return self.members[key].update.status if has_told() else Status()
 
     def _first(self, key: bytes, number: int, patience_s: float) -> bytes | str:
-        """The first piece, or why there is none: the code of a refusal, or a sentence."""
+        """Request the first part of the evidence. Return its bytes, or a refusal code or error message as a string."""
         deadline = time.perf_counter() + FREE_S
         while True:
             (reply,) = self._fetcher.ask(key, {0: WorkRequest(number, 0)}, patience_s)
@@ -177,7 +201,7 @@ class Auditor(SwarmClient):
             self._fetcher.wait(key, AGAIN_S)
 
     def _rest(self, key: bytes, number: int, first: bytes) -> bytes | str:
-        """The whole work, or why it has not come."""
+        """Download the remaining parts. Return the complete evidence, or an error message as a string."""
         size, piece = int.from_bytes(first[:LENGTH_BYTES], "little"), first[LENGTH_BYTES:]
         if not 0 < len(piece) <= min(size, PIECE_BYTES) or size > WORK_BYTES_MAX:
             return "what it shows has no valid size"

@@ -1,7 +1,7 @@
-"""Lets others reach a node behind a router: it waits at meeting points, and asks the router for a port.
+"""Makes a node behind a NAT router reachable, by registering at meeting points and asking the router for a port.
 
-Decides which failures stop a node. One that begins a swarm must not print a ticket that lets nobody in; any other can
-dial its members, and goes on.
+Failures are fatal only for the node that founds a swarm, which must not print a ticket that nobody can use. Any other
+node can still dial out to the members, so it continues.
 """
 
 from __future__ import annotations
@@ -22,18 +22,24 @@ from gossip.spec.sections import NodeSpec
 
 
 class BehindRouter:
-    """The meeting points and the router's port of one node, from `open` to `close`."""
+    """Manages one node's meeting point registrations and port mapping, from `open` to `close`."""
 
     def __init__(self, transport: ZmqTransport, options: NodeOptions, machine: NodeSpec) -> None:
-        """transport: listens already, if it is to."""
+        """Store the node's settings. `transport` must already be listening, unless the node only dials out."""
         self._transport, self._options, self._machine = transport, options, machine
         self._own_points = [point for point in options.meet if point != NONE]
         self._mapping: PortMapping | None = None
 
     def open(self, known: Iterable[str], say: Callable[[str], object], *, begins: bool) -> None:
-        """Afterwards the transport's address holds every way in. Raises NetworkError.
+        """Register at meeting points and map a port, as configured, and add the results to the advertised address.
 
-        known: addresses of members; we wait at their meeting points too. begins: this node begins a swarm.
+        Args:
+            member_addresses: The addresses of known members. The node also registers at their meeting points.
+            notify: Shows a message to the user.
+            begins: Whether this node founds the swarm.
+
+        Raises:
+            NetworkError: If the node founds the swarm and cannot be made reachable.
         """
         transport, options = self._transport, self._options
         if not transport.endpoint:
@@ -51,7 +57,7 @@ class BehindRouter:
             transport.wait_at(points)
         if options.open_port:
             self._open_port(say, is_needed=begins and not points)
-            transport.wait_at(points)  # takes the router's address into ours at once
+            transport.wait_at(points)  # adds the mapped address to the advertised address at once
         if begins and self._own_points and (problem := transport.meeting_problem(REGISTER_TIMEOUT_S)):
             raise NetworkError(
                 f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"
@@ -82,7 +88,8 @@ class BehindRouter:
             if is_needed:
                 self.close()
                 raise
-            say(f"goes on without an open port{', and keeps trying' * bool(self._mapping)}: {error}")
+            retry_note = ", and keeps trying" if self._mapping else ""
+            say(f"goes on without an open port{retry_note}: {error}")
             return
         transport.set_mapped_address(address)
         say(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")
@@ -96,7 +103,7 @@ class Outages:
         self._known: Mapping[str, str] = {}
 
     def report(self, outages: Mapping[str, str]) -> None:
-        """outages: the points that cannot be reached now, each with why."""
+        """Log the changes since the last call. `outages` maps each unreachable meeting point to the reason."""
         for point in outages.keys() - self._known.keys():
             self._observe("meeting_point_lost", {"point": point, "why": outages[point]})
         for point in self._known.keys() - outages.keys():

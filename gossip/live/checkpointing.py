@@ -27,7 +27,7 @@ class Checkpointing:
     """One node's checkpoints and backups."""
 
     def __init__(self, live: LiveNode, name: str, trainer: Trainer, model: Model, shard: int) -> None:
-        """name: the node's. With the run's name and the node's key, it names the backups."""
+        """Clean up the run's folder, and set up backups, which are named after the run, the node's `name` and its key."""
         run, experiment = live.folder, live.entry.experiment
         self._live, self._observe, self._trainer, self._shard = live, live.observe, trainer, shard
         self._checkpoints = Checkpoints(run.checkpoints.folder, older_max=OLDER_MAX)
@@ -42,10 +42,16 @@ class Checkpointing:
             self._backup = Backup(target, run, experiment, model, folder_name, on_done=self._on_backup)
 
     def restore(self) -> Resumed:
-        """Load the newest good checkpoint into the trainer and the ledger. Without any, the node begins at step 0.
+        """Load the newest valid checkpoint into the trainer and the traffic ledger.
 
-        A checkpoint that one of the owner's commands has undone is refused. Where all are, the state has to come from
-        other members. Raises GossipError where there are checkpoints, and all of them are bad.
+        Checkpoints that the owner has rolled back are skipped. If that leaves none, the model has to come from other
+        members. Without any checkpoint, the node begins at step 0.
+
+        Returns:
+            The restored counters and protocol state.
+
+        Raises:
+            GossipError: If there are checkpoints, and all of them are invalid.
         """
         undone = []
 
@@ -79,7 +85,10 @@ class Checkpointing:
         return Resumed(steps=trainer.steps, samples=trainer.samples, notes=notes)
 
     def go_back(self, commands: Sequence[Command]) -> None:
-        """Set the checkpoints aside that these commands have undone. Where that is all of them, `restore` does it."""
+        """Set aside the checkpoints that these commands have rolled back.
+
+        If none would remain, leave that to `restore`.
+        """
         for path in self._checkpoints.paths():
             with contextlib.suppress(SpecError, OSError):  # damaged
                 notes = read_notes(path)
@@ -88,7 +97,18 @@ class Checkpointing:
                     return
 
     def save(self, state: TrainerState, notes: dict[str, Any]) -> int:
-        """Write a checkpoint, and start a backup if one is due. Returns the file's size in bytes. Raises OSError."""
+        """Write a checkpoint, and start a backup if one is due.
+
+        Args:
+            state: The trainer's arrays and counters.
+            node_state: The protocol's state, as JSON data.
+
+        Returns:
+            The file's size in bytes.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
         noted: dict[str, Any] = {"saved_at": round(time.time(), 3)}
         noted |= {"spec": self._spec_hash, "shard": self._shard, "trainer": state.counters, "node": notes}
         path = self._checkpoints.save(state.counters["steps"], state.arrays, noted)
@@ -97,9 +117,11 @@ class Checkpointing:
         return path.stat().st_size
 
     def save_last(self, notes: dict[str, Any], why_not: str) -> None:
-        """Write a checkpoint as the node ends, unless the model is not finite.
+        """Write a final checkpoint as the node exits, unless the model is not finite.
 
-        why_not: the reason to write none, or "". The previous checkpoint is then still there.
+        Args:
+            node_state: The protocol's state, as JSON data.
+            skip_reason: If not empty, it is logged and nothing is written. The previous checkpoint remains.
         """
         if why_not:
             self._observe("checkpoint_skipped", {"why": why_not})
@@ -113,11 +135,11 @@ class Checkpointing:
             self._observe("checkpoint_failed", {"kind": kind, "why": str(error)})
 
     def forget_older(self) -> None:
-        """The run is over: nobody goes back to an earlier state."""
+        """Delete the older checkpoints that were kept for rollbacks, once the run is over."""
         self._checkpoints.forget_older()
 
     def back_up_last(self, asked_at: AskedAt) -> None:
-        """Make a last backup, which holds the run's result too, and wait for it. asked_at: see `Backup.last`."""
+        """Make a final backup, which includes the run's result, and wait for it. See `Backup.last` for `asked_at`."""
         paths = self._checkpoints.paths()
         if self._backup is not None and paths:
             why = self._backup.last(paths[0], asked_at)
@@ -126,7 +148,7 @@ class Checkpointing:
                 self._observe("backup_given_up", {"why": why, "run": str(self._live.folder.path)})
 
     def say(self) -> None:
-        """Report finished backups as events: each success, and of failures in a row only the first."""
+        """Log an event for each finished backup. Of consecutive failures, only the first is logged."""
         while not self._outcomes.empty():
             why = self._outcomes.get()
             if not why:
@@ -136,6 +158,6 @@ class Checkpointing:
             self._has_reported_failure = bool(why)
 
     def _on_backup(self, why: str) -> None:
-        """Called on the backup's thread."""
+        """Queue a backup's outcome for the main loop. Called on the backup's thread."""
         self._outcomes.put(why)
         self._live.transport.wake()  # the main loop then calls `say`

@@ -1,4 +1,4 @@
-"""The engine's port for the chunks of the data set: one thread reads and writes them, and each download has its own."""
+"""Reads, writes and downloads data set chunks for the engine: one thread for disk access, and one per download."""
 
 from __future__ import annotations
 
@@ -16,20 +16,23 @@ from gossip.protocol.interface.messages import MANIFEST, PIECE_BYTES
 
 
 class ChunkWorkers:
-    """`deliver` is called on all of its threads, so it must be thread-safe."""
+    """Runs the engine's chunk operations in the background.
+
+    `deliver` receives their results, and must be thread-safe.
+    """
 
     def __init__(
         self, files: ChunkFiles, data: ArrivingData, sampler: ChunkSampler, deliver: Callable[[ev.Input], None]
     ) -> None:
-        self.failure: BaseException | None = None  # a bug, or data that nobody can use: the main loop raises it
+        self.failure: BaseException | None = None  # a bug, or unusable data; the main loop re-raises it
         self._files, self._data, self._sampler, self._deliver = files, data, sampler, deliver
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         sampler.on_planned = lambda: self._jobs.put(self._load)
         self._jobs.put(self._load)
-        threading.Thread(target=self._run, name="data", daemon=True).start()  # nothing is lost where it just ends
+        threading.Thread(target=self._run, name="data", daemon=True).start()  # safe to abandon at exit
 
     def submit(self, effect: ev.Effect) -> None:
-        """Take an effect; its answer comes back through `deliver`."""
+        """Start the operation that `effect` describes. Its result is passed to `deliver`."""
         match effect:
             case chunks.AssignChunks(assigned):
                 self._sampler.assign(assigned)
@@ -46,7 +49,7 @@ class ChunkWorkers:
         try:
             while True:
                 self._jobs.get()()
-        except BaseException as error:  # on this thread nobody would see it
+        except BaseException as error:  # hand it to the main loop
             self.failure = error
             self._deliver(ev.Tick())
 

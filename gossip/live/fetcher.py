@@ -1,4 +1,4 @@
-"""Fetches bytes in pieces from members, for code that polls a transport itself because no engine does.
+"""Downloads bytes from members, one message at a time. Used by code that polls a transport without an `Engine`.
 
 The caller knows the request to send and what the bytes mean. The fetcher matches replies to requests, keeps a window
 of them in flight and asks again. All other events, known or not, go to the caller unchanged.
@@ -19,7 +19,7 @@ from gossip.protocol.interface.messages import PIECE_BYTES, Message, PayloadKind
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
 
 WINDOW = 8  # pieces requested at once
-DIAL_EVERY_S = 2.0  # between dials to the seeds while no member is linked
+DIAL_EVERY_S = 2.0  # interval between dials to the seeds while no member is linked
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Timeouts:
 
     window_s: float  # for the replies to one window of requests
     retry_s: float  # before it asks again for a piece that was refused or has not come
-    stalled_s: float = math.inf  # without a piece, until it gives up
+    stalled_s: float = math.inf  # without progress before it gives up
     total_s: float = math.inf
 
 
@@ -53,7 +53,15 @@ class Fetcher:
         on_other: Callable[[WireEvent], object],
         seeds: Sequence[tuple[str, bytes]] = (),
     ) -> None:
-        """on_other: gets every event but replies. seeds: (address, key) of members to dial while none is linked."""
+        """Create a fetcher.
+
+        Args:
+            transport: The links to use.
+            spec_hash: The experiment's hash, which replies must carry.
+            kind: The kind of payload to fetch.
+            on_other: Called with every event that is not a reply.
+            seeds: (address, key) of members to dial while none is linked.
+        """
         self._transport, self._spec_hash, self._kind = transport, spec_hash, kind
         self._on_other, self._seeds = on_other, seeds
         self._linked: set[bytes] = set()
@@ -68,7 +76,7 @@ class Fetcher:
         self._transport.send(peer, (wire.encode_message(request),), wire.kind_of_message(request))
 
     def poll(self, timeout_s: float) -> list[Reply]:
-        """The replies that have arrived. Waits for the first event of any sort, `timeout_s` at most."""
+        """Return the replies that have arrived. Waits for the first event of any sort, `timeout_s` at most."""
         if not self._linked and (now := time.perf_counter()) >= self._dial_at:
             self._dial_at = now + DIAL_EVERY_S
             for address, key in self._seeds:
@@ -81,14 +89,15 @@ class Fetcher:
                 self._linked.add(event.peer)
             elif isinstance(event, LinkDown):
                 self._linked.discard(event.peer)
-            if (reply := reply_in(self._spec_hash, self._kind, event)) is not None:
+            reply = reply_in(self._spec_hash, self._kind, event)
+            if reply is not None:
                 replies.append(reply)
             else:
                 self._on_other(event)
         return replies
 
     def wait(self, peer: bytes, seconds: float) -> None:
-        """Keep the links served for so long, or until the one to `peer` is lost. Late replies are dropped."""
+        """Keep polling for `seconds`, or until the link to `peer` is lost. Late replies are dropped."""
         deadline = time.perf_counter() + seconds
         while self._transport.is_up(peer) and (now := time.perf_counter()) < deadline:
             self.poll(deadline - now)
@@ -117,10 +126,18 @@ class Fetcher:
         beginning: bytes = b"",
         prefix_bytes: int = 0,
     ) -> bytes:
-        """`size` bytes, in pieces of PIECE_BYTES; fewer if the link is lost or the time is up.
+        """Download `size` bytes from a peer, PIECE_BYTES per request.
 
-        request_at(offset): (number that the reply will carry, request for the piece there). beginning: the bytes that
-        the caller has already. prefix_bytes: so many precede the piece in each payload, and are dropped.
+        Args:
+            peer: The peer's public key.
+            size: The total number of bytes.
+            request_at: Maps an offset to (the number that the reply will carry, the request for that offset).
+            timeouts: When to retry and when to give up.
+            beginning: The leading bytes that the caller already has.
+            prefix_bytes: The length of a prefix to strip from each payload.
+
+        Returns:
+            The bytes, which are incomplete if the link was lost or the download timed out.
         """
         content = bytearray(beginning)
         began = grew_at = time.perf_counter()
@@ -141,7 +158,7 @@ class Fetcher:
 
 
 def reply_in(spec_hash: bytes, kind: PayloadKind, event: WireEvent) -> Reply | None:
-    """The payload of this kind that the event carries, or its refusal; None for any other event."""
+    """Return the payload of this kind that the event carries, or its refusal; None for any other event."""
     match event, message_in(event):
         case FramesReceived(peer=peer), Refusal() as refusal if refusal.kind == kind:
             return Reply(peer, refusal.number, refusal=refusal.code)
@@ -155,7 +172,7 @@ def reply_in(spec_hash: bytes, kind: PayloadKind, event: WireEvent) -> Reply | N
 
 
 def message_in(event: WireEvent) -> Message | None:
-    """The control message that this event carries; None for any other event, and for one that we cannot read."""
+    """Return the control message that this event carries; None for any other event, and for one that we cannot read."""
     if not isinstance(event, FramesReceived) or len(event.frames) != 1:
         return None
     try:

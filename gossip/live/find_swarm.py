@@ -1,4 +1,4 @@
-"""Finds a swarm's members from what a person gives: a run's folder, a member's address, a ticket, or nothing."""
+"""Finds a swarm's members from a command-line argument: a run's folder, a member's address, a ticket, or nothing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gossip.spec.addresses import are_for_one_network, is_address, typed_address
 
 RUNS = Path("runs")
 PERMIT_S = 600.0  # validity of a permit made with a run folder's swarm key
-_HERE = ("localhost", "127.0.0.1", "[::1]")  # a node of this machine advertises another address
+_HERE = ("localhost", "127.0.0.1", "[::1]")  # matched by port alone, since local nodes advertise other addresses
 # More base32 letters in a row than a word has. A mail may have put line breaks and quote marks between them.
 _LOOKS_LIKE_A_TICKET = re.compile(r"(?:[A-Za-z2-7][\s>=]*){40}")
 
@@ -32,15 +32,22 @@ class FoundSwarm:
     permit: Permit | None  # None where the folder holds no swarm.json
     endpoints: tuple[tuple[str, bytes], ...]  # (HOST:PORT or several, public key), best first
     run: RunFolder | None
-    swarm_id: bytes = b""  # of the swarm that the permit admits to; b"" where it follows from the swarm's key
+    swarm_id: bytes = b""  # b"" if it can be derived from the swarm key
 
     def again(self) -> FoundSwarm:
-        """The same as its run folder knows it now: a ban ends earlier permits."""
+        """Return a copy reloaded from the run folder, if there is one. A ban invalidates earlier permits."""
         return self if self.run is None else swarm_of_run(self.run)
 
 
 def find_swarm(given: str) -> FoundSwarm:
-    """given: a run's folder or its name under runs/, HOST:PORT, a ticket; "" for the newest run. Raises GossipError."""
+    """Find out how to connect to the swarm that the user has named.
+
+    Args:
+        target: A run's folder or its name under runs/, a member's HOST:PORT, a ticket, or "" for the newest run.
+
+    Raises:
+        GossipError: If `target` does not identify a swarm.
+    """
     if not given:
         return swarm_of_run(newest_run())
     is_folder = any(map(os.path.isdir, (given, str(RUNS / given))))  # Path.is_dir raises for a text as long as a ticket
@@ -53,7 +60,11 @@ def find_swarm(given: str) -> FoundSwarm:
 
 
 def swarm_of_run(run: RunFolder) -> FoundSwarm:
-    """A permit and the known members, from the swarm.json of a run or of its nodes. Raises SpecError."""
+    """Create a permit and list the known members, from the swarm.json files of a run and its nodes.
+
+    Raises:
+        SpecError: If one of the files is invalid.
+    """
     files = swarm_files(run)
     if not files:
         return FoundSwarm(None, (), run)
@@ -75,20 +86,29 @@ def swarm_of_run(run: RunFolder) -> FoundSwarm:
 
 
 def ticket_of(run: RunFolder, endpoints: Sequence[tuple[str, bytes]], valid_s: float, now: float) -> Ticket:
-    """A new ticket, made with the swarm's latest key that the run's folder knows. endpoints: the members to name."""
+    """Create a ticket with the latest swarm key in a run's folder.
+
+    Args:
+        run: The run's folder.
+        endpoints: (address, key) of the members to list, best first.
+        valid_s: The ticket's lifetime in seconds.
+        now: The current Unix time.
+    """
     latest = latest_of(swarm_files(run))
     return mint(latest.swarm_key_bytes, endpoints[:SEEDS_MAX], valid_s, now=now, swarm=bytes.fromhex(latest.swarm_id))
 
 
 def latest_of(files: Iterable[SwarmFile]) -> SwarmFile:
-    """The one with the latest of the swarm's keys: a node that has stopped before a ban knows only an earlier one."""
+    """Return the file with the newest swarm key. A node that stopped before a ban has only an earlier key."""
     return max(files, key=lambda file: file.history.began)
 
 
 def with_known_members(ticket: Ticket, *places: Path) -> Ticket:
-    """The ticket, naming also the members that runs on this machine know of its swarm: those it names may be gone.
+    """Return the ticket, extended by the members that local runs know of, since its own members may have left.
 
-    places: folders that hold runs.
+    Args:
+        ticket: The ticket to extend.
+        *roots: The folders in which to look for runs of the same swarm.
     """
     endpoints = {key: address for address, key in ticket.seeds}
     for folder in dict.fromkeys(file.parent for place in places for file in sorted(place.glob("*/swarm.json"))):
@@ -102,7 +122,7 @@ def with_known_members(ticket: Ticket, *places: Path) -> Ticket:
 
 
 def newest_run() -> RunFolder:
-    """The run under runs/ that was begun last. Raises SpecError."""
+    """Return the run under runs/ that was begun last. Raises SpecError."""
     for folder in _newest_first():
         return RunFolder(folder)
     raise SpecError(f"no run under {RUNS}/; expected a run's folder, HOST:PORT of a member, or a ticket")
@@ -113,7 +133,7 @@ def _newest_first() -> list[Path]:
 
 
 def _began(folder: Path) -> float:
-    """When a run began: its spec is written once, at the start. Seconds since 1970."""
+    """Return the Unix time at which a run began, which is when its spec was written."""
     try:
         return (folder / "spec.toml").stat().st_mtime
     except OSError:
@@ -121,12 +141,15 @@ def _began(folder: Path) -> float:
 
 
 def swarm_files(run: RunFolder) -> list[SwarmFile]:
-    """The run's own swarm.json, and those of the nodes that a launcher started in it. Raises SpecError."""
+    """Return the run's own swarm.json, and those of the nodes that a launcher started in it. Raises SpecError."""
     return [found for folder in run.with_nodes() if (found := read_swarm_file(folder)) is not None]
 
 
 def _at(address: str) -> FoundSwarm:
-    """The swarm of the member at `address`, whose key one of this machine's runs must know. Raises GossipError."""
+    """Return the swarm of the member at `address`, whose key one of this machine's runs must know.
+
+    Raises GossipError.
+    """
     host, _, port = address.rpartition(":")
     for folder in _newest_first():
         try:
@@ -142,5 +165,5 @@ def _at(address: str) -> FoundSwarm:
 
 
 def _has_port(addresses: str, port: str) -> bool:
-    """Whether a node with these addresses has this port itself. That of a meeting point does not count."""
+    """Return whether one of these addresses has `port`, not counting addresses of meeting points."""
     return any(each.endswith(f":{port}") and not meeting_point_of(each) for each in addresses.split(","))

@@ -1,7 +1,7 @@
-"""Runs a member of a swarm, whoever trains its model: the engine with its ports, and the loop that feeds them.
+"""The event loop of a live node, for the built-in trainer and for users' training loops.
 
-The thread that calls `run` owns every socket. It passes transport events and the workers' answers to the engine, whose
-effects go out through its ports.
+The thread that calls `run` owns every socket. It passes transport events and the workers' results to the engine, which
+sends messages through the transport and submits jobs to the workers.
 """
 
 from __future__ import annotations
@@ -48,9 +48,16 @@ class MainLoop:
         post_to_loop: Callable[[Callable[[], None]], None] | None = None,
         **own: Any,
     ) -> None:
-        """data: makes the port for the data set's chunks, where they arrive while we train.
+        """Create the engine and start the worker threads.
 
-        post_to_loop: has the thread of a user's loop do a job. own: fields of NodeSettings that only the caller knows.
+        Args:
+            live: The node's transport, run folder and swarm membership.
+            trainer: Trains the model.
+            stages: Splits each of the engine's effects into jobs for the worker threads.
+            observe: Receives log events.
+            data: Creates the workers for data set chunks, if the data arrives during training.
+            post_to_loop: Runs a job on the thread of the user's training loop.
+            **node_settings: Fields of NodeSettings that only the caller knows.
         """
         entry, transport = live.entry, live.transport
         self._live, self._transport, self._trainer = live, transport, trainer
@@ -101,10 +108,11 @@ class MainLoop:
         self._thanks = Keeper(live.folder.path, signer, time.perf_counter())
 
     def run(self, each_round: Callable[[], None], takes: Callable[[WireEvent], bool] = lambda event: False) -> None:
-        """Take part until the node has left the swarm.
+        """Handle events until the node has left the swarm.
 
-        each_round: called after each batch of events is handled. takes: sees each event of the transport first, and
-        returns True to keep it from the engine.
+        Args:
+            each_round: Called after each batch of events.
+            intercept: Sees each transport event first, and returns True to hide it from the engine.
         """
         self.engine.start()
         while self.engine.finished is None:
@@ -126,13 +134,13 @@ class MainLoop:
         self.workers.on_saver(self._thanks.job(self.engine.node))
 
     def _check_rule(self, refused: LinkRefused) -> None:
-        """Raises NetworkError where this node comes back with another rule: it would train on alone."""
+        """Raise NetworkError if this node has restarted with a different update rule, since it would train alone."""
         node = self.engine.node
         if refused.code == "BAD_RULE" and refused.dialed and not (node.life.is_trained or node.links.up):
             raise NetworkError(f"could not join: {refused.code}, {refused.reason}")
 
     def result(self, name: str, outcome: str, accuracy: float, looked_at: int) -> dict[str, Any]:
-        """The node's result. outcome, accuracy, looked_at: as for `node_result`."""
+        """Return the summary of this node's run. See `node_result` for the arguments."""
         return node_result(
             name,
             self.engine.node,

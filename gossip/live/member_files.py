@@ -1,4 +1,4 @@
-"""Gets files of the data set from members before this node's engine runs: a newcomer needs a few to begin with."""
+"""Downloads data set files from members before this node's engine starts, since a newcomer needs a few to begin."""
 
 from __future__ import annotations
 
@@ -17,20 +17,23 @@ from gossip.protocol.chunks.sets import pick, set_of
 from gossip.protocol.interface.messages import MANIFEST, Holdings, PayloadKind, PieceRequest
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
 
-WITHIN_S = 60.0  # for one file, from any member
+WITHIN_S = 60.0  # timeout for getting one file from any member
 TIMEOUTS = Timeouts(window_s=3.0, retry_s=0.3, stalled_s=10.0)  # for one member; then the next one is asked
 
 
 class MemberFiles:
-    """Use it as a context manager: at its end, the other events from members are put back for the engine."""
+    """Downloads data set files from linked members, and verifies their checksums.
+
+    Use it as a context manager. On exit, unrelated events are returned to the transport for the engine.
+    """
 
     def __init__(self, transport: ZmqTransport, spec_hash: bytes, seeds: Sequence[tuple[str, bytes]]) -> None:
-        """seeds: (address, key) of members to dial where none is linked yet."""
+        """Create a downloader. `seeds` holds (address, key) of the members to dial while none is linked."""
         self._transport = transport
         self._fetcher = Fetcher(transport, spec_hash, PayloadKind.PIECE, self._on_other, seeds)
-        self._held: dict[bytes, int] = {}  # linked member -> chunks that it says it has
+        self._held: dict[bytes, int] = {}  # for each linked member, a bit mask of the chunks that it claims to have
         self._kept: list[WireEvent] = []
-        self._distrusted: set[bytes] = set()  # members that have sent something else
+        self._distrusted: set[bytes] = set()  # members that have sent a file with a wrong checksum
         self._request_numbers = itertools.count(1)
 
     def __enter__(self) -> MemberFiles:
@@ -40,11 +43,11 @@ class MemberFiles:
         self._transport.put_back(self._kept)
 
     def manifest(self, file: RecipeFile) -> bytes:
-        """Raises NetworkError."""
+        """Download the data set's manifest. Raises NetworkError if no member sends it in time."""
         return self._first(lambda held: (MANIFEST, file))[1]
 
     def any_of(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:
-        """(number, content) of one of these chunks, whichever a member has. Raises NetworkError."""
+        """Download any one of these chunks, and return (number, content). Raises NetworkError on a timeout."""
         wanted = set_of(chunks)
 
         def choose(held: int) -> tuple[int, RecipeFile] | None:
@@ -54,9 +57,9 @@ class MemberFiles:
         return self._first(choose)
 
     def _first(self, choose: Callable[[int], tuple[int, RecipeFile] | None]) -> tuple[int, bytes]:
-        """(number, content) of the first file that a member gives as its recipe says.
+        """Ask members in turn, and return (number, content) of the first file with a correct checksum.
 
-        choose: the file to ask a member for, by the chunks it has.
+        `choose` maps a member's bit mask of chunks to the file to request from it, or to None.
         """
         deadline = time.perf_counter() + WITHIN_S
         while time.perf_counter() < deadline:

@@ -1,4 +1,4 @@
-"""Sends an owner's command to every node of a swarm: signs it, spreads it, and tells which members have it."""
+"""Signs an owner's command, broadcasts it to a swarm, and reports which members have confirmed it."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from gossip.runs.swarmfile import read_swarm_file, write_swarm_file
 from gossip.spec.points_in_time import clock_text, time_of
 from gossip.util.text import first_of
 
-WITHIN_S = 10.0  # for all to confirm; longer than it takes to detect a dead member
-KEY_DIGITS_MIN = 8  # of a member's key, as `gossip status` shows it
+WITHIN_S = 10.0  # timeout for all members to confirm; longer than it takes to detect a dead member
+KEY_DIGITS_MIN = 8  # shortest prefix that identifies a member's key, as `gossip status` shows it
 SHOWN_MAX = 20  # members that an error lists
 
 
@@ -35,13 +35,13 @@ class Told:
     """The result of a command."""
 
     sequence: int
-    members: int  # living ones
-    missing: list[Seen]  # those that have not confirmed it in time; they get it from their neighbours
-    ticket: str = field(default="", repr=False)  # after a ban: a new one, as earlier ones let nobody in any more
+    members: int  # number of live members
+    missing: list[Seen]  # members that have not confirmed in time; their neighbours will forward the command
+    ticket: str = field(default="", repr=False)  # a new ticket after a ban, which invalidates all earlier tickets
 
 
 def client_of(found: FoundSwarm) -> SwarmClient:
-    """A client of a swarm with a permit. Raises NetworkError where nobody answers, or the run is over."""
+    """Connect to a swarm, which must have a permit. Raises NetworkError if no member answers, or the run is over."""
     assert found.permit is not None
     try:
         return SwarmClient(found.permit, found.endpoints, found.swarm_id)
@@ -52,14 +52,14 @@ def client_of(found: FoundSwarm) -> SwarmClient:
 
 
 def is_over(run: RunFolder) -> bool:
-    """Whether the run has ended, as far as its folder on this machine tells."""
+    """Return whether the run has ended, according to its folder on this machine."""
     result = run.notes().get("result") or {}
     ends = [result.get("outcome"), *(node.get("end") for node in result.get("nodes") or ())]
     return any(end in COMPLETED for end in ends)
 
 
 def check_command(name: str, value: str) -> None:
-    """Raises SpecError for an invalid command, before anything is sent."""
+    """Validate a command before it is sent. Raises SpecError if it is invalid."""
     try:
         checked_value(name, value)
     except ValueError as error:
@@ -67,7 +67,7 @@ def check_command(name: str, value: str) -> None:
 
 
 def owner_key_of(found: FoundSwarm, key_file: Path | None) -> OwnerKey:
-    """The owner's key: from the file given, or from the run folder. Raises SpecError where there is neither."""
+    """Load the owner's key from `key_file`, or else from the run folder. Raises SpecError if there is neither."""
     if key_file is None:
         if found.run is None or not found.run.owner_key.is_file():
             raise SpecError("no owner.key in a run folder here: give the owner's key with --owner-key FILE")
@@ -83,11 +83,22 @@ def give_command(
     within_s: float = WITHIN_S,
     run: RunFolder | None = None,
 ) -> Told:
-    """Send a command and wait for the members to confirm it. Raises GossipError.
+    """Sign and send a command, and wait for the members to confirm it.
 
-    name: pause, resume, stop, "set lr", "set samples"; "rollback", whose value is a Unix time; or "ban", whose value is
-    a member's key in hex. A ban also gives the swarm a new secret key. run: where this machine has a run of the swarm,
-    to keep that key.
+    Args:
+        client: A connection to the swarm.
+        key: The owner's private key.
+        name: "pause", "resume", "stop", "set lr", "set samples", "rollback" or "ban". A ban also replaces the swarm
+            key.
+        value: The new setting; a Unix time for a rollback; a member's key in hex for a ban.
+        within_s: How long to wait for confirmations.
+        run: The swarm's run folder on this machine, if any, in which to store a new swarm key.
+
+    Returns:
+        The command's sequence number, the members that have not confirmed it, and a new ticket after a ban.
+
+    Raises:
+        GossipError: If the command is invalid, the key is not the owner's, or no member answers.
     """
     check_command(name, value)
     if client.experiment.owner != key.public:
@@ -112,7 +123,10 @@ def give_command(
 
 
 def _ticket_of(client: SwarmClient, key: SwarmKey) -> str:
-    """A ticket made with the swarm's new key, which names members that have confirmed the ban first; "" for none."""
+    """Return a ticket for the new swarm key, or "" if no member has an address.
+
+    Members that have confirmed the ban are listed first.
+    """
     living = sorted(client.living(), key=lambda seen: seen.update.status.command < key.sequence)
     endpoints = [(seen.update.address, seen.update.key) for seen in living if seen.update.address]
     return (
@@ -121,7 +135,7 @@ def _ticket_of(client: SwarmClient, key: SwarmKey) -> str:
 
 
 def _keep_key(run: RunFolder, ban: Command, key: SwarmKey) -> None:
-    """Write the swarm's new key into the run's folders where no node runs that would do so.
+    """Store the new swarm key in the folders of the run's stopped nodes. Running nodes store it themselves.
 
     The owner's own node may have stopped. Without the key, its folder could not be used to contact the swarm any more.
     """
@@ -138,9 +152,18 @@ def _keep_key(run: RunFolder, ban: Command, key: SwarmKey) -> None:
 
 
 def key_to_ban(client: SwarmClient, found: FoundSwarm, given: str, names: dict[str, str]) -> str:
-    """The key, in hex, of the member with this name or key; see `member_to_ban`. Raises GossipError.
+    """Ask the swarm for its members, and return the hex key of the one that `given` identifies.
 
-    A member that has gone can be banned too, before it comes back.
+    A member that has left can be banned too, before it comes back. See `member_to_ban` for the matching rules.
+
+    Args:
+        client: A connection to the swarm.
+        swarm: The swarm, with its local run folder if there is one.
+        query: A member's name, or a prefix of its key.
+        names: Node names known on this machine, by the first 8 hex digits of their keys.
+
+    Raises:
+        GossipError: If no member answers, or `given` does not identify exactly one other member.
     """
     swarm = read_swarm_file(found.run.path) if found.run is not None else None
     own = swarm.key if swarm is not None else ""
@@ -163,10 +186,14 @@ def member_to_ban(
     chosen: MemberNames,
     banned: Collection[str] = (),
 ) -> str:
-    """As `one_of`, but `given` may also be the name that a member chose. Raises SpecError.
+    """Return the key of the member to ban. Like `one_of`, but also accepts a display name that a member chose.
 
-    Anybody can choose any name, and a ban cannot be undone. So a chosen name counts only if it cannot mean anybody
-    else, living or gone, and if the member told it to us or to the node `own`: other members could lie about it.
+    Anybody can choose any name, and a ban cannot be undone. So a display name is accepted only if it cannot refer to
+    any other member, present or past, and if the member itself sent it to us or to the owner's node. Other members
+    could lie about it.
+
+    Raises:
+        SpecError: If `given` is unknown, ambiguous or unconfirmed, or refers to the owner's node or a banned member.
     """
     meant = _meant(living, known, given, names)
     claimants = [
@@ -176,12 +203,14 @@ def member_to_ban(
     ]
     claims = {key: claim for key in known if (claim := chosen.lookup(bytes.fromhex(key))) is not None}
     shown = {key[:8]: claim.name for key, claim in claims.items() if claim.name} | names
-    if not claimants and not meant and (gone := [key for key in banned if key in claims and claims[key].name == given]):
+    gone = [key for key in banned if key in claims and claims[key].name == given]
+    if not claimants and not meant and gone:
         raise SpecError(f"{given}: {_listed(gone, shown)} is banned already")
     if set(claimants) <= set(meant):
         return _only(meant, living, given, shown, own)
-    if len(both := list(dict.fromkeys([*meant, *claimants]))) > 1:
-        # In full: the name may be the beginning of another member's key.
+    both = list(dict.fromkeys([*meant, *claimants]))
+    if len(both) > 1:
+        # Show whole keys, because the name may be a prefix of another member's key.
         keys = ", ".join(f"{shown.get(key[:8], 'no name')} ({key})" for key in both[:SHOWN_MAX])
         raise SpecError(f"{given}: {len(both)} members have this name or one like it; give the key of one: {keys}")
     (key,) = claimants
@@ -199,10 +228,21 @@ def member_to_ban(
 
 
 def point_to_go_back_to(run: RunFolder | None, given: str, now: float) -> tuple[int, float]:
-    """(the given point in time, when the newest checkpoint before it was made), both in Unix time.
+    """Resolve the target time of a rollback.
 
-    given: as for `time_of`. Raises SpecError, which lists the checkpoints there are: members have them from about the
-    same times.
+    The local checkpoints stand in for those of all members, which are saved at about the same times.
+
+    Args:
+        run: The run's folder on this machine.
+        time_text: The time as the user typed it.
+        now: The current Unix time.
+
+    Returns:
+        The target time, and the time of the newest checkpoint before it, both in Unix time.
+
+    Raises:
+        SpecError: If the run cannot be rolled back. If no checkpoint is old enough, the message lists the available
+            times.
     """
     if run is None:
         raise SpecError(
@@ -220,7 +260,7 @@ def point_to_go_back_to(run: RunFolder | None, given: str, now: float) -> tuple[
                 times.append(saved_at(path, read_notes(path)))
     before = [made for made in times if made <= to]
     if not before:
-        # Rounded up: typed as it is shown, a time has to lead to its own checkpoint.
+        # Round up, so that typing a listed time selects that checkpoint and not the previous one.
         shown = ", ".join(dict.fromkeys(clock_text(math.ceil(made), now) for made in sorted(times)))
         there = f"expected one of these times or later: {shown}" if times else f"{run.path} has none at all yet"
         raise SpecError(f"{given}: no checkpoint is from before {clock_text(to, now)}; {there}")
@@ -228,15 +268,22 @@ def point_to_go_back_to(run: RunFolder | None, given: str, now: float) -> tuple[
 
 
 def one_of(living: list[str], known: list[str], given: str, names: dict[str, str], own: str) -> str:
-    """The one key with this name or beginning, a living member's first. Raises SpecError, which lists who is there.
+    """Return the key of the single member that `given` identifies. Live members take precedence.
 
-    names: {first 8 hex digits of a key: name}. own: the key of the asking person's node, which is never chosen.
+    Args:
+        alive_keys: The hex keys of the live members.
+        known_keys: The hex keys of all members, including those that have left.
+        query: A node's name, or a prefix of its key.
+        names: Node names, by the first 8 hex digits of their keys.
+        own: The key of the user's own node, which is never returned.
+
+    Raises:
+        SpecError: If there is no single match. The message lists the candidates.
     """
     meant = _meant(living, known, given, names)
     has_nameless = not meant and any(key != own and key[:8] not in names for key in living)
-    return _only(
-        meant, living, given, names, own, ". For a name that gossip thanks shows, give the key beside it" * has_nameless
-    )
+    hint = ". For a name that gossip thanks shows, give the key beside it" if has_nameless else ""
+    return _only(meant, living, given, names, own, hint)
 
 
 def _meant(living: list[str], known: list[str], given: str, names: dict[str, str]) -> list[str]:
@@ -247,7 +294,7 @@ def _meant(living: list[str], known: list[str], given: str, names: dict[str, str
 
 
 def _only(meant: list[str], living: list[str], given: str, names: dict[str, str], own: str, hint: str = "") -> str:
-    """The one key in `meant`, unless it is `own`. Raises SpecError, which lists who is there."""
+    """Return the only key in `meant`. Raises SpecError if there are none or several, or it is the user's own."""
     if len(meant) == 1 and meant[0] != own:
         return meant[0]
     if len(meant) > 1:
@@ -263,7 +310,7 @@ def _listed(keys: list[str], names: dict[str, str]) -> str:
 
 
 def _refuse_too_few(samples: int, client: SwarmClient) -> None:
-    """Raises SpecError where the run has that many samples already: a digit too few would end it for good."""
+    """Raise SpecError if the run has already reached `samples`, since a typo would otherwise end it permanently."""
     done = max((seen.update.status.swarm_samples for seen in client.living()), default=0)
     if samples <= done:
         raise SpecError(

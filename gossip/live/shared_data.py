@@ -12,16 +12,22 @@ from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import PayloadKind, SharedList
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, WireEvent
 
-WITHIN_S = 15.0  # for the first parcel to begin
-QUIET_S = 1.0  # after a parcel without another one
+WITHIN_S = 15.0  # timeout until the first parcel (an encoded set of samples) starts to arrive
+QUIET_S = 1.0  # once a parcel is complete, stop after this long without a message
 
 
 def shared_by_members(
     transport: ZmqTransport, spec_hash: bytes, seeds: Sequence[tuple[str, bytes]]
 ) -> tuple[bytes, ...]:
-    """The parcels that the members among the seeds have now; () where nobody shares anything.
+    """Download the parcels of samples that the seeds currently share.
 
-    seeds: (address, key) of members. What else they send is put back for the engine.
+    Args:
+        transport: The node's transport. Unrelated events are put back into it for the engine.
+        spec_hash: The experiment's hash.
+        seeds: (address, key) of the members to ask.
+
+    Returns:
+        The encoded parcels; empty if no member shares samples.
     """
     shared, taken, kept = SharedSamples((), 0), list[bytes](), list[WireEvent]()
     heard_at = time.perf_counter()

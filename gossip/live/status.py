@@ -1,4 +1,4 @@
-"""The state of a swarm as plain data: the present one from its members, or the last one from a run's folder."""
+"""Builds the report of `gossip status`: the live state from a swarm's members, or the last state from a run's folder."""
 
 from __future__ import annotations
 
@@ -18,15 +18,18 @@ from gossip.runs import RunFolder
 from gossip.spec import Experiment
 from gossip.spec.units import seconds_of
 
-OLDER = "<0.4.0"  # the "version" of a member that does not tell it
-UNHEARD = "unheard"  # the "state" of a member that is known only through one that is cut off from it
+OLDER = "<0.4.0"  # the "version" of a member that is too old to report its version
+UNHEARD = "unheard"  # the "state" of a member that is reported only by a node that has lost contact with it
 Report = dict[str, Any]  # {"when": "now" | "past", "swarm": {...}, "nodes": [{...}, ...]}: what --json prints
 
 
 def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
-    """What the members say now. names: {first 8 hex digits of a key: name}, as far as this machine knows them.
+    """Build a report of the swarm's current state.
 
-    A node's "version" and "chosen_name" are None where they are not known: call `client.collect_names` first.
+    Args:
+        client: A connection to the swarm. Call its `collect_names` first: a node's "version" and "chosen_name" are None
+            where they are unknown.
+        names: Node names known on this machine, by the first 8 hex digits of their keys.
     """
     latest_s = max((seen.update.status.run_s for seen in client.living()), default=0.0)
     nodes = [_node(seen, names, latest_s) | _claimed(client.names.lookup(key)) for key, seen in client.members.items()]
@@ -52,11 +55,14 @@ def _unheard(client: SwarmClient) -> set[bytes]:
 
 
 def report_past(run: RunFolder) -> Report:
-    """Each node's last state and figures in the events, and how it ended. Raises GossipError."""
+    """Build a report of each node's last state from the run's event log.
+
+    Raises GossipError if the run is unreadable.
+    """
     history = run.history(only_present=True) if run.events.exists() else RunHistory(run.events)
     experiment = run.experiment()
     last, samples = history.last, history.figures.get("swarm_samples", 0)
-    if 0.0 < last < REAL_S:  # virtual seconds: the last event was when the file was written
+    if 0.0 < last < REAL_S:  # a simulated run has virtual times, so use the file's modification time
         last = run.events.stat().st_mtime
     nodes = [_past_node(node, time.time() - last + history.last - node.heard_at) for node in history.nodes.values()]
     swarm = {
@@ -87,7 +93,10 @@ def _past_node(node: NodeHistory, heard_s: float) -> Report:
 
 
 def _latest(result: Report | None, history: RunHistory) -> Report | None:
-    """The result in run.json, unless it is of an earlier start: killed, or on a full disk, a node writes none."""
+    """Return the result in run.json, reconciled with the events of the node's latest start.
+
+    A node that is killed or has a full disk writes no result, so the stored one may be from an earlier start.
+    """
     if result is None or "nodes" in result:
         return result
     told = next((node.result for node in history.nodes.values()), None)
@@ -95,15 +104,15 @@ def _latest(result: Report | None, history: RunHistory) -> Report | None:
 
 
 def names_in(run: RunFolder | None) -> dict[str, str]:
-    """The names of a run's nodes: {first 8 hex digits of a key: name}."""
+    """Return the names of a run's nodes, by the first 8 hex digits of their keys."""
     if run is None or not run.events.exists():
         return {}
-    events = read_events(run.events, with_older=False, names=("started",))  # with which each file begins
+    events = read_events(run.events, with_older=False, names=("started",))  # every log file begins with this event
     return {event["key"]: event["node"] for event in events if "key" in event}
 
 
 def _swarm(living: Iterable[Seen], experiment: Experiment, wanted: dict[str, str]) -> Report:
-    """The swarm's totals and progress, and an estimate of when the run ends."""
+    """Return the swarm's totals and progress, and an estimate of when the run ends."""
     said = [seen.update.status for seen in living]
     clocks = [status.swarm_samples for status in said if status.swarm_samples]
     samples = int(statistics.median(clocks)) if clocks else sum(status.samples for status in said)
@@ -133,7 +142,7 @@ def _swarm(living: Iterable[Seen], experiment: Experiment, wanted: dict[str, str
 
 
 def _absent(living: Iterable[Seen], experiment: Experiment) -> list[str]:
-    """Classes of which no living member holds out samples; [] where their statuses cannot tell."""
+    """Return the classes for which no live member has held-out samples; [] if the statuses are incomplete."""
     said = [seen.update.status for seen in living]
     if not said or any(status.accuracy < 0 or len(status.scores) == SCORES_MAX for status in said):
         return []
@@ -164,7 +173,7 @@ def _node(seen: Seen, names: dict[str, str], latest_s: float) -> Report:
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,
         "command": status.command,
-        # Members share the run's clock: a status we have from others is as old as its reading is behind the latest.
+        # The age of this status. A second-hand status is older by as much as its run time lags behind the latest.
         "heard_s": round(time.perf_counter() - seen.at + (0.0 if seen.is_first_hand else latest_s - status.run_s), 1),
     }
 
@@ -176,12 +185,21 @@ def _claimed(claim: Claim | None) -> Report:
 
 
 def is_over(report: Report) -> bool:
-    """Is no member alive any more?"""
+    """Return whether the report shows no live member."""
     return report["when"] == "past" or not report["swarm"]["members"]
 
 
 def current_report(client: SwarmClient | None, run: RunFolder | None, names: dict[str, str]) -> Report:
-    """The present state if a member answers, else the folder's last one. Raises GossipError where there is neither."""
+    """Report the live state if a member answers, else the last state in the run's folder.
+
+    Args:
+        client: A connection to the swarm, if there is one.
+        run: The run's folder, if this machine has it.
+        names: Node names known on this machine, by the first 8 hex digits of their keys.
+
+    Raises:
+        GossipError: If no member answers and there is no run folder.
+    """
     if client is not None and client.is_linked:
         try:
             client.refresh()

@@ -1,4 +1,4 @@
-"""Requests to stop a node: SIGINT, SIGTERM, a closed terminal, or the end of the launcher that started it."""
+"""Handles requests to stop a node: SIGINT, SIGTERM, a closed terminal, or the exit of the launcher that started it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SHOW_CURSOR = b"\x1b[?25h"  # terminal code; the live table hides the cursor
 
 
 def on_standard_input(stop: StopButton) -> bool:
-    """Read from the launcher, which holds the other end. True if it wrote something; if it is gone, stop."""
+    """Read the launcher's pipe on stdin. Return True if it sent data; at end of file, request a shutdown."""
     if standard_input().read():
         return True
     stop.press("the launcher is gone")
@@ -31,7 +31,7 @@ def wait_to_be_stopped() -> NoReturn:
     """Do nothing until SIGINT or SIGTERM comes, then end the process with status 0."""
     heard, told = socket.socketpair()
     told.setblocking(False)
-    signal.set_wakeup_fd(told.fileno())  # signal.pause() would miss one that comes just before it
+    signal.set_wakeup_fd(told.fileno())  # signal.pause() would miss a signal that comes just before it
     with on_signals(lambda number, frame: None, signal.SIGINT, signal.SIGTERM):
         print("waits to be stopped", flush=True)
         heard.recv(1)
@@ -39,7 +39,10 @@ def wait_to_be_stopped() -> NoReturn:
 
 
 class StopButton(contextlib.ExitStack):
-    """Handles SIGINT and SIGTERM. Before `arm` they end the process at once, as there is nothing to save yet."""
+    """Turns SIGINT and SIGTERM into a graceful shutdown.
+
+    Before `arm`, they end the process at once, as there is nothing to save yet.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,10 +51,10 @@ class StopButton(contextlib.ExitStack):
         self._wake: Callable[[], None] | None = None
 
     def arm(self, wake: Callable[[], None]) -> None:
-        """From now on the first signal requests an orderly shutdown, and a second one ends the process at once.
+        """Install the handlers: the first signal requests a graceful shutdown and calls `wake`, the second exits at once.
 
-        Python gives signals to its main thread only; a node on another one is stopped by its swarm's owner, or at the
-        end of its run.
+        Python delivers signals only to the main thread. A node on another thread stops only at the swarm owner's
+        command, or at the end of its run.
         """
         self._wake = wake
         if threading.current_thread() is threading.main_thread():
@@ -66,7 +69,7 @@ class StopButton(contextlib.ExitStack):
         self._wake()
 
     def _on_signal(self, number: int, frame: object) -> None:
-        if number in hangup_signals():  # nobody reads any more: without this, the next line that is printed fails
+        if number in hangup_signals():  # the terminal is gone, so the next print would fail
             redirect_to_null(1)
             redirect_to_null(2)
         if self.reason is not None:

@@ -28,8 +28,8 @@ from gossip.protocol.interface import events as ev
 from gossip.training.effect_stages import EffectStages, Stage, ends_here
 from gossip.training.interface import NodeTrainer, Where
 
-SAVE_PATIENCE_S = 10.0  # what a leaving node waits for a checkpoint that is being written
-SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded beside its steps
+SAVE_PATIENCE_S = 10.0  # how long an exiting node waits for a checkpoint that is being written
+SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded on the codec thread
 # An evaluation's duration counts up to this multiple of its CPU time. Beyond that the process was probably suspended,
 # which must not postpone the next evaluation by ten times as long.
 SLOWDOWN_MAX = 20.0
@@ -40,7 +40,7 @@ _EXCHANGES = ev.PickBlocks | ev.Respond | ev.Apply
 
 
 class LiveWorkers:
-    """The engine's Workers port. `deliver` and `wake` are called on all three threads, so they must be thread-safe."""
+    """Runs the engine's effects (training, exchanges, evaluations, checkpoints) on worker threads."""
 
     def __init__(
         self,
@@ -52,11 +52,16 @@ class LiveWorkers:
         step_s_min: float = 0.0,
         post_to_loop: Callable[[_Job], None] | None = None,
     ) -> None:
-        """every_steps: between two exchanges, until the core has measured how long steps take.
+        """Start the threads.
 
-        deliver: queues an answer. wake: has the queue read; it follows each answer, or several in quick succession.
-        step_s_min: the shortest time from one step to the next.
-        post_to_loop: has the thread of a user's loop do a job, with the trainer's lock.
+        Args:
+            trainer: Trains the model.
+            work: Splits each effect into a chain of stages, each for one thread.
+            every_steps: Steps between two exchanges, until the protocol has measured how long steps take.
+            deliver: Queues a result for the main loop. It must be thread-safe.
+            wake: Wakes the main loop after one result, or after several in quick succession. It must be thread-safe.
+            step_s_min: The shortest time from one step to the next.
+            post_to_loop: Runs a job on the thread of the user's training loop, with the trainer's lock held.
         """
         self.failure: BaseException | None = None  # a bug on a worker's thread: the main loop raises it
         self.is_still_saving = False  # after `close`: the disk took too long
@@ -79,7 +84,7 @@ class LiveWorkers:
             thread.start()
 
     def submit(self, effect: ev.Effect) -> None:
-        """Take an effect; its answer comes back through `deliver`."""
+        """Start the work that `effect` describes. Its result is passed to `deliver`."""
         if isinstance(effect, ev.StartTraining):
             self._post(Where.TRAINER, lambda: self._start(effect.ramp_steps))
         elif isinstance(effect, ev.StopTraining):
@@ -98,9 +103,13 @@ class LiveWorkers:
         self._post(Where.SAVER, job)
 
     def close(self, patience_s: float | None = None) -> bool:
-        """End the threads once their jobs are done. True if training has ended: the caller may then use the trainer.
+        """Stop the threads once their queued jobs are done.
 
-        patience_s: how long to wait for the current step; None for as long as it takes.
+        Args:
+            timeout_s: How long to wait for the current step; None waits indefinitely.
+
+        Returns:
+            True if training has stopped, so that the caller may use the trainer.
         """
         for mailbox in self._mailboxes.values():
             mailbox.put(None)
@@ -120,13 +129,13 @@ class LiveWorkers:
             else:
                 while (job := self._mailboxes[where].get()) is not None:
                     job()
-        except BaseException as error:  # the main loop raises it: on this thread nobody would see it
+        except BaseException as error:  # re-raised by the main loop
             self._fail(error)
 
     def _run_in_loop(self, job: _Job) -> None:
         try:
             job()
-        except Exception as error:  # the node ends as after a failure on any other thread; Ctrl-C stays the user's
+        except Exception as error:  # KeyboardInterrupt is left to the user's code
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
@@ -136,7 +145,7 @@ class LiveWorkers:
     # -- Chains --------------------------------------------------------------------------------------
 
     def _advance(self, stages: list[Stage], value: Any, post: Callable[[Where, _Job], None]) -> None:
-        """Post the next stage of a chain to its thread, or deliver the chain's answer."""
+        """Post the next stage of a chain to its thread, or deliver the chain's result."""
         if ends_here(value):
             self._answer(value)
         elif stages:
@@ -148,7 +157,7 @@ class LiveWorkers:
         self._wake()
 
     def _metered(self, stage: Stage) -> Stage:
-        """The same stage, with its CPU time measured."""
+        """Wrap a stage so that its CPU time is added to the cost of exchanges."""
 
         def work(value: Any) -> Any:
             began = thread_time()
@@ -194,9 +203,11 @@ class LiveWorkers:
             wait_s = None
             if mailbox.empty():
                 self._wake_if_due()
-                if self._is_stepping and (wait_s := self._step_at - time.perf_counter()) <= 0:
-                    self._step()
-                    continue
+                if self._is_stepping:
+                    wait_s = self._step_at - time.perf_counter()
+                    if wait_s <= 0:
+                        self._step()
+                        continue
             try:
                 job = mailbox.get(timeout=wait_s)
             except queue.Empty:
@@ -212,23 +223,25 @@ class LiveWorkers:
 
     def _step(self) -> None:
         self._step_at = time.perf_counter() + self._step_s_min
-        if (report := self._trainer.advance()) is not None:
+        report = self._trainer.advance()
+        if report is not None:
             if isinstance(report, ev.TrainingFailed):
                 self._is_stepping, self.has_diverged = False, True
             self._answer_soon(report)
 
     def _exchange_in_place(self, stages: list[Stage]) -> None:
-        """Run all stages of an exchange's effect, whatever thread they name."""
+        """Run all stages of an exchange on the trainer's thread, whichever thread they are assigned to."""
         began = thread_time()
         value: Any = None
         for stage in stages:
-            if ends_here(value := stage.work(value)):
+            value = stage.work(value)
+            if ends_here(value):
                 break
         self._trainer.exchange_cpu.trainer_s += thread_time() - began
         self._answer_soon(value)
 
     def _answer_soon(self, event: ev.Input) -> None:
-        """Deliver an answer. The main loop is woken when no further job of an exchange is next."""
+        """Deliver a result, but delay waking the main loop while more exchange jobs are queued."""
         self._deliver(event)
         self._is_wake_due = True
 
@@ -247,7 +260,7 @@ class LiveWorkers:
 
 
 def _timed(stage: Stage) -> Stage:
-    """The same stage of an evaluation, whose answer says how long it took."""
+    """Wrap an evaluation stage so that its result includes its duration."""
 
     def work(value: Any) -> Any:
         began, cpu_began = time.perf_counter(), thread_time()

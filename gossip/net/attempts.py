@@ -44,7 +44,7 @@ class Detour:
 class Attempts:
     """Tries each IP address of a host with a new socket, first directly and then through the detour.
 
-    Alternatively, `connect_with` connects in one specific way. A subclass (dialing.py) decides when to move on to the next
+    Alternatively, `connect_with` follows one ConnectPlan. A subclass (dialing.py) decides when to move on to the next
     address, and uses the connection.
 
     Args:

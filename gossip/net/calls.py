@@ -41,7 +41,10 @@ _UNKNOWN_HOST = "0.0.0.0"  # flood control treats all callers with an unknown ad
 
 
 class Connect(NamedTuple):
-    """Tells the transport to dial `peer`, or only to probe its address. Report a failure to `Calls.fall_back_to_relay`."""
+    """Tells the transport to dial `peer`, or only to probe its address.
+
+    Report a failure to `Calls.fall_back_to_relay`.
+    """
 
     peer: bytes
     address: str
@@ -50,7 +53,7 @@ class Connect(NamedTuple):
 
 
 class Accept(NamedTuple):
-    """Tells the transport to accept a caller's link. `observed_address` is its IP:PORT as the meeting point sees it, or ""."""
+    """Tells the transport to accept a caller's link. `observed_address` is its IP:PORT at the meeting point, or ""."""
 
     peer: bytes
     plan: ConnectPlan

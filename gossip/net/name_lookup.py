@@ -32,8 +32,8 @@ class NameLookup:
         """Start resolving HOST:PORT.
 
         Returns:
-            A future with up to RESOLVED_ADDRESSES_MAX IP:PORT strings, best first, or with a NetworkError if the name cannot be
-            resolved. It may take very long to complete.
+            A future with up to RESOLVED_ADDRESSES_MAX IP:PORT strings, best first, or with a NetworkError if the name
+            cannot be resolved. It may take very long to complete.
 
         Raises:
             NetworkError: If too many lookups are running.

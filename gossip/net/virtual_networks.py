@@ -13,7 +13,10 @@ _CONTAINER_HOSTS = ("10.0.2.100", "192.168.65.")  # default addresses: of slirp4
 
 
 def virtual_network() -> str:
-    """Return why other computers cannot reach this one, with the remedy, as part of a sentence; "" if nothing is known."""
+    """Describe the virtual network that hides this machine, and the remedy. Return "" on an ordinary machine.
+
+    The text is a clause for use inside a longer message.
+    """
     if any(mark.exists() for mark in CONTAINER_MARKS):
         if outgoing_address().startswith(_CONTAINER_HOSTS):
             return (

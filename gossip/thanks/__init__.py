@@ -1,1 +1,1 @@
-"""Who has helped a run, by what its members vouch for."""
+"""Credits the contributors to a run, based on the members' signed reports about each other."""

@@ -1,4 +1,4 @@
-"""Writes and reads audits.jsonl in a run's folder: what `gossip audit` has found out about each member there."""
+"""Writes and reads audits.jsonl in a run's folder, which records the verdicts of `gossip audit`."""
 
 from __future__ import annotations
 
@@ -18,14 +18,19 @@ CLEAR = ("sound", "unsound")
 
 @dataclass(slots=True)
 class Audits:
-    """unsound: keys of members that did not do the work they claim, in any audit. sound: key -> samples."""
+    """The combined verdicts of past audits.
+
+    Attributes:
+        unsound: The keys of members that failed any audit: they did not do the work that they claim.
+        sound: The number of verified samples of each member that passed, by key.
+    """
 
     unsound: set[bytes] = field(default_factory=set)
     sound: dict[bytes, int] = field(default_factory=dict)
 
 
 def note_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
-    """Add the clear ones among the results of an audit. Raises SpecError."""
+    """Append the conclusive audit results to the file in `folder`. Raises SpecError if it cannot be written."""
     lines = [
         strict_json({"t": round(time.time(), 3)} | {name: each[name] for name in ("key", "verdict", "samples")})
         for each in results
@@ -36,7 +41,7 @@ def note_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
 
 
 def read_audits(folders: Iterable[Path]) -> Audits:
-    """What audits have found in these folders. Raises SpecError."""
+    """Read and combine the audit results in these folders. Raises SpecError if a file is unreadable."""
     found = Audits()
     for path in (folder / NAME for folder in folders):
         try:

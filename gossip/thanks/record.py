@@ -1,4 +1,4 @@
-"""Writes and reads thanks.json in a node's run folder: what this node vouches for, and what its peers have told it.
+"""Writes and reads thanks.json, which holds a node's report on its peers' work and the reports that they sent it.
 
 Each member signs its report with an Ed25519 key derived from its node's key. The node that wrote the file knows from
 the encrypted link whose key that is. So a report can neither be changed later, nor be used for another run or member.
@@ -24,9 +24,9 @@ from gossip.protocol.node import Node
 
 NAME = "thanks.json"
 FORMAT = 1
-PURPOSE = b"gossip thanks key 1"  # for which the signing key is derived from the node's key
-# The file is written after so many seconds, then each time the run has grown by a quarter, and at least this often. A
-# node that is killed has lost no more, and the others have seen the same.
+PURPOSE = b"gossip thanks key 1"  # the label with which the signing key is derived from the node's key
+# The shortest and the longest interval between two writes. In between, the interval is a quarter of the elapsed time. A
+# node that is killed loses one interval at most, which other members have observed too.
 FIRST_S, EVERY_S = 5.0, 300.0
 
 
@@ -37,19 +37,26 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     key: bytes  # the node's own public key
     spec_hash: bytes
     swarm_id: bytes
-    words: tuple[tuple[bytes, Thanks], ...]  # the reports by member, the node's own first
+    # (member's key, report) pairs, the node's own first; "words" is the field's name in the file
+    words: tuple[tuple[bytes, Thanks], ...]
 
     def signed(self) -> dict[bytes, Thanks]:
-        """The reports whose signatures are right."""
+        """Return the reports with valid signatures, by member."""
         swarm = SwarmName(self.spec_hash, self.swarm_id)
         return {member: report for member, report in self.words if is_signed(report, member, swarm)}
 
 
 class Signer:
-    """Signs what one node vouches for in one swarm."""
+    """Signs one node's reports for one swarm."""
 
     def __init__(self, secret: bytes, member: bytes, swarm: SwarmName) -> None:
-        """secret: 32 bytes that follow from the node's key, for PURPOSE. member: its public key."""
+        """Create a signer.
+
+        Args:
+            secret: 32 bytes derived from the node's secret key with PURPOSE.
+            member: The node's public key.
+            swarm: The swarm that the signatures are valid for.
+        """
         self.member, self.swarm = member, swarm
         self._key = Ed25519PrivateKey.from_private_bytes(secret)
 
@@ -59,7 +66,7 @@ class Signer:
 
 
 def is_signed(report: Thanks, member: bytes, swarm: SwarmName) -> bool:
-    """Is this the report of the member, in this swarm, as its signer wrote it?"""
+    """Return whether the report's signature is valid for this member and swarm."""
     try:
         Ed25519PublicKey.from_public_bytes(report.signer).verify(report.signature, _signed_bytes(report, member, swarm))
     except (InvalidSignature, ValueError):
@@ -79,20 +86,20 @@ class Keeper:
     def __init__(self, folder: Path, signer: Signer, now: float) -> None:
         self._path, self._signer = folder / NAME, signer
         self._began_at, self._write_at = now, now + FIRST_S
-        self._before: dict[bytes, Thanks] = {}  # what members said before our restart
+        self._before: dict[bytes, Thanks] = {}  # reports received before this node restarted
         with contextlib.suppress(SpecError):  # a damaged file is replaced
             if before := read_record(self._path):
                 self._before = before.signed()
 
     def job_if_due(self, node: Node, now: float) -> Callable[[], None] | None:
-        """A job that writes the file, where that is due. Any thread may run it."""
+        """Return a job that writes the file, or None if no write is due. Any thread may run the job."""
         if now < self._write_at:
             return None
         self._write_at = now + min(EVERY_S, max(FIRST_S, (now - self._began_at) / 4))
         return self.job(node)
 
     def job(self, node: Node) -> Callable[[], None]:
-        """Writes what is known at this moment."""
+        """Take a snapshot of the reports, and return a job that writes it."""
         own, heard = node.vouching.thanks(), self._before | node.vouching.heard
         heard.pop(self._signer.member, None)
         latest = list(heard.items())[-HELPERS_MAX:]
@@ -109,7 +116,7 @@ class Keeper:
 
 
 def read_record(path: Path) -> Record | None:
-    """The content of a thanks.json; None where there is none. Raises SpecError."""
+    """Read a thanks.json, or return None if it does not exist. Raises SpecError if it is unreadable."""
     try:
         record = msgspec.json.decode(read_file(path), type=Record)
         if record.format != FORMAT:

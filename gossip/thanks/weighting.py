@@ -21,7 +21,7 @@ from gossip.thanks.record import Record
 
 
 class Work(NamedTuple):
-    """What one report says of a member."""
+    """The amount of work that a report attributes to a member."""
 
     exchanges: int = 0
     samples: int = 0
@@ -30,10 +30,10 @@ class Work(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Helped:
-    """A member that has helped, and its work as far as others vouch for it."""
+    """A contributor to a run, and the work that other members confirm."""
 
     key: bytes
-    name: str  # that its person chose, or ""
+    name: str  # the user's display name, or ""
     work: Work
     is_own: bool  # one of the nodes whose folders were read
 
@@ -41,10 +41,12 @@ class Helped:
 def who_helped(
     records: Iterable[Record], unsound: Collection[bytes] = (), audited: Mapping[bytes, int] | None = None
 ) -> list[Helped]:
-    """The members that have helped, most samples first.
+    """Return the contributors to a run, those with the most samples first.
 
-    records: of our own nodes, in one swarm. unsound: members whose work and report count for nothing. audited: members
-    whose work we have checked, and on how many samples.
+    Args:
+        records: The thanks.json contents of our own nodes in one swarm.
+        unsound: The members that failed an audit. Their work and their reports are ignored.
+        audited: The number of verified samples of each member that passed an audit.
     """
     records, audited = list(records), audited or {}
     own = {record.key for record in records}
@@ -65,7 +67,7 @@ def who_helped(
             claims.append((heaviest, ours.get(member, Work())))
         samples = lower_median((weight, work.samples) for weight, work in claims)
         seconds = lower_median((weight, work.seconds) for weight, work in claims)
-        # A reporter has exchanged with a member about as often as with us.
+        # Cap each claim: a reporter has probably exchanged with this member about as often as with us.
         exchanges = sum(min(weight, work.exchanges) for weight, work in claims)
         work = Work(exchanges, max(samples, audited.get(member, 0)), seconds)
         if work.samples:
@@ -74,7 +76,10 @@ def who_helped(
 
 
 def lower_median(weighted: Iterable[tuple[int, int]]) -> int:
-    """The highest value that more than half of the weight reaches; 0 without any. weighted: (weight, value)."""
+    """Return the lower weighted median of (weight, value) pairs, or 0 if there are none.
+
+    This is the highest value that more than half of the total weight reaches.
+    """
     weighted = sorted(weighted, key=lambda item: -item[1])
     half, reached = sum(weight for weight, _ in weighted) / 2, 0
     for weight, value in weighted:
@@ -85,7 +90,10 @@ def lower_median(weighted: Iterable[tuple[int, int]]) -> int:
 
 
 def _latest_reports(records: list[Record], unsound: Collection[bytes]) -> dict[bytes, Thanks]:
-    """Each member's latest report, by its key: what it has seen only grows. Our own nodes' are in their own folders."""
+    """Return each member's latest report, which is the one with the most exchanges, since counts only grow.
+
+    The report of one of our own nodes is always taken from that node's record.
+    """
     reports: dict[bytes, Thanks] = {}
     own = {record.key for record in records}
     for record in records:
@@ -105,7 +113,7 @@ def _work_in(report: Thanks) -> dict[bytes, Work]:
 
 
 def _together(claims: list[dict[bytes, Work]]) -> dict[bytes, Work]:
-    """What our own nodes say: all their exchanges, and of the rest as much as any of them has seen."""
+    """Merge the reports of our own nodes: add up the exchanges, and take the maximum of samples and seconds."""
     found: dict[bytes, Work] = {}
     for says in claims:
         for member, work in says.items():
@@ -119,7 +127,7 @@ def _together(claims: list[dict[bytes, Work]]) -> dict[bytes, Work]:
 
 
 def _name_of(member: bytes, reports: Mapping[bytes, Thanks], ours: Mapping[bytes, Work]) -> str:
-    """The name in its own report, or else in that of the reporter that we know best."""
+    """Return a member's name from its own report, or else from the reporter that we have exchanged with most."""
     if member in reports:
         return reports[member].name
     known = sorted(reports, key=lambda reporter: -ours.get(reporter, Work()).exchanges)

@@ -161,7 +161,7 @@ class PortMapping:
         )
 
     def _clients(self, gateway: Gateway) -> list[Client]:
-        """Return the clients to try: the active one, then new ones, as a restarted router may use other protocols or ports."""
+        """Return the active client, then new ones, since a restarted router may use other protocols or ports."""
         active_clients = [self._active_client] if self._active_client and self._active_client.gateway == gateway else []
         args = (gateway, self._port, self._timing.answer_s)
         return [*active_clients, PcpClient(*args, self._nonce), NatPmpClient(*args), UpnpClient(*args)]
