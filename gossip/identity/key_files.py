@@ -16,8 +16,8 @@ SECRET_BYTES = 32
 BYTES_MAX = 1024  # most bytes to read; enough even for a key that was sent by mail, in UTF-16
 
 
-def create_secret(path: Path, head: str, secret: bytes) -> None:
-    """Write `head` and `secret` to a new key file with mode 0600.
+def create_secret(path: Path, prefix: str, secret: bytes) -> None:
+    """Write `prefix` and `secret` to a new key file with mode 0600.
 
     Raises:
         FileExistsError: If the file exists.
@@ -32,10 +32,10 @@ def create_secret(path: Path, head: str, secret: bytes) -> None:
             f"{path}: cannot create the key file ({error.strerror}); choose a folder you can write"
         ) from error
     with os.fdopen(fd, "w", encoding="ascii", newline="") as file:
-        file.write(f"{head}{secret.hex()}\n")
+        file.write(f"{prefix}{secret.hex()}\n")
 
 
-def read_secret(path: Path, head: str, expected: str) -> bytes:
+def read_secret(path: Path, prefix: str, expected: str) -> bytes:
     """Return the 32-byte secret in a key file.
 
     Args:
@@ -48,14 +48,14 @@ def read_secret(path: Path, head: str, expected: str) -> bytes:
     """
     try:
         text = _letters_and_digits(decode(path.read_bytes()[:BYTES_MAX]))
-        secret = bytes.fromhex(text.removeprefix(_letters_and_digits(head)))
+        secret = bytes.fromhex(text.removeprefix(_letters_and_digits(prefix)))
     except OSError as error:
         raise NetworkError(
             f"{path}: cannot read the key file ({error.strerror}); give its owner read access"
         ) from error
     except ValueError:
         secret, text = b"", ""
-    if len(secret) != SECRET_BYTES or not text.startswith(_letters_and_digits(head)):
+    if len(secret) != SECRET_BYTES or not text.startswith(_letters_and_digits(prefix)):
         raise NetworkError(f"{path}: not {expected}")
     if advice := privacy_advice(path):
         raise NetworkError(f"{path}: other users can read this secret key; {advice}")

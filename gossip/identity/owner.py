@@ -20,8 +20,8 @@ from gossip.errors import NetworkError
 from gossip.identity.key_files import create_secret, read_secret
 from gossip.protocol.interface.messages import SIGNATURE_BYTES, Command, SwarmKey
 
-_HEAD = "gossip owner key 1: "
-_PREFIX = b"gossip command 1\0"
+_KEY_FILE_PREFIX = "gossip owner key 1: "
+_COMMAND_PREFIX = b"gossip command 1\0"
 _ENTRY_PREFIX = b"gossip directory entry 1\0"  # differs from the commands' prefix, so that a signature cannot be reused
 _FRAME = struct.Struct("!8s8sQBB")  # spec hash, swarm id, sequence, lengths of name and value
 
@@ -54,7 +54,7 @@ class OwnerKey:
     def save(self, path: Path) -> None:
         """Write the key to a new file that only its owner can read. Raises NetworkError."""
         try:
-            create_secret(path, _HEAD, self.secret)
+            create_secret(path, _KEY_FILE_PREFIX, self.secret)
         except FileExistsError as error:
             raise NetworkError(f"{path}: exists already; choose another name, a key is never overwritten") from error
 
@@ -77,13 +77,13 @@ class OwnerKey:
 
 def load_owner_key(path: Path) -> OwnerKey:
     """Load an owner's key. Raises NetworkError if the file is unreadable, invalid, or not private."""
-    return OwnerKey(read_secret(path, _HEAD, "a gossip owner key file; gossip owner-key FILE makes one"))
+    return OwnerKey(read_secret(path, _KEY_FILE_PREFIX, "a gossip owner key file; gossip owner-key FILE makes one"))
 
 
 def signed_bytes(swarm: SwarmName, sequence: int, name: str, value: str) -> bytes:
     """Return the bytes that are signed. Lengths come first, so that no two commands have the same bytes."""
     frame = _FRAME.pack(swarm.spec_hash, swarm.swarm_id, sequence, len(name), len(value))
-    return _PREFIX + frame + name.encode("ascii") + value.encode("ascii")
+    return _COMMAND_PREFIX + frame + name.encode("ascii") + value.encode("ascii")
 
 
 def verifier(owner: str, swarm: SwarmName) -> Callable[[Command], bool]:
@@ -97,14 +97,14 @@ def verifier(owner: str, swarm: SwarmName) -> Callable[[Command], bool]:
         return lambda command: False
     key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(owner))
 
-    def is_owners(command: Command) -> bool:
+    def is_signed_by_owner(command: Command) -> bool:
         try:
             key.verify(command.signature, signed_bytes(swarm, command.sequence, command.name, command.value))
         except InvalidSignature:
             return False
         return True
 
-    return is_owners
+    return is_signed_by_owner
 
 
 def is_signed_entry(owner: str, content: bytes, signature: bytes) -> bool:

@@ -106,7 +106,7 @@ class NodeNumber:
             folder.mkdir(parents=True, exist_ok=True)
             for number in itertools.count():
                 self._path = folder / f"{swarm.hex()}-{number}"
-                lock = _free(self._path)
+                lock = _try_reserve(self._path)
                 if lock:
                     self._lock = lock
                     break
@@ -126,7 +126,7 @@ class NodeNumber:
         self._lock.release()
 
 
-def _free(path: Path) -> Lock | None:
+def _try_reserve(path: Path) -> Lock | None:
     """Lock a number's file and return the lock, or None if a node uses that number. Raises OSError."""
     try:
         lock = Lock(open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600))

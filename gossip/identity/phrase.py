@@ -14,18 +14,18 @@ from gossip.errors import SpecError
 from gossip.identity.words import WORDS
 
 SECRET_BYTES = 15
-COUNT = 12
-_WORD_BITS, _CHECK_BITS, _SHORT = 11, 12, 4
-_NUMBERS = {word: number for number, word in enumerate(WORDS)} | {
-    word[:_SHORT]: number for number, word in enumerate(WORDS)
+WORD_COUNT = 12
+_WORD_BITS, _CHECKSUM_BITS, _PREFIX_LETTERS = 11, 12, 4
+_INDEX_BY_WORD = {word: number for number, word in enumerate(WORDS)} | {
+    word[:_PREFIX_LETTERS]: number for number, word in enumerate(WORDS)
 }
 
 
 def phrase_of(secret: bytes) -> str:
     """Return the recovery phrase for a secret of SECRET_BYTES bytes."""
-    number = int.from_bytes(secret, "big") << _CHECK_BITS | _check_of(secret)
-    places = range(_WORD_BITS * (COUNT - 1), -1, -_WORD_BITS)
-    return " ".join(WORDS[number >> place & (1 << _WORD_BITS) - 1] for place in places)
+    number = int.from_bytes(secret, "big") << _CHECKSUM_BITS | _checksum(secret)
+    shifts = range(_WORD_BITS * (WORD_COUNT - 1), -1, -_WORD_BITS)
+    return " ".join(WORDS[number >> shift & (1 << _WORD_BITS) - 1] for shift in shifts)
 
 
 def read_phrase(text: str) -> bytes:
@@ -36,19 +36,19 @@ def read_phrase(text: str) -> bytes:
     """
     words = re.findall(r"[^\W\d_]+", text.lower())
     number = 0
-    for place, word in enumerate(words, 1):
-        if word not in _NUMBERS:
+    for position, word in enumerate(words, 1):
+        if word not in _INDEX_BY_WORD:
             (nearest,) = difflib.get_close_matches(word[:64], WORDS, 1, cutoff=0.0)
-            raise SpecError(f"word {place}, {word[:64]!r}, is not in the word list; is it {nearest!r}?")
-        number = number << _WORD_BITS | _NUMBERS[word]
-    if len(words) != COUNT:
-        raise SpecError(f"a phrase of {len(words)} words: expected {COUNT}, in the order in which they were shown")
-    secret = (number >> _CHECK_BITS).to_bytes(SECRET_BYTES, "big")
-    if number & (1 << _CHECK_BITS) - 1 != _check_of(secret):
+            raise SpecError(f"word {position}, {word[:64]!r}, is not in the word list; is it {nearest!r}?")
+        number = number << _WORD_BITS | _INDEX_BY_WORD[word]
+    if len(words) != WORD_COUNT:
+        raise SpecError(f"a phrase of {len(words)} words: expected {WORD_COUNT}, in the order in which they were shown")
+    secret = (number >> _CHECKSUM_BITS).to_bytes(SECRET_BYTES, "big")
+    if number & (1 << _CHECKSUM_BITS) - 1 != _checksum(secret):
         raise SpecError("all words are valid, but the checksum does not match: is one wrong, or out of order?")
     return secret
 
 
-def _check_of(secret: bytes) -> int:
+def _checksum(secret: bytes) -> int:
     digest = hashlib.sha256(b"gossip phrase 1\0" + secret).digest()
-    return int.from_bytes(digest[:2], "big") >> 16 - _CHECK_BITS
+    return int.from_bytes(digest[:2], "big") >> 16 - _CHECKSUM_BITS

@@ -28,17 +28,17 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, LinkRefused, LinkUp, WireEvent
 
-DIAL_S = 5.0  # timeout for opening a link to a member
+DIAL_TIMEOUT_S = 5.0  # timeout for opening a link to a member
 INTRODUCERS_MAX = 8  # members that are asked to introduce us to one that cannot be dialed
 PUNCHES_MAX = 2  # hole punching attempts per member; more would fail at the same routers
 # Timeouts for the first part of the evidence, and for each later part. An honest member only has to finish its current
 # step and compute one gradient. A cheater would have to catch up on thousands of steps, which takes longer unless a
 # step takes less than a millisecond.
-FIRST_S, PIECE_S = 10.0, 10.0
-STEPS_WAITED = 3  # the first part may take this many of the member's steps, if that is longer
-FREE_S = 60.0  # longest wait until a busy member accepts another audit
+FIRST_PART_TIMEOUT_S, PART_TIMEOUT_S = 10.0, 10.0
+FIRST_PART_STEPS = 3  # the first part may take this many of the member's steps, if that is longer
+BUSY_TIMEOUT_S = 60.0  # longest wait until a busy member accepts another audit
 SLOWEST_BYTES_PER_S = 20_000  # a slower download times out
-AGAIN_S = 0.5  # delay before a refused request is repeated
+RETRY_S = 0.5  # delay before a refused request is repeated
 LENGTH_BYTES = 4  # size of the prefix of each part, which holds the total length
 
 REASONS = {
@@ -53,7 +53,7 @@ REASONS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class AuditResponse:
     """The evidence that a member has sent for an audit, or the reason why it sent none.
 
     Attributes:
@@ -65,9 +65,9 @@ class Shown:
         bytes: The size of the evidence.
     """
 
-    number: int
+    challenge: int
     work: Work | None = None
-    why: str = ""
+    reason: str = ""
     told: Status = field(default_factory=Status)
     seconds: float = 0.0
     bytes: int = 0
@@ -83,7 +83,7 @@ class Auditor(SwarmClient):
         super().__init__(permit, endpoints)
         self._fetcher = Fetcher(self._transport, self.experiment.hash, PayloadKind.WORK, self._on_event)
 
-    def work_of(self, seen: Seen, dim: int) -> Shown:
+    def work_of(self, member: Seen, dim: int) -> AuditResponse:
         """Request and download a member's evidence of its training work.
 
         Args:
@@ -93,63 +93,67 @@ class Auditor(SwarmClient):
         Returns:
             The evidence, or the reason why there is none.
         """
-        was_linked = seen.update.key in self._linked
-        shown = self._work_of(seen, dim)
+        was_linked = member.update.key in self._linked
+        response = self._fetch_work_once(member, dim)
         # While the caller computes, nobody reads our links. A member closes one whose queue stays full.
-        is_lost = was_linked and seen.update.key not in self._linked
-        return self._work_of(seen, dim) if shown.work is None and is_lost else shown
+        is_lost = was_linked and member.update.key not in self._linked
+        return self._fetch_work_once(member, dim) if response.work is None and is_lost else response
 
-    def _work_of(self, seen: Seen, dim: int) -> Shown:
-        number = secrets.randbits(32)
-        if why := self._reach(seen):
-            return Shown(number, why=why)
-        status = self._status_of(seen.update.key)
+    def _fetch_work_once(self, member: Seen, dim: int) -> AuditResponse:
+        challenge = secrets.randbits(32)
+        if reason := self._open_link(member):
+            return AuditResponse(challenge, why=reason)
+        status = self._request_status(member.update.key)
         step_s = status.samples / max(1, status.step) / status.samples_per_s if status.samples_per_s else 0.0
-        began = time.perf_counter()
-        first = self._first(seen.update.key, number, min(max(FIRST_S, STEPS_WAITED * step_s), FREE_S))
-        if isinstance(first, str):
-            return Shown(number, why=REASONS.get(first, first))
-        seconds = time.perf_counter() - began
-        body = self._rest(seen.update.key, number, first)
+        start_time = time.perf_counter()
+        first_part = self._fetch_first_part(
+            member.update.key, challenge, min(max(FIRST_PART_TIMEOUT_S, FIRST_PART_STEPS * step_s), BUSY_TIMEOUT_S)
+        )
+        if isinstance(first_part, str):
+            return AuditResponse(challenge, why=REASONS.get(first_part, first_part))
+        seconds = time.perf_counter() - start_time
+        body = self._fetch_remaining_parts(member.update.key, challenge, first_part)
         if isinstance(body, str):
-            return Shown(number, why=body)
+            return AuditResponse(challenge, why=body)
         try:
-            return Shown(number, decode_work(body, dim, number), "", status, seconds, len(body))
+            return AuditResponse(challenge, decode_work(body, dim, challenge), "", status, seconds, len(body))
         except PeerError as error:
-            return Shown(number, why=f"what it shows cannot be read: {error}")
+            return AuditResponse(challenge, why=f"what it shows cannot be read: {error}")
 
-    def _reach(self, seen: Seen) -> str:
+    def _open_link(self, member: Seen) -> str:
         """Open a link to a member. Return "" on success, else the reason for the failure."""
-        key = seen.update.key
+        key = member.update.key
         self._unreachable.pop(key, None)
-        self._dial(seen)
+        self._dial(member)
         if key not in self._linked:
             self._get_introduced(key)
         return "" if key in self._linked else f"it cannot be reached from here{self._unreachable.get(key, '')}"
 
-    def _dial(self, seen: Seen) -> None:
-        key, addresses = seen.update.key, seen.update.address
+    def _dial(self, member: Seen) -> None:
+        key, addresses = member.update.key, member.update.address
         self._dials.dial(key, addresses)
-        self._wait(lambda: key not in self._dials, DIAL_S + meeting_points_timeout_s(addresses))
+        self._wait(lambda: key not in self._dials, DIAL_TIMEOUT_S + meeting_points_timeout_s(addresses))
 
     def _get_introduced(self, key: bytes) -> None:
         """Reach a member that cannot be dialed by hole punching.
 
         Other members are asked to introduce us, linked ones first.
         """
-        others = [seen for seen in self.living() if seen.update.key in self._linked]
-        others += [seen for seen in self.living() if seen.update.key not in self._linked and seen.update.address]
+        candidates = [member for member in self.living() if member.update.key in self._linked]
+        candidates += [
+            member for member in self.living() if member.update.key not in self._linked and member.update.address
+        ]
         punches = 0
-        for other in [seen for seen in others if seen.update.key != key][:INTRODUCERS_MAX]:
-            self._dial(other)
-            if (introduction := self._introduction(other.update.key, key)) is not None:
+        for introducer in [member for member in candidates if member.update.key != key][:INTRODUCERS_MAX]:
+            self._dial(introducer)
+            if (introduction := self._request_introduction(introducer.update.key, key)) is not None:
                 self._punch(introduction)
                 punches += 1
             if key in self._linked or punches == PUNCHES_MAX:
                 return
         self._unreachable.setdefault(key, ": it has no address, and no member could introduce us to it")
 
-    def _introduction(self, introducer: bytes, key: bytes) -> Introduction | None:
+    def _request_introduction(self, introducer: bytes, key: bytes) -> Introduction | None:
         """Ask `introducer` for an introduction to the member `key`.
 
         Return None if it declines, or if its answer names another member or a forbidden address.
@@ -171,7 +175,7 @@ class Auditor(SwarmClient):
         self._wait(lambda: key in self._linked or key in self._unreachable, PUNCH_S + DIAL_PATIENCE_S)
         self._unreachable[key] = ": the routers let no direct link through; try from a machine with a public address"
 
-    def _status_of(self, key: bytes) -> Status:
+    def _request_status(self, key: bytes) -> Status:
         """Ask a linked member for its own status, since second-hand reports could be forged.
 
         Return an empty one on a timeout.
@@ -179,38 +183,38 @@ class Auditor(SwarmClient):
 
         asked_at = time.perf_counter()
 
-        def has_told() -> bool:
-            seen = self.members.get(key)
-            return seen is not None and seen.is_first_hand and seen.at >= asked_at
+        def has_answered() -> bool:
+            member = self.members.get(key)
+            return member is not None and member.is_first_hand and member.at >= asked_at
 
         self._send((key,), MembersRequest())
-        self._wait(lambda: has_told() or key not in self._linked, ANSWER_TIMEOUT_S)
-        return self.members[key].update.status if has_told() else Status()
+        self._wait(lambda: has_answered() or key not in self._linked, ANSWER_TIMEOUT_S)
+        return self.members[key].update.status if has_answered() else Status()
 
-    def _first(self, key: bytes, number: int, patience_s: float) -> bytes | str:
+    def _fetch_first_part(self, key: bytes, challenge: int, timeout_s: float) -> bytes | str:
         """Request the first part of the evidence. Return its bytes, or a refusal code or error message as a string."""
-        deadline = time.perf_counter() + FREE_S
+        deadline = time.perf_counter() + BUSY_TIMEOUT_S
         while True:
-            (reply,) = self._fetcher.ask(key, {0: WorkRequest(number, 0)}, patience_s)
+            (reply,) = self._fetcher.ask(key, {0: WorkRequest(challenge, 0)}, timeout_s)
             if reply is None and key not in self._linked:
                 return "the link to it was lost; try again"
             if reply is None:
-                return f"it does not answer within {patience_s:g} s; older versions cannot be audited"
+                return f"it does not answer within {timeout_s:g} s; older versions cannot be audited"
             if reply.refusal != "BUSY" or time.perf_counter() > deadline:
                 return reply.refusal or reply.body
-            self._fetcher.wait(key, AGAIN_S)
+            self._fetcher.wait(key, RETRY_S)
 
-    def _rest(self, key: bytes, number: int, first: bytes) -> bytes | str:
+    def _fetch_remaining_parts(self, key: bytes, challenge: int, first_part: bytes) -> bytes | str:
         """Download the remaining parts. Return the complete evidence, or an error message as a string."""
-        size, piece = int.from_bytes(first[:LENGTH_BYTES], "little"), first[LENGTH_BYTES:]
-        if not 0 < len(piece) <= min(size, PIECE_BYTES) or size > WORK_BYTES_MAX:
+        size, first_bytes = int.from_bytes(first_part[:LENGTH_BYTES], "little"), first_part[LENGTH_BYTES:]
+        if not 0 < len(first_bytes) <= min(size, PIECE_BYTES) or size > WORK_BYTES_MAX:
             return "what it shows has no valid size"
         body = self._fetcher.download(
             key,
             size,
-            lambda offset: (offset, WorkRequest(number, offset)),
-            Timeouts(window_s=PIECE_S, retry_s=AGAIN_S, total_s=FREE_S + size / SLOWEST_BYTES_PER_S),
-            beginning=piece,
+            lambda offset: (offset, WorkRequest(challenge, offset)),
+            Timeouts(window_s=PART_TIMEOUT_S, retry_s=RETRY_S, total_s=BUSY_TIMEOUT_S + size / SLOWEST_BYTES_PER_S),
+            beginning=first_bytes,
             prefix_bytes=LENGTH_BYTES,
         )
         return body if len(body) == size else f"it stopped after {len(body):,} of {size:,} bytes"

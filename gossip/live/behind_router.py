@@ -27,10 +27,10 @@ class BehindRouter:
     def __init__(self, transport: ZmqTransport, options: NodeOptions, machine: NodeSpec) -> None:
         """Store the node's settings. `transport` must already be listening, unless the node only dials out."""
         self._transport, self._options, self._machine = transport, options, machine
-        self._own_points = [point for point in options.meet if point != NONE]
+        self._configured_points = [point for point in options.meet if point != NONE]
         self._mapping: PortMapping | None = None
 
-    def open(self, known: Iterable[str], say: Callable[[str], object], *, begins: bool) -> None:
+    def open(self, member_addresses: Iterable[str], notify: Callable[[str], object], *, begins: bool) -> None:
         """Register at meeting points and map a port, as configured, and add the results to the advertised address.
 
         Args:
@@ -43,22 +43,25 @@ class BehindRouter:
         """
         transport, options = self._transport, self._options
         if not transport.endpoint:
-            if self._own_points or options.open_port:
+            if self._configured_points or options.open_port:
                 problem = "--meet and --open-port need a node that listens; leave out --listen none"
                 if begins:
                     raise NetworkError(problem)
-                say(problem)
+                notify(problem)
             return
         if not self._machine.announced and (note := vpn_note(transport.endpoint)):
-            say(note)
-        follows = NONE not in options.meet and self._machine.announced != NONE
-        points = [*self._own_points, *(meeting_points_in(",".join(known)) if follows else ())]
+            notify(note)
+        uses_member_points = NONE not in options.meet and self._machine.announced != NONE
+        points = [
+            *self._configured_points,
+            *(meeting_points_in(",".join(member_addresses)) if uses_member_points else ()),
+        ]
         if points:
             transport.wait_at(points)
         if options.open_port:
-            self._open_port(say, is_needed=begins and not points)
+            self._open_port(notify, is_needed=begins and not points)
             transport.wait_at(points)  # adds the mapped address to the advertised address at once
-        if begins and self._own_points and (problem := transport.meeting_problem(REGISTER_TIMEOUT_S)):
+        if begins and self._configured_points and (problem := transport.meeting_problem(REGISTER_TIMEOUT_S)):
             raise NetworkError(
                 f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"
             )
@@ -69,19 +72,21 @@ class BehindRouter:
         if mapping is not None:
             mapping.close()
 
-    def _open_port(self, say: Callable[[str], object], *, is_needed: bool) -> None:
+    def _open_port(self, notify: Callable[[str], object], *, is_needed: bool) -> None:
         transport = self._transport
-        listened = transport.endpoint.removeprefix("tcp://")
+        listen_address = transport.endpoint.removeprefix("tcp://")
 
         def on_change(address: str) -> None:
             transport.set_mapped_address(address)
-            opened = f"opened port {address} at the router; `gossip ticket RUN` prints a ticket that names it"
-            transport.call_soon(partial(say, opened if address else "lost its port at the router, and keeps trying"))
+            opened_message = f"opened port {address} at the router; `gossip ticket RUN` prints a ticket that names it"
+            transport.call_soon(
+                partial(notify, opened_message if address else "lost its port at the router, and keeps trying")
+            )
 
         try:
-            if is_loopback(listened):
-                raise NetworkError(f"cannot open a port: a router cannot reach {listened}; leave out --listen")
-            port = int(listened.rpartition(":")[2])
+            if is_loopback(listen_address):
+                raise NetworkError(f"cannot open a port: a router cannot reach {listen_address}; leave out --listen")
+            port = int(listen_address.rpartition(":")[2])
             self._mapping = PortMapping(port, on_change, secret=transport.derived_secret(b"port mapping"))
             address = self._mapping.open()
         except NetworkError as error:
@@ -89,10 +94,10 @@ class BehindRouter:
                 self.close()
                 raise
             retry_note = ", and keeps trying" if self._mapping else ""
-            say(f"goes on without an open port{retry_note}: {error}")
+            notify(f"goes on without an open port{retry_note}: {error}")
             return
         transport.set_mapped_address(address)
-        say(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")
+        notify(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")
 
 
 class Outages:
@@ -100,12 +105,12 @@ class Outages:
 
     def __init__(self, observe: Observer) -> None:
         self._observe = observe
-        self._known: Mapping[str, str] = {}
+        self._previous_outages: Mapping[str, str] = {}
 
     def report(self, outages: Mapping[str, str]) -> None:
         """Log the changes since the last call. `outages` maps each unreachable meeting point to the reason."""
-        for point in outages.keys() - self._known.keys():
+        for point in outages.keys() - self._previous_outages.keys():
             self._observe("meeting_point_lost", {"point": point, "why": outages[point]})
-        for point in self._known.keys() - outages.keys():
+        for point in self._previous_outages.keys() - outages.keys():
             self._observe("meeting_point_back", {"point": point})
-        self._known = outages
+        self._previous_outages = outages

@@ -53,36 +53,36 @@ class Checkpointing:
         Raises:
             GossipError: If there are checkpoints, and all of them are invalid.
         """
-        undone = []
+        rolled_back_paths = []
 
         def accept(checkpoint: Checkpoint) -> None:
-            notes = checkpoint.notes
-            known = notes.get("node", {}).get("commands", {})
-            if is_undone(saved_at(checkpoint.path, notes), known, self._live.entry.keys.commands):
-                undone.append(checkpoint.path)
+            metadata = checkpoint.notes
+            saved_commands = metadata.get("node", {}).get("commands", {})
+            if is_undone(saved_at(checkpoint.path, metadata), saved_commands, self._live.entry.keys.commands):
+                rolled_back_paths.append(checkpoint.path)
                 raise SpecError("made after the point to which the owner has taken the swarm back")
-            if (notes.get("spec"), notes.get("shard")) != (self._spec_hash, self._shard):
+            if (metadata.get("spec"), metadata.get("shard")) != (self._spec_hash, self._shard):
                 raise SpecError("of another experiment, or another shard")
-            self._trainer.restore(TrainerState(checkpoint.arrays, notes.get("trainer", {})))
+            self._trainer.restore(TrainerState(checkpoint.arrays, metadata.get("trainer", {})))
 
         try:
-            checkpoint, wrong = self._checkpoints.load(accept)
+            checkpoint, load_errors = self._checkpoints.load(accept)
         except SpecError as error:
-            if not undone:
+            if not rolled_back_paths:
                 raise
             self._checkpoints.set_aside(newer_than=-1)
             self._observe("checkpoint_refused", {"why": str(error)})
             return Resumed(has_state=False)
-        for why in wrong:
-            self._observe("checkpoint_refused", {"why": why})
+        for reason in load_errors:
+            self._observe("checkpoint_refused", {"why": reason})
         if checkpoint is None:
             return Resumed()
         self._checkpoints.set_aside(newer_than=checkpoint.step)
-        notes, trainer = checkpoint.notes["node"], self._trainer
-        self._live.ledger.restore(notes["ledger"])
+        node_state, trainer = checkpoint.notes["node"], self._trainer
+        self._live.ledger.restore(node_state["ledger"])
         fields = {"step": trainer.steps, "samples": trainer.samples, "file": checkpoint.path.name}
         self._observe("restored", fields)
-        return Resumed(steps=trainer.steps, samples=trainer.samples, notes=notes)
+        return Resumed(steps=trainer.steps, samples=trainer.samples, notes=node_state)
 
     def go_back(self, commands: Sequence[Command]) -> None:
         """Set aside the checkpoints that these commands have rolled back.
@@ -91,12 +91,12 @@ class Checkpointing:
         """
         for path in self._checkpoints.paths():
             with contextlib.suppress(SpecError, OSError):  # damaged
-                notes = read_notes(path)
-                if not is_undone(saved_at(path, notes), notes["node"]["commands"], commands):
-                    self._checkpoints.set_aside(newer_than=notes["trainer"]["steps"])
+                metadata = read_notes(path)
+                if not is_undone(saved_at(path, metadata), metadata["node"]["commands"], commands):
+                    self._checkpoints.set_aside(newer_than=metadata["trainer"]["steps"])
                     return
 
-    def save(self, state: TrainerState, notes: dict[str, Any]) -> int:
+    def save(self, state: TrainerState, node_state: dict[str, Any]) -> int:
         """Write a checkpoint, and start a backup if one is due.
 
         Args:
@@ -109,26 +109,26 @@ class Checkpointing:
         Raises:
             OSError: If the file cannot be written.
         """
-        noted: dict[str, Any] = {"saved_at": round(time.time(), 3)}
-        noted |= {"spec": self._spec_hash, "shard": self._shard, "trainer": state.counters, "node": notes}
-        path = self._checkpoints.save(state.counters["steps"], state.arrays, noted)
+        metadata: dict[str, Any] = {"saved_at": round(time.time(), 3)}
+        metadata |= {"spec": self._spec_hash, "shard": self._shard, "trainer": state.counters, "node": node_state}
+        path = self._checkpoints.save(state.counters["steps"], state.arrays, metadata)
         if self._backup is not None:
             self._backup.on_checkpoint(path, time.perf_counter())
         return path.stat().st_size
 
-    def save_last(self, notes: dict[str, Any], why_not: str) -> None:
+    def save_last(self, node_state: dict[str, Any], skip_reason: str) -> None:
         """Write a final checkpoint as the node exits, unless the model is not finite.
 
         Args:
             node_state: The protocol's state, as JSON data.
             skip_reason: If not empty, it is logged and nothing is written. The previous checkpoint remains.
         """
-        if why_not:
-            self._observe("checkpoint_skipped", {"why": why_not})
+        if skip_reason:
+            self._observe("checkpoint_skipped", {"why": skip_reason})
             return
         try:
             if self._trainer.store.is_finite():
-                size = self.save(self._trainer.state_in_place(), notes)
+                size = self.save(self._trainer.state_in_place(), node_state)
                 self._observe("checkpoint_saved", {"step": self._trainer.steps, "bytes": size})
         except OSError as error:
             kind = errno.errorcode.get(error.errno or 0, "UNKNOWN")
@@ -142,22 +142,22 @@ class Checkpointing:
         """Make a final backup, which includes the run's result, and wait for it. See `Backup.last` for `asked_at`."""
         paths = self._checkpoints.paths()
         if self._backup is not None and paths:
-            why = self._backup.last(paths[0], asked_at)
+            reason = self._backup.last(paths[0], asked_at)
             self.say()
-            if why:
-                self._observe("backup_given_up", {"why": why, "run": str(self._live.folder.path)})
+            if reason:
+                self._observe("backup_given_up", {"why": reason, "run": str(self._live.folder.path)})
 
     def say(self) -> None:
         """Log an event for each finished backup. Of consecutive failures, only the first is logged."""
         while not self._outcomes.empty():
-            why = self._outcomes.get()
-            if not why:
+            reason = self._outcomes.get()
+            if not reason:
                 self._observe("backup_made", {})
             elif not self._has_reported_failure:
-                self._observe("backup_failed", {"why": why})
-            self._has_reported_failure = bool(why)
+                self._observe("backup_failed", {"why": reason})
+            self._has_reported_failure = bool(reason)
 
-    def _on_backup(self, why: str) -> None:
+    def _on_backup(self, reason: str) -> None:
         """Queue a backup's outcome for the main loop. Called on the backup's thread."""
-        self._outcomes.put(why)
+        self._outcomes.put(reason)
         self._live.transport.wake()  # the main loop then calls `say`

@@ -34,12 +34,12 @@ class ChunkWorkers:
     def submit(self, effect: ev.Effect) -> None:
         """Start the operation that `effect` describes. Its result is passed to `deliver`."""
         match effect:
-            case chunks.AssignChunks(assigned):
-                self._sampler.assign(assigned)
+            case chunks.AssignChunks(assigned_chunks):
+                self._sampler.assign(assigned_chunks)
             case chunks.DownloadChunk(chunk):
                 threading.Thread(target=self._download, args=(chunk,), name="download", daemon=True).start()
-            case chunks.ReadPiece(peer, number, chunk, offset):
-                self._jobs.put(partial(self._read, peer, number, chunk, offset))
+            case chunks.ReadPiece(peer, request_id, chunk, offset):
+                self._jobs.put(partial(self._read, peer, request_id, chunk, offset))
             case chunks.StorePiece(chunk, offset, body):
                 self._jobs.put(partial(self._store, chunk, offset, body))
             case chunks.DeleteChunk(chunk):
@@ -57,12 +57,12 @@ class ChunkWorkers:
         for chunk in self._sampler.load():
             self._deliver(chunks.ChunkChecked(chunk, "no longer on the disk as it was"))
 
-    def _read(self, peer: bytes, number: int, chunk: int, offset: int) -> None:
+    def _read(self, peer: bytes, request_id: int, chunk: int, offset: int) -> None:
         if chunk == MANIFEST:
             body: bytes | None = self._files.manifest_content[offset : offset + PIECE_BYTES]
         else:
             body = self._files.piece(chunk, offset, PIECE_BYTES)
-        self._deliver(chunks.PieceRead(peer, number, chunk, body))
+        self._deliver(chunks.PieceRead(peer, request_id, chunk, body))
 
     def _store(self, chunk: int, offset: int, body: bytes) -> None:
         try:

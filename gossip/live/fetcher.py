@@ -112,8 +112,8 @@ class Fetcher:
         replies: dict[int, Reply] = {}
         deadline = time.perf_counter() + timeout_s
         while len(replies) < len(requests) and self._transport.is_up(peer) and (now := time.perf_counter()) < deadline:
-            arrived = self.poll(deadline - now)
-            replies |= {reply.number: reply for reply in arrived if reply.peer == peer and reply.number in requests}
+            new_replies = self.poll(deadline - now)
+            replies |= {reply.number: reply for reply in new_replies if reply.peer == peer and reply.number in requests}
         return [replies.get(number) for number in requests]
 
     def download(
@@ -140,18 +140,18 @@ class Fetcher:
             The bytes, which are incomplete if the link was lost or the download timed out.
         """
         content = bytearray(beginning)
-        began = grew_at = time.perf_counter()
+        start_time = last_progress_at = time.perf_counter()
         while len(content) < size and self._transport.is_up(peer):
-            if time.perf_counter() > min(began + timeouts.total_s, grew_at + timeouts.stalled_s):
+            if time.perf_counter() > min(start_time + timeouts.total_s, last_progress_at + timeouts.stalled_s):
                 break
             requests = dict(map(request_at, range(len(content), size, PIECE_BYTES)[:WINDOW]))
-            had = len(content)
+            previous_size = len(content)
             for reply in self.ask(peer, requests, timeouts.window_s):
                 if reply is None or len(reply.body) - prefix_bytes != min(PIECE_BYTES, size - len(content)):
                     break
                 content += reply.body[prefix_bytes:]
-            if len(content) > had:
-                grew_at = time.perf_counter()
+            if len(content) > previous_size:
+                last_progress_at = time.perf_counter()
             else:
                 self.wait(peer, timeouts.retry_s)
         return bytes(content)
@@ -159,7 +159,7 @@ class Fetcher:
 
 def reply_in(spec_hash: bytes, kind: PayloadKind, event: WireEvent) -> Reply | None:
     """Return the payload of this kind that the event carries, or its refusal; None for any other event."""
-    match event, message_in(event):
+    match event, message_from_event(event):
         case FramesReceived(peer=peer), Refusal() as refusal if refusal.kind == kind:
             return Reply(peer, refusal.number, refusal=refusal.code)
         case FramesReceived(peer=peer, frames=(head, body)), _:
@@ -171,7 +171,7 @@ def reply_in(spec_hash: bytes, kind: PayloadKind, event: WireEvent) -> Reply | N
     return None
 
 
-def message_in(event: WireEvent) -> Message | None:
+def message_from_event(event: WireEvent) -> Message | None:
     """Return the control message that this event carries; None for any other event, and for one that we cannot read."""
     if not isinstance(event, FramesReceived) or len(event.frames) != 1:
         return None

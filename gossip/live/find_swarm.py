@@ -20,7 +20,7 @@ from gossip.spec.addresses import are_for_one_network, is_address, typed_address
 
 RUNS = Path("runs")
 PERMIT_S = 600.0  # validity of a permit made with a run folder's swarm key
-_HERE = ("localhost", "127.0.0.1", "[::1]")  # matched by port alone, since local nodes advertise other addresses
+_LOCAL_HOSTS = ("localhost", "127.0.0.1", "[::1]")  # matched by port alone, since local nodes advertise other addresses
 # More base32 letters in a row than a word has. A mail may have put line breaks and quote marks between them.
 _LOOKS_LIKE_A_TICKET = re.compile(r"(?:[A-Za-z2-7][\s>=]*){40}")
 
@@ -39,7 +39,7 @@ class FoundSwarm:
         return self if self.run is None else swarm_of_run(self.run)
 
 
-def find_swarm(given: str) -> FoundSwarm:
+def find_swarm(target: str) -> FoundSwarm:
     """Find out how to connect to the swarm that the user has named.
 
     Args:
@@ -48,15 +48,17 @@ def find_swarm(given: str) -> FoundSwarm:
     Raises:
         GossipError: If `target` does not identify a swarm.
     """
-    if not given:
+    if not target:
         return swarm_of_run(newest_run())
-    is_folder = any(map(os.path.isdir, (given, str(RUNS / given))))  # Path.is_dir raises for a text as long as a ticket
-    if is_address(address := typed_addresses(given)) and not is_folder:
-        return _at(address)
-    if _LOOKS_LIKE_A_TICKET.search(given) and not is_folder:
-        ticket = parse_ticket(given)
+    is_folder = any(
+        map(os.path.isdir, (target, str(RUNS / target)))
+    )  # Path.is_dir raises for a text as long as a ticket
+    if is_address(address := typed_addresses(target)) and not is_folder:
+        return _find_by_address(address)
+    if _LOOKS_LIKE_A_TICKET.search(target) and not is_folder:
+        ticket = parse_ticket(target)
         return FoundSwarm(ticket.permit, ticket.seeds, None, ticket.swarm_id)
-    return swarm_of_run(RunFolder.open(given))
+    return swarm_of_run(RunFolder.open(target))
 
 
 def swarm_of_run(run: RunFolder) -> FoundSwarm:
@@ -69,11 +71,11 @@ def swarm_of_run(run: RunFolder) -> FoundSwarm:
     if not files:
         return FoundSwarm(None, (), run)
     # This machine's own nodes first: they are the likeliest to be reached.
-    own = [(file.address, bytes.fromhex(file.key)) for file in files]
-    others = [(endpoint.address, endpoint.key_bytes) for file in files for endpoint in file.endpoints()]
-    others.sort(key=lambda other: are_for_one_network([other[0]]))  # a ticket has room for only a few
+    local_nodes = [(file.address, bytes.fromhex(file.key)) for file in files]
+    known_members = [(endpoint.address, endpoint.key_bytes) for file in files for endpoint in file.endpoints()]
+    known_members.sort(key=lambda member: are_for_one_network([member[0]]))  # a ticket has room for only a few
     endpoints: dict[bytes, str] = {}
-    for address, key in (*own, *others):
+    for address, key in (*local_nodes, *known_members):
         if address:
             endpoints.setdefault(key, address)
     latest = latest_of(files)
@@ -103,7 +105,7 @@ def latest_of(files: Iterable[SwarmFile]) -> SwarmFile:
     return max(files, key=lambda file: file.history.began)
 
 
-def with_known_members(ticket: Ticket, *places: Path) -> Ticket:
+def with_known_members(ticket: Ticket, *roots: Path) -> Ticket:
     """Return the ticket, extended by the members that local runs know of, since its own members may have left.
 
     Args:
@@ -111,12 +113,12 @@ def with_known_members(ticket: Ticket, *places: Path) -> Ticket:
         *roots: The folders in which to look for runs of the same swarm.
     """
     endpoints = {key: address for address, key in ticket.seeds}
-    for folder in dict.fromkeys(file.parent for place in places for file in sorted(place.glob("*/swarm.json"))):
+    for folder in dict.fromkeys(file.parent for root in roots for file in sorted(root.glob("*/swarm.json"))):
         with contextlib.suppress(GossipError, OSError):  # damaged, or another user's
-            found = read_swarm_file(folder)
-            if found is not None and found.swarm_id == ticket.swarm_id.hex():
-                own = (Endpoint(found.address, found.key),) if found.address else ()
-                for endpoint in (*own, *found.endpoints()):
+            swarm_file = read_swarm_file(folder)
+            if swarm_file is not None and swarm_file.swarm_id == ticket.swarm_id.hex():
+                local_node = (Endpoint(swarm_file.address, swarm_file.key),) if swarm_file.address else ()
+                for endpoint in (*local_node, *swarm_file.endpoints()):
                     endpoints.setdefault(endpoint.key_bytes, endpoint.address)
     return replace(ticket, seeds=tuple((address, key) for key, address in endpoints.items())[:ENDPOINTS_MAX])
 
@@ -129,10 +131,10 @@ def newest_run() -> RunFolder:
 
 
 def _newest_first() -> list[Path]:
-    return sorted((path.parent for path in RUNS.glob("*/run.json")), key=_began, reverse=True)
+    return sorted((path.parent for path in RUNS.glob("*/run.json")), key=_start_time, reverse=True)
 
 
-def _began(folder: Path) -> float:
+def _start_time(folder: Path) -> float:
     """Return the Unix time at which a run began, which is when its spec was written."""
     try:
         return (folder / "spec.toml").stat().st_mtime
@@ -142,10 +144,10 @@ def _began(folder: Path) -> float:
 
 def swarm_files(run: RunFolder) -> list[SwarmFile]:
     """Return the run's own swarm.json, and those of the nodes that a launcher started in it. Raises SpecError."""
-    return [found for folder in run.with_nodes() if (found := read_swarm_file(folder)) is not None]
+    return [swarm_file for folder in run.with_nodes() if (swarm_file := read_swarm_file(folder)) is not None]
 
 
-def _at(address: str) -> FoundSwarm:
+def _find_by_address(address: str) -> FoundSwarm:
     """Return the swarm of the member at `address`, whose key one of this machine's runs must know.
 
     Raises GossipError.
@@ -153,17 +155,19 @@ def _at(address: str) -> FoundSwarm:
     host, _, port = address.rpartition(":")
     for folder in _newest_first():
         try:
-            found = swarm_of_run(RunFolder(folder))
-            own = [file.address for file in swarm_files(RunFolder(folder))] if host in _HERE else []
+            swarm = swarm_of_run(RunFolder(folder))
+            local_addresses = [file.address for file in swarm_files(RunFolder(folder))] if host in _LOCAL_HOSTS else []
         except GossipError:
             continue  # a damaged run must not end the search
-        there = [endpoint for endpoint in found.endpoints if address in endpoint[0].lower().split(",")]
-        there += [endpoint for endpoint in found.endpoints if endpoint[0] in own and _has_port(endpoint[0], port)]
-        if there:
-            return replace(found, endpoints=tuple(dict.fromkeys([*there, *found.endpoints])))
+        matches = [endpoint for endpoint in swarm.endpoints if address in endpoint[0].lower().split(",")]
+        matches += [
+            endpoint for endpoint in swarm.endpoints if endpoint[0] in local_addresses and _has_port(endpoint[0], port)
+        ]
+        if matches:
+            return replace(swarm, endpoints=tuple(dict.fromkeys([*matches, *swarm.endpoints])))
     raise NetworkError(f"{address}: no run under {RUNS}/ knows a member there; give the run's folder, or a ticket")
 
 
 def _has_port(addresses: str, port: str) -> bool:
     """Return whether one of these addresses has `port`, not counting addresses of meeting points."""
-    return any(each.endswith(f":{port}") and not meeting_point_of(each) for each in addresses.split(","))
+    return any(address.endswith(f":{port}") and not meeting_point_of(address) for address in addresses.split(","))

@@ -29,7 +29,7 @@ from gossip.protocol.interface.wire_events import LinkRefused, WireEvent
 from gossip.protocol.node import Node
 from gossip.runs.node_result import node_result
 from gossip.spec.run_settings import run_settings
-from gossip.thanks.record import PURPOSE, Keeper, Signer
+from gossip.thanks.record import PURPOSE, RecordWriter, Signer
 from gossip.training.effect_stages import EffectStages
 from gossip.training.interface import NodeTrainer
 
@@ -46,7 +46,7 @@ class MainLoop:
         *,
         data: Callable[[Callable[[ev.Input], None]], ChunkWorkers | None] = lambda deliver: None,
         post_to_loop: Callable[[Callable[[], None]], None] | None = None,
-        **own: Any,
+        **node_settings: Any,
     ) -> None:
         """Create the engine and start the worker threads.
 
@@ -64,8 +64,8 @@ class MainLoop:
         self._outages = Outages(observe)
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
         experiment, replica = entry.experiment, trainer.replica
-        is_loop = bool(experiment.model.torch)
-        step_s_min = 0.0 if is_loop else experiment.train.step_s_min
+        is_user_loop = bool(experiment.model.torch)
+        step_s_min = 0.0 if is_user_loop else experiment.train.step_s_min
         every_steps = experiment.exchange.every_steps_first
         self.workers = LiveWorkers(
             trainer, stages, every_steps, self._inbox.put, transport.wake, step_s_min, post_to_loop
@@ -73,7 +73,7 @@ class MainLoop:
         settings = run_settings(experiment, replica.fragments).for_codec(replica.rule.codec.bits)
         if not replica.store.shares_momentum:
             settings = replace(settings, momentum=0.0)
-        if is_loop:  # the experiment does not know its members' optimizers
+        if is_user_loop:  # the experiment does not know its members' optimizers
             settings = replace(settings, has_second_moments=replica.store.has_second_moments)
         person = read_person()
         node = settings.of_node(
@@ -82,11 +82,11 @@ class MainLoop:
             address=transport.address,
             seeds=tuple((key, address) for address, key in entry.seeds),
             incarnation=entry.incarnation,
-            has_own_optimizer=is_loop,
+            has_own_optimizer=is_user_loop,
             parameters=replica.store.exchanged,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
             keys=replace(entry.keys, key=entry.swarm_key, unix_s=time.time() - time.perf_counter()),
-            **own,
+            **node_settings,
         )
         self._chunk_workers = data(self._post)
         signer = Signer(transport.derived_secret(PURPOSE), transport.key, entry.swarm)
@@ -105,9 +105,9 @@ class MainLoop:
             sign=signer.sign,
         )
         transport.use_keys(self.engine.node.keys)
-        self._thanks = Keeper(live.folder.path, signer, time.perf_counter())
+        self._thanks_writer = RecordWriter(live.folder.path, signer, time.perf_counter())
 
-    def run(self, each_round: Callable[[], None], takes: Callable[[WireEvent], bool] = lambda event: False) -> None:
+    def run(self, each_round: Callable[[], None], intercept: Callable[[WireEvent], bool] = lambda event: False) -> None:
         """Handle events until the node has left the swarm.
 
         Args:
@@ -119,25 +119,25 @@ class MainLoop:
             for event in self._transport.poll(self.engine.seconds_to_deadline()):
                 if isinstance(event, LinkRefused):
                     self._check_rule(event)
-                if not takes(event):
+                if not intercept(event):
                     self.engine.on_transport(event)
             while not self._inbox.empty():
-                self._on_answer(self._inbox.get())
+                self._on_worker_result(self._inbox.get())
             if failure := self.workers.failure or (self._chunk_workers and self._chunk_workers.failure):
                 raise failure
             self.engine.tick_if_due()
-            for job_if_due in (self._live.addresses.job_if_due, self._thanks.job_if_due):
+            for job_if_due in (self._live.addresses.job_if_due, self._thanks_writer.job_if_due):
                 if job := job_if_due(self.engine.node, time.perf_counter()):
                     self.workers.on_saver(job)
             self._outages.report(self._transport.meeting_outages())
             each_round()
-        self.workers.on_saver(self._thanks.job(self.engine.node))
+        self.workers.on_saver(self._thanks_writer.job(self.engine.node))
 
-    def _check_rule(self, refused: LinkRefused) -> None:
+    def _check_rule(self, refusal: LinkRefused) -> None:
         """Raise NetworkError if this node has restarted with a different update rule, since it would train alone."""
         node = self.engine.node
-        if refused.code == "BAD_RULE" and refused.dialed and not (node.life.is_trained or node.links.up):
-            raise NetworkError(f"could not join: {refused.code}, {refused.reason}")
+        if refusal.code == "BAD_RULE" and refusal.dialed and not (node.life.is_trained or node.links.up):
+            raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
 
     def result(self, name: str, outcome: str, accuracy: float, looked_at: int) -> dict[str, Any]:
         """Return the summary of this node's run. See `node_result` for the arguments."""
@@ -155,7 +155,7 @@ class MainLoop:
             failed_share=self._trainer.replica.counts.failed_share,
         )
 
-    def _on_answer(self, event: ev.Input) -> None:
+    def _on_worker_result(self, event: ev.Input) -> None:
         if isinstance(event, ev.PayloadUnreadable):  # its size is not known any more: count it as the largest
             self._transport.on_useless(event.peer, event.code, BODY_BYTES_MAX)
         self.engine.handle(event)

@@ -11,13 +11,13 @@ from functools import partial
 
 from gossip.data.recipes import RecipeFile
 from gossip.errors import NetworkError
-from gossip.live.fetcher import Fetcher, Timeouts, message_in
+from gossip.live.fetcher import Fetcher, Timeouts, message_from_event
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.chunks.sets import pick, set_of
 from gossip.protocol.interface.messages import MANIFEST, Holdings, PayloadKind, PieceRequest
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
 
-WITHIN_S = 60.0  # timeout for getting one file from any member
+FILE_TIMEOUT_S = 60.0  # timeout for getting one file from any member
 TIMEOUTS = Timeouts(window_s=3.0, retry_s=0.3, stalled_s=10.0)  # for one member; then the next one is asked
 
 
@@ -31,8 +31,10 @@ class MemberFiles:
         """Create a downloader. `seeds` holds (address, key) of the members to dial while none is linked."""
         self._transport = transport
         self._fetcher = Fetcher(transport, spec_hash, PayloadKind.PIECE, self._on_other, seeds)
-        self._held: dict[bytes, int] = {}  # for each linked member, a bit mask of the chunks that it claims to have
-        self._kept: list[WireEvent] = []
+        self._chunks_by_peer: dict[
+            bytes, int
+        ] = {}  # for each linked member, a bit mask of the chunks that it claims to have
+        self._deferred_events: list[WireEvent] = []
         self._distrusted: set[bytes] = set()  # members that have sent a file with a wrong checksum
         self._request_numbers = itertools.count(1)
 
@@ -40,34 +42,34 @@ class MemberFiles:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._transport.put_back(self._kept)
+        self._transport.put_back(self._deferred_events)
 
     def manifest(self, file: RecipeFile) -> bytes:
         """Download the data set's manifest. Raises NetworkError if no member sends it in time."""
-        return self._first(lambda held: (MANIFEST, file))[1]
+        return self._download_first(lambda available_mask: (MANIFEST, file))[1]
 
     def any_of(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:
         """Download any one of these chunks, and return (number, content). Raises NetworkError on a timeout."""
-        wanted = set_of(chunks)
+        wanted_mask = set_of(chunks)
 
-        def choose(held: int) -> tuple[int, RecipeFile] | None:
-            chunk = pick(held & wanted, random.Random()) if held & wanted else None
+        def choose(available_mask: int) -> tuple[int, RecipeFile] | None:
+            chunk = pick(available_mask & wanted_mask, random.Random()) if available_mask & wanted_mask else None
             return None if chunk is None else (chunk, chunks[chunk])
 
-        return self._first(choose)
+        return self._download_first(choose)
 
-    def _first(self, choose: Callable[[int], tuple[int, RecipeFile] | None]) -> tuple[int, bytes]:
+    def _download_first(self, choose: Callable[[int], tuple[int, RecipeFile] | None]) -> tuple[int, bytes]:
         """Ask members in turn, and return (number, content) of the first file with a correct checksum.
 
         `choose` maps a member's bit mask of chunks to the file to request from it, or to None.
         """
-        deadline = time.perf_counter() + WITHIN_S
+        deadline = time.perf_counter() + FILE_TIMEOUT_S
         while time.perf_counter() < deadline:
-            for peer, held in list(self._held.items()):
-                chosen = choose(held) if peer not in self._distrusted else None
-                if chosen is None:
+            for peer, available_mask in list(self._chunks_by_peer.items()):
+                choice = choose(available_mask) if peer not in self._distrusted else None
+                if choice is None:
                     continue
-                number, file = chosen
+                number, file = choice
                 content = self._fetcher.download(peer, file.bytes, partial(self._request, number), TIMEOUTS)
                 if len(content) < file.bytes:  # the member has left, or sent nothing for too long
                     continue
@@ -84,11 +86,11 @@ class MemberFiles:
         return number, PieceRequest(number, chunk, offset)
 
     def _on_other(self, event: WireEvent) -> None:
-        self._kept.append(event)
-        match event, message_in(event):
+        self._deferred_events.append(event)
+        match event, message_from_event(event):
             case LinkUp(peer=peer), _:
-                self._held.setdefault(peer, 0)
+                self._chunks_by_peer.setdefault(peer, 0)
             case LinkDown(peer=peer), _:
-                self._held.pop(peer, None)
+                self._chunks_by_peer.pop(peer, None)
             case FramesReceived(peer=peer), Holdings(first=0, bits=bits):
-                self._held[peer] = int.from_bytes(bits, "little")
+                self._chunks_by_peer[peer] = int.from_bytes(bits, "little")

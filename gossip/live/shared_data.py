@@ -5,15 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from gossip.live.fetcher import Fetcher, message_in
+from gossip.live.fetcher import Fetcher, message_from_event
 from gossip.net.transport import ZmqTransport
 from gossip.protocol.chunks.shared_samples import SharedSamples
 from gossip.protocol.interface import events as ev
 from gossip.protocol.interface.messages import PayloadKind, SharedList
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, WireEvent
 
-WITHIN_S = 15.0  # timeout until the first parcel (an encoded set of samples) starts to arrive
-QUIET_S = 1.0  # once a parcel is complete, stop after this long without a message
+FIRST_PARCEL_TIMEOUT_S = 15.0  # timeout until the first parcel (an encoded set of samples) starts to arrive
+IDLE_TIMEOUT_S = 1.0  # once a parcel is complete, stop after this long without a message
 
 
 def shared_by_members(
@@ -29,31 +29,31 @@ def shared_by_members(
     Returns:
         The encoded parcels; empty if no member shares samples.
     """
-    shared, taken, kept = SharedSamples((), 0), list[bytes](), list[WireEvent]()
-    heard_at = time.perf_counter()
+    shared_samples, parcels, deferred_events = SharedSamples((), 0), list[bytes](), list[WireEvent]()
+    last_message_at = time.perf_counter()
 
-    def carry_out(effects: list[ev.Effect]) -> None:
+    def apply_effects(effects: list[ev.Effect]) -> None:
         for effect in effects:
             if isinstance(effect, ev.TakeShared):
-                taken.append(effect.parcel)
+                parcels.append(effect.parcel)
             elif isinstance(effect, ev.Send):
                 fetcher.send(effect.peer, effect.message)
 
     def on_other(event: WireEvent) -> None:
-        nonlocal heard_at
-        if isinstance(event, FramesReceived) and isinstance(message := message_in(event), SharedList):
-            heard_at = time.perf_counter()
-            carry_out(shared.on_list(event.peer, message, heard_at))
+        nonlocal last_message_at
+        if isinstance(event, FramesReceived) and isinstance(message := message_from_event(event), SharedList):
+            last_message_at = time.perf_counter()
+            apply_effects(shared_samples.on_list(event.peer, message, last_message_at))
             return
-        kept.append(event)
+        deferred_events.append(event)
         if isinstance(event, LinkDown):
-            carry_out(shared.on_link_down(event.peer, time.perf_counter()))
+            apply_effects(shared_samples.on_link_down(event.peer, time.perf_counter()))
 
     fetcher = Fetcher(transport, spec_hash, PayloadKind.SHARED, on_other, seeds)
-    while (now := time.perf_counter()) < heard_at + (QUIET_S if taken else WITHIN_S):
-        carry_out(shared.on_tick(now))
-        for reply in fetcher.poll(QUIET_S / 4):
-            heard_at = time.perf_counter()
-            carry_out(shared.on_piece(reply.peer, reply.number, reply.body, heard_at, ()))
-    transport.put_back(kept)
-    return tuple(taken)
+    while (now := time.perf_counter()) < last_message_at + (IDLE_TIMEOUT_S if parcels else FIRST_PARCEL_TIMEOUT_S):
+        apply_effects(shared_samples.on_tick(now))
+        for reply in fetcher.poll(IDLE_TIMEOUT_S / 4):
+            last_message_at = time.perf_counter()
+            apply_effects(shared_samples.on_piece(reply.peer, reply.number, reply.body, last_message_at, ()))
+    transport.put_back(deferred_events)
+    return tuple(parcels)

@@ -31,27 +31,30 @@ def report_now(client: SwarmClient, names: dict[str, str]) -> Report:
             where they are unknown.
         names: Node names known on this machine, by the first 8 hex digits of their keys.
     """
-    latest_s = max((seen.update.status.run_s for seen in client.living()), default=0.0)
-    nodes = [_node(seen, names, latest_s) | _claimed(client.names.lookup(key)) for key, seen in client.members.items()]
-    unheard = _unheard(client)
-    nodes = [node | {"state": UNHEARD} if bytes.fromhex(node["key"]) in unheard else node for node in nodes]
-    living = [seen for seen in client.living() if seen.update.key not in unheard]
+    latest_s = max((member.update.status.run_s for member in client.living()), default=0.0)
+    nodes = [
+        _node_report(member, names, latest_s) | _claim_fields(client.names.lookup(key))
+        for key, member in client.members.items()
+    ]
+    unreachable_keys = _unreachable_members(client)
+    nodes = [node | {"state": UNHEARD} if bytes.fromhex(node["key"]) in unreachable_keys else node for node in nodes]
+    alive_members = [member for member in client.living() if member.update.key not in unreachable_keys]
     nodes.sort(key=lambda node: (node["state"] in ("dead", "left", UNHEARD), node["name"], node["key"]))
     banned = [{"key": key, "name": names.get(key[:8], key[:8])} for key in client.banned]
-    wanted = {
+    owner_settings = {
         name: command.name if name == "run" else command.value
         for name, command in client.registers.items()
         if command.name not in (BAN, ROLLBACK)
     }
-    swarm = _swarm(living, client.experiment, wanted) | {"banned": banned}
+    swarm = _swarm(alive_members, client.experiment, owner_settings) | {"banned": banned}
     if client.experiment.recipe.is_own:
-        swarm |= {"accuracy_of": "own_copies", "absent_classes": _absent(living, client.experiment)}
+        swarm |= {"accuracy_of": "own_copies", "absent_classes": _absent_classes(alive_members, client.experiment)}
     return {"when": "now", "swarm": swarm, "nodes": nodes}
 
 
-def _unheard(client: SwarmClient) -> set[bytes]:
-    cut_off = {key for key, seen in client.members.items() if seen.update.status.cut_off_from}
-    return {seen.update.key for seen in client.living() if seen.told_by in cut_off and not seen.is_first_hand}
+def _unreachable_members(client: SwarmClient) -> set[bytes]:
+    cut_off = {key for key, member in client.members.items() if member.update.status.cut_off_from}
+    return {member.update.key for member in client.living() if member.told_by in cut_off and not member.is_first_hand}
 
 
 def report_past(run: RunFolder) -> Report:
@@ -61,16 +64,19 @@ def report_past(run: RunFolder) -> Report:
     """
     history = run.history(only_present=True) if run.events.exists() else RunHistory(run.events)
     experiment = run.experiment()
-    last, samples = history.last, history.figures.get("swarm_samples", 0)
-    if 0.0 < last < REAL_S:  # a simulated run has virtual times, so use the file's modification time
-        last = run.events.stat().st_mtime
-    nodes = [_past_node(node, time.time() - last + history.last - node.heard_at) for node in history.nodes.values()]
+    last_event_at, samples = history.last, history.figures.get("swarm_samples", 0)
+    if 0.0 < last_event_at < REAL_S:  # a simulated run has virtual times, so use the file's modification time
+        last_event_at = run.events.stat().st_mtime
+    nodes = [
+        _past_node_report(node, time.time() - last_event_at + history.last - node.heard_at)
+        for node in history.nodes.values()
+    ]
     swarm = {
         "experiment": experiment.name,
         "unit": "steps" if experiment.model.torch else "samples",
-        "result": _latest(run.notes().get("result"), history),
+        "result": _latest_result(run.notes().get("result"), history),
         "progress": round(history.progress(samples, experiment.train.samples) or 0.0, 5),
-        "last_event": last or None,
+        "last_event": last_event_at or None,
         "accuracy_note": history.accuracy_note,
     }
     return {
@@ -81,26 +87,28 @@ def report_past(run: RunFolder) -> Report:
     }
 
 
-def _past_node(node: NodeHistory, heard_s: float) -> Report:
-    unknown = {
+def _past_node_report(node: NodeHistory, heard_s: float) -> Report:
+    defaults = {
         "key": node.key, "name": node.name, "address": node.address, "state": node.state, "phase": "", "incarnation": 0,
         "step": 0, "samples": 0, "samples_per_s": 0.0, "loss": None, "accuracy": None, "links": 0, "bytes_sent": 0,
         "bytes_received": 0, "heard_s": round(max(0.0, heard_s), 1), "progress": 0.0, "relayed_links": 0,
         "cut_off_from": 0, "ignores": [], "is_ignored": False,
     }  # fmt: skip
-    known = {name: node.figures[name] for name in unknown if name in node.figures and name != "key"}
-    return unknown | known | _claimed(None)
+    logged_values = {name: node.figures[name] for name in defaults if name in node.figures and name != "key"}
+    return defaults | logged_values | _claim_fields(None)
 
 
-def _latest(result: Report | None, history: RunHistory) -> Report | None:
+def _latest_result(result: Report | None, history: RunHistory) -> Report | None:
     """Return the result in run.json, reconciled with the events of the node's latest start.
 
     A node that is killed or has a full disk writes no result, so the stored one may be from an earlier start.
     """
     if result is None or "nodes" in result:
         return result
-    told = next((node.result for node in history.nodes.values()), None)
-    return None if told is None else result | {key: told[key] for key in result if key in told}
+    logged_result = next((node.result for node in history.nodes.values()), None)
+    return (
+        None if logged_result is None else result | {key: logged_result[key] for key in result if key in logged_result}
+    )
 
 
 def names_in(run: RunFolder | None) -> dict[str, str]:
@@ -111,47 +119,51 @@ def names_in(run: RunFolder | None) -> dict[str, str]:
     return {event["key"]: event["node"] for event in events if "key" in event}
 
 
-def _swarm(living: Iterable[Seen], experiment: Experiment, wanted: dict[str, str]) -> Report:
+def _swarm(alive_members: Iterable[Seen], experiment: Experiment, owner_settings: dict[str, str]) -> Report:
     """Return the swarm's totals and progress, and an estimate of when the run ends."""
-    said = [seen.update.status for seen in living]
-    clocks = [status.swarm_samples for status in said if status.swarm_samples]
-    samples = int(statistics.median(clocks)) if clocks else sum(status.samples for status in said)
-    run_s = statistics.median([status.run_s for status in said]) if said else 0.0
-    rate = sum(status.samples_per_s for status in said)
-    total = int(checked_value("set samples", wanted["samples"])) if "samples" in wanted else experiment.train.samples
+    statuses = [member.update.status for member in alive_members]
+    sample_counts = [status.swarm_samples for status in statuses if status.swarm_samples]
+    samples = int(statistics.median(sample_counts)) if sample_counts else sum(status.samples for status in statuses)
+    run_s = statistics.median([status.run_s for status in statuses]) if statuses else 0.0
+    rate = sum(status.samples_per_s for status in statuses)
+    total = (
+        int(checked_value("set samples", owner_settings["samples"]))
+        if "samples" in owner_settings
+        else experiment.train.samples
+    )
     limit_s = seconds_of(experiment.train.time) if experiment.train.time else None
-    shares = [samples / total, *([run_s / limit_s] if limit_s else [])]
-    ends = [(total - samples) / rate] if rate > 0 else []
+    progress_fractions = [samples / total, *([run_s / limit_s] if limit_s else [])]
+    remaining_times_s = [(total - samples) / rate] if rate > 0 else []
     if limit_s is not None and rate > 0:
-        ends.append(limit_s - run_s)
+        remaining_times_s.append(limit_s - run_s)
     return {
         "experiment": experiment.name,
         "unit": "steps" if experiment.model.torch else "samples",
         "spec": experiment.hash.hex(),
-        "members": len(said),
-        "training": sum(status.phase == Phase.TRAINING for status in said),
+        "members": len(statuses),
+        "training": sum(status.phase == Phase.TRAINING for status in statuses),
         "samples": samples,
         "samples_total": total,
         "time_s": limit_s,
         "samples_per_s": round(rate, 4),
         "run_s": round(run_s, 1),
-        "progress": round(min(1.0, max(shares)), 5),
-        "ends_in_s": round(max(0.0, min(ends)), 1) if ends else None,
-        "owner_wants": wanted,
+        "progress": round(min(1.0, max(progress_fractions)), 5),
+        "ends_in_s": round(max(0.0, min(remaining_times_s)), 1) if remaining_times_s else None,
+        "owner_wants": owner_settings,
     }
 
 
-def _absent(living: Iterable[Seen], experiment: Experiment) -> list[str]:
+def _absent_classes(alive_members: Iterable[Seen], experiment: Experiment) -> list[str]:
     """Return the classes for which no live member has held-out samples; [] if the statuses are incomplete."""
-    said = [seen.update.status for seen in living]
-    if not said or any(status.accuracy < 0 or len(status.scores) == SCORES_MAX for status in said):
+    statuses = [member.update.status for member in alive_members]
+    if not statuses or any(status.accuracy < 0 or len(status.scores) == SCORES_MAX for status in statuses):
         return []
-    held = {label for status in said for label, _, _ in status.scores}
-    return [name for label, name in enumerate(experiment.recipe.classes) if label not in held]
+    present_labels = {label for status in statuses for label, _, _ in status.scores}
+    return [name for label, name in enumerate(experiment.recipe.classes) if label not in present_labels]
 
 
-def _node(seen: Seen, names: dict[str, str], latest_s: float) -> Report:
-    update, status = seen.update, seen.update.status
+def _node_report(member: Seen, names: dict[str, str], latest_s: float) -> Report:
+    update, status = member.update, member.update.status
     key = update.key.hex()
     return {
         "key": key,
@@ -174,11 +186,13 @@ def _node(seen: Seen, names: dict[str, str], latest_s: float) -> Report:
         "bytes_received": status.bytes_received,
         "command": status.command,
         # The age of this status. A second-hand status is older by as much as its run time lags behind the latest.
-        "heard_s": round(time.perf_counter() - seen.at + (0.0 if seen.is_first_hand else latest_s - status.run_s), 1),
+        "heard_s": round(
+            time.perf_counter() - member.at + (0.0 if member.is_first_hand else latest_s - status.run_s), 1
+        ),
     }
 
 
-def _claimed(claim: Claim | None) -> Report:
+def _claim_fields(claim: Claim | None) -> Report:
     if claim is None:
         return {"version": None, "chosen_name": None}
     return {"version": claim.version or OLDER, "chosen_name": claim.name or None}

@@ -29,12 +29,12 @@ def on_standard_input(stop: StopButton) -> bool:
 
 def wait_to_be_stopped() -> NoReturn:
     """Do nothing until SIGINT or SIGTERM comes, then end the process with status 0."""
-    heard, told = socket.socketpair()
-    told.setblocking(False)
-    signal.set_wakeup_fd(told.fileno())  # signal.pause() would miss a signal that comes just before it
+    wakeup_reader, wakeup_writer = socket.socketpair()
+    wakeup_writer.setblocking(False)
+    signal.set_wakeup_fd(wakeup_writer.fileno())  # signal.pause() would miss a signal that comes just before it
     with on_signals(lambda number, frame: None, signal.SIGINT, signal.SIGTERM):
         print("waits to be stopped", flush=True)
-        heard.recv(1)
+        wakeup_reader.recv(1)
     sys.exit(0)
 
 

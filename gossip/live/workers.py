@@ -28,14 +28,14 @@ from gossip.protocol.interface import events as ev
 from gossip.training.effect_stages import EffectStages, Stage, ends_here
 from gossip.training.interface import NodeTrainer, Where
 
-SAVE_PATIENCE_S = 10.0  # how long an exiting node waits for a checkpoint that is being written
+SAVE_TIMEOUT_S = 10.0  # how long an exiting node waits for a checkpoint that is being written
 SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded on the codec thread
 # An evaluation's duration counts up to this multiple of its CPU time. Beyond that the process was probably suspended,
 # which must not postpone the next evaluation by ten times as long.
 SLOWDOWN_MAX = 20.0
 
 _Job = Callable[[], None]
-_OWN = Where.TRAINER, Where.CODEC, Where.SAVER
+_WORKER_THREADS = Where.TRAINER, Where.CODEC, Where.SAVER
 _EXCHANGES = ev.PickBlocks | ev.Respond | ev.Apply
 
 
@@ -71,14 +71,17 @@ class LiveWorkers:
         self._deliver, self._wake = deliver, wake
         self._is_wake_due = False  # only the trainer's thread uses this
         self._is_small = trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is Where.TRAINER
-        self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {where: queue.SimpleQueue() for where in _OWN}
+        self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {
+            worker: queue.SimpleQueue() for worker in _WORKER_THREADS
+        }
         self._post_to_loop = post_to_loop
         self._exchange_jobs: deque[_Once] = deque()  # jobs in the trainer's mailbox that may also run within a step
         trainer.period, trainer.meanwhile = first_period(every_steps), self._serve_exchanges
         self._is_stepping = False
-        self._step_s_min, self._step_at = step_s_min, 0.0
+        self._step_s_min, self._next_step_at = step_s_min, 0.0
         self._threads = [
-            threading.Thread(target=self._run, args=(where,), name=where.value, daemon=True) for where in _OWN
+            threading.Thread(target=self._run, args=(worker,), name=worker.value, daemon=True)
+            for worker in _WORKER_THREADS
         ]
         for thread in self._threads:
             thread.start()
@@ -94,7 +97,7 @@ class LiveWorkers:
         elif not isinstance(effect, _EXCHANGES):
             self._advance(self._work.chain(effect), None, self._post)
         elif self._is_small:
-            self._post_exchange(Where.TRAINER, partial(self._exchange_in_place, self._work.chain(effect)))
+            self._post_exchange(Where.TRAINER, partial(self._run_exchange_inline, self._work.chain(effect)))
         else:
             self._advance([self._metered(stage) for stage in self._work.chain(effect)], None, self._post_exchange)
 
@@ -102,7 +105,7 @@ class LiveWorkers:
         """Run a job on the thread that writes to the disk. It must not raise."""
         self._post(Where.SAVER, job)
 
-    def close(self, patience_s: float | None = None) -> bool:
+    def close(self, timeout_s: float | None = None) -> bool:
         """Stop the threads once their queued jobs are done.
 
         Args:
@@ -114,20 +117,20 @@ class LiveWorkers:
         for mailbox in self._mailboxes.values():
             mailbox.put(None)
         self._trainer.wake()
-        *others, saver = self._threads
-        for thread in others:
-            thread.join(patience_s)
-        saver.join(patience_s and SAVE_PATIENCE_S)
+        *compute_threads, saver = self._threads
+        for thread in compute_threads:
+            thread.join(timeout_s)
+        saver.join(timeout_s and SAVE_TIMEOUT_S)
         self.is_still_saving = saver.is_alive()
-        return not any(thread.is_alive() for thread in others)
+        return not any(thread.is_alive() for thread in compute_threads)
 
-    def _run(self, where: Where) -> None:
+    def _run(self, worker: Where) -> None:
         """The body of each of the three threads."""
         try:
-            if where is Where.TRAINER:
+            if worker is Where.TRAINER:
                 self._run_trainer()
             else:
-                while (job := self._mailboxes[where].get()) is not None:
+                while (job := self._mailboxes[worker].get()) is not None:
                     job()
         except BaseException as error:  # re-raised by the main loop
             self._fail(error)
@@ -140,19 +143,19 @@ class LiveWorkers:
 
     def _fail(self, error: BaseException) -> None:
         self.failure = error
-        self._answer(ev.Tick())
+        self._deliver_now(ev.Tick())
 
     # -- Chains --------------------------------------------------------------------------------------
 
     def _advance(self, stages: list[Stage], value: Any, post: Callable[[Where, _Job], None]) -> None:
         """Post the next stage of a chain to its thread, or deliver the chain's result."""
         if ends_here(value):
-            self._answer(value)
+            self._deliver_now(value)
         elif stages:
             stage, *rest = stages
             post(stage.where, lambda: self._advance(rest, stage.work(value), post))
 
-    def _answer(self, event: ev.Input) -> None:
+    def _deliver_now(self, event: ev.Input) -> None:
         self._deliver(event)
         self._wake()
 
@@ -160,33 +163,33 @@ class LiveWorkers:
         """Wrap a stage so that its CPU time is added to the cost of exchanges."""
 
         def work(value: Any) -> Any:
-            began = thread_time()
+            start_time = thread_time()
             try:
                 return stage.work(value)
             finally:
-                spent_s, exchanges = thread_time() - began, self._trainer.exchange_cpu
+                spent_s, exchange_cpu = thread_time() - start_time, self._trainer.exchange_cpu
                 if stage.where is Where.CODEC:
-                    exchanges.codec_s += spent_s
+                    exchange_cpu.codec_s += spent_s
                 else:
-                    exchanges.trainer_s += spent_s
+                    exchange_cpu.trainer_s += spent_s
 
         return Stage(stage.where, work)
 
-    def _post(self, where: Where, job: _Job) -> None:
-        if where is Where.LOOP:
+    def _post(self, worker: Where, job: _Job) -> None:
+        if worker is Where.LOOP:
             assert self._post_to_loop is not None, "only a user's loop has such stages"
             self._post_to_loop(partial(self._run_in_loop, job))
             return
-        self._mailboxes[where].put(job)
-        if where is Where.TRAINER:
+        self._mailboxes[worker].put(job)
+        if worker is Where.TRAINER:
             self._trainer.wake()
 
-    def _post_exchange(self, where: Where, job: _Job) -> None:
+    def _post_exchange(self, worker: Where, job: _Job) -> None:
         """Post a job of an exchange. A job for the trainer runs from its mailbox, or earlier within a long step."""
-        if where is Where.TRAINER:
+        if worker is Where.TRAINER:
             job = _Once(job)
             self._exchange_jobs.append(job)
-        self._post(where, job)
+        self._post(worker, job)
 
     def _serve_exchanges(self) -> None:
         """Do the waiting jobs of exchanges. The trainer calls this within a long step, on its own thread."""
@@ -204,7 +207,7 @@ class LiveWorkers:
             if mailbox.empty():
                 self._wake_if_due()
                 if self._is_stepping:
-                    wait_s = self._step_at - time.perf_counter()
+                    wait_s = self._next_step_at - time.perf_counter()
                     if wait_s <= 0:
                         self._step()
                         continue
@@ -222,25 +225,25 @@ class LiveWorkers:
                 self._exchange_jobs.popleft()
 
     def _step(self) -> None:
-        self._step_at = time.perf_counter() + self._step_s_min
+        self._next_step_at = time.perf_counter() + self._step_s_min
         report = self._trainer.advance()
         if report is not None:
             if isinstance(report, ev.TrainingFailed):
                 self._is_stepping, self.has_diverged = False, True
-            self._answer_soon(report)
+            self._deliver_batched(report)
 
-    def _exchange_in_place(self, stages: list[Stage]) -> None:
+    def _run_exchange_inline(self, stages: list[Stage]) -> None:
         """Run all stages of an exchange on the trainer's thread, whichever thread they are assigned to."""
-        began = thread_time()
+        start_time = thread_time()
         value: Any = None
         for stage in stages:
             value = stage.work(value)
             if ends_here(value):
                 break
-        self._trainer.exchange_cpu.trainer_s += thread_time() - began
-        self._answer_soon(value)
+        self._trainer.exchange_cpu.trainer_s += thread_time() - start_time
+        self._deliver_batched(value)
 
-    def _answer_soon(self, event: ev.Input) -> None:
+    def _deliver_batched(self, event: ev.Input) -> None:
         """Deliver a result, but delay waking the main loop while more exchange jobs are queued."""
         self._deliver(event)
         self._is_wake_due = True
@@ -256,17 +259,17 @@ class LiveWorkers:
 
     def _stop(self) -> None:
         self._is_stepping = False
-        self._answer(self._trainer.pause())  # the steps since the last report count too
+        self._deliver_now(self._trainer.pause())  # the steps since the last report count too
 
 
 def _timed(stage: Stage) -> Stage:
     """Wrap an evaluation stage so that its result includes its duration."""
 
     def work(value: Any) -> Any:
-        began, cpu_began = time.perf_counter(), thread_time()
-        answer = stage.work(value)
-        seconds = min(time.perf_counter() - began, SLOWDOWN_MAX * (thread_time() - cpu_began))
-        return replace(answer, seconds=seconds) if isinstance(answer, ev.Evaluated) else answer
+        start_time, cpu_start_time = time.perf_counter(), thread_time()
+        result = stage.work(value)
+        seconds = min(time.perf_counter() - start_time, SLOWDOWN_MAX * (thread_time() - cpu_start_time))
+        return replace(result, seconds=seconds) if isinstance(result, ev.Evaluated) else result
 
     return Stage(stage.where, work)
 

@@ -13,7 +13,7 @@ from gossip.errors import SpecError, cause, writing_to
 from gossip.observe import strict_json
 
 NAME = "audits.jsonl"
-CLEAR = ("sound", "unsound")
+CONCLUSIVE_VERDICTS = ("sound", "unsound")
 
 
 @dataclass(slots=True)
@@ -32,9 +32,9 @@ class Audits:
 def note_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
     """Append the conclusive audit results to the file in `folder`. Raises SpecError if it cannot be written."""
     lines = [
-        strict_json({"t": round(time.time(), 3)} | {name: each[name] for name in ("key", "verdict", "samples")})
-        for each in results
-        if each["verdict"] in CLEAR
+        strict_json({"t": round(time.time(), 3)} | {name: result[name] for name in ("key", "verdict", "samples")})
+        for result in results
+        if result["verdict"] in CONCLUSIVE_VERDICTS
     ]
     with writing_to(folder / NAME, "make room"), (folder / NAME).open("a", encoding="utf-8") as file:
         file.writelines(f"{line}\n" for line in lines)
@@ -42,18 +42,18 @@ def note_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
 
 def read_audits(folders: Iterable[Path]) -> Audits:
     """Read and combine the audit results in these folders. Raises SpecError if a file is unreadable."""
-    found = Audits()
+    audits = Audits()
     for path in (folder / NAME for folder in folders):
         try:
             for line in path.read_text(encoding="utf-8").splitlines():
                 audit = json.loads(line)
                 key, samples = bytes.fromhex(audit["key"]), int(audit["samples"])
                 if audit["verdict"] == "unsound":
-                    found.unsound.add(key)
+                    audits.unsound.add(key)
                 else:
-                    found.sound[key] = max(samples, found.sound.get(key, 0))
+                    audits.sound[key] = max(samples, audits.sound.get(key, 0))
         except FileNotFoundError:
             continue
         except (OSError, ValueError, LookupError, TypeError) as error:
             raise SpecError(f"{path}: cannot be read ({cause(error)}); remove it, and audit again") from error
-    return found
+    return audits

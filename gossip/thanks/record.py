@@ -27,7 +27,7 @@ FORMAT = 1
 PURPOSE = b"gossip thanks key 1"  # the label with which the signing key is derived from the node's key
 # The shortest and the longest interval between two writes. In between, the interval is a quarter of the elapsed time. A
 # node that is killed loses one interval at most, which other members have observed too.
-FIRST_S, EVERY_S = 5.0, 300.0
+WRITE_INTERVAL_S_MIN, WRITE_INTERVAL_S_MAX = 5.0, 300.0
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,7 +38,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     spec_hash: bytes
     swarm_id: bytes
     # (member's key, report) pairs, the node's own first; "words" is the field's name in the file
-    words: tuple[tuple[bytes, Thanks], ...]
+    reports: tuple[tuple[bytes, Thanks], ...]
 
     def signed(self) -> dict[bytes, Thanks]:
         """Return the reports with valid signatures, by member."""
@@ -80,36 +80,36 @@ def _signed_bytes(report: Thanks, member: bytes, swarm: SwarmName) -> bytes:
     )
 
 
-class Keeper:
+class RecordWriter:
     """Keeps thanks.json up to date while a node runs."""
 
     def __init__(self, folder: Path, signer: Signer, now: float) -> None:
         self._path, self._signer = folder / NAME, signer
-        self._began_at, self._write_at = now, now + FIRST_S
-        self._before: dict[bytes, Thanks] = {}  # reports received before this node restarted
+        self._began_at, self._write_at = now, now + WRITE_INTERVAL_S_MIN
+        self._restored_reports: dict[bytes, Thanks] = {}  # reports received before this node restarted
         with contextlib.suppress(SpecError):  # a damaged file is replaced
-            if before := read_record(self._path):
-                self._before = before.signed()
+            if previous_record := read_record(self._path):
+                self._restored_reports = previous_record.signed()
 
     def job_if_due(self, node: Node, now: float) -> Callable[[], None] | None:
         """Return a job that writes the file, or None if no write is due. Any thread may run the job."""
         if now < self._write_at:
             return None
-        self._write_at = now + min(EVERY_S, max(FIRST_S, (now - self._began_at) / 4))
+        self._write_at = now + min(WRITE_INTERVAL_S_MAX, max(WRITE_INTERVAL_S_MIN, (now - self._began_at) / 4))
         return self.job(node)
 
     def job(self, node: Node) -> Callable[[], None]:
         """Take a snapshot of the reports, and return a job that writes it."""
-        own, heard = node.vouching.thanks(), self._before | node.vouching.heard
-        heard.pop(self._signer.member, None)
-        latest = list(heard.items())[-HELPERS_MAX:]
-        return lambda: self._write(own, latest)
+        own_report, peer_reports = node.vouching.thanks(), self._restored_reports | node.vouching.heard
+        peer_reports.pop(self._signer.member, None)
+        latest_reports = list(peer_reports.items())[-HELPERS_MAX:]
+        return lambda: self._write(own_report, latest_reports)
 
-    def _write(self, own: Thanks, heard: list[tuple[bytes, Thanks]]) -> None:
+    def _write(self, own_report: Thanks, peer_reports: list[tuple[bytes, Thanks]]) -> None:
         signer = self._signer
-        words = ((signer.member, signer.sign(own)), *heard)
+        reports = ((signer.member, signer.sign(own_report)), *peer_reports)
         record = Record(
-            key=signer.member, spec_hash=signer.swarm.spec_hash, swarm_id=signer.swarm.swarm_id, words=words
+            key=signer.member, spec_hash=signer.swarm.spec_hash, swarm_id=signer.swarm.swarm_id, words=reports
         )
         with contextlib.suppress(OSError):  # a full disk is reported by the next checkpoint
             write_atomically(self._path, msgspec.json.encode(record))

@@ -49,30 +49,38 @@ def who_helped(
         audited: The number of verified samples of each member that passed an audit.
     """
     records, audited = list(records), audited or {}
-    own = {record.key for record in records}
+    own_keys = {record.key for record in records}
     reports = _latest_reports(records, unsound)
-    ours = _together([_work_in(report) for reporter, report in reports.items() if reporter in own])
-    heaviest = max((work.exchanges for work in ours.values()), default=1)
-    others = [
-        (ours.get(reporter, Work()).exchanges, _work_in(report))
+    observed_work = _merge_reports(
+        [_reported_work(report) for reporter, report in reports.items() if reporter in own_keys]
+    )
+    own_weight = max((work.exchanges for work in observed_work.values()), default=1)
+    peer_reports = [
+        (observed_work.get(reporter, Work()).exchanges, _reported_work(report))
         for reporter, report in reports.items()
-        if reporter not in own
+        if reporter not in own_keys
     ]
-    found = []
-    for member in dict.fromkeys([*ours, *(key for _, says in others for key in says), *audited]):
+    contributors = []
+    for member in dict.fromkeys(
+        [*observed_work, *(key for _, work_by_member in peer_reports for key in work_by_member), *audited]
+    ):
         if member in unsound:
             continue
-        claims = [(weight, says[member]) for weight, says in others if weight and member in says]
-        if own != {member}:
-            claims.append((heaviest, ours.get(member, Work())))
+        claims = [
+            (weight, work_by_member[member])
+            for weight, work_by_member in peer_reports
+            if weight and member in work_by_member
+        ]
+        if own_keys != {member}:
+            claims.append((own_weight, observed_work.get(member, Work())))
         samples = lower_median((weight, work.samples) for weight, work in claims)
         seconds = lower_median((weight, work.seconds) for weight, work in claims)
         # Cap each claim: a reporter has probably exchanged with this member about as often as with us.
         exchanges = sum(min(weight, work.exchanges) for weight, work in claims)
         work = Work(exchanges, max(samples, audited.get(member, 0)), seconds)
         if work.samples:
-            found.append(Helped(member, _name_of(member, reports, ours), work, member in own))
-    return sorted(found, key=lambda each: (-each.work.samples, each.key))
+            contributors.append(Helped(member, _display_name(member, reports, observed_work), work, member in own_keys))
+    return sorted(contributors, key=lambda contributor: (-contributor.work.samples, contributor.key))
 
 
 def lower_median(weighted: Iterable[tuple[int, int]]) -> int:
@@ -81,10 +89,10 @@ def lower_median(weighted: Iterable[tuple[int, int]]) -> int:
     This is the highest value that more than half of the total weight reaches.
     """
     weighted = sorted(weighted, key=lambda item: -item[1])
-    half, reached = sum(weight for weight, _ in weighted) / 2, 0
+    half, cumulative_weight = sum(weight for weight, _ in weighted) / 2, 0
     for weight, value in weighted:
-        reached += weight
-        if reached > half:
+        cumulative_weight += weight
+        if cumulative_weight > half:
             return value
     return 0
 
@@ -95,41 +103,41 @@ def _latest_reports(records: list[Record], unsound: Collection[bytes]) -> dict[b
     The report of one of our own nodes is always taken from that node's record.
     """
     reports: dict[bytes, Thanks] = {}
-    own = {record.key for record in records}
+    own_keys = {record.key for record in records}
     for record in records:
         for member, report in record.signed().items():
-            is_later = member not in reports or _exchanges_in(report) > _exchanges_in(reports[member])
-            if member == record.key or (member not in own and member not in unsound and is_later):
+            is_later = member not in reports or _total_exchanges(report) > _total_exchanges(reports[member])
+            if member == record.key or (member not in own_keys and member not in unsound and is_later):
                 reports[member] = report
     return reports
 
 
-def _exchanges_in(report: Thanks) -> int:
+def _total_exchanges(report: Thanks) -> int:
     return sum(exchanges for _, _, exchanges, *_ in report.helpers)
 
 
-def _work_in(report: Thanks) -> dict[bytes, Work]:
-    return {key: Work(*figures) for key, _, *figures in report.helpers}
+def _reported_work(report: Thanks) -> dict[bytes, Work]:
+    return {key: Work(*counts) for key, _, *counts in report.helpers}
 
 
-def _together(claims: list[dict[bytes, Work]]) -> dict[bytes, Work]:
+def _merge_reports(claims: list[dict[bytes, Work]]) -> dict[bytes, Work]:
     """Merge the reports of our own nodes: add up the exchanges, and take the maximum of samples and seconds."""
-    found: dict[bytes, Work] = {}
-    for says in claims:
-        for member, work in says.items():
-            before = found.get(member, Work())
-            found[member] = Work(
-                before.exchanges + work.exchanges,
-                max(before.samples, work.samples),
-                max(before.seconds, work.seconds),
+    merged_work: dict[bytes, Work] = {}
+    for work_by_member in claims:
+        for member, work in work_by_member.items():
+            previous = merged_work.get(member, Work())
+            merged_work[member] = Work(
+                previous.exchanges + work.exchanges,
+                max(previous.samples, work.samples),
+                max(previous.seconds, work.seconds),
             )
-    return found
+    return merged_work
 
 
-def _name_of(member: bytes, reports: Mapping[bytes, Thanks], ours: Mapping[bytes, Work]) -> str:
+def _display_name(member: bytes, reports: Mapping[bytes, Thanks], observed_work: Mapping[bytes, Work]) -> str:
     """Return a member's name from its own report, or else from the reporter that we have exchanged with most."""
     if member in reports:
         return reports[member].name
-    known = sorted(reports, key=lambda reporter: -ours.get(reporter, Work()).exchanges)
-    told = (name for reporter in known for key, name, *_ in reports[reporter].helpers if key == member)
-    return next(filter(None, told), "")
+    reporters = sorted(reports, key=lambda reporter: -observed_work.get(reporter, Work()).exchanges)
+    names = (name for reporter in reporters for key, name, *_ in reports[reporter].helpers if key == member)
+    return next(filter(None, names), "")

@@ -9,9 +9,9 @@ import time
 import pytest
 import zmq
 from loopback import (
-    TIMEOUT_S,
     SPEC,
     SWARM_KEY,
+    TIMEOUT_S,
     MakeNode,
     closed_address,
     play_in_own_network,

@@ -9,7 +9,7 @@ from loopback import SWARM_KEY, LoopbackNode, MakeNode, running
 
 from gossip import spec
 from gossip.live.auditor import Auditor
-from gossip.live.fetcher import message_in
+from gossip.live.fetcher import message_from_event
 from gossip.net import wire
 from gossip.net.client import Seen
 from gossip.net.security import mint_permit
@@ -24,7 +24,7 @@ def introduce_with(node: LoopbackNode, answers: list[msg.Message]) -> None:
     def poll_and_answer(timeout_s: float) -> list[WireEvent]:
         events: list[Any] = poll(timeout_s)
         for event in events:
-            if isinstance(message_in(event), msg.IntroductionRequest):
+            if isinstance(message_from_event(event), msg.IntroductionRequest):
                 node.send(event.peer, (wire.encode_message(answers.pop(0)),), "membership")
         return events
 

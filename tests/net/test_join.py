@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 from loopback import (
-    TIMEOUT_S,
     SPEC,
     SWARM_KEY,
+    TIMEOUT_S,
     LoopbackNode,
     MakeNode,
     closed_address,

@@ -6,7 +6,7 @@ import random
 import time
 from typing import Any
 
-from loopback import TIMEOUT_S, SWARM_KEY, LoopbackNode, MakeNode, connect, poll_until, running
+from loopback import SWARM_KEY, TIMEOUT_S, LoopbackNode, MakeNode, connect, poll_until, running
 
 import gossip
 from gossip import spec
