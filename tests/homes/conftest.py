@@ -1,4 +1,4 @@
-"""Fixtures that run gossip in a lab of homes, and show what its processes said when a test fails."""
+"""Fixtures that run gossip in simulated home networks, and print the processes' logs when a test fails."""
 
 from __future__ import annotations
 

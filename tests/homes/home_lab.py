@@ -1,4 +1,4 @@
-"""The lab of homes and routers (`homelab.py`) for tests, and `gossip` commands in it."""
+"""Helpers that run `gossip` commands in the simulated home networks of `homelab.py`, and check their events."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from processes import GossipProcess, patient, spec_text, wait_until
 from gossip.observe import Event
 
 MEETING_PORT = 7701
-FIRST_EXCHANGE_S = 10.0  # from the joiner's command; a fork has its kernels, and is ready at once
+FIRST_EXCHANGE_S = 10.0  # from the joiner's start; a forked process has compiled kernels, and is ready at once
 EXCHANGES = ("exchange_mixed", "exchange_answered")
 
 
 @contextlib.contextmanager
 def internet(round_trip_s: float = 0.04) -> Iterator[homelab.Internet]:
-    """An empty lab. Skips where it, or a router that is added to it, cannot be had."""
+    """Yield an empty simulated internet. Skips the test if this machine cannot create it, or a router added to it."""
     try:
         with homelab.internet(round_trip_s) as lab:
             yield lab
@@ -37,11 +37,14 @@ class Commands:
     def __init__(self, folder: Path, forks: ForkServer) -> None:
         self.processes: list[GossipProcess] = []
         self._folder, self._forks = folder, forks
-        self.spec = folder / "test.toml"  # endless; its nodes sleep most of the time
+        self.spec = folder / "test.toml"  # an endless experiment whose nodes sleep most of the time
         self.spec.write_text(spec_text(data_shards=4, train_steps_per_s=20, train_warmup=0.0), encoding="utf-8")
 
     def start(self, host: Host, *words: str | Path, name: str = "", program: tuple[str, ...] = ()) -> GossipProcess:
-        """program: runs in place of gossip, and gets gossip's command line as its arguments."""
+        """Start `gossip` with `words` on `host`.
+
+        If `program` is set, it runs instead, with gossip's command line as its arguments.
+        """
         folder = self._folder / host.name
         folder.mkdir(exist_ok=True)
         variables = NO_PROXIES | {"XDG_CONFIG_HOME": str(folder), "XDG_STATE_HOME": str(folder)}
@@ -52,27 +55,28 @@ class Commands:
         return self.processes[-1]
 
     def found(self, host: Host, *options: str) -> GossipProcess:
-        """The first node of a new swarm."""
+        """Start the first node of a new swarm."""
         return self.start(host, "node", self.spec, "--run-dir", "first", "--name", "first", *options, name="first")
 
     def join(self, host: Host, ticket: str, name: str = "joiner") -> GossipProcess:
         return self.start(host, "node", "--join", ticket, "--run-dir", name, "--name", name, name=name)
 
     def meet(self, host: Host) -> tuple[GossipProcess, str]:
-        """A meeting point that listens, and its HOST:PORT."""
+        """Start a meeting point, wait until it listens, and return its process and HOST:PORT."""
         point = self.start(host, "meet", "--port", str(MEETING_PORT))
         wait_until(lambda: f":{MEETING_PORT} " in host.run("ss", "-Hltn"), 20.0, "the meeting point listens")
-        return point, f"{host.ip or f'[{host.ip6}]'}:{MEETING_PORT}"
+        ip = host.ip or f"[{host.ip6}]"
+        return point, f"{ip}:{MEETING_PORT}"
 
 
 def routes(node: GossipProcess, peer: GossipProcess) -> set[str]:
-    """Of all links so far between the two, as `node` reports them."""
+    """Return the routes ("dialed", "punched", "relayed") of all links to `peer` that `node` has logged."""
     key = peer.key()
     return {event["route"] for event in node.all("link_up") if event["peer"] == key}
 
 
 def wait_for_exchange(node: GossipProcess, peer: GossipProcess, after: float = 0.0) -> Event:
-    """The first exchange between the two since the Unix time `after`, whichever has offered it."""
+    """Wait for the first exchange between the two nodes after the Unix time `after`, and return its event."""
     key = peer.key()
 
     def find() -> Event | None:
@@ -83,13 +87,13 @@ def wait_for_exchange(node: GossipProcess, peer: GossipProcess, after: float = 0
 
 
 def assert_trains_soon(joiner: GossipProcess, peer: GossipProcess) -> None:
-    """Their first exchange comes within FIRST_EXCHANGE_S, or later by as much as the cores are busy."""
+    """Assert that the first exchange happens within FIRST_EXCHANGE_S, scaled up on a busy machine."""
     seconds = wait_for_exchange(joiner, peer)["t"] - joiner.began_at
     assert seconds <= patient(FIRST_EXCHANGE_S)
 
 
 def assert_go_on_without(gone: GossipProcess, *pairs: tuple[GossipProcess, GossipProcess]) -> None:
-    """Kill `gone`. Each pair still exchanges, later than any message that was on its way."""
+    """Kill `gone`, and assert that each pair still exchanges after all messages in flight have arrived."""
     gone.close()
     after = time.time() + 2.0
     for node, peer in pairs:
@@ -97,5 +101,5 @@ def assert_go_on_without(gone: GossipProcess, *pairs: tuple[GossipProcess, Gossi
 
 
 def said(process: GossipProcess) -> str:
-    """All that it has printed, as one line."""
+    """Return the process's stdout and stderr, joined into one line."""
     return " ".join((process.out.read_text() + process.err.read_text()).split())

@@ -38,10 +38,11 @@ MAPPING_PROTOCOLS = ("pcp", "nat-pmp", "upnp")
 NO_PROXIES = {name: "" for name in os.environ if name.lower().endswith("_proxy")}  # variables for commands in the lab
 START_S = 60.0  # for a daemon to be ready, on a busy machine too
 _LAN = "192.168.1"  # the same in every home
-_VERSION_BYTES = {"nat-pmp": 0, "pcp": 2}  # the first of a request; miniupnpd has one switch and one port for both
+# a request's first byte; miniupnpd has one switch and one port for both protocols
+_VERSION_BYTES = {"nat-pmp": 0, "pcp": 2}
 _COUNT = itertools.count()
 
-# The counter sees what machines send to the router itself or to a group, except the kernel's own neighbour discovery.
+# The counter counts packets from the LAN to the router itself or to a multicast group, except neighbour discovery.
 _RULES = """
 table inet router {{
     counter requests {{ }}
@@ -103,15 +104,15 @@ class Host:
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """Words that run the command after them on this host."""
+        """The command prefix that runs a program on this host."""
         return ("ip", "netns", "exec", self.name)
 
     def run(self, *words: str, stdin: str = "") -> str:
-        """What the command prints there. Raises RuntimeError if it fails."""
+        """Run a command on this host and return its stdout. Raises RuntimeError if it fails."""
         return _output(*self.prefix, *words, stdin=stdin)
 
     def configure(self, *commands: str) -> None:
-        """Run these commands of `ip` there."""
+        """Run these `ip` subcommands on this host."""
         _output("ip", "-netns", self.name, "-batch", "-", stdin="".join(f"{line}\n" for line in commands))
 
 
@@ -124,12 +125,12 @@ class Home:
     outside: str
 
     def mapped_ports(self) -> list[int]:
-        """The outside ports that the router forwards at a machine's request."""
+        """Return the outside ports that the router forwards at a machine's request."""
         rules = self.router.run("nft", "--numeric", "list", "chain", "inet", "router", "mapped_in")
         return [int(port) for port in re.findall(r"dport (\d+)", rules)]
 
     def requests(self) -> int:
-        """TCP and UDP packets so far from the machines to the router itself, or to a multicast or broadcast address."""
+        """Count the TCP and UDP packets from the LAN to the router itself, or to a multicast or broadcast address."""
         listed = json.loads(self.router.run("nft", "--json", "list", "counter", "inet", "router", "requests"))
         return next(item["counter"]["packets"] for item in listed["nftables"] if "counter" in item)
 
@@ -150,17 +151,23 @@ class Internet:
             self._start_delay_line(round_trip_s / 2)
 
     def public_host(self, ip: Collection[int] = (4,)) -> Host:
-        """A host that everybody can reach. ip: its versions of IP."""
+        """Add a publicly reachable host with the IP versions in `ip`."""
         number = next(self._numbers)
         return self._attach(f"public{number}", number, ip, forwards=False)
 
     def home(
         self, kind: str, machines: int = 1, ip: Collection[int] = (4,), protocols: Collection[str] = MAPPING_PROTOCOLS
     ) -> Home:
-        """kind: one of ROUTERS. protocols: those that a router with miniupnpd answers.
+        """Add a home network behind a router.
 
-        With IPv6 each machine has a global address, behind the router's firewall. Raises NoMachinesError if miniupnpd
-        is needed and missing.
+        Args:
+            kind: The router's behaviour, a key of ROUTERS.
+            machines: The number of machines on the LAN.
+            ip: The IP versions. With IPv6, each machine has a global address behind the router's firewall.
+            protocols: The port mapping protocols that a router with miniupnpd answers.
+
+        Raises:
+            NoMachinesError: If miniupnpd is needed and missing.
         """
         if kind not in ROUTERS or not set(protocols) <= set(MAPPING_PROTOCOLS):
             raise ValueError(
@@ -200,7 +207,7 @@ class Internet:
         return host
 
     def _attach(self, role: str, number: int, ip: Collection[int], forwards: bool) -> Host:
-        """A new host with public addresses."""
+        """Create a host with public addresses, and connect it to the core router."""
         networks, port = _networks(ip, f"11.0.{number}.", f"3000:{number}::"), f"line{number}"
         host = self._host(role, *_addresses(networks, 2), forwards=forwards)
         _cable(host, self._core, port, networks)
@@ -247,9 +254,14 @@ class Internet:
 
 @contextlib.contextmanager
 def internet(round_trip_s: float = 0.04) -> Iterator[Internet]:
-    """An empty lab. At the end all processes in it are killed. Raises NoMachinesError.
+    """Yield an empty simulated internet, and kill all processes in it afterwards.
 
-    round_trip_s: between any two homes or public hosts. Without a delay, two SYNs cannot cross.
+    Args:
+        round_trip_s: The round-trip time between any two homes or public hosts. Hole punching needs a delay, so that
+            the two SYNs can cross.
+
+    Raises:
+        NoMachinesError: If this machine lacks the required privileges, programs or kernel features.
     """
     if os.geteuid() != 0:
         raise NoMachinesError("needs root for network namespaces")
@@ -275,7 +287,7 @@ def _output(*command: str, stdin: str = "") -> str:
 
 
 def _networks(ip: Collection[int], start4: str, start6: str) -> tuple[str, str]:
-    """How the IPv4 and the IPv6 addresses of a network begin; "" for a version that is not in `ip`."""
+    """Return the IPv4 and the IPv6 address prefix of a network; "" for a version that is not in `ip`."""
     return start4 if 4 in ip else "", start6 if 6 in ip else ""
 
 
@@ -284,7 +296,7 @@ def _addresses(networks: tuple[str, str], number: int) -> list[str]:
 
 
 def _bring_up(device: str, networks: tuple[str, str], number: int) -> list[str]:
-    """Commands that give a device the addresses with this number."""
+    """Return commands that give a device the addresses with this number."""
     addresses = zip(_addresses(networks, number), (24, 64), strict=True)
     return [*(f"address add {ip}/{bits} dev {device}" for ip, bits in addresses if ip), f"link set {device} up"]
 
@@ -299,7 +311,7 @@ def _plug(host: Host, gateway: Host, port: str, networks: tuple[str, str], numbe
 
 
 def _cable(host: Host, gateway: Host, port: str, networks: tuple[str, str]) -> None:
-    """A network of only these two."""
+    """Connect a host and its gateway by a point-to-point network."""
     _plug(host, gateway, port, networks, 2)
     gateway.configure(*_bring_up(port, networks, 1))
 

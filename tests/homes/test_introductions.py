@@ -1,4 +1,4 @@
-"""One reachable node, and homes that it introduces to each other. Nobody passes an option."""
+"""Tests that a public node introduces nodes behind home routers to each other, with default options."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 
 
 def test_homes_link_directly_and_outlive_the_reachable_node(net: Internet, gossip: Commands) -> None:
-    """The home with random ports cannot be punched to, and keeps its link to the reachable node."""
+    """Hole punching fails for the router with random ports, so that node keeps its link to the public node."""
     homes = {kind: net.home(kind) for kind in ("masquerade", "rst", "double", "random")}
     first = gossip.found(net.public_host())
     *nodes, unpunchable = [gossip.join(home.machines[0], first.ticket(), kind) for kind, home in homes.items()]

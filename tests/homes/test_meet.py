@@ -1,4 +1,4 @@
-"""Homes that nobody can reach, and a meeting point."""
+"""Tests that nodes behind home routers connect through a meeting point (rendezvous server)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_two_homes_with_random_ports_are_relayed(net: Internet, gossip: Commands
 
 
 def test_three_homes_outlive_the_meeting_point_and_the_first_node(net: Internet, gossip: Commands) -> None:
-    """The third joins with the ticket of the second, who has passed no option."""
+    """The third node joins with a ticket from the second, which was started without --meet."""
     point, address = gossip.meet(net.public_host())
     first = gossip.found(net.home("masquerade").machines[0], "--meet", address)
     second = gossip.join(net.home("rst").machines[0], first.ticket(), "second")
@@ -53,7 +53,7 @@ def test_three_homes_outlive_the_meeting_point_and_the_first_node(net: Internet,
 
 
 def test_status_and_an_owners_command_from_another_home(net: Internet, gossip: Commands) -> None:
-    """The owner has the first node's run folder there."""
+    """The owner has access to the first node's run folder from the other home."""
     _, address = gossip.meet(net.public_host())
     first = gossip.found(net.home("masquerade").machines[0], "--meet", address)
     joiner = gossip.join(net.home("rst").machines[0], first.ticket())

@@ -1,4 +1,4 @@
-"""`--open-port` with a real miniupnpd, and what two homes are told without it."""
+"""Tests `--open-port` with a real miniupnpd, and the advice that users get without it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 
 @pytest.mark.parametrize("protocol", MAPPING_PROTOCOLS)
 def test_two_homes_train_after_two_commands(net: Internet, gossip: Commands, protocol: str) -> None:
-    """The router does not loop connections back, so a flatmate needs the ticket's private address."""
+    """The router has no hairpinning, so a node on the same LAN needs the ticket's private address."""
     ours, theirs = net.home("upnp", machines=2, protocols=[protocol]), net.home("masquerade")
     first = gossip.found(ours.machines[0], "--open-port")
     joiner = gossip.join(theirs.machines[0], first.ticket())

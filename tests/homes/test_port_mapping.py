@@ -1,4 +1,4 @@
-"""A real miniupnpd maps, renews and removes a port by each protocol."""
+"""Tests that a real miniupnpd maps, renews and removes a port with each protocol."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def net() -> Iterator[Internet]:
 
 @contextlib.contextmanager
 def mapper(machine: Host) -> Iterator[Iterator[str]]:
-    """The lines that MAPPER prints there."""
+    """Run MAPPER on `machine`, and yield an iterator over its output lines."""
     command = [*machine.prefix, sys.executable, "-u", "-c", MAPPER]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         yield (line.strip() for line in process.stdout)
@@ -49,10 +49,10 @@ def mapper(machine: Host) -> Iterator[Iterator[str]]:
 
 @pytest.mark.parametrize("protocol", ["PCP", "NAT-PMP", "UPnP"])
 def test_flatmates_get_a_port_each_until_they_leave(net: Internet, protocol: str) -> None:
-    """Both ask for port 7700. A renewal tells the first one that the router's address has changed."""
+    """Both machines ask for port 7700. The first learns of the router's new address when it renews its mapping."""
     home, caller = net.home("upnp", machines=2, protocols=[protocol.lower()]), net.public_host()
     for other, version in (("PCP", 2), ("NAT-PMP", 0)):
-        if other != protocol:  # rejected, not dropped: that saves the wait for each
+        if other != protocol:  # reject instead of drop, to avoid waiting for a timeout
             home.router.run("nft", f"insert rule inet router to_router udp dport 5351 @th,64,8 {version} reject")
     with mapper(home.machines[0]) as first:
         assert next(first) == f"{home.outside}:7700 {protocol}"

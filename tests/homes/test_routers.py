@@ -1,4 +1,4 @@
-"""The lab's routers behave as their names say. Otherwise the tests of gossip behind them would prove nothing."""
+"""Tests that the simulated routers behave as documented, since the other tests in this folder rely on that."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ except OSError as error:
 # A NAT-PMP request (RFC 6886, section 3.3) for TCP port 7000, for a minute.
 MAP = """
 import socket, struct
-asker = socket.socket(type=socket.SOCK_DGRAM)
-asker.settimeout(30)
-asker.sendto(struct.pack("!BBxxHHI", 0, 2, 7000, 7000, 60), ("192.168.1.1", 5351))
-asker.recv(99)
+client = socket.socket(type=socket.SOCK_DGRAM)
+client.settimeout(30)
+client.sendto(struct.pack("!BBxxHHI", 0, 2, 7000, 7000, 60), ("192.168.1.1", 5351))
+client.recv(99)
 """
 
 
@@ -50,13 +50,16 @@ def server(net: Internet) -> Host:
 
 
 def serving(host: Host) -> Host:
-    """Until the lab ends, it tells each caller at port 7000 the caller's address."""
+    """Start a server on port 7000 of `host` that replies with each client's address. Return `host`."""
     host.run("sh", "-c", '{ "$0" -c "$1" 2>&1 & } | head -n 1', sys.executable, SERVER)
     return host
 
 
 def call(caller: Host, ip: str, timeout_s: float = 30.0, source_port: int = 0) -> str:
-    """The caller's IP address and port as the server sees them, or the name of the error."""
+    """Connect to the server at `ip`.
+
+    Return the caller's IP address and port as the server sees them, or the error's name.
+    """
     return caller.run(sys.executable, "-c", CLIENT, ip, str(timeout_s), str(source_port)).strip()
 
 

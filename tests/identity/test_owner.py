@@ -1,4 +1,4 @@
-"""The owner's key: where it lies, what it signs, and what that is good for."""
+"""Tests for the owner's key file, signed commands, and the confirmation prompt of `gossip stop --run`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_what_the_owner_signed_is_the_owners() -> None:
 
 
 def test_a_command_is_for_one_swarm_only() -> None:
-    """Not for another experiment of this owner, not for the same one run again, not by another owner."""
+    """A command is rejected for another experiment, for another run of the same experiment, and from another owner."""
     is_ours = verifier(KEY.public, HERE)
     assert not is_ours(KEY.command(replace(HERE, spec_hash=b"another."), 1, "stop"))
     assert not is_ours(KEY.command(replace(HERE, swarm_id=b"another."), 1, "stop"))
@@ -56,7 +56,7 @@ def test_a_command_is_for_one_swarm_only() -> None:
 
 @given(st.tuples(st.integers(1, 9), texts, texts), st.tuples(st.integers(1, 9), texts, texts))
 def test_no_two_commands_have_the_same_bytes(one: tuple[int, str, str], other: tuple[int, str, str]) -> None:
-    """Or a signature would serve for both."""
+    """Otherwise one signature would be valid for both commands."""
     assert (signed_bytes(HERE, *one) == signed_bytes(HERE, *other)) == (one == other)
 
 
@@ -87,7 +87,7 @@ def test_what_is_no_owner_key_says_so(tmp_path: Path) -> None:
 
 @pytest.fixture
 def stop_it(tmp_path: Path) -> Iterator[list[str]]:
-    """The command that ends a whole swarm, by a ticket for a port of ours at which nobody listens."""
+    """Yield the arguments of `gossip stop --run`, with a ticket for a local port at which nothing listens."""
     KEY.save(tmp_path / "owner.key")
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
@@ -96,9 +96,9 @@ def stop_it(tmp_path: Path) -> Iterator[list[str]]:
 
 
 def typed(answer: str, words: list[str], stdout: int | None = None) -> tuple[str, int]:
-    """What `gossip` writes to a terminal at which somebody types `answer`, and its exit status.
+    """Run `gossip` in a pseudo-terminal, type `answer`, and return the terminal's output and the exit status.
 
-    stdout: goes there instead, as in `gossip ... | tee log`.
+    `stdout` redirects the standard output, as a pipe to `tee` would.
     """
     pty = pytest.importorskip("pty", reason="needs POSIX")
     ours, theirs = pty.openpty()
@@ -111,7 +111,7 @@ def typed(answer: str, words: list[str], stdout: int | None = None) -> tuple[str
     )
     os.close(theirs)
     text = b""
-    with contextlib.suppress(OSError):  # how a terminal says that nobody writes to it any more
+    with contextlib.suppress(OSError):  # raised once the process has closed the terminal
         while more := os.read(ours, 4096):
             text += more
     os.close(ours)
@@ -124,15 +124,15 @@ def test_a_whole_swarm_is_stopped_after_a_question(stop_it: list[str]) -> None:
     for answer in ("\n", "n\n"):
         text, status = typed(answer, stop_it)
         assert "End the run on every node of the swarm, for good? [y/N]" in text and "Aborted" in text
-        assert status == 1 and "gossip:" not in text, "it was tried all the same"
+        assert status == 1 and "gossip:" not in text, "a declined command must not be sent"
     text, status = typed("n\n", stop_it, stdout=subprocess.DEVNULL)
-    assert "for good? [y/N]" in text and status == 1, "its output went through a pipe"
+    assert "for good? [y/N]" in text and status == 1, "the prompt must appear even if stdout is redirected"
     text, _ = typed("y\n", stop_it)
     assert "for good?" in text and "gossip: no member answers" in text
 
 
 def test_a_script_is_not_asked(stop_it: list[str]) -> None:
-    """Nobody would answer; and who says --yes has answered."""
+    """A script cannot answer a prompt, and --yes confirms in advance."""
     text, _ = typed("", [*stop_it, "--yes"])
     assert "for good?" not in text and "gossip: no member answers" in text
     piped = CliRunner().invoke(cli, stop_it)
@@ -140,7 +140,7 @@ def test_a_script_is_not_asked(stop_it: list[str]) -> None:
 
 
 def test_a_run_that_is_over_says_so(tmp_path: Path) -> None:
-    """Its nodes have ended: no port and no firewall is to blame."""
+    """The error must not suggest a port or firewall problem when the nodes have simply finished."""
     run = RunFolder.create(load("mnist-mlp"), tmp_path / "run")
     with socket.socket() as closed:  # nobody listens there afterwards
         closed.bind(("127.0.0.1", 0))

@@ -1,4 +1,4 @@
-"""A person's nodes take their keys from one identity, and no two running ones share a key."""
+"""Tests that a user's node keys derive from one identity, and that no two running nodes share a key."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_lost_disk_brings_the_same_key_back() -> None:
-    """In each swarm another one, so that nobody can follow a person from run to run."""
+    """The key differs between swarms, so that a user cannot be tracked from run to run."""
     person = Person.new()
     person.save()
     assert is_private(identity_file())
@@ -41,7 +41,7 @@ def test_a_lost_disk_brings_the_same_key_back() -> None:
 
 
 def test_two_nodes_in_one_swarm_have_two_keys(home: Path) -> None:
-    """Else they push each other out. A key is free again once its node and its run folder are gone."""
+    """Nodes with the same key would evict each other. A key is reused once its node and its run folder are gone."""
     person = Person.new()
     first, second = NodeNumber(person, ONE), NodeNumber(person, ONE)
     assert first.secret != second.secret
@@ -58,7 +58,7 @@ def test_two_nodes_in_one_swarm_have_two_keys(home: Path) -> None:
 
 
 def test_without_an_identity_keys_are_drawn(home: Path) -> None:
-    """And a run folder that has a key keeps it, whoever has made an identity since."""
+    """A run folder keeps its existing key even if an identity is created later."""
     assert NewKeys(NodeOptions(), ONE).pair != NewKeys(NodeOptions(), ONE).pair
     assert not identity_file().parent.exists()
     run = RunFolder(home)
@@ -68,7 +68,7 @@ def test_without_an_identity_keys_are_drawn(home: Path) -> None:
 
 
 def test_what_is_wrong_is_said_once() -> None:
-    """In one line, with what to do; and no identity is lost on the way."""
+    """Each error explains the problem, and leaves the existing identity unchanged."""
     runner = CliRunner()
     shown = runner.invoke(cli, ["identity", "--name", "Anna"], catch_exceptions=False).output
     person = read_person()

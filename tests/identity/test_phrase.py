@@ -1,4 +1,4 @@
-"""Twelve words bring a key back, and a slip of the pen is found."""
+"""Tests that a twelve-word recovery phrase restores its secret, and that typos are detected."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ SECRET = bytes(range(SECRET_BYTES))
 
 
 def test_four_letters_tell_the_words_apart() -> None:
-    """Eleven bits a word; and who writes only the beginning of each has written enough."""
+    """2,048 words encode 11 bits each, and users may write down only the first four letters."""
     assert len(WORDS) == len({word[:4] for word in WORDS}) == 2048
     assert sorted(WORDS) == WORDS and all(4 <= len(word) <= 8 and word.isascii() and word.islower() for word in WORDS)
 
 
 @given(st.binary(min_size=SECRET_BYTES, max_size=SECRET_BYTES))
 def test_every_secret_comes_back(secret: bytes) -> None:
-    """Also from a sheet with numbers, capitals and short forms."""
+    """Numbering, upper case and abbreviated words are accepted too."""
     phrase = phrase_of(secret)
     assert len(phrase.split()) == 12 and read_phrase(phrase) == secret
     sheet = "\n".join(f"{number}. {word[:4].upper()}" for number, word in enumerate(phrase.split(), 1))
@@ -29,23 +29,23 @@ def test_every_secret_comes_back(secret: bytes) -> None:
 
 
 def test_a_typo_is_named_with_the_nearest_word() -> None:
-    """Whoever has lost a disk should not have to guess which of twelve words is wrong."""
+    """The user should not have to guess which of the twelve words is wrong."""
     words = phrase_of(SECRET).split()
     typo = words[2][:1] + words[2][2:] + "x"
-    with pytest.raises(SpecError, match=f"word 3, '{typo}', is in no phrase; is it '{words[2]}'"):
+    with pytest.raises(SpecError, match=f"word 3, '{typo}', is not in the word list; is it '{words[2]}'"):
         read_phrase(" ".join([*words[:2], typo, *words[3:]]))
 
 
 @pytest.mark.parametrize(
-    ("change", "why"),
+    ("change", "expected_error"),
     [
         (lambda words: words[:11], "a phrase of 11 words: expected 12"),
         (lambda words: [], "a phrase of 0 words"),
-        (lambda words: [words[1], words[0], *words[2:]], "in another's place"),
+        (lambda words: [words[1], words[0], *words[2:]], "out of order"),
         (lambda words: [*words[:11], WORDS[WORDS.index(words[11]) ^ 1]], "is one wrong"),
     ],
 )
 def test_a_wrong_phrase_makes_no_other_key(change, why: str) -> None:  # type: ignore[no-untyped-def]
-    """It would be a stranger's, whom nobody knows."""
+    """Accepting it would silently create a different identity."""
     with pytest.raises(SpecError, match=why):
         read_phrase(" ".join(change(phrase_of(SECRET).split())))

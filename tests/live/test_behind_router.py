@@ -1,4 +1,4 @@
-"""What a node does with --meet and --open-port. The router and the meeting points are mocks."""
+"""Tests for --meet and --open-port, with a mocked router and mocked meeting points."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ SEED = f"192.168.1.10:7700,{through(OTHER_POINT)}"
 
 @dataclass
 class World:
-    """A transport, its router and its meeting points in one."""
+    """A fake that acts as the transport, the port mapping and the meeting points."""
 
     endpoint: str = "tcp://[::]:7700"
-    refusal: str = ""  # the router's
-    problem: str = ""  # with the meeting points
+    refusal: str = ""  # the error with which the router refuses a mapping
+    problem: str = ""  # the error that registering at the meeting points reports
     protocol: str = "PCP"
     mapped: str = ""
     open_ports: list[int] = field(default_factory=list)
@@ -170,7 +170,7 @@ def founder(options: NodeOptions) -> Iterator[LiveNode]:
 
 
 def test_a_ticket_holds_the_routers_address_and_the_local_one(world: World) -> None:
-    """Most routers do not forward what a flatmate sends to their outside address."""
+    """Most routers do not forward connections from their own LAN to their outside address (hairpinning)."""
     with founder(NodeOptions(listen="0", open_port=True)) as live:
         outside, local, *_ = live.transport.address.split(",")
         assert outside == OUTSIDE and world.open_ports == [int(local.rpartition(":")[2])]

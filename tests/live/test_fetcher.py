@@ -1,4 +1,4 @@
-"""Downloads in pieces, from a scripted member that is busy, loses replies, or speaks a later version."""
+"""Tests Fetcher's downloads from a scripted member that is busy, loses replies, or runs a later version."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def refusal(kind: PayloadKind, number: int) -> FramesReceived:
 
 
 def unrelated(number: int) -> list[WireEvent]:
-    """A message and a payload of a later version, garbage, and replies of another kind with the same number."""
+    """Return events to ignore: frames of a later version, garbage, and other kinds of reply with the same number."""
     head, body = payload(number, bytes(PIECE_BYTES)).frames
     return [
         FramesReceived(PEER, (msgpack.packb([VERSION, 99, "new"]),)),
@@ -83,7 +83,7 @@ def unrelated(number: int) -> list[WireEvent]:
 
 @pytest.fixture
 def download(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[bytes, Any, list[WireEvent]]]:
-    """download(answer) -> (what arrived of CONTENT, the transport, the events that were passed on)."""
+    """Provide `download(answer)`, which returns (the downloaded bytes, the transport, the forwarded events)."""
 
     def run(answer: Any, timeouts: Timeouts = TIMEOUTS) -> tuple[bytes, Any, list[WireEvent]]:
         transport: Any = ScriptedTransport(answer)

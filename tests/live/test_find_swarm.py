@@ -1,4 +1,4 @@
-"""What a person gives, and where that leads."""
+"""Tests that `find_swarm` resolves run names, addresses and tickets."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Experiment:
 
 
 def remember(folder: Path, number: int, *members: int) -> None:
-    """Node `number` listens at port `number`."""
+    """Write the swarm.json of node `number`, which knows `members`. Each node's port is its number."""
     folder.mkdir(parents=True, exist_ok=True)
     endpoints = tuple(Endpoint(f"10.0.0.1:{each},[fd00::1]:{each}", KEYS[each].hex()) for each in members)
     key = {"swarm_id": "00" * 8, "swarm_key": "11" * 32, "spec_hash": "22" * 8, "key": KEYS[number].hex()}
@@ -51,7 +51,7 @@ def test_a_long_name_is_no_ticket(experiment: Experiment) -> None:
 
 
 def test_a_run_knows_its_own_nodes_first(experiment: Experiment) -> None:
-    """Each key once, the nodes of this machine before the members they knew; `gossip train` keeps its nodes below."""
+    """Each key is listed once, and local nodes precede their peers. `gossip train` keeps its nodes in subfolders."""
     run = RunFolder.create(experiment)
     assert find_swarm("small").permit is None and find_swarm("small").endpoints == ()
     remember(run.path / "nodes" / "n0", 0, 1, 2)
@@ -63,7 +63,7 @@ def test_a_run_knows_its_own_nodes_first(experiment: Experiment) -> None:
 
 
 def test_an_address_is_looked_up_in_the_runs_here(experiment: Experiment) -> None:
-    """An address alone opens nothing: the run that knows it has the member's key, and the swarm's."""
+    """Connecting also needs the member's key and the swarm key, which come from a run that knows the address."""
     run = RunFolder.create(experiment)
     remember(run.path, 1, 2)
     for typed in ("10.0.0.1:2", "tcp://10.0.0.1:2/", "[FD00::1]:2"):
@@ -75,7 +75,7 @@ def test_an_address_is_looked_up_in_the_runs_here(experiment: Experiment) -> Non
     with pytest.raises(NetworkError, match="knows a member there"):
         find_swarm("localhost:2")
     (RunFolder.create(experiment).path / "swarm.json").write_text("{")
-    assert find_swarm("127.0.0.1:1").run == run, "damage elsewhere is no answer"
+    assert find_swarm("127.0.0.1:1").run == run, "another, damaged run must not end the search"
     with pytest.raises(NetworkError, match="no run under runs/ knows a member there"):
         find_swarm("10.0.0.1:9")
 
@@ -90,7 +90,7 @@ def test_a_ticket_is_enough(experiment: Experiment) -> None:
 
 
 def test_a_ticket_that_cannot_be_read_is_not_printed(experiment: Experiment) -> None:
-    """Terminals are shared and logs are kept; and the longest file name is shorter than a ticket with three address."""
+    """A ticket is a secret, and must stay out of logs. With three addresses, it also exceeds the longest file name."""
     text = mint(b"k" * 32, [(f"127.0.0.1:{n}", KEYS[n]) for n in (1, 2, 3)], now=0.0).text()
     for broken in (text[:-8], f'"{text[:100]}1{text[101:]}"', f"gossip node --join {text[8:]}", text[:80]):
         with pytest.raises(NetworkError) as refused:
@@ -98,7 +98,7 @@ def test_a_ticket_that_cannot_be_read_is_not_printed(experiment: Experiment) -> 
         assert not any(text[start : start + 8] in str(refused.value) for start in range(len(text) - 8))
 
 
-@pytest.mark.parametrize("given", ["nowhere", "a-b/" * 100, "a-b" * 100])
+@pytest.mark.parametrize("target", ["nowhere", "a-b/" * 100, "a-b" * 100])
 def test_what_is_neither_is_no_run(experiment: Experiment, given: str) -> None:
     with pytest.raises(SpecError, match="no run there"):
         find_swarm(given)

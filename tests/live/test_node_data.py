@@ -1,4 +1,4 @@
-"""What a node says of the folder that it was given."""
+"""Tests the warning that a node prints when it ignores the user's data folder."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from gossip.live.node_data import _say_what_is_not_used
 
 @pytest.mark.parametrize("name", ["glyphs", "mnist"])
 def test_pictures_that_are_not_used_are_named(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Somebody who joins with pictures of his own would wait in vain for a model that knows them."""
+    """Without it, users who join with their own pictures would expect the model to learn from them."""
     _say_what_is_not_used(find_recipe(name), str(tmp_path))
-    assert not capsys.readouterr().err, "an empty folder is no mistake"
+    assert not capsys.readouterr().err, "an empty folder needs no warning"
     (tmp_path / "cat").mkdir()
     (tmp_path / "cat" / "1.jpg").touch()
     _say_what_is_not_used(find_recipe(name), str(tmp_path))

@@ -1,4 +1,4 @@
-"""Where a node lives: the folder it is given, or one it finds."""
+"""Tests how a node chooses its run folder, and which settings it restores from that folder after a restart."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-ma
 
 
 def test_the_search_for_a_run_to_resume_locks_none_that_does_not_fit(tmp_path: Path) -> None:
-    """Not even for a moment: somebody who names that folder just then would be told that it is taken."""
+    """Even a brief lock could make another process that opens the folder fail."""
     run = RunFolder.create(EXPERIMENT, tmp_path / "finished")
     write_swarm_file(run.path, SwarmFile(swarm_id="00" * 8, swarm_key="5a" * 32, spec_hash="00" * 8, key="01" * 32))
     run.note(result={"outcome": "finished"})
@@ -33,13 +33,13 @@ def test_the_search_for_a_run_to_resume_locks_none_that_does_not_fit(tmp_path: P
 
 
 def past_of(run: RunFolder, keys: KeyPair) -> None:
-    """What a node leaves that has begun in this folder."""
+    """Write the files that a node leaves in its run folder once it has started."""
     keep_keys(run, keys)
     write_swarm_file(run.path, first_swarm_file(EXPERIMENT, b"k" * 32, keys, ()))
 
 
 def test_another_shard_than_before_is_refused_before_anything_is_written(tmp_path: Path) -> None:
-    """Also where its key had chosen the shard: the refused one was remembered, and no start worked any more."""
+    """This also holds for a shard derived from the node's key. Storing the rejected shard would break later starts."""
     run, keys = RunFolder.create(EXPERIMENT, tmp_path / "run"), KeyPair.new()
     past_of(run, keys)
     home = find_home(NodeOptions(run_dir=run.path), EXPERIMENT)
@@ -52,7 +52,7 @@ def test_another_shard_than_before_is_refused_before_anything_is_written(tmp_pat
 
 
 def test_a_run_from_before_scaling_resumes_with_a_file_that_has_gained_the_key(tmp_path: Path) -> None:
-    """As shipped experiments have. Whoever adds the key to the file of a later run has changed the experiment."""
+    """Shipped experiments have gained `train.scaling`. For a run that stored the key, a new value is a real change."""
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     past_of(run, KeyPair.new())
     scaled, stored = load("two-machines", {"train.scaling": "members"}), run.path / "spec.toml"
@@ -65,7 +65,7 @@ def test_a_run_from_before_scaling_resumes_with_a_file_that_has_gained_the_key(t
 
 
 def test_the_node_section_may_change_before_a_restart(tmp_path: Path) -> None:
-    """An option of the first start stays, but what only the file said then is read anew: it was kept like an option."""
+    """Command-line options of the first start persist, but values from the experiment file are read again."""
     run, keys = RunFolder.create(EXPERIMENT, tmp_path / "run"), KeyPair.new()
     past_of(run, keys)
     first = EXPERIMENT.on_this_machine(listen="tcp://127.0.0.1:7001", advertise="a.example:1", upload="1 mbit/s")
@@ -83,7 +83,7 @@ def test_the_node_section_may_change_before_a_restart(tmp_path: Path) -> None:
 
 
 def test_a_node_that_had_joined_listens_where_others_know_it(tmp_path: Path) -> None:
-    """It took a free port, whatever [node] says of a swarm's first node, and takes the same one after a restart."""
+    """A joiner picks a free port, since [node] applies to the first node, and peers expect it there after a restart."""
     run, keys = RunFolder.create(EXPERIMENT, tmp_path / "run"), KeyPair.new()
     past_of(run, keys)
     machine = machine_of(NodeOptions(ticket="T"), EXPERIMENT, joins=True)
@@ -104,7 +104,7 @@ def test_every_address_includes_ipv6(listen: str, endpoint: str) -> None:
 
 
 def test_a_new_ticket_knows_better_where_a_member_is(tmp_path: Path) -> None:
-    """All nodes of a cluster may come back on other machines; their old addresses lead to nobody."""
+    """A cluster's nodes may all restart on other machines, which makes their stored addresses useless."""
     run, keys, other = (
         RunFolder.create(EXPERIMENT, tmp_path / "run"),
         KeyPair.new(),
@@ -123,7 +123,7 @@ def test_a_new_ticket_knows_better_where_a_member_is(tmp_path: Path) -> None:
 
 
 def test_a_run_that_is_at_work_is_named_to_whoever_starts_it_again(tmp_path: Path) -> None:
-    """Two swarms of one experiment beside each other are seldom meant."""
+    """Starting a second swarm for the same experiment is usually a mistake."""
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     past_of(run, KeyPair.new())
     lock = RunLock.take(run.path)
@@ -133,7 +133,7 @@ def test_a_run_that_is_at_work_is_named_to_whoever_starts_it_again(tmp_path: Pat
 
 
 def test_a_founder_notes_its_first_member_at_once_and_a_crowd_once_a_second(tmp_path: Path) -> None:
-    """Killed a moment later it would start again as a swarm of one, and know nobody to ask how far the run is."""
+    """A founder that is killed before saving its peers would restart alone, unable to learn the run's progress."""
     keys = KeyPair.new()
     addresses = Addresses(
         RunFolder.create(EXPERIMENT, tmp_path / "run"), first_swarm_file(EXPERIMENT, b"k" * 32, keys, ())
@@ -170,12 +170,12 @@ def test_a_founder_notes_its_first_member_at_once_and_a_crowd_once_a_second(tmp_
 
 
 def test_a_mistyped_folder_to_resume_is_not_left_behind(tmp_path: Path) -> None:
-    """It would hide a later run of that name under runs/, which is looked for only where no such folder exists."""
+    """An empty folder would shadow a later run with the same name under runs/."""
     with pytest.raises(SpecError, match="no run there to go on with"):
         find_home(NodeOptions(run_dir=tmp_path / "typo"), None)
     assert not (tmp_path / "typo").exists()
 
 
 def test_a_node_can_leave_a_folder_that_was_deleted(tmp_path: Path) -> None:
-    """Its own error, that the result cannot be saved, must not be replaced by a traceback."""
+    """A traceback here would hide the node's real error, that its result cannot be saved."""
     Home(made=tmp_path / "deleted").leave()

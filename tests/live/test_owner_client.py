@@ -1,4 +1,4 @@
-"""Which member an owner means, before anybody is banned."""
+"""Tests how the owner's commands resolve a member's name for a ban, and a time for a rollback."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ NAMES = {N0[:8]: "n0", N1[:8]: "n1", GONE[:8]: "n1"}
 BY_KEY = ". For a name that gossip thanks shows, give the key beside it"
 
 
-@pytest.mark.parametrize(("given", "key"), [("n1", N1), (N2[:8], N2), (N2[:8].upper(), N2), (N2, N2), (GONE[:8], GONE)])
+@pytest.mark.parametrize(("query", "key"), [("n1", N1), (N2[:8], N2), (N2[:8].upper(), N2), (N2, N2), (GONE[:8], GONE)])
 def test_a_member_is_found_by_what_status_shows(given: str, key: str) -> None:
-    """A name that was used before means the member that is there now. One that is away can be banned by its key."""
+    """A reused name refers to the live member. A member that has left can still be banned by its key."""
     assert one_of(LIVING, KNOWN, given, NAMES, own=N0) == key
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("query", "expected_error"),
     [
         ("n7", f"n7: no member has this name or key; the others are a1a1c2c2, n1 (a1a1b1b1){BY_KEY}"),
         ("a1a1", f"a1a1: no member has this name or key; the others are a1a1c2c2, n1 (a1a1b1b1){BY_KEY}"),
@@ -38,7 +38,7 @@ def test_a_member_is_found_by_what_status_shows(given: str, key: str) -> None:
     ],
 )
 def test_a_wrong_name_bans_nobody(given: str, said: str) -> None:
-    """Not even where four digits would fit only one: a slip of the hand cannot be undone."""
+    """Four digits of a key are never enough, even if they are unique, since a mistaken ban cannot be undone."""
     with pytest.raises(SpecError) as error:
         one_of(LIVING, KNOWN, given, NAMES, own=N0)
     assert str(error.value) == said
@@ -59,7 +59,7 @@ def test_a_large_swarm_is_not_listed_whole() -> None:
 
 
 def test_a_listed_time_leads_to_its_own_checkpoint(tmp_path: Path) -> None:
-    """Cut to whole seconds it led to the one before, which may be hours older; and a rollback cannot be undone."""
+    """Rounding down would select the previous checkpoint, which may be hours older. A rollback cannot be undone."""
     run, now = RunFolder.create(load("mnist-mlp"), tmp_path / "run"), time.mktime((2026, 1, 5, 12, 0, 0, 0, 0, -1))
     run.checkpoints.folder.mkdir(exist_ok=True)
     for step, ago_s in ((1, 600.5), (2, 60.5)):
@@ -71,7 +71,7 @@ def test_a_listed_time_leads_to_its_own_checkpoint(tmp_path: Path) -> None:
 
 
 def told(own: dict[str, str], listed: dict[str, dict[str, str]] | None = None) -> MemberNames:
-    """own: the names in members' greetings to the client. listed: by member, the names that it lists for others."""
+    """Build MemberNames from the names that members sent themselves (`own`) and reported for their peers (`listed`)."""
     chosen = MemberNames()
     for key, name in own.items():
         chosen.on_greeting(bytes.fromhex(key), Greeting(version="0.4.0", name=name))
@@ -82,7 +82,7 @@ def told(own: dict[str, str], listed: dict[str, dict[str, str]] | None = None) -
 
 
 @pytest.mark.parametrize(
-    "chosen",
+    "member_names",
     [
         told({N0: "", N1: "Bert", N2: "Anna"}),
         told({N0: ""}, {N0: {N1: "Bert", N2: "Anna"}}),  # behind NAT, and linked with the owner's node
@@ -95,7 +95,7 @@ def test_a_member_is_found_by_the_name_that_it_chose(chosen: MemberNames) -> Non
 
 
 @pytest.mark.parametrize(
-    ("given", "chosen", "said"),
+    ("query", "member_names", "expected_error"),
     [
         ("Anna", told({N1: "Anna", N2: "Anna"}), f"2 members have this name .*{N1}.*{N2}"),
         ("Anna", told({N1: "Anna", N2: "\u0410nna"}), "2 members"),  # with a Cyrillic A

@@ -1,4 +1,4 @@
-"""No link opens between nodes whose rules or codecs have different names."""
+"""Tests that nodes with different update rules or codecs cannot link."""
 
 from __future__ import annotations
 
@@ -58,7 +58,9 @@ def test_a_joiner_is_told_both_names(rule: Rule, older_end: str, monkeypatch: py
         joiner.enter(None, ticket)
 
 
-@pytest.mark.parametrize(("theirs", "ours"), [(None, Rule()), (Rule(name="my_rule-2", codec=Float32()),) * 2])
+@pytest.mark.parametrize(
+    ("swarm_rule", "joiner_rule"), [(None, Rule()), (Rule(name="my_rule-2", codec=Float32()),) * 2]
+)
 def test_the_same_names_and_clients_get_in(theirs: Rule | None, ours: Rule) -> None:
     client = open_transport(security.KeyPair.new(), OPTIONS, Ledger())
     with swarm(theirs) as ticket, node(ours) as joiner, contextlib.closing(client):
@@ -67,7 +69,7 @@ def test_the_same_names_and_clients_get_in(theirs: Rule | None, ours: Rule) -> N
 
 
 def test_a_member_that_comes_back_with_another_rule_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It needs no ticket, and would otherwise train on alone."""
+    """A restarted member skips the join handshake, and would otherwise train alone."""
     with LoopMember(model(Weights()), options(tmp_path / "a"), 1_000, "numbers") as first:
         with LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "numbers") as other:
             past = other.saved()

@@ -1,4 +1,4 @@
-"""What a swarm's report says, of the living and of those that are gone."""
+"""Tests the reports of `gossip status`, for live swarms and for runs that have ended."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def seen(key: bytes = A, told_by: bytes = A, **status: object) -> Seen:
 
 
 def test_the_swarms_clock_is_what_most_say(experiment: Experiment) -> None:
-    """One that lies about it, or has just come, does not move it."""
+    """A member that lies, or has just joined, does not shift the count."""
     said = [
         seen(swarm_samples=count, samples_per_s=10.0, run_s=20.0, phase=Phase.TRAINING) for count in (500, 510, 990)
     ]
@@ -63,7 +63,7 @@ def test_before_anybody_says_the_clock_it_is_the_sum(experiment: Experiment) -> 
 
 
 def test_a_member_is_as_old_as_its_own_clock_says() -> None:
-    """Others' reports of it travel for seconds; the run's clock in them tells for how many."""
+    """A forwarded status can be seconds old. The run time in it shows how old."""
     assert _node(seen(A, told_by=B, run_s=50.0), {}, latest_s=57.0)["heard_s"] == pytest.approx(7.0, abs=0.2)
     assert _node(seen(A, told_by=A, run_s=50.0), {}, latest_s=57.0)["heard_s"] == pytest.approx(0.0, abs=0.2)
     assert _node(seen(A), {A.hex()[:8]: "n0"}, 0.0)["name"] == "n0"
@@ -72,11 +72,11 @@ def test_a_member_is_as_old_as_its_own_clock_says() -> None:
 def test_classes_are_absent_only_where_all_members_have_told_all_of_theirs(experiment: Experiment) -> None:
     told = seen(accuracy=0.9, scores=tuple((label, 1, 1) for label in range(1, 10)))
     assert _absent([told], experiment) == [experiment.recipe.classes[0]]
-    assert _absent([told, seen(B)], experiment) == [], "a newcomer may have it"
+    assert _absent([told, seen(B)], experiment) == [], "a member without scores may have that class"
 
 
 def test_a_folder_remembers(experiment: Experiment, tmp_path: Path) -> None:
-    """The last report of each node, and how it ended."""
+    """The report has each node's last status and its outcome."""
     run = RunFolder.create(experiment, tmp_path / "run")
     events = [
         {"t": T + 1, "node": "n0", "event": "started", "key": "aaaaaaaa", "address": "a.example:1"},
@@ -111,7 +111,7 @@ def test_a_folder_remembers(experiment: Experiment, tmp_path: Path) -> None:
 
 
 def test_a_run_that_its_owner_ended_early_is_not_done(experiment: Experiment, tmp_path: Path) -> None:
-    """It stood at 44.7 %, and said 100."""
+    """The outcome "finished" must not imply 100 % progress."""
     run = RunFolder.create(experiment, tmp_path / "run")
     half = {"swarm_samples": experiment.train.samples // 2, "accuracy": 0.5}
     run.events.write_text(json.dumps({"t": T, "node": "n0", "event": "finished", "outcome": "finished", **half}) + "\n")
@@ -128,11 +128,11 @@ def test_the_owners_command_on_the_length_of_the_run_counts_afterwards_too(
         {"t": T + 2, "node": "n0", "event": "status", "swarm_samples": 1000, "progress": 0.02},
     ]
     run.events.write_text("".join(json.dumps(event) + "\n" for event in events))
-    assert report_past(run)["swarm"]["progress"] == 0.02, "it is 1,000 samples in the file"
+    assert report_past(run)["swarm"]["progress"] == 0.02, "the command overrides the experiment's 1,000 samples"
 
 
 def test_a_result_is_that_of_the_last_start(experiment: Experiment, tmp_path: Path) -> None:
-    """Killed after it went on, a node was said to have left in order, with the accuracy of the start before."""
+    """A node that resumed and was then killed must not show the outcome and accuracy of its previous start."""
     run = RunFolder.create(experiment, tmp_path / "run")
     first = {"outcome": "left", "why": "stopped by SIGTERM", "steps": 16, "accuracy": 0.75}
     run.note(result=first)
@@ -149,7 +149,7 @@ def test_a_result_is_that_of_the_last_start(experiment: Experiment, tmp_path: Pa
 
 
 def test_what_was_simulated_happened_when_it_was_written(experiment: Experiment, tmp_path: Path) -> None:
-    """Virtual seconds begin at 0: a run of a minute ago is not one of 1970."""
+    """Virtual time starts at 0, which must not be read as the year 1970."""
     run = RunFolder.create(experiment, tmp_path / "run")
     events = [
         {"t": t, "node": name, "event": "status", "phase": "training"} for t, name in ((10.0, "n0"), (40.0, "n1"))
@@ -168,7 +168,7 @@ def test_a_run_that_never_began_has_a_report_too(experiment: Experiment, tmp_pat
 
 
 def test_the_table_shows_versions_and_names_as_plain_text(experiment: Experiment) -> None:
-    """In 80 columns, and with a line for each kind of member whose version is not known."""
+    """The table fits 80 columns, and has a footnote for each kind of unknown version."""
     claims = {A: Claim("0.4.0", "[red]Anna :cat:"), B: Claim("", ""), b"c" * 32: None}
     nodes = [_node(seen(key), {}, 0.0) | _claimed(claim) for key, claim in claims.items()]
     assert [(node["version"], node["chosen_name"]) for node in nodes[1:]] == [("<0.4.0", None), (None, None)]
@@ -191,7 +191,7 @@ def test_members_that_a_cut_off_node_remembers_are_not_counted(experiment: Exper
     assert told == [("alive", 1, 0), ("unheard", 0, 1)]
     assert "61616161 is cut off from 1 member: its model is not the swarm's" in headlines(report)
     members[B] = seen(B, told_by=B, phase=Phase.TRAINING)
-    assert report_now(client, {})["swarm"]["members"] == 2, "it has answered us itself"
+    assert report_now(client, {})["swarm"]["members"] == 2, "a first-hand status counts"
 
 
 def test_status_says_who_ignores_whom(experiment: Experiment) -> None:

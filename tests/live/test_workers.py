@@ -1,4 +1,4 @@
-"""The two threads: steps go on while others ask, failures reach the main thread, and closing ends both."""
+"""Tests for LiveWorkers: jobs run during training, failures reach the main thread, and `close` stops the threads."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def make_trainer(order_seed: int = 1) -> Trainer:
 
 
 class Loop:
-    """The engine's side: takes what the workers deliver, but only when they wake it."""
+    """Stands in for the main loop. It collects the workers' results only when they wake it."""
 
     def __init__(self, trainer: Trainer, every_steps: int = 2, step_s_min: float = 0.0) -> None:
         self.inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
@@ -52,20 +52,21 @@ class Loop:
                 self.inbox.put(event)
 
     def wait_for(self, kind: type) -> Any:
-        while not isinstance(event := self.inbox.get(timeout=WITHIN_S), kind):
-            pass
-        return event
+        while True:
+            event = self.inbox.get(timeout=WITHIN_S)
+            if isinstance(event, kind):
+                return event
 
 
 @pytest.fixture(params=[SMALL_MODEL_MAX, 0], ids=["small model", "large model"])
 def is_small(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
-    """Whether LeNet counts as a small model."""
+    """Run the test with the model treated as small and as large, and return which applies."""
     monkeypatch.setattr("gossip.live.workers.SMALL_MODEL_MAX", request.param)
     return request.param > 0
 
 
 def test_an_evaluation_says_how_long_it_took() -> None:
-    """The core spaces evaluations by that."""
+    """The protocol uses the duration to schedule evaluations."""
     loop, began = Loop(make_trainer()), time.perf_counter()
     loop.workers.submit(ev.Evaluate(full=False))
     assert 0 < loop.wait_for(ev.Evaluated).seconds <= time.perf_counter() - began
@@ -97,12 +98,12 @@ def test_steps_are_reported_and_stop_when_told() -> None:
     loop.workers.close()
     steps = trainer.steps
     told = [second, *(event for event in iter_now(loop.inbox) if isinstance(event, ev.StepsDone))]
-    assert told[-1].steps == steps, "what was done after the last report counts too"
+    assert told[-1].steps == steps, "stopping reports the remaining steps"
 
 
 @pytest.mark.skipif(not IS_X86, reason="x86 alone is slow with denormals, and has the register")
 def test_the_trainer_s_thread_takes_denormals_as_zero() -> None:
-    """Momentum of dead units fades into them. With x all 0 the first layer's gradient is 0."""
+    """The momentum of dead units decays into denormals. With all parameters 0, the first layer's gradient is 0."""
     trainer = make_trainer()
     trainer.x[:], trainer.optimizer.arrays["momentum"][:] = 0, 1e-40
     loop = Loop(trainer)
@@ -128,7 +129,7 @@ def test_what_is_asked_between_steps_is_answered_while_training_goes_on() -> Non
 
 
 def test_only_a_large_model_s_exchanges_use_the_codec_thread(is_small: bool) -> None:
-    """Either way both models meet in the middle, and a malformed body ends its chain before anything is mixed."""
+    """For both sizes, the models are averaged, and a malformed offer is rejected before anything is mixed."""
     ours, theirs = make_trainer(order_seed=1), make_trainer(order_seed=2)
     for seed, trainer in enumerate((ours, theirs)):
         trainer.x += np.random.default_rng(seed).uniform(-0.01, 0.01, trainer.x.size)
@@ -149,7 +150,7 @@ def test_only_a_large_model_s_exchanges_use_the_codec_thread(is_small: bool) -> 
 
 
 def test_answers_in_a_row_wake_the_loop_once_and_before_a_long_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each wake-up costs about as much as the arithmetic of a small exchange. But no answer waits for an evaluation."""
+    """A wake-up costs about as much as a small exchange. But results must not wait for an evaluation to finish."""
     trainer = make_trainer()
     loop = Loop(trainer)
     turns, evaluate = threading.Semaphore(0), trainer.evaluate
@@ -171,7 +172,7 @@ def test_answers_in_a_row_wake_the_loop_once_and_before_a_long_job(monkeypatch: 
 
 @pytest.mark.usefixtures("is_small")
 def test_an_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With 125 million parameters one takes 0.2 s, and an exchange would wait for three of them."""
+    """With 125 million parameters a step takes 0.2 s, and an exchange would wait for three steps."""
     trainer = make_trainer()
     loop = Loop(trainer)
     has_begun, is_asked, may_end = threading.Event(), threading.Event(), threading.Event()
@@ -194,11 +195,11 @@ def test_an_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytes
     loop.workers.submit(ev.PickBlocks(8, 0.25, False))
     assert loop.wait_for(ev.OfferReady).exchange_id == 8
     loop.workers.close()
-    assert trainer.replica.counts.offers == 2, "each had one turn, of the two places where it waited"
+    assert trainer.replica.counts.offers == 2, "each job runs once, although it is in two queues"
 
 
 def test_a_loss_that_is_no_number_stops_training_and_says_so() -> None:
-    """Nothing of this model may leave: no offer, no state for a joiner."""
+    """A diverged model must not be offered to peers, served to newcomers or saved."""
     trainer = make_trainer()
     trainer.x[10] = np.nan
     loop = Loop(trainer)
@@ -219,7 +220,7 @@ def test_a_loss_that_is_no_number_stops_training_and_says_so() -> None:
 
 
 def test_what_is_no_number_does_not_spread() -> None:
-    """An offer that still waits when the loss goes wrong is answered, and moves the asker by nothing."""
+    """A diverged node may still answer a pending offer. The answer must leave the peer's model unchanged."""
     healthy, broken = make_trainer(order_seed=1), make_trainer(order_seed=2)
     for _ in range(5):
         healthy.step()
@@ -231,7 +232,7 @@ def test_what_is_no_number_does_not_spread() -> None:
 
 
 def test_a_bug_in_a_worker_reaches_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A thread has nobody to raise to: the loop is woken and finds the failure."""
+    """A worker thread stores its exception and wakes the main loop."""
     trainer = make_trainer()
 
     def broken() -> float:
@@ -246,7 +247,7 @@ def test_a_bug_in_a_worker_reaches_the_loop(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_two_nodes_on_one_shard_see_it_in_different_orders() -> None:
-    """They begin as one model; the same batches would make every exchange between them worthless."""
+    """The nodes start from the same model, so identical batches would make their exchanges useless."""
     one, other = make_trainer(order_seed=1), make_trainer(order_seed=2)
     assert (one.x == other.x).all()
     batches = [[tuple(trainer.batches.sampler.next_batch()) for _ in range(3)] for trainer in (one, other)]

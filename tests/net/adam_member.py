@@ -1,4 +1,7 @@
-"""adam_member.py FOLDER [TICKET]: a PyTorch member, in any version. Prints its ticket, and at the end its loss."""
+"""Runs a PyTorch member with Adam, under any version of gossip. Prints its ticket, and at the end its loss.
+
+Usage: python adam_member.py FOLDER [TICKET]
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ def main(folder: str, ticket: str = "") -> None:
             optimizer.zero_grad()
             (model(x) - x @ target).square().mean().backward()
             optimizer.step()
-            time.sleep(0.01)  # leaves the cores to the others
+            time.sleep(0.01)  # leave CPU time for the other members
     print(((model(x) - x @ target).square().mean() / (x @ target).square().mean()).item())
 
 

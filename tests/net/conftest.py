@@ -1,4 +1,4 @@
-"""The fixture that makes nodes and closes them."""
+"""Provides `make_node`, which creates loopback nodes and closes them after the test."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Stands in for two routers. On loopback a SYN is refused at once, so two of them next to never cross."""
+"""A TCP proxy that simulates a successful hole punch through two routers.
+
+Real simultaneous open almost never works on loopback, where a SYN to a closed port is refused at once.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,11 @@ import threading
 
 
 class Crossing:
-    """Joins the first connections to its two `addresses`, which refuse connections until `open`.
+    """Forwards bytes between the first two connections to its `addresses`.
 
-    ports: the source port of every connection so far.
+    Attributes:
+        addresses: Two HOST:PORT addresses, which refuse connections until `open`.
+        ports: The source port of every connection so far.
     """
 
     def __init__(self, host: str = "127.0.0.1") -> None:
@@ -52,7 +57,7 @@ class Crossing:
                     end, source = ready.accept()
                     self._ends.append(end)
                     self.ports.append(source[1])
-                elif not _copy(ready, joined[ready is joined[0]]):
+                elif not _copy(ready, joined[1] if ready is joined[0] else joined[0]):
                     is_cut = True
                     self.cut()
 

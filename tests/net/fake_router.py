@@ -21,7 +21,10 @@ DESCRIPTION = "<root><device><friendlyName>A & B</friendlyName><serviceList>{}</
 
 
 class FakeRouter:
-    """`table` has, for each outside port, the inside host and port, a description, and the lifetime in seconds."""
+    """Answers port mapping requests on a background thread. Tests set its attributes to inject faults.
+
+    `table` maps each outside port to (inside host, inside port, description, lifetime in seconds).
+    """
 
     def __init__(self, *protocols: str) -> None:
         self.protocols = set(protocols)
@@ -60,7 +63,8 @@ class FakeRouter:
                     self._http.handle_request()
                     continue
                 request, sender = ready.recvfrom(2048)
-                if answer := self._search() if ready is self._ssdp else self._pcp_or_nat_pmp(request):
+                answer = self._search() if ready is self._ssdp else self._pcp_or_nat_pmp(request)
+                if answer:
                     (self.answers_from or ready).sendto(self.alter(answer), sender)
 
     def _search(self) -> bytes:
@@ -94,7 +98,10 @@ class FakeRouter:
         return port
 
     def soap(self, action: str, given: dict[str, str]) -> dict[str, object]:
-        """The fields of the answer. Like the worst routers, it lets anybody overwrite or delete any mapping."""
+        """Run a UPnP action and return the response's fields.
+
+        Like the worst routers, it lets anybody overwrite or delete any mapping.
+        """
         port = int(given.get("NewExternalPort", 0))
         if action == "GetExternalIPAddress":
             return {"NewExternalIPAddress": self.outside}

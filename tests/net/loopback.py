@@ -1,4 +1,4 @@
-"""Nodes over loopback, and waiting for named events instead of sleeping."""
+"""Test helpers: transports on loopback, and polling until a condition holds instead of sleeping."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ from gossip.net.wire import kind_of_frames
 from gossip.protocol.interface.messages import NO_GREETING
 from gossip.protocol.interface.wire_events import WireEvent
 
-# What takes milliseconds, on a machine that others use too. Whatever must not be waited for takes twice as long.
+# A generous timeout for operations that normally take milliseconds, since the machine may be busy. To show that code
+# does not wait for something, a test makes that thing take twice as long.
 TIMEOUT_S = 15.0
 SWARM_KEY = b"s" * 32
 SPEC = b'{"name":"test"}'
 
 
 class LoopbackNode(ZmqTransport):
-    """A transport that remembers all it said, so that a test can wait for any of it."""
+    """A transport that records all its events, so that tests can wait for them."""
 
     def __init__(
         self,
@@ -65,18 +66,18 @@ MakeNode = Callable[..., LoopbackNode]
 
 @contextlib.contextmanager
 def link_context() -> Iterator[LinkContext]:
-    """For sockets without a transport."""
+    """Yield a LinkContext for tests that open sockets without a transport."""
     context = LinkContext(KeyPair.new(), NO_GREETING, Ledger(), kind_of_frames)
     with context.zmq_context:
         yield context
 
 
 def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: float = TIMEOUT_S) -> None:
-    """Let the nodes run by turns until `is_done`."""
+    """Poll the nodes in turn until `is_done` returns a true value, and fail on a timeout."""
     deadline = time.perf_counter() + within_s
     while not is_done():
         assert time.perf_counter() < deadline, f"not within {within_s} s; " + " | ".join(
-            str(getattr(node, "said", node)) for node in nodes
+            str(getattr(node, "events", node)) for node in nodes
         )
         for node in nodes:
             node.poll(0.005)
@@ -84,7 +85,7 @@ def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: fl
 
 @contextlib.contextmanager
 def running(*nodes: LoopbackNode) -> Iterator[None]:
-    """The nodes run in a thread of their own, for what blocks until somebody answers."""
+    """Poll the nodes on a background thread, so that they answer while the test makes a blocking call."""
     is_over = threading.Event()
 
     def run() -> None:
@@ -118,7 +119,7 @@ def _bound_socket() -> socket.socket:
 
 
 def closed_port() -> int:
-    """A port on loopback that refuses connections: this process holds it, and does not listen."""
+    """Return a port on loopback that refuses connections: this process holds it, and does not listen."""
     return _bound_socket().getsockname()[1]
 
 
@@ -128,7 +129,7 @@ def closed_address() -> str:
 
 @contextlib.contextmanager
 def swallowing_address() -> Iterator[str]:
-    """An address whose SYNs nobody answers, as behind a firewall: its queue of connections is full."""
+    """Yield an address that ignores connection attempts, like a firewall, because its listen backlog is full."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server, contextlib.ExitStack() as stack:
         for _ in range(2):
             client = stack.enter_context(socket.socket())
@@ -138,7 +139,10 @@ def swallowing_address() -> Iterator[str]:
 
 
 def play_in_own_network(prepare: str, script: str) -> None:
-    """Run Python code in a network of its own, made ready by shell commands. Skips where none can be made."""
+    """Run a Python script in a new network namespace, after the shell command `prepare`.
+
+    Skips the test if that fails.
+    """
     here = Path(__file__).parent
     inside = ["unshare", "--net", "--map-root-user", "sh", "-c"]
     try:

@@ -1,6 +1,6 @@
-"""One end of test_ledger_namespace.py: talks, then idles, then says what it counted and what the kernel did.
+"""One peer of test_ledger_namespace.py. Sends traffic, idles, then prints the ledger's and the kernel's byte counts.
 
-Arguments: role (listen or dial), the listener's IP, the interface to read, how long to talk.
+Arguments: the role (listen or dial), the listener's IP, the network interface, and the seconds of traffic.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.wire_events import LinkUp
 
 PORT = 7700
-RUN_S = 6.3  # what is not talk is heartbeats only
+RUN_S = 6.3  # after the traffic ends, only heartbeats are sent
 KEYS = {role: KeyPair.from_secret(role.encode().ljust(32, b"-")) for role in ("listen", "dial")}
-# Ethernet 14, IPv4 20, TCP with timestamps 32; what is then left of a pure ACK is nothing.
+# Ethernet 14, IPv4 20, TCP with timestamps 32. A pure ACK consists of these headers alone.
 PACKET_HEADER_BYTES = 66
 
 
@@ -44,8 +44,9 @@ def main(role: str, ip: str, interface: str, talk_s: float) -> None:
     print("ready", flush=True)
     if role == "dial":
         node.dial(KEYS["listen"].public, f"{ip}:{PORT}")
-    while not (up := [event for event in node.poll(1.0) if isinstance(event, LinkUp)]):
-        pass
+    up = []
+    while not up:
+        up = [event for event in node.poll(1.0) if isinstance(event, LinkUp)]
     peer, began = up[0].peer, time.perf_counter()
     while (elapsed := time.perf_counter() - began) < RUN_S:
         node.poll(0.01)
@@ -59,7 +60,7 @@ def main(role: str, ip: str, interface: str, talk_s: float) -> None:
         for direction in ("sent", "received")
     }
     print(json.dumps(report | {"totals": ledger.totals()}), flush=True)
-    sys.stdin.read()  # the other end may not have looked yet
+    sys.stdin.read()  # keep the link open until the other peer has read its counters
     node.close()
 
 

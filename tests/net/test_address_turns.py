@@ -1,4 +1,4 @@
-"""Clients reach a member whose last address is the only one that works."""
+"""Tests that a client tries each of a member's addresses in turn."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ADDRESSES = f"192.168.1.10:7700,10.0.0.2:7700,{POINT}"
 
 
 def fetched(works: str) -> tuple[list[tuple[str, float]], list[WireEvent]]:
-    """The dials of a fetcher whose seed answers at `works` alone, and the events that its caller gets."""
+    """Run a fetcher whose seed answers only at `works`. Return its dials and the events that it forwards."""
     dials: list[tuple[str, float]] = []
     pending: list[WireEvent] = []
     passed: list[WireEvent] = []

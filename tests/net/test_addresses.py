@@ -1,4 +1,4 @@
-"""Where a node listens, what it tells others of that, and what it dials."""
+"""Tests for the addresses that a transport listens at, advertises and dials."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_what_cannot_be_listened_at_is_explained(make_node: MakeNode) -> None:
 
 
 def test_another_port_is_taken_where_the_first_is_not_free(make_node: MakeNode) -> None:
-    """As a node does that comes back and finds its port taken. libzmq lets go of an address some time after `close`."""
+    """A restarted node may find its port taken. libzmq releases an address only some time after `close`."""
     member, node = make_node(), make_node(listens=False)
     for _ in range(100):
         with pytest.raises(NetworkError, match="in use"):
@@ -68,12 +68,12 @@ def test_another_port_is_taken_where_the_first_is_not_free(make_node: MakeNode) 
     ],
 )
 def test_an_endpoint_libzmq_would_misread_is_refused(make_node: MakeNode, endpoint: str) -> None:
-    """It listens at port 34463 where it was told 99999, and of a file of `ipc:` we never heard the end."""
+    """libzmq would listen at port 34463 when given 99999, and disconnects over `ipc:` would go unnoticed."""
     node = make_node(listens=False)
     with pytest.raises(NetworkError, match=r"expected tcp://HOST:PORT, like") as refused:
         node.listen(endpoint)
     assert repr(endpoint) in str(refused.value)
-    node.close()  # and nothing is left that would keep it from closing
+    node.close()  # must not hang
 
 
 def test_a_socket_that_fails_after_it_was_bound_is_closed(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,12 +81,12 @@ def test_a_socket_that_fails_after_it_was_bound_is_closed(make_node: MakeNode, m
     monkeypatch.setattr(zmq.Socket, "getsockopt_string", lambda *_: "tcp://nowhere")
     with pytest.raises(ValueError):
         node.listen("tcp://127.0.0.1:0")
-    node.close()  # waits for ever for a socket left open
+    node.close()  # would hang if the socket were left open
 
 
 @pytest.mark.parametrize("advertise", ["nonsense", "host:0", "udp://host:1", f"{'h' * 124}:7700"])
 def test_an_address_that_cannot_be_told_to_others_is_refused_at_the_start(advertise: str) -> None:
-    """One limit for what the command line takes and what a membership message can carry."""
+    """The command line has the same length limit as a membership message."""
     with pytest.raises(NetworkError, match=r"expected HOST:PORT of at most 128 characters"):
         ZmqTransport(KeyPair.new(), Ledger(), advertise=advertise)
     longest = f"{'h' * 123}:7700"
@@ -103,11 +103,11 @@ def test_a_wildcard_is_advertised_as_something_one_can_dial(make_node: MakeNode)
         for address in node.address.split(","):
             other = make_node(listens=False)
             other.dial(node.key, address)
-            poll_until(lambda: other.is_up(node.key), other, node)  # noqa: B023 - within this turn
+            poll_until(lambda: other.is_up(node.key), other, node)  # noqa: B023 - called within this iteration
 
 
 def test_a_node_that_advertises_nothing_says_so(make_node: MakeNode) -> None:
-    """It is linked by its own dial only; whoever it dials must not be told to dial back."""
+    """The node only dials out, so its peers must not get an address to dial back."""
     member, outbound = make_node(), ZmqTransport(KeyPair.new(), Ledger(), advertise="none")
     outbound.listen("tcp://127.0.0.1:0")
     assert outbound.address == ""
@@ -126,7 +126,7 @@ def test_an_address_from_a_peer_is_no_libzmq_command(make_node: MakeNode, addres
 
 
 def test_a_dial_that_is_swallowed_is_given_up_when_told(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lost half of the swarm is dialed twice a second: three seconds for each would be six sockets at all times."""
+    """After a partition, lost members are dialed twice a second. A 3 s timeout would keep six sockets open."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 2 * TIMEOUT_S)
     node = make_node(listens=False)
     with swallowing_address() as silent:
@@ -141,7 +141,7 @@ def test_a_dial_that_is_swallowed_is_given_up_when_told(make_node: MakeNode, mon
 def test_trying_an_address_tells_who_is_there_and_makes_no_link(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only the owner of the key can finish the handshake: another node at that address is not the one asked for."""
+    """Only the key's owner can finish the handshake, so a different node at the address counts as a failure."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0)
     asked, asker = make_node(), make_node()
     with swallowing_address() as silent, socket.create_server(("127.0.0.1", 0)) as mute:
@@ -174,7 +174,7 @@ node.poll(0)
 assert not node.said
 subprocess.run(["ip", "addr", "del", "10.1.0.1/24", "dev", "lo"], check=True)
 node.poll(0)
-assert not node.said  # offline: nothing better to tell
+assert not node.said  # offline: the old address is kept
 subprocess.run(["ip", "addr", "add", "10.2.0.1/24", "dev", "lo"], check=True)
 poll_until(lambda: node.said, node)
 assert node.said == [AddressChanged(node.address)] and node.address.startswith("10.2.0.1:"), node.said
@@ -183,12 +183,12 @@ connect(other, node)
 
 
 def test_a_machine_that_changes_its_network_tells_its_new_address() -> None:
-    """As a laptop does that is carried home. Others would dial the old address for as long as the run lasts."""
+    """A laptop may move to another network. Peers would otherwise dial its old address for the rest of the run."""
     play_in_own_network("ip link set lo up && ip addr add 10.1.0.1/24 dev lo", MOVES)
 
 
 def test_a_suspended_node_is_not_said_to_have_another_key() -> None:
-    """Its kernel still accepts connections."""
+    """The kernel still accepts connections for a suspended process."""
     now_s = [0.0]
     node = ZmqTransport(KeyPair.new(), Ledger(), clock=lambda: now_s[0])
     with contextlib.closing(node), socket.create_server(("127.0.0.1", 0)) as suspended:
@@ -197,9 +197,10 @@ def test_a_suspended_node_is_not_said_to_have_another_key() -> None:
         with suspended.accept()[0] as connection:
             connection.recv(1)
             now_s[0] = dialing.DIAL_TIMEOUT_S
-            while not (refused := [event for event in node.poll(0.1) if isinstance(event, LinkRefused)]):
-                pass
-    assert "suspended" in refused[0].reason and "key" not in refused[0].reason
+            refusals = []
+            while not refusals:
+                refusals = [event for event in node.poll(0.1) if isinstance(event, LinkRefused)]
+    assert "suspended" in refusals[0].reason and "key" not in refusals[0].reason
 
 
 OFFLINE = """

@@ -1,4 +1,4 @@
-"""`gossip audit` reaches a member without an address by another member's introduction."""
+"""Tests that `gossip audit` reaches a member without an address through another member's introduction."""
 
 from __future__ import annotations
 

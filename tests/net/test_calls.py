@@ -1,4 +1,4 @@
-"""Links through a meeting point. On loopback they are relayed at once; punches through routers are in tests/homes."""
+"""Tests for links through a meeting point. On loopback they are relayed; tests/homes covers real hole punching."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def refusal_of(a: LoopbackNode, peer: bytes, address: str, *others: LoopbackNode
 
 def punch_at(monkeypatch: pytest.MonkeyPatch, crossing: Crossing, seconds: float) -> None:
     def punch(introduced: Introduced) -> ConnectPlan:
-        return ConnectPlan(Route.PUNCHED, crossing.addresses[introduced.is_caller], introduced.source_port)
+        return ConnectPlan(Route.PUNCHED, crossing.addresses[1 if introduced.is_caller else 0], introduced.source_port)
 
-    monkeypatch.setattr(calls, "_punch", punch)
+    monkeypatch.setattr(calls, "_punch_plan", punch)
     monkeypatch.setattr(dialing, "PUNCH_S", seconds)
     monkeypatch.setattr(answering, "PUNCH_S", seconds)
 
@@ -116,9 +116,9 @@ def test_a_newcomer_joins_by_a_ticket_that_names_only_a_meeting_point(make_node:
 def test_a_relayed_link_is_charged_to_the_address_that_the_point_reports(
     make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else one flooding peer would shut out all that use the same relay."""
+    """If the relay's address were charged, one flooding peer would block all users of that relay."""
     on_called = calls.Calls._on_called
-    monkeypatch.setattr(calls, "_punch", lambda _: None)
+    monkeypatch.setattr(calls, "_punch_plan", lambda _: None)
     monkeypatch.setattr(
         calls.Calls,
         "_on_called",
@@ -194,7 +194,9 @@ def test_a_failed_handshake_is_not_blamed_on_the_missing_relay(
 ) -> None:
     """The direct connection is made, but to a node with another key."""
     other = make_node()
-    monkeypatch.setattr(calls, "_punch", lambda told: told.is_caller and calls.ConnectPlan(Route.DIALED, other.address))
+    monkeypatch.setattr(
+        calls, "_punch_plan", lambda told: told.is_caller and calls.ConnectPlan(Route.DIALED, other.address)
+    )
     with MeetingPoint(0, host="127.0.0.1", limits=Limits(relay_bytes_per_day=0)) as point:
         b = waiting(make_node, point)
         assert refusal_of(make_node(), b.key, b.address, b, other).code == "NO_HANDSHAKE"

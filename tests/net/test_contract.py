@@ -1,4 +1,4 @@
-"""What an engine may rely on, whichever transport it has: the same tests over ZeroMQ and in the simulated network."""
+"""Contract tests for the Transport interface, run against both ZeroMQ and the simulated network."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossip.sim.world import World
 
 
 class Host(abc.ABC):
-    """One end, and all it was told."""
+    """A transport under test, and the events that it has reported."""
 
     key: bytes
     address: str
@@ -36,7 +36,7 @@ class Host(abc.ABC):
 
 
 class Ground(abc.ABC):
-    """Where hosts meet."""
+    """A live or simulated network that creates hosts and runs them."""
 
     @abc.abstractmethod
     def host(self) -> Host: ...
@@ -96,7 +96,7 @@ class Simulated(Ground):
         assert self._world.run(self._world.now() + TIMEOUT_S, lambda: bool(is_done()))
 
     def stall(self, sender: Host) -> None:
-        """What `sender` says reaches nobody from now on, and waits."""
+        """Throttle the upload of `sender`, so that its messages stay queued."""
         self._network.places[sender.key] = Place(upload_bytes_per_s=1e-3)
 
     def close(self) -> None:
@@ -120,7 +120,7 @@ def send(host: Host, to: Host, *frames: bytes, kind: str = "membership") -> bool
 
 
 def test_both_ends_of_a_link_are_told_once(ground: Ground) -> None:
-    """The dialer is told where it dialed, the listener where the other says that it listens."""
+    """The dialer's event has the dialed address, and the listener's has the dialer's advertised address."""
     a, b = ground.host(), ground.host()
     link(ground, a, b)
     a.transport.dial(b.key, b.address, 1.0)  # it is up: nothing happens
@@ -160,7 +160,7 @@ def _said(ledger: Ledger, way: str) -> int:
 
 
 def test_what_was_said_before_hanging_up_arrives_before_the_end(ground: Ground) -> None:
-    """A goodbye is worth saying."""
+    """A leaving node's last message must reach its peers."""
     a, b = ground.host(), ground.host()
     link(ground, a, b)
     send(a, b, b"bye")
@@ -206,7 +206,7 @@ def test_an_address_is_tried_without_a_link(ground: Ground) -> None:
 
 
 def test_credit_ends_where_nobody_reads() -> None:
-    """A few dozen messages, then `send` says no. A live link needs a stopped process for that: test_transport.py."""
+    """The queue holds a few dozen messages. The live case needs a suspended process, and is in test_transport.py."""
     ground = Simulated()
     a, b = ground.host(), ground.host()
     link(ground, a, b)

@@ -1,4 +1,4 @@
-"""Who wastes too much of a node's time is cut off; whoever has a bad day is not."""
+"""Tests that flood control blocks abusive peers, and tolerates the occasional errors of healthy ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PEER, OTHER, HOST = b"p" * 32, b"o" * 32, "192.0.2.1"
 
 
 def seconds_until_cut(guard: FloodGuard, send: Callable[[], object], per_s: int, begin: float = 0.0) -> float | None:
-    """How long a peer that does this so often a second stays connected; None: for ten minutes at least."""
+    """Call `send` `per_s` times a second. Return the seconds until the peer is blocked, or None after ten minutes."""
     for number in range(600 * per_s):
         now = begin + number / per_s
         send()
@@ -30,7 +30,7 @@ def seconds_until_cut(guard: FloodGuard, send: Callable[[], object], per_s: int,
     return None
 
 
-# The rule, in virtual time
+# FloodGuard alone, in virtual time
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def test_a_flood_is_cut_within_ten_seconds(wire_bytes: int, parts: int, per_s: i
 
 
 def test_whoever_speaks_another_version_is_not() -> None:
-    """It may add a field to what members tell each other: each of its probes and answers is refused."""
+    """Another version may add a field to membership messages, so that all its probes and answers fail to decode."""
     guard = FloodGuard()
     assert seconds_until_cut(guard, lambda: guard.on_useless(PEER, "DECODE_FAILED", 1_000), per_s=20) is None
 
@@ -68,7 +68,9 @@ def test_a_key_is_refused_for_longer_each_time_and_only_that_key() -> None:
         assert not guard.blocked_seconds_left(PEER, now)
     assert refused == [60, 120, 240, 480, 960, 1920, 3600, 3600]
     guard.on_backlog_overflow(PEER)
-    assert guard.judge(now + 2 * flooding.REFUSED_MAX_S)[0].refused_s == 60, "that was long ago"
+    assert guard.judge(now + 2 * flooding.REFUSED_MAX_S)[0].refused_s == 60, (
+        "the duration resets after a long time without floods"
+    )
 
 
 def test_a_key_that_returns_begins_anew() -> None:
@@ -81,7 +83,7 @@ def test_a_key_that_returns_begins_anew() -> None:
 
 
 def test_forty_nodes_may_start_behind_one_address() -> None:
-    """Each of them dials, and tries the address of, every other one."""
+    """Each node dials and probes every other node."""
     guard = FloodGuard()
     for number in range(2 * 40):
         assert guard.allows_link(HOST, 0.0)
@@ -95,11 +97,11 @@ def test_a_key_that_opens_one_link_after_the_other_is_cut() -> None:
     assert cut_s is not None and cut_s < 10
     guard = FloodGuard()
     restarts = seconds_until_cut(guard, lambda: guard.may_enter(PEER, HOST, 0.0), per_s=1)
-    assert restarts is None, "it crashes again and again"
+    assert restarts is None, "a node that restarts once a second is not blocked"
 
 
 def test_new_keys_do_not_help_an_address() -> None:
-    """After a burst, links are accepted as slowly as their costs are forgiven. Other addresses notice nothing."""
+    """After a burst, links are accepted at the refill rate. Other addresses are not affected."""
     guard, accepted = FloodGuard(), 0
     for number in range(60_000):
         now = number / 1_000
@@ -113,7 +115,7 @@ def test_new_keys_do_not_help_an_address() -> None:
 
 
 def test_a_crowd_behind_one_address_gets_in_though_offers_of_its_members_are_refused() -> None:
-    """Five hundred start at once, and try again every few seconds. Each second, thirty offers meet a busy node."""
+    """500 nodes start at once and retry every 3 s. Each second, the busy node refuses 30 exchange offers."""
     guard, waiting, now = FloodGuard(), 500, 0.0
     keys = [bytes([number]) * 32 for number in range(30)]
     assert all(guard.may_enter(key, HOST, now) for key in keys)
@@ -151,7 +153,7 @@ def test_one_machine_has_many_ipv6_addresses(host: str, network: str) -> None:
     assert rate_limit_network(host) == network
 
 
-# On links
+# With real sockets
 
 
 @pytest.mark.slow
@@ -227,7 +229,7 @@ def test_a_flood_of_links_closes_its_address_for_a_while(make_node: MakeNode, mo
 
 
 def test_who_sends_a_message_without_an_end_is_refused(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """libzmq itself sends none, so the check is made up."""
+    """libzmq cannot send such a message, so the check is patched to report one."""
     node, other = make_node(), make_node()
     connect(other, node)
     monkeypatch.setattr(tcp.BacklogGuard, "close_if_overflowing", lambda inflow, now, has_hello: has_hello)

@@ -1,4 +1,4 @@
-"""What a machine says of itself."""
+"""Tests for choosing the addresses to advertise, and for detecting VPNs and virtual networks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossip.net.port_mapping.gateway import default_gateway
 
 
 def test_global_addresses_come_first_and_one_of_a_kind_is_enough() -> None:
-    """Who is far away has no use for a local address, and who is near can mostly use a global one."""
+    """Remote peers cannot use a local address, while nearby peers can usually use a global one."""
     texts = ["10.0.0.4", "192.168.1.9", "2a01::2", "2a01::1", "fd00::1", "8.8.4.4"]
     names = ["wifi", "cable", "cable", "cable", "cable", "cable"]
     found = [(name, ipaddress.ip_address(text)) for name, text in zip(names, texts, strict=True)]
@@ -27,7 +27,7 @@ def test_global_addresses_come_first_and_one_of_a_kind_is_enough() -> None:
 
 
 def test_what_is_listened_at_is_what_is_said() -> None:
-    """A wildcard is no address; where one listens at one address it is said as it is."""
+    """A specific address is advertised unchanged. A wildcard cannot be dialed, so it is never advertised."""
     assert reachable_hosts("127.0.0.1") == reachable_hosts("[::ffff:127.0.0.1]") == ["127.0.0.1"]
     assert reachable_hosts("[::1]") == ["[::1]"]
     for host in reachable_hosts("[::]"):

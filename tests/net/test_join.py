@@ -1,4 +1,4 @@
-"""Joining by a ticket: who is let in, and what somebody else is told."""
+"""Tests for joining a swarm with a ticket, and for the error messages when that fails."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_newcomer_with_a_ticket_is_given_key_and_spec_and_then_is_a_member(mak
 
 
 def test_a_swarm_may_begin_with_a_key_that_others_know_already(make_node: MakeNode) -> None:
-    """Jobs of a cluster have it in their script, and need no ticket from the first one."""
+    """Cluster jobs have the key in their script, so they need no ticket from the first node."""
     first, second = make_node(is_member=False), make_node(is_member=False)
     key = bytes(range(32))
     experiment = load("mnist-mlp")
@@ -117,7 +117,7 @@ def test_a_failed_join_says_why_in_time(
 
 
 def test_a_seeds_addresses_are_tried_in_turn(make_node: MakeNode) -> None:
-    """One of another network swallows what is sent there, one refuses: the third lets us in, within the join's 4 s."""
+    """The first address drops packets and the second refuses. The third admits us within the 4 s timeout."""
     member, newcomer = make_node(), make_node(is_member=False)
     with swallowing_address() as silent, running(member):
         ticket = mint(SWARM_KEY, [(f"{silent},127.0.0.1:1,{member.address}", member.key)], 60, now=time.time())
@@ -125,7 +125,7 @@ def test_a_seeds_addresses_are_tried_in_turn(make_node: MakeNode) -> None:
 
 
 def joined_with_help(newcomer: LoopbackNode, ticket: Ticket, helper: LoopbackNode, at_first: Callable) -> Welcome:
-    """Join while `helper` runs; `at_first` happens once the first knock was in vain."""
+    """Join while polling `helper`, and call `at_first` after the first refused dial."""
     poll, was_refused = newcomer.poll, False
 
     def poll_both(timeout_s: float) -> list[WireEvent]:
@@ -145,7 +145,7 @@ def joined_with_help(newcomer: LoopbackNode, ticket: Ticket, helper: LoopbackNod
 
 
 def test_a_seed_that_is_just_starting_is_found(make_node: MakeNode) -> None:
-    """Both machines come back after a power cut; the one with the ticket must not be lost for being faster."""
+    """After a power cut, the joining machine may boot before the seed does."""
     taken, keys = LoopbackNode(), KeyPair.new()
     taken.close()
     seed = make_node(keys=keys, listens=False)
@@ -162,7 +162,7 @@ def test_a_seed_that_is_itself_still_joining_is_asked_again(make_node: MakeNode)
 
 
 def test_one_members_refusal_of_a_ticket_is_enough(make_node: MakeNode) -> None:
-    """A wrong ticket does not become right while we wait for a second member that is gone."""
+    """An invalid ticket stays invalid, so there is no point in waiting for the other, dead seed."""
     member, gone, newcomer = make_node(), LoopbackNode(), make_node(is_member=False)
     gone.close()
     began = time.perf_counter()
@@ -183,7 +183,7 @@ def test_a_member_whose_clock_is_off_is_told_so_and_not_sent_for_a_ticket(make_n
 def test_an_experiment_with_a_backbone_takes_the_swarms_features(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Those of two machines differ in their checksums. With another backbone, the error names both."""
+    """Features computed on two machines have different checksums. If the backbones differ, the error names both."""
     monkeypatch.setitem(BACKBONES, "other", replace(install(monkeypatch, tmp_path), name="other", sha256="b" * 64))
 
     def on(backbone: str, sample: int = 20) -> Experiment:
@@ -204,7 +204,7 @@ def test_an_experiment_with_a_backbone_takes_the_swarms_features(
 
 
 def failure_of(addresses: str, newcomer: LoopbackNode, *codes: str) -> tuple[str, list[str]]:
-    """The error of a join without any time, where nothing answers, and the addresses dialed. Nothing is sent."""
+    """Join with a zero timeout and a fake `dial` that always fails. Return the error text and the dialed addresses."""
     dialed = []
 
     def dial(peer: bytes, address: str, connect_s: float) -> None:
@@ -233,7 +233,7 @@ def test_a_meeting_point_that_fails_is_named_first_and_no_member_is_said_to_have
 
 
 def test_a_ticket_with_private_addresses_only_is_explained(make_node: MakeNode) -> None:
-    """A new ticket helps only once its node has a way in."""
+    """A new ticket helps only after the seed has been made reachable."""
     error, _ = failure_of("192.168.1.10:7700,[fd00::10]:7700", make_node(is_member=False))
     assert all(words in error for words in ("one network only", "--open-port", "--meet", "forward a fixed port"))
     assert error.count("new ticket") == 1 and error.endswith("then use its new ticket")

@@ -1,4 +1,4 @@
-"""The wire's formulas, and the book they are entered in."""
+"""Tests for the on-the-wire size formulas, and for the traffic counters in `Ledger`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossip.net.ledger import (
 
 
 def test_frame_sizes_as_a_recording_proxy_saw_them() -> None:
-    """libzmq 4.3.5 over CURVE: the length grows from one byte to eight where the sealed frame passes 255."""
+    """libzmq 4.3.5 over CURVE: the length field grows from 1 to 8 bytes when the encrypted frame exceeds 255."""
     assert frame_bytes(0) == 35
     assert frame_bytes(100) == 2 + 133
     assert frame_bytes(222) == 2 + 255
@@ -39,7 +39,7 @@ def test_the_ledger_adds_up_by_direction_and_kind() -> None:
 
 
 def test_a_provider_counts_packets() -> None:
-    """Their headers too, and the acknowledgements of what comes; but not what passed before a restart."""
+    """Packet headers and acknowledgements count, but traffic from before a restart does not."""
     ledger = Ledger()
     ledger.restore({"sent": {"exchange": [10**9, 10**6]}, "received": {"state": [5, 1]}})
     assert (ledger.metered_bytes("sent"), ledger.metered_bytes("received")) == (0, 0)
@@ -58,7 +58,7 @@ def test_the_ledger_says_what_compression_earned() -> None:
 
 
 def test_the_ledger_says_who_was_sent_what() -> None:
-    """However many come and go: the last ones share an entry."""
+    """Peers beyond PEERS_MAX share one entry."""
     ledger = Ledger()
     for what, size in (("offer", 100), ("answer", 30), ("offer", 11)):
         ledger.record_sent_to(b"a", what, size)

@@ -1,4 +1,4 @@
-"""The ledger against the kernel: two nodes in two network namespaces, joined by one virtual cable."""
+"""Compares the traffic ledger with the kernel's counters, for two nodes in network namespaces joined by a veth pair."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def ip(*words: str) -> None:
 
 @contextlib.contextmanager
 def cable() -> Iterator[dict[str, str]]:
-    """Two namespaces and the two ends of a veth pair named like them, by role; nothing else speaks there."""
+    """Yield, by role, the names of two namespaces and of their veth interfaces, which carry no other traffic."""
     if os.geteuid() != 0:
         pytest.skip("needs root for network namespaces")
     names = {role: f"gsp{os.getpid() % 100_000}{role[0]}" for role in IP}
@@ -38,7 +38,7 @@ def cable() -> Iterator[dict[str, str]]:
             ip("netns", "exec", name, "sysctl", "-qw", quiet)
             ip("-n", name, "addr", "add", f"{IP[role]}/24", "dev", name)
             ip("-n", name, "link", "set", name, "address", MAC[role], "up")
-            ip("-n", name, "neigh", "add", IP[OTHER[role]], "lladdr", MAC[OTHER[role]], "dev", name)  # nor ARP
+            ip("-n", name, "neigh", "add", IP[OTHER[role]], "lladdr", MAC[OTHER[role]], "dev", name)  # avoids ARP
         yield names
     except (OSError, subprocess.CalledProcessError) as error:
         pytest.skip(f"needs network namespaces and veth: {getattr(error, 'stderr', error)}")
@@ -63,7 +63,7 @@ def start(role: str, name: str, talk_s: float) -> subprocess.Popen[str]:
 
 @pytest.mark.parametrize("talk_s", [0.0, 2.0])
 def test_the_ledger_agrees_with_the_interface_within_two_percent(talk_s: float) -> None:
-    """Without talk there are only handshake and heartbeats, which talk would drown."""
+    """The run without traffic checks the handshake and heartbeats, which are too small to show otherwise."""
     with cable() as names, contextlib.ExitStack() as stack:
         peers = [stack.enter_context(start(role, names[role], talk_s)) for role in IP]
         try:

@@ -1,4 +1,4 @@
-"""The parsers of a meeting point, with seeded random input; and its budgets, in virtual time."""
+"""Tests a meeting point's parsers with seeded random input, and its rate limits in virtual time."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def damaged(data: bytes, draw: random.Random) -> bytes:
 
 
 def parsed(parts: list[bytes]) -> tuple[list[frames.Frame], str]:
-    """The frames, and the code of the error that has ended the stream."""
+    """Feed `parts` to a parser. Return the frames, and the error code that ended the stream or ""."""
     parser, found = frames.Parser(), list[frames.Frame]()
     try:
         for part in parts:

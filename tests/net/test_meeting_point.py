@@ -1,4 +1,4 @@
-"""A meeting point and its clients, on loopback."""
+"""Tests a meeting point (rendezvous and relay server) with its clients, on loopback."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def wait_until(is_true: Callable[[], object]) -> None:
 
 
 class Node:
-    """A session, with its events one by one."""
+    """Wraps a MeetingSession, so that a test can wait for its next event."""
 
     def __init__(self, point: str, keys: KeyPair | None = None, **options: Any) -> None:
         self.keys = keys or KeyPair.new()
@@ -57,7 +57,7 @@ class Node:
 
 
 class Wire:
-    """One end of a connection, which a test speaks by hand."""
+    """A raw TCP connection over which a test sends and reads frames itself."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
@@ -84,12 +84,12 @@ class Wire:
         return self.next(frames.Challenge).key
 
     def rest(self) -> bytes:
-        """All that arrives until the other end closes."""
+        """Return everything that arrives until the other end closes."""
         return self.read(1 << 20)
 
 
 class Scene:
-    """Makes a point and its visitors, and closes them after the test."""
+    """Creates a meeting point and its clients, and closes them after the test."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
         self.stack = stack
@@ -104,7 +104,7 @@ class Scene:
         self.stack.callback(node.session.close)
         return node
 
-    def waiting(self, **options: Any) -> Node:
+    def registered_node(self, **options: Any) -> Node:
         node = self.node(registers=True, **options)
         node.next(Registered)
         return node
@@ -119,7 +119,7 @@ class Scene:
         return listener
 
     def accept(self, listener: socket.socket) -> Wire:
-        """Plays the point until a node is registered."""
+        """Act as the meeting point until a node has registered, and return its connection."""
         wire = Wire(self.stack.enter_context(listener.accept()[0]))
         wire.next(frames.Hello)
         wire.send(frames.Challenge(frames.MAGIC, Verifier().challenge, frames.NO_ADDRESS))
@@ -128,7 +128,7 @@ class Scene:
         return wire
 
     def offers(self) -> tuple[RelayWanted, RelayWanted]:
-        callee, caller = self.waiting(), self.node()
+        callee, caller = self.registered_node(), self.node()
         caller.session.call(callee.keys.public)
         callee.next(Introduced)
         caller.session.ask_for_relay(caller.next(Introduced).token)
@@ -199,7 +199,7 @@ def test_ends_with_different_ip_versions_go_to_the_relay_at_once(scene: Scene) -
     except OSError:
         pytest.skip("needs ::1")
     scene.open(host="")
-    callee, caller = scene.waiting(host="[::1]"), scene.node()
+    callee, caller = scene.registered_node(host="[::1]"), scene.node()
     caller.session.call(callee.keys.public)
     for node, host in ((caller, "127.0.0.1"), (callee, "[::1]")):
         introduced = node.next(Introduced)
@@ -226,7 +226,7 @@ def test_a_node_returns_to_a_point_that_has_restarted(scene: Scene, monkeypatch:
     monkeypatch.setattr(client, "RETRY_FIRST_S", 0.01)
     with MeetingPoint(0, "127.0.0.1") as first:
         scene.port = first.port
-        node = scene.waiting()
+        node = scene.registered_node()
     node.next(Lost)
     node.session.call(bytes(32))
     failed = node.next(CallFailed)
@@ -239,7 +239,7 @@ def test_a_restarted_node_replaces_its_registration(scene: Scene) -> None:
     point, keys, old = scene.open(), KeyPair.new(), scene.wire()
     old.send(frames.Register(keys.public, prove(keys.secret, old.greet())))
     old.next(frames.Accepted)
-    new = scene.waiting(keys=keys)
+    new = scene.registered_node(keys=keys)
     assert old.rest() == b""
     scene.node().session.call(keys.public)
     new.next(Introduced)
@@ -283,7 +283,7 @@ def test_bad_input_is_counted_and_ends_its_connection_only(scene: Scene, sent: b
     wire.socket.sendall(sent)
     wire.rest()
     assert getattr(point.counters(), counter) == 1
-    scene.waiting()
+    scene.registered_node()
 
 
 def test_a_token_works_once(scene: Scene) -> None:
@@ -300,7 +300,7 @@ def test_a_token_works_once(scene: Scene) -> None:
 
 
 def test_silent_connections_and_unused_tokens_expire(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = types.SimpleNamespace(perf_counter=lambda: 0.0)  # of the sweeps: nothing expires until it is set
+    clock = types.SimpleNamespace(perf_counter=lambda: 0.0)  # frozen, so that nothing expires yet
     monkeypatch.setattr(server, "time", clock)
     point = scene.open(token_s=0.1)
     mute, idle = scene.wire(), scene.wire()
@@ -341,7 +341,7 @@ def test_connections_beyond_a_limit_are_refused_until_one_ends(scene: Scene, lim
 )
 def test_calls_beyond_a_limit_are_refused(scene: Scene, limit: dict[str, Any]) -> None:
     point = scene.open(**limit)
-    callee, caller = scene.waiting(), scene.node()
+    callee, caller = scene.registered_node(), scene.node()
     for _ in range(3):
         caller.session.call(callee.keys.public)
     caller.next(Introduced)
@@ -356,7 +356,9 @@ def test_a_relay_keeps_to_its_rate(scene: Scene) -> None:
     began_at = time.perf_counter()
     one.socket.sendall(bytes(100_000))
     assert len(other.read(100_000)) == 100_000
-    assert time.perf_counter() - began_at > 0.29  # the first 20 kB are the burst, and the last 20 kB are paid later
+    assert (
+        time.perf_counter() - began_at > 0.29
+    )  # the first 20 kB are the burst, and the last 20 kB delay only later data
 
 
 def test_a_relay_stops_reading_while_the_other_end_does(scene: Scene) -> None:
@@ -378,7 +380,7 @@ def test_relays_end_when_the_bytes_of_the_day_are_used_up(scene: Scene) -> None:
     assert len(other.read(1_000)) == 1_000
     one.socket.sendall(b"more")
     assert other.rest() == b""
-    callee, caller = scene.waiting(), scene.node()
+    callee, caller = scene.registered_node(), scene.node()
     caller.session.call(callee.keys.public)
     caller.session.ask_for_relay(caller.next(Introduced).token)
     assert caller.next(CallFailed).code == "NO_RELAY"

@@ -1,4 +1,4 @@
-"""A client collects members' versions and names over real links."""
+"""Tests that a client collects members' versions and names over real links."""
 
 from __future__ import annotations
 
@@ -20,17 +20,20 @@ from gossip.protocol.node import Node, NodeSettings
 
 
 def answer_as_member(transport: LoopbackNode) -> Node:
-    """Let a core answer whatever `transport` receives. It gets no ticks, so it opens no links of its own."""
+    """Attach a protocol Node that answers what `transport` receives. It gets no ticks, so it opens no links itself."""
     fixed: dict[str, Any] = {"fragments": 1, "samples_total": 10**9, "every_steps": 8, "blocks": 0.1}
     node = Node(NodeSettings(key=transport.key, address=transport.address, seeds=(), **fixed), random.Random(1))
     node.start(0.0)
     poll = transport.poll
 
     def poll_and_answer(timeout_s: float) -> list[WireEvent]:
-        for event in (events := poll(timeout_s)):
+        events = poll(timeout_s)
+        for event in events:
             if isinstance(event, FramesReceived):
                 event = ev.MessageReceived(event.peer, wire.decode_message(event.frames[0]))
-            for effect in node.handle(event, 0.0) if isinstance(event, ev.MessageReceived | LinkUp | LinkDown) else ():
+            if not isinstance(event, ev.MessageReceived | LinkUp | LinkDown):
+                continue
+            for effect in node.handle(event, 0.0):
                 if isinstance(effect, ev.Send):
                     transport.send(effect.peer, (wire.encode_message(effect.message),), "membership")
         return events
@@ -40,7 +43,10 @@ def answer_as_member(transport: LoopbackNode) -> Node:
 
 
 def test_a_member_behind_nat_is_named_by_a_peer_that_the_client_has_to_dial(make_node: MakeNode) -> None:
-    """client - first - second - hidden: the first member has no link to the hidden one, and nobody can dial that."""
+    """The links are client - first - second - hidden.
+
+    Only `second` knows the name of `hidden`, which cannot be dialed.
+    """
     canonical = spec.load("mnist-mlp").canonical()
     first, second = make_node(spec=canonical, name="Anna"), make_node(spec=canonical)
     hidden = make_node(spec=canonical, name="Carl", listens=False)

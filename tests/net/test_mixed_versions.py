@@ -1,4 +1,4 @@
-"""Processes of version 0.3.0 and of this one train in one swarm.
+"""Tests that processes of version 0.3.0 and of the current version train in one swarm.
 
 The members are PyTorch loops: they speak the same protocol as the built-in trainer, and the older version has to
 compile only the kernels of exchanges for them.
@@ -98,7 +98,8 @@ def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.Fi
         key = events("older", "started")[0]["key"]
         only_older = tuple(seed for seed in older_ticket.seeds if seed[1].hex().startswith(key))
         start("last", new, replace(older_ticket, seeds=only_older).text())
-        # With the older member they travel in blocks, which events count; between new ones, only in the first offers.
+        # With the older member, Adam's second moments are sent with the parameter blocks, which the events count.
+        # Between new members, that happens only in the first offers.
         wait_until(lambda: len(averaged_second_moments_with("older")) == 2)
         wait_until(lambda: all(key in averaged_second_moments_with(name) for name in ("first", "last")))
         wait_until(lambda: all(len({each["peer"] for each in events(name, "exchange_mixed")}) == 2 for name in members))

@@ -1,4 +1,4 @@
-"""Names of hosts, looked up beside the loop: a slow name server keeps nobody else waiting."""
+"""Tests that host names are resolved in the background, so that a slow name server blocks nothing else."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, L
 
 @pytest.fixture
 def name_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """Of three names one is known at once, one is not, and of any other nobody hears before the event is set."""
+    """Fake DNS: quick.example resolves at once, unknown.example fails, and other names block until the event is set."""
     answers = threading.Event()
 
     def getaddrinfo(host: str, port: int, **_: int) -> list[tuple]:
@@ -66,7 +66,7 @@ def test_an_answer_that_comes_late_wakes_the_loop(
 def test_a_slow_name_silences_no_other_link(
     make_node: MakeNode, name_server: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Looked up inside libzmq it stopped every link's heartbeats: one member's name split a swarm."""
+    """A lookup inside libzmq would stop the heartbeats of every link, so one slow name could split a swarm."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
     a, b, slow = make_node(), make_node(), KeyPair.new().public
     a.dial(slow, f"slow.example:{closed_port()}")
@@ -77,7 +77,7 @@ def test_a_slow_name_silences_no_other_link(
     assert (refused.peer, refused.address, refused.code) == (slow, f"slow.example:{closed_port()}", "UNREACHABLE")
     assert "slow.example is still being looked up" in refused.reason
 
-    for _ in range(3):  # who dials again waits for the same answer
+    for _ in range(3):  # further dials share the pending lookup
         a.dial(KeyPair.new().public, f"slow.example:{closed_port()}")
     assert sum(thread.name == "lookup" for thread in threading.enumerate()) == 1
 
@@ -97,7 +97,7 @@ def test_a_name_nobody_knows_is_refused_by_that_name(make_node: MakeNode, name_s
 
 
 def test_names_that_hang_are_counted(make_node: MakeNode, name_server: threading.Event) -> None:
-    """A lookup cannot be interrupted, and members choose the names: they must not choose our threads' number."""
+    """A lookup cannot be interrupted, and members choose the names, so they could otherwise create unlimited threads."""
     node = make_node()
     for n in range(name_lookup.LOOKUPS_MAX + 1):
         node.dial(n.to_bytes(32), f"slow{n}.example:{closed_port()}")
@@ -110,4 +110,4 @@ def test_closing_does_not_wait_for_a_name(name_server: threading.Event) -> None:
     node.dial(b"k" * 32, f"slow.example:{closed_port()}")
     began = time.perf_counter()
     node.close()
-    assert time.perf_counter() - began < TIMEOUT_S  # and the name is known after four times that
+    assert time.perf_counter() - began < TIMEOUT_S  # the lookup blocks four times as long

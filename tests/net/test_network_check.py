@@ -1,4 +1,4 @@
-"""The measurements of gossip doctor."""
+"""Tests for the network measurements of `gossip doctor`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from gossip.protocol.interface.messages import MembersRequest
 
 
 def test_only_an_ack_answers_a_ping(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Members send other messages unasked. Taken for an answer, one would show a round trip that never happened."""
-    monkeypatch.setattr(network_check, "ANSWER_S", 0.2)
+    """Members also send unsolicited messages. Counting one as the reply would report a false round trip."""
+    monkeypatch.setattr(network_check, "PING_TIMEOUT_S", 0.2)
     doctor, member = make_node(), make_node()
     connect(doctor, member)
     assert member.send(doctor.key, [wire.encode_message(MembersRequest())], "membership")

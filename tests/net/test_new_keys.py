@@ -1,4 +1,4 @@
-"""The swarm's key has changed with a ban: who still gets a link, over real sockets."""
+"""Tests, over real sockets, which nodes are still admitted after a ban has replaced the swarm key."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NEW_KEY = b"n" * 32
 
 @dataclass(frozen=True)
 class AfterBan:
-    """The keys of a member that has the new one. members: those that it had met before the ban."""
+    """The keyring of a member that has the new key. `members` are the peers that it knew before the ban."""
 
     members: tuple[bytes, ...] = ()
     key: bytes = NEW_KEY
@@ -41,7 +41,7 @@ class AfterBan:
 
 
 def test_an_old_ticket_is_refused_with_the_reason(make_node: MakeNode) -> None:
-    """Whoever reads it should know that nothing is wrong with their ticket or machine, and what to ask for."""
+    """The error must explain that the user did nothing wrong, and needs a new ticket."""
     member, newcomer = make_node(), make_node(is_member=False)
     member.use_keys(AfterBan())
     with running(member), pytest.raises(NetworkError, match=r"TICKET_REVOKED.*banned a member since.*ask a member for"):
@@ -49,7 +49,7 @@ def test_an_old_ticket_is_refused_with_the_reason(make_node: MakeNode) -> None:
 
 
 def test_a_member_that_has_joined_since_names_the_reason_too(make_node: MakeNode) -> None:
-    """It has never had the old key, so it cannot tell an old ticket from another swarm's."""
+    """A member that joined after the ban cannot tell an old ticket from another swarm's."""
     member, newcomer = make_node(), make_node(is_member=False)
     member.use_keys(AfterBan(earlier=()))
     with (
@@ -79,7 +79,7 @@ def test_a_member_that_was_away_gets_in_with_the_old_key(make_node: MakeNode) ->
 
 
 def test_a_member_that_was_away_is_dialed_with_the_old_key_too(make_node: MakeNode) -> None:
-    """It refuses the new one, which it does not know yet. That is nothing to report."""
+    """The returning member first refuses the new key. The dialer retries without reporting that refusal."""
     away = make_node()
     member = make_node()
     member.use_keys(AfterBan((away.key,)))
@@ -88,7 +88,7 @@ def test_a_member_that_was_away_is_dialed_with_the_old_key_too(make_node: MakeNo
 
 
 def test_nobody_else_is_dialed_with_the_old_key(make_node: MakeNode) -> None:
-    """A node that came with an old ticket listens too, and would be a link like any other."""
+    """Otherwise a node that joined with a revoked ticket could get a link by being dialed."""
     stranger, member = make_node(), make_node()
     member.use_keys(AfterBan())
     member.dial(stranger.key, stranger.address)
@@ -102,7 +102,7 @@ def test_nobody_else_is_dialed_with_the_old_key(make_node: MakeNode) -> None:
 def test_a_node_that_no_member_knew_comes_back_with_a_new_ticket(
     make_node: MakeNode, tmp_path: Path, is_new: bool
 ) -> None:
-    """It had joined with an old ticket where nobody had heard of the ban. An old ticket changes nothing."""
+    """The node had joined with an old ticket, through members that did not know of the ban yet."""
     experiment = load("mnist-mlp")
     member, back = make_node(spec=experiment.canonical()), make_node(is_member=False)
     member.use_keys(AfterBan())

@@ -1,6 +1,6 @@
-"""An address may belong to something that is no node of ours: a dial ends with a reason, and never waits for it.
+"""Tests that dialing a service that is not a gossip node fails with a reason instead of hanging.
 
-Nor does what others send, or how their names and networks are set up, cost us memory, descriptors or a link.
+Also tests that unusual traffic, DNS entries and networks do not leak memory or descriptors, or break links.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from gossip.platforms import IS_WINDOWS
 from gossip.protocol.interface.messages import CONTROL_BYTES_MAX
 from gossip.protocol.interface.wire_events import AddressTried, LinkDown, LinkRefused
 
-# What a service says as soon as somebody connects.
+# The banner that each service sends on a new connection.
 GREETINGS = {
     "ssh": b"SSH-2.0-OpenSSH_9.6\r\n",
     "mail": b"220 mail.example ESMTP\r\n",
@@ -36,7 +36,7 @@ DIALS = 100  # whether the connection fails before the hello is sent is a race
 
 @contextlib.contextmanager
 def service(greeting: bytes) -> Iterator[str]:
-    """A server that speaks first, and then hangs up."""
+    """Yield the address of a server that sends `greeting` and then disconnects."""
     with socket.create_server(("127.0.0.1", 0), backlog=DIALS) as server:
 
         def serve() -> None:
@@ -48,20 +48,23 @@ def service(greeting: bytes) -> Iterator[str]:
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
         yield f"127.0.0.1:{server.getsockname()[1]}"
-        server.close() if IS_WINDOWS else server.shutdown(socket.SHUT_RDWR)
+        if IS_WINDOWS:
+            server.close()
+        else:
+            server.shutdown(socket.SHUT_RDWR)
         thread.join()
 
 
 @contextlib.contextmanager
 def plain_zeromq() -> Iterator[str]:
-    """A ZeroMQ socket without CURVE."""
+    """Yield the address of a ZeroMQ socket without CURVE."""
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         router.linger = 0
         yield f"127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}"
 
 
 def codes_of_dials(address: str) -> list[str]:
-    """What came of dialing it again and again; empty where one never came back."""
+    """Dial `address` DIALS times and return the refusal codes; empty if a dial hangs."""
     codes: list[str] = []
 
     def dial() -> None:
@@ -72,7 +75,7 @@ def codes_of_dials(address: str) -> list[str]:
         node.close()
         codes.extend(event.code for event in node.all(LinkRefused))
 
-    thread = threading.Thread(target=dial, daemon=True)  # one that hangs must not take the tests with it
+    thread = threading.Thread(target=dial, daemon=True)  # a hanging dial must not block the test run
     thread.start()
     thread.join(2 * TIMEOUT_S)
     return codes
@@ -80,7 +83,7 @@ def codes_of_dials(address: str) -> list[str]:
 
 @pytest.fixture(params=["a quick machine", pytest.param("a busy machine", marks=pytest.mark.slow)])
 def pace(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy one a connection can be over before whoever made it goes on."""
+    """Optionally simulate a busy machine, where a connection can close before `connect` returns."""
     connect = zmq.Socket.connect
 
     def connect_and_be_kept_waiting(self: zmq.Socket, address: str) -> object:
@@ -94,7 +97,7 @@ def pace(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
 def test_a_service_that_speaks_first_is_no_member(greeting: bytes) -> None:
-    """libzmq drops such a connection at once, and a send without one waits for ever."""
+    """libzmq drops such a connection at once, and a blocking send without a connection would hang."""
     with service(greeting) as address:
         assert codes_of_dials(address) == ["NO_HANDSHAKE"] * DIALS
 
@@ -113,12 +116,12 @@ def test_a_member_that_bans_us_refuses_every_dial(make_node: Callable[..., Loopb
     assert {event.code for event in banned.all(LinkRefused)} == {"NO_HANDSHAKE"}
 
 
-# Names with several numbers
+# Host names with several IP addresses
 
 
 @pytest.fixture
 def two_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every name has two: the machine has two networks, or has moved while its old entry lives on."""
+    """Resolve every name to two IP addresses, as for a host with two networks or a stale DNS entry."""
 
     def getaddrinfo(host: str, port: int, **_: int) -> list[tuple]:
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (number, port)) for number in ("127.0.0.2", "127.0.0.1")]
@@ -127,7 +130,7 @@ def two_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_all_numbers_of_a_name_are_tried(make_node: Callable[..., LoopbackNode], two_numbers: None) -> None:
-    """Nobody listens at the first."""
+    """Nothing listens at the first address."""
     member, node = make_node(), make_node()
     address = f"moved.example:{member.address.rpartition(':')[2]}"
     node.try_address(member.key, address)
@@ -137,9 +140,9 @@ def test_all_numbers_of_a_name_are_tried(make_node: Callable[..., LoopbackNode],
 
 
 def test_a_dial_that_gets_no_further_socket_ends(make_node: Callable[..., LoopbackNode], two_numbers: None) -> None:
-    """Each number takes sockets of its own, and a process may have only so many."""
+    """Each IP address needs new sockets, and their number per process is limited."""
     node = make_node(listens=False)
-    node._context.zmq_context.max_sockets = 3  # one dial's
+    node._context.zmq_context.max_sockets = 3  # enough for one attempt
     node.dial(b"k" * 32, f"moved.example:{closed_port()}")
     poll_until(lambda: node.all(LinkRefused), node)
     assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
@@ -157,15 +160,15 @@ poll_until(lambda: node.is_up(member.key), node, member)
 
 @pytest.mark.slow
 def test_a_link_local_address_is_dialed_through_our_own_interface() -> None:
-    """It means nothing without one, and each machine calls its own by another name. Played on a loopback of our own."""
+    """A link-local address needs an interface, whose name differs between machines."""
     play_in_own_network("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL)
 
 
-# What others cost us
+# Resource leaks
 
 
 def test_dials_in_vain_leave_no_descriptor(make_node: Callable[..., LoopbackNode]) -> None:
-    """The lost are dialed for ever."""
+    """Lost members are redialed indefinitely, so a leak would add up."""
     node = make_node(listens=False)
     with service(GREETINGS["ssh"]) as speaking:
 
@@ -175,7 +178,7 @@ def test_dials_in_vain_leave_no_descriptor(make_node: Callable[..., LoopbackNode
                 node.dial(b"k" * 32, address)
                 poll_until(lambda before=before: len(node.all(LinkRefused)) > before, node)
 
-        dial(speaking)  # what libzmq opens once
+        dial(speaking)  # warm up, since libzmq opens some descriptors only once
         held = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
         dial(*(speaking, closed_address()) * 20)
         poll_until(lambda: len(os.listdir("/proc/self/fd")) <= held, node)  # noqa: PTH208
@@ -183,7 +186,7 @@ def test_dials_in_vain_leave_no_descriptor(make_node: Callable[..., LoopbackNode
 
 @pytest.mark.posix("TCP_INFO")
 def test_a_message_that_does_not_end_is_cut() -> None:
-    """libzmq keeps the parts until the last one comes, however many there are."""
+    """libzmq buffers any number of frames until the message's last frame arrives."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         sender = stack.enter_context(socket.create_connection(server.getsockname()))
@@ -195,12 +198,12 @@ def test_a_message_that_does_not_end_is_cut() -> None:
                 sender.sendall(bytes(CONTROL_BYTES_MAX))
                 receiver.recv(CONTROL_BYTES_MAX, socket.MSG_WAITALL)
 
-        for second in range(1, 4):  # whole messages may be as many as they like
+        for second in range(1, 4):  # any number of complete messages is allowed
             send(2)
             inflow.on_message(2 * CONTROL_BYTES_MAX)
             assert not inflow.close_if_overflowing(second, has_hello=False)
         send(2)
-        inflow.on_message(100)  # a short one that is read does not excuse the rest
+        inflow.on_message(100)  # reading one short message does not clear the backlog
         assert not inflow.close_if_overflowing(4.0, has_hello=True), "a member's message may be long"
         assert inflow.close_if_overflowing(5.0, has_hello=False)
         assert sender.recv(1) == b"", "the connection is over"
@@ -211,7 +214,7 @@ def test_a_message_that_does_not_end_is_cut() -> None:
 def test_either_end_of_a_link_cuts_such_a_message(
     make_node: Callable[..., LoopbackNode], monkeypatch: pytest.MonkeyPatch, dials: bool
 ) -> None:
-    """libzmq itself sends none, so the bytes that have come are made up."""
+    """libzmq cannot send such a message, so the count of received bytes is faked."""
     monkeypatch.setattr(tcp, "CHECK_EVERY_S", 0.0)
     node, other = make_node(), make_node()
     connect(*((node, other) if dials else (other, node)))
@@ -223,12 +226,12 @@ def test_either_end_of_a_link_cuts_such_a_message(
 
 
 def test_nobody_is_waited_for_at_the_door(make_node: Callable[..., LoopbackNode]) -> None:
-    """libzmq may wake us for a newcomer that has gone again."""
+    """libzmq may wake us for a peer that has already disconnected."""
     make_node()._incoming.admission.answer_zap(0.0)
 
 
 def test_looking_at_a_connection_keeps_no_descriptor(tmp_path: Path) -> None:
-    """The number libzmq told us may be a file's by now, or a socket's that is not connected."""
+    """A descriptor that libzmq reported may since have been reused for a file or an unconnected socket."""
     with (tmp_path / "file").open("w") as file, socket.socket() as unconnected:
         before = os.listdir("/proc/self/fd")  # noqa: PTH208
         for fd in (file.fileno(), unconnected.fileno()):

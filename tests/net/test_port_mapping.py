@@ -1,4 +1,4 @@
-"""A port is mapped, renewed and removed at a fake router on loopback. tests/homes has the same with a real one."""
+"""Tests port mapping against a fake router on loopback. tests/homes repeats this with a real router daemon."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ class Home:
         self._stack, self._monkeypatch = stack, monkeypatch
 
     def speaks(self, *protocols: str) -> None:
-        """The router answers these, and their clients wait for it on a busy machine too. The others give up soon."""
+        """Enable these protocols at the router, and give their clients a long timeout.
+
+        Other clients time out quickly.
+        """
         self.router.protocols = set(protocols)
         for name in map(CLIENTS.get, protocols):
             client = getattr(mapping, name)
@@ -132,7 +135,7 @@ def test_a_restarted_router_is_asked_again_and_its_new_address_reported(home: Ho
 
 
 def test_a_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One failed renewal is no loss: the router still forwards."""
+    """The router keeps forwarding after a failed renewal."""
     now_s, attempts = [0.0], []
     monkeypatch.setattr(mapping, "time", type("Clock", (), {"perf_counter": lambda: now_s[0]}))
     home.speaks("PCP")
@@ -161,7 +164,7 @@ def test_a_machine_that_moves_asks_its_new_router(home: Home) -> None:
 @pytest.mark.parametrize("renews_in_place", [True, False])
 @pytest.mark.parametrize("timed_lease_error", [0, 725, 402, 501])
 def test_older_upnp_routers_keep_the_same_port(home: Home, timed_lease_error: int, renews_in_place: bool) -> None:
-    """What an earlier run left behind is taken over, so that permanent mappings do not pile up."""
+    """A mapping left by an earlier run is reused, so that permanent mappings do not pile up."""
     home.speaks("UPnP")
     home.router.timed_lease_error, home.router.renews_in_place = timed_lease_error, renews_in_place
     home.router.table[7700] = (HOST, 7700, "gossip", 0)
@@ -200,7 +203,7 @@ def test_each_refusal_is_named(home: Home) -> None:
     [
         {"NewConnectionStatus": "Disconnected", "NewExternalIPAddress": "0.0.0.0"},
         {"NewConnectionStatus": "Disconnected", "NewExternalIPAddress": "11.0.0.99"},
-        {"NewConnectionStatus": "Connected", "NewExternalIPAddress": "10.0.0.2"},  # as for television
+        {"NewConnectionStatus": "Connected", "NewExternalIPAddress": "10.0.0.2"},  # like an IPTV service
         {"errorCode": 501},
     ],
 )
@@ -212,7 +215,7 @@ def test_the_upnp_service_that_is_online_is_used(home: Home, idle_answer: dict[s
 
 @each_protocol
 def test_a_router_that_comes_online_later_is_asked_again(home: Home, protocol: str) -> None:
-    """After a power cut, the computer is up first."""
+    """After a power cut, the computer may boot before the router."""
     home.speaks(protocol)
     home.router.outside = "0.0.0.0"
     with pytest.raises(NetworkError):
@@ -295,7 +298,7 @@ def test_damaged_answers_raise_nothing_but_mapping_errors(home: Home) -> None:
 
 @pytest.mark.parametrize("port", [0, -1, 65536])
 def test_only_real_ports_are_taken(port: int) -> None:
-    """To remove port 0 would remove all mappings of this machine."""
+    """Removing port 0 would remove all mappings of this machine."""
     with pytest.raises(NetworkError, match="from 1 to 65535"):
         PortMapping(port, print)
 

@@ -1,4 +1,4 @@
-"""Links by simultaneous open, and the source port that they need. Real routers are in tests/homes."""
+"""Tests for TCP hole punching, and for the fixed source port that it needs. tests/homes covers real routers."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def is_idle(node: LoopbackNode) -> bool:
     return not node._outgoing.links and not node._incoming._answers
 
 
-@pytest.mark.parametrize("crossing", ["127.0.0.1", "::1"], indirect=True)
+@pytest.mark.parametrize("proxy", ["127.0.0.1", "::1"], indirect=True)
 def test_two_nodes_that_do_not_listen_link_by_a_punch_that_is_refused_at_first(
     make_node: MakeNode, crossing: Crossing
 ) -> None:
@@ -78,7 +78,7 @@ def test_two_nodes_that_do_not_listen_link_by_a_punch_that_is_refused_at_first(
     assert a.ledger.totals()["sent"]["exchange"] == b.ledger.totals()["received"]["exchange"]
 
 
-@pytest.mark.parametrize("who", [0, 1])
+@pytest.mark.parametrize("leaver_index", [0, 1])
 def test_the_last_message_before_a_hang_up_arrives(make_node: MakeNode, crossing: Crossing, who: int) -> None:
     nodes = make_node(), make_node()
     punch(*nodes, crossing)
@@ -180,7 +180,7 @@ def test_of_two_punches_in_opposite_directions_the_first_gives_the_link(
 
 
 def test_a_punch_runs_beside_a_dial_and_ends_it(make_node: MakeNode, crossing: Crossing) -> None:
-    """The dial goes to the peer's address in its own home, where nothing answers us."""
+    """The dial goes to the peer's private address, which is unreachable from outside."""
     a, b = make_node(), make_node()
     with swallowing_address() as private:
         a.dial(b.key, private, TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Keys, permits, hellos: who gets in, and what the others are told."""
+"""Tests for key files, permits, and the verification of the hello that opens every link."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_who_brings_the_swarms_spec_is_not_sent_it_again() -> None:
 
 
 def test_who_brings_the_file_the_swarm_was_founded_with_is_sent_what_names_its_owner() -> None:
-    """A file names no owner, since its swarm's was made with the swarm."""
+    """An experiment file has no owner, because the owner's key is generated when the swarm is founded."""
     owned = b'{"name":"test","owner":"' + b"0f" * 32 + b'"}'
     file = without_owner(owned)
     judge = HelloVerifier(FixedKeys(SWARM_KEY), LISTENER, spec_hash(owned), lambda: NOW, spec_hash(file))
@@ -87,7 +87,7 @@ def test_a_hello_overheard_is_of_no_use_to_another_key_or_at_another_node() -> N
 
 
 def test_a_ticket_cannot_be_prolonged() -> None:
-    """The expiry is part of what the permit's key is made from."""
+    """The permit's key is derived from its expiry."""
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=NOW)
     assert refusal_code(verifier().verify(hello(replace(permit, expiry=2**32 - 1)), DIALER)) == "BAD_TICKET"
 

@@ -1,4 +1,4 @@
-"""One secret instead of tickets: what follows from it, and which run a node goes on with."""
+"""Tests for `--secret`: the keys derived from a shared secret, and which run folder a node resumes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ADDRESS = "gossip-0.gossip:7700"
 
 
 def test_the_first_node_makes_the_secret_and_the_others_read_the_same(tmp_path: Path) -> None:
-    """Each machine derives for itself whom to dial, and is let in there."""
+    """Each machine derives the first node's key, and a valid ticket, by itself."""
     path = tmp_path / "secret"
     first, other = read_shared_secret(path, may_create=True), read_shared_secret(path, may_create=False)
     assert is_private(path)
@@ -34,7 +34,7 @@ def test_the_first_node_makes_the_secret_and_the_others_read_the_same(tmp_path: 
 
 
 def test_line_ends_that_an_editor_adds_are_no_part_of_the_secret(tmp_path: Path) -> None:
-    """One machine got it from a file, another from a variable."""
+    """One machine may get the secret from a file, and another from an environment variable."""
     text = "0123456789abcdef" * 2
     for name, data in {"unix": f"{text}\n", "windows": f"\ufeff{text}\r\n", "variable": text}.items():
         (tmp_path / name).write_bytes(data.encode())
@@ -50,7 +50,7 @@ def test_what_could_be_guessed_is_refused(tmp_path: Path, data: bytes) -> None:
 
 
 def test_a_joiner_makes_no_secret(tmp_path: Path) -> None:
-    """It would be alone with it, and wait for ever."""
+    """A new secret would match no swarm, so the node would never get in."""
     with pytest.raises(NetworkError, match="all nodes need this file"):
         read_shared_secret(tmp_path / "secret", may_create=False)
     assert not list(tmp_path.iterdir())
@@ -61,11 +61,11 @@ def test_an_address_is_expected_and_not_a_ticket() -> None:
         SECRET.ticket("AH6LDAUY7KCNH472MBMFHVFEBTVRAZPLXPXTBUKWYKTOABVM4A34", now=time.time())
 
 
-# -- The run to go on with, where several nodes keep theirs in one volume -------------------------------
+# Choosing the run to resume when several nodes share one volume
 
 
 def leave_run(folder: Path, keys: KeyPair) -> RunFolder:
-    """What a node of the secret's swarm leaves that was killed."""
+    """Create the run folder that a killed node of this swarm would leave behind."""
     run = RunFolder.create(EXPERIMENT, folder)
     keep_keys(run, keys)
     write_swarm_file(run.path, first_swarm_file(EXPERIMENT, SECRET.swarm_key, keys, ()))
@@ -81,7 +81,7 @@ def home(under: Path, *, joins: bool, run_dir: Path | None = None) -> Home:
 
 
 def test_each_goes_on_with_a_run_of_its_own_kind(tmp_path: Path) -> None:
-    """The first node is the one that the others dial: none of them may become it, nor it one of them."""
+    """The other nodes dial the first node by its key, so the two roles must not swap folders."""
     first = leave_run(tmp_path / "first", SECRET.first_node)
     other = leave_run(tmp_path / "other", KeyPair.new())
     for joins, own, foreign in ((False, first, other), (True, other, first)):
@@ -93,7 +93,7 @@ def test_each_goes_on_with_a_run_of_its_own_kind(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("joins", [False, True])
 def test_a_finished_run_is_not_begun_again(tmp_path: Path, joins: bool) -> None:
-    """Whatever restarts containers would train the same model for ever."""
+    """A container's restart policy would otherwise repeat the training forever."""
     leave_run(tmp_path / "other", KeyPair.new()).note(result={"outcome": "finished"})
     with pytest.raises(RunIsFinishedError, match="the run of this secret is finished"):
         home(tmp_path, joins=joins)

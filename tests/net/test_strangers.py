@@ -1,4 +1,4 @@
-"""Whoever knows a member's port but has no ticket is not heard."""
+"""Tests that clients that know a member's port but have no valid ticket cannot send it messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived,
 
 
 class Stranger:
-    """A DEALER that follows no rules but ZeroMQ's."""
+    """A raw ZeroMQ DEALER client that need not follow the gossip protocol."""
 
     def __init__(self, at: LoopbackNode, *, curve: bool = True, routing_id: bytes = b"") -> None:
         self.keys = KeyPair.new()
@@ -40,7 +40,7 @@ class Stranger:
         return make_hello(permit, self.keys.public, self.at.key, SPEC, "")
 
     def say(self, *frames: bytes) -> None:
-        with contextlib.suppress(zmq.Again):  # it was turned away already, and would wait for ever for a connection
+        with contextlib.suppress(zmq.Again):  # if already disconnected, a blocking send would hang
             self.socket.send_multipart(frames, zmq.NOBLOCK)
 
     def answer(self) -> bytes:
@@ -115,7 +115,7 @@ def test_a_hello_taken_from_another_is_refused(make_node: MakeNode, make_strange
 
 
 def test_a_routing_id_lets_nobody_send_or_receive_as_another_peer(make_node: MakeNode, make_stranger: Callable) -> None:
-    """Two members claim one routing id: the second is not heard at all, the first keeps what is sent to it."""
+    """If two clients claim the same routing id, the second is ignored and the first still gets its messages."""
     member = make_node()
     victim = make_stranger(member, routing_id=b"twin").enter()
     impostor = make_stranger(member, routing_id=b"twin")

@@ -1,4 +1,4 @@
-"""A ticket survives mail and dictation, or says that it did not."""
+"""Tests that tickets still parse after being mailed or pasted, and that corruption is detected."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_ticket_survives_a_mail_program() -> None:
 
 
 def test_a_ticket_as_it_is_pasted() -> None:
-    """With the command around it, quoted, wrapped, encoded for a mail, or out of a file in UTF-16."""
+    """A ticket may be pasted with its command, quoted, wrapped, mail-encoded, or read from a UTF-16 file."""
     minted = ticket()
     text = minted.text()
     wrapped = textwrap.wrap(text, 60)
@@ -85,7 +85,7 @@ def test_no_text_breaks_the_parser(text: str) -> None:
 
 @given(st.binary(max_size=200))
 def test_no_forged_content_breaks_the_parser(noise: bytes) -> None:
-    """The checksum is no secret: behind it anything may come."""
+    """Anybody can compute the checksum, so a valid checksum does not imply valid content."""
     body = b"\x01" + noise
     raw = body + hashlib.sha256(body).digest()[:4]
     try:

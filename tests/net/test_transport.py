@@ -1,4 +1,4 @@
-"""Links over loopback: what either side hears of the other."""
+"""Tests for ZmqTransport over loopback: links, message delivery, limits and shutdown."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_losing_one_of_two_links_is_not_losing_the_peer(make_node: MakeNode) -> 
 
 
 def test_last_messages_arrive_before_the_hang_up(make_node: MakeNode) -> None:
-    """A goodbye is sent and the link closed at once: the other must still read it, from either side."""
+    """A message sent just before hanging up must arrive, whichever side dialed."""
     for dials in (True, False):
         a, b = make_node(), make_node()
         connect(*((a, b) if dials else (b, a)))
@@ -103,7 +103,7 @@ def test_last_messages_arrive_before_the_hang_up(make_node: MakeNode) -> None:
 
 
 def test_a_restarted_node_replaces_its_old_link(make_node: MakeNode) -> None:
-    """Its old connection may hang for seconds; nobody should send into it meanwhile."""
+    """The old connection may linger for seconds, and messages sent to it would be lost."""
     member, keys = make_node(), KeyPair.new()
     before, after = make_node(keys=keys), make_node(keys=keys)
     connect(before, member)
@@ -144,7 +144,7 @@ while True:
 
 @contextlib.contextmanager
 def peer_process() -> Iterator[tuple[subprocess.Popen, str, bytes]]:
-    """A member in another process: (process, address, key)."""
+    """Run a member in another process, and yield (process, address, key)."""
     here = Path(__file__).parent
     with subprocess.Popen(
         [sys.executable, "-c", PEER],
@@ -159,9 +159,9 @@ def peer_process() -> Iterator[tuple[subprocess.Popen, str, bytes]]:
             process.kill()
 
 
-@pytest.mark.parametrize("blow", ["kill", pytest.param("suspend", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("action", ["kill", pytest.param("suspend", marks=pytest.mark.slow)])
 def test_a_dead_and_a_frozen_peer_are_noticed(make_node: MakeNode, blow: str) -> None:
-    """A dead process closes its sockets; a frozen one keeps them, and only its silence tells."""
+    """A killed process closes its sockets. A suspended one keeps them open, and is detected by missing heartbeats."""
     node = make_node()
     with peer_process() as (process, address, key):
         node.dial(key, address)
@@ -179,7 +179,7 @@ def test_a_peer_that_does_not_read_has_limited_credit(make_node: MakeNode) -> No
         psutil.Process(process.pid).suspend()
         queued = 0
         stuck_since = time.perf_counter()
-        while time.perf_counter() < stuck_since + 0.2:  # full, and nothing moves any more
+        while time.perf_counter() < stuck_since + 0.2:  # until the queue has been full for 0.2 s
             if node.send(key, [b"h", body], "exchange"):
                 queued, stuck_since = queued + 1, time.perf_counter()
             assert queued < 3 * QUEUE_MESSAGES
@@ -254,14 +254,14 @@ def test_closing_leaves_no_thread_no_descriptor_and_takes_less_than_a_second() -
         a.close()
         b.close()
         assert time.perf_counter() - began < TIMEOUT_S
-    # The kernel lists a thread for a moment after it was joined. What an earlier test held may go meanwhile.
+    # The kernel lists a thread briefly after it was joined. Resources of earlier tests may also be freed meanwhile.
     poll_until(lambda: all(now <= then for now, then in zip(held(), before, strict=True)))
     a.close()
-    a.wake()  # a worker that did not hear of it
+    a.wake()  # a worker may still call this after `close`
 
 
 def test_a_detour_gets_a_dial_of_its_own_after_one_that_failed() -> None:
-    """Half of a dial's time is too short for it over a slow connection; a peer that answers directly needs none."""
+    """Over a slow connection, half of the timeout is too short for the detour. Direct dials are still retried."""
     shares, led = [], []
 
     def lead(number: str) -> str:

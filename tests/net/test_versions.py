@@ -1,4 +1,4 @@
-"""Messages grow: this version reads and writes the frames of 0.3.0, and ignores what later versions add."""
+"""Tests wire compatibility: this version reads and writes the frames of 0.3.0, and ignores what later versions add."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ MESSAGES: dict[str, msg.Message] = {
 
 
 class Member:
-    """An engine whose ports only record what they are given."""
+    """An engine with a fake clock, transport and workers, which records its messages and events."""
 
     def __init__(self, **own: Any) -> None:
         self.time = 100.0
@@ -103,7 +103,7 @@ class Member:
         self.engine.on_transport(FramesReceived(peer, frames))
 
     def statuses_listed_to(self, peer: bytes) -> list[list[Any]]:
-        """The fields of each status in the answer to a MembersRequest, as they are on the wire."""
+        """Return the fields of each status in the answer to a MembersRequest, as they are on the wire."""
         self.receive(peer, RECORDED["members request"])
         return [each[4] for each in msgpack.unpackb(self.sent[-1][1][0])[2]]
 
@@ -116,7 +116,7 @@ def test_every_kind_of_0_3_0_is_read_and_written_byte_for_byte() -> None:
 
 
 def test_header_hello_and_welcome_of_0_3_0_are_unchanged() -> None:
-    """It refuses any of them with one byte more."""
+    """Version 0.3.0 refuses these frames if they are even one byte longer."""
     assert wire.encode_header(msg.Header(msg.PayloadKind.ANSWER, 1, 2, 3, 4, 5), SPEC_HASH) == RECORDED["header"]
     permit = security.Permit(b"i" * 8, 2**31, b"p" * 32)
     assert security.make_hello(permit, b"d" * 32, b"l" * 32, b"{}", "a.example:7700") == RECORDED["hello"]
@@ -125,7 +125,10 @@ def test_header_hello_and_welcome_of_0_3_0_are_unchanged() -> None:
 
 
 def test_second_moments_are_a_speed_only_on_links_to_older_loops() -> None:
-    """Both ways, and also in a status that is passed on from an older member to a newer one."""
+    """PyTorch members of 0.3.0 signal Adam's second moments with `speed` = 1.
+
+    This is translated in both directions, and in statuses forwarded from an older member to a newer one.
+    """
     me = Member(has_own_optimizer=True, has_second_moments=True)
     me.link(KEY, msg.NO_GREETING)
     me.link(OTHER, msg.Greeting())
@@ -147,13 +150,14 @@ def test_a_speed_of_one_stays_a_speed_with_the_built_in_trainer() -> None:
 @settings(max_examples=40)
 @given(all_messages)
 def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
-    """At the end of a message, of an update and of a status."""
+    """Extra fields are appended to the message, to each update and to each status."""
     values, later = msgpack.unpackb(wire.encode_message(message)), [7, "text", [b"bytes", 0.5]]
     if getattr(message, "updates", ()):
         for each in values[-1]:
             each[4] += [field.default for field in dataclasses.fields(msg.Status)][len(each[4]) :] + later
             each += later
-    values += [field.default for field in dataclasses.fields(message)][len(values) - 2 :]  # omitted when they end it
+    # trailing defaults were omitted
+    values += [field.default for field in dataclasses.fields(message)][len(values) - 2 :]
     assert wire.decode_message(msgpack.packb([*values, *later])) == message
 
 
@@ -172,7 +176,7 @@ def test_missing_fields_are_still_an_error() -> None:
 
 
 def test_kinds_of_later_versions_are_ignored_and_not_held_against_the_peer() -> None:
-    """A message, a payload and the refusal of such a payload. The log says so once."""
+    """An unknown message, an unknown payload and a refusal of such a payload are logged only once."""
     me = Member()
     me.link(KEY, msg.Greeting())
     me.events.clear()
@@ -194,7 +198,7 @@ def test_an_unknown_kind_is_no_way_around_the_flood_guard() -> None:
 
 
 def test_both_ends_of_a_link_learn_the_others_greeting(make_node: MakeNode) -> None:
-    """With the longest name that there is: a routing id has 255 bytes at most."""
+    """Uses the longest valid name, since the greeting must fit into a 255-byte routing id."""
     longest = "\U0001f98a" * msg.NAME_CHARS_MAX
     dialer, listener = make_node(name=longest), make_node(name="Bert")
     connect(dialer, listener)
@@ -209,7 +213,7 @@ def test_both_ends_of_a_link_learn_the_others_greeting(make_node: MakeNode) -> N
 
 @pytest.mark.parametrize("fields", [[3, "0.4.0", "\x1b[2J"], [3, "\x1b[2J", ""], [-1, "", ""], [3], "text"])
 def test_a_greeting_cannot_write_to_the_terminal(fields: object) -> None:
-    """A dialer with a greeting that cannot be read counts as one without."""
+    """Escape sequences must not reach the terminal. A dialer with an invalid greeting is treated as having none."""
     encoded = msgpack.packb(fields)
     assert security.parse_routing_id(b"gsip" + bytes(8) + encoded) is msg.NO_GREETING
     with pytest.raises(PeerError, match="BAD_WELCOME"):

@@ -1,4 +1,4 @@
-"""Peer bytes become messages or a PeerError, and nothing else."""
+"""Tests that decoding a peer's bytes either returns a message or raises PeerError."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FULL = msg.Update(
 @pytest.mark.slow
 @given(all_messages)
 def test_every_message_comes_back_as_it_was(message: msg.Message) -> None:
-    """Also for the ledger, which the receiver fills from the frame's first bytes and the sender from the message."""
+    """The sender and the receiver must also count the message under the same kind of traffic."""
     frame = wire.encode_message(message)
     assert wire.decode_message(frame) == message
     assert wire.kind_of_frames((frame,)) == wire.kind_of_message(message)
@@ -45,7 +45,7 @@ def _decodes_or_is_refused(frame: bytes) -> None:
 @pytest.mark.slow
 @given(all_messages, st.data())
 def test_damaged_frames_are_refused_by_name(message: msg.Message, data: st.DataObject) -> None:
-    """Cut anywhere, or with any one bit flipped, a frame decodes or raises PeerError: no third way."""
+    """A frame that is truncated or has a flipped bit either decodes or raises PeerError."""
     frame = wire.encode_message(message)
     _decodes_or_is_refused(frame[: data.draw(st.integers(0, len(frame) - 1))])
     bit = data.draw(st.integers(0, 8 * len(frame) - 1))
@@ -69,7 +69,7 @@ _json = st.recursive(
 
 @given(st.lists(_json, max_size=5), st.integers(0, 22))
 def test_well_formed_nonsense_is_refused_by_name(fields: list[object], kind: int) -> None:
-    """Right version, right kind, and then fields of any type: what a hostile program would send."""
+    """A hostile program could send a valid version and kind, followed by fields of any type."""
     _decodes_or_is_refused(msgpack.packb([msg.VERSION, kind, *fields]))
 
 
@@ -83,7 +83,7 @@ def test_nesting_and_sizes_are_bounded_before_parsing() -> None:
 
 
 def test_another_version_is_told_apart_from_damage() -> None:
-    """Two releases that meet should say so, instead of counting decode failures."""
+    """A version mismatch must be reported as such, and not as a decoding failure."""
     values = msgpack.unpackb(wire.encode_message(msg.Ping(1)))
     with pytest.raises(PeerError, match="BAD_VERSION"):
         wire.decode_message(msgpack.packb([msg.VERSION + 1, *values[1:]]))
@@ -91,18 +91,18 @@ def test_another_version_is_told_apart_from_damage() -> None:
 
 @pytest.mark.parametrize("address", ["\x1b[2J", "a\nb", "\u202e1.2.3.4", "x" * 129])
 def test_an_address_is_plain_text(address: str) -> None:
-    """Addresses end up on a terminal: no escape sequence of a peer may."""
+    """Addresses are printed, so a peer must not be able to put escape sequences in them."""
     with pytest.raises(ValueError):
         msg.Update(b"k" * 32, address, 0, msg.State.ALIVE, msg.Status())
 
 
 def test_a_full_ping_is_small() -> None:
-    """Several a second and node: at most 1.2 kB each."""
+    """Each node sends several pings a second, so each must stay below 1.2 kB."""
     assert len(wire.encode_message(msg.Ping(2**32 - 1, (FULL,) * msg.UPDATES_MAX))) < 1_200
 
 
 def test_the_largest_members_reply_fits_a_control_frame() -> None:
-    """With the longest addresses and the largest counts there are."""
+    """The reply uses the longest addresses and the largest counts that are allowed."""
     big = msg.COUNT_MAX
     status = msg.Status(
         big,
@@ -130,7 +130,7 @@ def test_the_largest_members_reply_fits_a_control_frame() -> None:
 
 
 def test_a_header_comes_back_as_it_was() -> None:
-    """34 bytes before every payload."""
+    """Every payload is preceded by a 34-byte header."""
     header = msg.Header(msg.PayloadKind.ANSWER, 7, 2**32 - 1, 10**12, 2**32 - 2, 77)
     frame = wire.encode_header(header, SPEC_HASH)
     assert len(frame) == 34
@@ -153,7 +153,7 @@ def test_headers_of_others_are_refused_by_name() -> None:
 
 
 def test_peeking_at_garbage_never_fails() -> None:
-    """The ledger counts before anybody parses."""
+    """The ledger classifies frames before they are validated."""
     rng = random.Random(1)
     for _ in range(500):
         frames = [rng.randbytes(rng.randint(0, 5)) for _ in range(rng.randint(1, 2))]

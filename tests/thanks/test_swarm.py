@@ -1,4 +1,4 @@
-"""Real nodes thank each other by name, and one comes back from its phrase."""
+"""End-to-end test of `gossip thanks`, including a node whose identity is restored from its recovery phrase."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Start = Callable[..., GossipProcess]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """start(person, *words) runs `gossip *words` as that person, with a configuration folder of their own."""
+    """start(person, *args) runs `gossip *args` as that person, with a configuration folder of their own."""
     processes: list[GossipProcess] = []
 
     def start(person: str, *words: Any, name: str = "") -> GossipProcess:
@@ -39,7 +39,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 @pytest.mark.slow
 def test_those_who_helped_are_thanked(start: Start, tmp_path: Path) -> None:
-    """By the names they chose, while the run goes on and after they have left; also with a key from a phrase."""
+    """Credit appears during the run, remains after members leave, and continues after an identity is restored."""
     spec = tmp_path / "test.toml"
     spec.write_text(spec_text(), encoding="utf-8")
 
@@ -50,7 +50,7 @@ def test_those_who_helped_are_thanked(start: Start, tmp_path: Path) -> None:
         told = CliRunner().invoke(cli, ["thanks", str(folder), "--json"])
         if told.exit_code:
             return {}
-        return {each["key"][:8]: each for each in json.loads(told.stdout.splitlines()[-1])["helpers"]}
+        return {entry["key"][:8]: entry for entry in json.loads(told.stdout.splitlines()[-1])["helpers"]}
 
     def is_thanked(key: str, than: int = 0) -> Callable[[], dict[str, Any] | None]:
         def poll() -> dict[str, Any] | None:
@@ -82,12 +82,12 @@ def test_those_who_helped_are_thanked(start: Start, tmp_path: Path) -> None:
     again = node("Anna", "--join", ticket, name="again")
     assert again.wait_for("started", 60.0)["key"] == keys["anna"]
     again.wait_for("exchange_mixed", 60.0)
-    # Waited for, not asserted: in the first seconds a figure can fall, when an older report gains weight.
+    # Poll instead of asserting: in the first seconds a count can drop, when an older report gains weight.
     since = wait_until(is_thanked(keys["anna"], before["samples"] - 1), 60.0, "her count is kept")["samples"]
-    wait_until(is_thanked(keys["anna"], since), 60.0, "her count goes on")
+    wait_until(is_thanked(keys["anna"], since), 60.0, "her count grows")
     assert wait_until(lambda: helpers(first.run).get(keys["first"]), 60.0, "the owner is thanked")["is_own"]
 
     for each in (again, bert, first):
         each.interrupt()
         assert each.wait(60.0) == 0
-    assert {each["name"] for each in helpers(first.run).values()} & {"Anna", "Bert"}
+    assert {entry["name"] for entry in helpers(first.run).values()} & {"Anna", "Bert"}

@@ -1,4 +1,4 @@
-"""A node remembers who has exchanged with it, and asks them for their names and their reports."""
+"""Tests for Vouching, which records each peer's work and asks peers for their names and contribution reports."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from gossip.protocol.interface.messages import (
 from gossip.protocol.run_state.vouching import ANSWER_EVERY_S, ASK_AFTER, AWAY_S, UNANSWERED_MAX, Vouching
 
 A, B = b"a" * 32, b"b" * 32
-POSSIBLE = 1_000.0  # samples per second
+POSSIBLE = 1_000.0  # the highest plausible training speed, in samples per second
 
 
 def exchange(vouching: Vouching, peer: bytes, times: int, per_s: float = 100.0, since: float = 0.0) -> list[Effect]:
-    """So many exchanges, one a second, while `peer` claims `per_s` samples for each."""
+    """Simulate `times` exchanges, one a second, with a peer that claims `per_s` samples a second."""
     effects: list[Effect] = []
     for second in range(times):
         now = since + second
@@ -28,7 +28,7 @@ def exchange(vouching: Vouching, peer: bytes, times: int, per_s: float = 100.0, 
 
 
 def test_only_growth_that_is_possible_counts() -> None:
-    """What a peer did before we met it, others have seen. What nobody could do, it did not."""
+    """Samples from before the first exchange are not credited, and impossible speeds are capped."""
     vouching = Vouching()
     exchange(vouching, A, 11, since=50.0)
     exchange(vouching, B, 11, per_s=1e12)
@@ -36,7 +36,7 @@ def test_only_growth_that_is_possible_counts() -> None:
 
 
 def test_time_away_is_no_help() -> None:
-    """Nor does a count that has begun anew take anything away."""
+    """A long gap adds no seconds, and a sample counter that restarts subtracts no samples."""
     vouching = Vouching()
     vouching.on_exchanged(A, 100, POSSIBLE, 0.0)
     vouching.on_exchanged(A, 300, POSSIBLE, AWAY_S + 1)
@@ -45,7 +45,7 @@ def test_time_away_is_no_help() -> None:
 
 
 def test_a_peer_is_asked_now_and_then() -> None:
-    """A node older than 0.3.0 logs each question as an error, so it is soon left alone."""
+    """Nodes older than 0.3.0 log each request as an error, so a peer that never answers is soon no longer asked."""
     vouching = Vouching()
     assert exchange(vouching, A, ASK_AFTER - 1) == []
     assert exchange(vouching, A, 1_000, since=9.0) == [Send(A, ThanksRequest())] * UNANSWERED_MAX
@@ -59,7 +59,7 @@ def test_a_peer_is_asked_now_and_then() -> None:
 
 
 def test_no_question_is_too_early_to_be_answered() -> None:
-    """Two that got no answer would be the last: among fast nodes, nobody's report was ever renewed."""
+    """Requests stop after two go unanswered, so fast nodes that asked too early would never get a new report."""
     asking, answering = Vouching(), Vouching("Anna")
     for hundredth in range(10_000):
         now = hundredth / 100
@@ -70,7 +70,7 @@ def test_no_question_is_too_early_to_be_answered() -> None:
 
 
 def test_an_answer_that_was_not_asked_for_changes_nothing() -> None:
-    """Anybody could fill our memory, and give others names."""
+    """Otherwise any peer could fill our memory, and assign names to other members."""
     vouching = Vouching()
     vouching.on_thanks(A, Thanks("Anna", ()))
     exchange(vouching, A, 1)
@@ -79,7 +79,7 @@ def test_an_answer_that_was_not_asked_for_changes_nothing() -> None:
 
 
 def test_those_who_ask_too_often_wait() -> None:
-    """An answer can be ten thousand times as long as the question."""
+    """An answer can be ten thousand times as large as the request."""
     vouching = Vouching("Anna")
     assert vouching.on_request(A, 0.0) == [Vouch(A, Thanks("Anna", ()))]
     assert vouching.on_request(A, 1.0) == [] and vouching.on_request(B, 1.0)
@@ -101,7 +101,7 @@ def test_new_keys_push_nobody_out_who_has_helped() -> None:
 
 
 def test_counts_go_on_after_a_restart() -> None:
-    """What a peer did while we were away is not ours to vouch for."""
+    """Work that a peer did while this node was down is not credited."""
     before, after = Vouching(), Vouching()
     exchange(before, A, 11)
     after.restore(before.notes())

@@ -1,4 +1,4 @@
-"""Who helped is thanked, and who only says so is not."""
+"""Tests that contributors are credited from other members' reports, and that false claims earn nothing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HUGE = 2**50
 
 
 def report(name: str = "", **seen: tuple[int, int]) -> Thanks:
-    """seen: (exchanges, samples) of each member, by its first letter."""
+    """Build a report. Each keyword is the first letter of a member's key, with (exchanges, samples) as its value."""
     helpers = ((letter.encode() * 32, "", exchanges, samples, 60) for letter, (exchanges, samples) in seen.items())
     return Thanks(name, tuple(helpers))
 
@@ -48,7 +48,7 @@ HEALTHY = {
 
 
 def test_members_count_by_what_others_say() -> None:
-    """Cleo has left without sending a report: the others remember her."""
+    """Cleo left without sending a report, but appears in the reports of the others."""
     found = who_helped([record(HEALTHY)])
     assert [(each.key, each.name, each.work.samples) for each in found] == [
         (ANNA, "Anna", 900),
@@ -60,7 +60,7 @@ def test_members_count_by_what_others_say() -> None:
 
 
 def test_new_keys_that_praise_each_other_get_nothing() -> None:
-    """Ten of them, each after two exchanges with us: the work that we saw them do is all that counts."""
+    """Ten new keys report huge numbers for each other. Only the work that our node observed counts."""
     ring = {bytes([number]) * 32: number for number in range(10)}
     praise = Thanks("", tuple((key, "", HUGE, HUGE, HUGE) for key in (*ring, FRIEND)))
     met = replace(HEALTHY[OWN], helpers=(*HEALTHY[OWN].helpers, *((key, "", 2, 7, 1) for key in ring)))
@@ -70,7 +70,7 @@ def test_new_keys_that_praise_each_other_get_nothing() -> None:
 
 
 def test_a_liar_of_long_standing_helps_no_friend() -> None:
-    """Nor itself, nor does it take anything from those whom others praise too."""
+    """The liar can neither raise its own or a friend's credit, nor lower credit that others confirm."""
     own = replace(HEALTHY[OWN], helpers=(*HEALTHY[OWN].helpers, (LIAR, "", 100, 300, 60)))
     lies = report(l=(HUGE, HUGE), f=(HUGE, HUGE), b=(HUGE, HUGE), a=(0, 0))
     found = samples(record(HEALTHY | {OWN: own, LIAR: lies}))
@@ -87,12 +87,12 @@ def test_a_changed_or_borrowed_report_does_not_count() -> None:
 
 
 def test_named_work_earns_nothing() -> None:
-    """Neither does that member's report."""
+    """The audit overrides what the other members report about Anna."""
     assert ANNA not in samples(record(HEALTHY), unsound=(ANNA,))
 
 
 def test_nodes_of_one_folder_speak_for_each_other() -> None:
-    """As those of `gossip train`: they are all ours, and nobody else was there."""
+    """This is the case of `gossip train`, where all nodes are local."""
     first = record({OWN: report(a=(50, 900)), ANNA: report(o=(50, 1))})
     second = record({ANNA: report(o=(49, 800)), OWN: report(a=(50, 1))}, own=ANNA)
     assert samples(first, second) == {ANNA: 900, OWN: 800}
@@ -120,7 +120,7 @@ def run(tmp_path: Path) -> RunFolder:
 
 
 def test_the_page_shows_no_markup_of_others(run: RunFolder, tmp_path: Path) -> None:
-    """A name is a stranger's text, and the page may go to a website."""
+    """Names are untrusted text, and the page may be published."""
     page = tmp_path / "THANKS.md"
     found = CliRunner().invoke(cli, ["thanks", str(run.path), "--json", "--out", str(page)], catch_exceptions=False)
     helpers = json.loads(found.output.splitlines()[-1])["helpers"]
@@ -131,7 +131,7 @@ def test_the_page_shows_no_markup_of_others(run: RunFolder, tmp_path: Path) -> N
 
 
 def test_an_audit_is_remembered(run: RunFolder) -> None:
-    """What `gossip audit` finds on this machine counts in its folder, whatever others say."""
+    """Verdicts of `gossip audit` in the run folder take precedence over members' reports."""
     verdicts = {ANNA: "unsound", CLEO: "sound", BERT: "unclear"}
     note_audits(run.path, [{"key": key.hex(), "verdict": said, "samples": 5_000} for key, said in verdicts.items()])
     found = CliRunner().invoke(cli, ["thanks", str(run.path)], catch_exceptions=False).output
@@ -139,8 +139,11 @@ def test_an_audit_is_remembered(run: RunFolder) -> None:
 
 
 def test_bad_folders_are_named(run: RunFolder) -> None:
-    """One error, with the file and what to do."""
+    """The error says whether the file is missing or unreadable."""
     for content, why in (("{", "cannot be read"), (None, "no thanks.json there")):
-        (run.path / NAME).write_text(content) if content else (run.path / NAME).unlink()
+        if content:
+            (run.path / NAME).write_text(content)
+        else:
+            (run.path / NAME).unlink()
         found = CliRunner().invoke(cli, ["thanks", str(run.path)])
         assert isinstance(found.exception, SpecError) and why in str(found.exception)
