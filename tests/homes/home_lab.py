@@ -40,21 +40,19 @@ class Commands:
         self.spec = folder / "test.toml"  # an endless experiment whose nodes sleep most of the time
         self.spec.write_text(spec_text(data_shards=4, train_steps_per_s=20, train_warmup=0.0), encoding="utf-8")
 
-    def start(self, host: Host, *words: str | Path, name: str = "", program: tuple[str, ...] = ()) -> GossipProcess:
-        """Start `gossip` with `words` on `host`.
+    def start(self, host: Host, *args: str | Path, name: str = "", program: tuple[str, ...] = ()) -> GossipProcess:
+        """Start `gossip` with `args` on `host`.
 
         If `program` is set, it runs instead, with gossip's command line as its arguments.
         """
         folder = self._folder / host.name
         folder.mkdir(exist_ok=True)
-        variables = NO_PROXIES | {"XDG_CONFIG_HOME": str(folder), "XDG_STATE_HOME": str(folder)}
-        name, prefix = name or f"{words[0]}{len(self.processes)}", (*host.prefix, *program)
-        self.processes.append(
-            GossipProcess(*words, cwd=folder, name=name, prefix=prefix, forks=self._forks, **variables)
-        )
+        env = NO_PROXIES | {"XDG_CONFIG_HOME": str(folder), "XDG_STATE_HOME": str(folder)}
+        name, prefix = name or f"{args[0]}{len(self.processes)}", (*host.prefix, *program)
+        self.processes.append(GossipProcess(*args, cwd=folder, name=name, prefix=prefix, forks=self._forks, **env))
         return self.processes[-1]
 
-    def found(self, host: Host, *options: str) -> GossipProcess:
+    def start_founder(self, host: Host, *options: str) -> GossipProcess:
         """Start the first node of a new swarm."""
         return self.start(host, "node", self.spec, "--run-dir", "first", "--name", "first", *options, name="first")
 
@@ -92,14 +90,14 @@ def assert_trains_soon(joiner: GossipProcess, peer: GossipProcess) -> None:
     assert seconds <= patient(FIRST_EXCHANGE_S)
 
 
-def assert_go_on_without(gone: GossipProcess, *pairs: tuple[GossipProcess, GossipProcess]) -> None:
-    """Kill `gone`, and assert that each pair still exchanges after all messages in flight have arrived."""
-    gone.close()
+def assert_exchanges_survive_kill(victim: GossipProcess, *pairs: tuple[GossipProcess, GossipProcess]) -> None:
+    """Kill `victim`, and assert that each pair still exchanges after all messages in flight have arrived."""
+    victim.close()
     after = time.time() + 2.0
     for node, peer in pairs:
         wait_for_exchange(node, peer, after)
 
 
-def said(process: GossipProcess) -> str:
+def output_text(process: GossipProcess) -> str:
     """Return the process's stdout and stderr, joined into one line."""
     return " ".join((process.out.read_text() + process.err.read_text()).split())

@@ -36,7 +36,7 @@ ROUTERS = {
 }
 MAPPING_PROTOCOLS = ("pcp", "nat-pmp", "upnp")
 NO_PROXIES = {name: "" for name in os.environ if name.lower().endswith("_proxy")}  # variables for commands in the lab
-START_S = 60.0  # for a daemon to be ready, on a busy machine too
+START_TIMEOUT_S = 60.0  # for a daemon to be ready, on a busy machine too
 _LAN = "192.168.1"  # the same in every home
 # a request's first byte; miniupnpd has one switch and one port for both protocols
 _VERSION_BYTES = {"nat-pmp": 0, "pcp": 2}
@@ -107,9 +107,9 @@ class Host:
         """The command prefix that runs a program on this host."""
         return ("ip", "netns", "exec", self.name)
 
-    def run(self, *words: str, stdin: str = "") -> str:
+    def run(self, *args: str, stdin: str = "") -> str:
         """Run a command on this host and return its stdout. Raises RuntimeError if it fails."""
-        return _output(*self.prefix, *words, stdin=stdin)
+        return _output(*self.prefix, *args, stdin=stdin)
 
     def configure(self, *commands: str) -> None:
         """Run these `ip` subcommands on this host."""
@@ -131,8 +131,8 @@ class Home:
 
     def requests(self) -> int:
         """Count the TCP and UDP packets from the LAN to the router itself, or to a multicast or broadcast address."""
-        listed = json.loads(self.router.run("nft", "--json", "list", "counter", "inet", "router", "requests"))
-        return next(item["counter"]["packets"] for item in listed["nftables"] if "counter" in item)
+        listing = json.loads(self.router.run("nft", "--json", "list", "counter", "inet", "router", "requests"))
+        return next(item["counter"]["packets"] for item in listing["nftables"] if "counter" in item)
 
 
 class Internet:
@@ -177,9 +177,9 @@ class Internet:
         lan4, lan6 = _networks(ip, f"{_LAN}.", f"3000:{number}:1::")
         router = edge = self._attach(f"edge{number}", number, ip, forwards=True)
         if kind.startswith("double"):
-            between = _networks(ip, "100.64.0.", f"3000:{number}:2::")
-            router = self._host(f"router{number}", *_addresses(between, 2), forwards=True)
-            _cable(router, edge, "lan", between)
+            provider_networks = _networks(ip, "100.64.0.", f"3000:{number}:2::")
+            router = self._host(f"router{number}", *_addresses(provider_networks, 2), forwards=True)
+            _connect_point_to_point(router, edge, "lan", provider_networks)
             _set_rules(edge, "masquerade", MAPPING_PROTOCOLS)
             if lan6:
                 edge.configure(f"route add {lan6}/64 via {router.ip6}")
@@ -188,7 +188,7 @@ class Internet:
         router.configure("link add lan type bridge mcast_snooping 0", *_bring_up("lan", (lan4, lan6), 1))
         hosts = [self._host(f"home{number}m{n}", *_addresses((lan4, lan6), 10 + n)) for n in range(machines)]
         for index, host in enumerate(hosts):
-            _plug(host, router, f"port{index}", (lan4, lan6), 10 + index)
+            _connect_to_gateway(host, router, f"port{index}", (lan4, lan6), 10 + index)
             router.configure(f"link set port{index} master lan up")
         _set_rules(router, kind, protocols)
         if kind.endswith("upnp"):
@@ -210,7 +210,7 @@ class Internet:
         """Create a host with public addresses, and connect it to the core router."""
         networks, port = _networks(ip, f"11.0.{number}.", f"3000:{number}::"), f"line{number}"
         host = self._host(role, *_addresses(networks, 2), forwards=forwards)
-        _cable(host, self._core, port, networks)
+        _connect_point_to_point(host, self._core, port, networks)
         if self._is_delayed:
             for version in ip:
                 self._core.run("ip", f"-{version}", "rule", "add", "iif", port, "table", "100")
@@ -220,8 +220,8 @@ class Internet:
         core = self._core
         core.configure("tuntap add slow mode tun", "link set slow txqueuelen 10000 up")
         core.configure("route add 0.0.0.0/0 dev slow table 100", "route add ::/0 dev slow table 100")
-        line = (*DELAY_LINE, "slow", str(delay_s))
-        self._start(core, line, lambda: "NO-CARRIER" not in core.run("ip", "link", "show", "slow"))
+        command = (*DELAY_LINE, "slow", str(delay_s))
+        self._start(core, command, lambda: "NO-CARRIER" not in core.run("ip", "link", "show", "slow"))
 
     def _start_miniupnpd(self, router: Host, protocols: Collection[str]) -> None:
         program = shutil.which("miniupnpd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
@@ -240,7 +240,7 @@ class Internet:
         with log.open("wb") as file:
             daemon = subprocess.Popen([*host.prefix, *command], stdin=subprocess.DEVNULL, stdout=file, stderr=file)
         self._daemons.append(daemon)
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while not is_ready():
             if daemon.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"{' '.join(command)} did not start: {log.read_text('utf-8')[-1000:]}")
@@ -280,19 +280,19 @@ def internet(round_trip_s: float = 0.04) -> Iterator[Internet]:
 
 
 def _output(*command: str, stdin: str = "") -> str:
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip()}")
-    return done.stdout
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        raise RuntimeError(f"{' '.join(command)}: {result.stderr.strip()}")
+    return result.stdout
 
 
-def _networks(ip: Collection[int], start4: str, start6: str) -> tuple[str, str]:
+def _networks(ip: Collection[int], prefix4: str, prefix6: str) -> tuple[str, str]:
     """Return the IPv4 and the IPv6 address prefix of a network; "" for a version that is not in `ip`."""
-    return start4 if 4 in ip else "", start6 if 6 in ip else ""
+    return prefix4 if 4 in ip else "", prefix6 if 6 in ip else ""
 
 
 def _addresses(networks: tuple[str, str], number: int) -> list[str]:
-    return [start and f"{start}{number}" for start in networks]
+    return [prefix and f"{prefix}{number}" for prefix in networks]
 
 
 def _bring_up(device: str, networks: tuple[str, str], number: int) -> list[str]:
@@ -301,7 +301,7 @@ def _bring_up(device: str, networks: tuple[str, str], number: int) -> list[str]:
     return [*(f"address add {ip}/{bits} dev {device}" for ip, bits in addresses if ip), f"link set {device} up"]
 
 
-def _plug(host: Host, gateway: Host, port: str, networks: tuple[str, str], number: int) -> None:
+def _connect_to_gateway(host: Host, gateway: Host, port: str, networks: tuple[str, str], number: int) -> None:
     """Connect the host's device `wan` to a new device of its gateway, whose addresses have the number 1."""
     host.configure(
         f"link add wan type veth peer name {port} netns {gateway.name}",
@@ -310,9 +310,9 @@ def _plug(host: Host, gateway: Host, port: str, networks: tuple[str, str], numbe
     )
 
 
-def _cable(host: Host, gateway: Host, port: str, networks: tuple[str, str]) -> None:
+def _connect_point_to_point(host: Host, gateway: Host, port: str, networks: tuple[str, str]) -> None:
     """Connect a host and its gateway by a point-to-point network."""
-    _plug(host, gateway, port, networks, 2)
+    _connect_to_gateway(host, gateway, port, networks, 2)
     gateway.configure(*_bring_up(port, networks, 1))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
-from home_lab import Commands, assert_go_on_without, routes, wait_for_exchange
+from home_lab import Commands, assert_exchanges_survive_kill, routes, wait_for_exchange
 from homelab import Internet
 
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
@@ -14,12 +14,12 @@ pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 def test_homes_link_directly_and_outlive_the_reachable_node(net: Internet, gossip: Commands) -> None:
     """Hole punching fails for the router with random ports, so that node keeps its link to the public node."""
     homes = {kind: net.home(kind) for kind in ("masquerade", "rst", "double", "random")}
-    first = gossip.found(net.public_host())
+    first = gossip.start_founder(net.public_host())
     *nodes, unpunchable = [gossip.join(home.machines[0], first.ticket(), kind) for kind, home in homes.items()]
     pairs = list(itertools.combinations(nodes, 2))
     for node, peer in pairs:
         wait_for_exchange(node, peer)
         assert routes(node, peer) == {"punched"}
     wait_for_exchange(unpunchable, first)
-    assert_go_on_without(first, *pairs)
+    assert_exchanges_survive_kill(first, *pairs)
     assert [home.requests() for home in homes.values()] == [0] * len(homes)

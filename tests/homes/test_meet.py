@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from home_lab import Commands, assert_go_on_without, assert_trains_soon, routes, said, wait_for_exchange
+from home_lab import Commands, assert_exchanges_survive_kill, assert_trains_soon, output_text, routes, wait_for_exchange
 from homelab import Internet
 
 pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
@@ -17,59 +17,59 @@ pytestmark = [pytest.mark.root, pytest.mark.xdist_group("homes")]
 def test_two_homes_link_directly_and_outlive_the_meeting_point(
     net: Internet, gossip: Commands, kind: str, ip: int
 ) -> None:
-    ours, theirs = net.home(kind, ip=[ip]), net.home(kind, ip=[ip])
+    founder_home, joiner_home = net.home(kind, ip=[ip]), net.home(kind, ip=[ip])
     point, address = gossip.meet(net.public_host([ip]))
-    first = gossip.found(ours.machines[0], "--meet", address)
-    joiner = gossip.join(theirs.machines[0], first.ticket())
+    first = gossip.start_founder(founder_home.machines[0], "--meet", address)
+    joiner = gossip.join(joiner_home.machines[0], first.ticket())
     assert_trains_soon(joiner, first)
     assert routes(joiner, first) == routes(first, joiner) == {"punched"}
-    assert_go_on_without(point, (joiner, first))
-    assert (ours.requests(), theirs.requests()) == (0, 0)
-    assert ".invalid" not in said(first) + said(joiner)
+    assert_exchanges_survive_kill(point, (joiner, first))
+    assert (founder_home.requests(), joiner_home.requests()) == (0, 0)
+    assert ".invalid" not in output_text(first) + output_text(joiner)
 
 
 def test_two_homes_with_random_ports_are_relayed(net: Internet, gossip: Commands) -> None:
     _, address = gossip.meet(net.public_host())
-    first = gossip.found(net.home("random").machines[0], "--meet", address)
+    first = gossip.start_founder(net.home("random").machines[0], "--meet", address)
     joiner = gossip.join(net.home("random").machines[0], first.ticket())
     assert_trains_soon(joiner, first)
     assert routes(joiner, first) == routes(first, joiner) == {"relayed"}
     joiner.wait_for("status", when=lambda event: event["relayed_links"] == event["links"] == 1)
     status = gossip.start(net.home("masquerade").machines[0], "status", first.ticket())
     assert status.wait(40.0) == 0
-    assert "relayed" in said(status)
+    assert "relayed" in output_text(status)
 
 
 def test_three_homes_outlive_the_meeting_point_and_the_first_node(net: Internet, gossip: Commands) -> None:
     """The third node joins with a ticket from the second, which was started without --meet."""
     point, address = gossip.meet(net.public_host())
-    first = gossip.found(net.home("masquerade").machines[0], "--meet", address)
+    first = gossip.start_founder(net.home("masquerade").machines[0], "--meet", address)
     second = gossip.join(net.home("rst").machines[0], first.ticket(), "second")
     assert_trains_soon(second, first)
     third = gossip.join(net.home("double").machines[0], second.ticket(), "third")
     assert_trains_soon(third, second)
     point.close()
-    assert_go_on_without(first, (third, second))
+    assert_exchanges_survive_kill(first, (third, second))
 
 
-def test_status_and_an_owners_command_from_another_home(net: Internet, gossip: Commands) -> None:
+def test_status_and_stop_work_from_another_home(net: Internet, gossip: Commands) -> None:
     """The owner has access to the first node's run folder from the other home."""
     _, address = gossip.meet(net.public_host())
-    first = gossip.found(net.home("masquerade").machines[0], "--meet", address)
+    first = gossip.start_founder(net.home("masquerade").machines[0], "--meet", address)
     joiner = gossip.join(net.home("rst").machines[0], first.ticket())
     assert_trains_soon(joiner, first)
-    (elsewhere,) = net.home("masquerade").machines
-    report = gossip.start(elsewhere, "status", first.ticket(), "--json").result(40.0)
+    (owner_machine,) = net.home("masquerade").machines
+    report = gossip.start(owner_machine, "status", first.ticket(), "--json").result(40.0)
     assert report["when"] == "now" and {node["key"][:8] for node in report["nodes"]} == {first.key(), joiner.key()}
-    told = gossip.start(elsewhere, "stop", "--run", first.run, "--yes", "--json").result(40.0)
-    assert (told["members"], told["missing"]) == (2, [])
+    result = gossip.start(owner_machine, "stop", "--run", first.run, "--yes", "--json").result(40.0)
+    assert (result["members"], result["missing"]) == (2, [])
     for node in (first, joiner):
         assert node.wait(40.0) == 0
         assert node.wait_for("finished")["why"] == "stopped by the owner"
 
 
 @pytest.mark.skipif(importlib.util.find_spec("torch") is None, reason="needs PyTorch")
-def test_pytorch_members_in_two_homes_exchange_and_take_their_mean(net: Internet, gossip: Commands) -> None:
+def test_pytorch_members_in_two_homes_exchange_and_average(net: Internet, gossip: Commands) -> None:
     member = (sys.executable, str(Path(__file__).with_name("torch_member.py")))
     _, address = gossip.meet(net.public_host())
     first = gossip.start(net.home("masquerade").machines[0], "meet", address, name="meet", program=member)

@@ -48,7 +48,7 @@ def mapper(machine: Host) -> Iterator[Iterator[str]]:
 
 
 @pytest.mark.parametrize("protocol", ["PCP", "NAT-PMP", "UPnP"])
-def test_flatmates_get_a_port_each_until_they_leave(net: Internet, protocol: str) -> None:
+def test_two_machines_on_one_lan_get_separate_ports(net: Internet, protocol: str) -> None:
     """Both machines ask for port 7700. The first learns of the router's new address when it renews its mapping."""
     home, caller = net.home("upnp", machines=2, protocols=[protocol.lower()]), net.public_host()
     for other, version in (("PCP", 2), ("NAT-PMP", 0)):
@@ -74,7 +74,7 @@ def test_flatmates_get_a_port_each_until_they_leave(net: Internet, protocol: str
     assert home.mapped_ports() == []
 
 
-def test_double_nat_is_named(net: Internet) -> None:
+def test_double_nat_is_reported(net: Internet) -> None:
     home = net.home("double-upnp")
     with mapper(home.machines[0]) as lines:
         assert "(double NAT); use a meeting point (--meet" in next(lines)

@@ -46,10 +46,10 @@ def net() -> Iterator[Internet]:
 
 @pytest.fixture(scope="module")
 def server(net: Internet) -> Host:
-    return serving(net.public_host(ip=(4, 6)))
+    return start_server(net.public_host(ip=(4, 6)))
 
 
-def serving(host: Host) -> Host:
+def start_server(host: Host) -> Host:
     """Start a server on port 7000 of `host` that replies with each client's address. Return `host`."""
     host.run("sh", "-c", '{ "$0" -c "$1" 2>&1 & } | head -n 1', sys.executable, SERVER)
     return host
@@ -64,12 +64,12 @@ def call(caller: Host, ip: str, timeout_s: float = 30.0, source_port: int = 0) -
 
 
 @pytest.mark.parametrize("kind", ["masquerade", "rst", "double", "random"])
-def test_a_router_lets_connections_out_and_none_in(net: Internet, server: Host, kind: str) -> None:
+def test_router_allows_outgoing_and_blocks_incoming_connections(net: Internet, server: Host, kind: str) -> None:
     home = net.home(kind, ip=(4, 6))
-    machine = serving(home.machines[0])
-    seen = [call(machine, server.ip, source_port=port) for port in (5000, 5001)]
-    assert all(address.startswith(f"{home.outside} ") for address in seen)
-    assert (seen == [f"{home.outside} 5000", f"{home.outside} 5001"]) == (kind != "random")
+    machine = start_server(home.machines[0])
+    observed_addresses = [call(machine, server.ip, source_port=port) for port in (5000, 5001)]
+    assert all(address.startswith(f"{home.outside} ") for address in observed_addresses)
+    assert (observed_addresses == [f"{home.outside} 5000", f"{home.outside} 5001"]) == (kind != "random")
     assert call(machine, server.ip6, source_port=5002) == f"{machine.ip6} 5002"
     timeout_s, error = (30.0, "ConnectionRefusedError") if kind == "rst" else (0.3, "TimeoutError")
     assert [call(server, ip, timeout_s) for ip in (home.outside, machine.ip6)] == [error, error]
@@ -79,7 +79,7 @@ def test_a_router_lets_connections_out_and_none_in(net: Internet, server: Host, 
 def test_a_mapped_port_is_open_and_the_request_is_counted(net: Internet, server: Host) -> None:
     home = net.home("upnp", protocols=["nat-pmp"])
     assert (home.mapped_ports(), home.requests()) == ([], 0)
-    serving(home.machines[0]).run(sys.executable, "-c", MAP)
+    start_server(home.machines[0]).run(sys.executable, "-c", MAP)
     assert (home.mapped_ports(), home.requests()) == ([7000], 1)
     assert call(server, home.outside).startswith(f"{server.ip} ")
 

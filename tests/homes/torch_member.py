@@ -13,14 +13,14 @@ import torch
 import gossip.torch as gossip
 
 
-def main(verb: str, where: str) -> None:
+def main(mode: str, address_or_ticket: str) -> None:
     torch.manual_seed(0)
     model = torch.nn.Linear(64, 64)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    entry = {"meet": where, "steps": 10**9} if verb == "meet" else {"ticket": where}
-    with gossip.join(model, optimizer, folder=verb, **entry) as swarm:
+    join_options = {"meet": address_or_ticket, "steps": 10**9} if mode == "meet" else {"ticket": address_or_ticket}
+    with gossip.join(model, optimizer, folder=mode, **join_options) as swarm:
         print("ticket", swarm.ticket, flush=True)
-        wants_mean = verb == "join"
+        wants_mean = mode == "join"
         while True:
             model(torch.randn(8, 64)).square().mean().backward()
             optimizer.step()
@@ -28,8 +28,8 @@ def main(verb: str, where: str) -> None:
             time.sleep(0.05)
             if wants_mean and swarm.members == 2:
                 wants_mean = False
-                with swarm.mean(within_s=60) as models:
-                    print("models", models, flush=True)
+                with swarm.mean(within_s=60) as model_count:
+                    print("models", model_count, flush=True)
 
 
 if __name__ == "__main__":

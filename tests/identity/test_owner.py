@@ -29,39 +29,39 @@ from gossip.runs import RunFolder
 from gossip.spec import load
 
 KEY = OwnerKey(b"o" * 32)
-HERE = SwarmName(b"the spec", b"swarm id")
+SWARM = SwarmName(b"the spec", b"swarm id")
 texts = st.text(st.characters(min_codepoint=32, max_codepoint=126), max_size=12)
 
 
-def test_what_the_owner_signed_is_the_owners() -> None:
-    command = KEY.command(HERE, 7, "set lr", "0.01")
-    assert verifier(KEY.public, HERE)(command)
+def test_verifier_accepts_signed_and_rejects_altered_commands() -> None:
+    command = KEY.command(SWARM, 7, "set lr", "0.01")
+    assert verifier(KEY.public, SWARM)(command)
     for forged in (
         replace(command, sequence=8),
         replace(command, value="0.02"),
         replace(command, name="set l", value="r0.01"),
         replace(command, signature=bytes(64)),
     ):
-        assert not verifier(KEY.public, HERE)(forged)
+        assert not verifier(KEY.public, SWARM)(forged)
 
 
-def test_a_command_is_for_one_swarm_only() -> None:
+def test_command_is_valid_for_one_swarm_only() -> None:
     """A command is rejected for another experiment, for another run of the same experiment, and from another owner."""
-    is_ours = verifier(KEY.public, HERE)
-    assert not is_ours(KEY.command(replace(HERE, spec_hash=b"another."), 1, "stop"))
-    assert not is_ours(KEY.command(replace(HERE, swarm_id=b"another."), 1, "stop"))
-    assert not is_ours(OwnerKey.new().command(HERE, 1, "stop"))
-    assert not verifier("", HERE)(KEY.command(HERE, 1, "stop")), "a swarm without an owner"
+    verify = verifier(KEY.public, SWARM)
+    assert not verify(KEY.command(replace(SWARM, spec_hash=b"another."), 1, "stop"))
+    assert not verify(KEY.command(replace(SWARM, swarm_id=b"another."), 1, "stop"))
+    assert not verify(OwnerKey.new().command(SWARM, 1, "stop"))
+    assert not verifier("", SWARM)(KEY.command(SWARM, 1, "stop")), "a swarm without an owner"
 
 
 @given(st.tuples(st.integers(1, 9), texts, texts), st.tuples(st.integers(1, 9), texts, texts))
-def test_no_two_commands_have_the_same_bytes(one: tuple[int, str, str], other: tuple[int, str, str]) -> None:
+def test_no_two_commands_have_the_same_bytes(first: tuple[int, str, str], second: tuple[int, str, str]) -> None:
     """Otherwise one signature would be valid for both commands."""
-    assert (signed_bytes(HERE, *one) == signed_bytes(HERE, *other)) == (one == other)
+    assert (signed_bytes(SWARM, *first) == signed_bytes(SWARM, *second)) == (first == second)
 
 
 @pytest.mark.posix("chmod")
-def test_a_key_file_is_private_and_made_once(tmp_path: Path) -> None:
+def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "owner.key"
     KEY.save(path)
     assert is_private(path)
@@ -73,7 +73,7 @@ def test_a_key_file_is_private_and_made_once(tmp_path: Path) -> None:
         load_owner_key(path)
 
 
-def test_what_is_no_owner_key_says_so(tmp_path: Path) -> None:
+def test_invalid_or_missing_key_file_raises(tmp_path: Path) -> None:
     path = tmp_path / "node.key"
     path.write_text("gossip secret key 1: " + "00" * 32)
     path.chmod(0o600)
@@ -86,69 +86,69 @@ def test_what_is_no_owner_key_says_so(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def stop_it(tmp_path: Path) -> Iterator[list[str]]:
+def stop_args(tmp_path: Path) -> Iterator[list[str]]:
     """Yield the arguments of `gossip stop --run`, with a ticket for a local port at which nothing listens."""
     KEY.save(tmp_path / "owner.key")
-    with socket.socket() as held:
-        held.bind(("127.0.0.1", 0))
-        ticket = mint(b"s" * 32, [(f"127.0.0.1:{held.getsockname()[1]}", b"k" * 32)], now=time.time()).text()
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        ticket = mint(b"s" * 32, [(f"127.0.0.1:{sock.getsockname()[1]}", b"k" * 32)], now=time.time()).text()
         yield ["stop", "--run", ticket, "--owner-key", str(tmp_path / "owner.key")]
 
 
-def typed(answer: str, words: list[str], stdout: int | None = None) -> tuple[str, int]:
+def run_in_terminal(answer: str, args: list[str], stdout: int | None = None) -> tuple[str, int]:
     """Run `gossip` in a pseudo-terminal, type `answer`, and return the terminal's output and the exit status.
 
     `stdout` redirects the standard output, as a pipe to `tee` would.
     """
     pty = pytest.importorskip("pty", reason="needs POSIX")
-    ours, theirs = pty.openpty()
-    os.write(ours, answer.encode())
+    master_fd, terminal_fd = pty.openpty()
+    os.write(master_fd, answer.encode())
     process = subprocess.Popen(
-        [sys.executable, "-m", "gossip", *words],
-        stdin=theirs,
-        stdout=theirs if stdout is None else stdout,
-        stderr=theirs,
+        [sys.executable, "-m", "gossip", *args],
+        stdin=terminal_fd,
+        stdout=terminal_fd if stdout is None else stdout,
+        stderr=terminal_fd,
     )
-    os.close(theirs)
+    os.close(terminal_fd)
     text = b""
     with contextlib.suppress(OSError):  # raised once the process has closed the terminal
-        while more := os.read(ours, 4096):
-            text += more
-    os.close(ours)
+        while data := os.read(master_fd, 4096):
+            text += data
+    os.close(master_fd)
     return text.decode(), process.wait()
 
 
 @pytest.mark.slow
-def test_a_whole_swarm_is_stopped_after_a_question(stop_it: list[str]) -> None:
+def test_stop_run_asks_for_confirmation(stop_args: list[str]) -> None:
     """`gossip stop RUN` ends one node and `gossip stop --run RUN` everybody's run: the two are easily confused."""
     for answer in ("\n", "n\n"):
-        text, status = typed(answer, stop_it)
+        text, status = run_in_terminal(answer, stop_args)
         assert "End the run on every node of the swarm, for good? [y/N]" in text and "Aborted" in text
         assert status == 1 and "gossip:" not in text, "a declined command must not be sent"
-    text, status = typed("n\n", stop_it, stdout=subprocess.DEVNULL)
+    text, status = run_in_terminal("n\n", stop_args, stdout=subprocess.DEVNULL)
     assert "for good? [y/N]" in text and status == 1, "the prompt must appear even if stdout is redirected"
-    text, _ = typed("y\n", stop_it)
+    text, _ = run_in_terminal("y\n", stop_args)
     assert "for good?" in text and "gossip: no member answers" in text
 
 
-def test_a_script_is_not_asked(stop_it: list[str]) -> None:
+def test_stop_run_skips_prompt_with_yes_or_without_terminal(stop_args: list[str]) -> None:
     """A script cannot answer a prompt, and --yes confirms in advance."""
-    text, _ = typed("", [*stop_it, "--yes"])
+    text, _ = run_in_terminal("", [*stop_args, "--yes"])
     assert "for good?" not in text and "gossip: no member answers" in text
-    piped = CliRunner().invoke(cli, stop_it)
-    assert "for good?" not in piped.output and "no member answers" in str(piped.exception)
+    result = CliRunner().invoke(cli, stop_args)
+    assert "for good?" not in result.output and "no member answers" in str(result.exception)
 
 
-def test_a_run_that_is_over_says_so(tmp_path: Path) -> None:
+def test_connecting_to_finished_run_reports_it_is_over(tmp_path: Path) -> None:
     """The error must not suggest a port or firewall problem when the nodes have simply finished."""
     run = RunFolder.create(load("mnist-mlp"), tmp_path / "run")
     with socket.socket() as closed:  # nobody listens there afterwards
         closed.bind(("127.0.0.1", 0))
         endpoint = f"127.0.0.1:{closed.getsockname()[1]}", bytes(32)
-    found = FoundSwarm(mint_permit(bytes(32), valid_for_s=60.0, now=time.time()), (endpoint,), run)
+    swarm = FoundSwarm(mint_permit(bytes(32), valid_for_s=60.0, now=time.time()), (endpoint,), run)
     run.note(result={"outcome": "left"})
     with pytest.raises(NetworkError, match="is that node running"):
-        client_of(found)
+        client_of(swarm)
     run.note(result={"outcome": "finished"})
     with pytest.raises(NetworkError, match="this run is over, so there is no node to contact"):
-        client_of(found)
+        client_of(swarm)

@@ -16,7 +16,7 @@ from gossip.live.node_folder import NewKeys, NodeOptions
 from gossip.platforms.files import is_private
 from gossip.runs import RunFolder
 
-ONE, OTHER = b"swarm--1", b"swarm--2"
+SWARM_A, SWARM_B = b"swarm--1", b"swarm--2"
 
 
 @pytest.fixture(autouse=True)
@@ -25,25 +25,25 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_lost_disk_brings_the_same_key_back() -> None:
+def test_restored_identity_recovers_node_key() -> None:
     """The key differs between swarms, so that a user cannot be tracked from run to run."""
     person = Person.new()
     person.save()
     assert is_private(identity_file())
-    keys = NewKeys(NodeOptions(), ONE)
-    before = keys.pair
+    keys = NewKeys(NodeOptions(), SWARM_A)
+    original_keys = keys.pair
     keys.release()
     shutil.rmtree(identity_file().parent)
-    typed = f"{person.phrase.upper()}\n"
-    found = CliRunner().invoke(cli, ["identity", "--restore"], input=typed, catch_exceptions=False)
-    assert found.exit_code == 0 and read_person() == person
-    assert NewKeys(NodeOptions(), ONE).pair == before != NewKeys(NodeOptions(), OTHER).pair
+    phrase_input = f"{person.phrase.upper()}\n"
+    result = CliRunner().invoke(cli, ["identity", "--restore"], input=phrase_input, catch_exceptions=False)
+    assert result.exit_code == 0 and read_person() == person
+    assert NewKeys(NodeOptions(), SWARM_A).pair == original_keys != NewKeys(NodeOptions(), SWARM_B).pair
 
 
-def test_two_nodes_in_one_swarm_have_two_keys(home: Path) -> None:
+def test_two_nodes_in_one_swarm_get_different_keys(home: Path) -> None:
     """Nodes with the same key would evict each other. A key is reused once its node and its run folder are gone."""
     person = Person.new()
-    first, second = NodeNumber(person, ONE), NodeNumber(person, ONE)
+    first, second = NodeNumber(person, SWARM_A), NodeNumber(person, SWARM_A)
     assert first.secret != second.secret
     run = home / "run"
     run.mkdir()
@@ -51,36 +51,36 @@ def test_two_nodes_in_one_swarm_have_two_keys(home: Path) -> None:
     first.keep_for(run)
     for number in (first, second):
         number.release()
-    third = NodeNumber(person, ONE)
+    third = NodeNumber(person, SWARM_A)
     assert third.secret == second.secret, "the first node may be started again"
     shutil.rmtree(run)
-    assert NodeNumber(person, ONE).secret == first.secret
+    assert NodeNumber(person, SWARM_A).secret == first.secret
 
 
-def test_without_an_identity_keys_are_drawn(home: Path) -> None:
+def test_keys_are_random_without_identity(home: Path) -> None:
     """A run folder keeps its existing key even if an identity is created later."""
-    assert NewKeys(NodeOptions(), ONE).pair != NewKeys(NodeOptions(), ONE).pair
+    assert NewKeys(NodeOptions(), SWARM_A).pair != NewKeys(NodeOptions(), SWARM_A).pair
     assert not identity_file().parent.exists()
     run = RunFolder(home)
-    kept = NewKeys(NodeOptions(key_file=run.node_key), ONE).pair
+    existing_keys = NewKeys(NodeOptions(key_file=run.node_key), SWARM_A).pair
     Person.new().save()
-    assert NewKeys(NodeOptions(run_dir=run.path), ONE).pair == kept
+    assert NewKeys(NodeOptions(run_dir=run.path), SWARM_A).pair == existing_keys
 
 
-def test_what_is_wrong_is_said_once() -> None:
+def test_identity_command_rejects_invalid_input() -> None:
     """Each error explains the problem, and leaves the existing identity unchanged."""
     runner = CliRunner()
-    shown = runner.invoke(cli, ["identity", "--name", "Anna"], catch_exceptions=False).output
+    output = runner.invoke(cli, ["identity", "--name", "Anna"], catch_exceptions=False).output
     person = read_person()
-    assert person is not None and person.name == "Anna" and person.phrase in shown and "Anna" in shown
-    for words, text, why in (
+    assert person is not None and person.name == "Anna" and person.phrase in output and "Anna" in output
+    for args, text, expected_error in (
         (["--restore"], Person.new().phrase, "holds another identity"),
         (["--restore"], "", "expected 12"),
         (["--name", "x" * 41], "", "at most 40"),
         (["--name", "a\x1b[2J"], "", "all of them visible"),
     ):
-        found = runner.invoke(cli, ["identity", *words], input=io.BytesIO(text.encode()))
-        assert isinstance(found.exception, SpecError) and why in str(found.exception), found.output
+        result = runner.invoke(cli, ["identity", *args], input=io.BytesIO(text.encode()))
+        assert isinstance(result.exception, SpecError) and expected_error in str(result.exception), result.output
     assert read_person() == person
     identity_file().write_text("{")
     with pytest.raises(SpecError, match=r"identity\.json: cannot be read"):

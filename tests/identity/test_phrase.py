@@ -13,22 +13,22 @@ from gossip.identity.words import WORDS
 SECRET = bytes(range(SECRET_BYTES))
 
 
-def test_four_letters_tell_the_words_apart() -> None:
+def test_words_have_unique_four_letter_prefixes() -> None:
     """2,048 words encode 11 bits each, and users may write down only the first four letters."""
     assert len(WORDS) == len({word[:4] for word in WORDS}) == 2048
     assert sorted(WORDS) == WORDS and all(4 <= len(word) <= 8 and word.isascii() and word.islower() for word in WORDS)
 
 
 @given(st.binary(min_size=SECRET_BYTES, max_size=SECRET_BYTES))
-def test_every_secret_comes_back(secret: bytes) -> None:
+def test_phrase_round_trip(secret: bytes) -> None:
     """Numbering, upper case and abbreviated words are accepted too."""
     phrase = phrase_of(secret)
     assert len(phrase.split()) == 12 and read_phrase(phrase) == secret
-    sheet = "\n".join(f"{number}. {word[:4].upper()}" for number, word in enumerate(phrase.split(), 1))
-    assert read_phrase(sheet) == secret
+    numbered_list = "\n".join(f"{number}. {word[:4].upper()}" for number, word in enumerate(phrase.split(), 1))
+    assert read_phrase(numbered_list) == secret
 
 
-def test_a_typo_is_named_with_the_nearest_word() -> None:
+def test_typo_error_suggests_nearest_word() -> None:
     """The user should not have to guess which of the twelve words is wrong."""
     words = phrase_of(SECRET).split()
     typo = words[2][:1] + words[2][2:] + "x"
@@ -45,7 +45,7 @@ def test_a_typo_is_named_with_the_nearest_word() -> None:
         (lambda words: [*words[:11], WORDS[WORDS.index(words[11]) ^ 1]], "is one wrong"),
     ],
 )
-def test_a_wrong_phrase_makes_no_other_key(change, why: str) -> None:  # type: ignore[no-untyped-def]
+def test_invalid_phrase_is_rejected(change, expected_error: str) -> None:  # type: ignore[no-untyped-def]
     """Accepting it would silently create a different identity."""
-    with pytest.raises(SpecError, match=why):
+    with pytest.raises(SpecError, match=expected_error):
         read_phrase(" ".join(change(phrase_of(SECRET).split())))

@@ -60,7 +60,7 @@ def payload(number: int, body: bytes, kind: PayloadKind = PayloadKind.WORK, peer
     return FramesReceived(peer, (wire.encode_header(Header(kind, 0, number, 0), SPEC), body))
 
 
-def piece(request: WorkRequest) -> FramesReceived:
+def valid_reply(request: WorkRequest) -> FramesReceived:
     return payload(request.offset, CONTENT[request.offset : request.offset + PIECE_BYTES])
 
 
@@ -68,7 +68,7 @@ def refusal(kind: PayloadKind, number: int) -> FramesReceived:
     return FramesReceived(PEER, (wire.encode_message(Refusal(kind, number, "BUSY")),))
 
 
-def unrelated(number: int) -> list[WireEvent]:
+def unrelated_events(number: int) -> list[WireEvent]:
     """Return events to ignore: frames of a later version, garbage, and other kinds of reply with the same number."""
     head, body = payload(number, bytes(PIECE_BYTES)).frames
     return [
@@ -87,55 +87,63 @@ def download(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[bytes, Any,
 
     def run(answer: Any, timeouts: Timeouts = TIMEOUTS) -> tuple[bytes, Any, list[WireEvent]]:
         transport: Any = ScriptedTransport(answer)
-        others: list[WireEvent] = []
+        forwarded_events: list[WireEvent] = []
         monkeypatch.setattr(fetcher, "time", SimpleNamespace(perf_counter=lambda: transport.now))
-        client = Fetcher(transport, SPEC, PayloadKind.WORK, others.append)
+        client = Fetcher(transport, SPEC, PayloadKind.WORK, forwarded_events.append)
         content = client.download(PEER, len(CONTENT), lambda offset: (offset, WorkRequest(1, offset)), timeouts)
-        return content, transport, others
+        return content, transport, forwarded_events
 
     return run
 
 
-def test_unknown_messages_and_payloads_are_passed_on(download: Any) -> None:
-    content, transport, others = download(lambda request: [piece(request), *unrelated(request.offset)])
+def test_unknown_messages_and_payloads_are_forwarded(download: Any) -> None:
+    content, transport, forwarded_events = download(
+        lambda request: [valid_reply(request), *unrelated_events(request.offset)]
+    )
     assert content == CONTENT and len(transport.requests) == WINDOW + 3, "no piece is asked for twice"
-    assert others == [event for request in transport.requests for event in unrelated(request.offset)]
+    assert forwarded_events == [event for request in transport.requests for event in unrelated_events(request.offset)]
 
 
-def test_a_piece_from_another_member_is_not_taken(download: Any) -> None:
-    content, _, _ = download(lambda r: [piece(r), payload(r.offset, bytes(PIECE_BYTES), peer=b"q" * 32)])
+def test_download_ignores_reply_from_other_member(download: Any) -> None:
+    content, _, _ = download(lambda r: [valid_reply(r), payload(r.offset, bytes(PIECE_BYTES), peer=b"q" * 32)])
     assert content == CONTENT
 
 
-def test_refused_lost_and_short_pieces_are_asked_for_again(download: Any) -> None:
-    once = {0: [refusal(PayloadKind.WORK, 0)], 8 * PIECE_BYTES: [], 10 * PIECE_BYTES: [payload(10 * PIECE_BYTES, b"x")]}
-    content, _, _ = download(lambda request: once.pop(request.offset, [piece(request)]))
-    assert content == CONTENT and not once
+def test_download_retries_refused_lost_and_short_replies(download: Any) -> None:
+    one_time_faults = {
+        0: [refusal(PayloadKind.WORK, 0)],
+        8 * PIECE_BYTES: [],
+        10 * PIECE_BYTES: [payload(10 * PIECE_BYTES, b"x")],
+    }
+    content, _, _ = download(lambda request: one_time_faults.pop(request.offset, [valid_reply(request)]))
+    assert content == CONTENT and not one_time_faults
 
 
 @pytest.mark.parametrize("timeouts", [TIMEOUTS, Timeouts(window_s=3.0, retry_s=0.3, total_s=10.0)])
-def test_a_member_that_stays_busy_is_given_up_without_being_flooded(download: Any, timeouts: Timeouts) -> None:
+def test_download_from_busy_member_times_out_with_few_retries(download: Any, timeouts: Timeouts) -> None:
     content, transport, _ = download(lambda request: [refusal(PayloadKind.WORK, request.offset)], timeouts)
     assert content == b"" and 10.0 < transport.now < 11.0 and len(transport.requests) < 300
 
 
 def test_a_lost_link_ends_the_download_at_once(download: Any) -> None:
-    content, transport, _ = download(lambda request: [LinkDown(PEER, "gone")] if request.offset else [piece(request)])
+    content, transport, _ = download(
+        lambda request: [LinkDown(PEER, "gone")] if request.offset else [valid_reply(request)]
+    )
     assert content == CONTENT[:PIECE_BYTES] and transport.now < 1.0
 
 
-def test_a_member_of_a_later_version_stays_in_the_mean() -> None:
+def test_model_download_tolerates_frames_of_later_version() -> None:
     """An event that could not be read must not count as the member's failure."""
     fours, zeros = (np.float32([4.0]), np.full(256, 127, np.int8)), (np.float32([0.0]), np.zeros(256, np.int8))
     body = encode_fragment(Fragment(0, np.zeros(1, np.uint8), *fours, *zeros)).body
 
     def answer(request: Any) -> list[WireEvent]:
-        return [*unrelated(request.index), payload(request.index, body, PayloadKind.FRAGMENT)]
+        return [*unrelated_events(request.index), payload(request.index, body, PayloadKind.FRAGMENT)]
 
     transport: Any = ScriptedTransport(answer)
     links: Any = SimpleNamespace(request=lambda peer, index, deliver: deliver(LinkDown(peer, "no link")))
-    found: list[Any] = []
+    fragments: list[Any] = []
     routes = LiveRoutes(links, transport, SPEC)
-    download = Download(routes, [FragmentRequest(0)], lambda *given: found.append(given), lambda: transport.now)
+    download = Download(routes, [FragmentRequest(0)], lambda *args: fragments.append(args), lambda: transport.now)
     list(download.run([("127.0.0.1:1", PEER)], lambda: transport.now < 5.0))
-    assert found == [(PEER, 0, body)]
+    assert fragments == [(PEER, 0, body)]

@@ -25,15 +25,15 @@ def experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Experiment:
     return load(path)
 
 
-def remember(folder: Path, number: int, *members: int) -> None:
+def write_node_file(folder: Path, number: int, *members: int) -> None:
     """Write the swarm.json of node `number`, which knows `members`. Each node's port is its number."""
     folder.mkdir(parents=True, exist_ok=True)
-    endpoints = tuple(Endpoint(f"10.0.0.1:{each},[fd00::1]:{each}", KEYS[each].hex()) for each in members)
+    endpoints = tuple(Endpoint(f"10.0.0.1:{member},[fd00::1]:{member}", KEYS[member].hex()) for member in members)
     key = {"swarm_id": "00" * 8, "swarm_key": "11" * 32, "spec_hash": "22" * 8, "key": KEYS[number].hex()}
     write_swarm_file(folder, SwarmFile(address=f"127.0.0.1:{number}", members=endpoints, **key))
 
 
-def test_the_newest_run_is_meant_where_nothing_is_said(experiment: Experiment) -> None:
+def test_empty_argument_selects_newest_run(experiment: Experiment) -> None:
     with pytest.raises(SpecError, match="no run under runs/"):
         find_swarm("")
     runs = [RunFolder.create(experiment) for _ in range(3)]
@@ -42,34 +42,37 @@ def test_the_newest_run_is_meant_where_nothing_is_said(experiment: Experiment) -
     assert find_swarm("").run == runs[1]
 
 
-def test_a_long_name_is_no_ticket(experiment: Experiment) -> None:
+def test_long_run_name_is_not_parsed_as_ticket(experiment: Experiment) -> None:
     run = RunFolder.create(experiment)
-    long = run.path.rename(run.path.with_name("howmanylayersdoesitneedtotellaplaneapartfromabird"))
-    assert find_swarm(long.name).run == RunFolder(long)
+    long_path = run.path.rename(run.path.with_name("howmanylayersdoesitneedtotellaplaneapartfromabird"))
+    assert find_swarm(long_path.name).run == RunFolder(long_path)
     with pytest.raises(NetworkError, match="knows a member there"):
-        find_swarm(f"{long.name}.example:7700")
+        find_swarm(f"{long_path.name}.example:7700")
 
 
-def test_a_run_knows_its_own_nodes_first(experiment: Experiment) -> None:
+def test_local_nodes_are_listed_first(experiment: Experiment) -> None:
     """Each key is listed once, and local nodes precede their peers. `gossip train` keeps its nodes in subfolders."""
     run = RunFolder.create(experiment)
     assert find_swarm("small").permit is None and find_swarm("small").endpoints == ()
-    remember(run.path / "nodes" / "n0", 0, 1, 2)
-    remember(run.path / "nodes" / "n1", 1, 0, 3)
-    found = find_swarm("small")
-    assert found.permit is not None
-    own, others = ["127.0.0.1:0", "127.0.0.1:1"], ["10.0.0.1:2,[fd00::1]:2", "10.0.0.1:3,[fd00::1]:3"]
-    assert [addresses for addresses, _ in found.endpoints] == own + others
+    write_node_file(run.path / "nodes" / "n0", 0, 1, 2)
+    write_node_file(run.path / "nodes" / "n1", 1, 0, 3)
+    swarm = find_swarm("small")
+    assert swarm.permit is not None
+    local_addresses, peer_addresses = (
+        ["127.0.0.1:0", "127.0.0.1:1"],
+        ["10.0.0.1:2,[fd00::1]:2", "10.0.0.1:3,[fd00::1]:3"],
+    )
+    assert [addresses for addresses, _ in swarm.endpoints] == local_addresses + peer_addresses
 
 
-def test_an_address_is_looked_up_in_the_runs_here(experiment: Experiment) -> None:
+def test_address_is_resolved_through_local_runs(experiment: Experiment) -> None:
     """Connecting also needs the member's key and the swarm key, which come from a run that knows the address."""
     run = RunFolder.create(experiment)
-    remember(run.path, 1, 2)
-    for typed in ("10.0.0.1:2", "tcp://10.0.0.1:2/", "[FD00::1]:2"):
-        assert find_swarm(typed).endpoints[0] == ("10.0.0.1:2,[fd00::1]:2", KEYS[2])
-    for here in ("localhost:1", "[::1]:1"):
-        assert find_swarm(here).endpoints[0] == ("127.0.0.1:1", KEYS[1]), (
+    write_node_file(run.path, 1, 2)
+    for address in ("10.0.0.1:2", "tcp://10.0.0.1:2/", "[FD00::1]:2"):
+        assert find_swarm(address).endpoints[0] == ("10.0.0.1:2,[fd00::1]:2", KEYS[2])
+    for local_address in ("localhost:1", "[::1]:1"):
+        assert find_swarm(local_address).endpoints[0] == ("127.0.0.1:1", KEYS[1]), (
             "the port is enough for a node of this machine"
         )
     with pytest.raises(NetworkError, match="knows a member there"):
@@ -80,25 +83,25 @@ def test_an_address_is_looked_up_in_the_runs_here(experiment: Experiment) -> Non
         find_swarm("10.0.0.1:9")
 
 
-def test_a_ticket_is_enough(experiment: Experiment) -> None:
+def test_ticket_needs_no_run_folder(experiment: Experiment) -> None:
     ticket = mint(b"k" * 32, [("127.0.0.1:1", KEYS[1])], now=0.0)
     text = ticket.text()
     wrapped = "\n> ".join(text[start : start + 60] for start in range(0, len(text), 60))
     for pasted in (text, f'"{text}"', f"gossip node --join {text}", f"> gossip node --join {wrapped} --shard 1"):
-        found = find_swarm(pasted)
-        assert found.endpoints == (("127.0.0.1:1", KEYS[1]),) and found.run is None
+        swarm = find_swarm(pasted)
+        assert swarm.endpoints == (("127.0.0.1:1", KEYS[1]),) and swarm.run is None
 
 
-def test_a_ticket_that_cannot_be_read_is_not_printed(experiment: Experiment) -> None:
+def test_invalid_ticket_is_not_echoed_in_error(experiment: Experiment) -> None:
     """A ticket is a secret, and must stay out of logs. With three addresses, it also exceeds the longest file name."""
     text = mint(b"k" * 32, [(f"127.0.0.1:{n}", KEYS[n]) for n in (1, 2, 3)], now=0.0).text()
     for broken in (text[:-8], f'"{text[:100]}1{text[101:]}"', f"gossip node --join {text[8:]}", text[:80]):
-        with pytest.raises(NetworkError) as refused:
+        with pytest.raises(NetworkError) as exc_info:
             find_swarm(broken)
-        assert not any(text[start : start + 8] in str(refused.value) for start in range(len(text) - 8))
+        assert not any(text[start : start + 8] in str(exc_info.value) for start in range(len(text) - 8))
 
 
 @pytest.mark.parametrize("target", ["nowhere", "a-b/" * 100, "a-b" * 100])
-def test_what_is_neither_is_no_run(experiment: Experiment, given: str) -> None:
+def test_unknown_name_raises_spec_error(experiment: Experiment, target: str) -> None:
     with pytest.raises(SpecError, match="no run there"):
-        find_swarm(given)
+        find_swarm(target)

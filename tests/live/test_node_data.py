@@ -11,7 +11,7 @@ from gossip.live.node_data import _say_what_is_not_used
 
 
 @pytest.mark.parametrize("name", ["glyphs", "mnist"])
-def test_pictures_that_are_not_used_are_named(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unused_pictures_cause_warning(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Without it, users who join with their own pictures would expect the model to learn from them."""
     _say_what_is_not_used(find_recipe(name), str(tmp_path))
     assert not capsys.readouterr().err, "an empty folder needs no warning"

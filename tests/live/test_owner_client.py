@@ -20,45 +20,45 @@ from gossip.spec import load
 N0, N1, N2, GONE = (digits * 8 for digits in ("a0a0b0b0", "a1a1b1b1", "a1a1c2c2", "deadbeef"))
 LIVING, KNOWN = [N0, N1, N2], [N0, N1, N2, GONE]
 NAMES = {N0[:8]: "n0", N1[:8]: "n1", GONE[:8]: "n1"}
-BY_KEY = ". For a name that gossip thanks shows, give the key beside it"
+KEY_HINT = ". For a name that gossip thanks shows, give the key beside it"
 
 
 @pytest.mark.parametrize(("query", "key"), [("n1", N1), (N2[:8], N2), (N2[:8].upper(), N2), (N2, N2), (GONE[:8], GONE)])
-def test_a_member_is_found_by_what_status_shows(given: str, key: str) -> None:
+def test_member_is_resolved_by_name_or_key_prefix(query: str, key: str) -> None:
     """A reused name refers to the live member. A member that has left can still be banned by its key."""
-    assert one_of(LIVING, KNOWN, given, NAMES, own=N0) == key
+    assert one_of(LIVING, KNOWN, query, NAMES, own=N0) == key
 
 
 @pytest.mark.parametrize(
     ("query", "expected_error"),
     [
-        ("n7", f"n7: no member has this name or key; the others are a1a1c2c2, n1 (a1a1b1b1){BY_KEY}"),
-        ("a1a1", f"a1a1: no member has this name or key; the others are a1a1c2c2, n1 (a1a1b1b1){BY_KEY}"),
+        ("n7", f"n7: no member has this name or key; the others are a1a1c2c2, n1 (a1a1b1b1){KEY_HINT}"),
+        ("a1a1", f"a1a1: no member has this name or key; the others are a1a1c2c2, n1 (a1a1b1b1){KEY_HINT}"),
         ("n0", "n0: this is your own node; the others are a1a1c2c2, n1 (a1a1b1b1)"),
     ],
 )
-def test_a_wrong_name_bans_nobody(given: str, said: str) -> None:
+def test_unknown_or_own_name_is_rejected(query: str, expected_error: str) -> None:
     """Four digits of a key are never enough, even if they are unique, since a mistaken ban cannot be undone."""
     with pytest.raises(SpecError) as error:
-        one_of(LIVING, KNOWN, given, NAMES, own=N0)
-    assert str(error.value) == said
+        one_of(LIVING, KNOWN, query, NAMES, own=N0)
+    assert str(error.value) == expected_error
 
 
-def test_of_two_with_one_name_the_owner_chooses() -> None:
+def test_duplicate_name_error_lists_both_keys() -> None:
     names = {N1[:8]: "node", N2[:8]: "node"}
     with pytest.raises(SpecError, match=r"2 members have this name; .*: node \(a1a1b1b1\), node \(a1a1c2c2\)$"):
         one_of(LIVING, KNOWN, "node", names, own=N0)
 
 
-def test_a_large_swarm_is_not_listed_whole() -> None:
+def test_error_truncates_long_member_list() -> None:
     keys = [f"{number:08x}" * 8 for number in range(SHOWN_MAX + 5)]
-    with pytest.raises(SpecError, match=f" and 5 more{BY_KEY}$"):
+    with pytest.raises(SpecError, match=f" and 5 more{KEY_HINT}$"):
         one_of(keys, keys, "n7", {}, own="")
     with pytest.raises(SpecError, match="nobody else is there"):
         one_of([N0], [N0], "n7", {}, own=N0)
 
 
-def test_a_listed_time_leads_to_its_own_checkpoint(tmp_path: Path) -> None:
+def test_listed_rollback_time_selects_its_checkpoint(tmp_path: Path) -> None:
     """Rounding down would select the previous checkpoint, which may be hours older. A rollback cannot be undone."""
     run, now = RunFolder.create(load("mnist-mlp"), tmp_path / "run"), time.mktime((2026, 1, 5, 12, 0, 0, 0, 0, -1))
     run.checkpoints.folder.mkdir(exist_ok=True)
@@ -70,55 +70,57 @@ def test_a_listed_time_leads_to_its_own_checkpoint(tmp_path: Path) -> None:
     assert point_to_go_back_to(run, "11:59:00", now) == (now - 60, now - 60)
 
 
-def told(own: dict[str, str], listed: dict[str, dict[str, str]] | None = None) -> MemberNames:
-    """Build MemberNames from the names that members sent themselves (`own`) and reported for their peers (`listed`)."""
-    chosen = MemberNames()
-    for key, name in own.items():
-        chosen.on_greeting(bytes.fromhex(key), Greeting(version="0.4.0", name=name))
-    for key, names in (listed or {}).items():
+def make_names(direct: dict[str, str], reported: dict[str, dict[str, str]] | None = None) -> MemberNames:
+    """Build MemberNames from the names that members sent themselves (`direct`) and reported for their peers (`reported`)."""
+    member_names = MemberNames()
+    for key, name in direct.items():
+        member_names.on_greeting(bytes.fromhex(key), Greeting(version="0.4.0", name=name))
+    for key, names in (reported or {}).items():
         entries = tuple((bytes.fromhex(other), "0.4.0", name) for other, name in names.items())
-        chosen.on_list(bytes.fromhex(key), Greetings(entries))
-    return chosen
+        member_names.on_list(bytes.fromhex(key), Greetings(entries))
+    return member_names
 
 
 @pytest.mark.parametrize(
     "member_names",
     [
-        told({N0: "", N1: "Bert", N2: "Anna"}),
-        told({N0: ""}, {N0: {N1: "Bert", N2: "Anna"}}),  # behind NAT, and linked with the owner's node
-        told({N0: "", N1: "Bert", N2: "Anna"}, {N2: {N1: "Anna", N2: "Bert"}}),  # a lie changes nothing
+        make_names({N0: "", N1: "Bert", N2: "Anna"}),
+        make_names({N0: ""}, {N0: {N1: "Bert", N2: "Anna"}}),  # behind NAT, and linked with the owner's node
+        make_names({N0: "", N1: "Bert", N2: "Anna"}, {N2: {N1: "Anna", N2: "Bert"}}),  # a lie changes nothing
     ],
 )
-def test_a_member_is_found_by_the_name_that_it_chose(chosen: MemberNames) -> None:
-    assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, chosen) == N2
-    assert member_to_ban(LIVING, KNOWN, "n1", NAMES, N0, chosen) == N1
+def test_member_is_resolved_by_display_name(member_names: MemberNames) -> None:
+    assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, member_names) == N2
+    assert member_to_ban(LIVING, KNOWN, "n1", NAMES, N0, member_names) == N1
 
 
 @pytest.mark.parametrize(
     ("query", "member_names", "expected_error"),
     [
-        ("Anna", told({N1: "Anna", N2: "Anna"}), f"2 members have this name .*{N1}.*{N2}"),
-        ("Anna", told({N1: "Anna", N2: "\u0410nna"}), "2 members"),  # with a Cyrillic A
-        ("Anna", told({N1: "Anna", N2: "anna "}), "2 members"),
-        ("Anna", told({N0: "", N1: "Anna", N2: ""}, {N0: {GONE: "Anna"}}), "2 members"),  # the impostor has left
-        ("n1", told({N2: "n1"}), "2 members"),
-        (N1[:8], told({N2: N1[:8]}), f"2 members .*{N1}"),
-        ("Anna", told({N0: "", N2: ""}, {N2: {N1: "Anna"}}), "only through other members.*a1a1b1b1"),
-        ("Anna", told({N0: "", N2: "Anna"}), r"names of 1 of the members are not known.*Anna \(a1a1c2c2\)"),
-        ("anna", told({N0: "", N1: "", N2: "Anna"}), r"no member has exactly this name.*Anna \(a1a1c2c2\)"),
-        ("Anna", told({N0: "Anna", N1: "", N2: ""}), "this is your own node"),
-        ("Carl", told({N2: "Anna"}), r"no member has this name or key; the others are Anna \(a1a1c2c2\), n1 "),
+        ("Anna", make_names({N1: "Anna", N2: "Anna"}), f"2 members have this name .*{N1}.*{N2}"),
+        ("Anna", make_names({N1: "Anna", N2: "\u0410nna"}), "2 members"),  # with a Cyrillic A
+        ("Anna", make_names({N1: "Anna", N2: "anna "}), "2 members"),
+        ("Anna", make_names({N0: "", N1: "Anna", N2: ""}, {N0: {GONE: "Anna"}}), "2 members"),  # the impostor has left
+        ("n1", make_names({N2: "n1"}), "2 members"),
+        (N1[:8], make_names({N2: N1[:8]}), f"2 members .*{N1}"),
+        ("Anna", make_names({N0: "", N2: ""}, {N2: {N1: "Anna"}}), "only through other members.*a1a1b1b1"),
+        ("Anna", make_names({N0: "", N2: "Anna"}), r"names of 1 of the members are not known.*Anna \(a1a1c2c2\)"),
+        ("anna", make_names({N0: "", N1: "", N2: "Anna"}), r"no member has exactly this name.*Anna \(a1a1c2c2\)"),
+        ("Anna", make_names({N0: "Anna", N1: "", N2: ""}), "this is your own node"),
+        ("Carl", make_names({N2: "Anna"}), r"no member has this name or key; the others are Anna \(a1a1c2c2\), n1 "),
     ],
 )
-def test_a_name_that_could_mean_somebody_else_bans_nobody(given: str, chosen: MemberNames, said: str) -> None:
+def test_ambiguous_or_unconfirmed_display_name_is_rejected(
+    query: str, member_names: MemberNames, expected_error: str
+) -> None:
     """Whatever members call themselves or each other, the whole key still works."""
-    with pytest.raises(SpecError, match=said):
-        member_to_ban(LIVING, KNOWN, given, NAMES, N0, chosen)
-    assert member_to_ban(LIVING, KNOWN, N1, NAMES, N0, chosen) == N1
+    with pytest.raises(SpecError, match=expected_error):
+        member_to_ban(LIVING, KNOWN, query, NAMES, N0, member_names)
+    assert member_to_ban(LIVING, KNOWN, N1, NAMES, N0, member_names) == N1
 
 
 def test_a_banned_member_no_longer_claims_its_name() -> None:
-    chosen = told({N0: "", N1: "", N2: "Anna", GONE: "Anna"})
-    assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, chosen, banned=[GONE]) == N2
+    member_names = make_names({N0: "", N1: "", N2: "Anna", GONE: "Anna"})
+    assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, member_names, banned=[GONE]) == N2
     with pytest.raises(SpecError, match=r"Anna \(a1a1c2c2\).* is banned already"):
-        member_to_ban([N0, N1], KNOWN, "Anna", NAMES, N0, chosen, banned=[N2, GONE])
+        member_to_ban([N0, N1], KNOWN, "Anna", NAMES, N0, member_names, banned=[N2, GONE])

@@ -34,51 +34,53 @@ def node(rule: Rule | None) -> LiveNode:
 @contextlib.contextmanager
 def swarm(rule: Rule | None) -> Iterator[Ticket]:
     def serve() -> None:
-        while not is_over.is_set():
+        while not stop.is_set():
             first.transport.poll(0.01)
 
     with node(rule) as first:
         first.enter(spec.load("mnist-mlp"), None)
-        is_over, thread = threading.Event(), threading.Thread(target=serve)
+        stop, thread = threading.Event(), threading.Thread(target=serve)
         thread.start()
         try:
             yield first.entry.ticket([(first.transport.address, first.transport.key)])
         finally:
-            is_over.set()
+            stop.set()
             thread.join()
 
 
 @pytest.mark.parametrize("older_end", ["accepting", "dialing"])
 @pytest.mark.parametrize("rule", [Rule(name="mine"), Rule(codec=Float32())])
-def test_a_joiner_is_told_both_names(rule: Rule, older_end: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rule_mismatch_error_names_both_rules(rule: Rule, older_end: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Either end's check is enough, since version 0.4.0 has none."""
     monkeypatch.setattr(f"gossip.net.{older_end}.rule_refusal", lambda *greetings: None)
-    why = f"BAD_RULE.*'{rule.name}' with codec '{rule.codec.name}'.*swarm has rule 'gossip' with codec 'lattice'; ask"
-    with swarm(None) as ticket, node(rule) as joiner, pytest.raises(NetworkError, match=why):
+    expected_error = (
+        f"BAD_RULE.*'{rule.name}' with codec '{rule.codec.name}'.*swarm has rule 'gossip' with codec 'lattice'; ask"
+    )
+    with swarm(None) as ticket, node(rule) as joiner, pytest.raises(NetworkError, match=expected_error):
         joiner.enter(None, ticket)
 
 
 @pytest.mark.parametrize(
     ("swarm_rule", "joiner_rule"), [(None, Rule()), (Rule(name="my_rule-2", codec=Float32()),) * 2]
 )
-def test_the_same_names_and_clients_get_in(theirs: Rule | None, ours: Rule) -> None:
+def test_matching_rule_and_clients_are_admitted(swarm_rule: Rule | None, joiner_rule: Rule) -> None:
     client = open_transport(security.KeyPair.new(), OPTIONS, Ledger())
-    with swarm(theirs) as ticket, node(ours) as joiner, contextlib.closing(client):
+    with swarm(swarm_rule) as ticket, node(joiner_rule) as joiner, contextlib.closing(client):
         joiner.enter(None, ticket)
-        assert join_swarm(client, ticket).greeting.rule == ours.name
+        assert join_swarm(client, ticket).greeting.rule == joiner_rule.name
 
 
-def test_a_member_that_comes_back_with_another_rule_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_with_different_rule_raises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A restarted member skips the join handshake, and would otherwise train alone."""
     with LoopMember(model(Weights()), options(tmp_path / "a"), 1_000, "numbers") as first:
         with LoopMember(model(Weights()), options(tmp_path / "b", first.ticket), 0, "numbers") as other:
-            past = other.saved()
+            saved_state = other.saved()
         monkeypatch.setattr("gossip.live.node_start._names_of", lambda rule: ("mine", "lattice"))
         with pytest.raises(NetworkError, match=r"BAD_RULE.*'mine'"):
-            LoopMember(model(Weights()), options(tmp_path / "b", past=past), 0, "numbers")
+            LoopMember(model(Weights()), options(tmp_path / "b", past=saved_state), 0, "numbers")
 
 
-def test_default_names_are_not_sent_and_the_longest_fit() -> None:
+def test_greeting_omits_default_names_and_fits_longest() -> None:
     assert wire.encode_greeting(msg.Greeting(7, "0.4.0", "Anna")) == msgpack.packb([7, "0.4.0", "Anna"])
     a, b = (
         msg.Greeting(2**64 - 1, "1" * msg.VERSION_CHARS_MAX, "\U0001f600" * msg.NAME_CHARS_MAX, name, name)
@@ -90,7 +92,7 @@ def test_default_names_are_not_sent_and_the_longest_fit() -> None:
 
 
 @pytest.mark.parametrize("name", ["x" * 25, "\x1b[2J", "two words"])
-def test_a_name_is_short_plain_text(name: str) -> None:
+def test_overlong_or_unprintable_rule_name_is_rejected(name: str) -> None:
     for names in ((name, "lattice"), ("gossip", name)):
         with pytest.raises(PeerError):
             wire.decode_greeting(msgpack.packb([7, "", "", *names]))

@@ -23,7 +23,7 @@ from gossip.training.effect_stages import EffectStages
 from gossip.training.trainer import Trainer
 
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
-WITHIN_S = 30.0
+TIMEOUT_S = 30.0
 PEER = b"p" * 32
 
 
@@ -34,7 +34,7 @@ def make_trainer(order_seed: int = 1) -> Trainer:
     return Trainer(EXPERIMENT.train, EXPERIMENT.seed, model, dataset, shard, order_seed=order_seed)
 
 
-class Loop:
+class FakeMainLoop:
     """Stands in for the main loop. It collects the workers' results only when they wake it."""
 
     def __init__(self, trainer: Trainer, every_steps: int = 2, step_s_min: float = 0.0) -> None:
@@ -48,12 +48,12 @@ class Loop:
     def _wake(self) -> None:
         with self._waking:
             self.wakes += 1
-            for event in iter_now(self._delivered):
+            for event in drain(self._delivered):
                 self.inbox.put(event)
 
     def wait_for(self, kind: type) -> Any:
         while True:
-            event = self.inbox.get(timeout=WITHIN_S)
+            event = self.inbox.get(timeout=TIMEOUT_S)
             if isinstance(event, kind):
                 return event
 
@@ -65,29 +65,29 @@ def is_small(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
     return request.param > 0
 
 
-def test_an_evaluation_says_how_long_it_took() -> None:
+def test_evaluation_reports_its_duration() -> None:
     """The protocol uses the duration to schedule evaluations."""
-    loop, began = Loop(make_trainer()), time.perf_counter()
+    loop, start_time = FakeMainLoop(make_trainer()), time.perf_counter()
     loop.workers.submit(ev.Evaluate(full=False))
-    assert 0 < loop.wait_for(ev.Evaluated).seconds <= time.perf_counter() - began
+    assert 0 < loop.wait_for(ev.Evaluated).seconds <= time.perf_counter() - start_time
     loop.workers.close()
 
 
-def test_a_limit_on_the_rate_of_steps_delays_steps_but_no_exchange() -> None:
+def test_step_rate_limit_does_not_delay_exchanges() -> None:
     trainer = make_trainer()
-    loop = Loop(trainer, every_steps=1, step_s_min=10 * WITHIN_S)
+    loop = FakeMainLoop(trainer, every_steps=1, step_s_min=10 * TIMEOUT_S)
     loop.workers.submit(ev.StartTraining(0))
     loop.wait_for(ev.StepsDone)
     for number in range(3):
         loop.workers.submit(ev.PickBlocks(number, 0.1, False))
         assert loop.wait_for(ev.OfferReady).exchange_id == number
-    assert loop.workers.close(WITHIN_S)
+    assert loop.workers.close(TIMEOUT_S)
     assert trainer.steps == 1
 
 
-def test_steps_are_reported_and_stop_when_told() -> None:
+def test_steps_are_reported_until_stop() -> None:
     trainer = make_trainer()
-    loop = Loop(trainer)
+    loop = FakeMainLoop(trainer)
     loop.workers.submit(ev.StartTraining(0))
     first, second = loop.wait_for(ev.StepsDone), loop.wait_for(ev.StepsDone)
     assert 0 < first.steps <= 2, "after every two steps, or after a long one"
@@ -97,25 +97,25 @@ def test_steps_are_reported_and_stop_when_told() -> None:
     loop.workers.submit(ev.StopTraining())
     loop.workers.close()
     steps = trainer.steps
-    told = [second, *(event for event in iter_now(loop.inbox) if isinstance(event, ev.StepsDone))]
-    assert told[-1].steps == steps, "stopping reports the remaining steps"
+    reports = [second, *(event for event in drain(loop.inbox) if isinstance(event, ev.StepsDone))]
+    assert reports[-1].steps == steps, "stopping reports the remaining steps"
 
 
 @pytest.mark.skipif(not IS_X86, reason="x86 alone is slow with denormals, and has the register")
-def test_the_trainer_s_thread_takes_denormals_as_zero() -> None:
+def test_trainer_thread_flushes_denormals() -> None:
     """The momentum of dead units decays into denormals. With all parameters 0, the first layer's gradient is 0."""
     trainer = make_trainer()
     trainer.x[:], trainer.optimizer.arrays["momentum"][:] = 0, 1e-40
-    loop = Loop(trainer)
+    loop = FakeMainLoop(trainer)
     loop.workers.submit(ev.StartTraining(0))
     loop.wait_for(ev.StepsDone)
     loop.workers.close()
     assert trainer.optimizer.arrays["momentum"][0] == 0
 
 
-def test_what_is_asked_between_steps_is_answered_while_training_goes_on() -> None:
+def test_jobs_run_while_training_continues() -> None:
     trainer = make_trainer()
-    loop = Loop(trainer)
+    loop = FakeMainLoop(trainer)
     loop.workers.submit(ev.StartTraining(0))
     loop.wait_for(ev.StepsDone)
     loop.workers.submit(ev.PickBlocks(7, 0.25, False))
@@ -128,45 +128,47 @@ def test_what_is_asked_between_steps_is_answered_while_training_goes_on() -> Non
     loop.workers.close()
 
 
-def test_only_a_large_model_s_exchanges_use_the_codec_thread(is_small: bool) -> None:
+def test_only_large_model_exchanges_use_codec_thread(is_small: bool) -> None:
     """For both sizes, the models are averaged, and a malformed offer is rejected before anything is mixed."""
-    ours, theirs = make_trainer(order_seed=1), make_trainer(order_seed=2)
-    for seed, trainer in enumerate((ours, theirs)):
+    initiator, responder = make_trainer(order_seed=1), make_trainer(order_seed=2)
+    for seed, trainer in enumerate((initiator, responder)):
         trainer.x += np.random.default_rng(seed).uniform(-0.01, 0.01, trainer.x.size)
-    distance = np.linalg.norm(ours.x - theirs.x)
-    we, they = Loop(ours), Loop(theirs)
-    we.workers.submit(ev.PickBlocks(7, 1.0, False))
-    offer, header = we.wait_for(ev.OfferReady).body, Header(PayloadKind.OFFER, 0, 7, 5)
-    they.workers.submit(ev.Respond(PEER, header, offer[:-1]))
-    assert they.wait_for(ev.PayloadUnreadable).code == "DECODE_FAILED"
-    they.workers.submit(ev.Respond(PEER, header, offer))
-    we.workers.submit(ev.Apply(PEER, Header(PayloadKind.ANSWER, 0, 7, 5), they.wait_for(ev.AnswerReady).body))
-    assert we.wait_for(ev.Mixed).exchange_id == 7
-    for trainer, loop in ((ours, we), (theirs, they)):
+    distance = np.linalg.norm(initiator.x - responder.x)
+    initiator_loop, responder_loop = FakeMainLoop(initiator), FakeMainLoop(responder)
+    initiator_loop.workers.submit(ev.PickBlocks(7, 1.0, False))
+    offer, header = initiator_loop.wait_for(ev.OfferReady).body, Header(PayloadKind.OFFER, 0, 7, 5)
+    responder_loop.workers.submit(ev.Respond(PEER, header, offer[:-1]))
+    assert responder_loop.wait_for(ev.PayloadUnreadable).code == "DECODE_FAILED"
+    responder_loop.workers.submit(ev.Respond(PEER, header, offer))
+    initiator_loop.workers.submit(
+        ev.Apply(PEER, Header(PayloadKind.ANSWER, 0, 7, 5), responder_loop.wait_for(ev.AnswerReady).body)
+    )
+    assert initiator_loop.wait_for(ev.Mixed).exchange_id == 7
+    for trainer, loop in ((initiator, initiator_loop), (responder, responder_loop)):
         loop.workers.close()
         assert trainer.exchange_cpu.trainer_s > 0
         assert (trainer.exchange_cpu.codec_s == 0) == is_small
-    assert np.linalg.norm(ours.x - theirs.x) < distance / 2
+    assert np.linalg.norm(initiator.x - responder.x) < distance / 2
 
 
-def test_answers_in_a_row_wake_the_loop_once_and_before_a_long_job(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_are_batched_into_one_wake_before_long_job(monkeypatch: pytest.MonkeyPatch) -> None:
     """A wake-up costs about as much as a small exchange. But results must not wait for an evaluation to finish."""
     trainer = make_trainer()
-    loop = Loop(trainer)
-    turns, evaluate = threading.Semaphore(0), trainer.evaluate
+    loop = FakeMainLoop(trainer)
+    evaluation_gate, evaluate = threading.Semaphore(0), trainer.evaluate
 
     def long_evaluation(*, full: bool) -> Any:
-        turns.acquire(timeout=2 * WITHIN_S)
+        evaluation_gate.acquire(timeout=2 * TIMEOUT_S)
         return evaluate(full=full)
 
     monkeypatch.setattr(trainer, "evaluate", long_evaluation)
     offers = [ev.PickBlocks(number, 0.25, False) for number in (7, 8, 9)]
     for effect in (ev.Evaluate(full=False), *offers, ev.Evaluate(full=False)):
         loop.workers.submit(effect)
-    turns.release()
+    evaluation_gate.release()
     assert [loop.wait_for(ev.OfferReady).exchange_id for _ in offers] == [7, 8, 9]
     assert loop.wakes == 2, "for the first evaluation, and for the three offers"
-    turns.release()
+    evaluation_gate.release()
     loop.workers.close()
 
 
@@ -174,21 +176,21 @@ def test_answers_in_a_row_wake_the_loop_once_and_before_a_long_job(monkeypatch: 
 def test_an_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """With 125 million parameters a step takes 0.2 s, and an exchange would wait for three steps."""
     trainer = make_trainer()
-    loop = Loop(trainer)
-    has_begun, is_asked, may_end = threading.Event(), threading.Event(), threading.Event()
+    loop = FakeMainLoop(trainer)
+    has_begun, job_submitted, may_end = threading.Event(), threading.Event(), threading.Event()
 
     def long_step() -> float:
         has_begun.set()
-        is_asked.wait(WITHIN_S)
+        job_submitted.wait(TIMEOUT_S)
         trainer.meanwhile()
-        may_end.wait(WITHIN_S)
+        may_end.wait(TIMEOUT_S)
         return 1.0
 
     monkeypatch.setattr(trainer, "step", long_step)
     loop.workers.submit(ev.StartTraining(0))
-    has_begun.wait(WITHIN_S)
+    has_begun.wait(TIMEOUT_S)
     loop.workers.submit(ev.PickBlocks(7, 0.25, False))
-    is_asked.set()
+    job_submitted.set()
     assert loop.wait_for(ev.OfferReady).exchange_id == 7
     may_end.set()
     loop.workers.submit(ev.StopTraining())
@@ -198,15 +200,15 @@ def test_an_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytes
     assert trainer.replica.counts.offers == 2, "each job runs once, although it is in two queues"
 
 
-def test_a_loss_that_is_no_number_stops_training_and_says_so() -> None:
+def test_nan_loss_stops_training_and_is_reported() -> None:
     """A diverged model must not be offered to peers, served to newcomers or saved."""
     trainer = make_trainer()
     trainer.x[10] = np.nan
-    loop = Loop(trainer)
+    loop = FakeMainLoop(trainer)
     loop.workers.submit(ev.StartTraining(0))
-    failed = loop.wait_for(ev.TrainingFailed)
-    assert failed.step == 1
-    assert failed.where == 'layer 1 "conv 6 5x5": its weights are not finite any more'
+    failure = loop.wait_for(ev.TrainingFailed)
+    assert failure.step == 1
+    assert failure.where == 'layer 1 "conv 6 5x5": its weights are not finite any more'
     assert loop.workers.has_diverged
     loop.workers.submit(ev.PickBlocks(1, 1.0, False))
     assert loop.wait_for(ev.OfferReady).body is None
@@ -219,19 +221,19 @@ def test_a_loss_that_is_no_number_stops_training_and_says_so() -> None:
     assert trainer.steps == 1
 
 
-def test_what_is_no_number_does_not_spread() -> None:
+def test_nan_does_not_spread_through_exchange() -> None:
     """A diverged node may still answer a pending offer. The answer must leave the peer's model unchanged."""
     healthy, broken = make_trainer(order_seed=1), make_trainer(order_seed=2)
     for _ in range(5):
         healthy.step()
     broken.x[: broken.model.dim] = np.nan
     before = healthy.x.copy()
-    done = exchange(healthy.replica, broken.replica, 1.0)
-    assert done is not None and done.responder.failed == done.responder.blocks
+    result = exchange(healthy.replica, broken.replica, 1.0)
+    assert result is not None and result.responder.failed == result.responder.blocks
     assert (healthy.x == before).all()
 
 
-def test_a_bug_in_a_worker_reaches_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_exception_reaches_main_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker thread stores its exception and wakes the main loop."""
     trainer = make_trainer()
 
@@ -239,7 +241,7 @@ def test_a_bug_in_a_worker_reaches_the_loop(monkeypatch: pytest.MonkeyPatch) -> 
         raise ZeroDivisionError("a bug")
 
     monkeypatch.setattr(trainer, "step", broken)
-    loop = Loop(trainer)
+    loop = FakeMainLoop(trainer)
     loop.workers.submit(ev.StartTraining(0))
     loop.wait_for(ev.Tick)
     assert isinstance(loop.workers.failure, ZeroDivisionError)
@@ -248,15 +250,15 @@ def test_a_bug_in_a_worker_reaches_the_loop(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_two_nodes_on_one_shard_see_it_in_different_orders() -> None:
     """The nodes start from the same model, so identical batches would make their exchanges useless."""
-    one, other = make_trainer(order_seed=1), make_trainer(order_seed=2)
-    assert (one.x == other.x).all()
-    batches = [[tuple(trainer.batches.sampler.next_batch()) for _ in range(3)] for trainer in (one, other)]
+    trainer_a, trainer_b = make_trainer(order_seed=1), make_trainer(order_seed=2)
+    assert (trainer_a.x == trainer_b.x).all()
+    batches = [[tuple(trainer.batches.sampler.next_batch()) for _ in range(3)] for trainer in (trainer_a, trainer_b)]
     assert batches[0] != batches[1]
-    again = make_trainer(order_seed=1)
-    assert [tuple(again.batches.sampler.next_batch()) for _ in range(3)] == batches[0]
+    same_seed_trainer = make_trainer(order_seed=1)
+    assert [tuple(same_seed_trainer.batches.sampler.next_batch()) for _ in range(3)] == batches[0]
 
 
-def iter_now(inbox: queue.SimpleQueue[ev.Input]) -> list[ev.Input]:
+def drain(inbox: queue.SimpleQueue[ev.Input]) -> list[ev.Input]:
     events = []
     while not inbox.empty():
         events.append(inbox.get())

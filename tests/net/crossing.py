@@ -11,7 +11,7 @@ import socket
 import threading
 
 
-class Crossing:
+class PunchProxy:
     """Forwards bytes between the first two connections to its `addresses`.
 
     Attributes:
@@ -21,45 +21,45 @@ class Crossing:
 
     def __init__(self, host: str = "127.0.0.1") -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._doors = [socket.socket(family), socket.socket(family)]
-        for door in self._doors:
-            door.bind((host, 0))
-        shown = f"[{host}]" if ":" in host else host
-        self.addresses = [f"{shown}:{door.getsockname()[1]}" for door in self._doors]
+        self._listeners = [socket.socket(family), socket.socket(family)]
+        for listener in self._listeners:
+            listener.bind((host, 0))
+        host_text = f"[{host}]" if ":" in host else host
+        self.addresses = [f"{host_text}:{listener.getsockname()[1]}" for listener in self._listeners]
         self.ports: list[int] = []
-        self._ends: list[socket.socket] = []
-        self._is_over = False
+        self._connections: list[socket.socket] = []
+        self._is_closed = False
         self._thread = threading.Thread(target=self._run)
 
     def open(self) -> None:
-        for door in self._doors:
-            door.listen()
+        for listener in self._listeners:
+            listener.listen()
         self._thread.start()
 
-    def cut(self) -> None:
-        for end in self._ends:
+    def disconnect(self) -> None:
+        for connection in self._connections:
             with contextlib.suppress(OSError):
-                end.shutdown(socket.SHUT_RDWR)
+                connection.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        self._is_over = True
+        self._is_closed = True
         if self._thread.is_alive():
             self._thread.join()
-        for held in self._doors + self._ends:
-            held.close()
+        for sock in self._listeners + self._connections:
+            sock.close()
 
     def _run(self) -> None:
-        is_cut = False
-        while not self._is_over:
-            joined = self._ends[:2] if len(self._ends) > 1 and not is_cut else []
-            for ready in select.select(self._doors + joined, [], [], 0.01)[0]:
-                if ready in self._doors:
-                    end, source = ready.accept()
-                    self._ends.append(end)
+        is_disconnected = False
+        while not self._is_closed:
+            pair = self._connections[:2] if len(self._connections) > 1 and not is_disconnected else []
+            for ready in select.select(self._listeners + pair, [], [], 0.01)[0]:
+                if ready in self._listeners:
+                    connection, source = ready.accept()
+                    self._connections.append(connection)
                     self.ports.append(source[1])
-                elif not _copy(ready, joined[1] if ready is joined[0] else joined[0]):
-                    is_cut = True
-                    self.cut()
+                elif not _copy(ready, pair[1] if ready is pair[0] else pair[0]):
+                    is_disconnected = True
+                    self.disconnect()
 
 
 def _copy(source: socket.socket, target: socket.socket) -> bool:

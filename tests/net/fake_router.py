@@ -53,8 +53,8 @@ class FakeRouter:
         self._stopped.set()
         self.may_answer_http.set()
         self._thread.join()
-        for each in (self._pcp, self._ssdp, self._http.socket):
-            each.close()
+        for sock in (self._pcp, self._ssdp, self._http.socket):
+            sock.close()
 
     def _serve(self) -> None:
         while not self._stopped.is_set():
@@ -73,8 +73,8 @@ class FakeRouter:
     def _pcp_or_nat_pmp(self, request: bytes) -> bytes:
         result = 2 if self.refuses else 0
         if request[0] == 2 and "PCP" in self.protocols:
-            lifetime_s, inside, wanted = struct.unpack("!4xI32xHH16x", request)
-            port = self._map(inside, wanted, lifetime_s, owner=request[24:36].hex())
+            lifetime_s, inside, requested_port = struct.unpack("!4xI32xHH16x", request)
+            port = self._map(inside, requested_port, lifetime_s, owner=request[24:36].hex())
             host = bytes(10) + b"\xff\xff" + socket.inet_aton(self.outside)
             return struct.pack("!BBxBI16x18sH16s", 2, 0x81, result, lifetime_s, request[24:42], port, host)
         if "NAT-PMP" not in self.protocols:
@@ -83,8 +83,8 @@ class FakeRouter:
             return struct.pack("!BBH4x", 0, 0, 1)
         if request[1] == 0:
             return struct.pack("!BBH4x4s", 0, 128, result, socket.inet_aton(self.outside))
-        inside, wanted, lifetime_s = struct.unpack("!4xHHI", request)
-        port = self._map(inside, wanted, lifetime_s, owner="NAT-PMP")
+        inside, requested_port, lifetime_s = struct.unpack("!4xHHI", request)
+        port = self._map(inside, requested_port, lifetime_s, owner="NAT-PMP")
         return struct.pack("!BBH4xHHI", 0, 130, result, inside, port, lifetime_s)
 
     def _map(self, inside: int, port: int, lifetime_s: int, owner: str) -> int:
@@ -97,18 +97,18 @@ class FakeRouter:
         self.table = table
         return port
 
-    def soap(self, action: str, given: dict[str, str]) -> dict[str, object]:
+    def soap(self, action: str, arguments: dict[str, str]) -> dict[str, object]:
         """Run a UPnP action and return the response's fields.
 
         Like the worst routers, it lets anybody overwrite or delete any mapping.
         """
-        port = int(given.get("NewExternalPort", 0))
+        port = int(arguments.get("NewExternalPort", 0))
         if action == "GetExternalIPAddress":
             return {"NewExternalIPAddress": self.outside}
         if action == "GetStatusInfo":
             return {"NewConnectionStatus": "Connected"}
         if action == "AddPortMapping":
-            return self._add(port, given)
+            return self._add(port, arguments)
         if port not in self.table:
             return {"errorCode": 714}
         if action == "DeletePortMapping":
@@ -117,16 +117,16 @@ class FakeRouter:
         names = ("NewInternalClient", "NewInternalPort", "NewPortMappingDescription", "NewLeaseDuration")
         return dict(zip(names, self.table[port], strict=True))
 
-    def _add(self, port: int, given: dict[str, str]) -> dict[str, object]:
-        lifetime_s = int(given["NewLeaseDuration"])
+    def _add(self, port: int, arguments: dict[str, str]) -> dict[str, object]:
+        lifetime_s = int(arguments["NewLeaseDuration"])
         if self.refuses:
             return {"errorCode": 606, "errorDescription": "Not authorized"}
         if self.timed_lease_error and lifetime_s:
             return {"errorCode": self.timed_lease_error}
         if port in self.table and not self.renews_in_place:
             return {"errorCode": 718}
-        inside = (given["NewInternalClient"], int(given["NewInternalPort"]))
-        self.table[port] = (*inside, given["NewPortMappingDescription"], lifetime_s)
+        inside = (arguments["NewInternalClient"], int(arguments["NewInternalPort"]))
+        self.table[port] = (*inside, arguments["NewPortMappingDescription"], lifetime_s)
         self.grants += 1
         return {}
 
@@ -143,8 +143,8 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
         if "UPnP" in router.protocols:
             action = self.headers["SOAPAction"].strip('"').partition("#")[2]
-            given = dict(re.findall(r"<(New\w+)>([^<]*)<", body))
-            fields = router.idle_answer if self.path == "/idle" else router.soap(action, given)
+            arguments = dict(re.findall(r"<(New\w+)>([^<]*)<", body))
+            fields = router.idle_answer if self.path == "/idle" else router.soap(action, arguments)
             text = "".join(f"<{name}>{value}</{name}>" for name, value in fields.items())
             self._send(500 if "errorCode" in fields else 200, f"<Envelope><Body>{text}</Body></Envelope>")
 

@@ -46,19 +46,19 @@ class LoopbackNode(ZmqTransport):
     ) -> None:
         self.ledger = Ledger()
         super().__init__(keys or KeyPair.new(), self.ledger, wall_clock=wall_clock, name=name)
-        self.said: list[WireEvent] = []
+        self.events: list[WireEvent] = []
         if listens:
             self.listen("tcp://127.0.0.1:0")
         if is_member:
             self.become_member(SWARM_KEY, spec)
 
     def poll(self, timeout_s: float) -> list[WireEvent]:
-        news = super().poll(timeout_s)
-        self.said += news
-        return news
+        new_events = super().poll(timeout_s)
+        self.events += new_events
+        return new_events
 
-    def all(self, kind: type) -> list:
-        return [event for event in self.said if isinstance(event, kind)]
+    def events_of_type(self, kind: type) -> list:
+        return [event for event in self.events if isinstance(event, kind)]
 
 
 MakeNode = Callable[..., LoopbackNode]
@@ -86,10 +86,10 @@ def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: fl
 @contextlib.contextmanager
 def running(*nodes: LoopbackNode) -> Iterator[None]:
     """Poll the nodes on a background thread, so that they answer while the test makes a blocking call."""
-    is_over = threading.Event()
+    stop = threading.Event()
 
     def run() -> None:
-        while not is_over.is_set():
+        while not stop.is_set():
             for node in nodes:
                 node.poll(0.005)
 
@@ -98,7 +98,7 @@ def running(*nodes: LoopbackNode) -> Iterator[None]:
     try:
         yield
     finally:
-        is_over.set()
+        stop.set()
         thread.join()
 
 
@@ -113,9 +113,9 @@ def ticket_of(*members: LoopbackNode, swarm_key: bytes = SWARM_KEY) -> Ticket:
 
 @functools.cache
 def _bound_socket() -> socket.socket:
-    held = socket.socket()
-    held.bind(("127.0.0.1", 0))
-    return held
+    sock = socket.socket()
+    sock.bind(("127.0.0.1", 0))
+    return sock
 
 
 def closed_port() -> int:
@@ -128,7 +128,7 @@ def closed_address() -> str:
 
 
 @contextlib.contextmanager
-def swallowing_address() -> Iterator[str]:
+def blackhole_address() -> Iterator[str]:
     """Yield an address that ignores connection attempts, like a firewall, because its listen backlog is full."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server, contextlib.ExitStack() as stack:
         for _ in range(2):
@@ -138,20 +138,20 @@ def swallowing_address() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def play_in_own_network(prepare: str, script: str) -> None:
+def run_in_network_namespace(prepare: str, script: str) -> None:
     """Run a Python script in a new network namespace, after the shell command `prepare`.
 
     Skips the test if that fails.
     """
     here = Path(__file__).parent
-    inside = ["unshare", "--net", "--map-root-user", "sh", "-c"]
+    unshare = ["unshare", "--net", "--map-root-user", "sh", "-c"]
     try:
-        subprocess.run([*inside, prepare], check=True, capture_output=True)
+        subprocess.run([*unshare, prepare], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError) as error:
         pytest.skip(f"needs a POSIX system with a network namespace: {getattr(error, 'stderr', error)}")
     environment = os.environ | {"PYTHONPATH": f"{here}{os.pathsep}{here.parents[1]}"}
-    command = [*inside, f'{prepare} && exec "$0" -c "$1"', sys.executable, script]
-    played = subprocess.run(
+    command = [*unshare, f'{prepare} && exec "$0" -c "$1"', sys.executable, script]
+    result = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False
     )
-    assert played.returncode == 0, played.stderr
+    assert result.returncode == 0, result.stderr

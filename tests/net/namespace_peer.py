@@ -34,7 +34,7 @@ def interface_bytes(interface: str) -> dict[str, int]:
     }
 
 
-def main(role: str, ip: str, interface: str, talk_s: float) -> None:
+def main(role: str, ip: str, interface: str, traffic_s: float) -> None:
     ledger, rng = Ledger(), random.Random(role)
     node = ZmqTransport(KEYS[role], ledger)
     node.become_member(SWARM_KEY, SPEC)
@@ -44,13 +44,13 @@ def main(role: str, ip: str, interface: str, talk_s: float) -> None:
     print("ready", flush=True)
     if role == "dial":
         node.dial(KEYS["listen"].public, f"{ip}:{PORT}")
-    up = []
-    while not up:
-        up = [event for event in node.poll(1.0) if isinstance(event, LinkUp)]
-    peer, began = up[0].peer, time.perf_counter()
-    while (elapsed := time.perf_counter() - began) < RUN_S:
+    link_events = []
+    while not link_events:
+        link_events = [event for event in node.poll(1.0) if isinstance(event, LinkUp)]
+    peer, start_time = link_events[0].peer, time.perf_counter()
+    while (elapsed := time.perf_counter() - start_time) < RUN_S:
         node.poll(0.01)
-        if elapsed < talk_s:
+        if elapsed < traffic_s:
             node.send(peer, [rng.randbytes(rng.choice([0, 40, 222, 223, 900]))], "membership")
             if rng.random() < 0.1:
                 node.send(peer, [rng.randbytes(64), rng.randbytes(rng.choice([300, 20_000]))], "exchange")
@@ -65,4 +65,4 @@ def main(role: str, ip: str, interface: str, talk_s: float) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:4], talk_s=float(sys.argv[4]))
+    main(*sys.argv[1:4], traffic_s=float(sys.argv[4]))

@@ -14,30 +14,30 @@ PEER, POINT = b"p" * 32, through("meet.example:7701")
 ADDRESSES = f"192.168.1.10:7700,10.0.0.2:7700,{POINT}"
 
 
-def fetched(works: str) -> tuple[list[tuple[str, float]], list[WireEvent]]:
-    """Run a fetcher whose seed answers only at `works`. Return its dials and the events that it forwards."""
+def run_fetcher(working_address: str) -> tuple[list[tuple[str, float]], list[WireEvent]]:
+    """Run a fetcher whose seed answers only at `working_address`. Return its dials and the events that it forwards."""
     dials: list[tuple[str, float]] = []
     pending: list[WireEvent] = []
-    passed: list[WireEvent] = []
+    forwarded_events: list[WireEvent] = []
 
     def dial(peer: bytes, address: str, connect_s: float) -> None:
         dials.append((address, connect_s))
         pending.append(
-            LinkUp(peer, True, address) if address == works else LinkRefused(peer, address, "UNREACHABLE", "")
+            LinkUp(peer, True, address) if address == working_address else LinkRefused(peer, address, "UNREACHABLE", "")
         )
 
     transport: Any = SimpleNamespace(dial=dial, is_up=lambda peer: False, poll=lambda timeout_s: [pending.pop()])
-    fetcher = Fetcher(transport, b"spechash", PayloadKind.PIECE, passed.append, [(ADDRESSES, PEER)])
-    while not passed:
+    fetcher = Fetcher(transport, b"spechash", PayloadKind.PIECE, forwarded_events.append, [(ADDRESSES, PEER)])
+    while not forwarded_events:
         fetcher.poll(0.0)
-    return dials, passed
+    return dials, forwarded_events
 
 
 def test_private_addresses_share_one_timeout_and_the_meeting_point_has_its_own() -> None:
-    dials, passed = fetched(works=POINT)
+    dials, forwarded_events = run_fetcher(working_address=POINT)
     assert dials == [("192.168.1.10:7700", 1.0), ("10.0.0.2:7700", 1.0), (POINT, DIAL_PATIENCE_S)]
-    assert passed == [LinkUp(PEER, True, POINT)]
+    assert forwarded_events == [LinkUp(PEER, True, POINT)]
 
 
-def test_only_the_last_refusal_is_passed_on() -> None:
-    assert fetched(works="")[1] == [LinkRefused(PEER, POINT, "UNREACHABLE", "")]
+def test_only_last_refusal_is_forwarded() -> None:
+    assert run_fetcher(working_address="")[1] == [LinkRefused(PEER, POINT, "UNREACHABLE", "")]

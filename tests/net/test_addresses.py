@@ -13,10 +13,10 @@ from loopback import (
     SWARM_KEY,
     TIMEOUT_S,
     MakeNode,
+    blackhole_address,
     closed_address,
-    play_in_own_network,
     poll_until,
-    swallowing_address,
+    run_in_network_namespace,
 )
 
 from gossip.errors import NetworkError
@@ -28,7 +28,7 @@ from gossip.protocol.interface.messages import State, Status, Update
 from gossip.protocol.interface.wire_events import AddressTried, LinkRefused, LinkUp
 
 
-def test_what_cannot_be_listened_at_is_explained(make_node: MakeNode) -> None:
+def test_listen_errors_include_advice(make_node: MakeNode) -> None:
     member = make_node()
     for endpoint, advice in [
         (f"tcp://{member.address}", "in use"),
@@ -40,7 +40,7 @@ def test_what_cannot_be_listened_at_is_explained(make_node: MakeNode) -> None:
             make_node(listens=False).listen(endpoint)
 
 
-def test_another_port_is_taken_where_the_first_is_not_free(make_node: MakeNode) -> None:
+def test_listen_succeeds_on_another_port_after_port_in_use(make_node: MakeNode) -> None:
     """A restarted node may find its port taken. libzmq releases an address only some time after `close`."""
     member, node = make_node(), make_node(listens=False)
     for _ in range(100):
@@ -67,16 +67,16 @@ def test_another_port_is_taken_where_the_first_is_not_free(make_node: MakeNode) 
         "inproc://x",
     ],
 )
-def test_an_endpoint_libzmq_would_misread_is_refused(make_node: MakeNode, endpoint: str) -> None:
+def test_listen_rejects_malformed_endpoint(make_node: MakeNode, endpoint: str) -> None:
     """libzmq would listen at port 34463 when given 99999, and disconnects over `ipc:` would go unnoticed."""
     node = make_node(listens=False)
-    with pytest.raises(NetworkError, match=r"expected tcp://HOST:PORT, like") as refused:
+    with pytest.raises(NetworkError, match=r"expected tcp://HOST:PORT, like") as exc_info:
         node.listen(endpoint)
-    assert repr(endpoint) in str(refused.value)
+    assert repr(endpoint) in str(exc_info.value)
     node.close()  # must not hang
 
 
-def test_a_socket_that_fails_after_it_was_bound_is_closed(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listen_closes_socket_on_failure_after_bind(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     node = make_node(listens=False)
     monkeypatch.setattr(zmq.Socket, "getsockopt_string", lambda *_: "tcp://nowhere")
     with pytest.raises(ValueError):
@@ -85,7 +85,7 @@ def test_a_socket_that_fails_after_it_was_bound_is_closed(make_node: MakeNode, m
 
 
 @pytest.mark.parametrize("advertise", ["nonsense", "host:0", "udp://host:1", f"{'h' * 124}:7700"])
-def test_an_address_that_cannot_be_told_to_others_is_refused_at_the_start(advertise: str) -> None:
+def test_transport_rejects_invalid_advertised_address(advertise: str) -> None:
     """The command line has the same length limit as a membership message."""
     with pytest.raises(NetworkError, match=r"expected HOST:PORT of at most 128 characters"):
         ZmqTransport(KeyPair.new(), Ledger(), advertise=advertise)
@@ -95,7 +95,7 @@ def test_an_address_that_cannot_be_told_to_others_is_refused_at_the_start(advert
     transport.close()
 
 
-def test_a_wildcard_is_advertised_as_something_one_can_dial(make_node: MakeNode) -> None:
+def test_wildcard_listener_advertises_dialable_addresses(make_node: MakeNode) -> None:
     for endpoint in ("tcp://0.0.0.0:0", "tcp://[::]:0", "tcp://*:0"):
         node = make_node(listens=False)
         node.listen(endpoint)
@@ -106,7 +106,7 @@ def test_a_wildcard_is_advertised_as_something_one_can_dial(make_node: MakeNode)
             poll_until(lambda: other.is_up(node.key), other, node)  # noqa: B023 - called within this iteration
 
 
-def test_a_node_that_advertises_nothing_says_so(make_node: MakeNode) -> None:
+def test_advertise_none_sends_empty_address(make_node: MakeNode) -> None:
     """The node only dials out, so its peers must not get an address to dial back."""
     member, outbound = make_node(), ZmqTransport(KeyPair.new(), Ledger(), advertise="none")
     outbound.listen("tcp://127.0.0.1:0")
@@ -119,48 +119,46 @@ def test_a_node_that_advertises_nothing_says_so(make_node: MakeNode) -> None:
 
 
 @pytest.mark.parametrize("address", ["", "host", "*:1", "eth0;10.0.0.1:1", "h:0", "h:65536", "a b:1", "h:1\n"])
-def test_an_address_from_a_peer_is_no_libzmq_command(make_node: MakeNode, address: str) -> None:
+def test_dial_rejects_malformed_address(make_node: MakeNode, address: str) -> None:
     node = make_node(listens=False)
     node.dial(b"k" * 32, address)
     assert [event.code for event in node.poll(0)] == ["CANNOT_DIAL"]  # type: ignore[union-attr]
 
 
-def test_a_dial_that_is_swallowed_is_given_up_when_told(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dial_respects_connect_timeout(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a partition, lost members are dialed twice a second. A 3 s timeout would keep six sockets open."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 2 * TIMEOUT_S)
     node = make_node(listens=False)
-    with swallowing_address() as silent:
-        began = time.perf_counter()
-        node.dial(b"k" * 32, silent, connect_s=0.2)
+    with blackhole_address() as blackhole:
+        start_time = time.perf_counter()
+        node.dial(b"k" * 32, blackhole, connect_s=0.2)
         poll_until(lambda: node.all(LinkRefused), node)
     assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
-    assert 0.2 <= time.perf_counter() - began < TIMEOUT_S
+    assert 0.2 <= time.perf_counter() - start_time < TIMEOUT_S
 
 
 @pytest.mark.slow
-def test_trying_an_address_tells_who_is_there_and_makes_no_link(
-    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_try_address_reports_result_without_opening_link(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the key's owner can finish the handshake, so a different node at the address counts as a failure."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0)
-    asked, asker = make_node(), make_node()
-    with swallowing_address() as silent, socket.create_server(("127.0.0.1", 0)) as mute:
+    prober, target = make_node(), make_node()
+    with blackhole_address() as blackhole, socket.create_server(("127.0.0.1", 0)) as silent_server:
         expected = {
-            asker.address: "",
+            target.address: "",
             closed_address(): "UNREACHABLE",
-            silent: "UNREACHABLE",
-            asked.address: "NO_HANDSHAKE",
-            f"127.0.0.1:{mute.getsockname()[1]}": "NO_HANDSHAKE",
+            blackhole: "UNREACHABLE",
+            prober.address: "NO_HANDSHAKE",
+            f"127.0.0.1:{silent_server.getsockname()[1]}": "NO_HANDSHAKE",
             "no address": "CANNOT_DIAL",
         }
         for address in expected:
-            asked.try_address(asker.key, address)
-        poll_until(lambda: len(asked.all(AddressTried)) == len(expected), asked, asker)
-    assert {event.address: event.code for event in asked.all(AddressTried)} == expected
-    assert not asked.all(LinkUp) and not asker.all(LinkUp)
+            prober.try_address(target.key, address)
+        poll_until(lambda: len(prober.all(AddressTried)) == len(expected), prober, target)
+    assert {event.address: event.code for event in prober.all(AddressTried)} == expected
+    assert not prober.all(LinkUp) and not target.all(LinkUp)
 
 
-MOVES = """
+NETWORK_CHANGE_SCRIPT = """
 import subprocess
 from loopback import LoopbackNode, connect, poll_until
 from gossip.live import transport
@@ -182,12 +180,12 @@ connect(other, node)
 """
 
 
-def test_a_machine_that_changes_its_network_tells_its_new_address() -> None:
+def test_transport_reports_new_address_after_network_change() -> None:
     """A laptop may move to another network. Peers would otherwise dial its old address for the rest of the run."""
-    play_in_own_network("ip link set lo up && ip addr add 10.1.0.1/24 dev lo", MOVES)
+    run_in_network_namespace("ip link set lo up && ip addr add 10.1.0.1/24 dev lo", NETWORK_CHANGE_SCRIPT)
 
 
-def test_a_suspended_node_is_not_said_to_have_another_key() -> None:
+def test_suspended_peer_is_not_reported_as_key_mismatch() -> None:
     """The kernel still accepts connections for a suspended process."""
     now_s = [0.0]
     node = ZmqTransport(KeyPair.new(), Ledger(), clock=lambda: now_s[0])
@@ -203,7 +201,7 @@ def test_a_suspended_node_is_not_said_to_have_another_key() -> None:
     assert "suspended" in refusals[0].reason and "key" not in refusals[0].reason
 
 
-OFFLINE = """
+OFFLINE_SCRIPT = """
 from loopback import LoopbackNode, poll_until
 from gossip.protocol.interface.routes import through
 
@@ -214,5 +212,5 @@ assert node.said[0].code == "NO_NETWORK" and "this machine" in node.said[0].reas
 """
 
 
-def test_a_machine_that_is_offline_does_not_blame_the_meeting_point() -> None:
-    play_in_own_network("ip link set lo up", OFFLINE)
+def test_offline_dial_through_meeting_point_reports_no_network() -> None:
+    run_in_network_namespace("ip link set lo up", OFFLINE_SCRIPT)

@@ -17,7 +17,7 @@ from gossip.protocol.interface import messages as msg
 from gossip.protocol.interface.wire_events import WireEvent
 
 
-def introduce_with(node: LoopbackNode, answers: list[msg.Message]) -> None:
+def script_introductions(node: LoopbackNode, answers: list[msg.Message]) -> None:
     """Let `node` answer each IntroductionRequest with the next of `answers`."""
     poll = node.poll
 
@@ -31,21 +31,21 @@ def introduce_with(node: LoopbackNode, answers: list[msg.Message]) -> None:
     node.poll = poll_and_answer  # type: ignore[method-assign]
 
 
-def test_only_an_introduction_to_the_wanted_member_at_a_number_is_followed(make_node: MakeNode) -> None:
+def test_auditor_follows_only_introductions_with_right_key_and_numeric_address(make_node: MakeNode) -> None:
     canonical = spec.load("mnist-mlp").canonical()
-    first, hidden = make_node(spec=canonical), make_node(spec=canonical)
-    by_name = hidden.address.replace("127.0.0.1", "localhost")
-    useless = [
+    introducer, target = make_node(spec=canonical), make_node(spec=canonical)
+    hostname_address = target.address.replace("127.0.0.1", "localhost")
+    invalid_answers = [
         msg.Neighbours(),
-        msg.Introduction(b"x" * 32, hidden.address, True),
-        msg.Introduction(hidden.key, by_name, True),
+        msg.Introduction(b"x" * 32, target.address, True),
+        msg.Introduction(target.key, hostname_address, True),
     ]
-    introduce_with(first, [*useless, msg.Introduction(hidden.key, hidden.address, True)])
+    script_introductions(introducer, [*invalid_answers, msg.Introduction(target.key, target.address, True)])
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=time.time())
-    with running(first, hidden), Auditor(permit, [(first.address, first.key)]) as auditor:
-        for key in (first.key, hidden.key):
-            auditor.members[key] = Seen(msg.Update(key, "", 0, msg.State.ALIVE, msg.Status()), first.key, 0.0)
-        for _ in useless:
-            shown = auditor.work_of(auditor.members[hidden.key], dim=1)
-            assert shown.why.endswith("no member could introduce us to it")
-        assert auditor._reach(auditor.members[hidden.key]) == ""
+    with running(introducer, target), Auditor(permit, [(introducer.address, introducer.key)]) as auditor:
+        for key in (introducer.key, target.key):
+            auditor.members[key] = Seen(msg.Update(key, "", 0, msg.State.ALIVE, msg.Status()), introducer.key, 0.0)
+        for _ in invalid_answers:
+            response = auditor.work_of(auditor.members[target.key], dim=1)
+            assert response.why.endswith("no member could introduce us to it")
+        assert auditor._open_link(auditor.members[target.key]) == ""

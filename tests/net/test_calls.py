@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Iterator
 
 import pytest
-from crossing import Crossing
+from crossing import PunchProxy
 from loopback import TIMEOUT_S, LoopbackNode, MakeNode, closed_address, poll_until, running, ticket_of
 
 from gossip.net import answering, calls, dialing
@@ -21,17 +21,17 @@ from gossip.protocol.interface.wire_events import AddressTried, FramesReceived, 
 
 
 @pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_dial_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", TIMEOUT_S)
 
 
 @pytest.fixture
 def point() -> Iterator[MeetingPoint]:
-    with MeetingPoint(0, host="127.0.0.1") as made:
-        yield made
+    with MeetingPoint(0, host="127.0.0.1") as meeting_point:
+        yield meeting_point
 
 
-def waiting(make_node: MakeNode, point: MeetingPoint) -> LoopbackNode:
+def registered_node(make_node: MakeNode, point: MeetingPoint) -> LoopbackNode:
     node = make_node(listens=False)
     node.wait_at([f"127.0.0.1:{point.port}"])
     assert node.meeting_problem(TIMEOUT_S) == ""
@@ -43,23 +43,23 @@ def call(a: LoopbackNode, b: LoopbackNode) -> None:
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
 
 
-def refusal_of(a: LoopbackNode, peer: bytes, address: str, *others: LoopbackNode) -> LinkRefused:
+def dial_until_refused(a: LoopbackNode, peer: bytes, address: str, *others: LoopbackNode) -> LinkRefused:
     a.dial(peer, address)
     poll_until(lambda: a.all(LinkRefused), a, *others)
     return a.all(LinkRefused)[0]
 
 
-def punch_at(monkeypatch: pytest.MonkeyPatch, crossing: Crossing, seconds: float) -> None:
-    def punch(introduced: Introduced) -> ConnectPlan:
-        return ConnectPlan(Route.PUNCHED, crossing.addresses[1 if introduced.is_caller else 0], introduced.source_port)
+def route_punches_to_proxy(monkeypatch: pytest.MonkeyPatch, proxy: PunchProxy, seconds: float) -> None:
+    def punch(introduction: Introduced) -> ConnectPlan:
+        return ConnectPlan(Route.PUNCHED, proxy.addresses[1 if introduction.is_caller else 0], introduction.source_port)
 
     monkeypatch.setattr(calls, "_punch_plan", punch)
     monkeypatch.setattr(dialing, "PUNCH_S", seconds)
     monkeypatch.setattr(answering, "PUNCH_S", seconds)
 
 
-def test_a_relayed_link_carries_messages_and_ends_like_any_other(make_node: MakeNode, point: MeetingPoint) -> None:
-    a, b = make_node(listens=False), waiting(make_node, point)
+def test_relayed_link_carries_messages_and_closes(make_node: MakeNode, point: MeetingPoint) -> None:
+    a, b = make_node(listens=False), registered_node(make_node, point)
     call(a, b)
     assert [(event.route, event.seen) for event in a.all(LinkUp) + b.all(LinkUp)] == [(Route.RELAYED, "")] * 2
     assert a.all(LinkUp)[0].address == b.address == through(f"127.0.0.1:{point.port}")
@@ -73,47 +73,45 @@ def test_a_relayed_link_carries_messages_and_ends_like_any_other(make_node: Make
     assert point.counters().relayed_bytes > 100_000
 
 
-def test_a_punched_link_needs_no_relay_and_outlasts_the_point(
-    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    crossing = Crossing()
-    crossing.open()
-    punch_at(monkeypatch, crossing, TIMEOUT_S)
+def test_punched_link_survives_meeting_point_shutdown(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    proxy = PunchProxy()
+    proxy.open()
+    route_punches_to_proxy(monkeypatch, proxy, TIMEOUT_S)
     try:
         with MeetingPoint(0, host="127.0.0.1") as point:
-            a, b = make_node(), waiting(make_node, point)
+            a, b = make_node(), registered_node(make_node, point)
             call(a, b)
         poll_until(lambda: b.meeting_problem(0), a, b)
         a.send(b.key, [b"hello"], "membership")
         poll_until(lambda: b.all(FramesReceived), a, b)
     finally:
-        crossing.close()
+        proxy.close()
     assert {event.route for event in a.all(LinkUp) + b.all(LinkUp)} == {Route.PUNCHED}
-    assert sorted(crossing.ports) == sorted(node._outgoing.source.port for node in (a, b))
+    assert sorted(proxy.ports) == sorted(node._outgoing.source.port for node in (a, b))
     assert not point.counters().relayed_bytes
 
 
-def test_a_dial_and_a_trial_take_the_relay_after_a_failed_punch(
+def test_dial_and_probe_fall_back_to_relay_after_failed_punch(
     make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    closed = Crossing()
-    punch_at(monkeypatch, closed, 0.05)
-    a, b = make_node(), waiting(make_node, point)
+    closed_proxy = PunchProxy()
+    route_punches_to_proxy(monkeypatch, closed_proxy, 0.05)
+    a, b = make_node(), registered_node(make_node, point)
     a.try_address(b.key, b.address)
     poll_until(lambda: a.said, a, b)
     assert a.said == [AddressTried(b.key, b.address, "")] and not b.all(LinkUp)
     call(a, b)
-    closed.close()
+    closed_proxy.close()
     assert a.all(LinkUp)[0].route is Route.RELAYED and not a.all(LinkRefused)
 
 
-def test_a_newcomer_joins_by_a_ticket_that_names_only_a_meeting_point(make_node: MakeNode, point: MeetingPoint) -> None:
-    member, newcomer = waiting(make_node, point), make_node(is_member=False)
+def test_newcomer_joins_with_ticket_listing_only_a_meeting_point(make_node: MakeNode, point: MeetingPoint) -> None:
+    member, newcomer = registered_node(make_node, point), make_node(is_member=False)
     with running(member):
         assert join_swarm(newcomer, ticket_of(member), TIMEOUT_S).seed == member.key
 
 
-def test_a_relayed_link_is_charged_to_the_address_that_the_point_reports(
+def test_relayed_flood_is_charged_to_caller_address(
     make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the relay's address were charged, one flooding peer would block all users of that relay."""
@@ -122,9 +120,11 @@ def test_a_relayed_link_is_charged_to_the_address_that_the_point_reports(
     monkeypatch.setattr(
         calls.Calls,
         "_on_called",
-        lambda self, where, event: on_called(self, where, dataclasses.replace(event, address="192.0.2.7:9")),
+        lambda self, point_address, event: on_called(
+            self, point_address, dataclasses.replace(event, address="192.0.2.7:9")
+        ),
     )
-    a, b = make_node(), waiting(make_node, point)
+    a, b = make_node(), registered_node(make_node, point)
     call(a, b)
     b.on_useless(a.key, "TOO_LARGE", 10**9)
     poll_until(lambda: a.all(LinkDown), a, b)
@@ -132,36 +132,36 @@ def test_a_relayed_link_is_charged_to_the_address_that_the_point_reports(
     assert not guard.allows_link("192.0.2.7", now) and guard.allows_link("127.0.0.1", now)
 
 
-def test_a_refusal_says_that_the_point_cannot_be_reached(make_node: MakeNode) -> None:
-    refusal = refusal_of(make_node(), b"p" * 32, through(closed_address()))
+def test_dial_reports_unreachable_meeting_point(make_node: MakeNode) -> None:
+    refusal = dial_until_refused(make_node(), b"p" * 32, through(closed_address()))
     assert refusal.code == calls.POINT_FAILED
     assert refusal.reason == f"the meeting point {closed_address()} cannot be reached: connection refused"
 
 
-def test_a_refusal_says_that_the_member_does_not_wait_there(make_node: MakeNode, point: MeetingPoint) -> None:
-    refusal = refusal_of(make_node(), b"p" * 32, through(f"127.0.0.1:{point.port}"))
+def test_dial_reports_unregistered_member(make_node: MakeNode, point: MeetingPoint) -> None:
+    refusal = dial_until_refused(make_node(), b"p" * 32, through(f"127.0.0.1:{point.port}"))
     assert refusal.code == "UNREACHABLE" and "does not wait" in refusal.reason
 
 
-def test_a_refusal_says_that_the_relay_is_used_up(make_node: MakeNode) -> None:
+def test_dial_reports_exhausted_relay(make_node: MakeNode) -> None:
     with MeetingPoint(0, host="127.0.0.1", limits=Limits(relay_bytes_per_day=0)) as point:
-        b = waiting(make_node, point)
-        assert "relay" in refusal_of(make_node(), b.key, b.address, b).reason
+        b = registered_node(make_node, point)
+        assert "relay" in dial_until_refused(make_node(), b.key, b.address, b).reason
 
 
 def test_a_banned_key_gets_no_relayed_link(
     make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
-    a, b = make_node(), waiting(make_node, point)
+    a, b = make_node(), registered_node(make_node, point)
     b.ban(a.key)
-    assert "relay" in refusal_of(a, b.key, b.address, b).reason and not b.all(LinkUp)
+    assert "relay" in dial_until_refused(a, b.key, b.address, b).reason and not b.all(LinkUp)
 
 
-def test_a_node_waits_again_at_a_point_that_has_restarted(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_registers_again_after_meeting_point_restart(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "RETRY_FIRST_S", 0.02)
     with MeetingPoint(0, host="127.0.0.1") as first:
-        b = waiting(make_node, first)
+        b = registered_node(make_node, first)
     poll_until(lambda: b.meeting_problem(0), b)
     assert f"the meeting point 127.0.0.1:{first.port} cannot be reached" in b.meeting_problem(0)
     with MeetingPoint(first.port, host="127.0.0.1"):
@@ -169,7 +169,7 @@ def test_a_node_waits_again_at_a_point_that_has_restarted(make_node: MakeNode, m
         call(make_node(), b)
 
 
-def test_one_point_that_works_is_enough(make_node: MakeNode, point: MeetingPoint) -> None:
+def test_one_working_meeting_point_is_enough(make_node: MakeNode, point: MeetingPoint) -> None:
     node = make_node()
     node.wait_at([closed_address(), f"127.0.0.1:{point.port}"])
     assert node.meeting_problem(TIMEOUT_S) == ""
@@ -177,11 +177,11 @@ def test_one_point_that_works_is_enough(make_node: MakeNode, point: MeetingPoint
     assert node.meeting_outages() == {closed_address(): "connection refused"}
 
 
-def test_sessions_are_limited_and_idle_ones_make_room(
+def test_session_limit_evicts_idle_sessions(
     make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calls, "SESSIONS_MAX", 1)
-    a, b = make_node(), waiting(make_node, point)
+    a, b = make_node(), registered_node(make_node, point)
     a.dial(b"p" * 32, through(closed_address()))
     a.dial(b.key, b.address)
     poll_until(lambda: len(a.said) == 2, a)
@@ -189,14 +189,16 @@ def test_sessions_are_limited_and_idle_ones_make_room(
     call(a, b)
 
 
-def test_a_failed_handshake_is_not_blamed_on_the_missing_relay(
+def test_failed_handshake_is_reported_instead_of_missing_relay(
     make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The direct connection is made, but to a node with another key."""
     other = make_node()
     monkeypatch.setattr(
-        calls, "_punch_plan", lambda told: told.is_caller and calls.ConnectPlan(Route.DIALED, other.address)
+        calls,
+        "_punch_plan",
+        lambda introduction: introduction.is_caller and calls.ConnectPlan(Route.DIALED, other.address),
     )
     with MeetingPoint(0, host="127.0.0.1", limits=Limits(relay_bytes_per_day=0)) as point:
-        b = waiting(make_node, point)
-        assert refusal_of(make_node(), b.key, b.address, b, other).code == "NO_HANDSHAKE"
+        b = registered_node(make_node, point)
+        assert dial_until_refused(make_node(), b.key, b.address, b, other).code == "NO_HANDSHAKE"

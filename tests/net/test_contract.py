@@ -22,39 +22,39 @@ class Host(abc.ABC):
     key: bytes
     address: str
     ledger: Ledger
-    said: list[WireEvent]
+    events: list[WireEvent]
     transport: Any  # an engine's Transport
 
-    def all(self, kind: type) -> list[Any]:
-        return [event for event in self.said if isinstance(event, kind)]
+    def events_of_type(self, kind: type) -> list[Any]:
+        return [event for event in self.events if isinstance(event, kind)]
 
     def frames(self) -> list[tuple[bytes, ...]]:
-        return [event.frames for event in self.all(FramesReceived)]
+        return [event.frames for event in self.events_of_type(FramesReceived)]
 
     @abc.abstractmethod
     def crash(self) -> None: ...
 
 
-class Ground(abc.ABC):
+class Backend(abc.ABC):
     """A live or simulated network that creates hosts and runs them."""
 
     @abc.abstractmethod
     def host(self) -> Host: ...
     @abc.abstractmethod
-    def until(self, is_done: Callable[[], object]) -> None: ...
+    def run_until(self, is_done: Callable[[], object]) -> None: ...
 
 
 class LiveHost(Host):
     def __init__(self) -> None:
         self.transport = LoopbackNode()
         self.key, self.address = self.transport.key, self.transport.address
-        self.ledger, self.said = self.transport.ledger, self.transport.said
+        self.ledger, self.events = self.transport.ledger, self.transport.events
 
     def crash(self) -> None:
         self.transport.close()
 
 
-class Loopback(Ground):
+class Loopback(Backend):
     def __init__(self) -> None:
         self._hosts: list[LiveHost] = []
         self._stalled = False
@@ -63,7 +63,7 @@ class Loopback(Ground):
         self._hosts.append(LiveHost())
         return self._hosts[-1]
 
-    def until(self, is_done: Callable[[], object]) -> None:
+    def run_until(self, is_done: Callable[[], object]) -> None:
         poll_until(is_done, *[host.transport for host in self._hosts if not host.transport._context.zmq_context.closed])
 
     def close(self) -> None:
@@ -74,15 +74,15 @@ class Loopback(Ground):
 class SimHost(Host):
     def __init__(self, network: Network, number: int) -> None:
         self.key, self.address = bytes([number]) * 32, f"host{number}:1"
-        self.ledger, self.said = Ledger(), []
-        self.transport = network.attach(self.key, self.address, self.ledger, self.said.append)
+        self.ledger, self.events = Ledger(), []
+        self.transport = network.attach(self.key, self.address, self.ledger, self.events.append)
         self._network = network
 
     def crash(self) -> None:
         self._network.crash(self.key)
 
 
-class Simulated(Ground):
+class Simulated(Backend):
     def __init__(self) -> None:
         self._world = World(1)
         self._network = Network(self._world, NetworkModel())
@@ -92,7 +92,7 @@ class Simulated(Ground):
         self._hosts += 1
         return SimHost(self._network, self._hosts)
 
-    def until(self, is_done: Callable[[], object]) -> None:
+    def run_until(self, is_done: Callable[[], object]) -> None:
         assert self._world.run(self._world.now() + TIMEOUT_S, lambda: bool(is_done()))
 
     def stall(self, sender: Host) -> None:
@@ -104,116 +104,119 @@ class Simulated(Ground):
 
 
 @pytest.fixture(params=[Loopback, Simulated], ids=["live", "simulated"])
-def ground(request: pytest.FixtureRequest) -> Iterator[Ground]:
-    made = request.param()
-    yield made
-    made.close()
+def backend(request: pytest.FixtureRequest) -> Iterator[Backend]:
+    instance = request.param()
+    yield instance
+    instance.close()
 
 
-def link(ground: Ground, dialer: Host, listener: Host) -> None:
+def link(backend: Backend, dialer: Host, listener: Host) -> None:
     dialer.transport.dial(listener.key, listener.address, 1.0)
-    ground.until(lambda: dialer.all(LinkUp) and listener.all(LinkUp))
+    backend.run_until(lambda: dialer.events_of_type(LinkUp) and listener.events_of_type(LinkUp))
 
 
-def send(host: Host, to: Host, *frames: bytes, kind: str = "membership") -> bool:
-    return host.transport.send(to.key, frames, kind)
+def send(host: Host, receiver: Host, *frames: bytes, kind: str = "membership") -> bool:
+    return host.transport.send(receiver.key, frames, kind)
 
 
-def test_both_ends_of_a_link_are_told_once(ground: Ground) -> None:
+def test_link_up_is_reported_once_at_each_end(backend: Backend) -> None:
     """The dialer's event has the dialed address, and the listener's has the dialer's advertised address."""
-    a, b = ground.host(), ground.host()
-    link(ground, a, b)
+    a, b = backend.host(), backend.host()
+    link(backend, a, b)
     a.transport.dial(b.key, b.address, 1.0)  # it is up: nothing happens
     send(a, b, b"so much later")
-    ground.until(b.frames)
-    assert a.said == [LinkUp(b.key, True, b.address)]
-    assert b.all(LinkUp) == [LinkUp(a.key, False, a.address)]
+    backend.run_until(b.frames)
+    assert a.events == [LinkUp(b.key, True, b.address)]
+    assert b.events_of_type(LinkUp) == [LinkUp(a.key, False, a.address)]
 
 
-def test_two_that_dial_each_other_are_linked_once(ground: Ground) -> None:
-    a, b = ground.host(), ground.host()
+def test_simultaneous_dials_report_one_link(backend: Backend) -> None:
+    a, b = backend.host(), backend.host()
     a.transport.dial(b.key, b.address, 1.0)
     b.transport.dial(a.key, a.address, 1.0)
-    ground.until(lambda: a.all(LinkUp) and b.all(LinkUp))
+    backend.run_until(lambda: a.events_of_type(LinkUp) and b.events_of_type(LinkUp))
     send(a, b, b"?")
     send(b, a, b"!")
-    ground.until(lambda: a.frames() and b.frames())
-    assert [type(event) for event in (*a.said, *b.said)].count(LinkUp) == 2
-    assert not a.all(LinkDown) and not b.all(LinkDown)
+    backend.run_until(lambda: a.frames() and b.frames())
+    assert [type(event) for event in (*a.events, *b.events)].count(LinkUp) == 2
+    assert not a.events_of_type(LinkDown) and not b.events_of_type(LinkDown)
 
 
-def test_messages_arrive_whole_in_order_and_are_entered_at_both_ends(ground: Ground) -> None:
-    a, b = ground.host(), ground.host()
-    link(ground, a, b)
-    told: list[tuple[bytes, ...]] = [(b"1",), (b"header", b"x" * 70_000), (b"3",), (b"", b"")]
-    for frames in told:
+def test_messages_arrive_intact_in_order_and_are_counted(backend: Backend) -> None:
+    a, b = backend.host(), backend.host()
+    link(backend, a, b)
+    messages: list[tuple[bytes, ...]] = [(b"1",), (b"header", b"x" * 70_000), (b"3",), (b"", b"")]
+    for frames in messages:
         assert send(a, b, *frames, kind="exchange" if len(frames) == 2 else "membership")
-    ground.until(lambda: len(b.frames()) == len(told))
-    assert b.frames() == told and {event.peer for event in b.all(FramesReceived)} == {a.key}
-    size = sum(map(message_bytes, told))
-    assert _said(a.ledger, "sent") == _said(b.ledger, "received") == size
+    backend.run_until(lambda: len(b.frames()) == len(messages))
+    assert b.frames() == messages and {event.peer for event in b.events_of_type(FramesReceived)} == {a.key}
+    size = sum(map(message_bytes, messages))
+    assert _counted_bytes(a.ledger, "sent") == _counted_bytes(b.ledger, "received") == size
 
 
-def _said(ledger: Ledger, way: str) -> int:
-    kinds = ledger.totals()["sent" if way == "sent" else "received"]
+def _counted_bytes(ledger: Ledger, direction: str) -> int:
+    kinds = ledger.totals()["sent" if direction == "sent" else "received"]
     return sum(kinds[kind].bytes for kind in ("membership", "exchange"))
 
 
-def test_what_was_said_before_hanging_up_arrives_before_the_end(ground: Ground) -> None:
+def test_messages_sent_before_hang_up_are_delivered(backend: Backend) -> None:
     """A leaving node's last message must reach its peers."""
-    a, b = ground.host(), ground.host()
-    link(ground, a, b)
+    a, b = backend.host(), backend.host()
+    link(backend, a, b)
     send(a, b, b"bye")
     a.transport.hang_up(b.key)
-    ground.until(lambda: a.all(LinkDown) and b.all(LinkDown))
-    assert [type(event) for event in b.said] == [LinkUp, FramesReceived, LinkDown]
+    backend.run_until(lambda: a.events_of_type(LinkDown) and b.events_of_type(LinkDown))
+    assert [type(event) for event in b.events] == [LinkUp, FramesReceived, LinkDown]
     assert not send(a, b, b"?") and not send(b, a, b"?")
 
 
-def test_without_a_link_nothing_is_sent_and_nothing_is_hung_up(ground: Ground) -> None:
-    a, b = ground.host(), ground.host()
+def test_send_and_hang_up_without_link_do_nothing(backend: Backend) -> None:
+    a, b = backend.host(), backend.host()
     assert not send(a, b, b"?")
     a.transport.hang_up(b.key)
-    link(ground, a, b)
-    assert not a.all(LinkDown)
+    link(backend, a, b)
+    assert not a.events_of_type(LinkDown)
 
 
-def test_a_crash_is_told_to_who_was_linked(ground: Ground) -> None:
-    a, b = ground.host(), ground.host()
-    link(ground, a, b)
+def test_peer_crash_reports_link_down(backend: Backend) -> None:
+    a, b = backend.host(), backend.host()
+    link(backend, a, b)
     b.crash()
-    ground.until(lambda: a.all(LinkDown))
-    assert [event.peer for event in a.all(LinkDown)] == [b.key]
+    backend.run_until(lambda: a.events_of_type(LinkDown))
+    assert [event.peer for event in a.events_of_type(LinkDown)] == [b.key]
 
 
-def test_a_dial_that_comes_to_nothing_is_refused(ground: Ground) -> None:
-    a, b = ground.host(), ground.host()
+def test_dial_of_dead_peer_is_refused(backend: Backend) -> None:
+    a, b = backend.host(), backend.host()
     b.crash()
     a.transport.dial(b.key, b.address, 1.0)
-    ground.until(lambda: a.all(LinkRefused))
-    (refused,) = a.all(LinkRefused)
-    assert (refused.peer, refused.address, refused.code, refused.dialed) == (b.key, b.address, "UNREACHABLE", True)
+    backend.run_until(lambda: a.events_of_type(LinkRefused))
+    (refusal,) = a.events_of_type(LinkRefused)
+    assert (refusal.peer, refusal.address, refusal.code, refusal.dialed) == (b.key, b.address, "UNREACHABLE", True)
 
 
-def test_an_address_is_tried_without_a_link(ground: Ground) -> None:
-    a, b, gone = ground.host(), ground.host(), ground.host()
-    gone.crash()
+def test_try_address_opens_no_link(backend: Backend) -> None:
+    a, b, crashed_host = backend.host(), backend.host(), backend.host()
+    crashed_host.crash()
     a.transport.try_address(b.key, b.address)
-    a.transport.try_address(gone.key, gone.address)
-    ground.until(lambda: len(a.all(AddressTried)) == 2)
-    assert {event.peer: event.code for event in a.all(AddressTried)} == {b.key: "", gone.key: "UNREACHABLE"}
-    assert not a.all(LinkUp) and not b.all(LinkUp)
+    a.transport.try_address(crashed_host.key, crashed_host.address)
+    backend.run_until(lambda: len(a.events_of_type(AddressTried)) == 2)
+    assert {event.peer: event.code for event in a.events_of_type(AddressTried)} == {
+        b.key: "",
+        crashed_host.key: "UNREACHABLE",
+    }
+    assert not a.events_of_type(LinkUp) and not b.events_of_type(LinkUp)
 
 
-def test_credit_ends_where_nobody_reads() -> None:
+def test_send_fails_when_queue_is_full() -> None:
     """The queue holds a few dozen messages. The live case needs a suspended process, and is in test_transport.py."""
-    ground = Simulated()
-    a, b = ground.host(), ground.host()
-    link(ground, a, b)
-    ground.stall(a)
+    backend = Simulated()
+    a, b = backend.host(), backend.host()
+    link(backend, a, b)
+    backend.stall(a)
     body = bytes(BODY_BYTES_MAX)
-    taken = 0
+    queued = 0
     while send(a, b, b"header", body, kind="exchange"):
-        taken += 1
-        assert taken < 8 * QUEUE_MESSAGES, "unbounded"
-    assert taken > QUEUE_MESSAGES / 2
+        queued += 1
+        assert queued < 8 * QUEUE_MESSAGES, "unbounded"
+    assert queued > QUEUE_MESSAGES / 2

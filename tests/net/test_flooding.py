@@ -20,12 +20,14 @@ from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, PeerCut
 PEER, OTHER, HOST = b"p" * 32, b"o" * 32, "192.0.2.1"
 
 
-def seconds_until_cut(guard: FloodGuard, send: Callable[[], object], per_s: int, begin: float = 0.0) -> float | None:
+def seconds_until_blocked(
+    guard: FloodGuard, send: Callable[[], object], per_s: int, begin: float = 0.0
+) -> float | None:
     """Call `send` `per_s` times a second. Return the seconds until the peer is blocked, or None after ten minutes."""
     for number in range(600 * per_s):
         now = begin + number / per_s
         send()
-        if guard.judge(now):
+        if guard.peers_to_cut_off(now):
             return now - begin
     return None
 
@@ -38,48 +40,50 @@ def seconds_until_cut(guard: FloodGuard, send: Callable[[], object], per_s: int,
     [(CONTROL_BYTES_MAX, 1, 1_000), (BODY_BYTES_MAX, 2, 100), (10_000 * 36, 10_000, 20), (100, 1, 1_000)],
     ids=["junk", "payloads", "parts", "small"],
 )
-def test_a_flood_is_cut_within_ten_seconds(wire_bytes: int, parts: int, per_s: int) -> None:
+def test_flood_is_blocked_within_ten_seconds(wire_bytes: int, parts: int, per_s: int) -> None:
     guard = FloodGuard()
-    cut_s = seconds_until_cut(guard, lambda: guard.on_useless(PEER, "TOO_LARGE", wire_bytes, parts), per_s)
-    assert cut_s is not None and cut_s < 10
+    blocked_after_s = seconds_until_blocked(
+        guard, lambda: guard.on_useless(PEER, "TOO_LARGE", wire_bytes, parts), per_s
+    )
+    assert blocked_after_s is not None and blocked_after_s < 10
 
 
-def test_whoever_speaks_another_version_is_not() -> None:
+def test_peer_with_other_version_is_not_blocked() -> None:
     """Another version may add a field to membership messages, so that all its probes and answers fail to decode."""
     guard = FloodGuard()
-    assert seconds_until_cut(guard, lambda: guard.on_useless(PEER, "DECODE_FAILED", 1_000), per_s=20) is None
+    assert seconds_until_blocked(guard, lambda: guard.on_useless(PEER, "DECODE_FAILED", 1_000), per_s=20) is None
 
 
-def test_what_was_under_way_when_we_hung_up_is_no_flood() -> None:
+def test_messages_in_flight_at_hang_up_are_not_a_flood() -> None:
     guard, size = FloodGuard(), message_bytes([bytes(HEADER_BYTES_MAX), bytes(BODY_BYTES_MAX)])
     for _ in range(QUEUE_MESSAGES):
         guard.on_useless(PEER, "NOT_ADMITTED", size, 2)
-    assert not guard.judge(0.0)
+    assert not guard.peers_to_cut_off(0.0)
 
 
-def test_a_key_is_refused_for_longer_each_time_and_only_that_key() -> None:
-    guard, now, refused = FloodGuard(), 0.0, []
+def test_block_duration_doubles_per_key() -> None:
+    guard, now, block_durations = FloodGuard(), 0.0, []
     for _ in range(8):
         guard.on_backlog_overflow(PEER)
-        (verdict,) = guard.judge(now)
-        refused.append(verdict.refused_s)
+        (verdict,) = guard.peers_to_cut_off(now)
+        block_durations.append(verdict.refused_s)
         assert guard.blocked_seconds_left(PEER, now) == verdict.refused_s and not guard.blocked_seconds_left(OTHER, now)
         now += verdict.refused_s
         assert not guard.blocked_seconds_left(PEER, now)
-    assert refused == [60, 120, 240, 480, 960, 1920, 3600, 3600]
+    assert block_durations == [60, 120, 240, 480, 960, 1920, 3600, 3600]
     guard.on_backlog_overflow(PEER)
-    assert guard.judge(now + 2 * flooding.REFUSED_MAX_S)[0].refused_s == 60, (
+    assert guard.peers_to_cut_off(now + 2 * flooding.REFUSED_MAX_S)[0].refused_s == 60, (
         "the duration resets after a long time without floods"
     )
 
 
-def test_a_key_that_returns_begins_anew() -> None:
+def test_key_is_admitted_after_block_expires() -> None:
     guard = FloodGuard()
     for _ in range(1_000):
         guard.on_backlog_overflow(PEER)
-    guard.judge(0.0)
+    guard.peers_to_cut_off(0.0)
     assert guard.may_enter(PEER, HOST, flooding.REFUSED_FIRST_S)
-    assert not guard.judge(flooding.REFUSED_FIRST_S)
+    assert not guard.peers_to_cut_off(flooding.REFUSED_FIRST_S)
 
 
 def test_forty_nodes_may_start_behind_one_address() -> None:
@@ -88,19 +92,19 @@ def test_forty_nodes_may_start_behind_one_address() -> None:
     for number in range(2 * 40):
         assert guard.allows_link(HOST, 0.0)
         assert guard.may_enter(bytes([number]) * 32, HOST, 0.0)
-    assert not guard.judge(0.0) and guard.allows_link(HOST, 0.0)
+    assert not guard.peers_to_cut_off(0.0) and guard.allows_link(HOST, 0.0)
 
 
-def test_a_key_that_opens_one_link_after_the_other_is_cut() -> None:
+def test_key_that_reconnects_rapidly_is_blocked() -> None:
     guard = FloodGuard()
-    cut_s = seconds_until_cut(guard, lambda: guard.may_enter(PEER, HOST, 0.0), per_s=20)
-    assert cut_s is not None and cut_s < 10
+    blocked_after_s = seconds_until_blocked(guard, lambda: guard.may_enter(PEER, HOST, 0.0), per_s=20)
+    assert blocked_after_s is not None and blocked_after_s < 10
     guard = FloodGuard()
-    restarts = seconds_until_cut(guard, lambda: guard.may_enter(PEER, HOST, 0.0), per_s=1)
-    assert restarts is None, "a node that restarts once a second is not blocked"
+    blocked_after_s = seconds_until_blocked(guard, lambda: guard.may_enter(PEER, HOST, 0.0), per_s=1)
+    assert blocked_after_s is None, "a node that restarts once a second is not blocked"
 
 
-def test_new_keys_do_not_help_an_address() -> None:
+def test_address_limit_applies_across_keys() -> None:
     """After a burst, links are accepted at the refill rate. Other addresses are not affected."""
     guard, accepted = FloodGuard(), 0
     for number in range(60_000):
@@ -108,13 +112,13 @@ def test_new_keys_do_not_help_an_address() -> None:
         if guard.allows_link(HOST, now):
             assert guard.may_enter(number.to_bytes(32, "big"), HOST, now)
             accepted += 1
-        assert not guard.judge(now)
+        assert not guard.peers_to_cut_off(now)
     burst, per_s = flooding.ADDRESS_S_MAX / flooding.LINK_S, flooding.ADDRESS_REFILL_RATE / flooding.LINK_S
     assert accepted <= burst + 60 * per_s + 2
     assert guard.allows_link("192.0.2.2", 60.0)
 
 
-def test_a_crowd_behind_one_address_gets_in_though_offers_of_its_members_are_refused() -> None:
+def test_many_nodes_behind_one_address_join_despite_refused_offers() -> None:
     """500 nodes start at once and retry every 3 s. Each second, the busy node refuses 30 exchange offers."""
     guard, waiting, now = FloodGuard(), 500, 0.0
     keys = [bytes([number]) * 32 for number in range(30)]
@@ -123,7 +127,7 @@ def test_a_crowd_behind_one_address_gets_in_though_offers_of_its_members_are_ref
         waiting -= sum(guard.allows_link(HOST, now) for _ in range(waiting if now % 3 == 0 else 0))
         for key in keys:
             guard.on_useless(key, "UNWANTED", 26_000)
-        assert not guard.judge(now)
+        assert not guard.peers_to_cut_off(now)
         now += 1.0
     assert not waiting
 
@@ -133,8 +137,8 @@ def test_tables_are_bounded() -> None:
     for number in range(flooding.REMEMBERED_MAX + 100):
         guard.may_enter(number.to_bytes(32, "big"), f"10.0.{number // 256}.{number % 256}", 0.0)
         guard.on_backlog_overflow(number.to_bytes(32, "big"))
-        guard.judge(0.0)
-    tables = guard._refused, guard._network_of, guard._keys._owed, guard._addresses._owed
+        guard.peers_to_cut_off(0.0)
+    tables = guard._penalties, guard._network_by_key, guard._keys._levels, guard._addresses._levels
     assert [len(table) for table in tables] == [flooding.REMEMBERED_MAX] * 4
 
 
@@ -149,7 +153,7 @@ def test_tables_are_bounded() -> None:
         ("", ""),
     ],
 )
-def test_one_machine_has_many_ipv6_addresses(host: str, network: str) -> None:
+def test_rate_limit_network_groups_ipv6_by_prefix(host: str, network: str) -> None:
     assert rate_limit_network(host) == network
 
 
@@ -158,81 +162,79 @@ def test_one_machine_has_many_ipv6_addresses(host: str, network: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dials", [True, False])
-def test_either_end_of_a_link_cuts_a_flood_and_refuses_its_key(make_node: MakeNode, dials: bool) -> None:
-    node, bad, good = make_node(), make_node(), make_node()
-    connect(good, node)
-    connect(*((node, bad) if dials else (bad, node)))
+def test_either_end_disconnects_and_blocks_flooding_peer(make_node: MakeNode, dials: bool) -> None:
+    node, flooder, healthy_peer = make_node(), make_node(), make_node()
+    connect(healthy_peer, node)
+    connect(*((node, flooder) if dials else (flooder, node)))
 
-    def is_cut() -> bool:
-        bad.send(node.key, [b""] * 10_000, "exchange")
+    def flood_until_blocked() -> bool:
+        flooder.send(node.key, [b""] * 10_000, "exchange")
         return bool(node.all(PeerCutOff))
 
-    poll_until(is_cut, node, bad, good)
-    assert [event.peer for event in node.all(PeerCutOff)] == [bad.key]
-    assert [event.peer for event in node.all(LinkDown)] == [bad.key]
-    poll_until(lambda: bad.all(LinkDown), node, bad)
-    bad.dial(node.key, node.address)
-    node.dial(bad.key, bad.address)
-    poll_until(lambda: bad.all(LinkRefused) and node.all(LinkRefused), node, bad)
+    poll_until(flood_until_blocked, node, flooder, healthy_peer)
+    assert [event.peer for event in node.all(PeerCutOff)] == [flooder.key]
+    assert [event.peer for event in node.all(LinkDown)] == [flooder.key]
+    poll_until(lambda: flooder.all(LinkDown), node, flooder)
+    flooder.dial(node.key, node.address)
+    node.dial(flooder.key, flooder.address)
+    poll_until(lambda: flooder.all(LinkRefused) and node.all(LinkRefused), node, flooder)
     assert "flooded this node" in node.all(LinkRefused)[0].reason
-    assert node.is_up(good.key)
+    assert node.is_up(healthy_peer.key)
 
 
-def test_an_address_with_too_many_links_gets_no_more_and_keeps_those(
-    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    node, member, late = make_node(), make_node(), make_node()
+def test_blocked_address_keeps_existing_links(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    node, member, newcomer = make_node(), make_node(), make_node()
     connect(member, node)
     monkeypatch.setattr(node._context.guard, "allows_link", lambda host, now: False)
-    late.dial(node.key, node.address)
-    poll_until(lambda: late.all(LinkRefused), node, late)
+    newcomer.dial(node.key, node.address)
+    poll_until(lambda: newcomer.all(LinkRefused), node, newcomer)
     assert node.dropped["TOO_MANY_LINKS"] == 1 and node.is_up(member.key)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has such filters")
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-def test_the_kernel_ignores_an_address_and_its_open_connections_stay(host: str) -> None:
+def test_packet_filter_drops_only_new_connections(host: str) -> None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    own, others = rate_limit_network(host), ["192.0.2.1", "2001:db8::/64"]
+    local_network, other_networks = rate_limit_network(host), ["192.0.2.1", "2001:db8::/64"]
     with contextlib.ExitStack() as stack:
-        listening = stack.enter_context(socket.create_server((host, 0), family=family))
+        listener = stack.enter_context(socket.create_server((host, 0), family=family))
 
         def connects(timeout_s: float) -> bool:
             try:
-                stack.enter_context(socket.create_connection(listening.getsockname()[:2], timeout_s))
+                stack.enter_context(socket.create_connection(listener.getsockname()[:2], timeout_s))
             except TimeoutError:
                 return False
             return True
 
-        earlier = stack.enter_context(socket.create_connection(listening.getsockname()[:2]))
-        accepted = stack.enter_context(listening.accept()[0])
-        packet_filter.ignore(listening, others)
+        existing_client = stack.enter_context(socket.create_connection(listener.getsockname()[:2]))
+        accepted = stack.enter_context(listener.accept()[0])
+        packet_filter.ignore(listener, other_networks)
         assert connects(TIMEOUT_S)
-        packet_filter.ignore(listening, [*others, own])
+        packet_filter.ignore(listener, [*other_networks, local_network])
         assert not connects(0.1)
-        earlier.sendall(b"still here")
+        existing_client.sendall(b"still here")
         assert accepted.recv(10) == b"still here"
-        packet_filter.ignore(listening, [])
+        packet_filter.ignore(listener, [])
         assert connects(TIMEOUT_S)
 
 
-def test_a_flood_of_links_closes_its_address_for_a_while(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_flood_blocks_address_temporarily(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flooding, "ADDRESS_BLOCK_S", 0.5)
-    node, late = make_node(), make_node()
+    node, newcomer = make_node(), make_node()
     guard = node._context.guard
     while guard.allows_link("127.0.0.1", time.perf_counter()):
         pass
-    poll_until(lambda: node._incoming.listener._ignored == ["127.0.0.1"], node)  # type: ignore[union-attr]
-    poll_until(lambda: not node._incoming.listener._ignored, node)  # type: ignore[union-attr]
-    monkeypatch.setattr(guard, "_addresses", flooding._Debts(1.0, 1.0))
-    connect(late, node)
+    poll_until(lambda: node._incoming.listener._ignored_networks == ["127.0.0.1"], node)  # type: ignore[union-attr]
+    poll_until(lambda: not node._incoming.listener._ignored_networks, node)  # type: ignore[union-attr]
+    monkeypatch.setattr(guard, "_addresses", flooding._LeakyBuckets(1.0, 1.0))
+    connect(newcomer, node)
 
 
-def test_who_sends_a_message_without_an_end_is_refused(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_sending_endless_message_is_blocked(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """libzmq cannot send such a message, so the check is patched to report one."""
     node, other = make_node(), make_node()
     connect(other, node)
-    monkeypatch.setattr(tcp.BacklogGuard, "close_if_overflowing", lambda inflow, now, has_hello: has_hello)
+    monkeypatch.setattr(tcp.BacklogGuard, "close_if_overflowing", lambda backlog_guard, now, has_hello: has_hello)
     poll_until(lambda: node.all(PeerCutOff), node)
     monkeypatch.undo()
     assert "without an end" in node.all(PeerCutOff)[0].why

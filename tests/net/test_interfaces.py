@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from loopback import play_in_own_network
+from loopback import run_in_network_namespace
 
 from gossip.commands import meet
 from gossip.errors import NetworkError
@@ -17,16 +17,16 @@ from gossip.net.interfaces import rank_addresses, reachable_hosts
 from gossip.net.port_mapping.gateway import default_gateway
 
 
-def test_global_addresses_come_first_and_one_of_a_kind_is_enough() -> None:
+def test_rank_addresses_puts_global_first_and_keeps_one_per_kind() -> None:
     """Remote peers cannot use a local address, while nearby peers can usually use a global one."""
     texts = ["10.0.0.4", "192.168.1.9", "2a01::2", "2a01::1", "fd00::1", "8.8.4.4"]
     names = ["wifi", "cable", "cable", "cable", "cable", "cable"]
-    found = [(name, ipaddress.ip_address(text)) for name, text in zip(names, texts, strict=True)]
-    best = [str(address) for address in rank_addresses(found, ["2a01::1", "192.168.1.9"])]
+    addresses = [(name, ipaddress.ip_address(text)) for name, text in zip(names, texts, strict=True)]
+    best = [str(address) for address in rank_addresses(addresses, ["2a01::1", "192.168.1.9"])]
     assert best == ["2a01::1", "8.8.4.4", "192.168.1.9", "10.0.0.4", "fd00::1"]
 
 
-def test_what_is_listened_at_is_what_is_said() -> None:
+def test_reachable_hosts_expands_only_wildcards() -> None:
     """A specific address is advertised unchanged. A wildcard cannot be dialed, so it is never advertised."""
     assert reachable_hosts("127.0.0.1") == reachable_hosts("[::ffff:127.0.0.1]") == ["127.0.0.1"]
     assert reachable_hosts("[::1]") == ["[::1]"]
@@ -35,13 +35,13 @@ def test_what_is_listened_at_is_what_is_said() -> None:
     assert all(":" not in host for host in reachable_hosts("0.0.0.0"))
 
 
-HOME = (
+HOME_NETWORK_SETUP = (
     "test -w /dev/net/tun && ip link add eth0 type veth peer name far && ip link set far up && ip link set eth0 up && "
     "echo 0 > /proc/sys/net/ipv6/conf/eth0/accept_dad && echo 2 > /proc/sys/net/ipv6/conf/eth0/use_tempaddr && "
     "ip addr add 192.168.1.10/24 dev eth0 && ip addr add 3000::10/64 dev eth0 mngtmpaddr nodad && "
     "ip route add default via 192.168.1.1 && ip route add default via 3000::1"
 )
-ON_A_VPN = """
+VPN_SCRIPT = """
 import fcntl, os, socket, struct, subprocess, time
 from gossip.net import interfaces, virtual_networks
 from gossip.net.address_notes import vpn_note
@@ -74,7 +74,7 @@ for routes in (openvpn, wireguard):
 
 def test_the_stable_home_address_is_advertised_unless_a_vpn_hides_it() -> None:
     """A tunnel that does not carry the internet's traffic changes nothing."""
-    play_in_own_network(HOME, ON_A_VPN)
+    run_in_network_namespace(HOME_NETWORK_SETUP, VPN_SCRIPT)
 
 
 @pytest.mark.parametrize(
@@ -86,9 +86,11 @@ def test_the_stable_home_address_is_advertised_unless_a_vpn_hides_it() -> None:
         ("clat", "192.0.0.1", False),
     ],
 )
-def test_a_providers_link_is_no_vpn(monkeypatch: pytest.MonkeyPatch, name: str, address: str, is_vpn: bool) -> None:
-    found = [(name, ipaddress.ip_address(address)), ("eth0", ipaddress.ip_address("3000::10"))]
-    monkeypatch.setattr(interfaces, "_addresses", lambda: found)
+def test_provider_link_is_not_detected_as_vpn(
+    monkeypatch: pytest.MonkeyPatch, name: str, address: str, is_vpn: bool
+) -> None:
+    addresses = [(name, ipaddress.ip_address(address)), ("eth0", ipaddress.ip_address("3000::10"))]
+    monkeypatch.setattr(interfaces, "_addresses", lambda: addresses)
     monkeypatch.setattr(interfaces, "outgoing_address", lambda: address)
     monkeypatch.setattr("psutil.net_if_stats", lambda: {name: SimpleNamespace(flags="up,pointopoint")})
     assert bool(interfaces.hidden_by_vpn()) == is_vpn
@@ -100,20 +102,20 @@ TUNNELS = ("tun0", "tap0", "wg0", "ztabcdef12", "ProtonVPN", "Home WireGuard", "
 @pytest.mark.parametrize("name", [*TUNNELS, "wlan0", "Wi-Fi", "Ethernet 2", "macvtap0", "Neptune"])
 def test_a_vpn_without_flags_is_recognised_by_its_name(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """Windows reports no flags, and a TAP device is not point-to-point. "tun" or "tap" within a name means nothing."""
-    found = [(name, ipaddress.ip_address("10.8.0.2")), ("eth0", ipaddress.ip_address("3000::10"))]
-    monkeypatch.setattr(interfaces, "_addresses", lambda: found)
+    addresses = [(name, ipaddress.ip_address("10.8.0.2")), ("eth0", ipaddress.ip_address("3000::10"))]
+    monkeypatch.setattr(interfaces, "_addresses", lambda: addresses)
     monkeypatch.setattr(interfaces, "outgoing_address", lambda: "10.8.0.2")
     monkeypatch.setattr("psutil.net_if_stats", lambda: {name: SimpleNamespace(flags="")})
     assert interfaces.vpn_interface() == (name if name in TUNNELS else "")
 
 
-def test_a_ticket_with_a_homes_ipv6_address_gets_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ticket_note_warns_about_home_ipv6_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.net.address_notes.virtual_network", str)
     assert "local network only (unless the router lets IPv6" in ticket_note(["[3000::10]:7700,192.168.1.10:7700"])
     assert "local network only; " in ticket_note(["[fd00::10]:7700,192.168.1.10:7700"])
 
 
-def test_the_nat_of_wsl_is_named_and_not_taken_for_the_router(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_wsl_nat_is_reported_and_not_used_as_gateway(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(virtual_networks, "CONTAINER_MARKS", ())
     monkeypatch.setattr("platform.release", lambda: "6.6.36.3-microsoft-standard-WSL2")
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -125,7 +127,7 @@ def test_the_nat_of_wsl_is_named_and_not_taken_for_the_router(monkeypatch: pytes
 
 
 @pytest.mark.parametrize(("address", "warns"), [("10.0.2.100", True), ("192.168.65.3", True), ("172.31.0.5", False)])
-def test_a_meeting_point_warns_of_dockers_own_host_network(
+def test_meeting_point_warns_inside_docker_private_network(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, address: str, warns: bool
 ) -> None:
     """A cloud machine has a private address too, and can be reached."""

@@ -17,7 +17,7 @@ from gossip.net.ledger import (
 )
 
 
-def test_frame_sizes_as_a_recording_proxy_saw_them() -> None:
+def test_frame_bytes_matches_sizes_measured_with_proxy() -> None:
     """libzmq 4.3.5 over CURVE: the length field grows from 1 to 8 bytes when the encrypted frame exceeds 255."""
     assert frame_bytes(0) == 35
     assert frame_bytes(100) == 2 + 133
@@ -26,7 +26,7 @@ def test_frame_sizes_as_a_recording_proxy_saw_them() -> None:
     assert message_bytes([b"x" * 100, b"y" * 222]) == 392
 
 
-def test_the_ledger_adds_up_by_direction_and_kind() -> None:
+def test_ledger_sums_by_direction_and_kind() -> None:
     ledger = Ledger()
     ledger.record("sent", "exchange", 100)
     ledger.record("sent", "exchange", 50, messages=2)
@@ -38,7 +38,7 @@ def test_the_ledger_adds_up_by_direction_and_kind() -> None:
     assert (ledger.total_bytes("sent"), ledger.total_bytes("received")) == (150, 7)
 
 
-def test_a_provider_counts_packets() -> None:
+def test_metered_bytes_includes_packet_overhead() -> None:
     """Packet headers and acknowledgements count, but traffic from before a restart does not."""
     ledger = Ledger()
     ledger.restore({"sent": {"exchange": [10**9, 10**6]}, "received": {"state": [5, 1]}})
@@ -49,7 +49,7 @@ def test_a_provider_counts_packets() -> None:
     assert ledger.metered_bytes("received") == 300 + (3 + 1 + 5) * PACKET_HEADER_BYTES
 
 
-def test_the_ledger_says_what_compression_earned() -> None:
+def test_ledger_records_compression_savings() -> None:
     ledger = Ledger()
     ledger.record_gain("planes", 3744, 2081)
     ledger.record_gain("planes", 100, 100)
@@ -57,11 +57,11 @@ def test_the_ledger_says_what_compression_earned() -> None:
     assert ledger.gains() == {"codes": Gain(10, 10), "planes": Gain(3844, 2181)}
 
 
-def test_the_ledger_says_who_was_sent_what() -> None:
+def test_ledger_counts_bytes_per_peer() -> None:
     """Peers beyond PEERS_MAX share one entry."""
     ledger = Ledger()
-    for what, size in (("offer", 100), ("answer", 30), ("offer", 11)):
-        ledger.record_sent_to(b"a", what, size)
+    for category, size in (("offer", 100), ("answer", 30), ("offer", 11)):
+        ledger.record_sent_to(b"a", category, size)
     assert ledger.sent_to() == {b"a": {"answer": 30, "offer": 111}}
     for number in range(PEERS_MAX + 5):
         ledger.record_sent_to(b"%d" % number, "membership", 1)
@@ -69,7 +69,7 @@ def test_the_ledger_says_who_was_sent_what() -> None:
     assert ledger.sent_to()[OTHERS] == {"membership": 6}
 
 
-def test_both_ends_of_a_link_enter_the_same_handshake() -> None:
+def test_both_ends_record_same_handshake_bytes() -> None:
     dialer, listener = Ledger(), Ledger()
     LinkMeter(dialer, dialed=True, now=0.0)
     LinkMeter(listener, dialed=False, now=0.0)
@@ -77,7 +77,7 @@ def test_both_ends_of_a_link_enter_the_same_handshake() -> None:
     assert dialer.total_bytes("received") == listener.total_bytes("sent") == 301
 
 
-def test_heartbeats_are_entered_once_however_often_one_asks() -> None:
+def test_heartbeats_are_counted_once() -> None:
     ledger = Ledger()
     meter = LinkMeter(ledger, dialed=True, now=100.0)
     for now in (100.5, 101.0, 101.0, 101.9, 103.2):

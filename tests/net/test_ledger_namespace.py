@@ -18,12 +18,12 @@ MAC = {"listen": "02:00:00:00:00:01", "dial": "02:00:00:00:00:02"}
 OTHER = {"listen": "dial", "dial": "listen"}
 
 
-def ip(*words: str) -> None:
-    subprocess.run(["ip", *words], check=True, capture_output=True, text=True)
+def ip(*args: str) -> None:
+    subprocess.run(["ip", *args], check=True, capture_output=True, text=True)
 
 
 @contextlib.contextmanager
-def cable() -> Iterator[dict[str, str]]:
+def veth_namespaces() -> Iterator[dict[str, str]]:
     """Yield, by role, the names of two namespaces and of their veth interfaces, which carry no other traffic."""
     if os.geteuid() != 0:
         pytest.skip("needs root for network namespaces")
@@ -34,8 +34,8 @@ def cable() -> Iterator[dict[str, str]]:
         ip("link", "add", names["listen"], "type", "veth", "peer", "name", names["dial"])
         for role, name in names.items():
             ip("link", "set", name, "netns", name)
-            quiet = f"net.ipv6.conf.{name}.disable_ipv6=1"  # no neighbour discovery in the counters
-            ip("netns", "exec", name, "sysctl", "-qw", quiet)
+            disable_ipv6 = f"net.ipv6.conf.{name}.disable_ipv6=1"  # no neighbour discovery in the counters
+            ip("netns", "exec", name, "sysctl", "-qw", disable_ipv6)
             ip("-n", name, "addr", "add", f"{IP[role]}/24", "dev", name)
             ip("-n", name, "link", "set", name, "address", MAC[role], "up")
             ip("-n", name, "neigh", "add", IP[OTHER[role]], "lladdr", MAC[OTHER[role]], "dev", name)  # avoids ARP
@@ -47,11 +47,11 @@ def cable() -> Iterator[dict[str, str]]:
             subprocess.run(["ip", "netns", "del", name], check=False, capture_output=True)
 
 
-def start(role: str, name: str, talk_s: float) -> subprocess.Popen[str]:
+def start(role: str, name: str, traffic_s: float) -> subprocess.Popen[str]:
     here = Path(__file__).parent
-    inside, script = ["ip", "netns", "exec", name], str(here / "namespace_peer.py")
+    prefix, script = ["ip", "netns", "exec", name], str(here / "namespace_peer.py")
     process = subprocess.Popen(
-        [*inside, sys.executable, script, role, IP["listen"], name, str(talk_s)],
+        [*prefix, sys.executable, script, role, IP["listen"], name, str(traffic_s)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -62,10 +62,10 @@ def start(role: str, name: str, talk_s: float) -> subprocess.Popen[str]:
 
 
 @pytest.mark.parametrize("talk_s", [0.0, 2.0])
-def test_the_ledger_agrees_with_the_interface_within_two_percent(talk_s: float) -> None:
+def test_the_ledger_agrees_with_the_interface_within_two_percent(traffic_s: float) -> None:
     """The run without traffic checks the handshake and heartbeats, which are too small to show otherwise."""
-    with cable() as names, contextlib.ExitStack() as stack:
-        peers = [stack.enter_context(start(role, names[role], talk_s)) for role in IP]
+    with veth_namespaces() as names, contextlib.ExitStack() as stack:
+        peers = [stack.enter_context(start(role, names[role], traffic_s)) for role in IP]
         try:
             reports = [json.loads(peer.stdout.readline()) for peer in peers]  # type: ignore[union-attr]
         finally:
@@ -73,6 +73,6 @@ def test_the_ledger_agrees_with_the_interface_within_two_percent(talk_s: float) 
                 peer.kill()
     for report in reports:
         for direction in ("sent", "received"):
-            counted = report[direction]
-            assert counted["ledger"] == pytest.approx(counted["kernel"], rel=0.02), report
+            counts = report[direction]
+            assert counts["ledger"] == pytest.approx(counts["kernel"], rel=0.02), report
         assert report["totals"]["sent"]["heartbeat"][0] > 0

@@ -11,7 +11,7 @@ import pytest
 
 from gossip.errors import PeerError
 from gossip.net.meeting import frames
-from gossip.net.meeting.limits import DAY_S, Allowance, Rate
+from gossip.net.meeting.limits import DAY_S, Rate, RateLimiter
 from gossip.net.meeting.opening import FIRST_BYTES, OpeningReader, relay_opening
 from gossip.net.meeting.proof import prove
 from gossip.net.meeting.relay import DailyBudget
@@ -19,74 +19,76 @@ from gossip.net.meeting.relay import DailyBudget
 CASES = 1_000
 
 
-def random_frames(draw: random.Random) -> list[frames.Frame]:
-    kinds = draw.choices(list(frames._LAYOUTS.items()), k=draw.randint(1, 5))
-    return [kind(*struct.unpack(layout.format, draw.randbytes(layout.size))) for kind, (_, layout) in kinds]
+def random_frames(rng: random.Random) -> list[frames.Frame]:
+    kinds = rng.choices(list(frames._LAYOUTS.items()), k=rng.randint(1, 5))
+    return [kind(*struct.unpack(layout.format, rng.randbytes(layout.size))) for kind, (_, layout) in kinds]
 
 
-def pieces(data: bytes, draw: random.Random) -> Iterator[bytes]:
+def split_randomly(data: bytes, rng: random.Random) -> Iterator[bytes]:
     while data:
-        size = draw.choice((1, 2, draw.randint(1, 200)))
+        size = rng.choice((1, 2, rng.randint(1, 200)))
         yield data[:size]
         data = data[size:]
 
 
-def damaged(data: bytes, draw: random.Random) -> bytes:
-    for _ in range(draw.randint(1, 3)):
-        at = draw.choice((0, 1, draw.randint(0, len(data))))
-        data = data[:at] + draw.randbytes(draw.randint(0, 3)) + data[at + draw.randint(0, 3) :]
+def corrupt(data: bytes, rng: random.Random) -> bytes:
+    for _ in range(rng.randint(1, 3)):
+        position = rng.choice((0, 1, rng.randint(0, len(data))))
+        data = data[:position] + rng.randbytes(rng.randint(0, 3)) + data[position + rng.randint(0, 3) :]
     return data
 
 
-def parsed(parts: list[bytes]) -> tuple[list[frames.Frame], str]:
+def parse(parts: list[bytes]) -> tuple[list[frames.Frame], str]:
     """Feed `parts` to a parser. Return the frames, and the error code that ended the stream or ""."""
-    parser, found = frames.Parser(), list[frames.Frame]()
+    parser, parsed_frames = frames.Parser(), list[frames.Frame]()
     try:
         for part in parts:
-            found.extend(parser.feed(part))
+            parsed_frames.extend(parser.feed(part))
             assert len(parser._unread) < 2 + frames.BODY_BYTES_MAX
     except PeerError as error:
-        return found, error.code
-    return found, ""
+        return parsed_frames, error.code
+    return parsed_frames, ""
 
 
-def test_frames_arrive_as_sent_however_the_stream_is_cut() -> None:
+def test_frames_round_trip_with_any_stream_split() -> None:
     for seed in range(CASES):
-        draw = random.Random(seed)
-        sent = random_frames(draw)
-        assert parsed(list(pieces(b"".join(map(frames.encode, sent)), draw))) == (sent, ""), seed
+        rng = random.Random(seed)
+        sent_frames = random_frames(rng)
+        assert parse(list(split_randomly(b"".join(map(frames.encode, sent_frames)), rng))) == (sent_frames, ""), seed
 
 
-def test_a_damaged_stream_ends_in_a_known_error_however_it_is_cut() -> None:
+def test_corrupt_stream_gives_same_result_with_any_split() -> None:
     codes = set()
     for seed in range(CASES):
-        draw = random.Random(seed)
-        data = damaged(b"".join(map(frames.encode, random_frames(draw))), draw)
-        whole = parsed([data])
-        assert parsed(list(pieces(data, draw))) == whole, seed
-        codes.add(whole[1])
+        rng = random.Random(seed)
+        data = corrupt(b"".join(map(frames.encode, random_frames(rng))), rng)
+        unsplit_result = parse([data])
+        assert parse(list(split_randomly(data, rng))) == unsplit_result, seed
+        codes.add(unsplit_result[1])
     assert codes == {"", "MALFORMED", "OVERSIZED"}
 
 
-def test_a_later_version_may_append_to_a_frame() -> None:
-    assert parsed([b"\x87\x08\x00\x00\x00\x07\x01new\x8a\x00"]) == ([frames.Refusal(7, 1), frames.KeepAlive()], "")
+def test_parser_ignores_bytes_appended_to_frame() -> None:
+    assert parse([b"\x87\x08\x00\x00\x00\x07\x01new\x8a\x00"]) == ([frames.Refusal(7, 1), frames.KeepAlive()], "")
 
 
-def test_a_token_is_cut_out_of_a_relay_connection_or_refused() -> None:
+def test_opening_reader_extracts_token_or_raises() -> None:
     assert not set(FIRST_BYTES) & set(frames._BY_KIND)
     codes = set()
     for seed in range(CASES):
-        draw = random.Random(seed)
-        token, signature = draw.randbytes(frames.TOKEN_BYTES), b"\xff" + draw.randbytes(9)
-        data = b"".join(draw.sample([relay_opening(token.hex()), signature], 2))
+        rng = random.Random(seed)
+        token, signature = rng.randbytes(frames.TOKEN_BYTES), b"\xff" + rng.randbytes(9)
+        data = b"".join(rng.sample([relay_opening(token.hex()), signature], 2))
         reader = OpeningReader()
-        assert (b"".join(map(reader.feed, pieces(data, draw))), reader.held) == (token, signature), seed
+        assert (b"".join(map(reader.feed, split_randomly(data, rng))), reader.buffered) == (token, signature), seed
         try:
-            found = b"".join(map(OpeningReader().feed, pieces(damaged(data, draw) * draw.randint(1, 4), draw)))
+            parsed_token = b"".join(
+                map(OpeningReader().feed, split_randomly(corrupt(data, rng) * rng.randint(1, 4), rng))
+            )
         except PeerError as error:
             codes.add(error.code)
         else:
-            assert len(found) in (0, frames.TOKEN_BYTES), seed
+            assert len(parsed_token) in (0, frames.TOKEN_BYTES), seed
     assert codes == {"MALFORMED", "OVERSIZED"}
 
 
@@ -100,21 +102,21 @@ def test_a_token_is_cut_out_of_a_relay_connection_or_refused() -> None:
         ("ff02::1", 7700, ""),
     ],
 )
-def test_a_place_is_an_address_that_can_be_dialed_or_none(ip: str, port: int, address: str) -> None:
-    assert frames.address_of(frames.place_of(ipaddress.ip_address(ip), port)) == address
+def test_unpack_address_rejects_undialable_addresses(ip: str, port: int, address: str) -> None:
+    assert frames.unpack_address(frames.pack_address(ipaddress.ip_address(ip), port)) == address
 
 
-def test_a_node_proves_nothing_to_a_key_of_small_order() -> None:
+def test_prove_rejects_small_order_key() -> None:
     with pytest.raises(PeerError):
         prove(bytes(range(32)), bytes(32))
 
 
-def test_an_allowance_refills_up_to_its_burst() -> None:
-    allowance = Allowance(Rate(2, 3), now=0.0)
-    assert [sum(allowance.take(now) for _ in range(9)) for now in (0.0, 1.0, 100.0)] == [3, 2, 3]
+def test_rate_limiter_refills_up_to_burst() -> None:
+    limiter = RateLimiter(Rate(2, 3), now=0.0)
+    assert [sum(limiter.take(now) for _ in range(9)) for now in (0.0, 1.0, 100.0)] == [3, 2, 3]
 
 
-def test_the_relay_gets_new_bytes_each_day() -> None:
+def test_daily_budget_resets_after_one_day() -> None:
     budget = DailyBudget(100, now=5.0)
     budget.spend(100)
     assert [budget.is_used_up(now) for now in (6.0, DAY_S + 4, DAY_S + 5)] == [True, True, False]

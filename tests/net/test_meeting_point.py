@@ -27,13 +27,13 @@ from gossip.net.meeting_session import CallFailed, Introduced, Lost, MeetingSess
 from gossip.net.security import KeyPair
 from gossip.net.tcp import borrow_socket
 
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 SIGNATURE = b"\xff" + bytes(7) + b"\x01\x7f"  # what libzmq sends first
 T = TypeVar("T")
 
 
 def wait_until(is_true: Callable[[], object]) -> None:
-    deadline = time.perf_counter() + PATIENCE_S
+    deadline = time.perf_counter() + TIMEOUT_S
     while not is_true():
         assert time.perf_counter() < deadline
         time.sleep(0.002)
@@ -49,19 +49,19 @@ class Node:
         self.session = MeetingSession(point, self.keys, wake=self._woken.release, **options)
 
     def next(self, kind: type[T]) -> T:
-        assert self._woken.acquire(timeout=PATIENCE_S)
+        assert self._woken.acquire(timeout=TIMEOUT_S)
         self._events += self.session.events()
         event = self._events.pop(0)
         assert isinstance(event, kind), event
         return event
 
 
-class Wire:
+class RawConnection:
     """A raw TCP connection over which a test sends and reads frames itself."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
-        self.socket.settimeout(PATIENCE_S)
+        self.socket.settimeout(TIMEOUT_S)
 
     def send(self, *sent: frames.Frame) -> None:
         self.socket.sendall(b"".join(map(frames.encode, sent)))
@@ -83,12 +83,12 @@ class Wire:
         self.send(frames.Hello())
         return self.next(frames.Challenge).key
 
-    def rest(self) -> bytes:
+    def read_until_closed(self) -> bytes:
         """Return everything that arrives until the other end closes."""
         return self.read(1 << 20)
 
 
-class Scene:
+class Harness:
     """Creates a meeting point and its clients, and closes them after the test."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
@@ -109,79 +109,87 @@ class Scene:
         node.next(Registered)
         return node
 
-    def wire(self) -> Wire:
-        return Wire(self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port))))
+    def raw_connection(self) -> RawConnection:
+        return RawConnection(self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port))))
 
-    def false_point(self) -> socket.socket:
+    def fake_point(self) -> socket.socket:
         listener = self.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        listener.settimeout(PATIENCE_S)
+        listener.settimeout(TIMEOUT_S)
         self.port = listener.getsockname()[1]
         return listener
 
-    def accept(self, listener: socket.socket) -> Wire:
+    def accept(self, listener: socket.socket) -> RawConnection:
         """Act as the meeting point until a node has registered, and return its connection."""
-        wire = Wire(self.stack.enter_context(listener.accept()[0]))
-        wire.next(frames.Hello)
-        wire.send(frames.Challenge(frames.MAGIC, Verifier().challenge, frames.NO_ADDRESS))
-        wire.next(frames.Register)
-        wire.send(frames.Accepted())
-        return wire
+        raw_connection = RawConnection(self.stack.enter_context(listener.accept()[0]))
+        raw_connection.next(frames.Hello)
+        raw_connection.send(frames.Challenge(frames.MAGIC, Verifier().challenge, frames.NO_ADDRESS))
+        raw_connection.next(frames.Register)
+        raw_connection.send(frames.Accepted())
+        return raw_connection
 
-    def offers(self) -> tuple[RelayWanted, RelayWanted]:
+    def relay_offers(self) -> tuple[RelayWanted, RelayWanted]:
         callee, caller = self.registered_node(), self.node()
         caller.session.call(callee.keys.public)
         callee.next(Introduced)
         caller.session.ask_for_relay(caller.next(Introduced).token)
         return caller.next(RelayWanted), callee.next(RelayWanted)
 
-    def relay_end(self, token: str, *, is_token_last: bool = False) -> Wire:
-        wire = self.wire()
-        wire.socket.sendall(SIGNATURE + relay_opening(token) if is_token_last else relay_opening(token) + SIGNATURE)
-        return wire
+    def relay_end(self, token: str, *, is_token_last: bool = False) -> RawConnection:
+        raw_connection = self.raw_connection()
+        raw_connection.socket.sendall(
+            SIGNATURE + relay_opening(token) if is_token_last else relay_opening(token) + SIGNATURE
+        )
+        return raw_connection
 
-    def relayed(self) -> list[Wire]:
-        ends = [self.relay_end(offer.token) for offer in self.offers()]
+    def relayed_pair(self) -> list[RawConnection]:
+        ends = [self.relay_end(offer.token) for offer in self.relay_offers()]
         assert [end.read(10) for end in ends] == [SIGNATURE] * 2
         return ends
 
 
 @pytest.fixture
-def scene() -> Iterator[Scene]:
+def harness() -> Iterator[Harness]:
     with contextlib.ExitStack() as stack:
-        yield Scene(stack)
+        yield Harness(stack)
 
 
-def test_both_ends_of_a_call_learn_where_the_other_comes_from(scene: Scene) -> None:
-    scene.open()
+def test_call_gives_each_end_the_other_address(harness: Harness) -> None:
+    harness.open()
     with socket.socket() as holder:  # as the transport shares its port
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         holder.bind(("127.0.0.1", 0))
         port = holder.getsockname()[1]
-        callee, caller = scene.node(registers=True, source_port=port), scene.node()
+        callee, caller = harness.node(registers=True, source_port=port), harness.node()
         assert callee.next(Registered).seen == f"127.0.0.1:{port}"
     caller.session.call(callee.keys.public)
-    ours, theirs = caller.next(Introduced), callee.next(Introduced)
-    assert (ours.peer, ours.address, ours.is_caller) == (callee.keys.public, f"127.0.0.1:{port}", True)
-    assert theirs == Introduced(theirs.token, caller.keys.public, f"127.0.0.1:{ours.source_port}", False, port)
-    assert ours.token != theirs.token
+    caller_event, callee_event = caller.next(Introduced), callee.next(Introduced)
+    assert (caller_event.peer, caller_event.address, caller_event.is_caller) == (
+        callee.keys.public,
+        f"127.0.0.1:{port}",
+        True,
+    )
+    assert callee_event == Introduced(
+        callee_event.token, caller.keys.public, f"127.0.0.1:{caller_event.source_port}", False, port
+    )
+    assert caller_event.token != callee_event.token
 
 
-def test_a_source_port_that_is_taken_gives_way_to_any(scene: Scene) -> None:
-    point = scene.open()
-    assert scene.node(registers=True, source_port=point.port).next(Registered).seen != f"127.0.0.1:{point.port}"
+def test_session_falls_back_when_source_port_is_taken(harness: Harness) -> None:
+    point = harness.open()
+    assert harness.node(registers=True, source_port=point.port).next(Registered).seen != f"127.0.0.1:{point.port}"
 
 
-def test_libzmq_links_through_the_relay_with_curve(scene: Scene) -> None:
-    point, contexts = scene.open(), [scene.stack.enter_context(link_context()) for _ in range(2)]
+def test_libzmq_links_through_the_relay_with_curve(harness: Harness) -> None:
+    point, contexts = harness.open(), [harness.stack.enter_context(link_context()) for _ in range(2)]
     dealer, router = contexts[0].open(zmq.DEALER), contexts[1].open(zmq.ROUTER)
     dealer[0].curve_serverkey, router[0].curve_server = contexts[1].keys.public, True
-    for context, (end, monitor), offer in zip(contexts, (dealer, router), scene.offers(), strict=True):
-        scene.stack.callback(context.close, end, monitor, 0)
-        end.rcvtimeo = int(PATIENCE_S * 1000)
+    for context, (end, monitor), offer in zip(contexts, (dealer, router), harness.relay_offers(), strict=True):
+        harness.stack.callback(context.close, end, monitor, 0)
+        end.rcvtimeo = int(TIMEOUT_S * 1000)
         end.connect(f"tcp://{offer.proxy}")
-        assert monitor.poll(int(PATIENCE_S * 1000))
+        assert monitor.poll(int(TIMEOUT_S * 1000))
         while (event := recv_monitor_message(monitor))["event"] != zmq.EVENT_CONNECTED:
-            assert monitor.poll(int(PATIENCE_S * 1000))
+            assert monitor.poll(int(TIMEOUT_S * 1000))
         with borrow_socket(event["value"]) as connection:
             connection.send(relay_opening(offer.token))
     dealer[0].send(bytes(200_000))
@@ -193,23 +201,23 @@ def test_libzmq_links_through_the_relay_with_curve(scene: Scene) -> None:
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="needs IPv6")
-def test_ends_with_different_ip_versions_go_to_the_relay_at_once(scene: Scene) -> None:
+def test_different_ip_versions_are_relayed_at_once(harness: Harness) -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("needs ::1")
-    scene.open(host="")
-    callee, caller = scene.registered_node(host="[::1]"), scene.node()
+    harness.open(host="")
+    callee, caller = harness.registered_node(host="[::1]"), harness.node()
     caller.session.call(callee.keys.public)
     for node, host in ((caller, "127.0.0.1"), (callee, "[::1]")):
         introduced = node.next(Introduced)
         assert introduced.address == ""
-        assert node.next(RelayWanted) == RelayWanted(introduced.token, f"{host}:{scene.port}")
+        assert node.next(RelayWanted) == RelayWanted(introduced.token, f"{host}:{harness.port}")
 
 
-def test_a_node_can_be_called_only_while_it_waits(scene: Scene) -> None:
-    point = scene.open()
-    callee, caller = scene.node("localhost"), scene.node()
+def test_node_can_be_called_only_while_registered(harness: Harness) -> None:
+    point = harness.open()
+    callee, caller = harness.node("localhost"), harness.node()
     callee.session.call(caller.keys.public)
     assert callee.next(CallFailed).code == "NOT_THERE"
     callee.session.register()
@@ -222,42 +230,42 @@ def test_a_node_can_be_called_only_while_it_waits(scene: Scene) -> None:
     assert caller.next(CallFailed).code == "NOT_THERE"
 
 
-def test_a_node_returns_to_a_point_that_has_restarted(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_registers_again_after_point_restart(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "RETRY_FIRST_S", 0.01)
     with MeetingPoint(0, "127.0.0.1") as first:
-        scene.port = first.port
-        node = scene.registered_node()
+        harness.port = first.port
+        node = harness.registered_node()
     node.next(Lost)
     node.session.call(bytes(32))
-    failed = node.next(CallFailed)
-    assert (failed.code, failed.reason.endswith("connection refused")) == ("UNREACHABLE", True)
-    scene.open(port=first.port)
+    failure = node.next(CallFailed)
+    assert (failure.code, failure.reason.endswith("connection refused")) == ("UNREACHABLE", True)
+    harness.open(port=first.port)
     node.next(Registered)
 
 
-def test_a_restarted_node_replaces_its_registration(scene: Scene) -> None:
-    point, keys, old = scene.open(), KeyPair.new(), scene.wire()
+def test_a_restarted_node_replaces_its_registration(harness: Harness) -> None:
+    point, keys, old = harness.open(), KeyPair.new(), harness.raw_connection()
     old.send(frames.Register(keys.public, prove(keys.secret, old.greet())))
     old.next(frames.Accepted)
-    new = scene.registered_node(keys=keys)
-    assert old.rest() == b""
-    scene.node().session.call(keys.public)
+    new = harness.registered_node(keys=keys)
+    assert old.read_until_closed() == b""
+    harness.node().session.call(keys.public)
     new.next(Introduced)
     assert point.counters().waiting == 1
 
 
-def test_a_key_is_registered_only_with_a_fresh_proof_of_it(scene: Scene) -> None:
-    point, keys = scene.open(), KeyPair.new()
-    owner, replayer, forger, zero = (scene.wire() for _ in range(4))
+def test_registration_requires_fresh_proof(harness: Harness) -> None:
+    point, keys = harness.open(), KeyPair.new()
+    owner, replayer, forger, zero_key_client = (harness.raw_connection() for _ in range(4))
     recorded = frames.Register(keys.public, prove(keys.secret, owner.greet()))
     owner.send(recorded)
     owner.next(frames.Accepted)
     replayer.greet()
     replayer.send(recorded)
     forger.send(frames.Register(keys.public, prove(KeyPair.new().secret, forger.greet())))
-    zero.greet()
-    zero.send(frames.Register(bytes(32), bytes(32)))
-    assert replayer.rest() == forger.rest() == zero.rest() == b""
+    zero_key_client.greet()
+    zero_key_client.send(frames.Register(bytes(32), bytes(32)))
+    assert replayer.read_until_closed() == forger.read_until_closed() == zero_key_client.read_until_closed() == b""
     assert (point.counters().replayed, point.counters().waiting) == (3, 1)
     owner.send(frames.KeepAlive())
     owner.next(frames.KeepAlive)
@@ -278,59 +286,59 @@ def test_a_key_is_registered_only_with_a_fresh_proof_of_it(scene: Scene) -> None
     ],
     ids=["http", "version", "no hello", "a point's frame", "long", "no token", "early data", "unknown token", "flood"],
 )
-def test_bad_input_is_counted_and_ends_its_connection_only(scene: Scene, sent: bytes, counter: str) -> None:
-    point, wire = scene.open(frames_by_connection=Rate(1e-3, 100)), scene.wire()
-    wire.socket.sendall(sent)
-    wire.rest()
+def test_bad_input_is_counted_and_ends_its_connection_only(harness: Harness, sent: bytes, counter: str) -> None:
+    point, raw_connection = harness.open(frames_by_connection=Rate(1e-3, 100)), harness.raw_connection()
+    raw_connection.socket.sendall(sent)
+    raw_connection.read_until_closed()
     assert getattr(point.counters(), counter) == 1
-    scene.registered_node()
+    harness.registered_node()
 
 
-def test_a_token_works_once(scene: Scene) -> None:
-    point = scene.open()
-    tokens = [offer.token for offer in scene.offers()]
-    ends = [scene.relay_end(tokens[0]), scene.relay_end(tokens[1], is_token_last=True)]
+def test_relay_token_is_single_use(harness: Harness) -> None:
+    point = harness.open()
+    tokens = [offer.token for offer in harness.relay_offers()]
+    ends = [harness.relay_end(tokens[0]), harness.relay_end(tokens[1], is_token_last=True)]
     assert [end.read(10) for end in ends] == [SIGNATURE] * 2
-    assert scene.relay_end(tokens[0]).rest() == b""
+    assert harness.relay_end(tokens[0]).read_until_closed() == b""
     assert point.counters().replayed == 1
     ends[0].socket.sendall(b"last words")
     ends[0].socket.close()
-    assert ends[1].rest() == b"last words"
+    assert ends[1].read_until_closed() == b"last words"
     wait_until(lambda: point.counters().relays == 0)
 
 
-def test_silent_connections_and_unused_tokens_expire(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_connections_and_unused_tokens_expire(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = types.SimpleNamespace(perf_counter=lambda: 0.0)  # frozen, so that nothing expires yet
     monkeypatch.setattr(server, "time", clock)
-    point = scene.open(token_s=0.1)
-    mute, idle = scene.wire(), scene.wire()
+    point = harness.open(token_s=0.1)
+    silent_client, idle_client = harness.raw_connection(), harness.raw_connection()
     keys = KeyPair.new()
-    idle.send(frames.Register(keys.public, prove(keys.secret, idle.greet())))
-    idle.next(frames.Accepted)
-    caller = scene.wire()
+    idle_client.send(frames.Register(keys.public, prove(keys.secret, idle_client.greet())))
+    idle_client.next(frames.Accepted)
+    caller = harness.raw_connection()
     caller.greet()
     caller.send(frames.Call(1, bytes(32), keys.public))
     token = caller.next(frames.Introduction).token
     clock.perf_counter = lambda: time.perf_counter() + DEFAULTS.idle_s
-    for wire in (mute, idle, caller):
-        wire.rest()
+    for raw_connection in (silent_client, idle_client, caller):
+        raw_connection.read_until_closed()
     clock.perf_counter = lambda: 0.0
-    late = scene.wire()
-    late.greet()
-    late.send(frames.RelayRequest(2, token))
-    assert late.next(frames.Refusal) == frames.Refusal(2, frames.NO_RELAY)
+    late_client = harness.raw_connection()
+    late_client.greet()
+    late_client.send(frames.RelayRequest(2, token))
+    assert late_client.next(frames.Refusal) == frames.Refusal(2, frames.NO_RELAY)
     assert (point.counters().timed_out, point.counters().waiting) == (3, 0)
 
 
 @pytest.mark.parametrize("limit", ["connections_max", "connections_by_address_max"])
-def test_connections_beyond_a_limit_are_refused_until_one_ends(scene: Scene, limit: str) -> None:
+def test_connections_beyond_a_limit_are_refused_until_one_ends(harness: Harness, limit: str) -> None:
     limits: dict[str, Any] = {limit: 1}
-    point, first = scene.open(**limits), scene.wire()
+    point, first = harness.open(**limits), harness.raw_connection()
     first.greet()
-    assert (scene.wire().rest(), point.counters().over_limit) == (b"", 1)
+    assert (harness.raw_connection().read_until_closed(), point.counters().over_limit) == (b"", 1)
     first.socket.close()
     wait_until(lambda: point.counters().connections == 0)
-    scene.wire().greet()
+    harness.raw_connection().greet()
 
 
 @pytest.mark.parametrize(
@@ -339,9 +347,9 @@ def test_connections_beyond_a_limit_are_refused_until_one_ends(scene: Scene, lim
     + [{"introductions_max": 2}],
     ids=lambda limit: next(iter(limit)),
 )
-def test_calls_beyond_a_limit_are_refused(scene: Scene, limit: dict[str, Any]) -> None:
-    point = scene.open(**limit)
-    callee, caller = scene.registered_node(), scene.node()
+def test_calls_beyond_a_limit_are_refused(harness: Harness, limit: dict[str, Any]) -> None:
+    point = harness.open(**limit)
+    callee, caller = harness.registered_node(), harness.node()
     for _ in range(3):
         caller.session.call(callee.keys.public)
     caller.next(Introduced)
@@ -350,72 +358,74 @@ def test_calls_beyond_a_limit_are_refused(scene: Scene, limit: dict[str, Any]) -
     assert point.counters().introductions == 2
 
 
-def test_a_relay_keeps_to_its_rate(scene: Scene) -> None:
-    scene.open(relay_bytes_per_s=200_000)
-    one, other = scene.relayed()
+def test_relay_respects_rate_limit(harness: Harness) -> None:
+    harness.open(relay_bytes_per_s=200_000)
+    sender, receiver = harness.relayed_pair()
     began_at = time.perf_counter()
-    one.socket.sendall(bytes(100_000))
-    assert len(other.read(100_000)) == 100_000
+    sender.socket.sendall(bytes(100_000))
+    assert len(receiver.read(100_000)) == 100_000
     assert (
         time.perf_counter() - began_at > 0.29
     )  # the first 20 kB are the burst, and the last 20 kB delay only later data
 
 
-def test_a_relay_stops_reading_while_the_other_end_does(scene: Scene) -> None:
-    point = scene.open(relay_bytes_per_s=1e12)
-    one, other = scene.relayed()
-    one.socket.settimeout(0.2)
+def test_relay_applies_backpressure(harness: Harness) -> None:
+    point = harness.open(relay_bytes_per_s=1e12)
+    sender, receiver = harness.relayed_pair()
+    sender.socket.settimeout(0.2)
     with pytest.raises(TimeoutError):
-        one.socket.sendall(bytes(64_000_000))
-    held = point.counters().relayed_bytes
-    assert held < 8_000_000
-    assert len(other.read(held + 100_000)) == held + 100_000
+        sender.socket.sendall(bytes(64_000_000))
+    relayed_bytes = point.counters().relayed_bytes
+    assert relayed_bytes < 8_000_000
+    assert len(receiver.read(relayed_bytes + 100_000)) == relayed_bytes + 100_000
 
 
-def test_relays_end_when_the_bytes_of_the_day_are_used_up(scene: Scene) -> None:
-    point = scene.open(relay_bytes_per_day=1_000 + 2 * len(SIGNATURE))
-    one, other = scene.relayed()
+def test_relays_close_when_daily_budget_is_exhausted(harness: Harness) -> None:
+    point = harness.open(relay_bytes_per_day=1_000 + 2 * len(SIGNATURE))
+    sender, receiver = harness.relayed_pair()
     assert not point.counters().is_day_used_up
-    one.socket.sendall(bytes(1_000))
-    assert len(other.read(1_000)) == 1_000
-    one.socket.sendall(b"more")
-    assert other.rest() == b""
-    callee, caller = scene.registered_node(), scene.node()
+    sender.socket.sendall(bytes(1_000))
+    assert len(receiver.read(1_000)) == 1_000
+    sender.socket.sendall(b"more")
+    assert receiver.read_until_closed() == b""
+    callee, caller = harness.registered_node(), harness.node()
     caller.session.call(callee.keys.public)
     caller.session.ask_for_relay(caller.next(Introduced).token)
     assert caller.next(CallFailed).code == "NO_RELAY"
     wait_until(lambda: point.counters().is_day_used_up)
 
 
-def test_a_point_that_falls_silent_is_noticed(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    listener = scene.false_point()
+def test_session_detects_unresponsive_point(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    listener = harness.fake_point()
     monkeypatch.setattr(client, "KEEP_ALIVE_S", 0.02)
     monkeypatch.setattr(client, "CALL_TIMEOUT_S", 0.02)
-    node = scene.node(registers=True)
-    wire = scene.accept(listener)
+    node = harness.node(registers=True)
+    raw_connection = harness.accept(listener)
     node.next(Registered)
-    wire.next(frames.KeepAlive)
+    raw_connection.next(frames.KeepAlive)
     node.session.call(bytes(32))
     assert node.next(CallFailed).code == "UNREACHABLE"
     monkeypatch.setattr(client, "ANSWER_TIMEOUT_S", 0.02)
-    wire.send(frames.KeepAlive())
-    assert node.next(Lost).why == "it does not answer"
+    raw_connection.send(frames.KeepAlive())
+    assert node.next(Lost).reason == "it does not answer"
 
 
-def test_a_dishonest_point_cannot_make_a_node_dial_without_limit(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dishonest_point_cannot_make_a_node_dial_without_limit(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(client, "DEFAULTS", dataclasses.replace(DEFAULTS, calls_by_callee=Rate(1e-3, 3)))
-    listener = scene.false_point()
-    node = scene.node(registers=True)
-    wire = scene.accept(listener)
+    listener = harness.fake_point()
+    node = harness.node(registers=True)
+    raw_connection = harness.accept(listener)
     node.next(Registered)
-    unasked = frames.Introduction(7, bytes(16), bytes(32), frames.NO_ADDRESS)
-    wire.send(unasked, frames.RelayOffer(bytes(16)), *[dataclasses.replace(unasked, number=0)] * 50)
-    wire.socket.sendall(b"nonsense")
+    unsolicited = frames.Introduction(7, bytes(16), bytes(32), frames.NO_ADDRESS)
+    raw_connection.send(unsolicited, frames.RelayOffer(bytes(16)), *[dataclasses.replace(unsolicited, number=0)] * 50)
+    raw_connection.socket.sendall(b"nonsense")
     assert not any(node.next(Introduced).is_caller for _ in range(3))
-    assert "no meeting point" in node.next(Lost).why
+    assert "no meeting point" in node.next(Lost).reason
 
 
-def test_a_port_in_use_is_named(scene: Scene) -> None:
-    port = scene.open().port
+def test_port_in_use_error_names_port(harness: Harness) -> None:
+    port = harness.open().port
     with pytest.raises(NetworkError, match=rf"port {port} of 127.0.0.1 \(Address already in use\); choose another"):
         MeetingPoint(port, "127.0.0.1")

@@ -21,8 +21,8 @@ from gossip.protocol.node import Node, NodeSettings
 
 def answer_as_member(transport: LoopbackNode) -> Node:
     """Attach a protocol Node that answers what `transport` receives. It gets no ticks, so it opens no links itself."""
-    fixed: dict[str, Any] = {"fragments": 1, "samples_total": 10**9, "every_steps": 8, "blocks": 0.1}
-    node = Node(NodeSettings(key=transport.key, address=transport.address, seeds=(), **fixed), random.Random(1))
+    settings: dict[str, Any] = {"fragments": 1, "samples_total": 10**9, "every_steps": 8, "blocks": 0.1}
+    node = Node(NodeSettings(key=transport.key, address=transport.address, seeds=(), **settings), random.Random(1))
     node.start(0.0)
     poll = transport.poll
 
@@ -42,7 +42,7 @@ def answer_as_member(transport: LoopbackNode) -> Node:
     return node
 
 
-def test_a_member_behind_nat_is_named_by_a_peer_that_the_client_has_to_dial(make_node: MakeNode) -> None:
+def test_client_dials_peer_to_learn_name_of_member_behind_nat(make_node: MakeNode) -> None:
     """The links are client - first - second - hidden.
 
     Only `second` knows the name of `hidden`, which cannot be dialed.
@@ -50,16 +50,16 @@ def test_a_member_behind_nat_is_named_by_a_peer_that_the_client_has_to_dial(make
     canonical = spec.load("mnist-mlp").canonical()
     first, second = make_node(spec=canonical, name="Anna"), make_node(spec=canonical)
     hidden = make_node(spec=canonical, name="Carl", listens=False)
-    cores = [answer_as_member(each) for each in (first, second, hidden)]
+    nodes = [answer_as_member(member) for member in (first, second, hidden)]
     connect(hidden, second)
-    poll_until(lambda: hidden.key in cores[1].membership.members, second, hidden)
+    poll_until(lambda: hidden.key in nodes[1].membership.members, second, hidden)
     connect(second, first)
-    poll_until(lambda: hidden.key in cores[0].membership.members, first, second)
+    poll_until(lambda: hidden.key in nodes[0].membership.members, first, second)
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=time.time())
     with running(first, second, hidden), SwarmClient(permit, [(first.address, first.key)]) as client:
         client.refresh(TIMEOUT_S)
         client.collect_names(TIMEOUT_S)
-        names = [client.names.of(each.key) for each in (first, second, hidden)]
+        names = [client.names.lookup(member.key) for member in (first, second, hidden)]
         assert names == [Claim(gossip.__version__, name) for name in ("Anna", "", "Carl")]
         assert not client.names.is_confirmed(hidden.key, "Carl", trusted=first.key)
         assert client.names.is_confirmed(hidden.key, "Carl", trusted=second.key)

@@ -27,7 +27,7 @@ from gossip.observe import read_events
 HERE = Path(__file__).parent
 CHECKOUT = HERE.parents[1]
 COMMIT_OF_0_3_0 = "b820ec1"
-WITHIN_S = 240.0  # for compiling on a busy machine
+TIMEOUT_S = 240.0  # for compiling on a busy machine
 
 
 def extract_older_version(folder: Path) -> Path:
@@ -48,74 +48,76 @@ def test_members_of_0_3_0_train_with_new_ones(tmp_path: Path, request: pytest.Fi
     """An older member joins a new one, and a new one joins through the older one alone."""
     if importlib.util.find_spec("torch") is None:
         pytest.skip("needs PyTorch")
-    common = os.environ | {
+    base_env = os.environ | {
         "OMP_NUM_THREADS": "1",
         "NUMBA_NUM_THREADS": "1",
         "XDG_CONFIG_HOME": str(tmp_path / "config"),
     }
-    new = common | {"PYTHONPATH": str(CHECKOUT)}
-    old = common | {"PYTHONPATH": str(extract_older_version(tmp_path / "0.3.0"))}
+    new_env = base_env | {"PYTHONPATH": str(CHECKOUT)}
+    old_env = base_env | {"PYTHONPATH": str(extract_older_version(tmp_path / "0.3.0"))}
     if cache := getattr(request.config, "cache", None):
-        old["NUMBA_CACHE_DIR"] = str(cache.mkdir("kernels-of-0.3.0"))
+        old_env["NUMBA_CACHE_DIR"] = str(cache.mkdir("kernels-of-0.3.0"))
     members: dict[str, subprocess.Popen[str]] = {}
 
     def start(name: str, environment: dict[str, str], *ticket: str) -> str:
-        words = [sys.executable, HERE / "adam_member.py", name, *ticket]
+        args = [sys.executable, HERE / "adam_member.py", name, *ticket]
         member = members[name] = stack.enter_context(
-            subprocess.Popen(words, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True)
+            subprocess.Popen(args, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True)
         )
         stack.callback(member.kill)
         assert member.stdout is not None
         return member.stdout.readline().strip()
 
-    def command(environment: dict[str, str], *words: str) -> str:
-        done = subprocess.run(
-            [sys.executable, "-m", "gossip", *words],
+    def command(environment: dict[str, str], *args: str) -> str:
+        result = subprocess.run(
+            [sys.executable, "-m", "gossip", *args],
             cwd=tmp_path,
             env=environment,
             capture_output=True,
             text=True,
             check=False,
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def events(member: str, *names: str) -> list[dict[str, Any]]:
         return list(read_events(tmp_path / member / "events.jsonl", names=names))
 
     def wait_until(is_true: Callable[[], object]) -> None:
-        deadline = time.perf_counter() + WITHIN_S
+        deadline = time.perf_counter() + TIMEOUT_S
         while not is_true():
             assert time.perf_counter() < deadline and all(member.poll() is None for member in members.values())
             time.sleep(0.2)
 
-    def averaged_second_moments_with(member: str) -> set[str]:
+    def second_moment_partners(member: str) -> set[str]:
         return {event["peer"] for event in events(member, "exchange_mixed") if event["momentum_mixed"]}
 
     with contextlib.ExitStack() as stack:
-        command(new, "identity", "--name", "Anna")
-        older_ticket = parse_ticket(start("older", old, start("first", new)))
+        command(new_env, "identity", "--name", "Anna")
+        older_ticket = parse_ticket(start("older", old_env, start("first", new_env)))
         key = events("older", "started")[0]["key"]
-        only_older = tuple(seed for seed in older_ticket.seeds if seed[1].hex().startswith(key))
-        start("last", new, replace(older_ticket, seeds=only_older).text())
+        older_seeds = tuple(seed for seed in older_ticket.seeds if seed[1].hex().startswith(key))
+        start("last", new_env, replace(older_ticket, seeds=older_seeds).text())
         # With the older member, Adam's second moments are sent with the parameter blocks, which the events count.
         # Between new members, that happens only in the first offers.
-        wait_until(lambda: len(averaged_second_moments_with("older")) == 2)
-        wait_until(lambda: all(key in averaged_second_moments_with(name) for name in ("first", "last")))
-        wait_until(lambda: all(len({each["peer"] for each in events(name, "exchange_mixed")}) == 2 for name in members))
+        wait_until(lambda: len(second_moment_partners("older")) == 2)
+        wait_until(lambda: all(key in second_moment_partners(name) for name in ("first", "last")))
+        wait_until(
+            lambda: all(len({event["peer"] for event in events(name, "exchange_mixed")}) == 2 for name in members)
+        )
 
-        for environment, folder in ((old, "first"), (new, "older")):
+        for environment, folder in ((old_env, "first"), (new_env, "older")):
             nodes = json.loads(command(environment, "status", folder, "--json"))["nodes"]
             assert len(nodes) == 3
-            if environment is old:
+            if environment is old_env:
                 assert "version" not in nodes[0], "this is not the older version"
                 continue
             assert [node["version"] for node in nodes if node["key"].startswith(key)] == ["<0.4.0"]
             others = [(node["version"], node["chosen_name"]) for node in nodes if not node["key"].startswith(key)]
             assert others == [(gossip.__version__, "Anna")] * 2
 
-        command(old, "stop", "--run", "first")
+        command(old_env, "stop", "--run", "first")
         for name, member in members.items():
-            loss = float(member.communicate(timeout=WITHIN_S)[0])
+            loss = float(member.communicate(timeout=TIMEOUT_S)[0])
             assert member.returncode == 0 and loss < 0.1
             assert not events(name, "message_refused", "message_ignored", "payload_unreadable", "peer_cut_off")

@@ -18,71 +18,71 @@ from gossip.protocol.interface.wire_events import FramesReceived, LinkRefused, L
 @pytest.fixture
 def name_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """Fake DNS: quick.example resolves at once, unknown.example fails, and other names block until the event is set."""
-    answers = threading.Event()
+    release = threading.Event()
 
     def getaddrinfo(host: str, port: int, **_: int) -> list[tuple]:
         if host == "unknown.example":
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         if host != "quick.example":
-            assert answers.wait(4 * TIMEOUT_S)
+            assert release.wait(4 * TIMEOUT_S)
         return [
             (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::1", port, 0, 0)),
             (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)),
         ]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    yield answers
-    answers.set()
+    yield release
+    release.set()
     for thread in threading.enumerate():
         if thread.name == "lookup":
             thread.join(5.0)
 
 
-def named(host: str, node: LoopbackNode) -> str:
+def address_with_host(host: str, node: LoopbackNode) -> str:
     return f"{host}:{node.address.rpartition(':')[2]}"
 
 
-def test_a_name_is_dialed_and_ipv4_comes_first(make_node: MakeNode, name_server: threading.Event) -> None:
+def test_dial_resolves_host_name_and_prefers_ipv4(make_node: MakeNode, name_server: threading.Event) -> None:
     a, b = make_node(), make_node()
-    a.dial(b.key, named("quick.example", b))
+    a.dial(b.key, address_with_host("quick.example", b))
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
-    assert a.all(LinkUp) == [LinkUp(b.key, dialed=True, address=named("quick.example", b))]
+    assert a.all(LinkUp) == [LinkUp(b.key, dialed=True, address=address_with_host("quick.example", b))]
 
 
-def test_an_answer_that_comes_late_wakes_the_loop(
+def test_finished_lookup_wakes_poll(
     make_node: MakeNode, name_server: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 4 * TIMEOUT_S)
     a, b = make_node(), make_node()
-    a.dial(b.key, named("slow.example", b))
+    a.dial(b.key, address_with_host("slow.example", b))
     a.poll(0)
     name_server.set()
-    began = time.perf_counter()
+    start_time = time.perf_counter()
     a.poll(2 * TIMEOUT_S)  # returns for the answer, not for the dial's deadline
-    assert time.perf_counter() - began < TIMEOUT_S
+    assert time.perf_counter() - start_time < TIMEOUT_S
     poll_until(lambda: a.is_up(b.key), a, b)
 
 
-def test_a_slow_name_silences_no_other_link(
+def test_slow_lookup_does_not_block_other_links(
     make_node: MakeNode, name_server: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A lookup inside libzmq would stop the heartbeats of every link, so one slow name could split a swarm."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
-    a, b, slow = make_node(), make_node(), KeyPair.new().public
-    a.dial(slow, f"slow.example:{closed_port()}")
+    a, b, slow_peer = make_node(), make_node(), KeyPair.new().public
+    a.dial(slow_peer, f"slow.example:{closed_port()}")
     connect(a, b)
     assert b.send(a.key, [b"still here"], "membership")
     poll_until(lambda: a.all(FramesReceived) and a.all(LinkRefused), a, b)
-    [refused] = a.all(LinkRefused)
-    assert (refused.peer, refused.address, refused.code) == (slow, f"slow.example:{closed_port()}", "UNREACHABLE")
-    assert "slow.example is still being looked up" in refused.reason
+    [refusal] = a.all(LinkRefused)
+    assert (refusal.peer, refusal.address, refusal.code) == (slow_peer, f"slow.example:{closed_port()}", "UNREACHABLE")
+    assert "slow.example is still being looked up" in refusal.reason
 
     for _ in range(3):  # further dials share the pending lookup
         a.dial(KeyPair.new().public, f"slow.example:{closed_port()}")
     assert sum(thread.name == "lookup" for thread in threading.enumerate()) == 1
 
 
-def test_a_name_nobody_knows_is_refused_by_that_name(make_node: MakeNode, name_server: threading.Event) -> None:
+def test_unknown_host_error_includes_name(make_node: MakeNode, name_server: threading.Event) -> None:
     node = make_node()
     node.dial(b"k" * 32, "unknown.example:7700")
     poll_until(lambda: node.all(LinkRefused), node)
@@ -96,7 +96,7 @@ def test_a_name_nobody_knows_is_refused_by_that_name(make_node: MakeNode, name_s
     ]
 
 
-def test_names_that_hang_are_counted(make_node: MakeNode, name_server: threading.Event) -> None:
+def test_concurrent_lookups_are_limited(make_node: MakeNode, name_server: threading.Event) -> None:
     """A lookup cannot be interrupted, and members choose the names, so they could otherwise create unlimited threads."""
     node = make_node()
     for n in range(name_lookup.LOOKUPS_MAX + 1):
@@ -105,9 +105,9 @@ def test_names_that_hang_are_counted(make_node: MakeNode, name_server: threading
     assert sum(thread.name == "lookup" for thread in threading.enumerate()) == name_lookup.LOOKUPS_MAX
 
 
-def test_closing_does_not_wait_for_a_name(name_server: threading.Event) -> None:
+def test_close_does_not_wait_for_lookup(name_server: threading.Event) -> None:
     node = LoopbackNode()
     node.dial(b"k" * 32, f"slow.example:{closed_port()}")
-    began = time.perf_counter()
+    start_time = time.perf_counter()
     node.close()
-    assert time.perf_counter() - began < TIMEOUT_S  # the lookup blocks four times as long
+    assert time.perf_counter() - start_time < TIMEOUT_S  # the lookup blocks four times as long

@@ -25,7 +25,7 @@ NEW_KEY = b"n" * 32
 
 
 @dataclass(frozen=True)
-class AfterBan:
+class KeyringAfterBan:
     """The keyring of a member that has the new key. `members` are the peers that it knew before the ban."""
 
     members: tuple[bytes, ...] = ()
@@ -40,18 +40,18 @@ class AfterBan:
         return [NEW_KEY, SWARM_KEY] if peer in self.members else [NEW_KEY]
 
 
-def test_an_old_ticket_is_refused_with_the_reason(make_node: MakeNode) -> None:
+def test_old_ticket_is_refused_as_revoked(make_node: MakeNode) -> None:
     """The error must explain that the user did nothing wrong, and needs a new ticket."""
     member, newcomer = make_node(), make_node(is_member=False)
-    member.use_keys(AfterBan())
+    member.use_keys(KeyringAfterBan())
     with running(member), pytest.raises(NetworkError, match=r"TICKET_REVOKED.*banned a member since.*ask a member for"):
         join_swarm(newcomer, ticket_of(member))
 
 
-def test_a_member_that_has_joined_since_names_the_reason_too(make_node: MakeNode) -> None:
+def test_member_without_old_key_mentions_ban_in_refusal(make_node: MakeNode) -> None:
     """A member that joined after the ban cannot tell an old ticket from another swarm's."""
     member, newcomer = make_node(), make_node(is_member=False)
-    member.use_keys(AfterBan(earlier=()))
+    member.use_keys(KeyringAfterBan(earlier=()))
     with (
         running(member),
         pytest.raises(NetworkError, match=r"BAD_TICKET.*before its owner banned a member; ask"),
@@ -59,10 +59,10 @@ def test_a_member_that_has_joined_since_names_the_reason_too(make_node: MakeNode
         join_swarm(newcomer, ticket_of(member))
 
 
-def test_a_new_ticket_admits_and_names_the_same_swarm(make_node: MakeNode) -> None:
+def test_new_ticket_admits_and_keeps_swarm_id(make_node: MakeNode) -> None:
     """The owner's signatures name the swarm, so its id must outlive its key."""
     member, newcomer = make_node(), make_node(is_member=False)
-    member.use_keys(AfterBan())
+    member.use_keys(KeyringAfterBan())
     text = mint(NEW_KEY, [(member.address, member.key)], now=time.time(), swarm=swarm_id(SWARM_KEY)).text()
     ticket = parse_ticket(text)
     assert ticket.has_later_key and ticket.text() == text and ticket.swarm_id == swarm_id(SWARM_KEY)
@@ -70,27 +70,27 @@ def test_a_new_ticket_admits_and_names_the_same_swarm(make_node: MakeNode) -> No
         assert join_swarm(newcomer, ticket).swarm_key == NEW_KEY
 
 
-def test_a_member_that_was_away_gets_in_with_the_old_key(make_node: MakeNode) -> None:
-    away = make_node()
+def test_member_offline_during_ban_is_admitted_with_old_key(make_node: MakeNode) -> None:
+    returning_member = make_node()
     member = make_node()
-    member.use_keys(AfterBan((away.key,)))
-    connect(away, member)
+    member.use_keys(KeyringAfterBan((returning_member.key,)))
+    connect(returning_member, member)
     assert not member.all(LinkRefused)
 
 
-def test_a_member_that_was_away_is_dialed_with_the_old_key_too(make_node: MakeNode) -> None:
+def test_member_offline_during_ban_is_dialed_with_old_key(make_node: MakeNode) -> None:
     """The returning member first refuses the new key. The dialer retries without reporting that refusal."""
-    away = make_node()
+    returning_member = make_node()
     member = make_node()
-    member.use_keys(AfterBan((away.key,)))
-    connect(member, away)
-    assert not member.all(LinkRefused) and [event.code for event in away.all(LinkRefused)] == ["BAD_TICKET"]
+    member.use_keys(KeyringAfterBan((returning_member.key,)))
+    connect(member, returning_member)
+    assert not member.all(LinkRefused) and [event.code for event in returning_member.all(LinkRefused)] == ["BAD_TICKET"]
 
 
-def test_nobody_else_is_dialed_with_the_old_key(make_node: MakeNode) -> None:
+def test_unknown_node_is_not_dialed_with_old_key(make_node: MakeNode) -> None:
     """Otherwise a node that joined with a revoked ticket could get a link by being dialed."""
     stranger, member = make_node(), make_node()
-    member.use_keys(AfterBan())
+    member.use_keys(KeyringAfterBan())
     member.dial(stranger.key, stranger.address)
     poll_until(lambda: member.all(LinkRefused), member, stranger)
     member.dial(stranger.key, stranger.address)
@@ -99,21 +99,19 @@ def test_nobody_else_is_dialed_with_the_old_key(make_node: MakeNode) -> None:
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-def test_a_node_that_no_member_knew_comes_back_with_a_new_ticket(
-    make_node: MakeNode, tmp_path: Path, is_new: bool
-) -> None:
+def test_unknown_node_rejoins_only_with_new_ticket(make_node: MakeNode, tmp_path: Path, is_new: bool) -> None:
     """The node had joined with an old ticket, through members that did not know of the ban yet."""
     experiment = load("mnist-mlp")
-    member, back = make_node(spec=experiment.canonical()), make_node(is_member=False)
-    member.use_keys(AfterBan())
+    member, returning_node = make_node(spec=experiment.canonical()), make_node(is_member=False)
+    member.use_keys(KeyringAfterBan())
     keys = KeyPair.new()
     run = RunFolder.create(experiment, tmp_path / "run")
     swarm = first_swarm_file(experiment, SWARM_KEY, keys, (Endpoint(member.address, member.key.hex()),))
-    past = Past(run=run, experiment=experiment, keys=keys, swarm=swarm, options={})
+    previous_run = Past(run=run, experiment=experiment, keys=keys, swarm=swarm, options={})
     endpoints = [(member.address, member.key)]
     ticket = mint(NEW_KEY if is_new else SWARM_KEY, endpoints, now=time.time(), swarm=swarm_id(SWARM_KEY))
     with running(member):
-        entry = enter_again(back, past, ticket, has_state=True)
+        entry = enter_again(returning_node, previous_run, ticket, has_state=True)
     assert entry.swarm_id == swarm_id(SWARM_KEY) and entry.was_here
     assert entry.swarm_key == entry.keys.key == (NEW_KEY if is_new else SWARM_KEY)
     assert entry.keys.earlier == ((EarlierKey(SWARM_KEY, 0),) if is_new else ())

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 import zmq
-from loopback import TIMEOUT_S, LoopbackNode, closed_address, closed_port, connect, play_in_own_network, poll_until
+from loopback import TIMEOUT_S, LoopbackNode, closed_address, closed_port, connect, poll_until, run_in_network_namespace
 
 from gossip.net import tcp
 from gossip.platforms import IS_WINDOWS
@@ -63,7 +63,7 @@ def plain_zeromq() -> Iterator[str]:
         yield f"127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}"
 
 
-def codes_of_dials(address: str) -> list[str]:
+def dial_repeatedly(address: str) -> list[str]:
     """Dial `address` DIALS times and return the refusal codes; empty if a dial hangs."""
     codes: list[str] = []
 
@@ -82,32 +82,32 @@ def codes_of_dials(address: str) -> list[str]:
 
 
 @pytest.fixture(params=["a quick machine", pytest.param("a busy machine", marks=pytest.mark.slow)])
-def pace(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def machine_speed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Optionally simulate a busy machine, where a connection can close before `connect` returns."""
     connect = zmq.Socket.connect
 
-    def connect_and_be_kept_waiting(self: zmq.Socket, address: str) -> object:
-        connected = connect(self, address)
+    def slow_connect(self: zmq.Socket, address: str) -> object:
+        result = connect(self, address)
         time.sleep(0.02)
-        return connected
+        return result
 
     if request.param == "a busy machine":
-        monkeypatch.setattr(zmq.Socket, "connect", connect_and_be_kept_waiting)
+        monkeypatch.setattr(zmq.Socket, "connect", slow_connect)
 
 
 @pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
-def test_a_service_that_speaks_first_is_no_member(greeting: bytes) -> None:
+def test_dial_of_foreign_service_fails_handshake(greeting: bytes) -> None:
     """libzmq drops such a connection at once, and a blocking send without a connection would hang."""
     with service(greeting) as address:
-        assert codes_of_dials(address) == ["NO_HANDSHAKE"] * DIALS
+        assert dial_repeatedly(address) == ["NO_HANDSHAKE"] * DIALS
 
 
-def test_neither_is_another_zeromq_socket(pace: None) -> None:
+def test_dial_of_plain_zeromq_socket_fails_handshake(machine_speed: None) -> None:
     with plain_zeromq() as address:
-        assert codes_of_dials(address) == ["NO_HANDSHAKE"] * DIALS
+        assert dial_repeatedly(address) == ["NO_HANDSHAKE"] * DIALS
 
 
-def test_a_member_that_bans_us_refuses_every_dial(make_node: Callable[..., LoopbackNode], pace: None) -> None:
+def test_a_member_that_bans_us_refuses_every_dial(make_node: Callable[..., LoopbackNode], machine_speed: None) -> None:
     member, banned = make_node(), make_node(listens=False)
     member.ban(banned.key)
     for number in range(1, 21):
@@ -120,16 +120,16 @@ def test_a_member_that_bans_us_refuses_every_dial(make_node: Callable[..., Loopb
 
 
 @pytest.fixture
-def two_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
+def two_ip_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Resolve every name to two IP addresses, as for a host with two networks or a stale DNS entry."""
 
     def getaddrinfo(host: str, port: int, **_: int) -> list[tuple]:
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (number, port)) for number in ("127.0.0.2", "127.0.0.1")]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in ("127.0.0.2", "127.0.0.1")]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
 
-def test_all_numbers_of_a_name_are_tried(make_node: Callable[..., LoopbackNode], two_numbers: None) -> None:
+def test_dial_tries_all_ip_addresses_of_host(make_node: Callable[..., LoopbackNode], two_ip_addresses: None) -> None:
     """Nothing listens at the first address."""
     member, node = make_node(), make_node()
     address = f"moved.example:{member.address.rpartition(':')[2]}"
@@ -139,7 +139,7 @@ def test_all_numbers_of_a_name_are_tried(make_node: Callable[..., LoopbackNode],
     assert node.all(AddressTried) == [AddressTried(member.key, address, "")]
 
 
-def test_a_dial_that_gets_no_further_socket_ends(make_node: Callable[..., LoopbackNode], two_numbers: None) -> None:
+def test_dial_fails_when_sockets_run_out(make_node: Callable[..., LoopbackNode], two_ip_addresses: None) -> None:
     """Each IP address needs new sockets, and their number per process is limited."""
     node = make_node(listens=False)
     node._context.zmq_context.max_sockets = 3  # enough for one attempt
@@ -159,18 +159,18 @@ poll_until(lambda: node.is_up(member.key), node, member)
 
 
 @pytest.mark.slow
-def test_a_link_local_address_is_dialed_through_our_own_interface() -> None:
+def test_link_local_address_is_dialed_through_local_interface() -> None:
     """A link-local address needs an interface, whose name differs between machines."""
-    play_in_own_network("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL)
+    run_in_network_namespace("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL)
 
 
 # Resource leaks
 
 
-def test_dials_in_vain_leave_no_descriptor(make_node: Callable[..., LoopbackNode]) -> None:
+def test_failed_dials_leak_no_descriptors(make_node: Callable[..., LoopbackNode]) -> None:
     """Lost members are redialed indefinitely, so a leak would add up."""
     node = make_node(listens=False)
-    with service(GREETINGS["ssh"]) as speaking:
+    with service(GREETINGS["ssh"]) as ssh_address:
 
         def dial(*addresses: str) -> None:
             for address in addresses:
@@ -178,20 +178,20 @@ def test_dials_in_vain_leave_no_descriptor(make_node: Callable[..., LoopbackNode
                 node.dial(b"k" * 32, address)
                 poll_until(lambda before=before: len(node.all(LinkRefused)) > before, node)
 
-        dial(speaking)  # warm up, since libzmq opens some descriptors only once
-        held = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
-        dial(*(speaking, closed_address()) * 20)
-        poll_until(lambda: len(os.listdir("/proc/self/fd")) <= held, node)  # noqa: PTH208
+        dial(ssh_address)  # warm up, since libzmq opens some descriptors only once
+        open_descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+        dial(*(ssh_address, closed_address()) * 20)
+        poll_until(lambda: len(os.listdir("/proc/self/fd")) <= open_descriptors, node)  # noqa: PTH208
 
 
 @pytest.mark.posix("TCP_INFO")
-def test_a_message_that_does_not_end_is_cut() -> None:
+def test_backlog_guard_closes_connection_with_endless_message() -> None:
     """libzmq buffers any number of frames until the message's last frame arrives."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         sender = stack.enter_context(socket.create_connection(server.getsockname()))
         receiver = stack.enter_context(server.accept()[0])
-        inflow = tcp.BacklogGuard(tcp.connection_from_fd(receiver.fileno()), 0.0)
+        guard = tcp.BacklogGuard(tcp.connection_from_fd(receiver.fileno()), 0.0)
 
         def send(count: int) -> None:
             for _ in range(count):
@@ -200,18 +200,18 @@ def test_a_message_that_does_not_end_is_cut() -> None:
 
         for second in range(1, 4):  # any number of complete messages is allowed
             send(2)
-            inflow.on_message(2 * CONTROL_BYTES_MAX)
-            assert not inflow.close_if_overflowing(second, has_hello=False)
+            guard.on_message(2 * CONTROL_BYTES_MAX)
+            assert not guard.close_if_overflowing(second, has_hello=False)
         send(2)
-        inflow.on_message(100)  # reading one short message does not clear the backlog
-        assert not inflow.close_if_overflowing(4.0, has_hello=True), "a member's message may be long"
-        assert inflow.close_if_overflowing(5.0, has_hello=False)
+        guard.on_message(100)  # reading one short message does not clear the backlog
+        assert not guard.close_if_overflowing(4.0, has_hello=True), "a member's message may be long"
+        assert guard.close_if_overflowing(5.0, has_hello=False)
         assert sender.recv(1) == b"", "the connection is over"
 
 
 @pytest.mark.parametrize("dials", [True, False])
 @pytest.mark.posix("TCP_INFO")
-def test_either_end_of_a_link_cuts_such_a_message(
+def test_either_end_closes_link_with_endless_message(
     make_node: Callable[..., LoopbackNode], monkeypatch: pytest.MonkeyPatch, dials: bool
 ) -> None:
     """libzmq cannot send such a message, so the count of received bytes is faked."""
@@ -225,12 +225,12 @@ def test_either_end_of_a_link_cuts_such_a_message(
     poll_until(lambda: node.all(LinkDown) and other.all(LinkDown), node, other)
 
 
-def test_nobody_is_waited_for_at_the_door(make_node: Callable[..., LoopbackNode]) -> None:
+def test_answer_zap_does_not_block_without_request(make_node: Callable[..., LoopbackNode]) -> None:
     """libzmq may wake us for a peer that has already disconnected."""
     make_node()._incoming.admission.answer_zap(0.0)
 
 
-def test_looking_at_a_connection_keeps_no_descriptor(tmp_path: Path) -> None:
+def test_inspecting_stale_descriptor_leaks_nothing(tmp_path: Path) -> None:
     """A descriptor that libzmq reported may since have been reused for a file or an unconnected socket."""
     with (tmp_path / "file").open("w") as file, socket.socket() as unconnected:
         before = os.listdir("/proc/self/fd")  # noqa: PTH208

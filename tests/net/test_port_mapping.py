@@ -24,7 +24,7 @@ from gossip.net.port_mapping.pcp import PcpClient
 from gossip.platforms import network
 
 TIMEOUT_S = 30.0
-QUICK = Timing(renewal_s_min=0.01, renewal_s_max=0.01, answer_s=0.03, open_s=TIMEOUT_S, close_s=TIMEOUT_S)
+FAST_TIMING = Timing(renewal_s_min=0.01, renewal_s_max=0.01, answer_s=0.03, open_s=TIMEOUT_S, close_s=TIMEOUT_S)
 CLIENTS = {"PCP": "PcpClient", "NAT-PMP": "NatPmpClient", "UPnP": "UpnpClient"}
 each_protocol = pytest.mark.parametrize("protocol", CLIENTS)
 
@@ -37,7 +37,7 @@ class Home:
         self.changes: queue.Queue[str] = queue.Queue()
         self._stack, self._monkeypatch = stack, monkeypatch
 
-    def speaks(self, *protocols: str) -> None:
+    def enable_protocols(self, *protocols: str) -> None:
         """Enable these protocols at the router, and give their clients a long timeout.
 
         Other clients time out quickly.
@@ -45,7 +45,9 @@ class Home:
         self.router.protocols = set(protocols)
         for name in map(CLIENTS.get, protocols):
             client = getattr(mapping, name)
-            self._monkeypatch.setattr(mapping, name, lambda at, port, _, *more, c=client: c(at, port, TIMEOUT_S, *more))
+            self._monkeypatch.setattr(
+                mapping, name, lambda gateway, port, _, *args, c=client: c(gateway, port, TIMEOUT_S, *args)
+            )
 
     def open(self, secret: bytes = b"", **timing: float) -> str:
         self.mapping = PortMapping(
@@ -53,7 +55,7 @@ class Home:
             self.changes.put,
             secret=secret,
             find_gateway=lambda: self.router.gateway,
-            timing=dataclasses.replace(QUICK, **timing),
+            timing=dataclasses.replace(FAST_TIMING, **timing),
         )
         self._stack.callback(self.mapping.close)
         return self.mapping.open()
@@ -81,7 +83,7 @@ def wait_until(is_done: Callable[[], object]) -> None:
 
 @each_protocol
 def test_a_port_is_mapped_for_two_minutes_renewed_and_removed(home: Home, protocol: str) -> None:
-    home.speaks(protocol)
+    home.enable_protocols(protocol)
     assert (home.open(), home.mapping.protocol) == ("11.0.0.2:7700", protocol)
     home.wait_for_renewal()
     assert [(port, *entry[:2], entry[3]) for port, entry in home.router.table.items()] == [(7700, HOST, 7700, 120)]
@@ -90,16 +92,16 @@ def test_a_port_is_mapped_for_two_minutes_renewed_and_removed(home: Home, protoc
     assert not home.router.table and home.changes.empty()
 
 
-def test_pcp_comes_first(home: Home) -> None:
-    home.speaks(*CLIENTS)
+def test_pcp_is_preferred(home: Home) -> None:
+    home.enable_protocols(*CLIENTS)
     home.open()
     assert home.mapping.protocol == "PCP"
 
 
 @each_protocol
 @pytest.mark.parametrize("owner", [("192.168.1.11", 7700, "gossip", 0), (HOST, 7700, "forwarded by hand", 0)])
-def test_a_taken_port_stays_with_its_owner(home: Home, protocol: str, owner: tuple) -> None:
-    home.speaks(protocol)
+def test_existing_mapping_of_another_owner_is_kept(home: Home, protocol: str, owner: tuple) -> None:
+    home.enable_protocols(protocol)
     home.router.table[7700] = owner
     port = int(home.open().partition(":")[2])
     home.wait_for_renewal()
@@ -110,8 +112,8 @@ def test_a_taken_port_stays_with_its_owner(home: Home, protocol: str, owner: tup
 
 @each_protocol
 @pytest.mark.parametrize("outside", ["192.168.0.2", "10.1.2.3", "100.64.0.2", "0.0.0.0"])
-def test_double_nat_is_named_and_leaves_no_mapping(home: Home, protocol: str, outside: str) -> None:
-    home.speaks(protocol)
+def test_double_nat_is_reported_and_leaves_no_mapping(home: Home, protocol: str, outside: str) -> None:
+    home.enable_protocols(protocol)
     home.router.outside = outside
     with pytest.raises(NetworkError, match=r"\(double NAT\); .*--meet.* by hand on every router"):
         home.open()
@@ -121,7 +123,7 @@ def test_double_nat_is_named_and_leaves_no_mapping(home: Home, protocol: str, ou
 
 @each_protocol
 def test_a_restarted_router_is_asked_again_and_its_new_address_reported(home: Home, protocol: str) -> None:
-    home.speaks(protocol)
+    home.enable_protocols(protocol)
     home.open()
     home.router.table = {}
     home.wait_for_renewal()
@@ -138,7 +140,7 @@ def test_a_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypat
     """The router keeps forwarding after a failed renewal."""
     now_s, attempts = [0.0], []
     monkeypatch.setattr(mapping, "time", type("Clock", (), {"perf_counter": lambda: now_s[0]}))
-    home.speaks("PCP")
+    home.enable_protocols("PCP")
     home.open()
     home.router.refuses = True
     home.router.alter = lambda answer: attempts.append(answer) or answer
@@ -150,8 +152,8 @@ def test_a_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypat
     assert home.next_change() == "11.0.0.2:7700"
 
 
-def test_a_machine_that_moves_asks_its_new_router(home: Home) -> None:
-    home.speaks("PCP")
+def test_mapping_follows_gateway_change(home: Home) -> None:
+    home.enable_protocols("PCP")
     home.open()
     with contextlib.closing(FakeRouter("PCP")) as other:
         other.outside = "11.0.9.2"
@@ -165,7 +167,7 @@ def test_a_machine_that_moves_asks_its_new_router(home: Home) -> None:
 @pytest.mark.parametrize("timed_lease_error", [0, 725, 402, 501])
 def test_older_upnp_routers_keep_the_same_port(home: Home, timed_lease_error: int, renews_in_place: bool) -> None:
     """A mapping left by an earlier run is reused, so that permanent mappings do not pile up."""
-    home.speaks("UPnP")
+    home.enable_protocols("UPnP")
     home.router.timed_lease_error, home.router.renews_in_place = timed_lease_error, renews_in_place
     home.router.table[7700] = (HOST, 7700, "gossip", 0)
     assert home.open() == "11.0.0.2:7700"
@@ -175,24 +177,24 @@ def test_older_upnp_routers_keep_the_same_port(home: Home, timed_lease_error: in
 
 
 def test_a_port_that_another_machine_got_after_a_restart_is_not_removed(home: Home) -> None:
-    home.speaks("UPnP")
+    home.enable_protocols("UPnP")
     home.open(renewal_s_max=TIMEOUT_S)
     home.router.table[7700] = ("192.168.1.11", 7700, "gossip", 120)
     home.mapping.close()
     assert 7700 in home.router.table
 
 
-def test_a_silent_router_gets_one_sentence_with_the_ways_out(home: Home) -> None:
-    with pytest.raises(NetworkError) as raised:
+def test_unresponsive_router_error_lists_workarounds(home: Home) -> None:
+    with pytest.raises(NetworkError) as exc_info:
         home.open()
-    assert str(raised.value) == (
+    assert str(exc_info.value) == (
         "cannot open port 7700: the router at 127.0.0.1 does not answer PCP, NAT-PMP or UPnP (they may be turned off); "
         "use a meeting point (--meet HOST:PORT), or forward TCP port 7700 by hand on the router and pass --advertise"
     )
 
 
-def test_each_refusal_is_named(home: Home) -> None:
-    home.speaks(*CLIENTS)
+def test_error_lists_refusal_of_each_protocol(home: Home) -> None:
+    home.enable_protocols(*CLIENTS)
     home.router.refuses = True
     with pytest.raises(NetworkError, match=r"PCP: not authorized.*, NAT-PMP: not authorized, UPnP: error 606 Not auth"):
         home.open()
@@ -208,7 +210,7 @@ def test_each_refusal_is_named(home: Home) -> None:
     ],
 )
 def test_the_upnp_service_that_is_online_is_used(home: Home, idle_answer: dict[str, object]) -> None:
-    home.speaks("UPnP")
+    home.enable_protocols("UPnP")
     home.router.idle_answer = idle_answer
     assert home.open() == "11.0.0.2:7700" and list(home.router.table) == [7700]
 
@@ -216,7 +218,7 @@ def test_the_upnp_service_that_is_online_is_used(home: Home, idle_answer: dict[s
 @each_protocol
 def test_a_router_that_comes_online_later_is_asked_again(home: Home, protocol: str) -> None:
     """After a power cut, the computer may boot before the router."""
-    home.speaks(protocol)
+    home.enable_protocols(protocol)
     home.router.outside = "0.0.0.0"
     with pytest.raises(NetworkError):
         home.open()
@@ -227,7 +229,7 @@ def test_a_router_that_comes_online_later_is_asked_again(home: Home, protocol: s
 
 
 def test_a_port_that_is_granted_late_is_reported(home: Home) -> None:
-    home.speaks("UPnP")
+    home.enable_protocols("UPnP")
     home.router.may_answer_http.clear()
     with pytest.raises(NetworkError):
         home.open(open_s=0.0)
@@ -236,13 +238,13 @@ def test_a_port_that_is_granted_late_is_reported(home: Home) -> None:
 
 
 def test_a_restarted_node_takes_over_its_pcp_mapping(home: Home) -> None:
-    home.speaks("PCP")
+    home.enable_protocols("PCP")
     assert [home.open(secret=b"s" * 32) for _ in range(2)] == ["11.0.0.2:7700"] * 2
 
 
-def test_a_stalling_router_holds_up_neither_open_nor_close(home: Home) -> None:
+def test_stalling_router_blocks_neither_open_nor_close(home: Home) -> None:
     """The mapping that it grants too late is removed."""
-    home.speaks("UPnP")
+    home.enable_protocols("UPnP")
     home.router.may_answer_http.clear()
     with pytest.raises(NetworkError, match=r"did not finish answering within 0\.3 s"):
         home.open(open_s=0.3, close_s=0.01)
@@ -280,33 +282,33 @@ def test_upnp_requests_go_to_no_other_machine(home: Home, field: str) -> None:
             other.accept()
 
 
-def test_damaged_answers_raise_nothing_but_mapping_errors(home: Home) -> None:
-    draw = random.Random(0)
+def test_corrupt_answers_raise_only_mapping_error(home: Home) -> None:
+    rng = random.Random(0)
 
     def damage(answer: bytes) -> bytes:
         damaged = bytearray(answer)
-        damaged[draw.randrange(len(answer))] = draw.choice([0, 1, 255])
-        return bytes(damaged[: draw.choice([len(answer), draw.randrange(len(answer))])])
+        damaged[rng.randrange(len(answer))] = rng.choice([0, 1, 255])
+        return bytes(damaged[: rng.choice([len(answer), rng.randrange(len(answer))])])
 
     home.router.protocols, home.router.alter = {"PCP", "NAT-PMP"}, damage
-    given = (home.router.gateway, 7700, 0.004)
-    for client in [PcpClient(*given, nonce=bytes(12)), NatPmpClient(*given)] * 50:
+    args = (home.router.gateway, 7700, 0.004)
+    for client in [PcpClient(*args, nonce=bytes(12)), NatPmpClient(*args)] * 50:
         with contextlib.suppress(MappingError):
             lease = client.request(7700, 120)
             assert lease.port and lease.lifetime_s
 
 
 @pytest.mark.parametrize("port", [0, -1, 65536])
-def test_only_real_ports_are_taken(port: int) -> None:
+def test_port_outside_valid_range_is_rejected(port: int) -> None:
     """Removing port 0 would remove all mappings of this machine."""
     with pytest.raises(NetworkError, match="from 1 to 65535"):
         PortMapping(port, print)
 
 
-def test_the_default_route_with_the_lowest_metric_names_the_gateway() -> None:
+def test_gateway_is_default_route_with_lowest_metric() -> None:
     def row(destination: str, via: str, flags: int, metric: int, mask: str) -> str:
-        words = [f"{int.from_bytes(socket.inet_aton(ip), sys.byteorder):08X}" for ip in (destination, via, mask)]
-        return f"eth0\t{words[0]}\t{words[1]}\t{flags:04X}\t0\t0\t{metric}\t{words[2]}\t0\t0\t0\n"
+        fields = [f"{int.from_bytes(socket.inet_aton(ip), sys.byteorder):08X}" for ip in (destination, via, mask)]
+        return f"eth0\t{fields[0]}\t{fields[1]}\t{flags:04X}\t0\t0\t{metric}\t{fields[2]}\t0\t0\t0\n"
 
     table = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"
     table += row("0.0.0.0", "10.8.0.1", 3, 0, "128.0.0.0") + row("0.0.0.0", "0.0.0.0", 1, 50, "0.0.0.0")
@@ -317,8 +319,8 @@ def test_the_default_route_with_the_lowest_metric_names_the_gateway() -> None:
 
 def test_the_gateway_is_read_from_the_route_command_of_macos() -> None:
     output = "   route to: default\ndestination: default\n       mask: default\n    gateway: {}\n  interface: en0\n"
-    found = [network.gateway_in_bsd_route(output.format(via)) for via in ("192.168.1.1", "index: 18 utun3")]
-    assert found == ["192.168.1.1", ""]
+    gateways = [network.gateway_in_bsd_route(output.format(via)) for via in ("192.168.1.1", "index: 18 utun3")]
+    assert gateways == ["192.168.1.1", ""]
 
 
 def test_nothing_is_sent_before_open() -> None:

@@ -7,8 +7,8 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from crossing import Crossing
-from loopback import TIMEOUT_S, LoopbackNode, MakeNode, closed_address, connect, poll_until, swallowing_address
+from crossing import PunchProxy
+from loopback import TIMEOUT_S, LoopbackNode, MakeNode, blackhole_address, closed_address, connect, poll_until
 
 from gossip.net import answering, dialing, incoming, tcp
 from gossip.net.source_port import SourcePort
@@ -17,34 +17,34 @@ from gossip.protocol.interface.wire_events import REPLACED, FramesReceived, Link
 
 
 @pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    punch_for(monkeypatch, TIMEOUT_S)
+def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_punch_timeout(monkeypatch, TIMEOUT_S)
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", TIMEOUT_S)
 
 
 @pytest.fixture
-def crossing(request: pytest.FixtureRequest) -> Iterator[Crossing]:
+def proxy(request: pytest.FixtureRequest) -> Iterator[PunchProxy]:
     try:
-        made = Crossing(getattr(request, "param", "127.0.0.1"))
+        punch_proxy = PunchProxy(getattr(request, "param", "127.0.0.1"))
     except OSError:
         pytest.skip("this machine has no IPv6")
-    yield made
-    made.close()
+    yield punch_proxy
+    punch_proxy.close()
 
 
-def punch_for(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+def set_punch_timeout(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     monkeypatch.setattr(dialing, "PUNCH_S", seconds)
     monkeypatch.setattr(answering, "PUNCH_S", seconds)
 
 
-def begin_punch(a: LoopbackNode, b: LoopbackNode, crossing: Crossing) -> None:
-    a.punch(b.key, crossing.addresses[0], dials=True)
-    b.punch(a.key, crossing.addresses[1], dials=False)
+def begin_punch(a: LoopbackNode, b: LoopbackNode, proxy: PunchProxy) -> None:
+    a.punch(b.key, proxy.addresses[0], dials=True)
+    b.punch(a.key, proxy.addresses[1], dials=False)
 
 
-def punch(a: LoopbackNode, b: LoopbackNode, crossing: Crossing) -> None:
-    crossing.open()
-    begin_punch(a, b, crossing)
+def punch(a: LoopbackNode, b: LoopbackNode, proxy: PunchProxy) -> None:
+    proxy.open()
+    begin_punch(a, b, proxy)
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
 
 
@@ -54,24 +54,26 @@ def poll_for(seconds: float, *nodes: LoopbackNode) -> None:
 
 
 def is_idle(node: LoopbackNode) -> bool:
-    return not node._outgoing.links and not node._incoming._answers
+    return not node._outgoing.links and not node._incoming._connectors
 
 
 @pytest.mark.parametrize("proxy", ["127.0.0.1", "::1"], indirect=True)
-def test_two_nodes_that_do_not_listen_link_by_a_punch_that_is_refused_at_first(
-    make_node: MakeNode, crossing: Crossing
-) -> None:
+def test_punch_retries_until_non_listening_nodes_are_linked(make_node: MakeNode, proxy: PunchProxy) -> None:
     a, b = make_node(listens=False, name="ann"), make_node(listens=False)
-    begin_punch(a, b, crossing)
+    begin_punch(a, b, proxy)
     poll_for(0.05, a, b)
-    crossing.open()
+    proxy.open()
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
 
-    (ours,), (theirs,) = a.all(LinkUp), b.all(LinkUp)
-    assert (ours.dialed, ours.route, ours.seen) == (True, Route.PUNCHED, crossing.addresses[0])
-    assert (theirs.dialed, theirs.route, theirs.seen) == (False, Route.PUNCHED, crossing.addresses[1])
-    assert theirs.greeting.name == "ann"
-    assert sorted(crossing.ports) == sorted([a._outgoing.source.port, b._outgoing.source.port])
+    (dialer_event,), (acceptor_event,) = a.all(LinkUp), b.all(LinkUp)
+    assert (dialer_event.dialed, dialer_event.route, dialer_event.seen) == (True, Route.PUNCHED, proxy.addresses[0])
+    assert (acceptor_event.dialed, acceptor_event.route, acceptor_event.seen) == (
+        False,
+        Route.PUNCHED,
+        proxy.addresses[1],
+    )
+    assert acceptor_event.greeting.name == "ann"
+    assert sorted(proxy.ports) == sorted([a._outgoing.source.port, b._outgoing.source.port])
 
     assert a.send(b.key, [b"h", b"x" * 5000], "exchange") and b.send(a.key, [b"hello"], "membership")
     poll_until(lambda: a.all(FramesReceived) and b.all(FramesReceived), a, b)
@@ -79,121 +81,119 @@ def test_two_nodes_that_do_not_listen_link_by_a_punch_that_is_refused_at_first(
 
 
 @pytest.mark.parametrize("leaver_index", [0, 1])
-def test_the_last_message_before_a_hang_up_arrives(make_node: MakeNode, crossing: Crossing, who: int) -> None:
+def test_the_last_message_before_a_hang_up_arrives(make_node: MakeNode, proxy: PunchProxy, leaver_index: int) -> None:
     nodes = make_node(), make_node()
-    punch(*nodes, crossing)
-    leaving, staying = nodes[who], nodes[1 - who]
-    leaving.send(staying.key, [b"bye"], "membership")
-    leaving.hang_up(staying.key)
-    poll_until(lambda: staying.all(LinkDown) and all(map(is_idle, nodes)), *nodes)
-    assert staying.all(FramesReceived) == [FramesReceived(leaving.key, (b"bye",))]
-    assert leaving.all(LinkDown) == [LinkDown(staying.key, "we hung up")]
+    punch(*nodes, proxy)
+    leaver, peer = nodes[leaver_index], nodes[1 - leaver_index]
+    leaver.send(peer.key, [b"bye"], "membership")
+    leaver.hang_up(peer.key)
+    poll_until(lambda: peer.all(LinkDown) and all(map(is_idle, nodes)), *nodes)
+    assert peer.all(FramesReceived) == [FramesReceived(leaver.key, (b"bye",))]
+    assert leaver.all(LinkDown) == [LinkDown(peer.key, "we hung up")]
 
 
-def test_a_lost_link_is_not_opened_again(make_node: MakeNode, crossing: Crossing) -> None:
+def test_a_lost_link_is_not_opened_again(make_node: MakeNode, proxy: PunchProxy) -> None:
     """libzmq would go on connecting 200 times a second."""
     a, b = make_node(), make_node()
-    punch(a, b, crossing)
-    crossing.cut()
+    punch(a, b, proxy)
+    proxy.disconnect()
     poll_until(lambda: is_idle(a) and is_idle(b), a, b)
     assert len(a.all(LinkDown)) == len(b.all(LinkDown)) == 1
     poll_for(0.1, a, b)
-    connections = len(crossing.ports)
+    connections = len(proxy.ports)
     poll_for(0.1, a, b)
-    assert len(crossing.ports) == connections
+    assert len(proxy.ports) == connections
 
 
-def test_a_punch_ends_at_its_deadline(make_node: MakeNode, crossing: Crossing, monkeypatch: pytest.MonkeyPatch) -> None:
-    punch_for(monkeypatch, 0.05)
+def test_punch_stops_at_deadline(make_node: MakeNode, proxy: PunchProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_punch_timeout(monkeypatch, 0.05)
     a, b = make_node(), make_node()
-    begin_punch(a, b, crossing)
+    begin_punch(a, b, proxy)
     poll_until(lambda: is_idle(a) and is_idle(b), a, b)
     (refusal,) = a.said
-    assert (refusal.code, refusal.address) == ("UNREACHABLE", crossing.addresses[0]) and "routers" in refusal.reason
+    assert (refusal.code, refusal.address) == ("UNREACHABLE", proxy.addresses[0]) and "routers" in refusal.reason
     poll_for(0.1, a, b)
-    crossing.open()
+    proxy.open()
     poll_for(0.1, a, b)
-    assert not crossing.ports and not b.said
+    assert not proxy.ports and not b.said
 
 
-def test_only_the_introduced_key_gets_in(make_node: MakeNode, crossing: Crossing) -> None:
+def test_punch_admits_only_introduced_key(make_node: MakeNode, proxy: PunchProxy) -> None:
     a, b, other = make_node(), make_node(), make_node()
-    crossing.open()
-    other.punch(b.key, crossing.addresses[0], dials=True)
-    b.punch(a.key, crossing.addresses[1], dials=False)
+    proxy.open()
+    other.punch(b.key, proxy.addresses[0], dials=True)
+    b.punch(a.key, proxy.addresses[1], dials=False)
     poll_until(lambda: other.all(LinkRefused), other, b)
     assert other.all(LinkRefused)[0].code == "NO_HANDSHAKE" and not b.all(LinkUp)
 
 
-def test_a_banned_key_is_not_answered(make_node: MakeNode, crossing: Crossing) -> None:
+def test_punch_from_banned_key_is_ignored(make_node: MakeNode, proxy: PunchProxy) -> None:
     a, b = make_node(), make_node(listens=False)
-    punch(a, b, crossing)
+    punch(a, b, proxy)
     b.ban(a.key)
     poll_until(lambda: is_idle(a) and is_idle(b), a, b)
-    b.punch(a.key, crossing.addresses[1], dials=False)
+    b.punch(a.key, proxy.addresses[1], dials=False)
     assert is_idle(b)
 
 
-def test_a_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, crossing: Crossing) -> None:
+def test_a_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, proxy: PunchProxy) -> None:
     a, b = make_node(), make_node()
-    punch(a, b, crossing)
+    punch(a, b, proxy)
     b.on_useless(a.key, "TOO_LARGE", 10**9)
     poll_until(lambda: a.all(LinkDown) and is_idle(b), a, b)
     assert [event.peer for event in b.all(PeerCutOff)] == [a.key]
 
 
 def test_an_endless_message_over_a_punched_link_is_noticed(
-    make_node: MakeNode, crossing: Crossing, monkeypatch: pytest.MonkeyPatch
+    make_node: MakeNode, proxy: PunchProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if tcp.missing_guards():
         pytest.skip(tcp.missing_guards())
     a, b = make_node(), make_node()
-    punch(a, b, crossing)
+    punch(a, b, proxy)
     monkeypatch.setattr(tcp, "received_bytes", lambda _: 2 * tcp.UNFINISHED_BYTES_MAX)
     poll_until(lambda: b.all(PeerCutOff), b)
     assert b.dropped["ENDLESS"] == 1
 
 
-def test_a_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNode, crossing: Crossing) -> None:
-    before, b = make_node(), make_node()
-    connect(before, b)
-    restarted = make_node(keys=before._context.keys)
-    punch(restarted, b, crossing)
-    assert b.all(LinkDown) == [LinkDown(before.key, REPLACED)]
+def test_a_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNode, proxy: PunchProxy) -> None:
+    original, b = make_node(), make_node()
+    connect(original, b)
+    restarted = make_node(keys=original._context.keys)
+    punch(restarted, b, proxy)
+    assert b.all(LinkDown) == [LinkDown(original.key, REPLACED)]
     assert [event.route for event in b.all(LinkUp)] == [Route.DIALED, Route.PUNCHED]
-    b.send(before.key, [b"hello"], "membership")
+    b.send(original.key, [b"hello"], "membership")
     poll_until(lambda: restarted.all(FramesReceived), restarted, b)
 
 
-def test_of_two_punches_in_opposite_directions_the_first_gives_the_link(
-    make_node: MakeNode, crossing: Crossing
-) -> None:
+def test_first_of_two_opposite_punches_wins(make_node: MakeNode, proxy: PunchProxy) -> None:
     """Both would need the same pair of ports, and two dialers cannot shake hands."""
     a, b = make_node(), make_node()
-    begin_punch(a, b, crossing)
-    a.punch(b.key, crossing.addresses[0], dials=False)
-    b.punch(a.key, crossing.addresses[1], dials=True)
-    assert not a._incoming._answers and b._outgoing.links[0].way.is_idle
-    crossing.open()
+    begin_punch(a, b, proxy)
+    a.punch(b.key, proxy.addresses[0], dials=False)
+    b.punch(a.key, proxy.addresses[1], dials=True)
+    assert not a._incoming._connectors and b._outgoing.links[0].plan.is_idle
+    proxy.open()
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key) and not b._outgoing.links, a, b)
     assert [event.dialed for event in a.said + b.said] == [True, False]
 
 
-def test_a_punch_runs_beside_a_dial_and_ends_it(make_node: MakeNode, crossing: Crossing) -> None:
+def test_successful_punch_cancels_concurrent_dial(make_node: MakeNode, proxy: PunchProxy) -> None:
     """The dial goes to the peer's private address, which is unreachable from outside."""
     a, b = make_node(), make_node()
-    with swallowing_address() as private:
+    with blackhole_address() as private:
         a.dial(b.key, private, TIMEOUT_S)
-        punch(a, b, crossing)
-    assert [link.address for link in a._outgoing.links] == [crossing.addresses[0]]
-    assert a.said == [LinkUp(b.key, dialed=True, address=crossing.addresses[0])]
+        punch(a, b, proxy)
+    assert [link.address for link in a._outgoing.links] == [proxy.addresses[0]]
+    assert a.said == [LinkUp(b.key, dialed=True, address=proxy.addresses[0])]
 
 
-def test_a_dial_and_a_punch_that_both_connect_leave_one_working_link(make_node: MakeNode, crossing: Crossing) -> None:
+def test_a_dial_and_a_punch_that_both_connect_leave_one_working_link(make_node: MakeNode, proxy: PunchProxy) -> None:
     a, b = make_node(), make_node()
-    crossing.open()
+    proxy.open()
     a.dial(b.key, b.address)
-    begin_punch(a, b, crossing)
+    begin_punch(a, b, proxy)
     poll_until(lambda: len(a._outgoing.links) == 2 and all(link.is_connected for link in a._outgoing.links), a)
     poll_until(lambda: len(a._outgoing.links) == 1, a, b)
     assert a.send(b.key, [b"hello"], "membership")
@@ -201,8 +201,8 @@ def test_a_dial_and_a_punch_that_both_connect_leave_one_working_link(make_node: 
     assert len(a.all(LinkUp)) == 1 and not a.all(LinkDown)
 
 
-def test_a_punch_takes_no_name_and_answers_are_limited(
-    make_node: MakeNode, crossing: Crossing, monkeypatch: pytest.MonkeyPatch
+def test_punch_rejects_host_names_and_limits_acceptors(
+    make_node: MakeNode, proxy: PunchProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """libzmq would look a name up in the thread that sends all heartbeats."""
     monkeypatch.setattr(incoming, "CONNECTING_ACCEPTORS_MAX", 2)
@@ -212,10 +212,10 @@ def test_a_punch_takes_no_name_and_answers_are_limited(
     assert is_idle(node) and [event.code for event in node.poll(0)] == ["CANNOT_DIAL"]
     for _ in range(3):
         node.punch(b"p" * 32, closed_address(), dials=False)
-    assert len(node._incoming._answers) == 1
-    for address in crossing.addresses:
+    assert len(node._incoming._connectors) == 1
+    for address in proxy.addresses:
         node.punch(b"q" * 32, address, dials=False)
-    assert len(node._incoming._answers) == 2 and node.dropped["TOO_MANY_LINKS"] == 1
+    assert len(node._incoming._connectors) == 2 and node.dropped["TOO_MANY_LINKS"] == 1
 
 
 def test_all_dials_come_from_one_port(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,18 +227,18 @@ def test_all_dials_come_from_one_port(make_node: MakeNode, monkeypatch: pytest.M
     assert [event.seen for event in b.all(LinkUp) + c.all(LinkUp)] == [f"127.0.0.1:{a._outgoing.source.port}"] * 2
 
 
-def test_a_dial_takes_any_port_where_its_own_is_refused(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dial_falls_back_when_source_port_is_unavailable(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SourcePort, "for_dial", lambda self, _: self.port)
     a, b = make_node(), make_node()
-    with socket.socket() as earlier:
-        earlier.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        earlier.bind(("127.0.0.1", a._outgoing.source.port))
-        earlier.connect(("127.0.0.1", int(b.address.rpartition(":")[2])))
+    with socket.socket() as blocking_socket:
+        blocking_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        blocking_socket.bind(("127.0.0.1", a._outgoing.source.port))
+        blocking_socket.connect(("127.0.0.1", int(b.address.rpartition(":")[2])))
         connect(a, b)
     assert b.all(LinkUp)[0].seen != f"127.0.0.1:{a._outgoing.source.port}"
 
 
-def test_only_addresses_beyond_this_machine_and_its_cable_get_the_source_port() -> None:
+def test_source_port_is_not_used_for_loopback_or_link_local() -> None:
     source = SourcePort()
     source.close()
     assert source.for_dial("192.0.2.7:7700") == source.for_dial("[2001:db8::7]:7700") == source.port > 0

@@ -52,7 +52,7 @@ def refusal_code(verdict: Admitted | HelloRefusal) -> str:
     return verdict.code
 
 
-def test_a_good_hello_is_admitted_and_fits_its_limit() -> None:
+def test_valid_hello_is_admitted_and_fits_size_limit() -> None:
     address = "[2001:db8::7]:65535"
     verdict = verifier().verify(hello(address=address), DIALER)
     assert verdict == Admitted(DIALER, address, wants_spec=True, swarm_key=SWARM_KEY)
@@ -61,44 +61,50 @@ def test_a_good_hello_is_admitted_and_fits_its_limit() -> None:
     assert parse_hello(hello(address=longest)).address == longest
 
 
-def test_who_brings_the_swarms_spec_is_not_sent_it_again() -> None:
+def test_hello_with_matching_spec_does_not_request_it() -> None:
     assert verifier().verify(hello(spec=SPEC), DIALER) == Admitted(DIALER, "", wants_spec=False, swarm_key=SWARM_KEY)
 
 
-def test_who_brings_the_file_the_swarm_was_founded_with_is_sent_what_names_its_owner() -> None:
+def test_hello_with_ownerless_spec_requests_full_spec() -> None:
     """An experiment file has no owner, because the owner's key is generated when the swarm is founded."""
-    owned = b'{"name":"test","owner":"' + b"0f" * 32 + b'"}'
-    file = without_owner(owned)
-    judge = HelloVerifier(FixedKeys(SWARM_KEY), LISTENER, spec_hash(owned), lambda: NOW, spec_hash(file))
-    assert judge.verify(hello(spec=file), DIALER) == Admitted(DIALER, "", wants_spec=True, swarm_key=SWARM_KEY)
-    assert judge.verify(hello(spec=owned), DIALER) == Admitted(DIALER, "", wants_spec=False, swarm_key=SWARM_KEY)
-    other = owned.replace(b"0f0f", b"aaaa")
-    assert refusal_code(judge.verify(hello(spec=other), DIALER)) == "BAD_SPEC", "another owner's swarm"
+    spec_with_owner = b'{"name":"test","owner":"' + b"0f" * 32 + b'"}'
+    file_spec = without_owner(spec_with_owner)
+    hello_verifier = HelloVerifier(
+        FixedKeys(SWARM_KEY), LISTENER, spec_hash(spec_with_owner), lambda: NOW, spec_hash(file_spec)
+    )
+    assert hello_verifier.verify(hello(spec=file_spec), DIALER) == Admitted(
+        DIALER, "", wants_spec=True, swarm_key=SWARM_KEY
+    )
+    assert hello_verifier.verify(hello(spec=spec_with_owner), DIALER) == Admitted(
+        DIALER, "", wants_spec=False, swarm_key=SWARM_KEY
+    )
+    other = spec_with_owner.replace(b"0f0f", b"aaaa")
+    assert refusal_code(hello_verifier.verify(hello(spec=other), DIALER)) == "BAD_SPEC", "another owner's swarm"
 
 
 def test_another_spec_is_refused() -> None:
     assert refusal_code(verifier().verify(hello(spec=b"other"), DIALER)) == "BAD_SPEC"
 
 
-def test_a_hello_overheard_is_of_no_use_to_another_key_or_at_another_node() -> None:
+def test_hello_cannot_be_replayed_between_other_keys() -> None:
     assert refusal_code(verifier().verify(hello(), OTHER)) == "BAD_TICKET"
-    elsewhere = HelloVerifier(FixedKeys(SWARM_KEY), OTHER, spec_hash(SPEC), lambda: NOW)
-    assert refusal_code(elsewhere.verify(hello(), DIALER)) == "BAD_TICKET"
+    other_verifier = HelloVerifier(FixedKeys(SWARM_KEY), OTHER, spec_hash(SPEC), lambda: NOW)
+    assert refusal_code(other_verifier.verify(hello(), DIALER)) == "BAD_TICKET"
 
 
-def test_a_ticket_cannot_be_prolonged() -> None:
+def test_permit_expiry_cannot_be_extended() -> None:
     """The permit's key is derived from its expiry."""
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=NOW)
     assert refusal_code(verifier().verify(hello(replace(permit, expiry=2**32 - 1)), DIALER)) == "BAD_TICKET"
 
 
-def test_expiry_leaves_a_minute_for_clocks_that_disagree() -> None:
+def test_expiry_allows_one_minute_of_clock_skew() -> None:
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=NOW)
     assert isinstance(verifier(NOW + 60 + 59).verify(hello(permit), DIALER), Admitted)
     assert refusal_code(verifier(NOW + 60 + 61).verify(hello(permit), DIALER)) == "TICKET_EXPIRED"
 
 
-def test_another_version_is_told_so() -> None:
+def test_other_protocol_version_is_refused() -> None:
     frame = bytearray(hello())
     frame[4] = 9
     verdict = verifier().verify(bytes(frame), DIALER)
@@ -106,7 +112,7 @@ def test_another_version_is_told_so() -> None:
     assert isinstance(verdict, HelloRefusal) and "version 9" in verdict.reason
 
 
-def test_replies_survive_the_way_back() -> None:
+def test_replies_round_trip() -> None:
     assert parse_reply(encode_welcome(SWARM_KEY, SPEC), LISTENER) == Welcome(LISTENER, SWARM_KEY, SPEC)
     refusal = HelloRefusal("BAD_SPEC", "not ours")
     assert parse_reply(encode_refusal(refusal), LISTENER) == refusal
@@ -118,7 +124,7 @@ def test_a_refusal_of_a_future_version_is_still_understood() -> None:
     assert parse_reply(bytes(frame), LISTENER) == HelloRefusal("BAD_VERSION", "use 2")
 
 
-def test_a_refusal_cannot_write_to_the_terminal() -> None:
+def test_refusal_text_is_sanitised() -> None:
     reply = parse_reply(encode_refusal(HelloRefusal("<script>", "\x1b[2J" + "x" * 1000)), LISTENER)
     assert isinstance(reply, HelloRefusal)
     assert reply.code == "REFUSED"
@@ -126,7 +132,7 @@ def test_a_refusal_cannot_write_to_the_terminal() -> None:
 
 
 @given(st.binary(max_size=300), st.booleans())
-def test_no_frame_breaks_the_parsers(noise: bytes, is_prefixed: bool) -> None:
+def test_parsers_raise_only_peer_error(noise: bytes, is_prefixed: bool) -> None:
     frame = (b"gsip\x01" if is_prefixed else b"") + noise
     for parse in (parse_hello, lambda frame: parse_reply(frame, LISTENER)):
         try:
@@ -136,13 +142,13 @@ def test_no_frame_breaks_the_parsers(noise: bytes, is_prefixed: bool) -> None:
 
 
 @given(st.integers(0, 57), st.integers(1, 255))
-def test_no_flipped_byte_is_admitted_with_a_right_it_did_not_have(position: int, flip: int) -> None:
+def test_corrupted_hello_is_never_admitted(position: int, flip: int) -> None:
     frame = bytearray(hello(spec=SPEC))
     frame[position] ^= flip
     assert not isinstance(verifier().verify(bytes(frame), DIALER), Admitted)
 
 
-def test_a_key_file_is_made_once_and_private(tmp_path: Path) -> None:
+def test_key_file_is_created_once_and_private(tmp_path: Path) -> None:
     path = tmp_path / "key"
     keys = load_or_create_keys(path)
     assert load_or_create_keys(path) == keys
@@ -152,7 +158,7 @@ def test_a_key_file_is_made_once_and_private(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", ["", "gossip secret key 1: abc", "gossip secret key 1: zz" * 4, "ä"])
-def test_a_broken_key_file_says_what_to_do(tmp_path: Path, content: str) -> None:
+def test_invalid_key_file_error_gives_advice(tmp_path: Path, content: str) -> None:
     path = tmp_path / "key"
     path.write_text(content, encoding="latin-1")
     path.chmod(0o600)
@@ -161,7 +167,7 @@ def test_a_broken_key_file_says_what_to_do(tmp_path: Path, content: str) -> None
 
 
 @pytest.mark.posix("chmod")
-def test_a_key_file_others_can_read_is_not_used(tmp_path: Path) -> None:
+def test_world_readable_key_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "key"
     load_or_create_keys(path)
     path.chmod(0o644)
@@ -169,7 +175,7 @@ def test_a_key_file_others_can_read_is_not_used(tmp_path: Path) -> None:
         load_or_create_keys(path)
 
 
-def test_a_key_file_where_nobody_can_write_says_so(tmp_path: Path) -> None:
+def test_inaccessible_key_path_raises(tmp_path: Path) -> None:
     with pytest.raises(NetworkError, match="choose a folder"):
         load_or_create_keys(tmp_path / "nowhere" / "key")
     (tmp_path / "folder").mkdir()
@@ -177,6 +183,6 @@ def test_a_key_file_where_nobody_can_write_says_so(tmp_path: Path) -> None:
         load_or_create_keys(tmp_path / "folder")
 
 
-def test_a_key_pair_follows_from_its_secret() -> None:
+def test_key_pair_is_recovered_from_secret() -> None:
     keys = KeyPair.new()
     assert KeyPair.from_secret(keys.secret) == keys

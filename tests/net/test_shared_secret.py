@@ -21,7 +21,7 @@ SECRET = SharedSecret("a secret that nobody guesses, as it is drawn")
 ADDRESS = "gossip-0.gossip:7700"
 
 
-def test_the_first_node_makes_the_secret_and_the_others_read_the_same(tmp_path: Path) -> None:
+def test_all_nodes_derive_same_keys_from_secret_file(tmp_path: Path) -> None:
     """Each machine derives the first node's key, and a valid ticket, by itself."""
     path = tmp_path / "secret"
     first, other = read_shared_secret(path, may_create=True), read_shared_secret(path, may_create=False)
@@ -33,7 +33,7 @@ def test_the_first_node_makes_the_secret_and_the_others_read_the_same(tmp_path: 
     assert len({first.swarm_key, first.first_node.secret, first.first_node.public}) == 3
 
 
-def test_line_ends_that_an_editor_adds_are_no_part_of_the_secret(tmp_path: Path) -> None:
+def test_line_endings_and_bom_are_ignored(tmp_path: Path) -> None:
     """One machine may get the secret from a file, and another from an environment variable."""
     text = "0123456789abcdef" * 2
     for name, data in {"unix": f"{text}\n", "windows": f"\ufeff{text}\r\n", "variable": text}.items():
@@ -43,20 +43,20 @@ def test_line_ends_that_an_editor_adds_are_no_part_of_the_secret(tmp_path: Path)
 
 
 @pytest.mark.parametrize("data", [b"", b"swordfish\n", b"\xff\xfe\xfd" * 20], ids=["empty", "short", "no text"])
-def test_what_could_be_guessed_is_refused(tmp_path: Path, data: bytes) -> None:
+def test_short_or_binary_secret_is_rejected(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "secret").write_bytes(data)
     with pytest.raises(NetworkError, match="expected 32 characters of text or more, as `openssl rand -hex 32`"):
         read_shared_secret(tmp_path / "secret", may_create=True)
 
 
-def test_a_joiner_makes_no_secret(tmp_path: Path) -> None:
+def test_joining_node_does_not_create_secret(tmp_path: Path) -> None:
     """A new secret would match no swarm, so the node would never get in."""
     with pytest.raises(NetworkError, match="all nodes need this file"):
         read_shared_secret(tmp_path / "secret", may_create=False)
     assert not list(tmp_path.iterdir())
 
 
-def test_an_address_is_expected_and_not_a_ticket() -> None:
+def test_ticket_in_place_of_address_is_rejected() -> None:
     with pytest.raises(NetworkError, match="expected HOST:PORT"):
         SECRET.ticket("AH6LDAUY7KCNH472MBMFHVFEBTVRAZPLXPXTBUKWYKTOABVM4A34", now=time.time())
 
@@ -64,7 +64,7 @@ def test_an_address_is_expected_and_not_a_ticket() -> None:
 # Choosing the run to resume when several nodes share one volume
 
 
-def leave_run(folder: Path, keys: KeyPair) -> RunFolder:
+def create_killed_run(folder: Path, keys: KeyPair) -> RunFolder:
     """Create the run folder that a killed node of this swarm would leave behind."""
     run = RunFolder.create(EXPERIMENT, folder)
     keep_keys(run, keys)
@@ -72,28 +72,28 @@ def leave_run(folder: Path, keys: KeyPair) -> RunFolder:
     return run
 
 
-def home(under: Path, *, joins: bool, run_dir: Path | None = None) -> Home:
+def find_node_folder(root: Path, *, joins: bool, run_dir: Path | None = None) -> Home:
     ticket = SECRET.ticket(ADDRESS, now=time.time()) if joins else None
     experiment = None if joins else EXPERIMENT
-    found = find_home(NodeOptions(run_dir=run_dir), experiment, ticket, SECRET, under)
-    found.leave()
-    return found
+    node_folder = find_home(NodeOptions(run_dir=run_dir), experiment, ticket, SECRET, root)
+    node_folder.leave()
+    return node_folder
 
 
-def test_each_goes_on_with_a_run_of_its_own_kind(tmp_path: Path) -> None:
+def test_first_node_and_joiner_resume_only_their_own_runs(tmp_path: Path) -> None:
     """The other nodes dial the first node by its key, so the two roles must not swap folders."""
-    first = leave_run(tmp_path / "first", SECRET.first_node)
-    other = leave_run(tmp_path / "other", KeyPair.new())
-    for joins, own, foreign in ((False, first, other), (True, other, first)):
-        past = home(tmp_path, joins=joins).past
-        assert past is not None and past.run == own
+    first = create_killed_run(tmp_path / "first", SECRET.first_node)
+    other = create_killed_run(tmp_path / "other", KeyPair.new())
+    for joins, own_run, foreign_run in ((False, first, other), (True, other, first)):
+        previous_run = find_node_folder(tmp_path, joins=joins).past
+        assert previous_run is not None and previous_run.run == own_run
         with pytest.raises(SpecError, match="holds a run, but"):
-            home(tmp_path, joins=joins, run_dir=foreign.path)
+            find_node_folder(tmp_path, joins=joins, run_dir=foreign_run.path)
 
 
 @pytest.mark.parametrize("joins", [False, True])
-def test_a_finished_run_is_not_begun_again(tmp_path: Path, joins: bool) -> None:
+def test_finished_run_is_not_restarted(tmp_path: Path, joins: bool) -> None:
     """A container's restart policy would otherwise repeat the training forever."""
-    leave_run(tmp_path / "other", KeyPair.new()).note(result={"outcome": "finished"})
+    create_killed_run(tmp_path / "other", KeyPair.new()).note(result={"outcome": "finished"})
     with pytest.raises(RunIsFinishedError, match="the run of this secret is finished"):
-        home(tmp_path, joins=joins)
+        find_node_folder(tmp_path, joins=joins)

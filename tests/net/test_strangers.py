@@ -20,9 +20,9 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived,
 class Stranger:
     """A raw ZeroMQ DEALER client that need not follow the gossip protocol."""
 
-    def __init__(self, at: LoopbackNode, *, curve: bool = True, routing_id: bytes = b"") -> None:
+    def __init__(self, member: LoopbackNode, *, curve: bool = True, routing_id: bytes = b"") -> None:
         self.keys = KeyPair.new()
-        self.at = at
+        self.member = member
         self.context = zmq.Context()
         self.socket = self.context.socket(zmq.DEALER)
         self.socket.linger = 0
@@ -30,26 +30,26 @@ class Stranger:
         if routing_id:
             self.socket.setsockopt(zmq.ROUTING_ID, routing_id)
         if curve:
-            self.socket.curve_serverkey = z85.encode(at.key)
+            self.socket.curve_serverkey = z85.encode(member.key)
             self.socket.curve_publickey = z85.encode(self.keys.public)
             self.socket.curve_secretkey = z85.encode(self.keys.secret)
-        self.socket.connect(f"tcp://{at.address}")
+        self.socket.connect(f"tcp://{member.address}")
 
     def hello(self) -> bytes:
         permit = mint_permit(SWARM_KEY, valid_for_s=60, now=time.time())
-        return make_hello(permit, self.keys.public, self.at.key, SPEC, "")
+        return make_hello(permit, self.keys.public, self.member.key, SPEC, "")
 
-    def say(self, *frames: bytes) -> None:
+    def send(self, *frames: bytes) -> None:
         with contextlib.suppress(zmq.Again):  # if already disconnected, a blocking send would hang
             self.socket.send_multipart(frames, zmq.NOBLOCK)
 
-    def answer(self) -> bytes:
-        poll_until(lambda: self.socket.poll(0), self.at)
+    def receive(self) -> bytes:
+        poll_until(lambda: self.socket.poll(0), self.member)
         return self.socket.recv()
 
-    def enter(self) -> Stranger:
-        self.say(self.hello())
-        assert isinstance(parse_reply(self.answer(), self.at.key), Welcome)
+    def authenticate(self) -> Stranger:
+        self.send(self.hello())
+        assert isinstance(parse_reply(self.receive(), self.member.key), Welcome)
         return self
 
 
@@ -57,8 +57,8 @@ class Stranger:
 def make_stranger() -> Iterator[Callable[..., Stranger]]:
     strangers: list[Stranger] = []
 
-    def make(at: LoopbackNode, **options: bool | bytes) -> Stranger:
-        strangers.append(Stranger(at, **options))  # type: ignore[arg-type]
+    def make(member: LoopbackNode, **options: bool | bytes) -> Stranger:
+        strangers.append(Stranger(member, **options))  # type: ignore[arg-type]
         return strangers[-1]
 
     yield make
@@ -66,7 +66,7 @@ def make_stranger() -> Iterator[Callable[..., Stranger]]:
         stranger.context.destroy(linger=0)
 
 
-def test_noise_on_the_port_changes_nothing(make_node: MakeNode) -> None:
+def test_garbage_on_port_is_dropped(make_node: MakeNode) -> None:
     member = make_node()
     host, port = member.address.split(":")
     with socket.create_connection((host, int(port))) as caller:
@@ -76,19 +76,19 @@ def test_noise_on_the_port_changes_nothing(make_node: MakeNode) -> None:
     assert {type(event) for event in member.said} == {FramesDropped}
 
 
-def test_a_client_without_curve_is_not_heard(make_node: MakeNode, make_stranger: Callable) -> None:
+def test_client_without_curve_is_dropped(make_node: MakeNode, make_stranger: Callable) -> None:
     member = make_node()
-    make_stranger(member, curve=False).say(b"hello?")
+    make_stranger(member, curve=False).send(b"hello?")
     poll_until(lambda: member.dropped["HANDSHAKE_FAILED"], member)
     assert {type(event) for event in member.said} == {FramesDropped}
 
 
-def test_who_knows_our_key_but_says_no_hello_is_refused_and_cut(make_node: MakeNode, make_stranger: Callable) -> None:
+def test_client_that_skips_hello_is_refused_and_disconnected(make_node: MakeNode, make_stranger: Callable) -> None:
     member = make_node()
     stranger = make_stranger(member)
     for _ in range(3):
-        stranger.say(b"header", b"body")
-    reply = parse_reply(stranger.answer(), member.key)
+        stranger.send(b"header", b"body")
+    reply = parse_reply(stranger.receive(), member.key)
     assert isinstance(reply, HelloRefusal) and reply.code == "BAD_HELLO"
     poll_until(lambda: not member._incoming.listener._by_fd, member)
     assert member.dropped["NOT_ADMITTED"] == 2
@@ -96,7 +96,7 @@ def test_who_knows_our_key_but_says_no_hello_is_refused_and_cut(make_node: MakeN
     assert not member.all(FramesReceived) and not member.all(LinkUp)
 
 
-def test_who_says_nothing_at_all_is_cut(
+def test_silent_client_is_disconnected(
     make_node: MakeNode, make_stranger: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(accepting, "HELLO_TIMEOUT_S", 0.2)
@@ -105,31 +105,31 @@ def test_who_says_nothing_at_all_is_cut(
     poll_until(lambda: member.dropped["NO_HELLO"] and not member._incoming.listener._by_fd, member)
 
 
-def test_a_hello_taken_from_another_is_refused(make_node: MakeNode, make_stranger: Callable) -> None:
+def test_hello_of_another_key_is_refused(make_node: MakeNode, make_stranger: Callable) -> None:
     member = make_node()
     honest, thief = make_stranger(member), make_stranger(member)
-    thief.say(honest.hello())
-    reply = parse_reply(thief.answer(), member.key)
+    thief.send(honest.hello())
+    reply = parse_reply(thief.receive(), member.key)
     assert isinstance(reply, HelloRefusal) and reply.code == "BAD_TICKET"
     assert not member.all(LinkUp)
 
 
-def test_a_routing_id_lets_nobody_send_or_receive_as_another_peer(make_node: MakeNode, make_stranger: Callable) -> None:
+def test_routing_id_cannot_impersonate_peer(make_node: MakeNode, make_stranger: Callable) -> None:
     """If two clients claim the same routing id, the second is ignored and the first still gets its messages."""
     member = make_node()
-    victim = make_stranger(member, routing_id=b"twin").enter()
+    victim = make_stranger(member, routing_id=b"twin").authenticate()
     impostor = make_stranger(member, routing_id=b"twin")
-    impostor.say(impostor.hello())
-    impostor.say(b"I am the victim")
-    victim.say(b"so am I")
+    impostor.send(impostor.hello())
+    impostor.send(b"I am the victim")
+    victim.send(b"so am I")
     poll_until(lambda: member.all(FramesReceived), member)
     assert member.send(victim.keys.public, [b"for the victim"], "membership")
-    assert victim.answer() == b"for the victim"
+    assert victim.receive() == b"for the victim"
     assert impostor.socket.poll(50) == 0
     assert member.all(FramesReceived) == [FramesReceived(victim.keys.public, (b"so am I",))]
 
 
-def test_a_banned_key_is_cut_and_never_let_in_again(make_node: MakeNode) -> None:
+def test_banned_key_is_disconnected_and_refused(make_node: MakeNode) -> None:
     member, banned = make_node(), make_node()
     connect(banned, member)
     member.ban(banned.key)

@@ -19,22 +19,22 @@ NOW = 1_700_000_000.0
 SEEDS = [("192.0.2.7:7700", b"a" * 32), ("[2001:db8::7]:7700", b"b" * 32), ("gossip.example:1", b"c" * 32)]
 
 
-def ticket(seeds: int = 3) -> Ticket:
+def make_ticket(seeds: int = 3) -> Ticket:
     return mint(SWARM_KEY, SEEDS[:seeds], 60.0, now=NOW)
 
 
-def test_a_ticket_survives_a_mail_program() -> None:
-    minted = ticket()
-    text = minted.text()
+def test_parse_ticket_ignores_case_and_line_wrapping() -> None:
+    ticket = make_ticket()
+    text = ticket.text()
     assert "=" not in text
-    assert parse_ticket(text) == minted
-    assert parse_ticket("  " + "\r\n".join(textwrap.wrap(text.lower(), 40)) + "\n") == minted
+    assert parse_ticket(text) == ticket
+    assert parse_ticket("  " + "\r\n".join(textwrap.wrap(text.lower(), 40)) + "\n") == ticket
 
 
-def test_a_ticket_as_it_is_pasted() -> None:
+def test_parse_ticket_ignores_surrounding_text() -> None:
     """A ticket may be pasted with its command, quoted, wrapped, mail-encoded, or read from a UTF-16 file."""
-    minted = ticket()
-    text = minted.text()
+    ticket = make_ticket()
+    text = ticket.text()
     wrapped = textwrap.wrap(text, 60)
     command = f"gossip node --join {text}"
     for pasted in (
@@ -52,25 +52,25 @@ def test_a_ticket_as_it_is_pasted() -> None:
         command.encode("utf-16").decode(errors="replace"),
         command.encode("utf-8-sig").decode("latin-1"),
     ):
-        assert parse_ticket(pasted) == minted, pasted
+        assert parse_ticket(pasted) == ticket, pasted
 
 
-def test_a_ticket_admits_until_its_expiry_and_not_longer() -> None:
-    minted = ticket()
-    assert minted.expiry == NOW + 60
-    assert minted.permit.key == permit_key(SWARM_KEY, minted.ticket_id, minted.expiry)
-    assert minted.swarm_id == swarm_id(SWARM_KEY)
+def test_mint_sets_expiry_permit_and_swarm_id() -> None:
+    ticket = make_ticket()
+    assert ticket.expiry == NOW + 60
+    assert ticket.permit.key == permit_key(SWARM_KEY, ticket.ticket_id, ticket.expiry)
+    assert ticket.swarm_id == swarm_id(SWARM_KEY)
 
 
-def test_a_ticket_does_not_show_its_key_by_accident() -> None:
-    minted = ticket()
-    assert repr(minted.ticket_key) not in repr(minted)
-    assert SWARM_KEY not in base64.b32decode(minted.text() + "=" * (-len(minted.text()) % 8))
+def test_ticket_does_not_leak_keys() -> None:
+    ticket = make_ticket()
+    assert repr(ticket.ticket_key) not in repr(ticket)
+    assert SWARM_KEY not in base64.b32decode(ticket.text() + "=" * (-len(ticket.text()) % 8))
 
 
 @given(st.data())
-def test_a_typo_is_noticed(data: st.DataObject) -> None:
-    text = ticket().text()
+def test_parse_ticket_detects_typo(data: st.DataObject) -> None:
+    text = make_ticket().text()
     position = data.draw(st.integers(0, len(text) - 2))  # the last letter has bits to spare
     letter = data.draw(st.sampled_from([c for c in "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567" if c != text[position]]))
     with pytest.raises(NetworkError, match="typo"):
@@ -78,13 +78,13 @@ def test_a_typo_is_noticed(data: st.DataObject) -> None:
 
 
 @given(st.text(max_size=300) | st.text(alphabet="ABCDEFGHIJ234567", max_size=300))
-def test_no_text_breaks_the_parser(text: str) -> None:
+def test_random_text_raises_network_error(text: str) -> None:
     with pytest.raises(NetworkError):
         parse_ticket(text)
 
 
 @given(st.binary(max_size=200))
-def test_no_forged_content_breaks_the_parser(noise: bytes) -> None:
+def test_forged_content_raises_only_network_error(noise: bytes) -> None:
     """Anybody can compute the checksum, so a valid checksum does not imply valid content."""
     body = b"\x01" + noise
     raw = body + hashlib.sha256(body).digest()[:4]
@@ -95,8 +95,8 @@ def test_no_forged_content_breaks_the_parser(noise: bytes) -> None:
         pass
 
 
-def test_half_a_ticket_is_refused() -> None:
-    text = ticket().text()
+def test_truncated_or_overlong_ticket_is_rejected() -> None:
+    text = make_ticket().text()
     for length in range(len(text)):
         with pytest.raises(NetworkError):
             parse_ticket(text[:length])
@@ -104,7 +104,7 @@ def test_half_a_ticket_is_refused() -> None:
         parse_ticket(text * 100)
 
 
-def test_a_ticket_without_seeds_or_with_a_crowd_is_never_minted() -> None:
+def test_mint_rejects_invalid_seeds() -> None:
     for seeds in ([], SEEDS * 3):
         with pytest.raises(NetworkError, match="1 to 8"):
             mint(SWARM_KEY, seeds, now=NOW)

@@ -17,11 +17,11 @@ from loopback import (
     TIMEOUT_S,
     LoopbackNode,
     MakeNode,
+    blackhole_address,
     closed_address,
     connect,
     link_context,
     poll_until,
-    swallowing_address,
 )
 
 from gossip.net import dialing
@@ -32,7 +32,7 @@ from gossip.platforms.pipes import PipeReader
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived, LinkDown, LinkRefused, LinkUp
 
 
-def test_two_members_meet_and_talk(make_node: MakeNode) -> None:
+def test_linked_members_exchange_messages(make_node: MakeNode) -> None:
     a, b = make_node(), make_node()
     connect(a, b)
     assert a.all(LinkUp) == [LinkUp(b.key, dialed=True, address=b.address)]
@@ -45,7 +45,7 @@ def test_two_members_meet_and_talk(make_node: MakeNode) -> None:
     assert a.all(FramesReceived) == [FramesReceived(b.key, (b"header", b"body" * 1000))]
 
 
-def test_both_ledgers_tell_the_same_story(make_node: MakeNode) -> None:
+def test_ledgers_of_both_ends_agree(make_node: MakeNode) -> None:
     a, b = make_node(), make_node()
     connect(a, b)
     a.send(b.key, [b"x" * 300], "membership")
@@ -63,7 +63,7 @@ def test_a_node_that_only_dials_out_is_answered_over_its_own_connection(make_nod
     poll_until(lambda: outbound.all(FramesReceived), member, outbound)
 
 
-def test_two_that_dial_each_other_at_once_come_up_once(make_node: MakeNode) -> None:
+def test_simultaneous_dials_report_one_link_up(make_node: MakeNode) -> None:
     a, b = make_node(), make_node()
     a.dial(b.key, b.address)
     b.dial(a.key, a.address)
@@ -77,7 +77,7 @@ def test_two_that_dial_each_other_at_once_come_up_once(make_node: MakeNode) -> N
     assert not a.send(b.key, [b"gone"], "membership")
 
 
-def test_losing_one_of_two_links_is_not_losing_the_peer(make_node: MakeNode) -> None:
+def test_peer_stays_up_when_one_of_two_links_closes(make_node: MakeNode) -> None:
     a, b = make_node(), make_node()
     a.dial(b.key, b.address)
     b.dial(a.key, a.address)
@@ -86,9 +86,9 @@ def test_losing_one_of_two_links_is_not_losing_the_peer(make_node: MakeNode) -> 
     b._links_up[a.key] -= 1
     poll_until(lambda: a._links_up[b.key] == 1, a, b)
     assert not a.all(LinkDown)
-    for one, other in ((a, b), (b, a)):
-        assert one.send(other.key, [b"still here"], "membership")
-        poll_until(lambda other=other: other.all(FramesReceived), a, b)
+    for sender, receiver in ((a, b), (b, a)):
+        assert sender.send(receiver.key, [b"still here"], "membership")
+        poll_until(lambda receiver=receiver: receiver.all(FramesReceived), a, b)
 
 
 def test_last_messages_arrive_before_the_hang_up(make_node: MakeNode) -> None:
@@ -105,16 +105,16 @@ def test_last_messages_arrive_before_the_hang_up(make_node: MakeNode) -> None:
 def test_a_restarted_node_replaces_its_old_link(make_node: MakeNode) -> None:
     """The old connection may linger for seconds, and messages sent to it would be lost."""
     member, keys = make_node(), KeyPair.new()
-    before, after = make_node(keys=keys), make_node(keys=keys)
-    connect(before, member)
-    after.dial(member.key, member.address)
-    poll_until(lambda: after.is_up(member.key), after, member)
+    original, restarted = make_node(keys=keys), make_node(keys=keys)
+    connect(original, member)
+    restarted.dial(member.key, member.address)
+    poll_until(lambda: restarted.is_up(member.key), restarted, member)
     assert [type(event) for event in member.said] == [LinkUp, LinkDown, LinkUp]
     assert member.send(keys.public, [b"to the living"], "membership")
-    poll_until(lambda: after.all(FramesReceived), after, member)
+    poll_until(lambda: restarted.all(FramesReceived), restarted, member)
 
 
-def test_messages_beyond_the_limits_are_dropped_by_name(make_node: MakeNode) -> None:
+def test_oversized_messages_are_dropped_with_code(make_node: MakeNode) -> None:
     a, b = make_node(), make_node()
     connect(a, b)
     a.send(b.key, [b"x" * CONTROL_BYTES_MAX], "membership")
@@ -132,7 +132,7 @@ def test_messages_beyond_the_limits_are_dropped_by_name(make_node: MakeNode) -> 
     poll_until(lambda: b.all(LinkDown), a, b)  # libzmq itself ends a link that sends such a frame
 
 
-PEER = """
+PEER_SCRIPT = """
 import sys
 from loopback import LoopbackNode
 node = LoopbackNode()
@@ -147,7 +147,7 @@ def peer_process() -> Iterator[tuple[subprocess.Popen, str, bytes]]:
     """Run a member in another process, and yield (process, address, key)."""
     here = Path(__file__).parent
     with subprocess.Popen(
-        [sys.executable, "-c", PEER],
+        [sys.executable, "-c", PEER_SCRIPT],
         stdout=subprocess.PIPE,
         text=True,
         env=os.environ | {"PYTHONPATH": f"{here}{os.pathsep}{here.parents[1]}"},
@@ -160,18 +160,18 @@ def peer_process() -> Iterator[tuple[subprocess.Popen, str, bytes]]:
 
 
 @pytest.mark.parametrize("action", ["kill", pytest.param("suspend", marks=pytest.mark.slow)])
-def test_a_dead_and_a_frozen_peer_are_noticed(make_node: MakeNode, blow: str) -> None:
+def test_killed_or_suspended_peer_reports_link_down(make_node: MakeNode, action: str) -> None:
     """A killed process closes its sockets. A suspended one keeps them open, and is detected by missing heartbeats."""
     node = make_node()
     with peer_process() as (process, address, key):
         node.dial(key, address)
         poll_until(lambda: node.is_up(key), node)
-        getattr(psutil.Process(process.pid), blow)()
+        getattr(psutil.Process(process.pid), action)()
         poll_until(lambda: node.all(LinkDown), node)
     assert node.all(LinkDown) == [LinkDown(key, "the connection was lost")]
 
 
-def test_a_peer_that_does_not_read_has_limited_credit(make_node: MakeNode) -> None:
+def test_send_queue_to_stalled_peer_is_bounded(make_node: MakeNode) -> None:
     node, body = make_node(), bytes(BODY_BYTES_MAX)
     with peer_process() as (process, address, key):
         node.dial(key, address)
@@ -186,7 +186,7 @@ def test_a_peer_that_does_not_read_has_limited_credit(make_node: MakeNode) -> No
     assert queued > QUEUE_MESSAGES / 2
 
 
-BUSY_NODE = """
+BUSY_NODE_SCRIPT = """
 import socket, struct, time
 from loopback import LoopbackNode, connect, poll_until
 from gossip.net import tcp
@@ -208,15 +208,15 @@ print(len(busy.all(FramesReceived)))
 
 
 @pytest.mark.slow
-def test_a_node_survives_the_reset_of_a_link_whose_messages_it_has_not_read() -> None:
+def test_node_survives_connection_reset_with_unread_messages() -> None:
     """With a full receive queue, libzmq would abort the process at its next heartbeat."""
     here = Path(__file__).parent
     environment = os.environ | {"PYTHONPATH": f"{here}{os.pathsep}{here.parents[1]}"}
-    ended = subprocess.run([sys.executable, "-c", BUSY_NODE], env=environment, capture_output=True, text=True)
-    assert (ended.returncode, ended.stdout) == (0, "200\n"), ended.stderr
+    result = subprocess.run([sys.executable, "-c", BUSY_NODE_SCRIPT], env=environment, capture_output=True, text=True)
+    assert (result.returncode, result.stdout) == (0, "200\n"), result.stderr
 
 
-def test_a_seed_that_never_answers_is_given_up(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dial_of_unresponsive_seed_times_out(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """The member exists but its loop is stuck: the handshake waits for authentication until the deadline."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
     node, stuck = make_node(), make_node()
@@ -225,55 +225,59 @@ def test_a_seed_that_never_answers_is_given_up(make_node: MakeNode, monkeypatch:
     assert [event.code for event in node.all(LinkRefused)] == ["NO_HANDSHAKE"]
 
 
-def test_any_thread_can_wake_the_loop_and_a_closed_pipe_does_too(make_node: MakeNode) -> None:
+def test_poll_returns_on_wake_and_on_closed_pipe(make_node: MakeNode) -> None:
     node = make_node()
     threading.Thread(target=node.wake).start()
     assert node.poll(10.0) == []
     reader, writer = os.pipe()
-    ended: list[bytes] = []
+    reads: list[bytes] = []
     pipe = PipeReader(reader)
-    node.watch(pipe.fileno(), lambda: ended.append(pipe.read()))
+    node.watch(pipe.fileno(), lambda: reads.append(pipe.read()))
     os.close(writer)
     node.poll(10.0)
     pipe.close()
     os.close(reader)
-    assert ended == [b""]
+    assert reads == [b""]
 
 
-def test_closing_leaves_no_thread_no_descriptor_and_takes_less_than_a_second() -> None:
-    def held() -> tuple[int, int]:
+def test_close_is_prompt_and_leaks_no_threads_or_descriptors() -> None:
+    def count_threads_and_descriptors() -> tuple[int, int]:
         return len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))  # noqa: PTH208
 
-    before = held()
+    before = count_threads_and_descriptors()
     a, b = LoopbackNode(), LoopbackNode()
     connect(a, b)
-    with swallowing_address() as silent:
-        a.dial(b"k" * 32, silent)
+    with blackhole_address() as blackhole:
+        a.dial(b"k" * 32, blackhole)
         a.send(b.key, [b"h", bytes(BODY_BYTES_MAX)], "exchange")  # never read
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         a.close()
         b.close()
-        assert time.perf_counter() - began < TIMEOUT_S
+        assert time.perf_counter() - start_time < TIMEOUT_S
     # The kernel lists a thread briefly after it was joined. Resources of earlier tests may also be freed meanwhile.
-    poll_until(lambda: all(now <= then for now, then in zip(held(), before, strict=True)))
+    poll_until(
+        lambda: all(
+            count <= initial_count for count, initial_count in zip(count_threads_and_descriptors(), before, strict=True)
+        )
+    )
     a.close()
     a.wake()  # a worker may still call this after `close`
 
 
-def test_a_detour_gets_a_dial_of_its_own_after_one_that_failed() -> None:
+def test_detour_gets_full_timeout_after_failed_direct_dial() -> None:
     """Over a slow connection, half of the timeout is too short for the detour. Direct dials are still retried."""
-    shares, led = [], []
+    timeout_fractions, redirected_addresses = [], []
 
-    def lead(number: str) -> str:
-        led.append(number)
+    def redirect(address: str) -> str:
+        redirected_addresses.append(address)
         return closed_address()
 
-    detour = Detour(lead)
+    detour = Detour(redirect)
     with link_context() as context:
         for _ in range(4):
             attempts = Attempts(context, b"p" * 32, detour)
             attempts.begin([closed_address()])
-            shares.append(attempts.share)
+            timeout_fractions.append(attempts.timeout_fraction)
             attempts.try_next()
             attempts.close(0)
-    assert shares == [0.5, 1.0, 0.5, 1.0] and led == [closed_address()] * 4
+    assert timeout_fractions == [0.5, 1.0, 0.5, 1.0] and redirected_addresses == [closed_address()] * 4

@@ -30,7 +30,7 @@ RECORDED = {
     name: bytes.fromhex(text)
     for name, text in json.loads(Path(__file__).with_name("frames_of_0_3_0.json").read_text()).items()
 }
-KEY, ME, OTHER, SPEC_HASH = b"k" * 32, b"m" * 32, b"o" * 32, b"the-spec"
+KEY, OWN_KEY, OTHER, SPEC_HASH = b"k" * 32, b"m" * 32, b"o" * 32, b"the-spec"
 LATER_KIND = msgpack.packb([msg.VERSION, 99, "of a later version"])
 
 
@@ -67,13 +67,13 @@ MESSAGES: dict[str, msg.Message] = {
 class Member:
     """An engine with a fake clock, transport and workers, which records its messages and events."""
 
-    def __init__(self, **own: Any) -> None:
+    def __init__(self, **overrides: Any) -> None:
         self.time = 100.0
         self.sent: list[tuple[bytes, Sequence[bytes]]] = []
         self.events: list[str] = []
-        self.useless: list[str] = []
-        fixed: dict[str, Any] = {"fragments": 3, "samples_total": 10**9, "every_steps": 8, "blocks": 0.1}
-        self.node = Node(NodeSettings(key=ME, address="me:1", seeds=(), **fixed, **own), random.Random(1))
+        self.penalty_codes: list[str] = []
+        defaults: dict[str, Any] = {"fragments": 3, "samples_total": 10**9, "every_steps": 8, "blocks": 0.1}
+        self.node = Node(NodeSettings(key=OWN_KEY, address="me:1", seeds=(), **defaults, **overrides), random.Random(1))
         self.engine = Engine(
             self.node,
             SPEC_HASH,
@@ -82,7 +82,7 @@ class Member:
             workers=self,
             ledger=Ledger(),
             observe=lambda name, fields: self.events.append(name),
-            on_useless=lambda peer, code, wire_bytes: self.useless.append(code),
+            on_useless=lambda peer, code, wire_bytes: self.penalty_codes.append(code),
         )
         self.engine.start()
 
@@ -105,10 +105,10 @@ class Member:
     def statuses_listed_to(self, peer: bytes) -> list[list[Any]]:
         """Return the fields of each status in the answer to a MembersRequest, as they are on the wire."""
         self.receive(peer, RECORDED["members request"])
-        return [each[4] for each in msgpack.unpackb(self.sent[-1][1][0])[2]]
+        return [entry[4] for entry in msgpack.unpackb(self.sent[-1][1][0])[2]]
 
 
-def test_every_kind_of_0_3_0_is_read_and_written_byte_for_byte() -> None:
+def test_messages_of_0_3_0_round_trip_byte_for_byte() -> None:
     assert {type(message) for message in MESSAGES.values()} == FIELDS_OF_0_3.keys() - {msg.Update, msg.Status}
     for name, message in MESSAGES.items():
         assert wire.decode_message(RECORDED[name]) == message, name
@@ -124,26 +124,26 @@ def test_header_hello_and_welcome_of_0_3_0_are_unchanged() -> None:
     assert security.parse_reply(RECORDED["welcome"], KEY) == security.Welcome(KEY, b"s" * 32, b"{}", msg.NO_GREETING)
 
 
-def test_second_moments_are_a_speed_only_on_links_to_older_loops() -> None:
+def test_second_moments_flag_uses_speed_field_only_for_old_peers() -> None:
     """PyTorch members of 0.3.0 signal Adam's second moments with `speed` = 1.
 
     This is translated in both directions, and in statuses forwarded from an older member to a newer one.
     """
-    me = Member(has_own_optimizer=True, has_second_moments=True)
-    me.link(KEY, msg.NO_GREETING)
-    me.link(OTHER, msg.Greeting())
-    me.receive(KEY, RECORDED["adam"])
-    status = me.node.membership.members[KEY].status
+    member = Member(has_own_optimizer=True, has_second_moments=True)
+    member.link(KEY, msg.NO_GREETING)
+    member.link(OTHER, msg.Greeting())
+    member.receive(KEY, RECORDED["adam"])
+    status = member.node.membership.members[KEY].status
     assert (status.speed, status.has_second_moments) == (0, True)
-    assert [fields[15:] for fields in me.statuses_listed_to(KEY)] == [[1], [1]]
-    assert [fields[15:] for fields in me.statuses_listed_to(OTHER)] == [[0, [], False, True]] * 2
+    assert [fields[15:] for fields in member.statuses_listed_to(KEY)] == [[1], [1]]
+    assert [fields[15:] for fields in member.statuses_listed_to(OTHER)] == [[0, [], False, True]] * 2
 
 
-def test_a_speed_of_one_stays_a_speed_with_the_built_in_trainer() -> None:
-    me = Member()
-    me.link(KEY, msg.NO_GREETING)
-    me.receive(KEY, RECORDED["adam"])
-    assert me.node.membership.members[KEY].status == update(speed=1).status
+def test_speed_field_is_not_reinterpreted_for_built_in_trainer() -> None:
+    member = Member()
+    member.link(KEY, msg.NO_GREETING)
+    member.receive(KEY, RECORDED["adam"])
+    assert member.node.membership.members[KEY].status == update(speed=1).status
 
 
 @pytest.mark.slow
@@ -151,14 +151,14 @@ def test_a_speed_of_one_stays_a_speed_with_the_built_in_trainer() -> None:
 @given(all_messages)
 def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
     """Extra fields are appended to the message, to each update and to each status."""
-    values, later = msgpack.unpackb(wire.encode_message(message)), [7, "text", [b"bytes", 0.5]]
+    values, extra_fields = msgpack.unpackb(wire.encode_message(message)), [7, "text", [b"bytes", 0.5]]
     if getattr(message, "updates", ()):
-        for each in values[-1]:
-            each[4] += [field.default for field in dataclasses.fields(msg.Status)][len(each[4]) :] + later
-            each += later
+        for entry in values[-1]:
+            entry[4] += [field.default for field in dataclasses.fields(msg.Status)][len(entry[4]) :] + extra_fields
+            entry += extra_fields
     # trailing defaults were omitted
     values += [field.default for field in dataclasses.fields(message)][len(values) - 2 :]
-    assert wire.decode_message(msgpack.packb([*values, *later])) == message
+    assert wire.decode_message(msgpack.packb([*values, *extra_fields])) == message
 
 
 def test_a_longer_header_hello_and_greeting_are_read() -> None:
@@ -175,26 +175,26 @@ def test_missing_fields_are_still_an_error() -> None:
             wire.decode_message(msgpack.packb(values))
 
 
-def test_kinds_of_later_versions_are_ignored_and_not_held_against_the_peer() -> None:
+def test_unknown_kinds_are_ignored_without_penalty() -> None:
     """An unknown message, an unknown payload and a refusal of such a payload are logged only once."""
-    me = Member()
-    me.link(KEY, msg.Greeting())
-    me.events.clear()
-    me.sent.clear()
-    me.receive(KEY, LATER_KIND)
-    me.receive(KEY, RECORDED["header"][:1] + b"\x63" + RECORDED["header"][2:], bytes(msg.BODY_BYTES_MAX))
-    me.receive(KEY, msgpack.packb([msg.VERSION, 7, 0x63, 1, "BUSY", []]))
-    assert (me.events, me.useless, me.sent) == (["message_ignored"], [], [])
+    member = Member()
+    member.link(KEY, msg.Greeting())
+    member.events.clear()
+    member.sent.clear()
+    member.receive(KEY, LATER_KIND)
+    member.receive(KEY, RECORDED["header"][:1] + b"\x63" + RECORDED["header"][2:], bytes(msg.BODY_BYTES_MAX))
+    member.receive(KEY, msgpack.packb([msg.VERSION, 7, 0x63, 1, "BUSY", []]))
+    assert (member.events, member.penalty_codes, member.sent) == (["message_ignored"], [], [])
 
 
-def test_an_unknown_kind_is_no_way_around_the_flood_guard() -> None:
-    me = Member()
-    me.link(KEY, msg.Greeting())
+def test_flood_of_unknown_kinds_is_penalised() -> None:
+    member = Member()
+    member.link(KEY, msg.Greeting())
     for _ in range(UNKNOWN_BYTES_PER_S // UNKNOWN_BYTES_MIN + 3):
-        me.receive(KEY, LATER_KIND)
-    me.time += 1.0
-    me.receive(KEY, LATER_KIND)
-    assert me.useless == ["UNKNOWN_KIND"] * 3
+        member.receive(KEY, LATER_KIND)
+    member.time += 1.0
+    member.receive(KEY, LATER_KIND)
+    assert member.penalty_codes == ["UNKNOWN_KIND"] * 3
 
 
 def test_both_ends_of_a_link_learn_the_others_greeting(make_node: MakeNode) -> None:
@@ -203,16 +203,16 @@ def test_both_ends_of_a_link_learn_the_others_greeting(make_node: MakeNode) -> N
     dialer, listener = make_node(name=longest), make_node(name="Bert")
     connect(dialer, listener)
 
-    def heard_by(node: LoopbackNode) -> list[msg.Greeting]:
+    def received_greetings(node: LoopbackNode) -> list[msg.Greeting]:
         return [event.greeting for event in node.all(LinkUp)]
 
-    assert heard_by(dialer) == [msg.Greeting(msg.FEATURES, gossip.__version__, "Bert", rule="")]
-    assert heard_by(listener) == [msg.Greeting(msg.FEATURES, gossip.__version__, longest, rule="")]
+    assert received_greetings(dialer) == [msg.Greeting(msg.FEATURES, gossip.__version__, "Bert", rule="")]
+    assert received_greetings(listener) == [msg.Greeting(msg.FEATURES, gossip.__version__, longest, rule="")]
     assert dialer.ledger.totals()["sent"]["handshake"] == listener.ledger.totals()["received"]["handshake"]
 
 
 @pytest.mark.parametrize("fields", [[3, "0.4.0", "\x1b[2J"], [3, "\x1b[2J", ""], [-1, "", ""], [3], "text"])
-def test_a_greeting_cannot_write_to_the_terminal(fields: object) -> None:
+def test_invalid_greeting_is_rejected(fields: object) -> None:
     """Escape sequences must not reach the terminal. A dialer with an invalid greeting is treated as having none."""
     encoded = msgpack.packb(fields)
     assert security.parse_routing_id(b"gsip" + bytes(8) + encoded) is msg.NO_GREETING

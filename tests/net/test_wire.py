@@ -16,7 +16,7 @@ from gossip.protocol.interface import messages as msg
 
 SPEC_HASH = b"the-spec"
 
-FULL = msg.Update(
+FULL_UPDATE = msg.Update(
     b"k" * 32,
     "192.168.100.200:47700",
     3,
@@ -27,7 +27,7 @@ FULL = msg.Update(
 
 @pytest.mark.slow
 @given(all_messages)
-def test_every_message_comes_back_as_it_was(message: msg.Message) -> None:
+def test_message_round_trip(message: msg.Message) -> None:
     """The sender and the receiver must also count the message under the same kind of traffic."""
     frame = wire.encode_message(message)
     assert wire.decode_message(frame) == message
@@ -44,7 +44,7 @@ def _decodes_or_is_refused(frame: bytes) -> None:
 
 @pytest.mark.slow
 @given(all_messages, st.data())
-def test_damaged_frames_are_refused_by_name(message: msg.Message, data: st.DataObject) -> None:
+def test_corrupt_frames_raise_only_peer_error(message: msg.Message, data: st.DataObject) -> None:
     """A frame that is truncated or has a flipped bit either decodes or raises PeerError."""
     frame = wire.encode_message(message)
     _decodes_or_is_refused(frame[: data.draw(st.integers(0, len(frame) - 1))])
@@ -55,7 +55,7 @@ def test_damaged_frames_are_refused_by_name(message: msg.Message, data: st.DataO
 
 
 @given(st.binary(max_size=300))
-def test_garbage_is_refused_by_name(frame: bytes) -> None:
+def test_random_bytes_raise_only_peer_error(frame: bytes) -> None:
     """An admitted peer may send anything at all."""
     _decodes_or_is_refused(frame)
 
@@ -68,7 +68,7 @@ _json = st.recursive(
 
 
 @given(st.lists(_json, max_size=5), st.integers(0, 22))
-def test_well_formed_nonsense_is_refused_by_name(fields: list[object], kind: int) -> None:
+def test_wrong_field_types_raise_only_peer_error(fields: list[object], kind: int) -> None:
     """A hostile program could send a valid version and kind, followed by fields of any type."""
     _decodes_or_is_refused(msgpack.packb([msg.VERSION, kind, *fields]))
 
@@ -82,7 +82,7 @@ def test_nesting_and_sizes_are_bounded_before_parsing() -> None:
         wire.decode_message(bytes(wire.CONTROL_BYTES_MAX + 1))
 
 
-def test_another_version_is_told_apart_from_damage() -> None:
+def test_other_version_raises_bad_version() -> None:
     """A version mismatch must be reported as such, and not as a decoding failure."""
     values = msgpack.unpackb(wire.encode_message(msg.Ping(1)))
     with pytest.raises(PeerError, match="BAD_VERSION"):
@@ -90,7 +90,7 @@ def test_another_version_is_told_apart_from_damage() -> None:
 
 
 @pytest.mark.parametrize("address", ["\x1b[2J", "a\nb", "\u202e1.2.3.4", "x" * 129])
-def test_an_address_is_plain_text(address: str) -> None:
+def test_update_rejects_unprintable_or_overlong_address(address: str) -> None:
     """Addresses are printed, so a peer must not be able to put escape sequences in them."""
     with pytest.raises(ValueError):
         msg.Update(b"k" * 32, address, 0, msg.State.ALIVE, msg.Status())
@@ -98,7 +98,7 @@ def test_an_address_is_plain_text(address: str) -> None:
 
 def test_a_full_ping_is_small() -> None:
     """Each node sends several pings a second, so each must stay below 1.2 kB."""
-    assert len(wire.encode_message(msg.Ping(2**32 - 1, (FULL,) * msg.UPDATES_MAX))) < 1_200
+    assert len(wire.encode_message(msg.Ping(2**32 - 1, (FULL_UPDATE,) * msg.UPDATES_MAX))) < 1_200
 
 
 def test_the_largest_members_reply_fits_a_control_frame() -> None:
@@ -129,7 +129,7 @@ def test_the_largest_members_reply_fits_a_control_frame() -> None:
     assert len(wire.decode_message(frame).updates) == msg.MEMBERS_MAX  # type: ignore[union-attr]
 
 
-def test_a_header_comes_back_as_it_was() -> None:
+def test_header_round_trip() -> None:
     """Every payload is preceded by a 34-byte header."""
     header = msg.Header(msg.PayloadKind.ANSWER, 7, 2**32 - 1, 10**12, 2**32 - 2, 77)
     frame = wire.encode_header(header, SPEC_HASH)
@@ -137,7 +137,7 @@ def test_a_header_comes_back_as_it_was() -> None:
     assert wire.decode_header(frame, SPEC_HASH) == header
 
 
-def test_headers_of_others_are_refused_by_name() -> None:
+def test_invalid_headers_raise_specific_codes() -> None:
     """Another experiment, another version, a wrong length: each has its code."""
     frame = wire.encode_header(msg.Header(msg.PayloadKind.OFFER, 0, 1, 2), SPEC_HASH)
     for damaged, code in (
@@ -147,12 +147,12 @@ def test_headers_of_others_are_refused_by_name() -> None:
         (frame + bytes(msg.HEADER_BYTES_MAX), "DECODE_FAILED"),
         (frame[:-16] + b"\xff" * 8 + frame[-8:], "DECODE_FAILED"),
     ):
-        with pytest.raises(PeerError) as refused:
+        with pytest.raises(PeerError) as exc_info:
             wire.decode_header(damaged, SPEC_HASH)
-        assert refused.value.code == code
+        assert exc_info.value.code == code
 
 
-def test_peeking_at_garbage_never_fails() -> None:
+def test_kind_of_frames_accepts_garbage() -> None:
     """The ledger classifies frames before they are validated."""
     rng = random.Random(1)
     for _ in range(500):

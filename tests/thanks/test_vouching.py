@@ -15,61 +15,61 @@ from gossip.protocol.interface.messages import (
 from gossip.protocol.run_state.vouching import ANSWER_EVERY_S, ASK_AFTER, AWAY_S, UNANSWERED_MAX, Vouching
 
 A, B = b"a" * 32, b"b" * 32
-POSSIBLE = 1_000.0  # the highest plausible training speed, in samples per second
+MAX_RATE = 1_000.0  # the highest plausible training speed, in samples per second
 
 
-def exchange(vouching: Vouching, peer: bytes, times: int, per_s: float = 100.0, since: float = 0.0) -> list[Effect]:
+def exchange(vouching: Vouching, peer: bytes, times: int, per_s: float = 100.0, start_s: float = 0.0) -> list[Effect]:
     """Simulate `times` exchanges, one a second, with a peer that claims `per_s` samples a second."""
     effects: list[Effect] = []
     for second in range(times):
-        now = since + second
-        effects += vouching.on_exchanged(peer, int(now * per_s), POSSIBLE, now)
+        now = start_s + second
+        effects += vouching.on_exchanged(peer, int(now * per_s), MAX_RATE, now)
     return effects
 
 
-def test_only_growth_that_is_possible_counts() -> None:
+def test_credit_is_limited_to_plausible_observed_progress() -> None:
     """Samples from before the first exchange are not credited, and impossible speeds are capped."""
     vouching = Vouching()
-    exchange(vouching, A, 11, since=50.0)
+    exchange(vouching, A, 11, start_s=50.0)
     exchange(vouching, B, 11, per_s=1e12)
     assert {helper[0]: helper[2:] for helper in vouching.thanks().helpers} == {A: (11, 1_000, 10), B: (11, 10_000, 10)}
 
 
-def test_time_away_is_no_help() -> None:
+def test_absence_is_not_credited() -> None:
     """A long gap adds no seconds, and a sample counter that restarts subtracts no samples."""
     vouching = Vouching()
-    vouching.on_exchanged(A, 100, POSSIBLE, 0.0)
-    vouching.on_exchanged(A, 300, POSSIBLE, AWAY_S + 1)
-    vouching.on_exchanged(A, 10, POSSIBLE, AWAY_S + 2)
+    vouching.on_exchanged(A, 100, MAX_RATE, 0.0)
+    vouching.on_exchanged(A, 300, MAX_RATE, AWAY_S + 1)
+    vouching.on_exchanged(A, 10, MAX_RATE, AWAY_S + 2)
     assert vouching.thanks().helpers == ((A, "", 3, 200, 1),)
 
 
-def test_a_peer_is_asked_now_and_then() -> None:
+def test_report_requests_back_off() -> None:
     """Nodes older than 0.3.0 log each request as an error, so a peer that never answers is soon no longer asked."""
     vouching = Vouching()
     assert exchange(vouching, A, ASK_AFTER - 1) == []
-    assert exchange(vouching, A, 1_000, since=9.0) == [Send(A, ThanksRequest())] * UNANSWERED_MAX
-    asked = 0
+    assert exchange(vouching, A, 1_000, start_s=9.0) == [Send(A, ThanksRequest())] * UNANSWERED_MAX
+    request_count = 0
     for second in range(1_000):
-        if vouching.on_exchanged(B, 0, POSSIBLE, float(second)):
+        if vouching.on_exchanged(B, 0, MAX_RATE, float(second)):
             vouching.on_thanks(B, Thanks("Bert", ()))
-            asked += 1
-    assert 10 < asked < 40
+            request_count += 1
+    assert 10 < request_count < 40
     assert vouching.thanks().helpers[1][:2] == (B, "Bert") and list(vouching.heard) == [B]
 
 
-def test_no_question_is_too_early_to_be_answered() -> None:
+def test_request_rate_stays_within_answer_rate_limit() -> None:
     """Requests stop after two go unanswered, so fast nodes that asked too early would never get a new report."""
-    asking, answering = Vouching(), Vouching("Anna")
-    for hundredth in range(10_000):
-        now = hundredth / 100
-        if asking.on_exchanged(A, 0, POSSIBLE, now):
-            (answer,) = answering.on_request(B, now)
+    requester, responder = Vouching(), Vouching("Anna")
+    for tick in range(10_000):
+        now = tick / 100
+        if requester.on_exchanged(A, 0, MAX_RATE, now):
+            (answer,) = responder.on_request(B, now)
             assert isinstance(answer, Vouch)
-            asking.on_thanks(A, answer.thanks)
+            requester.on_thanks(A, answer.thanks)
 
 
-def test_an_answer_that_was_not_asked_for_changes_nothing() -> None:
+def test_unsolicited_report_is_ignored() -> None:
     """Otherwise any peer could fill our memory, and assign names to other members."""
     vouching = Vouching()
     vouching.on_thanks(A, Thanks("Anna", ()))
@@ -78,7 +78,7 @@ def test_an_answer_that_was_not_asked_for_changes_nothing() -> None:
     assert not vouching.heard and vouching.thanks().helpers[0][1] == ""
 
 
-def test_those_who_ask_too_often_wait() -> None:
+def test_answers_are_rate_limited_per_peer() -> None:
     """An answer can be ten thousand times as large as the request."""
     vouching = Vouching("Anna")
     assert vouching.on_request(A, 0.0) == [Vouch(A, Thanks("Anna", ()))]
@@ -86,7 +86,7 @@ def test_those_who_ask_too_often_wait() -> None:
     assert vouching.on_request(A, ANSWER_EVERY_S)
 
 
-def test_new_keys_push_nobody_out_who_has_helped() -> None:
+def test_new_keys_do_not_evict_contributors() -> None:
     """The list is bounded, and the longest one still fits into a message."""
     vouching = Vouching()
     exchange(vouching, A, 3)
@@ -100,10 +100,10 @@ def test_new_keys_push_nobody_out_who_has_helped() -> None:
     assert len(frame) < CONTROL_BYTES_MAX and wire.decode_message(frame) == longest
 
 
-def test_counts_go_on_after_a_restart() -> None:
+def test_counts_continue_after_restart() -> None:
     """Work that a peer did while this node was down is not credited."""
-    before, after = Vouching(), Vouching()
-    exchange(before, A, 11)
-    after.restore(before.notes())
-    exchange(after, A, 11, since=5_000.0)
-    assert after.thanks().helpers == ((A, "", 22, 2_000, 20),)
+    original, restarted = Vouching(), Vouching()
+    exchange(original, A, 11)
+    restarted.restore(original.notes())
+    exchange(restarted, A, 11, start_s=5_000.0)
+    assert restarted.thanks().helpers == ((A, "", 22, 2_000, 20),)

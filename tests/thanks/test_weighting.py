@@ -25,73 +25,82 @@ OWN, ANNA, BERT, CLEO, LIAR, FRIEND = (letter * 32 for letter in (b"o", b"a", b"
 HUGE = 2**50
 
 
-def report(name: str = "", **seen: tuple[int, int]) -> Thanks:
+def report(name: str = "", **work: tuple[int, int]) -> Thanks:
     """Build a report. Each keyword is the first letter of a member's key, with (exchanges, samples) as its value."""
-    helpers = ((letter.encode() * 32, "", exchanges, samples, 60) for letter, (exchanges, samples) in seen.items())
+    helpers = ((letter.encode() * 32, "", exchanges, samples, 60) for letter, (exchanges, samples) in work.items())
     return Thanks(name, tuple(helpers))
 
 
 def record(reports: dict[bytes, Thanks], own: bytes = OWN) -> Record:
-    signed = tuple((member, Signer(member, member, SWARM).sign(said)) for member, said in reports.items())
+    signed = tuple((member, Signer(member, member, SWARM).sign(thanks)) for member, thanks in reports.items())
     return Record(key=own, spec_hash=SWARM.spec_hash, swarm_id=SWARM.swarm_id, words=signed)
 
 
 def samples(*records: Record, unsound: tuple[bytes, ...] = ()) -> dict[bytes, int]:
-    return {each.key: each.work.samples for each in who_helped(records, unsound)}
+    return {contributor.key: contributor.work.samples for contributor in who_helped(records, unsound)}
 
 
-HEALTHY = {
+HONEST_REPORTS = {
     OWN: report(a=(90, 900), b=(100, 500), c=(80, 700)),
     ANNA: report("Anna", o=(90, 800), b=(99, 510), c=(80, 720)),
     BERT: report("Bert", o=(95, 810), a=(98, 920), c=(81, 710)),
 }
 
 
-def test_members_count_by_what_others_say() -> None:
+def test_credit_comes_from_reports_of_other_members() -> None:
     """Cleo left without sending a report, but appears in the reports of the others."""
-    found = who_helped([record(HEALTHY)])
-    assert [(each.key, each.name, each.work.samples) for each in found] == [
+    contributors = who_helped([record(HONEST_REPORTS)])
+    assert [(contributor.key, contributor.name, contributor.work.samples) for contributor in contributors] == [
         (ANNA, "Anna", 900),
         (OWN, "", 810),
         (CLEO, "", 710),
         (BERT, "Bert", 500),
     ]
-    assert found[0].work == Work(90 + 98, 900, 60) and [each.is_own for each in found] == [False, True, False, False]
+    assert contributors[0].work == Work(90 + 98, 900, 60) and [contributor.is_own for contributor in contributors] == [
+        False,
+        True,
+        False,
+        False,
+    ]
 
 
-def test_new_keys_that_praise_each_other_get_nothing() -> None:
+def test_colluding_new_keys_gain_no_credit() -> None:
     """Ten new keys report huge numbers for each other. Only the work that our node observed counts."""
-    ring = {bytes([number]) * 32: number for number in range(10)}
-    praise = Thanks("", tuple((key, "", HUGE, HUGE, HUGE) for key in (*ring, FRIEND)))
-    met = replace(HEALTHY[OWN], helpers=(*HEALTHY[OWN].helpers, *((key, "", 2, 7, 1) for key in ring)))
-    found = samples(record(HEALTHY | dict.fromkeys(ring, praise) | {OWN: met}))
-    assert found.items() >= samples(record(HEALTHY)).items()
-    assert all(found[key] <= 7 for key in ring) and FRIEND not in found
+    colluders = {bytes([number]) * 32: number for number in range(10)}
+    inflated_report = Thanks("", tuple((key, "", HUGE, HUGE, HUGE) for key in (*colluders, FRIEND)))
+    own_report = replace(
+        HONEST_REPORTS[OWN], helpers=(*HONEST_REPORTS[OWN].helpers, *((key, "", 2, 7, 1) for key in colluders))
+    )
+    credit = samples(record(HONEST_REPORTS | dict.fromkeys(colluders, inflated_report) | {OWN: own_report}))
+    assert credit.items() >= samples(record(HONEST_REPORTS)).items()
+    assert all(credit[key] <= 7 for key in colluders) and FRIEND not in credit
 
 
-def test_a_liar_of_long_standing_helps_no_friend() -> None:
+def test_single_established_liar_cannot_change_credit() -> None:
     """The liar can neither raise its own or a friend's credit, nor lower credit that others confirm."""
-    own = replace(HEALTHY[OWN], helpers=(*HEALTHY[OWN].helpers, (LIAR, "", 100, 300, 60)))
+    own_report = replace(HONEST_REPORTS[OWN], helpers=(*HONEST_REPORTS[OWN].helpers, (LIAR, "", 100, 300, 60)))
     lies = report(l=(HUGE, HUGE), f=(HUGE, HUGE), b=(HUGE, HUGE), a=(0, 0))
-    found = samples(record(HEALTHY | {OWN: own, LIAR: lies}))
-    assert FRIEND not in found and found[LIAR] == 300 and found[BERT] <= 510 and found[ANNA] == 900
+    credit = samples(record(HONEST_REPORTS | {OWN: own_report, LIAR: lies}))
+    assert FRIEND not in credit and credit[LIAR] == 300 and credit[BERT] <= 510 and credit[ANNA] == 900
 
 
-def test_a_changed_or_borrowed_report_does_not_count() -> None:
+def test_altered_or_replayed_report_is_ignored() -> None:
     """A signature holds for one member in one run."""
-    honest = record(HEALTHY)
-    forged = tuple((key, replace(said, name="Eve") if key == BERT else said) for key, said in honest.words)
-    names = {each.key: each.name for each in who_helped([msgspec.structs.replace(honest, words=forged)])}
+    honest = record(HONEST_REPORTS)
+    forged = tuple((key, replace(thanks, name="Eve") if key == BERT else thanks) for key, thanks in honest.words)
+    names = {
+        contributor.key: contributor.name for contributor in who_helped([msgspec.structs.replace(honest, words=forged)])
+    }
     assert names[BERT] == "" and names[ANNA] == "Anna"
     assert not who_helped([msgspec.structs.replace(honest, swarm_id=b"swarm--2")])
 
 
-def test_named_work_earns_nothing() -> None:
+def test_member_that_failed_audit_gets_no_credit() -> None:
     """The audit overrides what the other members report about Anna."""
-    assert ANNA not in samples(record(HEALTHY), unsound=(ANNA,))
+    assert ANNA not in samples(record(HONEST_REPORTS), unsound=(ANNA,))
 
 
-def test_nodes_of_one_folder_speak_for_each_other() -> None:
+def test_own_nodes_credit_each_other() -> None:
     """This is the case of `gossip train`, where all nodes are local."""
     first = record({OWN: report(a=(50, 900)), ANNA: report(o=(50, 1))})
     second = record({ANNA: report(o=(49, 800)), OWN: report(a=(50, 1))}, own=ANNA)
@@ -102,7 +111,7 @@ def test_nodes_of_one_folder_speak_for_each_other() -> None:
     ("weighted", "median"),
     [([], 0), ([(3, 5)], 5), ([(1, 0), (1, 9)], 0), ([(1, 0), (1, 9), (1, 8)], 8), ([(5, 1), (2, 9), (2, 8)], 1)],
 )
-def test_more_than_half_must_vouch(weighted: list[tuple[int, int]], median: int) -> None:
+def test_lower_median_needs_majority_of_weight(weighted: list[tuple[int, int]], median: int) -> None:
     """With two reports of equal weight the lower one counts: a single liar wins nothing."""
     assert lower_median(weighted) == median
 
@@ -114,36 +123,40 @@ def test_more_than_half_must_vouch(weighted: list[tuple[int, int]], median: int)
 def run(tmp_path: Path) -> RunFolder:
     run = RunFolder.create(spec.load("two-machines"), tmp_path / "run")
     names = {ANNA: "Anna", BERT: "[x](http://y) `<b>` @me"}
-    reports = {member: replace(said, name=names.get(member, "")) for member, said in HEALTHY.items()}
+    reports = {member: replace(thanks, name=names.get(member, "")) for member, thanks in HONEST_REPORTS.items()}
     (run.path / NAME).write_bytes(msgspec.json.encode(record(reports)))
     return run
 
 
-def test_the_page_shows_no_markup_of_others(run: RunFolder, tmp_path: Path) -> None:
+def test_thanks_page_escapes_markup_in_names(run: RunFolder, tmp_path: Path) -> None:
     """Names are untrusted text, and the page may be published."""
     page = tmp_path / "THANKS.md"
-    found = CliRunner().invoke(cli, ["thanks", str(run.path), "--json", "--out", str(page)], catch_exceptions=False)
-    helpers = json.loads(found.output.splitlines()[-1])["helpers"]
-    assert [each["key"][:2] for each in helpers] == ["61", "6f", "63", "62"] and helpers[0]["samples"] == 900
+    result = CliRunner().invoke(cli, ["thanks", str(run.path), "--json", "--out", str(page)], catch_exceptions=False)
+    helpers = json.loads(result.output.splitlines()[-1])["helpers"]
+    assert [contributor["key"][:2] for contributor in helpers] == ["61", "6f", "63", "62"] and helpers[0][
+        "samples"
+    ] == 900
     text = page.read_text(encoding="utf-8")
     assert "- **Anna** (61616161): 900 samples, 188 exchanges" in text
     assert "- **`[x](http://y) '<b>' @me`** (62626262)" in text
 
 
-def test_an_audit_is_remembered(run: RunFolder) -> None:
+def test_stored_audit_overrides_reports(run: RunFolder) -> None:
     """Verdicts of `gossip audit` in the run folder take precedence over members' reports."""
     verdicts = {ANNA: "unsound", CLEO: "sound", BERT: "unclear"}
-    note_audits(run.path, [{"key": key.hex(), "verdict": said, "samples": 5_000} for key, said in verdicts.items()])
-    found = CliRunner().invoke(cli, ["thanks", str(run.path)], catch_exceptions=False).output
-    assert "Anna" not in found and "5,000" in found and " 500 " in found
+    note_audits(
+        run.path, [{"key": key.hex(), "verdict": verdict, "samples": 5_000} for key, verdict in verdicts.items()]
+    )
+    output = CliRunner().invoke(cli, ["thanks", str(run.path)], catch_exceptions=False).output
+    assert "Anna" not in output and "5,000" in output and " 500 " in output
 
 
-def test_bad_folders_are_named(run: RunFolder) -> None:
+def test_missing_or_corrupt_record_raises(run: RunFolder) -> None:
     """The error says whether the file is missing or unreadable."""
-    for content, why in (("{", "cannot be read"), (None, "no thanks.json there")):
+    for content, expected_error in (("{", "cannot be read"), (None, "no thanks.json there")):
         if content:
             (run.path / NAME).write_text(content)
         else:
             (run.path / NAME).unlink()
-        found = CliRunner().invoke(cli, ["thanks", str(run.path)])
-        assert isinstance(found.exception, SpecError) and why in str(found.exception)
+        result = CliRunner().invoke(cli, ["thanks", str(run.path)])
+        assert isinstance(result.exception, SpecError) and expected_error in str(result.exception)
