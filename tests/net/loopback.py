@@ -107,7 +107,7 @@ def connect(dialer: LoopbackNode, listener: LoopbackNode) -> None:
     poll_until(lambda: dialer.is_up(listener.key) and listener.is_up(dialer.key), dialer, listener)
 
 
-def ticket_of(*members: LoopbackNode, swarm_key: bytes = SWARM_KEY) -> Ticket:
+def mint_ticket(*members: LoopbackNode, swarm_key: bytes = SWARM_KEY) -> Ticket:
     return mint(swarm_key, [(member.address, member.key) for member in members], 60, now=time.time())
 
 

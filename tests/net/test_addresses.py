@@ -113,8 +113,8 @@ def test_advertise_none_sends_empty_address(make_node: MakeNode) -> None:
     assert outbound.address == ""
     outbound.become_member(SWARM_KEY, SPEC)
     outbound.dial(member.key, member.address)
-    poll_until(lambda: member.all(LinkUp), member, outbound)
-    assert [event.address for event in member.all(LinkUp)] == [""]
+    poll_until(lambda: member.events_of_type(LinkUp), member, outbound)
+    assert [event.address for event in member.events_of_type(LinkUp)] == [""]
     outbound.close()
 
 
@@ -132,8 +132,8 @@ def test_dial_respects_connect_timeout(make_node: MakeNode, monkeypatch: pytest.
     with blackhole_address() as blackhole:
         start_time = time.perf_counter()
         node.dial(b"k" * 32, blackhole, connect_s=0.2)
-        poll_until(lambda: node.all(LinkRefused), node)
-    assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
+        poll_until(lambda: node.events_of_type(LinkRefused), node)
+    assert [event.code for event in node.events_of_type(LinkRefused)] == ["UNREACHABLE"]
     assert 0.2 <= time.perf_counter() - start_time < TIMEOUT_S
 
 
@@ -153,9 +153,9 @@ def test_try_address_reports_result_without_opening_link(make_node: MakeNode, mo
         }
         for address in expected:
             prober.try_address(target.key, address)
-        poll_until(lambda: len(prober.all(AddressTried)) == len(expected), prober, target)
-    assert {event.address: event.code for event in prober.all(AddressTried)} == expected
-    assert not prober.all(LinkUp) and not target.all(LinkUp)
+        poll_until(lambda: len(prober.events_of_type(AddressTried)) == len(expected), prober, target)
+    assert {event.address: event.code for event in prober.events_of_type(AddressTried)} == expected
+    assert not prober.events_of_type(LinkUp) and not target.events_of_type(LinkUp)
 
 
 NETWORK_CHANGE_SCRIPT = """
@@ -169,13 +169,13 @@ node, other = LoopbackNode(listens=False), LoopbackNode()
 node.listen("tcp://0.0.0.0:0")
 assert node.address.startswith("10.1.0.1:"), node.address
 node.poll(0)
-assert not node.said
+assert not node.events
 subprocess.run(["ip", "addr", "del", "10.1.0.1/24", "dev", "lo"], check=True)
 node.poll(0)
-assert not node.said  # offline: the old address is kept
+assert not node.events  # offline: the old address is kept
 subprocess.run(["ip", "addr", "add", "10.2.0.1/24", "dev", "lo"], check=True)
-poll_until(lambda: node.said, node)
-assert node.said == [AddressChanged(node.address)] and node.address.startswith("10.2.0.1:"), node.said
+poll_until(lambda: node.events, node)
+assert node.events == [AddressChanged(node.address)] and node.address.startswith("10.2.0.1:"), node.events
 connect(other, node)
 """
 
@@ -207,8 +207,8 @@ from gossip.protocol.interface.routes import through
 
 node = LoopbackNode()
 node.dial(b"k" * 32, through("192.0.2.7:7701"))
-poll_until(lambda: node.said, node)
-assert node.said[0].code == "NO_NETWORK" and "this machine" in node.said[0].reason, node.said
+poll_until(lambda: node.events, node)
+assert node.events[0].code == "NO_NETWORK" and "this machine" in node.events[0].reason, node.events
 """
 
 

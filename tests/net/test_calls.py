@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from crossing import PunchProxy
-from loopback import TIMEOUT_S, LoopbackNode, MakeNode, closed_address, poll_until, running, ticket_of
+from loopback import TIMEOUT_S, LoopbackNode, MakeNode, closed_address, mint_ticket, poll_until, running
 
 from gossip.net import answering, calls, dialing
 from gossip.net import meeting_session as client
@@ -45,8 +45,8 @@ def call(a: LoopbackNode, b: LoopbackNode) -> None:
 
 def dial_until_refused(a: LoopbackNode, peer: bytes, address: str, *others: LoopbackNode) -> LinkRefused:
     a.dial(peer, address)
-    poll_until(lambda: a.all(LinkRefused), a, *others)
-    return a.all(LinkRefused)[0]
+    poll_until(lambda: a.events_of_type(LinkRefused), a, *others)
+    return a.events_of_type(LinkRefused)[0]
 
 
 def route_punches_to_proxy(monkeypatch: pytest.MonkeyPatch, proxy: PunchProxy, seconds: float) -> None:
@@ -61,15 +61,17 @@ def route_punches_to_proxy(monkeypatch: pytest.MonkeyPatch, proxy: PunchProxy, s
 def test_relayed_link_carries_messages_and_closes(make_node: MakeNode, point: MeetingPoint) -> None:
     a, b = make_node(listens=False), registered_node(make_node, point)
     call(a, b)
-    assert [(event.route, event.seen) for event in a.all(LinkUp) + b.all(LinkUp)] == [(Route.RELAYED, "")] * 2
-    assert a.all(LinkUp)[0].address == b.address == through(f"127.0.0.1:{point.port}")
+    assert [(event.route, event.seen) for event in a.events_of_type(LinkUp) + b.events_of_type(LinkUp)] == [
+        (Route.RELAYED, "")
+    ] * 2
+    assert a.events_of_type(LinkUp)[0].address == b.address == through(f"127.0.0.1:{point.port}")
 
     a.send(b.key, [b"header", b"x" * 100_000], "exchange")
-    poll_until(lambda: b.all(FramesReceived), a, b)
+    poll_until(lambda: b.events_of_type(FramesReceived), a, b)
     b.send(a.key, [b"bye"], "membership")
     b.hang_up(a.key)
-    poll_until(lambda: a.all(LinkDown) and not point.counters().relays, a, b)
-    assert a.all(FramesReceived) == [FramesReceived(b.key, (b"bye",))]
+    poll_until(lambda: a.events_of_type(LinkDown) and not point.counters().relays, a, b)
+    assert a.events_of_type(FramesReceived) == [FramesReceived(b.key, (b"bye",))]
     assert point.counters().relayed_bytes > 100_000
 
 
@@ -83,10 +85,10 @@ def test_punched_link_survives_meeting_point_shutdown(make_node: MakeNode, monke
             call(a, b)
         poll_until(lambda: b.meeting_problem(0), a, b)
         a.send(b.key, [b"hello"], "membership")
-        poll_until(lambda: b.all(FramesReceived), a, b)
+        poll_until(lambda: b.events_of_type(FramesReceived), a, b)
     finally:
         proxy.close()
-    assert {event.route for event in a.all(LinkUp) + b.all(LinkUp)} == {Route.PUNCHED}
+    assert {event.route for event in a.events_of_type(LinkUp) + b.events_of_type(LinkUp)} == {Route.PUNCHED}
     assert sorted(proxy.ports) == sorted(node._outgoing.source.port for node in (a, b))
     assert not point.counters().relayed_bytes
 
@@ -98,17 +100,17 @@ def test_dial_and_probe_fall_back_to_relay_after_failed_punch(
     route_punches_to_proxy(monkeypatch, closed_proxy, 0.05)
     a, b = make_node(), registered_node(make_node, point)
     a.try_address(b.key, b.address)
-    poll_until(lambda: a.said, a, b)
-    assert a.said == [AddressTried(b.key, b.address, "")] and not b.all(LinkUp)
+    poll_until(lambda: a.events, a, b)
+    assert a.events == [AddressTried(b.key, b.address, "")] and not b.events_of_type(LinkUp)
     call(a, b)
     closed_proxy.close()
-    assert a.all(LinkUp)[0].route is Route.RELAYED and not a.all(LinkRefused)
+    assert a.events_of_type(LinkUp)[0].route is Route.RELAYED and not a.events_of_type(LinkRefused)
 
 
 def test_newcomer_joins_with_ticket_listing_only_a_meeting_point(make_node: MakeNode, point: MeetingPoint) -> None:
     member, newcomer = registered_node(make_node, point), make_node(is_member=False)
     with running(member):
-        assert join_swarm(newcomer, ticket_of(member), TIMEOUT_S).seed == member.key
+        assert join_swarm(newcomer, mint_ticket(member), TIMEOUT_S).seed == member.key
 
 
 def test_relayed_flood_is_charged_to_caller_address(
@@ -127,7 +129,7 @@ def test_relayed_flood_is_charged_to_caller_address(
     a, b = make_node(), registered_node(make_node, point)
     call(a, b)
     b.on_useless(a.key, "TOO_LARGE", 10**9)
-    poll_until(lambda: a.all(LinkDown), a, b)
+    poll_until(lambda: a.events_of_type(LinkDown), a, b)
     guard, now = b._context.guard, b._clock()
     assert not guard.allows_link("192.0.2.7", now) and guard.allows_link("127.0.0.1", now)
 
@@ -155,7 +157,7 @@ def test_a_banned_key_gets_no_relayed_link(
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
     a, b = make_node(), registered_node(make_node, point)
     b.ban(a.key)
-    assert "relay" in dial_until_refused(a, b.key, b.address, b).reason and not b.all(LinkUp)
+    assert "relay" in dial_until_refused(a, b.key, b.address, b).reason and not b.events_of_type(LinkUp)
 
 
 def test_node_registers_again_after_meeting_point_restart(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,8 +186,8 @@ def test_session_limit_evicts_idle_sessions(
     a, b = make_node(), registered_node(make_node, point)
     a.dial(b"p" * 32, through(closed_address()))
     a.dial(b.key, b.address)
-    poll_until(lambda: len(a.said) == 2, a)
-    assert [event.code for event in a.said] == ["CANNOT_DIAL", calls.POINT_FAILED]
+    poll_until(lambda: len(a.events) == 2, a)
+    assert [event.code for event in a.events] == ["CANNOT_DIAL", calls.POINT_FAILED]
     call(a, b)
 
 

@@ -169,16 +169,16 @@ def test_either_end_disconnects_and_blocks_flooding_peer(make_node: MakeNode, di
 
     def flood_until_blocked() -> bool:
         flooder.send(node.key, [b""] * 10_000, "exchange")
-        return bool(node.all(PeerCutOff))
+        return bool(node.events_of_type(PeerCutOff))
 
     poll_until(flood_until_blocked, node, flooder, healthy_peer)
-    assert [event.peer for event in node.all(PeerCutOff)] == [flooder.key]
-    assert [event.peer for event in node.all(LinkDown)] == [flooder.key]
-    poll_until(lambda: flooder.all(LinkDown), node, flooder)
+    assert [event.peer for event in node.events_of_type(PeerCutOff)] == [flooder.key]
+    assert [event.peer for event in node.events_of_type(LinkDown)] == [flooder.key]
+    poll_until(lambda: flooder.events_of_type(LinkDown), node, flooder)
     flooder.dial(node.key, node.address)
     node.dial(flooder.key, flooder.address)
-    poll_until(lambda: flooder.all(LinkRefused) and node.all(LinkRefused), node, flooder)
-    assert "flooded this node" in node.all(LinkRefused)[0].reason
+    poll_until(lambda: flooder.events_of_type(LinkRefused) and node.events_of_type(LinkRefused), node, flooder)
+    assert "flooded this node" in node.events_of_type(LinkRefused)[0].reason
     assert node.is_up(healthy_peer.key)
 
 
@@ -187,7 +187,7 @@ def test_blocked_address_keeps_existing_links(make_node: MakeNode, monkeypatch: 
     connect(member, node)
     monkeypatch.setattr(node._context.guard, "allows_link", lambda host, now: False)
     newcomer.dial(node.key, node.address)
-    poll_until(lambda: newcomer.all(LinkRefused), node, newcomer)
+    poll_until(lambda: newcomer.events_of_type(LinkRefused), node, newcomer)
     assert node.dropped["TOO_MANY_LINKS"] == 1 and node.is_up(member.key)
 
 
@@ -235,6 +235,6 @@ def test_peer_sending_endless_message_is_blocked(make_node: MakeNode, monkeypatc
     node, other = make_node(), make_node()
     connect(other, node)
     monkeypatch.setattr(tcp.BacklogGuard, "close_if_overflowing", lambda backlog_guard, now, has_hello: has_hello)
-    poll_until(lambda: node.all(PeerCutOff), node)
+    poll_until(lambda: node.events_of_type(PeerCutOff), node)
     monkeypatch.undo()
-    assert "without an end" in node.all(PeerCutOff)[0].why
+    assert "without an end" in node.events_of_type(PeerCutOff)[0].why

@@ -18,9 +18,9 @@ from loopback import (
     blackhole_address,
     closed_address,
     connect,
+    mint_ticket,
     poll_until,
     running,
-    ticket_of,
 )
 from tiny_backbone import install
 
@@ -42,11 +42,11 @@ from gossip.spec.features import with_features
 def test_join_returns_key_and_spec_and_makes_node_a_member(make_node: MakeNode) -> None:
     member, newcomer, third = make_node(), make_node(is_member=False), make_node()
     with running(member, third):
-        welcome = join_swarm(newcomer, ticket_of(member))
+        welcome = join_swarm(newcomer, mint_ticket(member))
     assert welcome == Welcome(member.key, SWARM_KEY, SPEC, Greeting(version=gossip.__version__, rule=""))
-    newcomer.said.clear()
-    poll_until(lambda: newcomer.all(LinkUp), newcomer)  # handed on to the engine
-    assert newcomer.all(LinkUp) == [LinkUp(member.key, dialed=True, address=member.address)]
+    newcomer.events.clear()
+    poll_until(lambda: newcomer.events_of_type(LinkUp), newcomer)  # handed on to the engine
+    assert newcomer.events_of_type(LinkUp) == [LinkUp(member.key, dialed=True, address=member.address)]
     connect(newcomer, third)
 
 
@@ -65,13 +65,13 @@ def test_join_needs_only_one_live_seed(make_node: MakeNode) -> None:
     member, dead_seed, newcomer = make_node(), LoopbackNode(), make_node(is_member=False)
     dead_seed.close()
     with running(member):
-        assert join_swarm(newcomer, ticket_of(dead_seed, member)).seed == member.key
+        assert join_swarm(newcomer, mint_ticket(dead_seed, member)).seed == member.key
 
 
 def test_welcome_omits_spec_that_newcomer_has(make_node: MakeNode) -> None:
     member, newcomer = make_node(), make_node(is_member=False)
     with running(member):
-        assert join_swarm(newcomer, ticket_of(member), spec=SPEC).spec == b""
+        assert join_swarm(newcomer, mint_ticket(member), spec=SPEC).spec == b""
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_failed_join_reports_reason_in_time(
     clock = (lambda: time.time() + 3600) if scenario == "expired by the member's clock" else time.time
     member = make_node(wall_clock=clock, is_member=scenario != "the seed is itself joining")
     newcomer = make_node(is_member=False)
-    ticket = ticket_of(member, swarm_key=b"x" * 32 if scenario == "another swarm's ticket" else SWARM_KEY)
+    ticket = mint_ticket(member, swarm_key=b"x" * 32 if scenario == "another swarm's ticket" else SWARM_KEY)
     server = socket.create_server(("127.0.0.1", 0))
     if scenario == "expired":
         ticket = mint(SWARM_KEY, ticket.seeds, 60, now=time.time() - 600)
@@ -169,16 +169,16 @@ def test_join_stops_at_first_permanent_refusal(make_node: MakeNode) -> None:
     dead_seed.close()
     start_time = time.perf_counter()
     with running(member), pytest.raises(NetworkError, match=r"BAD_TICKET.*UNREACHABLE"):
-        join_swarm(newcomer, ticket_of(member, dead_seed, swarm_key=b"x" * 32), timeout_s=2 * TIMEOUT_S)
+        join_swarm(newcomer, mint_ticket(member, dead_seed, swarm_key=b"x" * 32), timeout_s=2 * TIMEOUT_S)
     assert time.perf_counter() - start_time < TIMEOUT_S
 
 
 def test_clock_skew_between_members_is_reported(make_node: MakeNode) -> None:
     member, skewed_member = make_node(), make_node(wall_clock=lambda: time.time() - 3600)
     skewed_member.dial(member.key, member.address)
-    poll_until(lambda: skewed_member.all(LinkRefused), skewed_member, member)
-    assert [event.code for event in skewed_member.all(LinkRefused)] == ["TICKET_EXPIRED"]
-    assert "our clock and that member's differ" in skewed_member.all(LinkRefused)[0].reason
+    poll_until(lambda: skewed_member.events_of_type(LinkRefused), skewed_member, member)
+    assert [event.code for event in skewed_member.events_of_type(LinkRefused)] == ["TICKET_EXPIRED"]
+    assert "our clock and that member's differ" in skewed_member.events_of_type(LinkRefused)[0].reason
 
 
 @pytest.mark.slow

@@ -63,5 +63,5 @@ def test_client_dials_peer_to_learn_name_of_member_behind_nat(make_node: MakeNod
         assert names == [Claim(gossip.__version__, name) for name in ("Anna", "", "Carl")]
         assert not client.names.is_confirmed(hidden.key, "Carl", trusted=first.key)
         assert client.names.is_confirmed(hidden.key, "Carl", trusted=second.key)
-        poll_until(lambda: second.all(LinkDown) or time.sleep(0.01))  # the client keeps only its first link
+        poll_until(lambda: second.events_of_type(LinkDown) or time.sleep(0.01))  # the client keeps only its first link
         assert client.is_linked

@@ -46,7 +46,7 @@ def test_dial_resolves_host_name_and_prefers_ipv4(make_node: MakeNode, name_serv
     a, b = make_node(), make_node()
     a.dial(b.key, address_with_host("quick.example", b))
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
-    assert a.all(LinkUp) == [LinkUp(b.key, dialed=True, address=address_with_host("quick.example", b))]
+    assert a.events_of_type(LinkUp) == [LinkUp(b.key, dialed=True, address=address_with_host("quick.example", b))]
 
 
 def test_finished_lookup_wakes_poll(
@@ -72,8 +72,8 @@ def test_slow_lookup_does_not_block_other_links(
     a.dial(slow_peer, f"slow.example:{closed_port()}")
     connect(a, b)
     assert b.send(a.key, [b"still here"], "membership")
-    poll_until(lambda: a.all(FramesReceived) and a.all(LinkRefused), a, b)
-    [refusal] = a.all(LinkRefused)
+    poll_until(lambda: a.events_of_type(FramesReceived) and a.events_of_type(LinkRefused), a, b)
+    [refusal] = a.events_of_type(LinkRefused)
     assert (refusal.peer, refusal.address, refusal.code) == (slow_peer, f"slow.example:{closed_port()}", "UNREACHABLE")
     assert "slow.example is still being looked up" in refusal.reason
 
@@ -85,8 +85,8 @@ def test_slow_lookup_does_not_block_other_links(
 def test_unknown_host_error_includes_name(make_node: MakeNode, name_server: threading.Event) -> None:
     node = make_node()
     node.dial(b"k" * 32, "unknown.example:7700")
-    poll_until(lambda: node.all(LinkRefused), node)
-    assert node.all(LinkRefused) == [
+    poll_until(lambda: node.events_of_type(LinkRefused), node)
+    assert node.events_of_type(LinkRefused) == [
         LinkRefused(
             b"k" * 32,
             "unknown.example:7700",

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from loopback import SWARM_KEY, MakeNode, connect, poll_until, running, ticket_of
+from loopback import SWARM_KEY, MakeNode, connect, mint_ticket, poll_until, running
 
 from gossip.errors import NetworkError
 from gossip.live.node_folder import Past, first_swarm_file
@@ -45,7 +45,7 @@ def test_old_ticket_is_refused_as_revoked(make_node: MakeNode) -> None:
     member, newcomer = make_node(), make_node(is_member=False)
     member.use_keys(KeyringAfterBan())
     with running(member), pytest.raises(NetworkError, match=r"TICKET_REVOKED.*banned a member since.*ask a member for"):
-        join_swarm(newcomer, ticket_of(member))
+        join_swarm(newcomer, mint_ticket(member))
 
 
 def test_member_without_old_key_mentions_ban_in_refusal(make_node: MakeNode) -> None:
@@ -56,7 +56,7 @@ def test_member_without_old_key_mentions_ban_in_refusal(make_node: MakeNode) -> 
         running(member),
         pytest.raises(NetworkError, match=r"BAD_TICKET.*before its owner banned a member; ask"),
     ):
-        join_swarm(newcomer, ticket_of(member))
+        join_swarm(newcomer, mint_ticket(member))
 
 
 def test_new_ticket_admits_and_keeps_swarm_id(make_node: MakeNode) -> None:
@@ -75,7 +75,7 @@ def test_member_offline_during_ban_is_admitted_with_old_key(make_node: MakeNode)
     member = make_node()
     member.use_keys(KeyringAfterBan((returning_member.key,)))
     connect(returning_member, member)
-    assert not member.all(LinkRefused)
+    assert not member.events_of_type(LinkRefused)
 
 
 def test_member_offline_during_ban_is_dialed_with_old_key(make_node: MakeNode) -> None:
@@ -84,7 +84,9 @@ def test_member_offline_during_ban_is_dialed_with_old_key(make_node: MakeNode) -
     member = make_node()
     member.use_keys(KeyringAfterBan((returning_member.key,)))
     connect(member, returning_member)
-    assert not member.all(LinkRefused) and [event.code for event in returning_member.all(LinkRefused)] == ["BAD_TICKET"]
+    assert not member.events_of_type(LinkRefused) and [
+        event.code for event in returning_member.events_of_type(LinkRefused)
+    ] == ["BAD_TICKET"]
 
 
 def test_unknown_node_is_not_dialed_with_old_key(make_node: MakeNode) -> None:
@@ -92,10 +94,10 @@ def test_unknown_node_is_not_dialed_with_old_key(make_node: MakeNode) -> None:
     stranger, member = make_node(), make_node()
     member.use_keys(KeyringAfterBan())
     member.dial(stranger.key, stranger.address)
-    poll_until(lambda: member.all(LinkRefused), member, stranger)
+    poll_until(lambda: member.events_of_type(LinkRefused), member, stranger)
     member.dial(stranger.key, stranger.address)
-    poll_until(lambda: len(member.all(LinkRefused)) == 2, member, stranger)
-    assert not member.all(LinkUp) and not stranger.all(LinkUp)
+    poll_until(lambda: len(member.events_of_type(LinkRefused)) == 2, member, stranger)
+    assert not member.events_of_type(LinkUp) and not stranger.events_of_type(LinkUp)
 
 
 @pytest.mark.parametrize("is_new", [True, False])

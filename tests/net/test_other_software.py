@@ -71,9 +71,9 @@ def dial_repeatedly(address: str) -> list[str]:
         node = LoopbackNode(listens=False)
         for number in range(1, DIALS + 1):
             node.dial(b"k" * 32, address)
-            poll_until(lambda number=number: len(node.all(LinkRefused)) == number, node)
+            poll_until(lambda number=number: len(node.events_of_type(LinkRefused)) == number, node)
         node.close()
-        codes.extend(event.code for event in node.all(LinkRefused))
+        codes.extend(event.code for event in node.events_of_type(LinkRefused))
 
     thread = threading.Thread(target=dial, daemon=True)  # a hanging dial must not block the test run
     thread.start()
@@ -112,8 +112,8 @@ def test_a_member_that_bans_us_refuses_every_dial(make_node: Callable[..., Loopb
     member.ban(banned.key)
     for number in range(1, 21):
         banned.dial(member.key, member.address)
-        poll_until(lambda number=number: len(banned.all(LinkRefused)) == number, banned, member)
-    assert {event.code for event in banned.all(LinkRefused)} == {"NO_HANDSHAKE"}
+        poll_until(lambda number=number: len(banned.events_of_type(LinkRefused)) == number, banned, member)
+    assert {event.code for event in banned.events_of_type(LinkRefused)} == {"NO_HANDSHAKE"}
 
 
 # Host names with several IP addresses
@@ -135,8 +135,8 @@ def test_dial_tries_all_ip_addresses_of_host(make_node: Callable[..., LoopbackNo
     address = f"moved.example:{member.address.rpartition(':')[2]}"
     node.try_address(member.key, address)
     node.dial(member.key, address)
-    poll_until(lambda: node.is_up(member.key) and node.all(AddressTried), node, member)
-    assert node.all(AddressTried) == [AddressTried(member.key, address, "")]
+    poll_until(lambda: node.is_up(member.key) and node.events_of_type(AddressTried), node, member)
+    assert node.events_of_type(AddressTried) == [AddressTried(member.key, address, "")]
 
 
 def test_dial_fails_when_sockets_run_out(make_node: Callable[..., LoopbackNode], two_ip_addresses: None) -> None:
@@ -144,8 +144,8 @@ def test_dial_fails_when_sockets_run_out(make_node: Callable[..., LoopbackNode],
     node = make_node(listens=False)
     node._context.zmq_context.max_sockets = 3  # enough for one attempt
     node.dial(b"k" * 32, f"moved.example:{closed_port()}")
-    poll_until(lambda: node.all(LinkRefused), node)
-    assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
+    poll_until(lambda: node.events_of_type(LinkRefused), node)
+    assert [event.code for event in node.events_of_type(LinkRefused)] == ["UNREACHABLE"]
 
 
 LINK_LOCAL = """
@@ -174,9 +174,9 @@ def test_failed_dials_leak_no_descriptors(make_node: Callable[..., LoopbackNode]
 
         def dial(*addresses: str) -> None:
             for address in addresses:
-                before = len(node.all(LinkRefused))
+                before = len(node.events_of_type(LinkRefused))
                 node.dial(b"k" * 32, address)
-                poll_until(lambda before=before: len(node.all(LinkRefused)) > before, node)
+                poll_until(lambda before=before: len(node.events_of_type(LinkRefused)) > before, node)
 
         dial(ssh_address)  # warm up, since libzmq opens some descriptors only once
         open_descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
@@ -222,7 +222,7 @@ def test_either_end_closes_link_with_endless_message(
     monkeypatch.setattr(tcp, "received_bytes", lambda connection: next(received))
     poll_until(lambda: node.dropped["ENDLESS"], node)
     monkeypatch.undo()
-    poll_until(lambda: node.all(LinkDown) and other.all(LinkDown), node, other)
+    poll_until(lambda: node.events_of_type(LinkDown) and other.events_of_type(LinkDown), node, other)
 
 
 def test_answer_zap_does_not_block_without_request(make_node: Callable[..., LoopbackNode]) -> None:

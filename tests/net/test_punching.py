@@ -65,7 +65,7 @@ def test_punch_retries_until_non_listening_nodes_are_linked(make_node: MakeNode,
     proxy.open()
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
 
-    (dialer_event,), (acceptor_event,) = a.all(LinkUp), b.all(LinkUp)
+    (dialer_event,), (acceptor_event,) = a.events_of_type(LinkUp), b.events_of_type(LinkUp)
     assert (dialer_event.dialed, dialer_event.route, dialer_event.seen) == (True, Route.PUNCHED, proxy.addresses[0])
     assert (acceptor_event.dialed, acceptor_event.route, acceptor_event.seen) == (
         False,
@@ -76,7 +76,7 @@ def test_punch_retries_until_non_listening_nodes_are_linked(make_node: MakeNode,
     assert sorted(proxy.ports) == sorted([a._outgoing.source.port, b._outgoing.source.port])
 
     assert a.send(b.key, [b"h", b"x" * 5000], "exchange") and b.send(a.key, [b"hello"], "membership")
-    poll_until(lambda: a.all(FramesReceived) and b.all(FramesReceived), a, b)
+    poll_until(lambda: a.events_of_type(FramesReceived) and b.events_of_type(FramesReceived), a, b)
     assert a.ledger.totals()["sent"]["exchange"] == b.ledger.totals()["received"]["exchange"]
 
 
@@ -87,9 +87,9 @@ def test_the_last_message_before_a_hang_up_arrives(make_node: MakeNode, proxy: P
     leaver, peer = nodes[leaver_index], nodes[1 - leaver_index]
     leaver.send(peer.key, [b"bye"], "membership")
     leaver.hang_up(peer.key)
-    poll_until(lambda: peer.all(LinkDown) and all(map(is_idle, nodes)), *nodes)
-    assert peer.all(FramesReceived) == [FramesReceived(leaver.key, (b"bye",))]
-    assert leaver.all(LinkDown) == [LinkDown(peer.key, "we hung up")]
+    poll_until(lambda: peer.events_of_type(LinkDown) and all(map(is_idle, nodes)), *nodes)
+    assert peer.events_of_type(FramesReceived) == [FramesReceived(leaver.key, (b"bye",))]
+    assert leaver.events_of_type(LinkDown) == [LinkDown(peer.key, "we hung up")]
 
 
 def test_a_lost_link_is_not_opened_again(make_node: MakeNode, proxy: PunchProxy) -> None:
@@ -98,7 +98,7 @@ def test_a_lost_link_is_not_opened_again(make_node: MakeNode, proxy: PunchProxy)
     punch(a, b, proxy)
     proxy.disconnect()
     poll_until(lambda: is_idle(a) and is_idle(b), a, b)
-    assert len(a.all(LinkDown)) == len(b.all(LinkDown)) == 1
+    assert len(a.events_of_type(LinkDown)) == len(b.events_of_type(LinkDown)) == 1
     poll_for(0.1, a, b)
     connections = len(proxy.ports)
     poll_for(0.1, a, b)
@@ -110,12 +110,12 @@ def test_punch_stops_at_deadline(make_node: MakeNode, proxy: PunchProxy, monkeyp
     a, b = make_node(), make_node()
     begin_punch(a, b, proxy)
     poll_until(lambda: is_idle(a) and is_idle(b), a, b)
-    (refusal,) = a.said
+    (refusal,) = a.events
     assert (refusal.code, refusal.address) == ("UNREACHABLE", proxy.addresses[0]) and "routers" in refusal.reason
     poll_for(0.1, a, b)
     proxy.open()
     poll_for(0.1, a, b)
-    assert not proxy.ports and not b.said
+    assert not proxy.ports and not b.events
 
 
 def test_punch_admits_only_introduced_key(make_node: MakeNode, proxy: PunchProxy) -> None:
@@ -123,8 +123,8 @@ def test_punch_admits_only_introduced_key(make_node: MakeNode, proxy: PunchProxy
     proxy.open()
     other.punch(b.key, proxy.addresses[0], dials=True)
     b.punch(a.key, proxy.addresses[1], dials=False)
-    poll_until(lambda: other.all(LinkRefused), other, b)
-    assert other.all(LinkRefused)[0].code == "NO_HANDSHAKE" and not b.all(LinkUp)
+    poll_until(lambda: other.events_of_type(LinkRefused), other, b)
+    assert other.events_of_type(LinkRefused)[0].code == "NO_HANDSHAKE" and not b.events_of_type(LinkUp)
 
 
 def test_punch_from_banned_key_is_ignored(make_node: MakeNode, proxy: PunchProxy) -> None:
@@ -140,8 +140,8 @@ def test_a_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, proxy: Punc
     a, b = make_node(), make_node()
     punch(a, b, proxy)
     b.on_useless(a.key, "TOO_LARGE", 10**9)
-    poll_until(lambda: a.all(LinkDown) and is_idle(b), a, b)
-    assert [event.peer for event in b.all(PeerCutOff)] == [a.key]
+    poll_until(lambda: a.events_of_type(LinkDown) and is_idle(b), a, b)
+    assert [event.peer for event in b.events_of_type(PeerCutOff)] == [a.key]
 
 
 def test_an_endless_message_over_a_punched_link_is_noticed(
@@ -152,7 +152,7 @@ def test_an_endless_message_over_a_punched_link_is_noticed(
     a, b = make_node(), make_node()
     punch(a, b, proxy)
     monkeypatch.setattr(tcp, "received_bytes", lambda _: 2 * tcp.UNFINISHED_BYTES_MAX)
-    poll_until(lambda: b.all(PeerCutOff), b)
+    poll_until(lambda: b.events_of_type(PeerCutOff), b)
     assert b.dropped["ENDLESS"] == 1
 
 
@@ -161,10 +161,10 @@ def test_a_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNod
     connect(original, b)
     restarted = make_node(keys=original._context.keys)
     punch(restarted, b, proxy)
-    assert b.all(LinkDown) == [LinkDown(original.key, REPLACED)]
-    assert [event.route for event in b.all(LinkUp)] == [Route.DIALED, Route.PUNCHED]
+    assert b.events_of_type(LinkDown) == [LinkDown(original.key, REPLACED)]
+    assert [event.route for event in b.events_of_type(LinkUp)] == [Route.DIALED, Route.PUNCHED]
     b.send(original.key, [b"hello"], "membership")
-    poll_until(lambda: restarted.all(FramesReceived), restarted, b)
+    poll_until(lambda: restarted.events_of_type(FramesReceived), restarted, b)
 
 
 def test_first_of_two_opposite_punches_wins(make_node: MakeNode, proxy: PunchProxy) -> None:
@@ -176,7 +176,7 @@ def test_first_of_two_opposite_punches_wins(make_node: MakeNode, proxy: PunchPro
     assert not a._incoming._connectors and b._outgoing.links[0].plan.is_idle
     proxy.open()
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key) and not b._outgoing.links, a, b)
-    assert [event.dialed for event in a.said + b.said] == [True, False]
+    assert [event.dialed for event in a.events + b.events] == [True, False]
 
 
 def test_successful_punch_cancels_concurrent_dial(make_node: MakeNode, proxy: PunchProxy) -> None:
@@ -186,7 +186,7 @@ def test_successful_punch_cancels_concurrent_dial(make_node: MakeNode, proxy: Pu
         a.dial(b.key, private, TIMEOUT_S)
         punch(a, b, proxy)
     assert [link.address for link in a._outgoing.links] == [proxy.addresses[0]]
-    assert a.said == [LinkUp(b.key, dialed=True, address=proxy.addresses[0])]
+    assert a.events == [LinkUp(b.key, dialed=True, address=proxy.addresses[0])]
 
 
 def test_a_dial_and_a_punch_that_both_connect_leave_one_working_link(make_node: MakeNode, proxy: PunchProxy) -> None:
@@ -197,8 +197,8 @@ def test_a_dial_and_a_punch_that_both_connect_leave_one_working_link(make_node: 
     poll_until(lambda: len(a._outgoing.links) == 2 and all(link.is_connected for link in a._outgoing.links), a)
     poll_until(lambda: len(a._outgoing.links) == 1, a, b)
     assert a.send(b.key, [b"hello"], "membership")
-    poll_until(lambda: b.all(FramesReceived), a, b)
-    assert len(a.all(LinkUp)) == 1 and not a.all(LinkDown)
+    poll_until(lambda: b.events_of_type(FramesReceived), a, b)
+    assert len(a.events_of_type(LinkUp)) == 1 and not a.events_of_type(LinkDown)
 
 
 def test_punch_rejects_host_names_and_limits_acceptors(
@@ -223,8 +223,10 @@ def test_all_dials_come_from_one_port(make_node: MakeNode, monkeypatch: pytest.M
     a, b, c = make_node(), make_node(), make_node()
     connect(a, b)
     connect(a, c)
-    assert [event.seen for event in a.all(LinkUp)] == [b.address, c.address]
-    assert [event.seen for event in b.all(LinkUp) + c.all(LinkUp)] == [f"127.0.0.1:{a._outgoing.source.port}"] * 2
+    assert [event.seen for event in a.events_of_type(LinkUp)] == [b.address, c.address]
+    assert [event.seen for event in b.events_of_type(LinkUp) + c.events_of_type(LinkUp)] == [
+        f"127.0.0.1:{a._outgoing.source.port}"
+    ] * 2
 
 
 def test_dial_falls_back_when_source_port_is_unavailable(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -235,7 +237,7 @@ def test_dial_falls_back_when_source_port_is_unavailable(make_node: MakeNode, mo
         blocking_socket.bind(("127.0.0.1", a._outgoing.source.port))
         blocking_socket.connect(("127.0.0.1", int(b.address.rpartition(":")[2])))
         connect(a, b)
-    assert b.all(LinkUp)[0].seen != f"127.0.0.1:{a._outgoing.source.port}"
+    assert b.events_of_type(LinkUp)[0].seen != f"127.0.0.1:{a._outgoing.source.port}"
 
 
 def test_source_port_is_not_used_for_loopback_or_link_local() -> None:

@@ -73,14 +73,14 @@ def test_garbage_on_port_is_dropped(make_node: MakeNode) -> None:
         caller.sendall(b"GET / HTTP/1.1\r\n\r\n" + bytes(200))
         poll_until(lambda: member.dropped["NO_HELLO"], member)
     assert not member._incoming.listener._by_fd
-    assert {type(event) for event in member.said} == {FramesDropped}
+    assert {type(event) for event in member.events} == {FramesDropped}
 
 
 def test_client_without_curve_is_dropped(make_node: MakeNode, make_stranger: Callable) -> None:
     member = make_node()
     make_stranger(member, curve=False).send(b"hello?")
     poll_until(lambda: member.dropped["HANDSHAKE_FAILED"], member)
-    assert {type(event) for event in member.said} == {FramesDropped}
+    assert {type(event) for event in member.events} == {FramesDropped}
 
 
 def test_client_that_skips_hello_is_refused_and_disconnected(make_node: MakeNode, make_stranger: Callable) -> None:
@@ -92,8 +92,8 @@ def test_client_that_skips_hello_is_refused_and_disconnected(make_node: MakeNode
     assert isinstance(reply, HelloRefusal) and reply.code == "BAD_HELLO"
     poll_until(lambda: not member._incoming.listener._by_fd, member)
     assert member.dropped["NOT_ADMITTED"] == 2
-    assert [event.code for event in member.all(LinkRefused)] == ["BAD_HELLO"]
-    assert not member.all(FramesReceived) and not member.all(LinkUp)
+    assert [event.code for event in member.events_of_type(LinkRefused)] == ["BAD_HELLO"]
+    assert not member.events_of_type(FramesReceived) and not member.events_of_type(LinkUp)
 
 
 def test_silent_client_is_disconnected(
@@ -111,7 +111,7 @@ def test_hello_of_another_key_is_refused(make_node: MakeNode, make_stranger: Cal
     thief.send(honest.hello())
     reply = parse_reply(thief.receive(), member.key)
     assert isinstance(reply, HelloRefusal) and reply.code == "BAD_TICKET"
-    assert not member.all(LinkUp)
+    assert not member.events_of_type(LinkUp)
 
 
 def test_routing_id_cannot_impersonate_peer(make_node: MakeNode, make_stranger: Callable) -> None:
@@ -122,19 +122,19 @@ def test_routing_id_cannot_impersonate_peer(make_node: MakeNode, make_stranger: 
     impostor.send(impostor.hello())
     impostor.send(b"I am the victim")
     victim.send(b"so am I")
-    poll_until(lambda: member.all(FramesReceived), member)
+    poll_until(lambda: member.events_of_type(FramesReceived), member)
     assert member.send(victim.keys.public, [b"for the victim"], "membership")
     assert victim.receive() == b"for the victim"
     assert impostor.socket.poll(50) == 0
-    assert member.all(FramesReceived) == [FramesReceived(victim.keys.public, (b"so am I",))]
+    assert member.events_of_type(FramesReceived) == [FramesReceived(victim.keys.public, (b"so am I",))]
 
 
 def test_banned_key_is_disconnected_and_refused(make_node: MakeNode) -> None:
     member, banned = make_node(), make_node()
     connect(banned, member)
     member.ban(banned.key)
-    poll_until(lambda: banned.all(LinkDown), member, banned)
+    poll_until(lambda: banned.events_of_type(LinkDown), member, banned)
     banned.dial(member.key, member.address)
-    poll_until(lambda: banned.all(LinkRefused), member, banned)
-    assert [event.code for event in banned.all(LinkRefused)] == ["NO_HANDSHAKE"]
+    poll_until(lambda: banned.events_of_type(LinkRefused), member, banned)
+    assert [event.code for event in banned.events_of_type(LinkRefused)] == ["NO_HANDSHAKE"]
     assert not member.is_up(banned.key)

@@ -35,14 +35,14 @@ from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived,
 def test_linked_members_exchange_messages(make_node: MakeNode) -> None:
     a, b = make_node(), make_node()
     connect(a, b)
-    assert a.all(LinkUp) == [LinkUp(b.key, dialed=True, address=b.address)]
-    assert b.all(LinkUp) == [LinkUp(a.key, dialed=False, address=a.address)]
+    assert a.events_of_type(LinkUp) == [LinkUp(b.key, dialed=True, address=b.address)]
+    assert b.events_of_type(LinkUp) == [LinkUp(a.key, dialed=False, address=a.address)]
 
     assert a.send(b.key, [b"hello"], "membership")
     assert b.send(a.key, [b"header", b"body" * 1000], "exchange")
-    poll_until(lambda: a.all(FramesReceived) and b.all(FramesReceived), a, b)
-    assert b.all(FramesReceived) == [FramesReceived(a.key, (b"hello",))]
-    assert a.all(FramesReceived) == [FramesReceived(b.key, (b"header", b"body" * 1000))]
+    poll_until(lambda: a.events_of_type(FramesReceived) and b.events_of_type(FramesReceived), a, b)
+    assert b.events_of_type(FramesReceived) == [FramesReceived(a.key, (b"hello",))]
+    assert a.events_of_type(FramesReceived) == [FramesReceived(b.key, (b"header", b"body" * 1000))]
 
 
 def test_ledgers_of_both_ends_agree(make_node: MakeNode) -> None:
@@ -50,7 +50,7 @@ def test_ledgers_of_both_ends_agree(make_node: MakeNode) -> None:
     connect(a, b)
     a.send(b.key, [b"x" * 300], "membership")
     b.send(a.key, [b"h" * 50, b"y" * 5000], "exchange")
-    poll_until(lambda: a.all(FramesReceived) and b.all(FramesReceived), a, b)
+    poll_until(lambda: a.events_of_type(FramesReceived) and b.events_of_type(FramesReceived), a, b)
     assert a.ledger.totals()["sent"] == b.ledger.totals()["received"]
     assert b.ledger.totals()["sent"] == a.ledger.totals()["received"]
 
@@ -58,9 +58,9 @@ def test_ledgers_of_both_ends_agree(make_node: MakeNode) -> None:
 def test_a_node_that_only_dials_out_is_answered_over_its_own_connection(make_node: MakeNode) -> None:
     member, outbound = make_node(), make_node(listens=False)
     connect(outbound, member)
-    assert member.all(LinkUp) == [LinkUp(outbound.key, dialed=False, address="")]
+    assert member.events_of_type(LinkUp) == [LinkUp(outbound.key, dialed=False, address="")]
     assert member.send(outbound.key, [b"answer"], "membership")
-    poll_until(lambda: outbound.all(FramesReceived), member, outbound)
+    poll_until(lambda: outbound.events_of_type(FramesReceived), member, outbound)
 
 
 def test_simultaneous_dials_report_one_link_up(make_node: MakeNode) -> None:
@@ -68,12 +68,12 @@ def test_simultaneous_dials_report_one_link_up(make_node: MakeNode) -> None:
     a.dial(b.key, b.address)
     b.dial(a.key, a.address)
     poll_until(lambda: a._links_up[b.key] == 2 and b._links_up[a.key] == 2, a, b)
-    assert len(a.all(LinkUp)) == len(b.all(LinkUp)) == 1
+    assert len(a.events_of_type(LinkUp)) == len(b.events_of_type(LinkUp)) == 1
 
     a.hang_up(b.key)
-    poll_until(lambda: b.all(LinkDown), a, b)
-    assert a.all(LinkDown) == [LinkDown(b.key, "we hung up")]
-    assert len(b.all(LinkDown)) == 1
+    poll_until(lambda: b.events_of_type(LinkDown), a, b)
+    assert a.events_of_type(LinkDown) == [LinkDown(b.key, "we hung up")]
+    assert len(b.events_of_type(LinkDown)) == 1
     assert not a.send(b.key, [b"gone"], "membership")
 
 
@@ -85,10 +85,10 @@ def test_peer_stays_up_when_one_of_two_links_closes(make_node: MakeNode) -> None
     b._outgoing.hang_up(a.key, time.perf_counter(), 0)
     b._links_up[a.key] -= 1
     poll_until(lambda: a._links_up[b.key] == 1, a, b)
-    assert not a.all(LinkDown)
+    assert not a.events_of_type(LinkDown)
     for sender, receiver in ((a, b), (b, a)):
         assert sender.send(receiver.key, [b"still here"], "membership")
-        poll_until(lambda receiver=receiver: receiver.all(FramesReceived), a, b)
+        poll_until(lambda receiver=receiver: receiver.events_of_type(FramesReceived), a, b)
 
 
 def test_last_messages_arrive_before_the_hang_up(make_node: MakeNode) -> None:
@@ -98,8 +98,8 @@ def test_last_messages_arrive_before_the_hang_up(make_node: MakeNode) -> None:
         connect(*((a, b) if dials else (b, a)))
         a.send(b.key, [b"goodbye"], "membership")
         a.hang_up(b.key)
-        poll_until(lambda b=b: b.all(LinkDown), a, b)
-        assert b.all(FramesReceived) == [FramesReceived(a.key, (b"goodbye",))]
+        poll_until(lambda b=b: b.events_of_type(LinkDown), a, b)
+        assert b.events_of_type(FramesReceived) == [FramesReceived(a.key, (b"goodbye",))]
 
 
 def test_a_restarted_node_replaces_its_old_link(make_node: MakeNode) -> None:
@@ -109,9 +109,9 @@ def test_a_restarted_node_replaces_its_old_link(make_node: MakeNode) -> None:
     connect(original, member)
     restarted.dial(member.key, member.address)
     poll_until(lambda: restarted.is_up(member.key), restarted, member)
-    assert [type(event) for event in member.said] == [LinkUp, LinkDown, LinkUp]
+    assert [type(event) for event in member.events] == [LinkUp, LinkDown, LinkUp]
     assert member.send(keys.public, [b"to the living"], "membership")
-    poll_until(lambda: restarted.all(FramesReceived), restarted, member)
+    poll_until(lambda: restarted.events_of_type(FramesReceived), restarted, member)
 
 
 def test_oversized_messages_are_dropped_with_code(make_node: MakeNode) -> None:
@@ -125,11 +125,11 @@ def test_oversized_messages_are_dropped_with_code(make_node: MakeNode) -> None:
     a.send(b.key, [b""] * 1000, "exchange")
     poll_until(lambda: b.dropped.total() == 4, a, b)
     assert b.dropped == {"TOO_LARGE": 2, "TOO_MANY_FRAMES": 2}
-    assert {event.peer for event in b.all(FramesDropped)} == {a.key}
-    assert len(b.all(FramesReceived)) == 2
+    assert {event.peer for event in b.events_of_type(FramesDropped)} == {a.key}
+    assert len(b.events_of_type(FramesReceived)) == 2
 
     a.send(b.key, [b"", b"x" * (BODY_BYTES_MAX + 100)], "exchange")
-    poll_until(lambda: b.all(LinkDown), a, b)  # libzmq itself ends a link that sends such a frame
+    poll_until(lambda: b.events_of_type(LinkDown), a, b)  # libzmq itself ends a link that sends such a frame
 
 
 PEER_SCRIPT = """
@@ -167,8 +167,8 @@ def test_killed_or_suspended_peer_reports_link_down(make_node: MakeNode, action:
         node.dial(key, address)
         poll_until(lambda: node.is_up(key), node)
         getattr(psutil.Process(process.pid), action)()
-        poll_until(lambda: node.all(LinkDown), node)
-    assert node.all(LinkDown) == [LinkDown(key, "the connection was lost")]
+        poll_until(lambda: node.events_of_type(LinkDown), node)
+    assert node.events_of_type(LinkDown) == [LinkDown(key, "the connection was lost")]
 
 
 def test_send_queue_to_stalled_peer_is_bounded(make_node: MakeNode) -> None:
@@ -201,9 +201,9 @@ with tcp.borrow_socket(other._outgoing.links[0]._inflow.connection.fd) as connec
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # closing resets it
 other.close()
 time.sleep(1.2)  # a heartbeat is due
-poll_until(lambda: busy.all(LinkDown), busy)
+poll_until(lambda: busy.events_of_type(LinkDown), busy)
 busy.close()
-print(len(busy.all(FramesReceived)))
+print(len(busy.events_of_type(FramesReceived)))
 """
 
 
@@ -221,8 +221,8 @@ def test_dial_of_unresponsive_seed_times_out(make_node: MakeNode, monkeypatch: p
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
     node, stuck = make_node(), make_node()
     node.dial(stuck.key, stuck.address)
-    poll_until(lambda: node.all(LinkRefused), node)
-    assert [event.code for event in node.all(LinkRefused)] == ["NO_HANDSHAKE"]
+    poll_until(lambda: node.events_of_type(LinkRefused), node)
+    assert [event.code for event in node.events_of_type(LinkRefused)] == ["NO_HANDSHAKE"]
 
 
 def test_poll_returns_on_wake_and_on_closed_pipe(make_node: MakeNode) -> None:

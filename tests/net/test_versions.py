@@ -204,7 +204,7 @@ def test_both_ends_of_a_link_learn_the_others_greeting(make_node: MakeNode) -> N
     connect(dialer, listener)
 
     def received_greetings(node: LoopbackNode) -> list[msg.Greeting]:
-        return [event.greeting for event in node.all(LinkUp)]
+        return [event.greeting for event in node.events_of_type(LinkUp)]
 
     assert received_greetings(dialer) == [msg.Greeting(msg.FEATURES, gossip.__version__, "Bert", rule="")]
     assert received_greetings(listener) == [msg.Greeting(msg.FEATURES, gossip.__version__, longest, rule="")]
