@@ -54,7 +54,8 @@ def read_secret(path: Path, prefix: str, expected: str) -> bytes:
             f"{path}: cannot read the key file ({error.strerror}); give its owner read access"
         ) from error
     except ValueError:
-        secret, text = b"", ""
+        secret = b""
+        text = ""
     if len(secret) != SECRET_BYTES or not text.startswith(_letters_and_digits(prefix)):
         raise NetworkError(f"{path}: not {expected}")
     if advice := privacy_advice(path):

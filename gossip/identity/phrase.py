@@ -15,7 +15,9 @@ from gossip.identity.words import WORDS
 
 SECRET_BYTES = 15
 WORD_COUNT = 12
-_WORD_BITS, _CHECKSUM_BITS, _PREFIX_LETTERS = 11, 12, 4
+_WORD_BITS = 11
+_CHECKSUM_BITS = 12
+_PREFIX_LETTERS = 4
 _INDEX_BY_WORD = {word: number for number, word in enumerate(WORDS)} | {
     word[:_PREFIX_LETTERS]: number for number, word in enumerate(WORDS)
 }

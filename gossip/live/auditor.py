@@ -34,7 +34,8 @@ PUNCHES_MAX = 2  # hole punching attempts per member; more would fail at the sam
 # Timeouts for the first part of the evidence, and for each later part. An honest member only has to finish its current
 # step and compute one gradient. A cheater would have to catch up on thousands of steps, which takes longer unless a
 # step takes less than a millisecond.
-FIRST_PART_TIMEOUT_S, PART_TIMEOUT_S = 10.0, 10.0
+FIRST_PART_TIMEOUT_S = 10.0
+PART_TIMEOUT_S = 10.0
 FIRST_PART_STEPS = 3  # the first part may take this many of the member's steps, if that is longer
 BUSY_TIMEOUT_S = 60.0  # longest wait until a busy member accepts another audit
 SLOWEST_BYTES_PER_S = 20_000  # a slower download times out
@@ -130,7 +131,8 @@ class Auditor(SwarmClient):
         return "" if key in self._linked else f"it cannot be reached from here{self._unreachable.get(key, '')}"
 
     def _dial(self, member: Seen) -> None:
-        key, addresses = member.update.key, member.update.address
+        key = member.update.key
+        addresses = member.update.address
         self._dials.dial(key, addresses)
         self._wait(lambda: key not in self._dials, DIAL_TIMEOUT_S + meeting_points_timeout_s(addresses))
 
@@ -206,7 +208,8 @@ class Auditor(SwarmClient):
 
     def _fetch_remaining_parts(self, key: bytes, challenge: int, first_part: bytes) -> bytes | str:
         """Download the remaining parts. Return the complete evidence, or an error message as a string."""
-        size, first_bytes = int.from_bytes(first_part[:LENGTH_BYTES], "little"), first_part[LENGTH_BYTES:]
+        size = int.from_bytes(first_part[:LENGTH_BYTES], "little")
+        first_bytes = first_part[LENGTH_BYTES:]
         if not 0 < len(first_bytes) <= min(size, PIECE_BYTES) or size > WORK_BYTES_MAX:
             return "what it shows has no valid size"
         body = self._fetcher.download(

@@ -26,7 +26,9 @@ class BehindRouter:
 
     def __init__(self, transport: ZmqTransport, options: NodeOptions, machine: NodeSpec) -> None:
         """Store the node's settings. `transport` must already be listening, unless the node only dials out."""
-        self._transport, self._options, self._machine = transport, options, machine
+        self._transport = transport
+        self._options = options
+        self._machine = machine
         self._configured_points = [point for point in options.meet if point != NONE]
         self._mapping: PortMapping | None = None
 
@@ -41,7 +43,8 @@ class BehindRouter:
         Raises:
             NetworkError: If the node founds the swarm and cannot be made reachable.
         """
-        transport, options = self._transport, self._options
+        transport = self._transport
+        options = self._options
         if not transport.endpoint:
             if self._configured_points or options.open_port:
                 problem = "--meet and --open-port need a node that listens; leave out --listen none"
@@ -68,7 +71,8 @@ class BehindRouter:
 
     def close(self) -> None:
         """Have the router close the port. A second call does nothing."""
-        mapping, self._mapping = self._mapping, None
+        mapping = self._mapping
+        self._mapping = None
         if mapping is not None:
             mapping.close()
 

@@ -28,8 +28,12 @@ class Checkpointing:
 
     def __init__(self, live: LiveNode, name: str, trainer: Trainer, model: Model, shard: int) -> None:
         """Clean up the run's folder, and set up backups, which are named after the run, the node's `name` and its key."""
-        run, experiment = live.folder, live.entry.experiment
-        self._live, self._observe, self._trainer, self._shard = live, live.observe, trainer, shard
+        run = live.folder
+        experiment = live.entry.experiment
+        self._live = live
+        self._observe = live.observe
+        self._trainer = trainer
+        self._shard = shard
         self._checkpoints = Checkpoints(run.checkpoints.folder, older_max=OLDER_MAX)
         self._checkpoints.sweep()
         run.sweep()
@@ -78,7 +82,8 @@ class Checkpointing:
         if checkpoint is None:
             return Resumed()
         self._checkpoints.set_aside(newer_than=checkpoint.step)
-        node_state, trainer = checkpoint.notes["node"], self._trainer
+        node_state = checkpoint.notes["node"]
+        trainer = self._trainer
         self._live.ledger.restore(node_state["ledger"])
         fields = {"step": trainer.steps, "samples": trainer.samples, "file": checkpoint.path.name}
         self._observe("restored", fields)

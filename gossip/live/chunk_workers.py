@@ -25,7 +25,10 @@ class ChunkWorkers:
         self, files: ChunkFiles, data: ArrivingData, sampler: ChunkSampler, deliver: Callable[[ev.Input], None]
     ) -> None:
         self.failure: BaseException | None = None  # a bug, or unusable data; the main loop re-raises it
-        self._files, self._data, self._sampler, self._deliver = files, data, sampler, deliver
+        self._files = files
+        self._data = data
+        self._sampler = sampler
+        self._deliver = deliver
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         sampler.on_planned = lambda: self._jobs.put(self._load)
         self._jobs.put(self._load)

@@ -62,8 +62,11 @@ class Fetcher:
             on_other: Called with every event that is not a reply.
             seeds: (address, key) of members to dial while none is linked.
         """
-        self._transport, self._spec_hash, self._kind = transport, spec_hash, kind
-        self._on_other, self._seeds = on_other, seeds
+        self._transport = transport
+        self._spec_hash = spec_hash
+        self._kind = kind
+        self._on_other = on_other
+        self._seeds = seeds
         self._linked: set[bytes] = set()
         self._dials = MultiAddressDialer(transport)
         self._dial_at = 0.0

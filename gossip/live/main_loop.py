@@ -59,11 +59,15 @@ class MainLoop:
             post_to_loop: Runs a job on the thread of the user's training loop.
             **node_settings: Fields of NodeSettings that only the caller knows.
         """
-        entry, transport = live.entry, live.transport
-        self._live, self._transport, self._trainer = live, transport, trainer
+        entry = live.entry
+        transport = live.transport
+        self._live = live
+        self._transport = transport
+        self._trainer = trainer
         self._outages = Outages(observe)
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
-        experiment, replica = entry.experiment, trainer.replica
+        experiment = entry.experiment
+        replica = trainer.replica
         is_user_loop = bool(experiment.model.torch)
         step_s_min = 0.0 if is_user_loop else experiment.train.step_s_min
         every_steps = experiment.exchange.every_steps_first

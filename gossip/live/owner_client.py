@@ -255,7 +255,8 @@ def point_to_go_back_to(run: RunFolder | None, time_text: str, now: float) -> tu
             "the members of this swarm train in programs of their own, which keep the checkpoints; start these "
             "programs again from earlier ones"
         )
-    target_time, times = int(time_of(time_text, now)), []
+    target_time = int(time_of(time_text, now))
+    times = []
     for folder in run.with_nodes():
         for path in RunFolder(folder).checkpoints.paths():
             with contextlib.suppress(SpecError, OSError):  # damaged, or thinned out just now

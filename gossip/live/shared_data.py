@@ -29,7 +29,9 @@ def shared_by_members(
     Returns:
         The encoded parcels; empty if no member shares samples.
     """
-    shared_samples, parcels, deferred_events = SharedSamples((), 0), list[bytes](), list[WireEvent]()
+    shared_samples = SharedSamples((), 0)
+    parcels = list[bytes]()
+    deferred_events = list[WireEvent]()
     last_message_at = time.perf_counter()
 
     def apply_effects(effects: list[ev.Effect]) -> None:

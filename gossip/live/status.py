@@ -64,7 +64,8 @@ def report_past(run: RunFolder) -> Report:
     """
     history = run.history(only_present=True) if run.events.exists() else RunHistory(run.events)
     experiment = run.experiment()
-    last_event_at, samples = history.last, history.figures.get("swarm_samples", 0)
+    last_event_at = history.last
+    samples = history.figures.get("swarm_samples", 0)
     if 0.0 < last_event_at < REAL_S:  # a simulated run has virtual times, so use the file's modification time
         last_event_at = run.events.stat().st_mtime
     nodes = [
@@ -163,7 +164,8 @@ def _absent_classes(alive_members: Iterable[Seen], experiment: Experiment) -> li
 
 
 def _node_report(member: Seen, names: dict[str, str], latest_s: float) -> Report:
-    update, status = member.update, member.update.status
+    update = member.update
+    status = member.update.status
     key = update.key.hex()
     return {
         "key": key,

@@ -68,7 +68,8 @@ class LiveWorkers:
         self.has_diverged = False  # the loss was not finite: training stopped by itself
         self._trainer = trainer
         self._work = work
-        self._deliver, self._wake = deliver, wake
+        self._deliver = deliver
+        self._wake = wake
         self._is_wake_due = False  # only the trainer's thread uses this
         self._is_small = trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is Where.TRAINER
         self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {
@@ -76,9 +77,11 @@ class LiveWorkers:
         }
         self._post_to_loop = post_to_loop
         self._exchange_jobs: deque[_Once] = deque()  # jobs in the trainer's mailbox that may also run within a step
-        trainer.period, trainer.meanwhile = first_period(every_steps), self._serve_exchanges
+        trainer.period = first_period(every_steps)
+        trainer.meanwhile = self._serve_exchanges
         self._is_stepping = False
-        self._step_s_min, self._next_step_at = step_s_min, 0.0
+        self._step_s_min = step_s_min
+        self._next_step_at = 0.0
         self._threads = [
             threading.Thread(target=self._run, args=(worker,), name=worker.value, daemon=True)
             for worker in _WORKER_THREADS
@@ -167,7 +170,8 @@ class LiveWorkers:
             try:
                 return stage.work(value)
             finally:
-                spent_s, exchange_cpu = thread_time() - start_time, self._trainer.exchange_cpu
+                spent_s = thread_time() - start_time
+                exchange_cpu = self._trainer.exchange_cpu
                 if stage.where is Where.CODEC:
                     exchange_cpu.codec_s += spent_s
                 else:
@@ -201,7 +205,8 @@ class LiveWorkers:
 
     def _run_trainer(self) -> None:
         flush_denormals()
-        mailbox, trainer = self._mailboxes[Where.TRAINER], self._trainer
+        mailbox = self._mailboxes[Where.TRAINER]
+        trainer = self._trainer
         while True:
             wait_s = None
             if mailbox.empty():
@@ -229,7 +234,8 @@ class LiveWorkers:
         report = self._trainer.advance()
         if report is not None:
             if isinstance(report, ev.TrainingFailed):
-                self._is_stepping, self.has_diverged = False, True
+                self._is_stepping = False
+                self.has_diverged = True
             self._deliver_batched(report)
 
     def _run_exchange_inline(self, stages: list[Stage]) -> None:
@@ -266,7 +272,8 @@ def _timed(stage: Stage) -> Stage:
     """Wrap an evaluation stage so that its result includes its duration."""
 
     def work(value: Any) -> Any:
-        start_time, cpu_start_time = time.perf_counter(), thread_time()
+        start_time = time.perf_counter()
+        cpu_start_time = thread_time()
         result = stage.work(value)
         seconds = min(time.perf_counter() - start_time, SLOWDOWN_MAX * (thread_time() - cpu_start_time))
         return replace(result, seconds=seconds) if isinstance(result, ev.Evaluated) else result

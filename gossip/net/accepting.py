@@ -63,8 +63,10 @@ class Acceptor:
     def __init__(
         self, context: LinkContext, admission: Admission, zap_domain: bytes, socket: zmq.Socket, monitor: zmq.Socket
     ) -> None:
-        self.socket, self.monitor = socket, monitor
-        self._context, self._admission = context, admission
+        self.socket = socket
+        self.monitor = monitor
+        self._context = context
+        self._admission = admission
         self._by_fd: dict[int, _AcceptedConnection] = {}
         self._by_routing_id: dict[bytes, _AcceptedConnection] = {}
         self._links_by_peer: dict[bytes, _AcceptedConnection] = {}  # each peer's newest open link
@@ -142,13 +144,15 @@ class Acceptor:
 
     def _on_first_message(self, message: Message, now: float) -> Iterator[WireEvent]:
         frame = message.frames[0]
-        peer, fd = z85.decode(str(frame.get("User-Id"))), int(frame.get("__fd"))
+        peer = z85.decode(str(frame.get("User-Id")))
+        fd = int(frame.get("__fd"))
         yield from self._process_events_until_accept(fd, now)
         link = self._by_fd.get(fd)
         if link is None or link.routing_id:  # from a connection that is gone already
             yield self._context.drop(peer, message, "NOT_ADMITTED")
             return
-        link.peer, link.routing_id = peer, message.routing_id
+        link.peer = peer
+        link.routing_id = message.routing_id
         link.backlog_guard.on_message(message.wire_bytes)
         link.meter = LinkMeter(self._context.ledger, dialed=False, now=now)
         self._by_routing_id[message.routing_id] = link
@@ -190,7 +194,8 @@ class Acceptor:
         if old_link is not None:
             self._close_soon(old_link, now)
             yield LinkDown(link.peer, REPLACED)
-        link.is_up, link.close_at = True, None
+        link.is_up = True
+        link.close_at = None
         self._links_by_peer[link.peer] = link
         observed_address = tcp.remote_address(link.backlog_guard.connection) if self.route is not Route.RELAYED else ""
         yield LinkUp(
@@ -215,7 +220,8 @@ class Acceptor:
     def _close_soon(self, link: _AcceptedConnection, now: float, linger_s: float = LINGER_S) -> None:
         if link.is_up:
             del self._links_by_peer[link.peer]
-        link.is_up, link.close_at = False, now + linger_s
+        link.is_up = False
+        link.close_at = now + linger_s
 
     def _add(self, fd: int, connection: tcp.Connection | None, now: float) -> None:
         self._by_fd[fd] = _AcceptedConnection(fd, tcp.BacklogGuard(connection, now), now + HELLO_TIMEOUT_S)

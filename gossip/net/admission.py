@@ -37,7 +37,8 @@ class Admission:
 
     def admit(self, verifier: HelloVerifier, spec: bytes) -> None:
         """Start admitting peers whose hello passes `verifier`."""
-        self._verifier, self.spec = verifier, spec
+        self._verifier = verifier
+        self.spec = spec
 
     def ban(self, peer: bytes) -> None:
         self._banned[peer] = None
@@ -71,7 +72,10 @@ class Admission:
                 request = self.zap.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return
-            domain, host, mechanism, keys = request[2], request[3].decode(), request[5], request[6:]
+            domain = request[2]
+            host = request[3].decode()
+            mechanism = request[5]
+            keys = request[6:]
             is_allowed = mechanism == b"CURVE" and len(keys) == 1 and self._may_enter(keys[0], domain, host, now)
             status, user_id = (b"200", z85.encode(keys[0])) if is_allowed else (b"400", b"")
             self.zap.send_multipart([b"1.0", request[1], status, b"", user_id, b""])

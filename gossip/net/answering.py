@@ -40,7 +40,9 @@ class ConnectingAcceptor(Acceptor):
         socket_and_monitor = plan.open(context, zmq.ROUTER)
         self._domain = admission.expect(peer, host)
         super().__init__(context, admission, self._domain, *socket_and_monitor)
-        self.peer, self.route, self.plan = peer, plan.route, plan
+        self.peer = peer
+        self.route = plan.route
+        self.plan = plan
         self.is_connected = False
         self._has_ended = False
         self._deadline = now + (

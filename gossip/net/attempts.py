@@ -64,7 +64,9 @@ class Attempts:
         self.plan = ConnectPlan(Route.DIALED, "")  # how the current attempt connects
         self.is_detour = False
         self.timeout_fraction = 1.0  # the fraction of the dial's timeout that each attempt gets
-        self._context, self._detour, self._source = context, detour, source
+        self._context = context
+        self._detour = detour
+        self._source = source
         self._has_begun = False  # the system has accepted the current attempt
         self._untried: list[tuple[str, Detour | None]] = []
         self.socket, self.monitor = self._open(self.plan)
@@ -124,7 +126,9 @@ class Attempts:
         except OSError as error:
             raise zmq.ZMQError(zmq.EHOSTUNREACH) from error
         source_port = self._source.for_dial(address) if self._source and not detour else 0
-        self.plan, self.is_detour, self._has_begun = ConnectPlan(Route.DIALED, target, source_port), bool(detour), False
+        self.plan = ConnectPlan(Route.DIALED, target, source_port)
+        self.is_detour = bool(detour)
+        self._has_begun = False
         self.plan.connect(self.socket)
 
     def _open(self, plan: ConnectPlan) -> tuple[zmq.Socket, zmq.Socket]:

@@ -111,7 +111,9 @@ class Calls:
     """
 
     def __init__(self, keys: KeyPair, source_port: int, wake: Callable[[], None]) -> None:
-        self._keys, self._source_port, self._wake = keys, source_port, wake
+        self._keys = keys
+        self._source_port = source_port
+        self._wake = wake
         self._sessions: dict[str, MeetingSession] = {}  # by point, the most recently used last
         self._problems: dict[str, str] = {}  # by point: why we are not registered there, or "" if we are
         self._outages: dict[str, str] = {}  # like `_problems`, but without points whose first answer is still pending
@@ -252,7 +254,8 @@ class Calls:
 
     @staticmethod
     def _ask_for_relay(call: _Call, now: float) -> None:
-        call.stage, call.deadline = _Stage.ASKING_FOR_RELAY, _answer_deadline(now)
+        call.stage = _Stage.ASKING_FOR_RELAY
+        call.deadline = _answer_deadline(now)
         call.session.ask_for_relay(call.token)
 
 

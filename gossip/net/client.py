@@ -52,7 +52,8 @@ DIALS_AT_ONCE = 4  # concurrent dials to members that have not confirmed a comma
 # Timeout for collecting versions and names. A member behind a firewall must not delay `gossip status` for long.
 NAMES_TIMEOUT_S = 1.5
 # Members dialed to collect names, concurrently and in total. Each lists about eight peers.
-NAME_DIALS_AT_ONCE, NAME_DIALS_MAX = 8, 64
+NAME_DIALS_AT_ONCE = 8
+NAME_DIALS_MAX = 64
 MEMBERS_MAX = 4_096
 ADDRESSES_SHOWN = 3  # per reason, in an error message
 
@@ -161,7 +162,8 @@ class SwarmClient:
             within_s: The timeout in seconds.
             also: Keys of members to dial in any case. Dials through their meeting points extend the timeout.
         """
-        self._names_received, dialed_before = {}, set(self._dialed_for_names)
+        self._names_received = {}
+        dialed_before = set(self._dialed_for_names)
         for key in also:
             self._dial_for_names(key)
         within_s += max(
@@ -211,7 +213,8 @@ class SwarmClient:
         self._on_command(command)
         if key is not None:
             self._transport.use_keys(FixedKeys(key.key, spare=(self._key,)))  # some members still use the old key
-            self._new_key, self._key = key, key.key
+            self._new_key = key
+            self._key = key.key
             self._new_key_recipients = [record.update.key for record in self.living()]
         start_time = time.perf_counter()
         self._send_command(self._linked)
@@ -372,7 +375,8 @@ class SwarmClient:
                 self._dials.dial(record.update.key, record.update.address)
 
     def _send(self, peers: Iterable[bytes], message: Message) -> None:
-        frame, kind = wire.encode_message(message), wire.kind_of_message(message)
+        frame = wire.encode_message(message)
+        kind = wire.kind_of_message(message)
         for peer in list(peers):
             self._transport.send(peer, (frame,), kind)
 

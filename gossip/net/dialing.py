@@ -78,7 +78,8 @@ class AddressProbe(Attempts):
     def outcome(self, now: float) -> AddressTried | None:
         """Return the result, or None while there is none yet."""
         if self._lookup is not None and self._lookup.done():
-            lookup, self._lookup = self._lookup, None
+            lookup = self._lookup
+            self._lookup = None
             try:
                 self.begin(lookup.result())
             except (NetworkError, zmq.ZMQError):
@@ -215,7 +216,8 @@ class DialedLink(Attempts):
 
     def end(self, linger_s: float, now: float) -> None:
         """End the link for good. Queued messages get `linger_s` to be sent."""
-        self.is_up, self.is_over = False, True
+        self.is_up = False
+        self.is_over = True
         if self._meter is not None:
             self._meter.settle(now)
         self.close(linger_s)
@@ -279,7 +281,8 @@ class DialedLink(Attempts):
             return self._fail(reply.code, self._reason(reply))
         if refusal := rule_refusal(self._context.greeting, reply.greeting):
             return self._fail(refusal.code, refusal.reason)
-        self.is_up, self.welcome = True, reply
+        self.is_up = True
+        self.welcome = reply
         route = self.plan.route
         observed_address = (
             "" if route is Route.RELAYED or self.is_detour else tcp.remote_address(self._inflow.connection)
@@ -308,7 +311,8 @@ class DialedLink(Attempts):
             yield FramesDropped(self.peer, "HANDSHAKE_FAILED", 1)
         elif event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED) and not self.is_over:
             if self.is_up:
-                self.is_up, self.is_over = False, True
+                self.is_up = False
+                self.is_over = True
                 yield LinkDown(self.peer, "the connection was lost")
             else:
                 yield from self._give_up(now)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-OK, WARN, BAD, UNKNOWN = "ok", "warn", "bad", "unknown"
+OK = "ok"
+WARN = "warn"
+BAD = "bad"
+UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True, slots=True)

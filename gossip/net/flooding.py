@@ -18,20 +18,26 @@ from gossip.net.tcp import parse_ip
 from gossip.protocol.interface.wire_events import PeerCutOff
 
 # Estimated CPU seconds to read and report a message, to read each of its frames, and to decrypt each byte.
-MESSAGE_S, PART_S, BYTE_S = 100e-6, 2e-6, 3e-9
+MESSAGE_S = 100e-6
+PART_S = 2e-6
+BYTE_S = 3e-9
 LINK_S = 2e-3  # CPU seconds to accept a connection and answer its first message
 # A key's budget in CPU seconds: the burst, and the refill per second. In simulated healthy swarms of up to 40 nodes, no
 # key used more than 0.011 s. After we hang up, up to 32 exchanges of 1 MiB may still arrive, which cost 0.1 s.
-KEY_S_MAX, KEY_REFILL_RATE = 0.25, 0.01
+KEY_S_MAX = 0.25
+KEY_REFILL_RATE = 0.01
 # Charged to a key for each new link. Allows 50 at once, then two a second; healthy peers open two a minute.
 KEY_LINK_S = 5e-3
 # An address's budget, which allows 250 links at once, then five a second. A hundred nodes that start together behind
 # one address open about a hundred links to the node that they join, within the first minute. Blocks of addresses do not
 # grow with repetition: when they did, 500 nodes took seven minutes to join.
-ADDRESS_S_MAX, ADDRESS_REFILL_RATE = 0.5, 0.01
+ADDRESS_S_MAX = 0.5
+ADDRESS_REFILL_RATE = 0.01
 REFUSED_S = 5e-3  # charged to an address for each connection with a blocked key
 ADDRESS_BLOCK_S = 10.0  # how long an address that exceeds its budget cannot open links
-REFUSED_FIRST_S, REFUSED_MAX_S = 60.0, 3600.0  # how long a key is refused: doubles each time, up to the maximum
+# How long a key is refused: doubles each time, up to the maximum.
+REFUSED_FIRST_S = 60.0
+REFUSED_MAX_S = 3600.0
 REMEMBERED_MAX = 4_096  # most entries in each table of keys or addresses
 
 
@@ -39,7 +45,8 @@ class _LeakyBuckets:
     """Tracks the CPU seconds charged to each sender. Each bucket drains by `drain_rate` seconds per second."""
 
     def __init__(self, seconds_max: float, drain_rate: float) -> None:
-        self._seconds_max, self._drain_rate = seconds_max, drain_rate
+        self._seconds_max = seconds_max
+        self._drain_rate = drain_rate
         self._levels: dict[Hashable, tuple[float, float]] = {}  # (seconds, when)
 
     def add(self, sender: Hashable, seconds: float, now: float) -> None:
@@ -69,7 +76,8 @@ class _Charges:
     def add(self, seconds: float, cause: str) -> None:
         self.seconds += seconds
         if seconds > self._largest_s:
-            self._largest_s, self.cause = seconds, cause
+            self._largest_s = seconds
+            self.cause = cause
 
 
 @dataclass(slots=True)

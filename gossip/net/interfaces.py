@@ -25,7 +25,10 @@ _PROVIDER_INTERFACES = (
     "venet",
 )  # point-to-point, but no VPN: mobile networks, 464XLAT, OpenVZ
 _WSL_NAME_SERVER = "10.255.255.254"  # on the loopback interface
-_TEMPORARY, _DUPLICATE, _DEPRECATED = 0x01, 0x08, 0x20  # IFA_F_* of Linux
+# IFA_F_* of Linux.
+_TEMPORARY = 0x01
+_DUPLICATE = 0x08
+_DEPRECATED = 0x20
 
 
 def reachable_hosts(host: str) -> list[str]:
@@ -59,7 +62,8 @@ def vpn_interface() -> str:
 
     The kernel is asked which way packets take, since OpenVPN and WireGuard leave the default route in place.
     """
-    candidates, source = _addresses(), outgoing_address()
+    candidates = _addresses()
+    source = outgoing_address()
     name = next((name for name, address in candidates if str(address) == source), "")
     if not name or all(other == name for other, _ in candidates):  # a VPN runs over another interface
         return ""

@@ -137,10 +137,8 @@ def join_swarm(
     other_events: list[WireEvent] = []
     seeds = {key: _Seed(key, addresses) for addresses, key in reversed(ticket.seeds)}
     while not _should_give_up(seeds):
-        now, deadline = (
-            time.perf_counter(),
-            start_time + max([timeout_s, *(seed.required_timeout_s for seed in seeds.values())]),
-        )
+        now = time.perf_counter()
+        deadline = start_time + max([timeout_s, *(seed.required_timeout_s for seed in seeds.values())])
         if now >= deadline:
             break
         for seed in seeds.values():

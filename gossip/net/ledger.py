@@ -87,7 +87,8 @@ class Ledger:
 
     def record_heartbeats(self, count: int) -> None:
         """Count the PINGs and PONGs of `count` heartbeat intervals on one link, in both directions."""
-        size, messages = count * HEARTBEAT_BYTES, 2 * count
+        size = count * HEARTBEAT_BYTES
+        messages = 2 * count
         for key in _HEARTBEATS:
             self._bytes[key] += size
             self._messages[key] += messages
@@ -164,7 +165,8 @@ class LinkMeter:
         self._ledger = ledger
         self._opened_at = now
         self._beats_recorded = 0
-        dialer_bytes, listener_bytes = HANDSHAKE_DIALER_BYTES, HANDSHAKE_LISTENER_BYTES
+        dialer_bytes = HANDSHAKE_DIALER_BYTES
+        listener_bytes = HANDSHAKE_LISTENER_BYTES
         ledger.record("sent", "handshake", dialer_bytes if dialed else listener_bytes)
         ledger.record("received", "handshake", listener_bytes if dialed else dialer_bytes)
 

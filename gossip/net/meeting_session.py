@@ -34,7 +34,9 @@ CONNECT_TIMEOUT_S = 3.0  # for each IP address of the point
 KEEP_ALIVE_S = 15.0  # well within the time for which routers remember a connection
 ANSWER_TIMEOUT_S = 10.0  # for a hello or a keep-alive
 HANG_UP_S = 30.0  # a node that does not register disconnects this long after its last call
-RETRY_FIRST_S, RETRY_MAX_S = 0.5, 15.0  # before the next connection; doubles each time
+# Before the next connection; doubles each time.
+RETRY_FIRST_S = 0.5
+RETRY_MAX_S = 15.0
 _EVENTS_MAX = 1_024  # most events that are queued for `events`
 # Connection failures that are caused by this machine.
 _NO_ROUTE = "this machine has no route to it (it is offline, or lacks that IP version)"
@@ -129,7 +131,10 @@ class MeetingSession:
     ) -> None:
         self.point = point
         self.is_registered = False
-        self._keys, self._source_port, self._wake, self._registers = keys, source_port, wake, registers
+        self._keys = keys
+        self._source_port = source_port
+        self._wake = wake
+        self._registers = registers
         self._events: collections.deque[MeetingEvent] = collections.deque(maxlen=_EVENTS_MAX)
         self._lock = threading.RLock()  # for `_is_closed`
         self._is_closed = self._is_lost = False
@@ -141,7 +146,8 @@ class MeetingSession:
         self._writer: asyncio.StreamWriter | None = None  # once the point has greeted us
         self._proof = b""  # for the latest connection; empty if the point has not greeted us on it
         self._observed_address = self._proxy = ""
-        self._is_needed, self._is_looked_up = asyncio.Event(), asyncio.Event()
+        self._is_needed = asyncio.Event()
+        self._is_looked_up = asyncio.Event()
         self._resolver = NameLookup(lambda: self._post(self._is_looked_up.set))
         self._loop = asyncio.SelectorEventLoop()
         self._task = self._loop.create_task(self._stay_connected())
@@ -259,7 +265,8 @@ class MeetingSession:
             try:
                 await self._serve(reader, writer)
             finally:
-                self._writer, self.is_registered = None, False
+                self._writer = None
+                self.is_registered = False
                 writer.transport.abort()
         except PeerError:
             return "what answers there is no meeting point of this version"
@@ -299,7 +306,8 @@ class MeetingSession:
         """
         parser = frames.Parser()
         writer.write(frames.encode(frames.Hello()))
-        is_answer_due, sent_at = True, time.perf_counter()
+        is_answer_due = True
+        sent_at = time.perf_counter()
         while self._registers or self._pending_requests or time.perf_counter() < self._last_request_at + HANG_UP_S:
             remaining_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.perf_counter()
             try:
@@ -309,7 +317,8 @@ class MeetingSession:
                 if is_answer_due:
                     raise
                 self._send(frames.KeepAlive())
-                is_answer_due, sent_at = True, time.perf_counter()
+                is_answer_due = True
+                sent_at = time.perf_counter()
                 continue
             if not data:
                 raise NetworkError("it has closed the connection")
@@ -324,7 +333,8 @@ class MeetingSession:
         if not isinstance(frame, frames.Challenge) or frame.magic != frames.MAGIC:
             raise PeerError("MALFORMED", "no challenge of this version")
         self._proof = prove(self._keys.secret, frame.key)
-        self._writer, self._observed_address = writer, frames.unpack_address(frame.seen)
+        self._writer = writer
+        self._observed_address = frames.unpack_address(frame.seen)
         if self._registers:
             self._send(frames.Register(self._keys.public, self._proof))
         else:
@@ -335,7 +345,8 @@ class MeetingSession:
     def _on_frame(self, frame: frames.Frame, source_port: int) -> None:
         match frame:
             case frames.Accepted() if self._registers and not self.is_registered:
-                self.is_registered, self._is_lost = True, False
+                self.is_registered = True
+                self._is_lost = False
                 self._report(Registered(self._observed_address))
             case frames.Introduction():
                 self._on_introduction(frame, source_port)

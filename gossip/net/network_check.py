@@ -41,8 +41,12 @@ PING_TIMEOUT_S = 2.0
 DIAL_BACK_TIMEOUT_S = 7.0
 PINGS = 7
 FRAGMENTS = 6  # up to 800 kB in all
-FRAGMENT_S, DOWNLOAD_S = 10.0, 5.0  # timeout of one fragment; time after which no further one is requested
-SLOW_ROUND_TRIP_S, SLOW_BYTES_PER_S = 0.5, 20_000.0  # beyond these thresholds the finding is a warning
+# Timeout of one fragment; time after which no further one is requested.
+FRAGMENT_S = 10.0
+DOWNLOAD_S = 5.0
+# Beyond these thresholds the finding is a warning.
+SLOW_ROUND_TRIP_S = 0.5
+SLOW_BYTES_PER_S = 20_000.0
 SLOW_LINK_ADVICE = 'leave every_steps and blocks to the nodes ("auto"): they adapt'
 
 
@@ -265,14 +269,17 @@ class _MemberCheck:
 
     def download(self) -> Finding:
         """Measure the download speed: request fragments of the member's model one by one, as a joining node does."""
-        received_bytes, seconds, is_slow = 0, 0.0, False
+        received_bytes = 0
+        seconds = 0.0
+        is_slow = False
         for index in range(FRAGMENTS):
             start_time = time.perf_counter()
             answer = self._ask(FragmentRequest(index), lambda m: isinstance(m, int | Refusal), FRAGMENT_S)
             if not isinstance(answer, int):
                 is_slow = answer is None
                 break
-            received_bytes, seconds = received_bytes + answer, seconds + time.perf_counter() - start_time
+            received_bytes = received_bytes + answer
+            seconds = seconds + time.perf_counter() - start_time
             if seconds > DOWNLOAD_S:
                 break
         if not received_bytes and is_slow:

@@ -59,8 +59,12 @@ class Outgoing:
         is_up: Callable[[bytes], bool],
         wake: Callable[[], None],
     ) -> None:
-        self._context, self._incoming, self._credentials, self._detour = context, incoming, credentials, detour
-        self._hello_for, self._is_up = hello_for, is_up
+        self._context = context
+        self._incoming = incoming
+        self._credentials = credentials
+        self._detour = detour
+        self._hello_for = hello_for
+        self._is_up = is_up
         self.source = SourcePort()
         self.calls = Calls(context.keys, self.source.port, wake)
         self.links: list[DialedLink] = []

@@ -15,9 +15,15 @@ from collections.abc import Iterable
 
 NETWORKS_MAX = 64  # most networks in the filter, which the kernel runs for every connection request
 
-_ATTACH, _DETACH = 26, 27  # SO_ATTACH_FILTER and SO_DETACH_FILTER, which Python has no names for
+# SO_ATTACH_FILTER and SO_DETACH_FILTER, which Python has no names for.
+_ATTACH = 26
+_DETACH = 27
 _IP_HEADER = 0xFFF00000  # SKF_NET_OFF: where the IP header begins
-_BYTE, _WORD, _SHIFT_RIGHT, _IF_EQUAL, _RETURN = 0x30, 0x20, 0x74, 0x15, 0x06
+_BYTE = 0x30
+_WORD = 0x20
+_SHIFT_RIGHT = 0x74
+_IF_EQUAL = 0x15
+_RETURN = 0x06
 _Instruction = tuple[int, int, int, int]  # code, jumps if true and if false, operand
 
 

@@ -53,7 +53,10 @@ _MAGIC = b"gsip"
 _PREFIX = struct.Struct("!4sB")
 _OUR_PREFIX = _PREFIX.pack(_MAGIC, PROTOCOL_VERSION)
 _HELLO = struct.Struct("!8sI32s8sB")  # permit id, expiry, mac, spec hash, length of the address
-_REFUSED, _WELCOMED, _GREETED = b"\x00", b"\x01", b"\x02"  # _GREETED: a welcome that begins with a greeting
+# _GREETED: a welcome that begins with a greeting.
+_REFUSED = b"\x00"
+_WELCOMED = b"\x01"
+_GREETED = b"\x02"
 _UNIQUE_BYTES = 8  # random bytes in a routing id, since a listener ignores a second connection with the same id
 
 # Refusal codes for a permit made with a different key. The swarm key may have changed on either side.
@@ -158,7 +161,8 @@ def permit_key(swarm_key: bytes, permit_id: bytes, expiry: int) -> bytes:
 
 def mint_permit(swarm_key: bytes, *, valid_for_s: float, now: float) -> Permit:
     """Create a permit that expires `valid_for_s` after `now` (Unix time). Any holder of the swarm key can do so."""
-    permit_id, expiry = secrets.token_bytes(8), min(int(now + valid_for_s), 2**32 - 1)
+    permit_id = secrets.token_bytes(8)
+    expiry = min(int(now + valid_for_s), 2**32 - 1)
     return Permit(permit_id, expiry, permit_key(swarm_key, permit_id, expiry))
 
 
@@ -368,7 +372,8 @@ def parse_reply(frame: bytes, peer: bytes) -> Welcome | HelloRefusal:
     if is_refusal:
         return _parse_refusal(frame[6:])
     _check_prefix(frame, REPLY_BYTES_MAX, "BAD_WELCOME")
-    kind, body = frame[_PREFIX.size : _PREFIX.size + 1], frame[_PREFIX.size + 1 :]
+    kind = frame[_PREFIX.size : _PREFIX.size + 1]
+    body = frame[_PREFIX.size + 1 :]
     start = 1 + body[0] if kind == _GREETED and body else 0  # offset of the swarm key
     if kind not in (_WELCOMED, _GREETED) or len(body) < start + KEY_BYTES:
         raise PeerError("BAD_WELCOME", "neither a welcome nor a refusal")

@@ -22,10 +22,13 @@ from gossip.protocol.interface.messages import (
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
 
 # Limits per read, so that a flood of messages or frames cannot keep `poll` from returning.
-MESSAGES_PER_READ_MAX, PARTS_PER_READ_MAX = 256, 4_096
+MESSAGES_PER_READ_MAX = 256
+PARTS_PER_READ_MAX = 4_096
 
 # Plain numbers: arithmetic on pyzmq's enums runs in Python, and takes longer than the call that they are for.
-_POLLIN, _LAST_FRAME, _MORE_FRAMES = int(zmq.POLLIN), int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
+_POLLIN = int(zmq.POLLIN)
+_LAST_FRAME = int(zmq.NOBLOCK)
+_MORE_FRAMES = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 _OPTIONS = {
     # Silence of 3 s ends a link: a partition is noticed within 4 s, instead of never.
@@ -100,10 +103,13 @@ def messages(source: zmq.Socket, *, is_routed: bool = False) -> Iterator[Message
             frame = source.recv(zmq.NOBLOCK, copy=False)
         except zmq.Again:
             return
-        frames, count, wire_bytes = [frame], 1, frame_bytes(len(frame))
+        frames = [frame]
+        count = 1
+        wire_bytes = frame_bytes(len(frame))
         while frame.more:
             frame = source.recv(copy=False)
-            count, wire_bytes = count + 1, wire_bytes + frame_bytes(len(frame))
+            count = count + 1
+            wire_bytes = wire_bytes + frame_bytes(len(frame))
             if len(frames) < 3:
                 frames.append(frame)
         total_frames += count
@@ -129,7 +135,10 @@ class LinkContext:
     def __init__(
         self, keys: KeyPair, greeting: Greeting, ledger: Ledger, kind_of: Callable[[Sequence[bytes]], str]
     ) -> None:
-        self.keys, self.greeting, self.ledger, self._kind_of = keys, greeting, ledger, kind_of
+        self.keys = keys
+        self.greeting = greeting
+        self.ledger = ledger
+        self._kind_of = kind_of
         self.guard = FloodGuard()
         self.poller = zmq.Poller()
         # not shared, since a context has one ZAP address, and `term` ends all of its sockets

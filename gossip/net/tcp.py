@@ -169,7 +169,8 @@ class BacklogGuard:
     def __init__(self, connection: Connection | None, now: float) -> None:
         self.connection = connection
         self._unread = 0.0  # bytes at the last check, less those read since
-        self._last_check_at, self._received = now, 0
+        self._last_check_at = now
+        self._received = 0
         self._next_check_at = now
         close_in_forks(self)
 
@@ -194,7 +195,8 @@ class BacklogGuard:
         received = received_bytes(self.connection)
         heartbeats = 2 * HEARTBEAT_BYTES * (now - self._last_check_at)
         self._unread = max(0.0, self._unread + received - self._received - heartbeats)
-        self._last_check_at, self._received = now, received
+        self._last_check_at = now
+        self._received = received
         if self._unread <= (UNFINISHED_BYTES_MAX if has_hello else CONTROL_BYTES_MAX):
             return False
         cut(self.connection)

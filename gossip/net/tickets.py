@@ -124,11 +124,9 @@ def _parse_seeds(rest: bytes, count: int) -> tuple[tuple[str, bytes], ...]:
     seeds = []
     for _ in range(count):
         length = rest[0] if rest else 0
-        address, key, rest = (
-            rest[1 : 1 + length],
-            rest[1 + length : 1 + length + KEY_BYTES],
-            rest[1 + length + KEY_BYTES :],
-        )
+        address = rest[1 : 1 + length]
+        key = rest[1 + length : 1 + length + KEY_BYTES]
+        rest = rest[1 + length + KEY_BYTES :]
         if len(key) != KEY_BYTES:
             raise NetworkError("this ticket ends in the middle of a member's address; copy it again, whole")
         seeds.append((checked_addresses(address.decode("ascii", errors="replace")), key))

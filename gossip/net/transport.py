@@ -136,7 +136,8 @@ class ZmqTransport:
 
     def use_permit(self, permit: Permit, spec: bytes = b"") -> None:
         """Connect with a ticket's permit from now on. An empty spec asks the swarm for its own."""
-        self._credentials.permit, self._spec = permit, spec
+        self._credentials.permit = permit
+        self._spec = spec
 
     def become_member(self, swarm_key: bytes, spec: bytes) -> None:
         """Start admitting peers, and dial with permits made from the swarm key. `spec` is the canonical experiment."""
@@ -189,7 +190,8 @@ class ZmqTransport:
 
         `self.address` includes it after the next `poll`, which returns AddressChanged, or after `wait_at`.
         """
-        self._mapped_address, self._next_address_check_at = address, -math.inf
+        self._mapped_address = address
+        self._next_address_check_at = -math.inf
         self.wake()
 
     # Methods for the engine
@@ -257,7 +259,8 @@ class ZmqTransport:
         if now >= self._next_address_check_at:
             self._check_addresses(now)
         dropped = [FramesDropped(*source, count) for source, count in self._drops.items()]
-        inputs, self._inputs = self._inputs + dropped, []
+        inputs = self._inputs + dropped
+        self._inputs = []
         self._drops.clear()
         return inputs
 

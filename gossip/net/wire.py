@@ -202,7 +202,8 @@ def _pack_update(update: messages.Update) -> bytes:
 def _values(item: Any) -> list[Any]:
     """Return a dataclass's field values in order, without trailing optional fields that have their defaults."""
     kind = type(item)
-    values, defaults = [getattr(item, name) for name in _FIELDS[kind]], _DEFAULTS[kind]
+    values = [getattr(item, name) for name in _FIELDS[kind]]
+    defaults = _DEFAULTS[kind]
     while len(values) > _REQUIRED_FIELD_COUNTS[kind] and values[-1] == defaults[len(values) - 1]:
         values.pop()
     return values

@@ -47,7 +47,8 @@ def read_audits(folders: Iterable[Path]) -> Audits:
         try:
             for line in path.read_text(encoding="utf-8").splitlines():
                 audit = json.loads(line)
-                key, samples = bytes.fromhex(audit["key"]), int(audit["samples"])
+                key = bytes.fromhex(audit["key"])
+                samples = int(audit["samples"])
                 if audit["verdict"] == "unsound":
                     audits.unsound.add(key)
                 else:

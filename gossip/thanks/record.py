@@ -27,7 +27,8 @@ FORMAT = 1
 PURPOSE = b"gossip thanks key 1"  # the label with which the signing key is derived from the node's key
 # The shortest and the longest interval between two writes. In between, the interval is a quarter of the elapsed time. A
 # node that is killed loses one interval at most, which other members have observed too.
-WRITE_INTERVAL_S_MIN, WRITE_INTERVAL_S_MAX = 5.0, 300.0
+WRITE_INTERVAL_S_MIN = 5.0
+WRITE_INTERVAL_S_MAX = 300.0
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,7 +58,8 @@ class Signer:
             member: The node's public key.
             swarm: The swarm that the signatures are valid for.
         """
-        self.member, self.swarm = member, swarm
+        self.member = member
+        self.swarm = swarm
         self._key = Ed25519PrivateKey.from_private_bytes(secret)
 
     def sign(self, report: Thanks) -> Thanks:
@@ -84,8 +86,10 @@ class RecordWriter:
     """Keeps thanks.json up to date while a node runs."""
 
     def __init__(self, folder: Path, signer: Signer, now: float) -> None:
-        self._path, self._signer = folder / NAME, signer
-        self._began_at, self._write_at = now, now + WRITE_INTERVAL_S_MIN
+        self._path = folder / NAME
+        self._signer = signer
+        self._began_at = now
+        self._write_at = now + WRITE_INTERVAL_S_MIN
         self._restored_reports: dict[bytes, Thanks] = {}  # reports received before this node restarted
         with contextlib.suppress(SpecError):  # a damaged file is replaced
             if previous_record := read_record(self._path):
@@ -100,7 +104,8 @@ class RecordWriter:
 
     def job(self, node: Node) -> Callable[[], None]:
         """Take a snapshot of the reports, and return a job that writes it."""
-        own_report, peer_reports = node.vouching.thanks(), self._restored_reports | node.vouching.heard
+        own_report = node.vouching.thanks()
+        peer_reports = self._restored_reports | node.vouching.heard
         peer_reports.pop(self._signer.member, None)
         latest_reports = list(peer_reports.items())[-HELPERS_MAX:]
         return lambda: self._write(own_report, latest_reports)

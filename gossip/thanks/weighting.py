@@ -48,7 +48,8 @@ def who_helped(
         unsound: The members that failed an audit. Their work and their reports are ignored.
         audited: The number of verified samples of each member that passed an audit.
     """
-    records, audited = list(records), audited or {}
+    records = list(records)
+    audited = audited or {}
     own_keys = {record.key for record in records}
     reports = _latest_reports(records, unsound)
     observed_work = _merge_reports(
@@ -89,7 +90,8 @@ def lower_median(weighted: Iterable[tuple[int, int]]) -> int:
     This is the highest value that more than half of the total weight reaches.
     """
     weighted = sorted(weighted, key=lambda item: -item[1])
-    half, cumulative_weight = sum(weight for weight, _ in weighted) / 2, 0
+    half = sum(weight for weight, _ in weighted) / 2
+    cumulative_weight = 0
     for weight, value in weighted:
         cumulative_weight += weight
         if cumulative_weight > half:

@@ -36,7 +36,8 @@ class Commands:
 
     def __init__(self, folder: Path, forks: ForkServer) -> None:
         self.processes: list[GossipProcess] = []
-        self._folder, self._forks = folder, forks
+        self._folder = folder
+        self._forks = forks
         self.spec = folder / "test.toml"  # an endless experiment whose nodes sleep most of the time
         self.spec.write_text(spec_text(data_shards=4, train_steps_per_s=20, train_warmup=0.0), encoding="utf-8")
 
@@ -48,7 +49,8 @@ class Commands:
         folder = self._folder / host.name
         folder.mkdir(exist_ok=True)
         env = NO_PROXIES | {"XDG_CONFIG_HOME": str(folder), "XDG_STATE_HOME": str(folder)}
-        name, prefix = name or f"{args[0]}{len(self.processes)}", (*host.prefix, *program)
+        name = name or f"{args[0]}{len(self.processes)}"
+        prefix = (*host.prefix, *program)
         self.processes.append(GossipProcess(*args, cwd=folder, name=name, prefix=prefix, forks=self._forks, **env))
         return self.processes[-1]
 

@@ -208,7 +208,8 @@ class Internet:
 
     def _attach(self, role: str, number: int, ip: Collection[int], forwards: bool) -> Host:
         """Create a host with public addresses, and connect it to the core router."""
-        networks, port = _networks(ip, f"11.0.{number}.", f"3000:{number}::"), f"line{number}"
+        networks = _networks(ip, f"11.0.{number}.", f"3000:{number}::")
+        port = f"line{number}"
         host = self._host(role, *_addresses(networks, 2), forwards=forwards)
         _connect_point_to_point(host, self._core, port, networks)
         if self._is_delayed:

@@ -50,7 +50,8 @@ def mapper(machine: Host) -> Iterator[Iterator[str]]:
 @pytest.mark.parametrize("protocol", ["PCP", "NAT-PMP", "UPnP"])
 def test_two_machines_on_one_lan_get_separate_ports(net: Internet, protocol: str) -> None:
     """Both machines ask for port 7700. The first learns of the router's new address when it renews its mapping."""
-    home, caller = net.home("upnp", machines=2, protocols=[protocol.lower()]), net.public_host()
+    home = net.home("upnp", machines=2, protocols=[protocol.lower()])
+    caller = net.public_host()
     for other, version in (("PCP", 2), ("NAT-PMP", 0)):
         if other != protocol:  # reject instead of drop, to avoid waiting for a timeout
             home.router.run("nft", f"insert rule inet router to_router udp dport 5351 @th,64,8 {version} reject")

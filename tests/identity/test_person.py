@@ -16,7 +16,8 @@ from gossip.live.node_folder import NewKeys, NodeOptions
 from gossip.platforms.files import is_private
 from gossip.runs import RunFolder
 
-SWARM_A, SWARM_B = b"swarm--1", b"swarm--2"
+SWARM_A = b"swarm--1"
+SWARM_B = b"swarm--2"
 
 
 @pytest.fixture(autouse=True)

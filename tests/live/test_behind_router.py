@@ -23,7 +23,9 @@ from gossip.net.security import KeyPair
 from gossip.protocol.interface.routes import through
 from gossip.spec.sections import NodeSpec
 
-OUTSIDE, POINT, OTHER_POINT = "198.51.100.7:7700", "meet.example:7701", "other.example:7701"
+OUTSIDE = "198.51.100.7:7700"
+POINT = "meet.example:7701"
+OTHER_POINT = "other.example:7701"
 SEED = f"192.168.1.10:7700,{through(OTHER_POINT)}"
 
 
@@ -53,7 +55,8 @@ class FakeNetwork:
         return self.problem
 
     def mapping(self, port: int, on_change: Callable[[str], None], secret: bytes) -> FakeNetwork:
-        self.on_change, self.secret = on_change, secret
+        self.on_change = on_change
+        self.secret = secret
         self.open_ports.append(port)
         return self
 

@@ -27,7 +27,8 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.interface.wire_events import FramesReceived, LinkDown, LinkUp, WireEvent
 
-SPEC, PEER = b"spechash", b"p" * 32
+SPEC = b"spechash"
+PEER = b"p" * 32
 CONTENT = np.random.default_rng(1).bytes((WINDOW + 2) * PIECE_BYTES + 7)
 TIMEOUTS = Timeouts(window_s=3.0, retry_s=0.3, stalled_s=10.0)
 
@@ -36,8 +37,11 @@ class ScriptedTransport:
     """Answers each request with the events that `answer` returns. Waiting only advances `now`."""
 
     def __init__(self, answer: Callable[[Any], list[WireEvent]]) -> None:
-        self.now, self.requests = 0.0, list[Any]()
-        self._answer, self._events, self._is_up = answer, list[WireEvent](), True
+        self.now = 0.0
+        self.requests = list[Any]()
+        self._answer = answer
+        self._events = list[WireEvent]()
+        self._is_up = True
 
     def dial(self, peer: bytes, address: str) -> None:
         self._events.append(LinkUp(peer, True, address))
@@ -50,7 +54,8 @@ class ScriptedTransport:
         self._events += self._answer(self.requests[-1])
 
     def poll(self, timeout_s: float) -> list[WireEvent]:
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         self.now += 0.001 if events else timeout_s + 0.001
         self._is_up &= not any(isinstance(event, LinkDown) for event in events)
         return events
@@ -134,7 +139,8 @@ def test_a_lost_link_ends_the_download_at_once(download: Any) -> None:
 
 def test_model_download_tolerates_frames_of_later_version() -> None:
     """An event that could not be read must not count as the member's failure."""
-    fours, zeros = (np.float32([4.0]), np.full(256, 127, np.int8)), (np.float32([0.0]), np.zeros(256, np.int8))
+    fours = (np.float32([4.0]), np.full(256, 127, np.int8))
+    zeros = (np.float32([0.0]), np.zeros(256, np.int8))
     body = encode_fragment(Fragment(0, np.zeros(1, np.uint8), *fours, *zeros)).body
 
     def answer(request: Any) -> list[WireEvent]:

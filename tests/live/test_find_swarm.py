@@ -58,10 +58,8 @@ def test_local_nodes_are_listed_first(experiment: Experiment) -> None:
     write_node_file(run.path / "nodes" / "n1", 1, 0, 3)
     swarm = find_swarm("small")
     assert swarm.permit is not None
-    local_addresses, peer_addresses = (
-        ["127.0.0.1:0", "127.0.0.1:1"],
-        ["10.0.0.1:2,[fd00::1]:2", "10.0.0.1:3,[fd00::1]:3"],
-    )
+    local_addresses = ["127.0.0.1:0", "127.0.0.1:1"]
+    peer_addresses = ["10.0.0.1:2,[fd00::1]:2", "10.0.0.1:3,[fd00::1]:3"]
     assert [addresses for addresses, _ in swarm.endpoints] == local_addresses + peer_addresses
 
 

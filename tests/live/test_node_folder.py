@@ -40,7 +40,8 @@ def write_node_files(run: RunFolder, keys: KeyPair) -> None:
 
 def test_changed_shard_is_rejected_on_restart(tmp_path: Path) -> None:
     """This also holds for a shard derived from the node's key. Storing the rejected shard would break later starts."""
-    run, keys = RunFolder.create(EXPERIMENT, tmp_path / "run"), KeyPair.new()
+    run = RunFolder.create(EXPERIMENT, tmp_path / "run")
+    keys = KeyPair.new()
     write_node_files(run, keys)
     node_folder = find_home(NodeOptions(run_dir=run.path), EXPERIMENT)
     assert node_folder.past is not None
@@ -55,7 +56,8 @@ def test_run_saved_without_scaling_key_still_resumes(tmp_path: Path) -> None:
     """Shipped experiments have gained `train.scaling`. For a run that stored the key, a new value is a real change."""
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     write_node_files(run, KeyPair.new())
-    scaled_experiment, spec_path = load("two-machines", {"train.scaling": "members"}), run.path / "spec.toml"
+    scaled_experiment = load("two-machines", {"train.scaling": "members"})
+    spec_path = run.path / "spec.toml"
     with pytest.raises(SpecError, match="holds a run of experiment"):
         find_home(NodeOptions(run_dir=run.path), scaled_experiment)
     spec_path.write_text(spec_path.read_text().replace('scaling = "none"\n', ""))
@@ -66,7 +68,8 @@ def test_run_saved_without_scaling_key_still_resumes(tmp_path: Path) -> None:
 
 def test_node_section_can_change_between_restarts(tmp_path: Path) -> None:
     """Command-line options of the first start persist, but values from the experiment file are read again."""
-    run, keys = RunFolder.create(EXPERIMENT, tmp_path / "run"), KeyPair.new()
+    run = RunFolder.create(EXPERIMENT, tmp_path / "run")
+    keys = KeyPair.new()
     write_node_files(run, keys)
     first = EXPERIMENT.on_this_machine(listen="tcp://127.0.0.1:7001", advertise="a.example:1", upload="1 mbit/s")
     options = NodeOptions(upload="2 mbit/s")
@@ -84,7 +87,8 @@ def test_node_section_can_change_between_restarts(tmp_path: Path) -> None:
 
 def test_restarted_joiner_reuses_its_port(tmp_path: Path) -> None:
     """A joiner picks a free port, since [node] applies to the first node, and peers expect it there after a restart."""
-    run, keys = RunFolder.create(EXPERIMENT, tmp_path / "run"), KeyPair.new()
+    run = RunFolder.create(EXPERIMENT, tmp_path / "run")
+    keys = KeyPair.new()
     write_node_files(run, keys)
     machine = machine_of(NodeOptions(ticket="T"), EXPERIMENT, joins=True)
     assert machine.endpoint == ANYWHERE
@@ -105,11 +109,9 @@ def test_wildcard_listen_address_includes_ipv6(listen: str, endpoint: str) -> No
 
 def test_new_ticket_overrides_stored_member_address(tmp_path: Path) -> None:
     """A cluster's nodes may all restart on other machines, which makes their stored addresses useless."""
-    run, keys, other = (
-        RunFolder.create(EXPERIMENT, tmp_path / "run"),
-        KeyPair.new(),
-        Endpoint("10.0.0.1:7700", "0b" * 32),
-    )
+    run = RunFolder.create(EXPERIMENT, tmp_path / "run")
+    keys = KeyPair.new()
+    other = Endpoint("10.0.0.1:7700", "0b" * 32)
     write_node_files(run, keys)
     file = read_swarm_file(run.path)
     assert file is not None

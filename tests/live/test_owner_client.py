@@ -18,7 +18,8 @@ from gossip.runs.checkpoint import FORMAT
 from gossip.spec import load
 
 N0, N1, N2, GONE = (digits * 8 for digits in ("a0a0b0b0", "a1a1b1b1", "a1a1c2c2", "deadbeef"))
-LIVING, KNOWN = [N0, N1, N2], [N0, N1, N2, GONE]
+LIVING = [N0, N1, N2]
+KNOWN = [N0, N1, N2, GONE]
 NAMES = {N0[:8]: "n0", N1[:8]: "n1", GONE[:8]: "n1"}
 KEY_HINT = ". For a name that gossip thanks shows, give the key beside it"
 
@@ -60,7 +61,8 @@ def test_error_truncates_long_member_list() -> None:
 
 def test_listed_rollback_time_selects_its_checkpoint(tmp_path: Path) -> None:
     """Rounding down would select the previous checkpoint, which may be hours older. A rollback cannot be undone."""
-    run, now = RunFolder.create(load("mnist-mlp"), tmp_path / "run"), time.mktime((2026, 1, 5, 12, 0, 0, 0, 0, -1))
+    run = RunFolder.create(load("mnist-mlp"), tmp_path / "run")
+    now = time.mktime((2026, 1, 5, 12, 0, 0, 0, 0, -1))
     run.checkpoints.folder.mkdir(exist_ok=True)
     for step, ago_s in ((1, 600.5), (2, 60.5)):
         head = json.dumps({"__metadata__": {"format": FORMAT, "notes": json.dumps({"saved_at": now - ago_s})}}).encode()

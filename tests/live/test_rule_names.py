@@ -39,7 +39,8 @@ def swarm(rule: Rule | None) -> Iterator[Ticket]:
 
     with node(rule) as first:
         first.enter(spec.load("mnist-mlp"), None)
-        stop, thread = threading.Event(), threading.Thread(target=serve)
+        stop = threading.Event()
+        thread = threading.Thread(target=serve)
         thread.start()
         try:
             yield first.entry.ticket([(first.transport.address, first.transport.key)])

@@ -31,7 +31,8 @@ from gossip.runs import RunFolder
 from gossip.spec import Experiment, load
 from gossip.ui.status_table import StatusTable, headlines
 
-A, B = b"a" * 32, b"b" * 32
+A = b"a" * 32
+B = b"b" * 32
 T = 1_700_000_000.0  # unix seconds
 
 

@@ -67,7 +67,8 @@ def is_small(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_evaluation_reports_its_duration() -> None:
     """The protocol uses the duration to schedule evaluations."""
-    loop, start_time = FakeMainLoop(make_trainer()), time.perf_counter()
+    loop = FakeMainLoop(make_trainer())
+    start_time = time.perf_counter()
     loop.workers.submit(ev.Evaluate(full=False))
     assert 0 < loop.wait_for(ev.Evaluated).seconds <= time.perf_counter() - start_time
     loop.workers.close()
@@ -105,7 +106,8 @@ def test_steps_are_reported_until_stop() -> None:
 def test_trainer_thread_flushes_denormals() -> None:
     """The momentum of dead units decays into denormals. With all parameters 0, the first layer's gradient is 0."""
     trainer = make_trainer()
-    trainer.x[:], trainer.optimizer.arrays["momentum"][:] = 0, 1e-40
+    trainer.x[:] = 0
+    trainer.optimizer.arrays["momentum"][:] = 1e-40
     loop = FakeMainLoop(trainer)
     loop.workers.submit(ev.StartTraining(0))
     loop.wait_for(ev.StepsDone)
@@ -136,7 +138,8 @@ def test_only_large_model_exchanges_use_codec_thread(is_small: bool) -> None:
     distance = np.linalg.norm(initiator.x - responder.x)
     initiator_loop, responder_loop = FakeMainLoop(initiator), FakeMainLoop(responder)
     initiator_loop.workers.submit(ev.PickBlocks(7, 1.0, False))
-    offer, header = initiator_loop.wait_for(ev.OfferReady).body, Header(PayloadKind.OFFER, 0, 7, 5)
+    offer = initiator_loop.wait_for(ev.OfferReady).body
+    header = Header(PayloadKind.OFFER, 0, 7, 5)
     responder_loop.workers.submit(ev.Respond(PEER, header, offer[:-1]))
     assert responder_loop.wait_for(ev.PayloadUnreadable).code == "DECODE_FAILED"
     responder_loop.workers.submit(ev.Respond(PEER, header, offer))
@@ -155,7 +158,8 @@ def test_results_are_batched_into_one_wake_before_long_job(monkeypatch: pytest.M
     """A wake-up costs about as much as a small exchange. But results must not wait for an evaluation to finish."""
     trainer = make_trainer()
     loop = FakeMainLoop(trainer)
-    evaluation_gate, evaluate = threading.Semaphore(0), trainer.evaluate
+    evaluation_gate = threading.Semaphore(0)
+    evaluate = trainer.evaluate
 
     def long_evaluation(*, full: bool) -> Any:
         evaluation_gate.acquire(timeout=2 * TIMEOUT_S)

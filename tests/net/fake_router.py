@@ -40,7 +40,8 @@ class FakeRouter:
         self.may_answer_http = threading.Event()
         self.may_answer_http.set()
         self.control_url = "/control"
-        self._pcp, self._ssdp = udp_socket(), udp_socket()
+        self._pcp = udp_socket()
+        self._ssdp = udp_socket()
         self._http = HTTPServer((HOST, 0), _Handler)
         self._http.router = self
         self.location = f"http://{HOST}:{self._http.server_port}/root.xml"

@@ -35,7 +35,8 @@ def interface_bytes(interface: str) -> dict[str, int]:
 
 
 def main(role: str, ip: str, interface: str, traffic_s: float) -> None:
-    ledger, rng = Ledger(), random.Random(role)
+    ledger = Ledger()
+    rng = random.Random(role)
     node = ZmqTransport(KEYS[role], ledger)
     node.become_member(SWARM_KEY, SPEC)
     if role == "listen":
@@ -47,7 +48,8 @@ def main(role: str, ip: str, interface: str, traffic_s: float) -> None:
     link_events = []
     while not link_events:
         link_events = [event for event in node.poll(1.0) if isinstance(event, LinkUp)]
-    peer, start_time = link_events[0].peer, time.perf_counter()
+    peer = link_events[0].peer
+    start_time = time.perf_counter()
     while (elapsed := time.perf_counter() - start_time) < RUN_S:
         node.poll(0.01)
         if elapsed < traffic_s:

@@ -10,7 +10,8 @@ from gossip.protocol.interface.messages import PayloadKind
 from gossip.protocol.interface.routes import through
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, LinkUp, WireEvent
 
-PEER, POINT = b"p" * 32, through("meet.example:7701")
+PEER = b"p" * 32
+POINT = through("meet.example:7701")
 ADDRESSES = f"192.168.1.10:7700,10.0.0.2:7700,{POINT}"
 
 

@@ -108,7 +108,8 @@ def test_wildcard_listener_advertises_dialable_addresses(make_node: MakeNode) ->
 
 def test_advertise_none_sends_empty_address(make_node: MakeNode) -> None:
     """The node only dials out, so its peers must not get an address to dial back."""
-    member, outbound = make_node(), ZmqTransport(KeyPair.new(), Ledger(), advertise="none")
+    member = make_node()
+    outbound = ZmqTransport(KeyPair.new(), Ledger(), advertise="none")
     outbound.listen("tcp://127.0.0.1:0")
     assert outbound.address == ""
     outbound.become_member(SWARM_KEY, SPEC)

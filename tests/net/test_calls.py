@@ -59,7 +59,8 @@ def route_punches_to_proxy(monkeypatch: pytest.MonkeyPatch, proxy: PunchProxy, s
 
 
 def test_relayed_link_carries_messages_and_closes(make_node: MakeNode, point: MeetingPoint) -> None:
-    a, b = make_node(listens=False), registered_node(make_node, point)
+    a = make_node(listens=False)
+    b = registered_node(make_node, point)
     call(a, b)
     assert [(event.route, event.seen) for event in a.events_of_type(LinkUp) + b.events_of_type(LinkUp)] == [
         (Route.RELAYED, "")
@@ -81,7 +82,8 @@ def test_punched_link_survives_meeting_point_shutdown(make_node: MakeNode, monke
     route_punches_to_proxy(monkeypatch, proxy, TIMEOUT_S)
     try:
         with MeetingPoint(0, host="127.0.0.1") as point:
-            a, b = make_node(), registered_node(make_node, point)
+            a = make_node()
+            b = registered_node(make_node, point)
             call(a, b)
         poll_until(lambda: b.meeting_problem(0), a, b)
         a.send(b.key, [b"hello"], "membership")
@@ -98,7 +100,8 @@ def test_dial_and_probe_fall_back_to_relay_after_failed_punch(
 ) -> None:
     closed_proxy = PunchProxy()
     route_punches_to_proxy(monkeypatch, closed_proxy, 0.05)
-    a, b = make_node(), registered_node(make_node, point)
+    a = make_node()
+    b = registered_node(make_node, point)
     a.try_address(b.key, b.address)
     poll_until(lambda: a.events, a, b)
     assert a.events == [AddressTried(b.key, b.address, "")] and not b.events_of_type(LinkUp)
@@ -108,7 +111,8 @@ def test_dial_and_probe_fall_back_to_relay_after_failed_punch(
 
 
 def test_newcomer_joins_with_ticket_listing_only_a_meeting_point(make_node: MakeNode, point: MeetingPoint) -> None:
-    member, newcomer = registered_node(make_node, point), make_node(is_member=False)
+    member = registered_node(make_node, point)
+    newcomer = make_node(is_member=False)
     with running(member):
         assert join_swarm(newcomer, mint_ticket(member), TIMEOUT_S).seed == member.key
 
@@ -126,11 +130,13 @@ def test_relayed_flood_is_charged_to_caller_address(
             self, point_address, dataclasses.replace(event, address="192.0.2.7:9")
         ),
     )
-    a, b = make_node(), registered_node(make_node, point)
+    a = make_node()
+    b = registered_node(make_node, point)
     call(a, b)
     b.on_useless(a.key, "TOO_LARGE", 10**9)
     poll_until(lambda: a.events_of_type(LinkDown), a, b)
-    guard, now = b._context.guard, b._clock()
+    guard = b._context.guard
+    now = b._clock()
     assert not guard.allows_link("192.0.2.7", now) and guard.allows_link("127.0.0.1", now)
 
 
@@ -155,7 +161,8 @@ def test_a_banned_key_gets_no_relayed_link(
     make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
-    a, b = make_node(), registered_node(make_node, point)
+    a = make_node()
+    b = registered_node(make_node, point)
     b.ban(a.key)
     assert "relay" in dial_until_refused(a, b.key, b.address, b).reason and not b.events_of_type(LinkUp)
 
@@ -183,7 +190,8 @@ def test_session_limit_evicts_idle_sessions(
     make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calls, "SESSIONS_MAX", 1)
-    a, b = make_node(), registered_node(make_node, point)
+    a = make_node()
+    b = registered_node(make_node, point)
     a.dial(b"p" * 32, through(closed_address()))
     a.dial(b.key, b.address)
     poll_until(lambda: len(a.events) == 2, a)

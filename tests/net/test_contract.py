@@ -47,8 +47,10 @@ class Backend(abc.ABC):
 class LiveHost(Host):
     def __init__(self) -> None:
         self.transport = LoopbackNode()
-        self.key, self.address = self.transport.key, self.transport.address
-        self.ledger, self.events = self.transport.ledger, self.transport.events
+        self.key = self.transport.key
+        self.address = self.transport.address
+        self.ledger = self.transport.ledger
+        self.events = self.transport.events
 
     def crash(self) -> None:
         self.transport.close()
@@ -73,8 +75,10 @@ class Loopback(Backend):
 
 class SimHost(Host):
     def __init__(self, network: Network, number: int) -> None:
-        self.key, self.address = bytes([number]) * 32, f"host{number}:1"
-        self.ledger, self.events = Ledger(), []
+        self.key = bytes([number]) * 32
+        self.address = f"host{number}:1"
+        self.ledger = Ledger()
+        self.events = []
         self.transport = network.attach(self.key, self.address, self.ledger, self.events.append)
         self._network = network
 

@@ -17,7 +17,9 @@ from gossip.net.ledger import message_bytes
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, HEADER_BYTES_MAX, QUEUE_MESSAGES
 from gossip.protocol.interface.wire_events import LinkDown, LinkRefused, PeerCutOff
 
-PEER, OTHER, HOST = b"p" * 32, b"o" * 32, "192.0.2.1"
+PEER = b"p" * 32
+OTHER = b"o" * 32
+HOST = "192.0.2.1"
 
 
 def seconds_until_blocked(
@@ -55,14 +57,17 @@ def test_peer_with_other_version_is_not_blocked() -> None:
 
 
 def test_messages_in_flight_at_hang_up_are_not_a_flood() -> None:
-    guard, size = FloodGuard(), message_bytes([bytes(HEADER_BYTES_MAX), bytes(BODY_BYTES_MAX)])
+    guard = FloodGuard()
+    size = message_bytes([bytes(HEADER_BYTES_MAX), bytes(BODY_BYTES_MAX)])
     for _ in range(QUEUE_MESSAGES):
         guard.on_useless(PEER, "NOT_ADMITTED", size, 2)
     assert not guard.peers_to_cut_off(0.0)
 
 
 def test_block_duration_doubles_per_key() -> None:
-    guard, now, block_durations = FloodGuard(), 0.0, []
+    guard = FloodGuard()
+    now = 0.0
+    block_durations = []
     for _ in range(8):
         guard.on_backlog_overflow(PEER)
         (verdict,) = guard.peers_to_cut_off(now)
@@ -106,21 +111,25 @@ def test_key_that_reconnects_rapidly_is_blocked() -> None:
 
 def test_address_limit_applies_across_keys() -> None:
     """After a burst, links are accepted at the refill rate. Other addresses are not affected."""
-    guard, accepted = FloodGuard(), 0
+    guard = FloodGuard()
+    accepted = 0
     for number in range(60_000):
         now = number / 1_000
         if guard.allows_link(HOST, now):
             assert guard.may_enter(number.to_bytes(32, "big"), HOST, now)
             accepted += 1
         assert not guard.peers_to_cut_off(now)
-    burst, per_s = flooding.ADDRESS_S_MAX / flooding.LINK_S, flooding.ADDRESS_REFILL_RATE / flooding.LINK_S
+    burst = flooding.ADDRESS_S_MAX / flooding.LINK_S
+    per_s = flooding.ADDRESS_REFILL_RATE / flooding.LINK_S
     assert accepted <= burst + 60 * per_s + 2
     assert guard.allows_link("192.0.2.2", 60.0)
 
 
 def test_many_nodes_behind_one_address_join_despite_refused_offers() -> None:
     """500 nodes start at once and retry every 3 s. Each second, the busy node refuses 30 exchange offers."""
-    guard, waiting, now = FloodGuard(), 500, 0.0
+    guard = FloodGuard()
+    waiting = 500
+    now = 0.0
     keys = [bytes([number]) * 32 for number in range(30)]
     assert all(guard.may_enter(key, HOST, now) for key in keys)
     while waiting and now < 180.0:
@@ -195,7 +204,8 @@ def test_blocked_address_keeps_existing_links(make_node: MakeNode, monkeypatch: 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_packet_filter_drops_only_new_connections(host: str) -> None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    local_network, other_networks = rate_limit_network(host), ["192.0.2.1", "2001:db8::/64"]
+    local_network = rate_limit_network(host)
+    other_networks = ["192.0.2.1", "2001:db8::/64"]
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.create_server((host, 0), family=family))
 

@@ -62,7 +62,9 @@ def test_swarm_can_start_with_preshared_key(make_node: MakeNode) -> None:
 
 
 def test_join_needs_only_one_live_seed(make_node: MakeNode) -> None:
-    member, dead_seed, newcomer = make_node(), LoopbackNode(), make_node(is_member=False)
+    member = make_node()
+    dead_seed = LoopbackNode()
+    newcomer = make_node(is_member=False)
     dead_seed.close()
     with running(member):
         assert join_swarm(newcomer, mint_ticket(dead_seed, member)).seed == member.key
@@ -128,7 +130,8 @@ def join_after_refusal(
     newcomer: LoopbackNode, ticket: Ticket, seed: LoopbackNode, on_first_refusal: Callable
 ) -> Welcome:
     """Join while polling `seed`, and call `on_first_refusal` after the first refused dial."""
-    poll, was_refused = newcomer.poll, False
+    poll = newcomer.poll
+    was_refused = False
 
     def poll_both(timeout_s: float) -> list[WireEvent]:
         nonlocal was_refused
@@ -148,7 +151,8 @@ def join_after_refusal(
 
 def test_join_retries_seed_that_is_starting(make_node: MakeNode) -> None:
     """After a power cut, the joining machine may boot before the seed does."""
-    placeholder, keys = LoopbackNode(), KeyPair.new()
+    placeholder = LoopbackNode()
+    keys = KeyPair.new()
     placeholder.close()
     seed = make_node(keys=keys, listens=False)
     ticket = mint(SWARM_KEY, [(placeholder.address, keys.public)], 60, now=time.time())
@@ -165,7 +169,9 @@ def test_join_retries_seed_that_is_still_joining(make_node: MakeNode) -> None:
 
 def test_join_stops_at_first_permanent_refusal(make_node: MakeNode) -> None:
     """An invalid ticket stays invalid, so there is no point in waiting for the other, dead seed."""
-    member, dead_seed, newcomer = make_node(), LoopbackNode(), make_node(is_member=False)
+    member = make_node()
+    dead_seed = LoopbackNode()
+    newcomer = make_node(is_member=False)
     dead_seed.close()
     start_time = time.perf_counter()
     with running(member), pytest.raises(NetworkError, match=r"BAD_TICKET.*UNREACHABLE"):
@@ -191,7 +197,8 @@ def test_join_with_backbone_adopts_swarm_features(
     def make_experiment(backbone: str, sample: int = 20) -> Experiment:
         return from_table({"data": {"sample": sample}, "model": {"preset": "mlp", "backbone": backbone}})
 
-    first, key = make_node(is_member=False), bytes(range(32))
+    first = make_node(is_member=False)
+    key = bytes(range(32))
     swarm_experiment = enter(first, with_features(make_experiment("tiny")), None, swarm_key=key).experiment
     ticket = mint(key, [(first.address, first.key)], now=time.time())
     with running(first):

@@ -49,7 +49,8 @@ def veth_namespaces() -> Iterator[dict[str, str]]:
 
 def start(role: str, name: str, traffic_s: float) -> subprocess.Popen[str]:
     here = Path(__file__).parent
-    prefix, script = ["ip", "netns", "exec", name], str(here / "namespace_peer.py")
+    prefix = ["ip", "netns", "exec", name]
+    script = str(here / "namespace_peer.py")
     process = subprocess.Popen(
         [*prefix, sys.executable, script, role, IP["listen"], name, str(traffic_s)],
         stdin=subprocess.PIPE,

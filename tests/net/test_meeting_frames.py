@@ -40,7 +40,8 @@ def corrupt(data: bytes, rng: random.Random) -> bytes:
 
 def parse(parts: list[bytes]) -> tuple[list[frames.Frame], str]:
     """Feed `parts` to a parser. Return the frames, and the error code that ended the stream or ""."""
-    parser, parsed_frames = frames.Parser(), list[frames.Frame]()
+    parser = frames.Parser()
+    parsed_frames = list[frames.Frame]()
     try:
         for part in parts:
             parsed_frames.extend(parser.feed(part))
@@ -77,7 +78,8 @@ def test_opening_reader_extracts_token_or_raises() -> None:
     codes = set()
     for seed in range(CASES):
         rng = random.Random(seed)
-        token, signature = rng.randbytes(frames.TOKEN_BYTES), b"\xff" + rng.randbytes(9)
+        token = rng.randbytes(frames.TOKEN_BYTES)
+        signature = b"\xff" + rng.randbytes(9)
         data = b"".join(rng.sample([relay_opening(token.hex()), signature], 2))
         reader = OpeningReader()
         assert (b"".join(map(reader.feed, split_randomly(data, rng))), reader.buffered) == (token, signature), seed

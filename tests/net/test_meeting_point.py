@@ -128,7 +128,8 @@ class Harness:
         return raw_connection
 
     def relay_offers(self) -> tuple[RelayWanted, RelayWanted]:
-        callee, caller = self.registered_node(), self.node()
+        callee = self.registered_node()
+        caller = self.node()
         caller.session.call(callee.keys.public)
         callee.next(Introduced)
         caller.session.ask_for_relay(caller.next(Introduced).token)
@@ -162,7 +163,8 @@ def test_call_gives_each_end_the_other_address(harness: Harness) -> None:
         callee, caller = harness.node(registers=True, source_port=port), harness.node()
         assert callee.next(Registered).seen == f"127.0.0.1:{port}"
     caller.session.call(callee.keys.public)
-    caller_event, callee_event = caller.next(Introduced), callee.next(Introduced)
+    caller_event = caller.next(Introduced)
+    callee_event = callee.next(Introduced)
     assert (caller_event.peer, caller_event.address, caller_event.is_caller) == (
         callee.keys.public,
         f"127.0.0.1:{port}",
@@ -180,9 +182,12 @@ def test_session_falls_back_when_source_port_is_taken(harness: Harness) -> None:
 
 
 def test_libzmq_links_through_the_relay_with_curve(harness: Harness) -> None:
-    point, contexts = harness.open(), [harness.stack.enter_context(link_context()) for _ in range(2)]
-    dealer, router = contexts[0].open(zmq.DEALER), contexts[1].open(zmq.ROUTER)
-    dealer[0].curve_serverkey, router[0].curve_server = contexts[1].keys.public, True
+    point = harness.open()
+    contexts = [harness.stack.enter_context(link_context()) for _ in range(2)]
+    dealer = contexts[0].open(zmq.DEALER)
+    router = contexts[1].open(zmq.ROUTER)
+    dealer[0].curve_serverkey = contexts[1].keys.public
+    router[0].curve_server = True
     for context, (end, monitor), offer in zip(contexts, (dealer, router), harness.relay_offers(), strict=True):
         harness.stack.callback(context.close, end, monitor, 0)
         end.rcvtimeo = int(TIMEOUT_S * 1000)
@@ -207,7 +212,8 @@ def test_different_ip_versions_are_relayed_at_once(harness: Harness) -> None:
     except OSError:
         pytest.skip("needs ::1")
     harness.open(host="")
-    callee, caller = harness.registered_node(host="[::1]"), harness.node()
+    callee = harness.registered_node(host="[::1]")
+    caller = harness.node()
     caller.session.call(callee.keys.public)
     for node, host in ((caller, "127.0.0.1"), (callee, "[::1]")):
         introduced = node.next(Introduced)
@@ -244,7 +250,9 @@ def test_session_registers_again_after_point_restart(harness: Harness, monkeypat
 
 
 def test_a_restarted_node_replaces_its_registration(harness: Harness) -> None:
-    point, keys, old = harness.open(), KeyPair.new(), harness.raw_connection()
+    point = harness.open()
+    keys = KeyPair.new()
+    old = harness.raw_connection()
     old.send(frames.Register(keys.public, prove(keys.secret, old.greet())))
     old.next(frames.Accepted)
     new = harness.registered_node(keys=keys)
@@ -255,7 +263,8 @@ def test_a_restarted_node_replaces_its_registration(harness: Harness) -> None:
 
 
 def test_registration_requires_fresh_proof(harness: Harness) -> None:
-    point, keys = harness.open(), KeyPair.new()
+    point = harness.open()
+    keys = KeyPair.new()
     owner, replayer, forger, zero_key_client = (harness.raw_connection() for _ in range(4))
     recorded = frames.Register(keys.public, prove(keys.secret, owner.greet()))
     owner.send(recorded)
@@ -287,7 +296,8 @@ def test_registration_requires_fresh_proof(harness: Harness) -> None:
     ids=["http", "version", "no hello", "a point's frame", "long", "no token", "early data", "unknown token", "flood"],
 )
 def test_bad_input_is_counted_and_ends_its_connection_only(harness: Harness, sent: bytes, counter: str) -> None:
-    point, raw_connection = harness.open(frames_by_connection=Rate(1e-3, 100)), harness.raw_connection()
+    point = harness.open(frames_by_connection=Rate(1e-3, 100))
+    raw_connection = harness.raw_connection()
     raw_connection.socket.sendall(sent)
     raw_connection.read_until_closed()
     assert getattr(point.counters(), counter) == 1
@@ -333,7 +343,8 @@ def test_silent_connections_and_unused_tokens_expire(harness: Harness, monkeypat
 @pytest.mark.parametrize("limit", ["connections_max", "connections_by_address_max"])
 def test_connections_beyond_a_limit_are_refused_until_one_ends(harness: Harness, limit: str) -> None:
     limits: dict[str, Any] = {limit: 1}
-    point, first = harness.open(**limits), harness.raw_connection()
+    point = harness.open(**limits)
+    first = harness.raw_connection()
     first.greet()
     assert (harness.raw_connection().read_until_closed(), point.counters().over_limit) == (b"", 1)
     first.socket.close()
@@ -349,7 +360,8 @@ def test_connections_beyond_a_limit_are_refused_until_one_ends(harness: Harness,
 )
 def test_calls_beyond_a_limit_are_refused(harness: Harness, limit: dict[str, Any]) -> None:
     point = harness.open(**limit)
-    callee, caller = harness.registered_node(), harness.node()
+    callee = harness.registered_node()
+    caller = harness.node()
     for _ in range(3):
         caller.session.call(callee.keys.public)
     caller.next(Introduced)
@@ -388,7 +400,8 @@ def test_relays_close_when_daily_budget_is_exhausted(harness: Harness) -> None:
     assert len(receiver.read(1_000)) == 1_000
     sender.socket.sendall(b"more")
     assert receiver.read_until_closed() == b""
-    callee, caller = harness.registered_node(), harness.node()
+    callee = harness.registered_node()
+    caller = harness.node()
     caller.session.call(callee.keys.public)
     caller.session.ask_for_relay(caller.next(Introduced).token)
     assert caller.next(CallFailed).code == "NO_RELAY"

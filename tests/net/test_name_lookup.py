@@ -68,7 +68,9 @@ def test_slow_lookup_does_not_block_other_links(
 ) -> None:
     """A lookup inside libzmq would stop the heartbeats of every link, so one slow name could split a swarm."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)
-    a, b, slow_peer = make_node(), make_node(), KeyPair.new().public
+    a = make_node()
+    b = make_node()
+    slow_peer = KeyPair.new().public
     a.dial(slow_peer, f"slow.example:{closed_port()}")
     connect(a, b)
     assert b.send(a.key, [b"still here"], "membership")

@@ -35,7 +35,8 @@ class Home:
     def __init__(self, stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
         self.router = stack.enter_context(contextlib.closing(FakeRouter()))
         self.changes: queue.Queue[str] = queue.Queue()
-        self._stack, self._monkeypatch = stack, monkeypatch
+        self._stack = stack
+        self._monkeypatch = monkeypatch
 
     def enable_protocols(self, *protocols: str) -> None:
         """Enable these protocols at the router, and give their clients a long timeout.
@@ -138,7 +139,8 @@ def test_a_restarted_router_is_asked_again_and_its_new_address_reported(home: Ho
 
 def test_a_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """The router keeps forwarding after a failed renewal."""
-    now_s, attempts = [0.0], []
+    now_s = [0.0]
+    attempts = []
     monkeypatch.setattr(mapping, "time", type("Clock", (), {"perf_counter": lambda: now_s[0]}))
     home.enable_protocols("PCP")
     home.open()
@@ -168,7 +170,8 @@ def test_mapping_follows_gateway_change(home: Home) -> None:
 def test_older_upnp_routers_keep_the_same_port(home: Home, timed_lease_error: int, renews_in_place: bool) -> None:
     """A mapping left by an earlier run is reused, so that permanent mappings do not pile up."""
     home.enable_protocols("UPnP")
-    home.router.timed_lease_error, home.router.renews_in_place = timed_lease_error, renews_in_place
+    home.router.timed_lease_error = timed_lease_error
+    home.router.renews_in_place = renews_in_place
     home.router.table[7700] = (HOST, 7700, "gossip", 0)
     assert home.open() == "11.0.0.2:7700"
     home.wait_for_renewal()
@@ -290,7 +293,8 @@ def test_corrupt_answers_raise_only_mapping_error(home: Home) -> None:
         damaged[rng.randrange(len(answer))] = rng.choice([0, 1, 255])
         return bytes(damaged[: rng.choice([len(answer), rng.randrange(len(answer))])])
 
-    home.router.protocols, home.router.alter = {"PCP", "NAT-PMP"}, damage
+    home.router.protocols = {"PCP", "NAT-PMP"}
+    home.router.alter = damage
     args = (home.router.gateway, 7700, 0.004)
     for client in [PcpClient(*args, nonce=bytes(12)), NatPmpClient(*args)] * 50:
         with contextlib.suppress(MappingError):

@@ -65,7 +65,8 @@ def test_punch_retries_until_non_listening_nodes_are_linked(make_node: MakeNode,
     proxy.open()
     poll_until(lambda: a.is_up(b.key) and b.is_up(a.key), a, b)
 
-    (dialer_event,), (acceptor_event,) = a.events_of_type(LinkUp), b.events_of_type(LinkUp)
+    (dialer_event,) = a.events_of_type(LinkUp)
+    (acceptor_event,) = b.events_of_type(LinkUp)
     assert (dialer_event.dialed, dialer_event.route, dialer_event.seen) == (True, Route.PUNCHED, proxy.addresses[0])
     assert (acceptor_event.dialed, acceptor_event.route, acceptor_event.seen) == (
         False,
@@ -84,7 +85,8 @@ def test_punch_retries_until_non_listening_nodes_are_linked(make_node: MakeNode,
 def test_the_last_message_before_a_hang_up_arrives(make_node: MakeNode, proxy: PunchProxy, leaver_index: int) -> None:
     nodes = make_node(), make_node()
     punch(*nodes, proxy)
-    leaver, peer = nodes[leaver_index], nodes[1 - leaver_index]
+    leaver = nodes[leaver_index]
+    peer = nodes[1 - leaver_index]
     leaver.send(peer.key, [b"bye"], "membership")
     leaver.hang_up(peer.key)
     poll_until(lambda: peer.events_of_type(LinkDown) and all(map(is_idle, nodes)), *nodes)

@@ -32,7 +32,10 @@ from gossip.platforms.files import is_private
 from gossip.protocol.interface.messages import ADDRESS_CHARS_MAX
 from gossip.spec import without_owner
 
-SWARM_KEY, DIALER, LISTENER, OTHER = b"s" * 32, b"d" * 32, b"l" * 32, b"o" * 32
+SWARM_KEY = b"s" * 32
+DIALER = b"d" * 32
+LISTENER = b"l" * 32
+OTHER = b"o" * 32
 SPEC = b'{"name":"test"}'
 NOW = 1_700_000_000.0
 

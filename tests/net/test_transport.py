@@ -104,7 +104,8 @@ def test_last_messages_arrive_before_the_hang_up(make_node: MakeNode) -> None:
 
 def test_a_restarted_node_replaces_its_old_link(make_node: MakeNode) -> None:
     """The old connection may linger for seconds, and messages sent to it would be lost."""
-    member, keys = make_node(), KeyPair.new()
+    member = make_node()
+    keys = KeyPair.new()
     original, restarted = make_node(keys=keys), make_node(keys=keys)
     connect(original, member)
     restarted.dial(member.key, member.address)
@@ -172,7 +173,8 @@ def test_killed_or_suspended_peer_reports_link_down(make_node: MakeNode, action:
 
 
 def test_send_queue_to_stalled_peer_is_bounded(make_node: MakeNode) -> None:
-    node, body = make_node(), bytes(BODY_BYTES_MAX)
+    node = make_node()
+    body = bytes(BODY_BYTES_MAX)
     with peer_process() as (process, address, key):
         node.dial(key, address)
         poll_until(lambda: node.is_up(key), node)
@@ -181,7 +183,8 @@ def test_send_queue_to_stalled_peer_is_bounded(make_node: MakeNode) -> None:
         stuck_since = time.perf_counter()
         while time.perf_counter() < stuck_since + 0.2:  # until the queue has been full for 0.2 s
             if node.send(key, [b"h", body], "exchange"):
-                queued, stuck_since = queued + 1, time.perf_counter()
+                queued = queued + 1
+                stuck_since = time.perf_counter()
             assert queued < 3 * QUEUE_MESSAGES
     assert queued > QUEUE_MESSAGES / 2
 
@@ -266,7 +269,8 @@ def test_close_is_prompt_and_leaks_no_threads_or_descriptors() -> None:
 
 def test_detour_gets_full_timeout_after_failed_direct_dial() -> None:
     """Over a slow connection, half of the timeout is too short for the detour. Direct dials are still retried."""
-    timeout_fractions, redirected_addresses = [], []
+    timeout_fractions = []
+    redirected_addresses = []
 
     def redirect(address: str) -> str:
         redirected_addresses.append(address)

@@ -30,7 +30,10 @@ RECORDED = {
     name: bytes.fromhex(text)
     for name, text in json.loads(Path(__file__).with_name("frames_of_0_3_0.json").read_text()).items()
 }
-KEY, OWN_KEY, OTHER, SPEC_HASH = b"k" * 32, b"m" * 32, b"o" * 32, b"the-spec"
+KEY = b"k" * 32
+OWN_KEY = b"m" * 32
+OTHER = b"o" * 32
+SPEC_HASH = b"the-spec"
 LATER_KIND = msgpack.packb([msg.VERSION, 99, "of a later version"])
 
 
@@ -151,7 +154,8 @@ def test_speed_field_is_not_reinterpreted_for_built_in_trainer() -> None:
 @given(all_messages)
 def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
     """Extra fields are appended to the message, to each update and to each status."""
-    values, extra_fields = msgpack.unpackb(wire.encode_message(message)), [7, "text", [b"bytes", 0.5]]
+    values = msgpack.unpackb(wire.encode_message(message))
+    extra_fields = [7, "text", [b"bytes", 0.5]]
     if getattr(message, "updates", ()):
         for entry in values[-1]:
             entry[4] += [field.default for field in dataclasses.fields(msg.Status)][len(entry[4]) :] + extra_fields

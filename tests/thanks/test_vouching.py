@@ -14,7 +14,8 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.run_state.vouching import ANSWER_EVERY_S, ASK_AFTER, AWAY_S, UNANSWERED_MAX, Vouching
 
-A, B = b"a" * 32, b"b" * 32
+A = b"a" * 32
+B = b"b" * 32
 MAX_RATE = 1_000.0  # the highest plausible training speed, in samples per second
 
 

@@ -18,7 +18,10 @@ MAGIC = b"gsmt\x01"  # the last byte is the version
 BODY_BYTES_MAX = 128
 TOKEN_BYTES = 16
 NO_ADDRESS = bytes(18)
-NOT_THERE, BUSY, NO_RELAY = 1, 2, 3  # codes of a Refusal
+# Codes of a Refusal.
+NOT_THERE = 1
+BUSY = 2
+NO_RELAY = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +159,8 @@ class Parser:
                 raise PeerError("MALFORMED", f"no frame is of kind {unread[0]}")
             if len(unread) < 2:
                 return
-            (frame_type, layout), length = _BY_KIND[unread[0]], unread[1]
+            (frame_type, layout) = _BY_KIND[unread[0]]
+            length = unread[1]
             if not layout.size <= length <= BODY_BYTES_MAX:
                 code = "OVERSIZED" if length > BODY_BYTES_MAX else "MALFORMED"
                 raise PeerError(code, f"{length} bytes for a {frame_type.__name__}, which has {layout.size}")
@@ -174,7 +178,8 @@ def pack_address(ip: ipaddress.IPv4Address | ipaddress.IPv6Address, port: int) -
 
 def unpack_address(packed: bytes) -> str:
     """Unpack an address to IP:PORT. Return "" if no TCP connection can come from it, as for NO_ADDRESS."""
-    ip6, port = ipaddress.IPv6Address(packed[:16]), int.from_bytes(packed[16:])
+    ip6 = ipaddress.IPv6Address(packed[:16])
+    port = int.from_bytes(packed[16:])
     ip = ip6.ipv4_mapped or ip6
     if not port or ip.is_unspecified or ip.is_multicast:
         return ""

@@ -67,7 +67,9 @@ class RateLimiter:
     __slots__ = ("_balance", "_rate", "_refilled_at")
 
     def __init__(self, rate: Rate, now: float) -> None:
-        self._rate, self._balance, self._refilled_at = rate, rate.burst, now
+        self._rate = rate
+        self._balance = rate.burst
+        self._refilled_at = now
 
     def take(self, now: float) -> bool:
         """Take one token if one is available, and return whether it was."""

@@ -14,7 +14,9 @@ from gossip.net.meeting.frames import TOKEN_BYTES
 
 _MARKER = b"\x80gsmt"
 _OPENING_BYTES = len(_MARKER) + TOKEN_BYTES
-_SIGNATURE, _SIGNATURE_BYTES = 0xFF, 10  # the first byte and the length of the ZMTP signature (ZeroMQ RFC 23)
+# The first byte and the length of the ZMTP signature (ZeroMQ RFC 23).
+_SIGNATURE = 0xFF
+_SIGNATURE_BYTES = 10
 _BUFFERED_BYTES_MAX = 64  # a whole ZMTP greeting
 FIRST_BYTES = (_MARKER[0], _SIGNATURE)  # no control frame begins with one of these
 
@@ -50,5 +52,6 @@ class OpeningReader:
             raise PeerError("MALFORMED", "a relay connection without a token")
         if len(opening) < _OPENING_BYTES:
             return b""
-        self.buffered, self._has_token = self.buffered[:start] + self.buffered[start + _OPENING_BYTES :], True
+        self.buffered = self.buffered[:start] + self.buffered[start + _OPENING_BYTES :]
+        self._has_token = True
         return opening[len(_MARKER) :]

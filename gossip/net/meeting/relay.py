@@ -17,7 +17,8 @@ READ_BYTES = 32_768  # bytes per read; also the size of the write buffer at whic
 _BURST_S = 0.1
 # The kernel grows a receive buffer to megabytes, which adds seconds of delay if the receiver is slow. So its size is
 # fixed at the rate limit times a long round trip, unless that exceeds Linux's default maximum (2 * net.core.rmem_max).
-_ROUND_TRIP_S, _RECEIVE_BYTES_MAX = 0.1, 425_984
+_ROUND_TRIP_S = 0.1
+_RECEIVE_BYTES_MAX = 425_984
 
 
 class DailyBudget:
@@ -29,7 +30,8 @@ class DailyBudget:
 
     def is_used_up(self, now: float) -> bool:
         if now >= self._renewed_at + DAY_S:
-            self._bytes_left, self._renewed_at = self._bytes_per_day, now
+            self._bytes_left = self._bytes_per_day
+            self._renewed_at = now
         return self._bytes_left <= 0
 
     def spend(self, size: int) -> None:
@@ -47,7 +49,10 @@ class Forwarder:
         budget: DailyBudget,
         counters: Counters,
     ) -> None:
-        self._source, self._sink, self._budget, self._counters = source, sink, budget, counters
+        self._source = source
+        self._sink = sink
+        self._budget = budget
+        self._counters = counters
         rate = limits.relay_bytes_per_s
         self._rate_limiter = RateLimiter(Rate(rate, rate * _BURST_S), time.perf_counter())
         self._is_sink_full = self._is_too_fast = False

@@ -61,7 +61,8 @@ class MeetingPoint:
         self._loop.run_until_complete(self._serve())
 
     async def _serve(self) -> None:
-        state, limits = self._state, self.limits
+        state = self._state
+        limits = self.limits
         server = await self._loop.create_server(lambda: Visitor(state), sock=self._listener, backlog=_BACKLOG)
         sweep_every_s = min(limits.greeting_s, limits.idle_s, limits.token_s) / 5
         while not self._stop_event.is_set():

@@ -57,7 +57,8 @@ class MeetingState:
         self._budget = DailyBudget(limits.relay_bytes_per_day, time.perf_counter())
 
     def admit(self, visitor: Visitor, now: float) -> bool:
-        limits, address = self.limits, visitor.ip.packed[:8]
+        limits = self.limits
+        address = visitor.ip.packed[:8]
         origin = self._origins.get(address) or _Origin(RateLimiter(limits.calls_by_address, now))
         if (
             len(self.visitors) >= limits.connections_max
@@ -80,7 +81,8 @@ class MeetingState:
             visitor.relay_peer = relay_peer.relay_peer = None
             self.counters.relays -= 1
             relay_peer.transport.close()  # flushes its write buffer first
-        self.counters.connections, self.counters.waiting = len(self.visitors), len(self._registered)
+        self.counters.connections = len(self.visitors)
+        self.counters.waiting = len(self._registered)
 
     def sweep(self, now: float) -> None:
         """Close timed-out connections, and drop expired tokens and idle addresses."""
@@ -151,7 +153,8 @@ class MeetingState:
             raise PeerError("REPLAYED", "no relay is offered for this token")
         first = introduction.first
         if first is None:
-            introduction.first, visitor.expires_at = visitor, introduction.expires_at
+            introduction.first = visitor
+            visitor.expires_at = introduction.expires_at
         elif first.transport.is_closing():
             visitor.transport.abort()
         elif not self._can_relay(now):
@@ -161,7 +164,8 @@ class MeetingState:
         else:
             self.counters.relays += 1
             for source, sink in ((first, visitor), (visitor, first)):
-                source.relay_peer, source.expires_at = sink, now + self.limits.idle_s
+                source.relay_peer = sink
+                source.expires_at = now + self.limits.idle_s
                 source.start_copying(
                     Forwarder(source.transport, sink.transport, self.limits, self._budget, self.counters)
                 )
@@ -187,7 +191,8 @@ class Visitor(asyncio.BufferedProtocol):
     packed_address: bytes
 
     def __init__(self, state: MeetingState) -> None:
-        limits, now = state.limits, time.perf_counter()
+        limits = state.limits
+        now = time.perf_counter()
         self.key = b""  # set once the node has proved that it owns the key
         self.expires_at = now + limits.greeting_s
         self.outgoing_call_limit = RateLimiter(limits.calls_by_connection, now)
@@ -217,7 +222,9 @@ class Visitor(asyncio.BufferedProtocol):
         return self._state.buffer[: self.forwarder.read_bytes if self.forwarder else _CONTROL_READ_BYTES]
 
     def buffer_updated(self, size: int) -> None:
-        data, now, counters = bytes(self._state.buffer[:size]), time.perf_counter(), self._state.counters
+        data = bytes(self._state.buffer[:size])
+        now = time.perf_counter()
+        counters = self._state.counters
         if self.forwarder:
             self.expires_at = now + self._state.limits.idle_s
             self.forwarder.copy(data, now)

@@ -112,7 +112,10 @@ class PortMapping:
         A mapping counts as lost once its lease has expired. Without a mapping, retries back off exponentially: after a
         reboot the network is usually up within seconds.
         """
-        timing, reported_address, expires_at, wait_s = self._timing, "", 0.0, 0.0
+        timing = self._timing
+        reported_address = ""
+        expires_at = 0.0
+        wait_s = 0.0
         while not self._closed.wait(wait_s):
             try:
                 lease = self._map()
@@ -124,7 +127,8 @@ class PortMapping:
                 with contextlib.suppress(InvalidStateError):
                     self._first_result.set_exception(error)
             else:
-                address, expires_at = lease.address, time.perf_counter() + min(lease.lifetime_s, timing.lease_s)
+                address = lease.address
+                expires_at = time.perf_counter() + min(lease.lifetime_s, timing.lease_s)
                 with contextlib.suppress(InvalidStateError):  # `open` has ended
                     self._first_result.set_result(address)
                     reported_address = address
@@ -152,7 +156,9 @@ class PortMapping:
             except MappingError as error:
                 refusals.append(str(error))
             else:
-                self._active_client, self._outside_port, self.protocol = client, lease.port, client.protocol
+                self._active_client = client
+                self._outside_port = lease.port
+                self.protocol = client.protocol
                 return lease
         if refusals:
             raise MappingError(f"the router at {gateway.host} refused ({', '.join(refusals)})")

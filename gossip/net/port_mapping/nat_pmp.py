@@ -11,7 +11,10 @@ from ipaddress import IPv4Address
 from gossip.net.port_mapping.datagrams import ask
 from gossip.net.port_mapping.interface import Client, Lease, MappingError, require_public
 
-_VERSION, _ADDRESS, _MAP_TCP, _RESPONSE = 0, 0, 2, 0x80
+_VERSION = 0
+_ADDRESS = 0
+_MAP_TCP = 2
+_RESPONSE = 0x80
 _MAP_REQUEST = struct.Struct("!BB2xHHI")  # version, opcode, inside port, outside port, lifetime (section 3.3)
 _HEADER = struct.Struct("!BBH4x")  # of every response: version, opcode, result
 _HOST = struct.Struct("!I")  # section 3.2

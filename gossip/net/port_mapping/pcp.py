@@ -13,7 +13,9 @@ from gossip.net.tcp import source_address
 
 NONCE_BYTES = 12
 
-_VERSION, _MAP, _RESPONSE = 2, 1, 0x80
+_VERSION = 2
+_MAP = 1
+_RESPONSE = 0x80
 _UNSUPPORTED_VERSION = 1
 _REQUEST_HEADER = struct.Struct("!BB2xI16s")  # version, opcode, lifetime, client's address (section 7.1)
 _RESPONSE_HEADER = struct.Struct("!BBxBI16x")  # version, opcode, result, lifetime (section 7.2)

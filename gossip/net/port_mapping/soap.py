@@ -56,7 +56,8 @@ class Service(NamedTuple):
 def services(gateway: Gateway, url: str) -> list[Service]:
     """Return the WAN connection services in the device description at `url`. Raises MappingError if there are none."""
     description = _request(url, None, {})
-    base, wan_services = _fields(description).get("URLBase") or url, []
+    base = _fields(description).get("URLBase") or url
+    wan_services = []
     for fields in map(_fields, re.split(r"<(?:\w++:)?service[\s>]", description)):
         with contextlib.suppress(KeyError, ValueError):
             service = Service(fields["serviceType"], urljoin(base, fields["controlURL"]))
