@@ -66,9 +66,9 @@ class AuditResponse:
         bytes: The size of the evidence.
     """
 
-    challenge: int
+    number: int
     work: Work | None = None
-    reason: str = ""
+    why: str = ""
     told: Status = field(default_factory=Status)
     seconds: float = 0.0
     bytes: int = 0

@@ -210,7 +210,7 @@ class Calls:
             case Registered():
                 self._problems[session.point] = ""
                 self._outages.pop(session.point, None)
-            case Lost(why=reason) if session.point in self._problems:
+            case Lost(reason=reason) if session.point in self._problems:
                 self._problems[session.point] = f"the meeting point {session.point} cannot be reached: {reason}"
                 self._outages[session.point] = reason
             case Introduced(is_caller=False):

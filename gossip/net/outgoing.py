@@ -191,7 +191,7 @@ class Outgoing:
         match action:
             case Accept():
                 return self._accept(action, now)
-            case Connect(peer, address, plan, is_trial=True):
+            case Connect(peer, address, plan, is_probe=True):
                 return self._start_probe(peer, address, plan, now)
             case Connect(peer, address, plan) if not self._is_up(peer):
                 return self._connect(peer, address, plan, now)

@@ -39,7 +39,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     spec_hash: bytes
     swarm_id: bytes
     # (member's key, report) pairs, the node's own first; "words" is the field's name in the file
-    reports: tuple[tuple[bytes, Thanks], ...]
+    words: tuple[tuple[bytes, Thanks], ...]
 
     def signed(self) -> dict[bytes, Thanks]:
         """Return the reports with valid signatures, by member."""
