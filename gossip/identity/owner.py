@@ -76,7 +76,11 @@ class OwnerKey:
 
 
 def load_owner_key(path: Path) -> OwnerKey:
-    """Load an owner's key. Raises NetworkError if the file is unreadable, invalid, or not private."""
+    """Load an owner's key.
+
+    Raises:
+        NetworkError: If the file is unreadable, invalid, or not private.
+    """
     return OwnerKey(read_secret(path, _KEY_FILE_PREFIX, "a gossip owner key file; gossip owner-key FILE makes one"))
 
 

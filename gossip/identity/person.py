@@ -45,7 +45,11 @@ class Person(msgspec.Struct, frozen=True, kw_only=True):
         return phrase_of(bytes.fromhex(self.secret))
 
     def called(self, name: str) -> Person:
-        """Return a copy with a new display name, or with none for "". Raises SpecError if the name is invalid."""
+        """Return a copy with a new display name, or with none for "".
+
+        Raises:
+            SpecError: If the name is invalid.
+        """
         name = name.strip()
         if not is_name(name):
             raise SpecError(f"{name!r:.80}: a name has at most {NAME_CHARS_MAX} characters, all of them visible")
@@ -57,7 +61,11 @@ class Person(msgspec.Struct, frozen=True, kw_only=True):
         return hmac.digest(bytes.fromhex(self.secret), purpose, "sha256")
 
     def save(self) -> None:
-        """Write the identity file, readable only by its owner. Raises SpecError if it cannot be written."""
+        """Write the identity file, readable only by its owner.
+
+        Raises:
+            SpecError: If it cannot be written.
+        """
         path = identity_file()
         with writing_to(path, "make room, or set XDG_CONFIG_HOME"):
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -69,7 +77,11 @@ def identity_file() -> Path:
 
 
 def read_person() -> Person | None:
-    """Load this user's identity, or return None if there is none. Raises SpecError if the file is unreadable."""
+    """Load this user's identity, or return None if there is none.
+
+    Raises:
+        SpecError: If the file is unreadable.
+    """
     path = identity_file()
     try:
         person = msgspec.json.decode(path.read_bytes(), type=Person)

@@ -96,7 +96,8 @@ class Auditor(SwarmClient):
         """
         was_linked = member.update.key in self._linked
         response = self._fetch_work_once(member, dim)
-        # While the caller computes, nobody reads our links. A member closes one whose queue stays full.
+        # Retry once if an old link was lost: links are not polled while the caller computes, and a member closes a link
+        # whose queue stays full.
         is_lost = was_linked and member.update.key not in self._linked
         return self._fetch_work_once(member, dim) if response.work is None and is_lost else response
 

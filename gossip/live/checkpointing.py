@@ -27,7 +27,7 @@ class Checkpointing:
     """One node's checkpoints and backups."""
 
     def __init__(self, live: LiveNode, name: str, trainer: Trainer, model: Model, shard: int) -> None:
-        """Clean up the run's folder, and set up backups, which are named after the run, the node's `name` and its key."""
+        """Clean up the run's folder, and set up backups. Their name combines the run, the node's `name` and its key."""
         run = live.folder
         experiment = live.entry.experiment
         self._live = live
@@ -95,7 +95,7 @@ class Checkpointing:
         If none would remain, leave that to `restore`.
         """
         for path in self._checkpoints.paths():
-            with contextlib.suppress(SpecError, OSError):  # damaged
+            with contextlib.suppress(SpecError, OSError):  # skip damaged checkpoints
                 metadata = read_notes(path)
                 if not is_undone(saved_at(path, metadata), metadata["node"]["commands"], commands):
                     self._checkpoints.set_aside(newer_than=metadata["trainer"]["steps"])

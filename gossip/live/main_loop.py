@@ -165,7 +165,7 @@ class MainLoop:
         self.engine.handle(event)
 
     def _post(self, event: ev.Input) -> None:
-        """Pass a worker's answer to the main loop. Called on the workers' threads."""
+        """Pass a worker's result to the main loop. Called on the workers' threads."""
         self._inbox.put(event)
         self._transport.wake()
 

@@ -45,7 +45,11 @@ class MemberFiles:
         self._transport.put_back(self._deferred_events)
 
     def manifest(self, file: RecipeFile) -> bytes:
-        """Download the data set's manifest. Raises NetworkError if no member sends it in time."""
+        """Download the data set's manifest.
+
+        Raises:
+            NetworkError: If no member sends it in time.
+        """
         return self._download_first(lambda available_mask: (MANIFEST, file))[1]
 
     def any_of(self, chunks: Mapping[int, RecipeFile]) -> tuple[int, bytes]:

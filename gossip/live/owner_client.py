@@ -41,7 +41,11 @@ class Told:
 
 
 def client_of(swarm: FoundSwarm) -> SwarmClient:
-    """Connect to a swarm, which must have a permit. Raises NetworkError if no member answers, or the run is over."""
+    """Connect to a swarm, which must have a permit.
+
+    Raises:
+        NetworkError: If no member answers, or the run is over.
+    """
     assert swarm.permit is not None
     try:
         return SwarmClient(swarm.permit, swarm.endpoints, swarm.swarm_id)
@@ -59,7 +63,11 @@ def is_over(run: RunFolder) -> bool:
 
 
 def check_command(name: str, value: str) -> None:
-    """Validate a command before it is sent. Raises SpecError if it is invalid."""
+    """Validate a command before it is sent.
+
+    Raises:
+        SpecError: If it is invalid.
+    """
     try:
         checked_value(name, value)
     except ValueError as error:
@@ -67,7 +75,11 @@ def check_command(name: str, value: str) -> None:
 
 
 def owner_key_of(swarm: FoundSwarm, key_file: Path | None) -> OwnerKey:
-    """Load the owner's key from `key_file`, or else from the run folder. Raises SpecError if there is neither."""
+    """Load the owner's key from `key_file`, or else from the run folder.
+
+    Raises:
+        SpecError: If there is neither.
+    """
     if key_file is None:
         if swarm.run is None or not swarm.run.owner_key.is_file():
             raise SpecError("no owner.key in a run folder here: give the owner's key with --owner-key FILE")
@@ -140,7 +152,7 @@ def _store_swarm_key(run: RunFolder, ban: Command, key: SwarmKey) -> None:
     The owner's own node may have stopped. Without the key, its folder could not be used to contact the swarm any more.
     """
     for folder in run.with_nodes():
-        with contextlib.suppress(SpecError, OSError):  # damaged, or a node runs there
+        with contextlib.suppress(SpecError, OSError):  # the folder is damaged, or locked by a running node
             swarm_file = read_swarm_file(folder)
             if swarm_file is None or swarm_file.key == ban.value:
                 continue
@@ -259,7 +271,7 @@ def point_to_go_back_to(run: RunFolder | None, time_text: str, now: float) -> tu
     times = []
     for folder in run.with_nodes():
         for path in RunFolder(folder).checkpoints.paths():
-            with contextlib.suppress(SpecError, OSError):  # damaged, or thinned out just now
+            with contextlib.suppress(SpecError, OSError):  # the checkpoint is damaged, or has just been deleted
                 times.append(saved_at(path, read_notes(path)))
     earlier_times = [saved_time for saved_time in times if saved_time <= target_time]
     if not earlier_times:

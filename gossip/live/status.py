@@ -1,4 +1,4 @@
-"""Builds the report of `gossip status`: the live state from a swarm's members, or the last state from a run's folder."""
+"""Builds the report of `gossip status`, from a swarm's live members or from a run's folder."""
 
 from __future__ import annotations
 
@@ -60,7 +60,8 @@ def _unreachable_members(client: SwarmClient) -> set[bytes]:
 def report_past(run: RunFolder) -> Report:
     """Build a report of each node's last state from the run's event log.
 
-    Raises GossipError if the run is unreadable.
+    Raises:
+        GossipError: If the run is unreadable.
     """
     history = run.history(only_present=True) if run.events.exists() else RunHistory(run.events)
     experiment = run.experiment()
@@ -231,4 +232,4 @@ def current_report(client: SwarmClient | None, run: RunFolder | None, names: dic
     return report_past(run)
 
 
-look = current_report  # its name until version 0.3.0
+look = current_report  # alias for programs written for version 0.3.0 and older

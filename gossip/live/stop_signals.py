@@ -51,7 +51,7 @@ class StopButton(contextlib.ExitStack):
         self._wake: Callable[[], None] | None = None
 
     def arm(self, wake: Callable[[], None]) -> None:
-        """Install the handlers: the first signal requests a graceful shutdown and calls `wake`, the second exits at once.
+        """Install the handlers. The first signal starts a graceful shutdown and calls `wake`; a second exits at once.
 
         Python delivers signals only to the main thread. A node on another thread stops only at the swarm owner's
         command, or at the end of its run.

@@ -64,7 +64,7 @@ class LiveWorkers:
             post_to_loop: Runs a job on the thread of the user's training loop, with the trainer's lock held.
         """
         self.failure: BaseException | None = None  # a bug on a worker's thread: the main loop raises it
-        self.is_still_saving = False  # after `close`: the disk took too long
+        self.is_still_saving = False  # set by `close` if it timed out waiting for a checkpoint
         self.has_diverged = False  # the loss was not finite: training stopped by itself
         self._trainer = trainer
         self._work = work

@@ -72,7 +72,11 @@ class Attempts:
         self.socket, self.monitor = self._open(self.plan)
 
     def begin(self, addresses: Sequence[str]) -> None:
-        """Connect to the first of `addresses`, IP:PORT each. Raises ZMQError if libzmq cannot dial it."""
+        """Connect to the first of `addresses`, IP:PORT each.
+
+        Raises:
+            ZMQError: If libzmq cannot dial it.
+        """
         detour = self._detour
         detour_addresses = [address for address in addresses if detour.pop_unreachable(address)] if detour else []
         routes: list[Detour | None] = [None]  # None stands for the direct route
@@ -85,7 +89,11 @@ class Attempts:
         self._connect(*self._untried.pop(0))
 
     def connect_with(self, plan: ConnectPlan) -> None:
-        """Connect only as `plan` describes, without fallbacks. Raises ZMQError if libzmq cannot dial."""
+        """Connect only as `plan` describes, without fallbacks.
+
+        Raises:
+            ZMQError: If libzmq cannot dial.
+        """
         self._reopen(plan)
         self.plan = plan
         plan.connect(self.socket)

@@ -82,7 +82,7 @@ class _Call:
     is_probe: bool
     may_punch: bool
     session: MeetingSession
-    deadline: float  # for the point's answer
+    deadline: float  # when the wait for the meeting point's answer times out
     stage: _Stage = _Stage.CALLING
     token: str = ""
     handshake_failure: LinkRefused | AddressTried | None = (

@@ -45,9 +45,9 @@ from gossip.protocol.run_state.commands import BAN, ROLLBACK, register_of
 from gossip.spec.addresses import are_for_one_network, unless_ipv6
 from gossip.util.text import first_of
 
-WELCOME_TIMEOUT_S = 4.0  # from a dial to the member's welcome; meeting points take longer
+WELCOME_TIMEOUT_S = 4.0  # timeout from a dial to the member's welcome; meeting points take longer
 ANSWER_TIMEOUT_S = 3.0
-ASK_EVERY_S = 0.3  # between requests for the member list while a command spreads
+ASK_EVERY_S = 0.3  # interval between requests for the member list while a command spreads
 DIALS_AT_ONCE = 4  # concurrent dials to members that have not confirmed a command; each also reports on its neighbours
 # Timeout for collecting versions and names. A member behind a firewall must not delay `gossip status` for long.
 NAMES_TIMEOUT_S = 1.5
@@ -55,7 +55,7 @@ NAMES_TIMEOUT_S = 1.5
 NAME_DIALS_AT_ONCE = 8
 NAME_DIALS_MAX = 64
 MEMBERS_MAX = 4_096
-ADDRESSES_SHOWN = 3  # per reason, in an error message
+ADDRESSES_SHOWN = 3  # addresses that an error message lists for each reason
 
 Endpoint = tuple[str, bytes]  # a member to dial: HOST:PORT or several with commas, public key
 
@@ -145,13 +145,17 @@ class SwarmClient:
         return [record for record in self.members.values() if record.is_alive and record.update.key.hex() not in banned]
 
     def refresh(self, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
-        """Ask all linked members for their member lists, and wait for one. Raises NetworkError where none comes."""
+        """Ask all linked members for their member lists, and wait for one.
+
+        Raises:
+            NetworkError: If none comes.
+        """
         asked_at = time.perf_counter()
         self._request_members()
         if not self._wait(lambda: self._member_list_at > asked_at, timeout_s):
             raise NetworkError(f"the member we reached did not answer within {timeout_s:g} s; is its machine busy?")
 
-    look = refresh  # its name until version 0.3.0
+    look = refresh  # alias for programs written for version 0.3.0 and older
 
     def collect_names(self, within_s: float = NAMES_TIMEOUT_S, also: Iterable[bytes] = ()) -> None:
         """Fill `names` by asking the linked members, and dial more while a live member's name is missing.
@@ -324,7 +328,7 @@ class SwarmClient:
                 try:
                     self._on_message(peer, wire.decode_message(frame))
                 except PeerError:
-                    return  # an unreadable answer counts as none: a client keeps no event log
+                    return  # ignored silently, since a client has no event log
 
     def _on_message(self, peer: bytes, message: Message) -> None:
         if isinstance(message, Command):

@@ -24,7 +24,11 @@ class Credentials:
         self._rejection_counts: Counter[bytes] = Counter()  # how many swarm keys each dialed peer has rejected
 
     def permit_for(self, peer: bytes) -> Permit:
-        """Return the permit to present to `peer`. Raises NetworkError if we have neither a ticket nor a key."""
+        """Return the permit to present to `peer`.
+
+        Raises:
+            NetworkError: If we have neither a ticket nor a key.
+        """
         if self.keys is not None:
             keys = self.keys.keys_for(peer)[self._rejection_counts[peer] :]
             key = keys[0] if keys else self.keys.key  # `peer` may have been banned since

@@ -64,7 +64,7 @@ class AddressProbe(Attempts):
         super().__init__(context, peer, detour)
         self.address = address
         self._final_deadline = now + DIAL_TIMEOUT_S
-        self.deadline = self._final_deadline  # for the current IP address
+        self.deadline = self._final_deadline  # when the attempt at the current IP address times out
         self._code = "UNREACHABLE"  # the result if nothing more happens
         self._lookup = None if isinstance(target, ConnectPlan) else target
         if isinstance(target, ConnectPlan):
@@ -200,7 +200,7 @@ class DialedLink(Attempts):
                 return
         monitor = self.monitor
         for event, _ in events:
-            if self.monitor is monitor:  # else we have gone on to the next IP address
+            if self.monitor is monitor:  # skip events of an attempt that has been replaced
                 yield from self._on_event(event, now)
 
     def on_time(self, now: float) -> Iterator[WireEvent]:

@@ -47,7 +47,7 @@ class _LeakyBuckets:
     def __init__(self, seconds_max: float, drain_rate: float) -> None:
         self._seconds_max = seconds_max
         self._drain_rate = drain_rate
-        self._levels: dict[Hashable, tuple[float, float]] = {}  # (seconds, when)
+        self._levels: dict[Hashable, tuple[float, float]] = {}  # (level in CPU seconds, time of the last update)
 
     def add(self, sender: Hashable, seconds: float, now: float) -> None:
         """Charge a sender. The level is capped at twice the limit, which bounds the time to recover."""

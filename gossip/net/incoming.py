@@ -34,7 +34,7 @@ class Incoming:
         self._connectors: list[ConnectingAcceptor] = []
 
     def listen(self, endpoint: str) -> Listener:
-        """Accept links at tcp://HOST:PORT. Raises NetworkError."""
+        """Accept links at tcp://HOST:PORT. Raises NetworkError if the socket cannot be bound."""
         self.listener = Listener(self._context, self.admission, endpoint)
         return self.listener
 

@@ -20,7 +20,7 @@ from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, LinkRefused, 
 from gossip.spec.addresses import WAYS_IN, are_for_one_network, is_loopback, unless_ipv6
 
 JOIN_TIMEOUT_S = 4.0  # dead seeds must be reported within 5 s, and starting Python and ending it take 0.5 s
-REDIAL_S = 0.25  # until a seed's addresses are dialed again, after the last of them has failed
+REDIAL_S = 0.25  # delay before a seed is dialed again after all its addresses have failed
 # Minimum TCP connect timeout. If three of a seed's four addresses never answer, the fourth is still tried in time.
 CONNECT_S_MIN = 0.75
 REGISTER_TIMEOUT_S = 5.0  # timeout for registering at a meeting point: a name lookup, a connection, and two round trips

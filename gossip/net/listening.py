@@ -57,7 +57,7 @@ class Listener(Acceptor):
         yield from super().on_time(now)
 
     def _bind(self, endpoint: str) -> tuple[str, int]:
-        """Start to listen. Returns the actual host and port. Raises NetworkError."""
+        """Bind the socket, and return the actual host and port. Raises NetworkError on failure."""
         try:
             self.socket.bind(endpoint)
         except zmq.ZMQError as error:

@@ -34,7 +34,7 @@ CONNECT_TIMEOUT_S = 3.0  # for each IP address of the point
 KEEP_ALIVE_S = 15.0  # well within the time for which routers remember a connection
 ANSWER_TIMEOUT_S = 10.0  # for a hello or a keep-alive
 HANG_UP_S = 30.0  # a node that does not register disconnects this long after its last call
-# Before the next connection; doubles each time.
+# Backoff before reconnecting. It doubles after each failure, up to the maximum.
 RETRY_FIRST_S = 0.5
 RETRY_MAX_S = 15.0
 _EVENTS_MAX = 1_024  # most events that are queued for `events`
@@ -136,7 +136,7 @@ class MeetingSession:
         self._wake = wake
         self._registers = registers
         self._events: collections.deque[MeetingEvent] = collections.deque(maxlen=_EVENTS_MAX)
-        self._lock = threading.RLock()  # for `_is_closed`
+        self._lock = threading.RLock()  # guards `_is_closed` and `_events`
         self._is_closed = self._is_lost = False
         self._request_ids = itertools.count(1)
         self._pending_requests: dict[int, _Request] = {}
@@ -252,7 +252,8 @@ class MeetingSession:
         if not self._is_lost:
             self._is_lost = True
             self._report(Lost(reason))
-        if not self._proof:  # else the point may have restarted, and the next connection asks again
+        # if it had answered, it may be restarting, and the requests are resent on the next connection
+        if not self._proof:
             code = "NO_NETWORK" if reason in _LOCAL_ERRORS.values() else "UNREACHABLE"
             for number in list(self._pending_requests):
                 self._fail(number, code, f"the meeting point {self.point} cannot be reached: {reason}")

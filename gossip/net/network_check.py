@@ -41,9 +41,8 @@ PING_TIMEOUT_S = 2.0
 DIAL_BACK_TIMEOUT_S = 7.0
 PINGS = 7
 FRAGMENTS = 6  # up to 800 kB in all
-# Timeout of one fragment; time after which no further one is requested.
-FRAGMENT_S = 10.0
-DOWNLOAD_S = 5.0
+FRAGMENT_S = 10.0  # timeout for one fragment of the model
+DOWNLOAD_S = 5.0  # no more fragments are requested after this long
 # Beyond these thresholds the finding is a warning.
 SLOW_ROUND_TRIP_S = 0.5
 SLOW_BYTES_PER_S = 20_000.0

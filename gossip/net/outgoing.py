@@ -32,7 +32,7 @@ from gossip.protocol.interface.routes import Route, meeting_point_of
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, AddressTried, LinkRefused, LinkUp, WireEvent
 
 LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
-ADDRESS_PROBES_MAX = 8  # tests of other members' addresses at the same time
+ADDRESS_PROBES_MAX = 8  # most concurrent probes of other members' addresses
 
 
 class Outgoing:
@@ -105,7 +105,7 @@ class Outgoing:
             return [AddressTried(peer, address, "CANNOT_DIAL")]
         if not meeting_point_of(address):
             return self._start_probe(peer, address, None, now)
-        try:  # a link with that peer may have the only pair of ports that a punch can use
+        try:  # an existing link may occupy the only pair of ports that hole punching can use
             self.calls.call(peer, address, now, is_probe=True, may_punch=not self._is_up(peer))
         except NetworkError:
             return [AddressTried(peer, address, "CANNOT_DIAL")]

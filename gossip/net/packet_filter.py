@@ -19,6 +19,7 @@ NETWORKS_MAX = 64  # most networks in the filter, which the kernel runs for ever
 _ATTACH = 26
 _DETACH = 27
 _IP_HEADER = 0xFFF00000  # SKF_NET_OFF: where the IP header begins
+# BPF opcodes.
 _BYTE = 0x30
 _WORD = 0x20
 _SHIFT_RIGHT = 0x74
@@ -28,7 +29,7 @@ _Instruction = tuple[int, int, int, int]  # code, jumps if true and if false, op
 
 
 def ignore(listener: socket.socket, networks: Iterable[str]) -> None:
-    """Ignore new connections from these IP addresses or networks, and from no others. Raises OSError."""
+    """Ignore new connections from these IP addresses or networks, replacing any earlier filter. Raises OSError."""
     if sys.platform != "linux":
         return
     rules = [_drop_rule(ipaddress.ip_network(network)) for network in list(networks)[:NETWORKS_MAX]]

@@ -40,7 +40,7 @@ from gossip.protocol.run_state.swarm_keys import EarlierKey
 KEY_BYTES = 32
 NO_SPEC = bytes(8)  # "I have no spec yet, send it"
 HELLO_BYTES_MAX = 256
-REPLY_BYTES_MAX = 65_536 + 256  # the second part is for a greeting
+REPLY_BYTES_MAX = 65_536 + 256  # the 256 bytes are for a greeting
 PROTOCOL_VERSION = 1
 
 # A permit that a member makes for itself is valid for ten minutes, so a member whose clock is that far behind still
@@ -53,7 +53,7 @@ _MAGIC = b"gsip"
 _PREFIX = struct.Struct("!4sB")
 _OUR_PREFIX = _PREFIX.pack(_MAGIC, PROTOCOL_VERSION)
 _HELLO = struct.Struct("!8sI32s8sB")  # permit id, expiry, mac, spec hash, length of the address
-# _GREETED: a welcome that begins with a greeting.
+# The kinds of reply to a hello. _GREETED is a welcome that begins with a greeting.
 _REFUSED = b"\x00"
 _WELCOMED = b"\x01"
 _GREETED = b"\x02"
@@ -102,7 +102,11 @@ def load_or_create_keys(path: Path) -> KeyPair:
 
 
 def load_keys(path: Path) -> KeyPair:
-    """Load the key pair in `path`. Raises NetworkError if the file is unreadable, invalid or not private."""
+    """Load the key pair in `path`.
+
+    Raises:
+        NetworkError: If the file is unreadable, invalid or not private.
+    """
     expected = "a gossip key file; delete it and a new identity is made"
     return KeyPair.from_secret(read_secret(path, KEY_FILE_HEAD, expected))
 

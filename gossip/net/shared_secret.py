@@ -44,7 +44,8 @@ class SharedSecret:
     def ticket(self, address: str, *, now: float) -> Ticket:
         """Return a ticket for joining through the first node at HOST:PORT.
 
-        Raises NetworkError if `address` is invalid.
+        Raises:
+            NetworkError: If `address` is invalid.
         """
         addresses = checked_addresses(typed_addresses(address))
         return mint(self.swarm_key, [(addresses, self.first_node.public)], now=now)

@@ -147,7 +147,8 @@ class LinkContext:
     def open(self, kind: int, events: int = zmq.EVENT_ALL) -> tuple[zmq.Socket, zmq.Socket]:
         """Open a socket and its event monitor, and add both to the poller.
 
-        Raises ZMQError if no socket is available.
+        Raises:
+            ZMQError: If no socket is available.
         """
         socket = self.zmq_context.socket(kind)
         try:

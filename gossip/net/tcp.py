@@ -23,7 +23,7 @@ from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addr
 # Bytes of one link that may have arrived and not been read: as many as the sender's queue may hold. Our largest message
 # has 1 MiB, and the kernel's own buffer 6 MiB by default.
 UNFINISHED_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
-CHECK_EVERY_S = 0.25  # between two checks of one connection
+CHECK_EVERY_S = 0.25  # interval between two backlog checks of a connection
 
 IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -101,7 +101,8 @@ class Connection(NamedTuple):
 def borrow_socket(fd: int) -> Iterator[socket.socket]:
     """Yield a socket for a duplicate of a descriptor that libzmq owns.
 
-    Raises OSError if it is closed or not a socket.
+    Raises:
+        OSError: If it is closed or not a socket.
     """
     duplicate = socket.dup(fd)
     try:

@@ -51,7 +51,7 @@ from gossip.spec import without_owner
 from gossip.spec.addresses import MEETING_POINTS_MAX, NONE, joined, typed_addresses, with_meeting_points
 from gossip.spec.experiment import backbone_in
 
-ADDRESSES_EVERY_S = 10.0  # how often it is checked whether this machine has other addresses than before
+ADDRESSES_EVERY_S = 10.0  # interval between checks whether this machine's addresses have changed
 WAIT_S_MAX = 1.0  # longest wait in `poll`: connections are checked, and heartbeats recorded, at least this often
 
 
@@ -154,7 +154,7 @@ class ZmqTransport:
         self._incoming.admission.admit(verifier, self._spec)
 
     def listen(self, endpoint: str) -> None:
-        """Accept links at tcp://HOST:PORT; port 0 picks a free one. Raises NetworkError."""
+        """Accept links at tcp://HOST:PORT; port 0 picks a free one. Raises NetworkError if binding fails."""
         listener = self._incoming.listen(endpoint)
         if self._advertises_listener:
             self._local_address = self._listener_addresses(listener)
@@ -280,7 +280,7 @@ class ZmqTransport:
         self._context.poller.register(fd, zmq.POLLIN)
 
     def put_back(self, inputs: Sequence[WireEvent]) -> None:
-        """Have the next `poll` return these first: for code that polls before the engine does."""
+        """Requeue events for the next `poll`. Code that polls before the engine starts uses this to hand them over."""
         self._inputs[:0] = inputs
 
     def on_useless(self, peer: bytes, code: str, wire_bytes: int) -> None:
@@ -336,7 +336,8 @@ class ZmqTransport:
         self._next_address_check_at = now + ADDRESSES_EVERY_S
         if self._incoming.listener is not None and self._advertises_listener:
             local_address = self._listener_addresses(self._incoming.listener)
-            if local_address and not local_address.startswith("127."):  # all it has while it is offline
+            # an offline machine has only loopback; keep the old address then
+            if local_address and not local_address.startswith("127."):
                 self._local_address = local_address
         if (address := self._advertised_address()) != self.address:
             self.address = address

@@ -39,7 +39,11 @@ class ConnectPlan(NamedTuple):
         return self.route is Route.PUNCHED and self.address == address
 
     def open(self, context: LinkContext, kind: int) -> tuple[zmq.Socket, zmq.Socket]:
-        """Open a socket for this route, and its monitor. Raises ZMQError if the process has no sockets left."""
+        """Open a socket for this route, and its monitor.
+
+        Raises:
+            ZMQError: If the process has no sockets left.
+        """
         if self.route is not Route.PUNCHED:
             return context.open(kind)
         sock, monitor = context.open(kind, _EVENTS_WITHOUT_RETRIES)
@@ -47,10 +51,14 @@ class ConnectPlan(NamedTuple):
         return sock, monitor
 
     def connect(self, sock: zmq.Socket) -> None:
-        """Start connecting the socket. Raises ZMQError if libzmq cannot dial the address."""
+        """Start connecting the socket.
+
+        Raises:
+            ZMQError: If libzmq cannot dial the address.
+        """
         if self.is_idle:
             return
-        # Our own address and no wildcard, since BSD lets two sockets share a port only if their addresses differ.
+        # Bind a specific address, since BSD lets two sockets share a port only if their addresses differ.
         host = tcp.parse_host(self.address)
         local_ip = (
             tcp.source_address(socket.AF_INET6 if ":" in host else socket.AF_INET, host) if self.source_port else ""

@@ -83,7 +83,7 @@ _REQUIRED_FIELD_COUNTS = {
 } | {messages.Status: 15, Greeting: 3}
 _DEFAULTS = {kind: tuple(defaults.values()) for kind, defaults in _FIELDS.items()}
 _PAYLOAD_KINDS = frozenset(PayloadKind) - {PayloadKind.UNKNOWN}
-_UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # with a number that answers no request
+_UNKNOWN_HEADER = Header(PayloadKind.UNKNOWN, 0, 2**32 - 1, 0)  # its number matches no request
 _DECODE_ERRORS = (ValueError, TypeError, LookupError, RecursionError, msgspec.ValidationError, msgpack.UnpackException)
 _PACKER = msgpack.Packer()
 _HEADER = struct.Struct("<BB8sIIQII")

@@ -30,7 +30,11 @@ class Audits:
 
 
 def note_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
-    """Append the conclusive audit results to the file in `folder`. Raises SpecError if it cannot be written."""
+    """Append the conclusive audit results to the file in `folder`.
+
+    Raises:
+        SpecError: If it cannot be written.
+    """
     lines = [
         strict_json({"t": round(time.time(), 3)} | {name: result[name] for name in ("key", "verdict", "samples")})
         for result in results
@@ -41,7 +45,11 @@ def note_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
 
 
 def read_audits(folders: Iterable[Path]) -> Audits:
-    """Read and combine the audit results in these folders. Raises SpecError if a file is unreadable."""
+    """Read and combine the audit results in these folders.
+
+    Raises:
+        SpecError: If a file is unreadable.
+    """
     audits = Audits()
     for path in (folder / NAME for folder in folders):
         try:

@@ -121,7 +121,11 @@ class RecordWriter:
 
 
 def read_record(path: Path) -> Record | None:
-    """Read a thanks.json, or return None if it does not exist. Raises SpecError if it is unreadable."""
+    """Read a thanks.json, or return None if it does not exist.
+
+    Raises:
+        SpecError: If it is unreadable.
+    """
     try:
         record = msgspec.json.decode(read_file(path), type=Record)
         if record.format != FORMAT:

@@ -73,7 +73,7 @@ def test_listed_rollback_time_selects_its_checkpoint(tmp_path: Path) -> None:
 
 
 def make_names(direct: dict[str, str], reported: dict[str, dict[str, str]] | None = None) -> MemberNames:
-    """Build MemberNames from the names that members sent themselves (`direct`) and reported for their peers (`reported`)."""
+    """Build MemberNames from the names that members sent for themselves and reported for their peers."""
     member_names = MemberNames()
     for key, name in direct.items():
         member_names.on_greeting(bytes.fromhex(key), Greeting(version="0.4.0", name=name))

@@ -99,7 +99,7 @@ def test_unknown_host_error_includes_name(make_node: MakeNode, name_server: thre
 
 
 def test_concurrent_lookups_are_limited(make_node: MakeNode, name_server: threading.Event) -> None:
-    """A lookup cannot be interrupted, and members choose the names, so they could otherwise create unlimited threads."""
+    """Lookups cannot be interrupted, and members choose the names, so the number of threads needs a limit."""
     node = make_node()
     for n in range(name_lookup.LOOKUPS_MAX + 1):
         node.dial(n.to_bytes(32), f"slow{n}.example:{closed_port()}")

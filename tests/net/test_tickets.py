@@ -71,7 +71,7 @@ def test_ticket_does_not_leak_keys() -> None:
 @given(st.data())
 def test_parse_ticket_detects_typo(data: st.DataObject) -> None:
     text = make_ticket().text()
-    position = data.draw(st.integers(0, len(text) - 2))  # the last letter has bits to spare
+    position = data.draw(st.integers(0, len(text) - 2))  # the last letter includes unused padding bits
     letter = data.draw(st.sampled_from([c for c in "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567" if c != text[position]]))
     with pytest.raises(NetworkError, match="typo"):
         parse_ticket(text[:position] + letter + text[position + 1 :])

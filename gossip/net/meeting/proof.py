@@ -17,7 +17,11 @@ _PURPOSE = b"gossip meeting point: register 1"
 
 
 def prove(secret: bytes, challenge: bytes) -> bytes:
-    """Return the proof that the node holds `secret`. Raises PeerError if `challenge` is not a usable public key."""
+    """Return the proof that the node holds `secret`.
+
+    Raises:
+        PeerError: If `challenge` is not a usable public key.
+    """
     private_key = X25519PrivateKey.from_private_bytes(secret)
     return _mac(private_key, challenge, challenge + private_key.public_key().public_bytes_raw())
 

@@ -56,7 +56,7 @@ class Forwarder:
         rate = limits.relay_bytes_per_s
         self._rate_limiter = RateLimiter(Rate(rate, rate * _BURST_S), time.perf_counter())
         self._is_sink_full = self._is_too_fast = False
-        # A low cap gets short reads, so that the pause after one does not hold up the link's heartbeats.
+        # Under a low rate limit, read less at a time, so that the pause after a read does not delay heartbeats.
         self.read_bytes = int(max(256, min(READ_BYTES, rate * _BURST_S)))
         sink.set_write_buffer_limits(READ_BYTES)
         with contextlib.suppress(OSError, AttributeError):  # not every system has this option

@@ -74,7 +74,7 @@ class MeetingPoint:
         server.close()
         for visitor in list(state.visitors):
             visitor.transport.abort()
-        await asyncio.sleep(0)  # lets them close
+        await asyncio.sleep(0)  # let the aborted connections close
 
 
 def _listen(host: str, port: int) -> socket.socket:

@@ -20,7 +20,7 @@ from gossip.net.meeting.opening import FIRST_BYTES, OpeningReader
 from gossip.net.meeting.proof import Verifier
 from gossip.net.meeting.relay import READ_BYTES, DailyBudget, Forwarder
 
-_CONTROL_READ_BYTES = 1_024  # at a time, so that one connection cannot hold up the others
+_CONTROL_READ_BYTES = 1_024  # bytes per read, so that one connection cannot hold up the others
 _UNSENT_BYTES_MAX = 8_192  # a control connection with more unsent bytes, beyond the kernel's buffer, is closed
 
 
@@ -49,7 +49,7 @@ class MeetingState:
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
         self.counters = Counters()
-        self.buffer = memoryview(bytearray(READ_BYTES))  # for every read: its content is copied at once
+        self.buffer = memoryview(bytearray(READ_BYTES))  # shared by all reads, which copy its content at once
         self.visitors: dict[Visitor, _Origin] = {}
         self._origins: dict[bytes, _Origin] = {}
         self._registered: dict[bytes, Visitor] = {}

@@ -13,7 +13,11 @@ _DATAGRAM_BYTES_MAX = 2048  # PCP allows 1,100; an answer to a UPnP search has a
 
 
 def ask(gateway: Gateway, request: bytes, is_answer: Callable[[bytes], bool], timeout_s: float) -> bytes:
-    """Send `request`, and return the first reply that `is_answer` accepts. Raises NoAnswerError if none arrives."""
+    """Send `request`, and return the first reply that `is_answer` accepts.
+
+    Raises:
+        NoAnswerError: If none arrives.
+    """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             udp.connect((gateway.host, gateway.pcp_port))  # the kernel drops what any other address sends

@@ -16,7 +16,7 @@ from urllib.parse import urljoin
 from gossip.net.port_mapping.interface import Gateway, MappingError, NoAnswerError
 from gossip.net.port_mapping.ssdp import is_gateway_url
 
-_TIMEOUT_S = 10.0  # for one connect or read
+_TIMEOUT_S = 10.0  # timeout of one connect or read
 _ANSWER_BYTES_MAX = 2**18  # a description has a few kB
 _CONNECTION = re.compile(r"urn:[\w.-]+:service:WAN(IP|PPP)Connection:\d", re.ASCII)
 _ELEMENT = re.compile(r"<(?:[\w-]++:)?(\w++)[^<>]*+>([^<]*)")  # an XML parser would fail on a stray "&"
@@ -54,7 +54,11 @@ class Service(NamedTuple):
 
 
 def services(gateway: Gateway, url: str) -> list[Service]:
-    """Return the WAN connection services in the device description at `url`. Raises MappingError if there are none."""
+    """Return the WAN connection services in the device description at `url`.
+
+    Raises:
+        MappingError: If there are none.
+    """
     description = _request(url, None, {})
     base = _fields(description).get("URLBase") or url
     wan_services = []

@@ -10,7 +10,7 @@ from gossip.net.port_mapping.datagrams import answers
 from gossip.net.port_mapping.interface import Gateway, NoAnswerError
 from gossip.net.tcp import source_address
 
-_DEVICE = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"  # later versions answer to it too
+_DEVICE = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"  # devices of later versions also answer this search
 _LOCATION = re.compile(rb"^location:[ \t]*([!-~]+)[ \t]*\r?$", re.IGNORECASE | re.MULTILINE)
 
 
