@@ -41,7 +41,7 @@ PING_TIMEOUT_S = 2.0
 DIAL_BACK_TIMEOUT_S = 7.0
 PINGS = 7
 FRAGMENTS = 6  # up to 800 kB in all
-FRAGMENT_S = 10.0  # timeout for one fragment of the model
+FRAGMENT_TIMEOUT_S = 10.0  # timeout for one fragment of the model
 DOWNLOAD_S = 5.0  # no more fragments are requested after this long
 # Beyond these thresholds the finding is a warning.
 SLOW_ROUND_TRIP_S = 0.5
@@ -273,7 +273,7 @@ class _MemberCheck:
         is_slow = False
         for index in range(FRAGMENTS):
             start_time = time.perf_counter()
-            answer = self._ask(FragmentRequest(index), lambda m: isinstance(m, int | Refusal), FRAGMENT_S)
+            answer = self._ask(FragmentRequest(index), lambda m: isinstance(m, int | Refusal), FRAGMENT_TIMEOUT_S)
             if not isinstance(answer, int):
                 is_slow = answer is None
                 break
@@ -282,7 +282,7 @@ class _MemberCheck:
             if seconds > DOWNLOAD_S:
                 break
         if not received_bytes and is_slow:
-            description = f"no part of the member's model arrived within {FRAGMENT_S:g} s"
+            description = f"no part of the member's model arrived within {FRAGMENT_TIMEOUT_S:g} s"
             return Finding("download", WARN, description, SLOW_LINK_ADVICE)
         if not received_bytes:
             return Finding("download", UNKNOWN, "not measured: the member is busy serving others", "")

@@ -109,7 +109,7 @@ class Harness:
         node.next(Registered)
         return node
 
-    def raw_connection(self) -> RawConnection:
+    def raw_client(self) -> RawConnection:
         return RawConnection(self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port))))
 
     def fake_point(self) -> socket.socket:
@@ -120,12 +120,12 @@ class Harness:
 
     def accept(self, listener: socket.socket) -> RawConnection:
         """Act as the meeting point until a node has registered, and return its connection."""
-        raw_connection = RawConnection(self.stack.enter_context(listener.accept()[0]))
-        raw_connection.next(frames.Hello)
-        raw_connection.send(frames.Challenge(frames.MAGIC, Verifier().challenge, frames.NO_ADDRESS))
-        raw_connection.next(frames.Register)
-        raw_connection.send(frames.Accepted())
-        return raw_connection
+        raw_client = RawConnection(self.stack.enter_context(listener.accept()[0]))
+        raw_client.next(frames.Hello)
+        raw_client.send(frames.Challenge(frames.MAGIC, Verifier().challenge, frames.NO_ADDRESS))
+        raw_client.next(frames.Register)
+        raw_client.send(frames.Accepted())
+        return raw_client
 
     def relay_offers(self) -> tuple[RelayWanted, RelayWanted]:
         callee = self.registered_node()
@@ -136,11 +136,11 @@ class Harness:
         return caller.next(RelayWanted), callee.next(RelayWanted)
 
     def relay_end(self, token: str, *, is_token_last: bool = False) -> RawConnection:
-        raw_connection = self.raw_connection()
-        raw_connection.socket.sendall(
+        raw_client = self.raw_client()
+        raw_client.socket.sendall(
             SIGNATURE + relay_opening(token) if is_token_last else relay_opening(token) + SIGNATURE
         )
-        return raw_connection
+        return raw_client
 
     def relayed_pair(self) -> list[RawConnection]:
         ends = [self.relay_end(offer.token) for offer in self.relay_offers()]
@@ -252,7 +252,7 @@ def test_session_registers_again_after_point_restart(harness: Harness, monkeypat
 def test_a_restarted_node_replaces_its_registration(harness: Harness) -> None:
     point = harness.open()
     keys = KeyPair.new()
-    old = harness.raw_connection()
+    old = harness.raw_client()
     old.send(frames.Register(keys.public, prove(keys.secret, old.greet())))
     old.next(frames.Accepted)
     new = harness.registered_node(keys=keys)
@@ -265,7 +265,7 @@ def test_a_restarted_node_replaces_its_registration(harness: Harness) -> None:
 def test_registration_requires_fresh_proof(harness: Harness) -> None:
     point = harness.open()
     keys = KeyPair.new()
-    owner, replayer, forger, zero_key_client = (harness.raw_connection() for _ in range(4))
+    owner, replayer, forger, zero_key_client = (harness.raw_client() for _ in range(4))
     recorded = frames.Register(keys.public, prove(keys.secret, owner.greet()))
     owner.send(recorded)
     owner.next(frames.Accepted)
@@ -297,9 +297,9 @@ def test_registration_requires_fresh_proof(harness: Harness) -> None:
 )
 def test_bad_input_is_counted_and_ends_its_connection_only(harness: Harness, sent: bytes, counter: str) -> None:
     point = harness.open(frames_by_connection=Rate(1e-3, 100))
-    raw_connection = harness.raw_connection()
-    raw_connection.socket.sendall(sent)
-    raw_connection.read_until_closed()
+    raw_client = harness.raw_client()
+    raw_client.socket.sendall(sent)
+    raw_client.read_until_closed()
     assert getattr(point.counters(), counter) == 1
     harness.registered_node()
 
@@ -321,19 +321,19 @@ def test_silent_connections_and_unused_tokens_expire(harness: Harness, monkeypat
     clock = types.SimpleNamespace(perf_counter=lambda: 0.0)  # frozen, so that nothing expires yet
     monkeypatch.setattr(server, "time", clock)
     point = harness.open(token_s=0.1)
-    silent_client, idle_client = harness.raw_connection(), harness.raw_connection()
+    silent_client, idle_client = harness.raw_client(), harness.raw_client()
     keys = KeyPair.new()
     idle_client.send(frames.Register(keys.public, prove(keys.secret, idle_client.greet())))
     idle_client.next(frames.Accepted)
-    caller = harness.raw_connection()
+    caller = harness.raw_client()
     caller.greet()
     caller.send(frames.Call(1, bytes(32), keys.public))
     token = caller.next(frames.Introduction).token
     clock.perf_counter = lambda: time.perf_counter() + DEFAULTS.idle_s
-    for raw_connection in (silent_client, idle_client, caller):
-        raw_connection.read_until_closed()
+    for raw_client in (silent_client, idle_client, caller):
+        raw_client.read_until_closed()
     clock.perf_counter = lambda: 0.0
-    late_client = harness.raw_connection()
+    late_client = harness.raw_client()
     late_client.greet()
     late_client.send(frames.RelayRequest(2, token))
     assert late_client.next(frames.Refusal) == frames.Refusal(2, frames.NO_RELAY)
@@ -344,12 +344,12 @@ def test_silent_connections_and_unused_tokens_expire(harness: Harness, monkeypat
 def test_connections_beyond_a_limit_are_refused_until_one_ends(harness: Harness, limit: str) -> None:
     limits: dict[str, Any] = {limit: 1}
     point = harness.open(**limits)
-    first = harness.raw_connection()
+    first = harness.raw_client()
     first.greet()
-    assert (harness.raw_connection().read_until_closed(), point.counters().over_limit) == (b"", 1)
+    assert (harness.raw_client().read_until_closed(), point.counters().over_limit) == (b"", 1)
     first.socket.close()
     wait_until(lambda: point.counters().connections == 0)
-    harness.raw_connection().greet()
+    harness.raw_client().greet()
 
 
 @pytest.mark.parametrize(
@@ -413,13 +413,13 @@ def test_session_detects_unresponsive_point(harness: Harness, monkeypatch: pytes
     monkeypatch.setattr(client, "KEEP_ALIVE_S", 0.02)
     monkeypatch.setattr(client, "CALL_TIMEOUT_S", 0.02)
     node = harness.node(registers=True)
-    raw_connection = harness.accept(listener)
+    raw_client = harness.accept(listener)
     node.next(Registered)
-    raw_connection.next(frames.KeepAlive)
+    raw_client.next(frames.KeepAlive)
     node.session.call(bytes(32))
     assert node.next(CallFailed).code == "UNREACHABLE"
     monkeypatch.setattr(client, "ANSWER_TIMEOUT_S", 0.02)
-    raw_connection.send(frames.KeepAlive())
+    raw_client.send(frames.KeepAlive())
     assert node.next(Lost).reason == "it does not answer"
 
 
@@ -429,11 +429,11 @@ def test_a_dishonest_point_cannot_make_a_node_dial_without_limit(
     monkeypatch.setattr(client, "DEFAULTS", dataclasses.replace(DEFAULTS, calls_by_callee=Rate(1e-3, 3)))
     listener = harness.fake_point()
     node = harness.node(registers=True)
-    raw_connection = harness.accept(listener)
+    raw_client = harness.accept(listener)
     node.next(Registered)
     unsolicited = frames.Introduction(7, bytes(16), bytes(32), frames.NO_ADDRESS)
-    raw_connection.send(unsolicited, frames.RelayOffer(bytes(16)), *[dataclasses.replace(unsolicited, number=0)] * 50)
-    raw_connection.socket.sendall(b"nonsense")
+    raw_client.send(unsolicited, frames.RelayOffer(bytes(16)), *[dataclasses.replace(unsolicited, number=0)] * 50)
+    raw_client.socket.sendall(b"nonsense")
     assert not any(node.next(Introduced).is_caller for _ in range(3))
     assert "no meeting point" in node.next(Lost).reason
 
