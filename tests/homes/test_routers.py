@@ -76,7 +76,7 @@ def test_router_allows_outgoing_and_blocks_incoming_connections(net: Internet, s
     assert home.requests() == 0
 
 
-def test_a_mapped_port_is_open_and_the_request_is_counted(net: Internet, server: Host) -> None:
+def test_mapped_port_is_open_and_the_request_is_counted(net: Internet, server: Host) -> None:
     home = net.home("upnp", protocols=["nat-pmp"])
     assert (home.mapped_ports(), home.requests()) == ([], 0)
     start_server(home.machines[0]).run(sys.executable, "-c", MAP)
@@ -84,14 +84,14 @@ def test_a_mapped_port_is_open_and_the_request_is_counted(net: Internet, server:
     assert call(server, home.outside).startswith(f"{server.ip} ")
 
 
-def test_a_packet_to_a_multicast_group_is_counted(net: Internet) -> None:
+def test_packet_to_a_multicast_group_is_counted(net: Internet) -> None:
     home = net.home("masquerade")
     send = "import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b'', ('239.255.255.250', 1900))"
     home.machines[0].run(sys.executable, "-c", send)
     assert home.requests() >= 1
 
 
-def test_a_failure_leaves_no_namespace_and_no_process() -> None:
+def test_failure_leaves_no_namespace_and_no_process() -> None:
     with pytest.raises(ZeroDivisionError), internet() as lab:
         host = lab.public_host()
         sleeper = subprocess.Popen([*host.prefix, "sh", "-c", "echo; exec sleep 600"], stdout=subprocess.PIPE)

@@ -87,7 +87,7 @@ def test_by_default_neither_a_router_nor_a_meeting_point_is_asked(network: FakeN
     assert network == FakeNetwork()
 
 
-def test_a_port_is_open_from_the_start_until_the_node_leaves(network: FakeNetwork) -> None:
+def test_port_is_open_from_the_start_until_the_node_leaves(network: FakeNetwork) -> None:
     router = network.start(open_port=True)
     assert (network.open_ports, network.mapped) == ([7700], OUTSIDE)
     assert network.messages == [f"opened port {OUTSIDE} at the router (PCP); it is closed when this node leaves"]
@@ -106,7 +106,7 @@ def test_refused_port_is_fatal_only_for_founder_without_meeting_point(network: F
     assert not network.mapped
 
 
-def test_a_port_that_opens_later_is_advertised_and_announced(network: FakeNetwork) -> None:
+def test_port_that_opens_later_is_advertised_and_announced(network: FakeNetwork) -> None:
     network.refusal = "no route"
     options = NodeOptions(listen="0", open_port=True)
     with LiveNode(KeyPair.new(), options, machine_of(options, None, joins=True), None) as live:
@@ -176,7 +176,7 @@ def founder(options: NodeOptions) -> Iterator[LiveNode]:
         yield live
 
 
-def test_a_ticket_holds_the_routers_address_and_the_local_one(network: FakeNetwork) -> None:
+def test_ticket_holds_the_routers_address_and_the_local_one(network: FakeNetwork) -> None:
     """Most routers do not forward connections from their own LAN to their outside address (hairpinning)."""
     with founder(NodeOptions(listen="0", open_port=True)) as live:
         outside, local, *_ = live.transport.address.split(",")

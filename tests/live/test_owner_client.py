@@ -121,7 +121,7 @@ def test_ambiguous_or_unconfirmed_display_name_is_rejected(
     assert member_to_ban(LIVING, KNOWN, N1, NAMES, N0, member_names) == N1
 
 
-def test_a_banned_member_no_longer_claims_its_name() -> None:
+def test_banned_member_no_longer_claims_its_name() -> None:
     member_names = make_names({N0: "", N1: "", N2: "Anna", GONE: "Anna"})
     assert member_to_ban(LIVING, KNOWN, "Anna", NAMES, N0, member_names, banned=[GONE]) == N2
     with pytest.raises(SpecError, match=r"Anna \(a1a1c2c2\).* is banned already"):

@@ -184,7 +184,7 @@ def test_run_without_events_has_empty_report(experiment: Experiment, tmp_path: P
         current_report(None, None, {})
 
 
-def test_the_table_shows_versions_and_names_as_plain_text(experiment: Experiment) -> None:
+def test_table_shows_versions_and_names_as_plain_text(experiment: Experiment) -> None:
     """The table fits 80 columns, and has a footnote for each kind of unknown version."""
     claims = {A: Claim("0.4.0", "[red]Anna :cat:"), B: Claim("", ""), b"c" * 32: None}
     nodes = [_node_report(member_record(key), {}, 0.0) | _claim_fields(claim) for key, claim in claims.items()]

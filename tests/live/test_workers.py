@@ -177,7 +177,7 @@ def test_results_are_batched_into_one_wake_before_long_job(monkeypatch: pytest.M
 
 
 @pytest.mark.usefixtures("is_small")
-def test_an_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exchange_does_not_wait_for_the_end_of_a_long_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """With 125 million parameters a step takes 0.2 s, and an exchange would wait for three steps."""
     trainer = make_trainer()
     loop = FakeMainLoop(trainer)

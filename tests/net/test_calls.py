@@ -157,7 +157,7 @@ def test_dial_reports_exhausted_relay(make_node: MakeNode) -> None:
         assert "relay" in dial_until_refused(make_node(), b.key, b.address, b).reason
 
 
-def test_a_banned_key_gets_no_relayed_link(
+def test_banned_key_gets_no_relayed_link(
     make_node: MakeNode, point: MeetingPoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 0.3)

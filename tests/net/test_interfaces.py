@@ -72,7 +72,7 @@ for routes in (openvpn, wireguard):
 """
 
 
-def test_the_stable_home_address_is_advertised_unless_a_vpn_hides_it() -> None:
+def test_stable_home_address_is_advertised_unless_a_vpn_hides_it() -> None:
     """A tunnel that does not carry the internet's traffic changes nothing."""
     run_in_network_namespace(HOME_NETWORK_SETUP, VPN_SCRIPT)
 
@@ -100,7 +100,7 @@ TUNNELS = ("tun0", "tap0", "wg0", "ztabcdef12", "ProtonVPN", "Home WireGuard", "
 
 
 @pytest.mark.parametrize("name", [*TUNNELS, "wlan0", "Wi-Fi", "Ethernet 2", "macvtap0", "Neptune"])
-def test_a_vpn_without_flags_is_recognised_by_its_name(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_vpn_without_flags_is_recognised_by_its_name(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """Windows reports no flags, and a TAP device is not point-to-point. "tun" or "tap" within a name means nothing."""
     addresses = [(name, ipaddress.ip_address("10.8.0.2")), ("eth0", ipaddress.ip_address("3000::10"))]
     monkeypatch.setattr(interfaces, "_addresses", lambda: addresses)

@@ -249,7 +249,7 @@ def test_session_registers_again_after_point_restart(harness: Harness, monkeypat
     node.next(Registered)
 
 
-def test_a_restarted_node_replaces_its_registration(harness: Harness) -> None:
+def test_restarted_node_replaces_its_registration(harness: Harness) -> None:
     point = harness.open()
     keys = KeyPair.new()
     old = harness.raw_client()
@@ -423,7 +423,7 @@ def test_session_detects_unresponsive_point(harness: Harness, monkeypatch: pytes
     assert node.next(Lost).reason == "it does not answer"
 
 
-def test_a_dishonest_point_cannot_make_a_node_dial_without_limit(
+def test_dishonest_point_cannot_make_a_node_dial_without_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "DEFAULTS", dataclasses.replace(DEFAULTS, calls_by_callee=Rate(1e-3, 3)))

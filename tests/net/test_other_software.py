@@ -107,7 +107,7 @@ def test_dial_of_plain_zeromq_socket_fails_handshake(machine_speed: None) -> Non
         assert dial_repeatedly(address) == ["NO_HANDSHAKE"] * DIALS
 
 
-def test_a_member_that_bans_us_refuses_every_dial(make_node: Callable[..., LoopbackNode], machine_speed: None) -> None:
+def test_member_that_bans_us_refuses_every_dial(make_node: Callable[..., LoopbackNode], machine_speed: None) -> None:
     member, banned = make_node(), make_node(listens=False)
     member.ban(banned.key)
     for number in range(1, 21):

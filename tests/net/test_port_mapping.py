@@ -83,7 +83,7 @@ def wait_until(is_done: Callable[[], object]) -> None:
 
 
 @each_protocol
-def test_a_port_is_mapped_for_two_minutes_renewed_and_removed(home: Home, protocol: str) -> None:
+def test_port_is_mapped_for_two_minutes_renewed_and_removed(home: Home, protocol: str) -> None:
     home.enable_protocols(protocol)
     assert (home.open(), home.mapping.protocol) == ("11.0.0.2:7700", protocol)
     home.wait_for_renewal()
@@ -123,7 +123,7 @@ def test_double_nat_is_reported_and_leaves_no_mapping(home: Home, protocol: str,
 
 
 @each_protocol
-def test_a_restarted_router_is_asked_again_and_its_new_address_reported(home: Home, protocol: str) -> None:
+def test_restarted_router_is_asked_again_and_its_new_address_reported(home: Home, protocol: str) -> None:
     home.enable_protocols(protocol)
     home.open()
     home.router.table = {}
@@ -137,7 +137,7 @@ def test_a_restarted_router_is_asked_again_and_its_new_address_reported(home: Ho
     assert home.next_change() == "11.0.0.4:7700"
 
 
-def test_a_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mapping_is_lost_only_when_its_lease_has_run_out(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """The router keeps forwarding after a failed renewal."""
     now_s = [0.0]
     attempts = []
@@ -179,7 +179,7 @@ def test_older_upnp_routers_keep_the_same_port(home: Home, timed_lease_error: in
     assert not home.router.table and home.changes.empty()
 
 
-def test_a_port_that_another_machine_got_after_a_restart_is_not_removed(home: Home) -> None:
+def test_port_that_another_machine_got_after_a_restart_is_not_removed(home: Home) -> None:
     home.enable_protocols("UPnP")
     home.open(renewal_s_max=TIMEOUT_S)
     home.router.table[7700] = ("192.168.1.11", 7700, "gossip", 120)
@@ -212,14 +212,14 @@ def test_error_lists_refusal_of_each_protocol(home: Home) -> None:
         {"errorCode": 501},
     ],
 )
-def test_the_upnp_service_that_is_online_is_used(home: Home, idle_answer: dict[str, object]) -> None:
+def test_upnp_service_that_is_online_is_used(home: Home, idle_answer: dict[str, object]) -> None:
     home.enable_protocols("UPnP")
     home.router.idle_answer = idle_answer
     assert home.open() == "11.0.0.2:7700" and list(home.router.table) == [7700]
 
 
 @each_protocol
-def test_a_router_that_comes_online_later_is_asked_again(home: Home, protocol: str) -> None:
+def test_router_that_comes_online_later_is_asked_again(home: Home, protocol: str) -> None:
     """After a power cut, the computer may boot before the router."""
     home.enable_protocols(protocol)
     home.router.outside = "0.0.0.0"
@@ -231,7 +231,7 @@ def test_a_router_that_comes_online_later_is_asked_again(home: Home, protocol: s
     assert not home.router.table
 
 
-def test_a_port_that_is_granted_late_is_reported(home: Home) -> None:
+def test_port_that_is_granted_late_is_reported(home: Home) -> None:
     home.enable_protocols("UPnP")
     home.router.may_answer_http.clear()
     with pytest.raises(NetworkError):
@@ -240,7 +240,7 @@ def test_a_port_that_is_granted_late_is_reported(home: Home) -> None:
     assert home.next_change() == "11.0.0.2:7700"
 
 
-def test_a_restarted_node_takes_over_its_pcp_mapping(home: Home) -> None:
+def test_restarted_node_takes_over_its_pcp_mapping(home: Home) -> None:
     home.enable_protocols("PCP")
     assert [home.open(secret=b"s" * 32) for _ in range(2)] == ["11.0.0.2:7700"] * 2
 
@@ -265,7 +265,7 @@ def test_answers_from_another_machine_are_ignored(home: Home, protocol: str) -> 
         home.open()
 
 
-def test_an_answer_with_another_nonce_is_ignored(home: Home) -> None:
+def test_answer_with_another_nonce_is_ignored(home: Home) -> None:
     home.router.protocols = {"PCP"}
     home.router.alter = lambda answer: answer[:24] + bytes(12) + answer[36:]
     with pytest.raises(NetworkError, match="does not answer"):
@@ -321,7 +321,7 @@ def test_gateway_is_default_route_with_lowest_metric() -> None:
     assert network.gateway_in_linux_table(table) == "192.168.1.1"
 
 
-def test_the_gateway_is_read_from_the_route_command_of_macos() -> None:
+def test_gateway_is_read_from_the_route_command_of_macos() -> None:
     output = "   route to: default\ndestination: default\n       mask: default\n    gateway: {}\n  interface: en0\n"
     gateways = [network.gateway_in_bsd_route(output.format(via)) for via in ("192.168.1.1", "index: 18 utun3")]
     assert gateways == ["192.168.1.1", ""]

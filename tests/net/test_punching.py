@@ -82,7 +82,7 @@ def test_punch_retries_until_non_listening_nodes_are_linked(make_node: MakeNode,
 
 
 @pytest.mark.parametrize("leaver_index", [0, 1])
-def test_the_last_message_before_a_hang_up_arrives(make_node: MakeNode, proxy: PunchProxy, leaver_index: int) -> None:
+def test_last_message_before_a_hang_up_arrives(make_node: MakeNode, proxy: PunchProxy, leaver_index: int) -> None:
     nodes = make_node(), make_node()
     punch(*nodes, proxy)
     leaver = nodes[leaver_index]
@@ -94,7 +94,7 @@ def test_the_last_message_before_a_hang_up_arrives(make_node: MakeNode, proxy: P
     assert leaver.events_of_type(LinkDown) == [LinkDown(peer.key, "we hung up")]
 
 
-def test_a_lost_link_is_not_opened_again(make_node: MakeNode, proxy: PunchProxy) -> None:
+def test_lost_link_is_not_opened_again(make_node: MakeNode, proxy: PunchProxy) -> None:
     """libzmq would go on connecting 200 times a second."""
     a, b = make_node(), make_node()
     punch(a, b, proxy)
@@ -138,7 +138,7 @@ def test_punch_from_banned_key_is_ignored(make_node: MakeNode, proxy: PunchProxy
     assert is_idle(b)
 
 
-def test_a_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, proxy: PunchProxy) -> None:
+def test_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, proxy: PunchProxy) -> None:
     a, b = make_node(), make_node()
     punch(a, b, proxy)
     b.on_useless(a.key, "TOO_LARGE", 10**9)
@@ -146,7 +146,7 @@ def test_a_flood_over_a_punched_link_is_cut_off(make_node: MakeNode, proxy: Punc
     assert [event.peer for event in b.events_of_type(PeerCutOff)] == [a.key]
 
 
-def test_an_endless_message_over_a_punched_link_is_noticed(
+def test_endless_message_over_a_punched_link_is_noticed(
     make_node: MakeNode, proxy: PunchProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if tcp.missing_guards():
@@ -158,7 +158,7 @@ def test_an_endless_message_over_a_punched_link_is_noticed(
     assert b.dropped["ENDLESS"] == 1
 
 
-def test_a_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNode, proxy: PunchProxy) -> None:
+def test_punched_link_replaces_an_older_one_of_the_same_key(make_node: MakeNode, proxy: PunchProxy) -> None:
     original, b = make_node(), make_node()
     connect(original, b)
     restarted = make_node(keys=original._context.keys)
@@ -191,7 +191,7 @@ def test_successful_punch_cancels_concurrent_dial(make_node: MakeNode, proxy: Pu
     assert a.events == [LinkUp(b.key, dialed=True, address=proxy.addresses[0])]
 
 
-def test_a_dial_and_a_punch_that_both_connect_leave_one_working_link(make_node: MakeNode, proxy: PunchProxy) -> None:
+def test_dial_and_a_punch_that_both_connect_leave_one_working_link(make_node: MakeNode, proxy: PunchProxy) -> None:
     a, b = make_node(), make_node()
     proxy.open()
     a.dial(b.key, b.address)

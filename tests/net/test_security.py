@@ -121,7 +121,7 @@ def test_replies_round_trip() -> None:
     assert parse_reply(encode_refusal(refusal), LISTENER) == refusal
 
 
-def test_a_refusal_of_a_future_version_is_still_understood() -> None:
+def test_refusal_of_a_future_version_is_still_understood() -> None:
     frame = bytearray(encode_refusal(HelloRefusal("BAD_VERSION", "use 2")))
     frame[4] = 2
     assert parse_reply(bytes(frame), LISTENER) == HelloRefusal("BAD_VERSION", "use 2")

@@ -55,7 +55,7 @@ def test_ledgers_of_both_ends_agree(make_node: MakeNode) -> None:
     assert b.ledger.totals()["sent"] == a.ledger.totals()["received"]
 
 
-def test_a_node_that_only_dials_out_is_answered_over_its_own_connection(make_node: MakeNode) -> None:
+def test_node_that_only_dials_out_is_answered_over_its_own_connection(make_node: MakeNode) -> None:
     member, outbound = make_node(), make_node(listens=False)
     connect(outbound, member)
     assert member.events_of_type(LinkUp) == [LinkUp(outbound.key, dialed=False, address="")]
@@ -102,7 +102,7 @@ def test_last_messages_arrive_before_the_hang_up(make_node: MakeNode) -> None:
         assert b.events_of_type(FramesReceived) == [FramesReceived(a.key, (b"goodbye",))]
 
 
-def test_a_restarted_node_replaces_its_old_link(make_node: MakeNode) -> None:
+def test_restarted_node_replaces_its_old_link(make_node: MakeNode) -> None:
     """The old connection may linger for seconds, and messages sent to it would be lost."""
     member = make_node()
     keys = KeyPair.new()

@@ -165,7 +165,7 @@ def test_fields_of_later_versions_are_ignored(message: msg.Message) -> None:
     assert wire.decode_message(msgpack.packb([*values, *extra_fields])) == message
 
 
-def test_a_longer_header_hello_and_greeting_are_read() -> None:
+def test_longer_header_hello_and_greeting_are_read() -> None:
     assert wire.decode_header(RECORDED["header"] + b"later", SPEC_HASH).lag == 5
     assert security.parse_hello(RECORDED["hello"] + b"later") == security.parse_hello(RECORDED["hello"])
     greeting = wire.decode_greeting(msgpack.packb([1 << 40 | 1, "0.9.0", "Anna", "gossip", "lattice", ["later"]]))
@@ -224,7 +224,7 @@ def test_invalid_greeting_is_rejected(fields: object) -> None:
         security.parse_reply(b"gsip\x01\x02" + bytes([len(encoded)]) + encoded + bytes(32), KEY)
 
 
-def test_the_longest_list_of_greetings_fits_a_control_frame() -> None:
+def test_longest_list_of_greetings_fits_a_control_frame() -> None:
     entry = KEY, "1" * msg.VERSION_CHARS_MAX, "\U0001f98a" * msg.NAME_CHARS_MAX
     longest = msg.Greetings((entry,) * msg.GREETINGS_MAX)
     assert wire.decode_message(wire.encode_message(longest)) == longest

@@ -96,12 +96,12 @@ def test_update_rejects_unprintable_or_overlong_address(address: str) -> None:
         msg.Update(b"k" * 32, address, 0, msg.State.ALIVE, msg.Status())
 
 
-def test_a_full_ping_is_small() -> None:
+def test_full_ping_is_small() -> None:
     """Each node sends several pings a second, so each must stay below 1.2 kB."""
     assert len(wire.encode_message(msg.Ping(2**32 - 1, (FULL_UPDATE,) * msg.UPDATES_MAX))) < 1_200
 
 
-def test_the_largest_members_reply_fits_a_control_frame() -> None:
+def test_largest_members_reply_fits_a_control_frame() -> None:
     """The reply uses the longest addresses and the largest counts that are allowed."""
     big = msg.COUNT_MAX
     status = msg.Status(
