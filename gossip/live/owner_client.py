@@ -337,5 +337,6 @@ def _check_sample_target(samples: int, client: SwarmClient) -> None:
     trained_samples = max((member.update.status.swarm_samples for member in client.living()), default=0)
     if samples <= trained_samples:
         raise SpecError(
-            f"samples={samples}: the swarm has trained on {trained_samples:,} already; expected more; gossip stop --run ends a run"
+            f"samples={samples}: the swarm has trained on {trained_samples:,} already; "
+            "expected more; gossip stop --run ends a run"
         )

@@ -18,22 +18,22 @@ from gossip.net.tcp import parse_ip
 from gossip.protocol.interface.wire_events import PeerCutOff
 
 # Estimated CPU seconds to read and report a message, to read each of its frames, and to decrypt each byte.
-MESSAGE_S = 100e-6
-PART_S = 2e-6
-BYTE_S = 3e-9
-LINK_S = 2e-3  # CPU seconds to accept a connection and answer its first message
+MESSAGE_COST_S = 100e-6
+FRAME_COST_S = 2e-6
+BYTE_COST_S = 3e-9
+LINK_COST_S = 2e-3  # CPU seconds to accept a connection and answer its first message
 # A key's budget in CPU seconds: the burst, and the refill per second. In simulated healthy swarms of up to 40 nodes, no
 # key used more than 0.011 s. After we hang up, up to 32 exchanges of 1 MiB may still arrive, which cost 0.1 s.
-KEY_S_MAX = 0.25
+KEY_BURST_S = 0.25
 KEY_REFILL_RATE = 0.01
 # Charged to a key for each new link. Allows 50 at once, then two a second; healthy peers open two a minute.
-KEY_LINK_S = 5e-3
+KEY_LINK_COST_S = 5e-3
 # An address's budget, which allows 250 links at once, then five a second. A hundred nodes that start together behind
 # one address open about a hundred links to the node that they join, within the first minute. Blocks of addresses do not
 # grow with repetition: when they did, 500 nodes took seven minutes to join.
-ADDRESS_S_MAX = 0.5
+ADDRESS_BURST_S = 0.5
 ADDRESS_REFILL_RATE = 0.01
-REFUSED_S = 5e-3  # charged to an address for each connection with a blocked key
+BLOCKED_KEY_COST_S = 5e-3  # charged to an address for each connection with a blocked key
 ADDRESS_BLOCK_S = 10.0  # how long an address that exceeds its budget cannot open links
 # How long a key is refused: doubles each time, up to the maximum.
 REFUSED_FIRST_S = 60.0
@@ -90,8 +90,8 @@ class FloodGuard:
     """Tracks the CPU time that each key and address wastes, and blocks those that exceed their budget."""
 
     def __init__(self) -> None:
-        self._keys = _LeakyBuckets(KEY_S_MAX, KEY_REFILL_RATE)
-        self._addresses = _LeakyBuckets(ADDRESS_S_MAX, ADDRESS_REFILL_RATE)
+        self._keys = _LeakyBuckets(KEY_BURST_S, KEY_REFILL_RATE)
+        self._addresses = _LeakyBuckets(ADDRESS_BURST_S, ADDRESS_REFILL_RATE)
         self._charges: defaultdict[bytes, _Charges] = defaultdict(_Charges)  # by key, since the last `peers_to_cut_off`
         self._network_by_key: dict[bytes, str] = {}  # by key: where its last link came from
         self._penalties: dict[bytes, _Penalty] = {}
@@ -104,7 +104,7 @@ class FloodGuard:
             self._blocked_until[network] = now + ADDRESS_BLOCK_S
             _forget_oldest(self._blocked_until)
             return False
-        self._addresses.add(network, LINK_S, now)
+        self._addresses.add(network, LINK_COST_S, now)
         return True
 
     def blocked_networks(self, now: float) -> list[str]:
@@ -114,11 +114,13 @@ class FloodGuard:
 
     def on_useless(self, peer: bytes, code: str, wire_bytes: int, parts: int = 1) -> None:
         """Charge `peer` for a message that was discarded for the reason `code`."""
-        self._charges[peer].add(MESSAGE_S + parts * PART_S + wire_bytes * BYTE_S, f"useless messages ({code})")
+        self._charges[peer].add(
+            MESSAGE_COST_S + parts * FRAME_COST_S + wire_bytes * BYTE_COST_S, f"useless messages ({code})"
+        )
 
     def on_backlog_overflow(self, peer: bytes) -> None:
         """Charge `peer` for filling memory with an unfinished message or unread data. One offence blocks it."""
-        self._charges[peer].add(2 * KEY_S_MAX, "a message without an end")
+        self._charges[peer].add(2 * KEY_BURST_S, "a message without an end")
 
     def peers_to_cut_off(self, now: float) -> list[PeerCutOff]:
         """Apply the charges since the last call, and return the peers to disconnect."""
@@ -126,7 +128,7 @@ class FloodGuard:
         for peer, charges in self._charges.items():
             if peer in self._network_by_key:
                 self._addresses.add(self._network_by_key[peer], charges.seconds, now)
-            self._keys.add(peer, charges.seconds + charges.links * KEY_LINK_S, now)
+            self._keys.add(peer, charges.seconds + charges.links * KEY_LINK_COST_S, now)
             if self._keys.is_over_limit(peer, now) and not self.blocked_seconds_left(peer, now):
                 verdicts.append(PeerCutOff(peer, f"it floods this node: {charges.cause}", self._refuse(peer, now)))
         self._charges.clear()
@@ -139,7 +141,7 @@ class FloodGuard:
         """
         network = rate_limit_network(host)
         if self.blocked_seconds_left(peer, now):
-            self._addresses.add(network, REFUSED_S, now)
+            self._addresses.add(network, BLOCKED_KEY_COST_S, now)
             return False
         self._network_by_key.pop(peer, None)
         self._network_by_key[peer] = network

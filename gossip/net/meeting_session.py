@@ -59,9 +59,9 @@ _REFUSALS = {
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """The point now forwards calls to us. `seen` is our IP:PORT as the point observes it."""
+    """The point now forwards calls to us. `observed_address` is our IP:PORT as the point observes it."""
 
-    seen: str
+    observed_address: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,7 +335,7 @@ class MeetingSession:
             raise PeerError("MALFORMED", "no challenge of this version")
         self._proof = prove(self._keys.secret, frame.key)
         self._writer = writer
-        self._observed_address = frames.unpack_address(frame.seen)
+        self._observed_address = frames.unpack_address(frame.observed_address)
         if self._registers:
             self._send(frames.Register(self._keys.public, self._proof))
         else:
@@ -372,7 +372,9 @@ class MeetingSession:
         token = frame.token.hex()
         self._tokens[token] = peer
         self._loop.call_later(DEFAULTS.token_s, self._tokens.pop, token, None)
-        self._report(Introduced(token, peer, frames.unpack_address(frame.place), bool(frame.number), source_port))
+        self._report(
+            Introduced(token, peer, frames.unpack_address(frame.peer_address), bool(frame.number), source_port)
+        )
 
 
 async def _open_connection(address: str, source_port: int) -> socket.socket:

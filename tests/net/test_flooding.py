@@ -119,8 +119,8 @@ def test_address_limit_applies_across_keys() -> None:
             assert guard.may_enter(number.to_bytes(32, "big"), HOST, now)
             accepted += 1
         assert not guard.peers_to_cut_off(now)
-    burst = flooding.ADDRESS_S_MAX / flooding.LINK_S
-    per_s = flooding.ADDRESS_REFILL_RATE / flooding.LINK_S
+    burst = flooding.ADDRESS_BURST_S / flooding.LINK_COST_S
+    per_s = flooding.ADDRESS_REFILL_RATE / flooding.LINK_COST_S
     assert accepted <= burst + 60 * per_s + 2
     assert guard.allows_link("192.0.2.2", 60.0)
 

@@ -77,7 +77,7 @@ def test_welcome_omits_spec_that_newcomer_has(make_node: MakeNode) -> None:
 
 
 @pytest.mark.parametrize(
-    ("trouble", "sentence"),
+    ("scenario", "expected_error"),
     [
         ("another swarm's ticket", "BAD_TICKET"),
         ("another spec", "BAD_SPEC"),

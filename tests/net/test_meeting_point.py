@@ -161,7 +161,7 @@ def test_call_gives_each_end_the_other_address(harness: Harness) -> None:
         holder.bind(("127.0.0.1", 0))
         port = holder.getsockname()[1]
         callee, caller = harness.node(registers=True, source_port=port), harness.node()
-        assert callee.next(Registered).seen == f"127.0.0.1:{port}"
+        assert callee.next(Registered).observed_address == f"127.0.0.1:{port}"
     caller.session.call(callee.keys.public)
     caller_event = caller.next(Introduced)
     callee_event = callee.next(Introduced)
@@ -178,7 +178,10 @@ def test_call_gives_each_end_the_other_address(harness: Harness) -> None:
 
 def test_session_falls_back_when_source_port_is_taken(harness: Harness) -> None:
     point = harness.open()
-    assert harness.node(registers=True, source_port=point.port).next(Registered).seen != f"127.0.0.1:{point.port}"
+    assert (
+        harness.node(registers=True, source_port=point.port).next(Registered).observed_address
+        != f"127.0.0.1:{point.port}"
+    )
 
 
 def test_libzmq_links_through_the_relay_with_curve(harness: Harness) -> None:

@@ -37,12 +37,12 @@ class Challenge:
 
     Attributes:
         key: An X25519 public key that the meeting point has generated for this connection.
-        seen: The node's packed address, as the meeting point observes it.
+        observed_address: The node's packed address, as the meeting point observes it.
     """
 
     magic: bytes
     key: bytes
-    seen: bytes
+    observed_address: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,13 +81,13 @@ class Introduction:
         number: The call's request id; 0 for the callee.
         token: A one-time relay token, different for each end.
         peer: The other end's public key.
-        place: The other end's packed address; NO_ADDRESS if it uses another IP version.
+        peer_address: The other end's packed address; NO_ADDRESS if it uses another IP version.
     """
 
     number: int
     token: bytes
     peer: bytes
-    place: bytes
+    peer_address: bytes
 
 
 @dataclass(frozen=True, slots=True)
