@@ -49,7 +49,7 @@ REASONS = {
     "TOO_LARGE": "its model has too many parameters to be sent",
     "NO_STEPS": "it has made no steps since it was started",
     "BUSY": "it is busy, or was audited a moment ago; try again later",
-    "GONE": "somebody else audits it; try again later",
+    "GONE": "another audit of it is running; try again later",
 }
 
 
@@ -120,7 +120,7 @@ class Auditor(SwarmClient):
         try:
             return AuditResponse(challenge, decode_work(body, dim, challenge), "", status, seconds, len(body))
         except PeerError as error:
-            return AuditResponse(challenge, why=f"what it shows cannot be read: {error}")
+            return AuditResponse(challenge, why=f"its audit data cannot be decoded: {error}")
 
     def _open_link(self, member: Seen) -> str:
         """Open a link to a member. Return "" on success, else the reason for the failure."""
@@ -212,7 +212,7 @@ class Auditor(SwarmClient):
         size = int.from_bytes(first_part[:LENGTH_BYTES], "little")
         first_bytes = first_part[LENGTH_BYTES:]
         if not 0 < len(first_bytes) <= min(size, PIECE_BYTES) or size > WORK_BYTES_MAX:
-            return "what it shows has no valid size"
+            return "its audit data has an invalid size"
         body = self._fetcher.download(
             key,
             size,

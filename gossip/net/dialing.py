@@ -48,7 +48,7 @@ _SILENT_PORT_REASON = (
 )
 _FAILURES_BY_ROUTE = {
     (Route.PUNCHED, "UNREACHABLE"): "no direct connection came about: one of the two routers does not allow it",
-    (Route.RELAYED, "UNREACHABLE"): "the meeting point takes no connection for its relay",
+    (Route.RELAYED, "UNREACHABLE"): "the meeting point does not accept the relay connection",
     (Route.RELAYED, "NO_HANDSHAKE"): "that member did not come to the meeting point's relay, or it bans our key",
 }
 

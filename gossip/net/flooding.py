@@ -70,7 +70,7 @@ class _Charges:
 
     seconds: float = 0.0
     links: int = 0
-    cause: str = "one new link after the other"
+    cause: str = "too many new links"
     _largest_s: float = 0.0
 
     def add(self, seconds: float, cause: str) -> None:

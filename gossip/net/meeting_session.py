@@ -270,7 +270,7 @@ class MeetingSession:
                 self.is_registered = False
                 writer.transport.abort()
         except PeerError:
-            return "what answers there is no meeting point of this version"
+            return "the server there is not a meeting point of this version"
         except NetworkError as error:
             return str(error)
         except OSError as error:

@@ -92,7 +92,7 @@ class Outgoing:
         The dialing side does nothing if `peer` is linked, or if a punch is already in progress.
         """
         if not tcp.is_numeric_address(address):
-            return [LinkRefused(peer, address, "CANNOT_DIAL", "a punch needs IP:PORT, and no name")] if dials else []
+            return [LinkRefused(peer, address, "CANNOT_DIAL", "hole punching needs a numeric IP:PORT")] if dials else []
         plan = ConnectPlan(Route.PUNCHED, address, self.source.port)
         if not dials:
             return self._accept(Accept(peer, plan, address), now)

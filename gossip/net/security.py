@@ -213,7 +213,7 @@ def parse_hello(frame: bytes) -> Hello:
         raise PeerError("BAD_HELLO", f"{len(frame)} bytes, expected at least {start}")
     permit_id, expiry, mac, spec, length = _HELLO.unpack_from(frame, _PREFIX.size)
     if len(frame) < start + length:
-        raise PeerError("BAD_HELLO", "it is shorter than it says")
+        raise PeerError("BAD_HELLO", "the hello is truncated")
     try:
         address = checked_addresses(frame[start : start + length].decode("ascii")) if length else ""
     except (UnicodeDecodeError, NetworkError) as error:

@@ -131,7 +131,7 @@ def _parse_seeds(rest: bytes, count: int) -> tuple[tuple[str, bytes], ...]:
             raise NetworkError("this ticket ends in the middle of a member's address; copy it again, whole")
         seeds.append((checked_addresses(address.decode("ascii", errors="replace")), key))
     if rest:
-        raise NetworkError("this ticket is longer than what it says it holds; ask for a new one")
+        raise NetworkError("this ticket has unexpected data at its end; ask for a new one")
     return tuple(seeds)
 
 

@@ -438,7 +438,7 @@ def test_dishonest_point_cannot_make_a_node_dial_without_limit(
     raw_client.send(unsolicited, frames.RelayOffer(bytes(16)), *[dataclasses.replace(unsolicited, number=0)] * 50)
     raw_client.socket.sendall(b"nonsense")
     assert not any(node.next(Introduced).is_caller for _ in range(3))
-    assert "no meeting point" in node.next(Lost).reason
+    assert "not a meeting point" in node.next(Lost).reason
 
 
 def test_port_in_use_error_names_port(harness: Harness) -> None:

@@ -156,7 +156,7 @@ class Parser:
         unread += data
         while unread:
             if unread[0] not in _BY_KIND:
-                raise PeerError("MALFORMED", f"no frame is of kind {unread[0]}")
+                raise PeerError("MALFORMED", f"unknown kind of frame: {unread[0]}")
             if len(unread) < 2:
                 return
             (frame_type, layout) = _BY_KIND[unread[0]]

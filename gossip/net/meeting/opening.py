@@ -42,7 +42,7 @@ class OpeningReader:
         self.buffered += data
         token = b"" if self._has_token else self._extract_token()
         if len(self.buffered) > _BUFFERED_BYTES_MAX:
-            raise PeerError("OVERSIZED", "data before the other end is there")
+            raise PeerError("OVERSIZED", "too much data before the peer has connected")
         return token
 
     def _extract_token(self) -> bytes:
