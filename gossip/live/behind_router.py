@@ -1,7 +1,7 @@
-"""Lets others reach a node behind a router: it waits at meeting points, and asks the router for a port.
+"""Makes a node behind a NAT router reachable, by registering at meeting points and asking the router for a port.
 
-Decides which failures stop a node. One that begins a swarm must not print a ticket that lets nobody in; any other can
-dial its members, and goes on.
+Failures are fatal only for the node that founds a swarm, which must not print a ticket that nobody can use. Any other
+node can still dial out to the members, so it continues.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import partial
 from gossip.errors import NetworkError
 from gossip.live.node_folder import NodeOptions
 from gossip.net.address_notes import vpn_note
-from gossip.net.join import REGISTER_S
+from gossip.net.join import REGISTER_TIMEOUT_S
 from gossip.net.port_mapping import PortMapping
 from gossip.net.transport import ZmqTransport
 from gossip.observe import Observer
@@ -22,70 +22,86 @@ from gossip.spec.sections import NodeSpec
 
 
 class BehindRouter:
-    """The meeting points and the router's port of one node, from `open` to `close`."""
+    """Manages one node's meeting point registrations and port mapping, from `open` to `close`."""
 
     def __init__(self, transport: ZmqTransport, options: NodeOptions, machine: NodeSpec) -> None:
-        """transport: listens already, if it is to."""
-        self._transport, self._options, self._machine = transport, options, machine
-        self._own_points = [point for point in options.meet if point != NONE]
+        """Store the node's settings. `transport` must already be listening, unless the node only dials out."""
+        self._transport = transport
+        self._options = options
+        self._machine = machine
+        self._configured_points = [point for point in options.meet if point != NONE]
         self._mapping: PortMapping | None = None
 
-    def open(self, known: Iterable[str], say: Callable[[str], object], *, begins: bool) -> None:
-        """Afterwards the transport's address holds every way in. Raises NetworkError.
+    def open(self, member_addresses: Iterable[str], notify: Callable[[str], object], *, begins: bool) -> None:
+        """Register at meeting points and map a port, as configured, and add the results to the advertised address.
 
-        known: addresses of members; we wait at their meeting points too. begins: this node begins a swarm.
+        Args:
+            member_addresses: The addresses of known members. The node also registers at their meeting points.
+            notify: Shows a message to the user.
+            begins: Whether this node founds the swarm.
+
+        Raises:
+            NetworkError: If the node founds the swarm and cannot be made reachable.
         """
-        transport, options = self._transport, self._options
+        transport = self._transport
+        options = self._options
         if not transport.endpoint:
-            if self._own_points or options.open_port:
+            if self._configured_points or options.open_port:
                 problem = "--meet and --open-port need a node that listens; leave out --listen none"
                 if begins:
                     raise NetworkError(problem)
-                say(problem)
+                notify(problem)
             return
         if not self._machine.announced and (note := vpn_note(transport.endpoint)):
-            say(note)
-        follows = NONE not in options.meet and self._machine.announced != NONE
-        points = [*self._own_points, *(meeting_points_in(",".join(known)) if follows else ())]
+            notify(note)
+        uses_member_points = NONE not in options.meet and self._machine.announced != NONE
+        points = [
+            *self._configured_points,
+            *(meeting_points_in(",".join(member_addresses)) if uses_member_points else ()),
+        ]
         if points:
             transport.wait_at(points)
         if options.open_port:
-            self._open_port(say, is_needed=begins and not points)
-            transport.wait_at(points)  # takes the router's address into ours at once
-        if begins and self._own_points and (problem := transport.meeting_problem(REGISTER_S)):
+            self._open_port(notify, is_needed=begins and not points)
+            transport.wait_at(points)  # adds the mapped address to the advertised address at once
+        if begins and self._configured_points and (problem := transport.meeting_problem(REGISTER_TIMEOUT_S)):
             raise NetworkError(
                 f"--meet: {problem}; expected a machine that runs `gossip meet`, with that port open in its firewall"
             )
 
     def close(self) -> None:
         """Have the router close the port. A second call does nothing."""
-        mapping, self._mapping = self._mapping, None
+        mapping = self._mapping
+        self._mapping = None
         if mapping is not None:
             mapping.close()
 
-    def _open_port(self, say: Callable[[str], object], *, is_needed: bool) -> None:
+    def _open_port(self, notify: Callable[[str], object], *, is_needed: bool) -> None:
         transport = self._transport
-        listened = transport.endpoint.removeprefix("tcp://")
+        listen_address = transport.endpoint.removeprefix("tcp://")
 
         def on_change(address: str) -> None:
             transport.set_mapped_address(address)
-            opened = f"opened port {address} at the router; `gossip ticket RUN` prints a ticket that names it"
-            transport.call_soon(partial(say, opened if address else "lost its port at the router, and keeps trying"))
+            opened_message = f"opened port {address} at the router; `gossip ticket RUN` prints a ticket that names it"
+            transport.call_soon(
+                partial(notify, opened_message if address else "lost its port at the router, and keeps trying")
+            )
 
         try:
-            if is_loopback(listened):
-                raise NetworkError(f"cannot open a port: a router cannot reach {listened}; leave out --listen")
-            port = int(listened.rpartition(":")[2])
+            if is_loopback(listen_address):
+                raise NetworkError(f"cannot open a port: a router cannot reach {listen_address}; leave out --listen")
+            port = int(listen_address.rpartition(":")[2])
             self._mapping = PortMapping(port, on_change, secret=transport.derived_secret(b"port mapping"))
             address = self._mapping.open()
         except NetworkError as error:
             if is_needed:
                 self.close()
                 raise
-            say(f"goes on without an open port{', and keeps trying' * bool(self._mapping)}: {error}")
+            retry_note = ", and keeps trying" if self._mapping else ""
+            notify(f"goes on without an open port{retry_note}: {error}")
             return
         transport.set_mapped_address(address)
-        say(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")
+        notify(f"opened port {address} at the router ({self._mapping.protocol}); it is closed when this node leaves")
 
 
 class Outages:
@@ -93,12 +109,12 @@ class Outages:
 
     def __init__(self, observe: Observer) -> None:
         self._observe = observe
-        self._known: Mapping[str, str] = {}
+        self._previous_outages: Mapping[str, str] = {}
 
     def report(self, outages: Mapping[str, str]) -> None:
-        """outages: the points that cannot be reached now, each with why."""
-        for point in outages.keys() - self._known.keys():
+        """Log the changes since the last call. `outages` maps each unreachable meeting point to the reason."""
+        for point in outages.keys() - self._previous_outages.keys():
             self._observe("meeting_point_lost", {"point": point, "why": outages[point]})
-        for point in self._known.keys() - outages.keys():
+        for point in self._previous_outages.keys() - outages.keys():
             self._observe("meeting_point_back", {"point": point})
-        self._known = outages
+        self._previous_outages = outages

@@ -27,9 +27,13 @@ class Checkpointing:
     """One node's checkpoints and backups."""
 
     def __init__(self, live: LiveNode, name: str, trainer: Trainer, model: Model, shard: int) -> None:
-        """name: the node's. With the run's name and the node's key, it names the backups."""
-        run, experiment = live.folder, live.entry.experiment
-        self._live, self._observe, self._trainer, self._shard = live, live.observe, trainer, shard
+        """Clean up the run's folder, and set up backups. Their name combines the run, the node's `name` and its key."""
+        run = live.folder
+        experiment = live.entry.experiment
+        self._live = live
+        self._observe = live.observe
+        self._trainer = trainer
+        self._shard = shard
         self._checkpoints = Checkpoints(run.checkpoints.folder, older_max=OLDER_MAX)
         self._checkpoints.sweep()
         run.sweep()
@@ -42,100 +46,123 @@ class Checkpointing:
             self._backup = Backup(target, run, experiment, model, folder_name, on_done=self._on_backup)
 
     def restore(self) -> Resumed:
-        """Load the newest good checkpoint into the trainer and the ledger. Without any, the node begins at step 0.
+        """Load the newest valid checkpoint into the trainer and the traffic ledger.
 
-        A checkpoint that one of the owner's commands has undone is refused. Where all are, the state has to come from
-        other members. Raises GossipError where there are checkpoints, and all of them are bad.
+        Checkpoints that the owner has rolled back are skipped. If that leaves none, the model has to come from other
+        members. Without any checkpoint, the node begins at step 0.
+
+        Returns:
+            The restored counters and protocol state.
+
+        Raises:
+            GossipError: If there are checkpoints, and all of them are invalid.
         """
-        undone = []
+        rolled_back_paths = []
 
         def accept(checkpoint: Checkpoint) -> None:
-            notes = checkpoint.notes
-            known = notes.get("node", {}).get("commands", {})
-            if is_undone(saved_at(checkpoint.path, notes), known, self._live.entry.keys.commands):
-                undone.append(checkpoint.path)
+            metadata = checkpoint.notes
+            saved_commands = metadata.get("node", {}).get("commands", {})
+            if is_undone(saved_at(checkpoint.path, metadata), saved_commands, self._live.entry.keys.commands):
+                rolled_back_paths.append(checkpoint.path)
                 raise SpecError("made after the point to which the owner has taken the swarm back")
-            if (notes.get("spec"), notes.get("shard")) != (self._spec_hash, self._shard):
+            if (metadata.get("spec"), metadata.get("shard")) != (self._spec_hash, self._shard):
                 raise SpecError("of another experiment, or another shard")
-            self._trainer.restore(TrainerState(checkpoint.arrays, notes.get("trainer", {})))
+            self._trainer.restore(TrainerState(checkpoint.arrays, metadata.get("trainer", {})))
 
         try:
-            checkpoint, wrong = self._checkpoints.load(accept)
+            checkpoint, load_errors = self._checkpoints.load(accept)
         except SpecError as error:
-            if not undone:
+            if not rolled_back_paths:
                 raise
             self._checkpoints.set_aside(newer_than=-1)
             self._observe("checkpoint_refused", {"why": str(error)})
             return Resumed(has_state=False)
-        for why in wrong:
-            self._observe("checkpoint_refused", {"why": why})
+        for reason in load_errors:
+            self._observe("checkpoint_refused", {"why": reason})
         if checkpoint is None:
             return Resumed()
         self._checkpoints.set_aside(newer_than=checkpoint.step)
-        notes, trainer = checkpoint.notes["node"], self._trainer
-        self._live.ledger.restore(notes["ledger"])
+        node_state = checkpoint.notes["node"]
+        trainer = self._trainer
+        self._live.ledger.restore(node_state["ledger"])
         fields = {"step": trainer.steps, "samples": trainer.samples, "file": checkpoint.path.name}
         self._observe("restored", fields)
-        return Resumed(steps=trainer.steps, samples=trainer.samples, notes=notes)
+        return Resumed(steps=trainer.steps, samples=trainer.samples, notes=node_state)
 
     def go_back(self, commands: Sequence[Command]) -> None:
-        """Set the checkpoints aside that these commands have undone. Where that is all of them, `restore` does it."""
+        """Set aside the checkpoints that these commands have rolled back.
+
+        If none would remain, leave that to `restore`.
+        """
         for path in self._checkpoints.paths():
-            with contextlib.suppress(SpecError, OSError):  # damaged
-                notes = read_notes(path)
-                if not is_undone(saved_at(path, notes), notes["node"]["commands"], commands):
-                    self._checkpoints.set_aside(newer_than=notes["trainer"]["steps"])
+            with contextlib.suppress(SpecError, OSError):  # skip damaged checkpoints
+                metadata = read_notes(path)
+                if not is_undone(saved_at(path, metadata), metadata["node"]["commands"], commands):
+                    self._checkpoints.set_aside(newer_than=metadata["trainer"]["steps"])
                     return
 
-    def save(self, state: TrainerState, notes: dict[str, Any]) -> int:
-        """Write a checkpoint, and start a backup if one is due. Returns the file's size in bytes. Raises OSError."""
-        noted: dict[str, Any] = {"saved_at": round(time.time(), 3)}
-        noted |= {"spec": self._spec_hash, "shard": self._shard, "trainer": state.counters, "node": notes}
-        path = self._checkpoints.save(state.counters["steps"], state.arrays, noted)
+    def save(self, state: TrainerState, node_state: dict[str, Any]) -> int:
+        """Write a checkpoint, and start a backup if one is due.
+
+        Args:
+            state: The trainer's arrays and counters.
+            node_state: The protocol's state, as JSON data.
+
+        Returns:
+            The file's size in bytes.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
+        metadata: dict[str, Any] = {"saved_at": round(time.time(), 3)}
+        metadata |= {"spec": self._spec_hash, "shard": self._shard, "trainer": state.counters, "node": node_state}
+        path = self._checkpoints.save(state.counters["steps"], state.arrays, metadata)
         if self._backup is not None:
             self._backup.on_checkpoint(path, time.perf_counter())
         return path.stat().st_size
 
-    def save_last(self, notes: dict[str, Any], why_not: str) -> None:
-        """Write a checkpoint as the node ends, unless the model is not finite.
+    def save_last(self, node_state: dict[str, Any], skip_reason: str) -> None:
+        """Write a final checkpoint as the node exits, unless the model is not finite.
 
-        why_not: the reason to write none, or "". The previous checkpoint is then still there.
+        Args:
+            node_state: The protocol's state, as JSON data.
+            skip_reason: If not empty, it is logged and nothing is written. The previous checkpoint remains.
         """
-        if why_not:
-            self._observe("checkpoint_skipped", {"why": why_not})
+        if skip_reason:
+            self._observe("checkpoint_skipped", {"why": skip_reason})
             return
         try:
             if self._trainer.store.is_finite():
-                size = self.save(self._trainer.state_in_place(), notes)
+                size = self.save(self._trainer.state_in_place(), node_state)
                 self._observe("checkpoint_saved", {"step": self._trainer.steps, "bytes": size})
         except OSError as error:
             kind = errno.errorcode.get(error.errno or 0, "UNKNOWN")
             self._observe("checkpoint_failed", {"kind": kind, "why": str(error)})
 
     def forget_older(self) -> None:
-        """The run is over: nobody goes back to an earlier state."""
+        """Delete the older checkpoints that were kept for rollbacks, once the run is over."""
         self._checkpoints.forget_older()
 
     def back_up_last(self, asked_at: AskedAt) -> None:
-        """Make a last backup, which holds the run's result too, and wait for it. asked_at: see `Backup.last`."""
+        """Make a final backup, which includes the run's result, and wait for it. See `Backup.last` for `asked_at`."""
         paths = self._checkpoints.paths()
         if self._backup is not None and paths:
-            why = self._backup.last(paths[0], asked_at)
+            reason = self._backup.last(paths[0], asked_at)
             self.say()
-            if why:
-                self._observe("backup_given_up", {"why": why, "run": str(self._live.folder.path)})
+            if reason:
+                self._observe("backup_given_up", {"why": reason, "run": str(self._live.folder.path)})
 
     def say(self) -> None:
-        """Report finished backups as events: each success, and of failures in a row only the first."""
+        """Log an event for each finished backup. Of consecutive failures, only the first is logged."""
         while not self._outcomes.empty():
-            why = self._outcomes.get()
-            if not why:
+            reason = self._outcomes.get()
+            if not reason:
                 self._observe("backup_made", {})
             elif not self._has_reported_failure:
-                self._observe("backup_failed", {"why": why})
-            self._has_reported_failure = bool(why)
+                self._observe("backup_failed", {"why": reason})
+            self._has_reported_failure = bool(reason)
 
-    def _on_backup(self, why: str) -> None:
-        """Called on the backup's thread."""
-        self._outcomes.put(why)
+    def _on_backup(self, reason: str) -> None:
+        """Queue a backup's outcome for the main loop. Called on the backup's thread."""
+        self._outcomes.put(reason)
         self._live.transport.wake()  # the main loop then calls `say`

@@ -1,4 +1,4 @@
-"""The engine's port for the chunks of the data set: one thread reads and writes them, and each download has its own."""
+"""Reads, writes and downloads data set chunks for the engine: one thread for disk access, and one per download."""
 
 from __future__ import annotations
 
@@ -16,27 +16,33 @@ from gossip.protocol.interface.messages import MANIFEST, PIECE_BYTES
 
 
 class ChunkWorkers:
-    """`deliver` is called on all of its threads, so it must be thread-safe."""
+    """Runs the engine's chunk operations in the background.
+
+    `deliver` receives their results, and must be thread-safe.
+    """
 
     def __init__(
         self, files: ChunkFiles, data: ArrivingData, sampler: ChunkSampler, deliver: Callable[[ev.Input], None]
     ) -> None:
-        self.failure: BaseException | None = None  # a bug, or data that nobody can use: the main loop raises it
-        self._files, self._data, self._sampler, self._deliver = files, data, sampler, deliver
+        self.failure: BaseException | None = None  # a bug, or unusable data; the main loop re-raises it
+        self._files = files
+        self._data = data
+        self._sampler = sampler
+        self._deliver = deliver
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         sampler.on_planned = lambda: self._jobs.put(self._load)
         self._jobs.put(self._load)
-        threading.Thread(target=self._run, name="data", daemon=True).start()  # nothing is lost where it just ends
+        threading.Thread(target=self._run, name="data", daemon=True).start()  # safe to abandon at exit
 
     def submit(self, effect: ev.Effect) -> None:
-        """Take an effect; its answer comes back through `deliver`."""
+        """Start the operation that `effect` describes. Its result is passed to `deliver`."""
         match effect:
-            case chunks.AssignChunks(assigned):
-                self._sampler.assign(assigned)
+            case chunks.AssignChunks(assigned_chunks):
+                self._sampler.assign(assigned_chunks)
             case chunks.DownloadChunk(chunk):
                 threading.Thread(target=self._download, args=(chunk,), name="download", daemon=True).start()
-            case chunks.ReadPiece(peer, number, chunk, offset):
-                self._jobs.put(partial(self._read, peer, number, chunk, offset))
+            case chunks.ReadPiece(peer, request_id, chunk, offset):
+                self._jobs.put(partial(self._read, peer, request_id, chunk, offset))
             case chunks.StorePiece(chunk, offset, body):
                 self._jobs.put(partial(self._store, chunk, offset, body))
             case chunks.DeleteChunk(chunk):
@@ -46,7 +52,7 @@ class ChunkWorkers:
         try:
             while True:
                 self._jobs.get()()
-        except BaseException as error:  # on this thread nobody would see it
+        except BaseException as error:  # hand it to the main loop
             self.failure = error
             self._deliver(ev.Tick())
 
@@ -54,12 +60,12 @@ class ChunkWorkers:
         for chunk in self._sampler.load():
             self._deliver(chunks.ChunkChecked(chunk, "no longer on the disk as it was"))
 
-    def _read(self, peer: bytes, number: int, chunk: int, offset: int) -> None:
+    def _read(self, peer: bytes, request_id: int, chunk: int, offset: int) -> None:
         if chunk == MANIFEST:
             body: bytes | None = self._files.manifest_content[offset : offset + PIECE_BYTES]
         else:
             body = self._files.piece(chunk, offset, PIECE_BYTES)
-        self._deliver(chunks.PieceRead(peer, number, chunk, body))
+        self._deliver(chunks.PieceRead(peer, request_id, chunk, body))
 
     def _store(self, chunk: int, offset: int, body: bytes) -> None:
         try:

@@ -1,7 +1,7 @@
-"""Runs a member of a swarm, whoever trains its model: the engine with its ports, and the loop that feeds them.
+"""The event loop of a live node, for the built-in trainer and for users' training loops.
 
-The thread that calls `run` owns every socket. It passes transport events and the workers' answers to the engine, whose
-effects go out through its ports.
+The thread that calls `run` owns every socket. It passes transport events and the workers' results to the engine, which
+sends messages through the transport and submits jobs to the workers.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from gossip.protocol.interface.wire_events import LinkRefused, WireEvent
 from gossip.protocol.node import Node
 from gossip.runs.node_result import node_result
 from gossip.spec.run_settings import run_settings
-from gossip.thanks.record import PURPOSE, Keeper, Signer
+from gossip.thanks.record import PURPOSE, RecordWriter, Signer
 from gossip.training.effect_stages import EffectStages
 from gossip.training.interface import NodeTrainer
 
@@ -46,19 +46,30 @@ class MainLoop:
         *,
         data: Callable[[Callable[[ev.Input], None]], ChunkWorkers | None] = lambda deliver: None,
         post_to_loop: Callable[[Callable[[], None]], None] | None = None,
-        **own: Any,
+        **node_settings: Any,
     ) -> None:
-        """data: makes the port for the data set's chunks, where they arrive while we train.
+        """Create the engine and start the worker threads.
 
-        post_to_loop: has the thread of a user's loop do a job. own: fields of NodeSettings that only the caller knows.
+        Args:
+            live: The node's transport, run folder and swarm membership.
+            trainer: Trains the model.
+            stages: Splits each of the engine's effects into jobs for the worker threads.
+            observe: Receives log events.
+            data: Creates the workers for data set chunks, if the data arrives during training.
+            post_to_loop: Runs a job on the thread of the user's training loop.
+            **node_settings: Fields of NodeSettings that only the caller knows.
         """
-        entry, transport = live.entry, live.transport
-        self._live, self._transport, self._trainer = live, transport, trainer
+        entry = live.entry
+        transport = live.transport
+        self._live = live
+        self._transport = transport
+        self._trainer = trainer
         self._outages = Outages(observe)
         self._inbox: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
-        experiment, replica = entry.experiment, trainer.replica
-        is_loop = bool(experiment.model.torch)
-        step_s_min = 0.0 if is_loop else experiment.train.step_s_min
+        experiment = entry.experiment
+        replica = trainer.replica
+        is_user_loop = bool(experiment.model.torch)
+        step_s_min = 0.0 if is_user_loop else experiment.train.step_s_min
         every_steps = experiment.exchange.every_steps_first
         self.workers = LiveWorkers(
             trainer, stages, every_steps, self._inbox.put, transport.wake, step_s_min, post_to_loop
@@ -66,7 +77,7 @@ class MainLoop:
         settings = run_settings(experiment, replica.fragments).for_codec(replica.rule.codec.bits)
         if not replica.store.shares_momentum:
             settings = replace(settings, momentum=0.0)
-        if is_loop:  # the experiment does not know its members' optimizers
+        if is_user_loop:  # the experiment does not know its members' optimizers
             settings = replace(settings, has_second_moments=replica.store.has_second_moments)
         person = read_person()
         node = settings.of_node(
@@ -75,11 +86,11 @@ class MainLoop:
             address=transport.address,
             seeds=tuple((key, address) for address, key in entry.seeds),
             incarnation=entry.incarnation,
-            has_own_optimizer=is_loop,
+            has_own_optimizer=is_user_loop,
             parameters=replica.store.exchanged,
             upload_bytes_per_s=experiment.node.upload_bytes_per_s,
             keys=replace(entry.keys, key=entry.swarm_key, unix_s=time.time() - time.perf_counter()),
-            **own,
+            **node_settings,
         )
         self._chunk_workers = data(self._post)
         signer = Signer(transport.derived_secret(PURPOSE), transport.key, entry.swarm)
@@ -98,41 +109,42 @@ class MainLoop:
             sign=signer.sign,
         )
         transport.use_keys(self.engine.node.keys)
-        self._thanks = Keeper(live.folder.path, signer, time.perf_counter())
+        self._thanks_writer = RecordWriter(live.folder.path, signer, time.perf_counter())
 
-    def run(self, each_round: Callable[[], None], takes: Callable[[WireEvent], bool] = lambda event: False) -> None:
-        """Take part until the node has left the swarm.
+    def run(self, each_round: Callable[[], None], intercept: Callable[[WireEvent], bool] = lambda event: False) -> None:
+        """Handle events until the node has left the swarm.
 
-        each_round: called after each batch of events is handled. takes: sees each event of the transport first, and
-        returns True to keep it from the engine.
+        Args:
+            each_round: Called after each batch of events.
+            intercept: Sees each transport event first, and returns True to hide it from the engine.
         """
         self.engine.start()
         while self.engine.finished is None:
             for event in self._transport.poll(self.engine.seconds_to_deadline()):
                 if isinstance(event, LinkRefused):
                     self._check_rule(event)
-                if not takes(event):
+                if not intercept(event):
                     self.engine.on_transport(event)
             while not self._inbox.empty():
-                self._on_answer(self._inbox.get())
+                self._on_worker_result(self._inbox.get())
             if failure := self.workers.failure or (self._chunk_workers and self._chunk_workers.failure):
                 raise failure
             self.engine.tick_if_due()
-            for job_if_due in (self._live.addresses.job_if_due, self._thanks.job_if_due):
+            for job_if_due in (self._live.addresses.job_if_due, self._thanks_writer.job_if_due):
                 if job := job_if_due(self.engine.node, time.perf_counter()):
                     self.workers.on_saver(job)
             self._outages.report(self._transport.meeting_outages())
             each_round()
-        self.workers.on_saver(self._thanks.job(self.engine.node))
+        self.workers.on_saver(self._thanks_writer.job(self.engine.node))
 
-    def _check_rule(self, refused: LinkRefused) -> None:
-        """Raises NetworkError where this node comes back with another rule: it would train on alone."""
+    def _check_rule(self, refusal: LinkRefused) -> None:
+        """Raise NetworkError if this node has restarted with a different update rule, since it would train alone."""
         node = self.engine.node
-        if refused.code == "BAD_RULE" and refused.dialed and not (node.life.is_trained or node.links.up):
-            raise NetworkError(f"could not join: {refused.code}, {refused.reason}")
+        if refusal.code == "BAD_RULE" and refusal.dialed and not (node.life.is_trained or node.links.up):
+            raise NetworkError(f"could not join: {refusal.code}, {refusal.reason}")
 
     def result(self, name: str, outcome: str, accuracy: float, looked_at: int) -> dict[str, Any]:
-        """The node's result. outcome, accuracy, looked_at: as for `node_result`."""
+        """Return the summary of this node's run. See `node_result` for the arguments."""
         return node_result(
             name,
             self.engine.node,
@@ -147,13 +159,13 @@ class MainLoop:
             failed_share=self._trainer.replica.counts.failed_share,
         )
 
-    def _on_answer(self, event: ev.Input) -> None:
+    def _on_worker_result(self, event: ev.Input) -> None:
         if isinstance(event, ev.PayloadUnreadable):  # its size is not known any more: count it as the largest
             self._transport.on_useless(event.peer, event.code, BODY_BYTES_MAX)
         self.engine.handle(event)
 
     def _post(self, event: ev.Input) -> None:
-        """Pass a worker's answer to the main loop. Called on the workers' threads."""
+        """Pass a worker's result to the main loop. Called on the workers' threads."""
         self._inbox.put(event)
         self._transport.wake()
 

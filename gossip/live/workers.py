@@ -28,19 +28,19 @@ from gossip.protocol.interface import events as ev
 from gossip.training.effect_stages import EffectStages, Stage, ends_here
 from gossip.training.interface import NodeTrainer, Where
 
-SAVE_PATIENCE_S = 10.0  # what a leaving node waits for a checkpoint that is being written
-SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded beside its steps
+SAVE_TIMEOUT_S = 10.0  # how long an exiting node waits for a checkpoint that is being written
+SMALL_MODEL_MAX = 1 << 19  # parameters; exchanges of a larger model are encoded and decoded on the codec thread
 # An evaluation's duration counts up to this multiple of its CPU time. Beyond that the process was probably suspended,
 # which must not postpone the next evaluation by ten times as long.
 SLOWDOWN_MAX = 20.0
 
 _Job = Callable[[], None]
-_OWN = Where.TRAINER, Where.CODEC, Where.SAVER
+_WORKER_THREADS = Where.TRAINER, Where.CODEC, Where.SAVER
 _EXCHANGES = ev.PickBlocks | ev.Respond | ev.Apply
 
 
 class LiveWorkers:
-    """The engine's Workers port. `deliver` and `wake` are called on all three threads, so they must be thread-safe."""
+    """Runs the engine's effects (training, exchanges, evaluations, checkpoints) on worker threads."""
 
     def __init__(
         self,
@@ -52,34 +52,45 @@ class LiveWorkers:
         step_s_min: float = 0.0,
         post_to_loop: Callable[[_Job], None] | None = None,
     ) -> None:
-        """every_steps: between two exchanges, until the core has measured how long steps take.
+        """Start the threads.
 
-        deliver: queues an answer. wake: has the queue read; it follows each answer, or several in quick succession.
-        step_s_min: the shortest time from one step to the next.
-        post_to_loop: has the thread of a user's loop do a job, with the trainer's lock.
+        Args:
+            trainer: Trains the model.
+            work: Splits each effect into a chain of stages, each for one thread.
+            every_steps: Steps between two exchanges, until the protocol has measured how long steps take.
+            deliver: Queues a result for the main loop. It must be thread-safe.
+            wake: Wakes the main loop after one result, or after several in quick succession. It must be thread-safe.
+            step_s_min: The shortest time from one step to the next.
+            post_to_loop: Runs a job on the thread of the user's training loop, with the trainer's lock held.
         """
         self.failure: BaseException | None = None  # a bug on a worker's thread: the main loop raises it
-        self.is_still_saving = False  # after `close`: the disk took too long
+        self.is_still_saving = False  # set by `close` if it timed out waiting for a checkpoint
         self.has_diverged = False  # the loss was not finite: training stopped by itself
         self._trainer = trainer
         self._work = work
-        self._deliver, self._wake = deliver, wake
+        self._deliver = deliver
+        self._wake = wake
         self._is_wake_due = False  # only the trainer's thread uses this
         self._is_small = trainer.replica.store.exchanged <= SMALL_MODEL_MAX and trainer.store_thread is Where.TRAINER
-        self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {where: queue.SimpleQueue() for where in _OWN}
+        self._mailboxes: dict[Where, queue.SimpleQueue[_Job | None]] = {
+            worker: queue.SimpleQueue() for worker in _WORKER_THREADS
+        }
         self._post_to_loop = post_to_loop
         self._exchange_jobs: deque[_Once] = deque()  # jobs in the trainer's mailbox that may also run within a step
-        trainer.period, trainer.meanwhile = first_period(every_steps), self._serve_exchanges
+        trainer.period = first_period(every_steps)
+        trainer.meanwhile = self._serve_exchanges
         self._is_stepping = False
-        self._step_s_min, self._step_at = step_s_min, 0.0
+        self._step_s_min = step_s_min
+        self._next_step_at = 0.0
         self._threads = [
-            threading.Thread(target=self._run, args=(where,), name=where.value, daemon=True) for where in _OWN
+            threading.Thread(target=self._run, args=(worker,), name=worker.value, daemon=True)
+            for worker in _WORKER_THREADS
         ]
         for thread in self._threads:
             thread.start()
 
     def submit(self, effect: ev.Effect) -> None:
-        """Take an effect; its answer comes back through `deliver`."""
+        """Start the work that `effect` describes. Its result is passed to `deliver`."""
         if isinstance(effect, ev.StartTraining):
             self._post(Where.TRAINER, lambda: self._start(effect.ramp_steps))
         elif isinstance(effect, ev.StopTraining):
@@ -89,7 +100,7 @@ class LiveWorkers:
         elif not isinstance(effect, _EXCHANGES):
             self._advance(self._work.chain(effect), None, self._post)
         elif self._is_small:
-            self._post_exchange(Where.TRAINER, partial(self._exchange_in_place, self._work.chain(effect)))
+            self._post_exchange(Where.TRAINER, partial(self._run_exchange_inline, self._work.chain(effect)))
         else:
             self._advance([self._metered(stage) for stage in self._work.chain(effect)], None, self._post_exchange)
 
@@ -97,87 +108,92 @@ class LiveWorkers:
         """Run a job on the thread that writes to the disk. It must not raise."""
         self._post(Where.SAVER, job)
 
-    def close(self, patience_s: float | None = None) -> bool:
-        """End the threads once their jobs are done. True if training has ended: the caller may then use the trainer.
+    def close(self, timeout_s: float | None = None) -> bool:
+        """Stop the threads once their queued jobs are done.
 
-        patience_s: how long to wait for the current step; None for as long as it takes.
+        Args:
+            timeout_s: How long to wait for the current step; None waits indefinitely.
+
+        Returns:
+            True if training has stopped, so that the caller may use the trainer.
         """
         for mailbox in self._mailboxes.values():
             mailbox.put(None)
         self._trainer.wake()
-        *others, saver = self._threads
-        for thread in others:
-            thread.join(patience_s)
-        saver.join(patience_s and SAVE_PATIENCE_S)
+        *compute_threads, saver = self._threads
+        for thread in compute_threads:
+            thread.join(timeout_s)
+        saver.join(timeout_s and SAVE_TIMEOUT_S)
         self.is_still_saving = saver.is_alive()
-        return not any(thread.is_alive() for thread in others)
+        return not any(thread.is_alive() for thread in compute_threads)
 
-    def _run(self, where: Where) -> None:
+    def _run(self, worker: Where) -> None:
         """The body of each of the three threads."""
         try:
-            if where is Where.TRAINER:
+            if worker is Where.TRAINER:
                 self._run_trainer()
             else:
-                while (job := self._mailboxes[where].get()) is not None:
+                while (job := self._mailboxes[worker].get()) is not None:
                     job()
-        except BaseException as error:  # the main loop raises it: on this thread nobody would see it
+        except BaseException as error:  # re-raised by the main loop
             self._fail(error)
 
     def _run_in_loop(self, job: _Job) -> None:
         try:
             job()
-        except Exception as error:  # the node ends as after a failure on any other thread; Ctrl-C stays the user's
+        except Exception as error:  # KeyboardInterrupt is left to the user's code
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
         self.failure = error
-        self._answer(ev.Tick())
+        self._deliver_now(ev.Tick())
 
     # -- Chains --------------------------------------------------------------------------------------
 
     def _advance(self, stages: list[Stage], value: Any, post: Callable[[Where, _Job], None]) -> None:
-        """Post the next stage of a chain to its thread, or deliver the chain's answer."""
+        """Post the next stage of a chain to its thread, or deliver the chain's result."""
         if ends_here(value):
-            self._answer(value)
+            self._deliver_now(value)
         elif stages:
             stage, *rest = stages
             post(stage.where, lambda: self._advance(rest, stage.work(value), post))
 
-    def _answer(self, event: ev.Input) -> None:
+    def _deliver_now(self, event: ev.Input) -> None:
         self._deliver(event)
         self._wake()
 
     def _metered(self, stage: Stage) -> Stage:
-        """The same stage, with its CPU time measured."""
+        """Wrap a stage so that its CPU time is added to the cost of exchanges."""
 
         def work(value: Any) -> Any:
-            began = thread_time()
+            start_time = thread_time()
             try:
                 return stage.work(value)
             finally:
-                spent_s, exchanges = thread_time() - began, self._trainer.exchange_cpu
+                spent_s = thread_time() - start_time
+                exchange_cpu = self._trainer.exchange_cpu
                 if stage.where is Where.CODEC:
-                    exchanges.codec_s += spent_s
+                    exchange_cpu.codec_s += spent_s
                 else:
-                    exchanges.trainer_s += spent_s
+                    exchange_cpu.trainer_s += spent_s
 
         return Stage(stage.where, work)
 
-    def _post(self, where: Where, job: _Job) -> None:
-        if where is Where.LOOP:
+    def _post(self, worker: Where, job: _Job) -> None:
+        if worker is Where.LOOP:
             assert self._post_to_loop is not None, "only a user's loop has such stages"
             self._post_to_loop(partial(self._run_in_loop, job))
             return
-        self._mailboxes[where].put(job)
-        if where is Where.TRAINER:
+        self._mailboxes[worker].put(job)
+        if worker is Where.TRAINER:
             self._trainer.wake()
 
-    def _post_exchange(self, where: Where, job: _Job) -> None:
+    def _post_exchange(self, worker: Where, job: _Job) -> None:
         """Post a job of an exchange. A job for the trainer runs from its mailbox, or earlier within a long step."""
-        if where is Where.TRAINER:
+        if worker is Where.TRAINER:
             job = _Once(job)
             self._exchange_jobs.append(job)
-        self._post(where, job)
+        self._post(worker, job)
 
     def _serve_exchanges(self) -> None:
         """Do the waiting jobs of exchanges. The trainer calls this within a long step, on its own thread."""
@@ -189,14 +205,17 @@ class LiveWorkers:
 
     def _run_trainer(self) -> None:
         flush_denormals()
-        mailbox, trainer = self._mailboxes[Where.TRAINER], self._trainer
+        mailbox = self._mailboxes[Where.TRAINER]
+        trainer = self._trainer
         while True:
             wait_s = None
             if mailbox.empty():
                 self._wake_if_due()
-                if self._is_stepping and (wait_s := self._step_at - time.perf_counter()) <= 0:
-                    self._step()
-                    continue
+                if self._is_stepping:
+                    wait_s = self._next_step_at - time.perf_counter()
+                    if wait_s <= 0:
+                        self._step()
+                        continue
             try:
                 job = mailbox.get(timeout=wait_s)
             except queue.Empty:
@@ -211,24 +230,27 @@ class LiveWorkers:
                 self._exchange_jobs.popleft()
 
     def _step(self) -> None:
-        self._step_at = time.perf_counter() + self._step_s_min
-        if (report := self._trainer.advance()) is not None:
+        self._next_step_at = time.perf_counter() + self._step_s_min
+        report = self._trainer.advance()
+        if report is not None:
             if isinstance(report, ev.TrainingFailed):
-                self._is_stepping, self.has_diverged = False, True
-            self._answer_soon(report)
+                self._is_stepping = False
+                self.has_diverged = True
+            self._deliver_batched(report)
 
-    def _exchange_in_place(self, stages: list[Stage]) -> None:
-        """Run all stages of an exchange's effect, whatever thread they name."""
-        began = thread_time()
+    def _run_exchange_inline(self, stages: list[Stage]) -> None:
+        """Run all stages of an exchange on the trainer's thread, whichever thread they are assigned to."""
+        start_time = thread_time()
         value: Any = None
         for stage in stages:
-            if ends_here(value := stage.work(value)):
+            value = stage.work(value)
+            if ends_here(value):
                 break
-        self._trainer.exchange_cpu.trainer_s += thread_time() - began
-        self._answer_soon(value)
+        self._trainer.exchange_cpu.trainer_s += thread_time() - start_time
+        self._deliver_batched(value)
 
-    def _answer_soon(self, event: ev.Input) -> None:
-        """Deliver an answer. The main loop is woken when no further job of an exchange is next."""
+    def _deliver_batched(self, event: ev.Input) -> None:
+        """Deliver a result, but delay waking the main loop while more exchange jobs are queued."""
         self._deliver(event)
         self._is_wake_due = True
 
@@ -243,17 +265,18 @@ class LiveWorkers:
 
     def _stop(self) -> None:
         self._is_stepping = False
-        self._answer(self._trainer.pause())  # the steps since the last report count too
+        self._deliver_now(self._trainer.pause())  # the steps since the last report count too
 
 
 def _timed(stage: Stage) -> Stage:
-    """The same stage of an evaluation, whose answer says how long it took."""
+    """Wrap an evaluation stage so that its result includes its duration."""
 
     def work(value: Any) -> Any:
-        began, cpu_began = time.perf_counter(), thread_time()
-        answer = stage.work(value)
-        seconds = min(time.perf_counter() - began, SLOWDOWN_MAX * (thread_time() - cpu_began))
-        return replace(answer, seconds=seconds) if isinstance(answer, ev.Evaluated) else answer
+        start_time = time.perf_counter()
+        cpu_start_time = thread_time()
+        result = stage.work(value)
+        seconds = min(time.perf_counter() - start_time, SLOWDOWN_MAX * (thread_time() - cpu_start_time))
+        return replace(result, seconds=seconds) if isinstance(result, ev.Evaluated) else result
 
     return Stage(stage.where, work)
 

@@ -1,7 +1,7 @@
-"""The connections of one ROUTER socket, from the handshake to their end.
+"""Tracks the incoming connections of one ZeroMQ ROUTER socket, from the handshake until they close.
 
-    accepted -> valid hello within 3 s -> up -> gone
-             -> invalid hello -> told why, closed
+    accepted -> valid hello within 3 s -> up -> closed
+             -> invalid hello -> refusal sent, closed
              -> no hello -> closed
 
 A ROUTER names its peers by routing ids, which they may choose. So the id only finds the connection; the peer's key is
@@ -22,7 +22,7 @@ from zmq.utils import z85
 from gossip.net import tcp
 from gossip.net.admission import Admission
 from gossip.net.ledger import LinkMeter, message_bytes
-from gossip.net.security import Admitted, encode_refusal, encode_welcome, greeting_in, rule_refusal
+from gossip.net.security import Admitted, encode_refusal, encode_welcome, parse_routing_id, rule_refusal
 from gossip.net.sockets import (
     HANDSHAKE_FAILURES,
     LinkContext,
@@ -36,16 +36,16 @@ from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkRefused, LinkUp, WireEvent
 
 HELLO_TIMEOUT_S = 3.0
-LINGER_S = 0.5  # for queued messages to be sent before a connection is closed
+LINGER_S = 0.5  # time that queued messages get to be sent before a connection is closed
 
 
 @dataclass(slots=True)
-class _Accepted:
+class _AcceptedConnection:
     """One connection. `peer` and `routing_id` are empty until its first message."""
 
     fd: int
-    inflow: tcp.Inflow
-    cut_at: float | None  # when it is to be closed; None: not at all
+    backlog_guard: tcp.BacklogGuard
+    close_at: float | None  # when to close it; None keeps it open
     peer: bytes = b""
     routing_id: bytes = b""
     is_up: bool = False
@@ -53,35 +53,40 @@ class _Accepted:
 
 
 class Acceptor:
-    """A ROUTER and its monitor. A subclass makes it listen or connect, and reports each connection to `_add`."""
+    """Accepts links on a ROUTER socket.
+
+    A subclass makes the socket listen or connect, and reports each new connection to `_add`.
+    """
 
     route = Route.DIALED
 
     def __init__(
         self, context: LinkContext, admission: Admission, zap_domain: bytes, socket: zmq.Socket, monitor: zmq.Socket
     ) -> None:
-        self.socket, self.monitor = socket, monitor
-        self._context, self._admission = context, admission
-        self._by_fd: dict[int, _Accepted] = {}
-        self._by_routing_id: dict[bytes, _Accepted] = {}
-        self._up: dict[bytes, _Accepted] = {}  # by peer; its newest link only
+        self.socket = socket
+        self.monitor = monitor
+        self._context = context
+        self._admission = admission
+        self._by_fd: dict[int, _AcceptedConnection] = {}
+        self._by_routing_id: dict[bytes, _AcceptedConnection] = {}
+        self._links_by_peer: dict[bytes, _AcceptedConnection] = {}  # each peer's newest open link
         self._events: deque[tuple[int, int]] = deque()  # (event, descriptor), not yet acted on
-        self._found_gone: list[bytes] = []  # peers whose connection a send has found gone
+        self._unreachable_peers: list[bytes] = []  # peers to which a send failed because the connection had closed
         socket.curve_server = True
         socket.zap_domain = zap_domain
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # a send to an unknown peer fails instead of being dropped
 
     def is_up(self, peer: bytes) -> bool:
-        return peer in self._up
+        return peer in self._links_by_peer
 
     def send(self, peer: bytes, frames: Sequence[bytes]) -> bool:
-        link = self._up[peer]
+        link = self._links_by_peer[peer]
         try:
             return queue(self.socket, [link.routing_id, *frames])
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
-            self._found_gone.append(peer)
+            self._unreachable_peers.append(peer)
             return False
 
     def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
@@ -91,7 +96,11 @@ class Acceptor:
                 self._close_soon(link, now, linger_s)
 
     def read(self, now: float) -> Iterator[WireEvent]:
-        """Take events before messages, and act on them after: what came before a link broke is still read."""
+        """Yield events for the pending messages and socket events.
+
+        Socket events are collected first but handled last, so that messages which arrived before a disconnect are still
+        delivered.
+        """
         self._events.extend(monitor_events(self.monitor))
         for message in messages(self.socket, is_routed=True):
             yield from self._on_message(message, now)
@@ -99,24 +108,25 @@ class Acceptor:
             yield from self._on_event(*self._events.popleft(), now)
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
-        for peer in self._found_gone:
-            if peer in self._up:
-                yield from self._forget(self._up[peer], now)
-        self._found_gone.clear()
+        """Remove dead connections, count heartbeats, and enforce the timeouts and the limit on unread bytes."""
+        for peer in self._unreachable_peers:
+            if peer in self._links_by_peer:
+                yield from self._remove(self._links_by_peer[peer], now)
+        self._unreachable_peers.clear()
         for link in self._by_fd.values():
             if link.meter is not None:
                 link.meter.settle(now)
-            if link.cut_at is not None and now >= link.cut_at:
-                link.cut_at = None
-                if link.inflow.connection is not None:
-                    tcp.cut(link.inflow.connection)
-            if link.inflow.is_endless(now, is_known=bool(link.routing_id)):
+            if link.close_at is not None and now >= link.close_at:
+                link.close_at = None
+                if link.backlog_guard.connection is not None:
+                    tcp.cut(link.backlog_guard.connection)
+            if link.backlog_guard.close_if_overflowing(now, has_hello=bool(link.routing_id)):
                 if link.peer:
-                    self._context.guard.on_endless(link.peer)
+                    self._context.guard.on_backlog_overflow(link.peer)
                 yield FramesDropped(link.peer or None, "ENDLESS", 1)
 
     def next_deadline(self) -> float:
-        return min((link.cut_at for link in self._by_fd.values() if link.cut_at is not None), default=float("inf"))
+        return min((link.close_at for link in self._by_fd.values() if link.close_at is not None), default=float("inf"))
 
     def close(self, linger_s: float) -> None:
         self._context.close(self.socket, self.monitor, linger_s)
@@ -126,7 +136,7 @@ class Acceptor:
         if link is None:
             yield from self._on_first_message(message, now)
             return
-        link.inflow.on_message(message.wire_bytes)
+        link.backlog_guard.on_message(message.wire_bytes)
         if link.is_up:
             yield self._context.receive(link.peer, message)
         else:
@@ -134,21 +144,24 @@ class Acceptor:
 
     def _on_first_message(self, message: Message, now: float) -> Iterator[WireEvent]:
         frame = message.frames[0]
-        peer, fd = z85.decode(str(frame.get("User-Id"))), int(frame.get("__fd"))
-        yield from self._catch_up(fd, now)
+        peer = z85.decode(str(frame.get("User-Id")))
+        fd = int(frame.get("__fd"))
+        yield from self._process_events_until_accept(fd, now)
         link = self._by_fd.get(fd)
         if link is None or link.routing_id:  # from a connection that is gone already
             yield self._context.drop(peer, message, "NOT_ADMITTED")
             return
-        link.peer, link.routing_id = peer, message.routing_id
-        link.inflow.on_message(message.wire_bytes)
+        link.peer = peer
+        link.routing_id = message.routing_id
+        link.backlog_guard.on_message(message.wire_bytes)
         link.meter = LinkMeter(self._context.ledger, dialed=False, now=now)
         self._by_routing_id[message.routing_id] = link
-        sent_id = b"" if message.routing_id.startswith(b"\0") else message.routing_id  # else libzmq has made it up
+        # ids that start with a zero byte are generated by libzmq, and were never sent
+        sent_id = b"" if message.routing_id.startswith(b"\0") else message.routing_id
         self._context.ledger.record("received", "handshake", len(sent_id) + message.wire_bytes)
         verdict = self._admission.verify(message, peer)
         if isinstance(verdict, Admitted):
-            verdict = rule_refusal(greeting_in(link.routing_id), self._context.greeting) or verdict
+            verdict = rule_refusal(parse_routing_id(link.routing_id), self._context.greeting) or verdict
         if isinstance(verdict, Admitted):
             yield from self._welcome(link, verdict, now)
         else:
@@ -156,34 +169,45 @@ class Acceptor:
             self._close_soon(link, now)
             yield LinkRefused(peer, "", verdict.code, verdict.reason, dialed=False)
 
-    def _catch_up(self, fd: int, now: float) -> Iterator[WireEvent]:
+    def _process_events_until_accept(self, fd: int, now: float) -> Iterator[WireEvent]:
         """Act on events up to the last accept of `fd`, which may have belonged to another connection before.
 
         libzmq's only I/O thread reports an accept before it delivers a frame, so that event is there by now.
         """
         self._events.extend(monitor_events(self.monitor))
-        beginnings = (zmq.EVENT_ACCEPTED, fd), (zmq.EVENT_CONNECTED, fd)
-        accepts = [n for n, event in enumerate(self._events, 1) if event in beginnings]
-        for _ in range(max(accepts, default=0)):
+        open_events = (zmq.EVENT_ACCEPTED, fd), (zmq.EVENT_CONNECTED, fd)
+        accept_positions = [n for n, event in enumerate(self._events, 1) if event in open_events]
+        for _ in range(max(accept_positions, default=0)):
             yield from self._on_event(*self._events.popleft(), now)
 
-    def _welcome(self, link: _Accepted, verdict: Admitted, now: float) -> Iterator[WireEvent]:
-        """Send the welcome. The link replaces an older one of the same key: that node or its network has restarted."""
-        theirs = greeting_in(link.routing_id)
-        ours = None if theirs is NO_GREETING else self._context.greeting
-        spec = self._admission.spec if verdict.wants_spec else b""
-        if not self._reply(link, encode_welcome(verdict.swarm_key, spec, ours)):
-            return
-        older = self._up.get(link.peer)
-        if older is not None:
-            self._close_soon(older, now)
-            yield LinkDown(link.peer, REPLACED)
-        link.is_up, link.cut_at = True, None
-        self._up[link.peer] = link
-        seen = tcp.seen(link.inflow.connection) if self.route is not Route.RELAYED else ""
-        yield LinkUp(link.peer, dialed=False, address=verdict.address, greeting=theirs, route=self.route, seen=seen)
+    def _welcome(self, link: _AcceptedConnection, verdict: Admitted, now: float) -> Iterator[WireEvent]:
+        """Send the welcome message, and mark the link as up.
 
-    def _reply(self, link: _Accepted, frame: bytes) -> bool:
+        The link replaces an older link with the same key, since that node or its network has restarted.
+        """
+        peer_greeting = parse_routing_id(link.routing_id)
+        local_greeting = None if peer_greeting is NO_GREETING else self._context.greeting
+        spec = self._admission.spec if verdict.wants_spec else b""
+        if not self._reply(link, encode_welcome(verdict.swarm_key, spec, local_greeting)):
+            return
+        old_link = self._links_by_peer.get(link.peer)
+        if old_link is not None:
+            self._close_soon(old_link, now)
+            yield LinkDown(link.peer, REPLACED)
+        link.is_up = True
+        link.close_at = None
+        self._links_by_peer[link.peer] = link
+        observed_address = tcp.remote_address(link.backlog_guard.connection) if self.route is not Route.RELAYED else ""
+        yield LinkUp(
+            link.peer,
+            dialed=False,
+            address=verdict.address,
+            greeting=peer_greeting,
+            route=self.route,
+            seen=observed_address,
+        )
+
+    def _reply(self, link: _AcceptedConnection, frame: bytes) -> bool:
         try:
             is_queued = queue(self.socket, [link.routing_id, frame])
         except zmq.ZMQError as error:
@@ -193,21 +217,22 @@ class Acceptor:
         self._context.ledger.record("sent", "handshake", message_bytes([frame]))
         return is_queued
 
-    def _close_soon(self, link: _Accepted, now: float, linger_s: float = LINGER_S) -> None:
+    def _close_soon(self, link: _AcceptedConnection, now: float, linger_s: float = LINGER_S) -> None:
         if link.is_up:
-            del self._up[link.peer]
-        link.is_up, link.cut_at = False, now + linger_s
+            del self._links_by_peer[link.peer]
+        link.is_up = False
+        link.close_at = now + linger_s
 
     def _add(self, fd: int, connection: tcp.Connection | None, now: float) -> None:
-        self._by_fd[fd] = _Accepted(fd, tcp.Inflow(connection, now), now + HELLO_TIMEOUT_S)
+        self._by_fd[fd] = _AcceptedConnection(fd, tcp.BacklogGuard(connection, now), now + HELLO_TIMEOUT_S)
 
     def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
         if event in HANDSHAKE_FAILURES:
             yield FramesDropped(None, "HANDSHAKE_FAILED", 1)
         elif event == zmq.EVENT_DISCONNECTED and fd in self._by_fd:
-            yield from self._forget(self._by_fd[fd], now)
+            yield from self._remove(self._by_fd[fd], now)
 
-    def _forget(self, link: _Accepted, now: float) -> Iterator[WireEvent]:
+    def _remove(self, link: _AcceptedConnection, now: float) -> Iterator[WireEvent]:
         del self._by_fd[link.fd]
         self._by_routing_id.pop(link.routing_id, None)
         if link.meter is not None:
@@ -215,5 +240,5 @@ class Acceptor:
         if not link.routing_id:  # noise, a failed handshake, or silence
             yield FramesDropped(None, "NO_HELLO", 1)
         if link.is_up:
-            del self._up[link.peer]
+            del self._links_by_peer[link.peer]
             yield LinkDown(link.peer, "the connection was lost")

@@ -11,39 +11,51 @@ from zmq.utils import z85
 from gossip.net.security import Admitted, HelloRefusal, HelloVerifier
 from gossip.net.sockets import LinkContext, Message
 
-ANYBODY = b"gossip"  # the ZAP domain of the listening socket
+LISTENER_DOMAIN = b"gossip"  # the ZAP domain of the listening socket
 _ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 
 
 class Admission:
-    """zap: when this socket can be read, call `answer_zap`. spec: what a welcome holds if the hello asks for it."""
+    """Authenticates incoming connections.
+
+    Attributes:
+        zap: The socket for ZAP (ZeroMQ Authentication Protocol) requests. Call `answer_zap` when it is readable.
+        spec: The serialised experiment, which is sent to peers whose hello asks for it.
+    """
 
     def __init__(self, context: LinkContext) -> None:
         self.spec = b""
         self._guard = context.guard
         self._verifier: HelloVerifier | None = None
         self._banned: dict[bytes, None] = {}
-        self._expected: dict[bytes, tuple[bytes, str]] = {}  # by ZAP domain: the only key, and its IP address
-        self._domains = 0
+        # by ZAP domain: the only key allowed in it, and that peer's IP address
+        self._expected: dict[bytes, tuple[bytes, str]] = {}
+        self._domain_count = 0
         self.zap = context.zmq_context.socket(zmq.REP)
         self.zap.bind(_ZAP_ENDPOINT)
         context.poller.register(self.zap, zmq.POLLIN)
 
     def admit(self, verifier: HelloVerifier, spec: bytes) -> None:
-        """Let peers in from now on."""
-        self._verifier, self.spec = verifier, spec
+        """Start admitting peers whose hello passes `verifier`."""
+        self._verifier = verifier
+        self.spec = spec
 
     def ban(self, peer: bytes) -> None:
         self._banned[peer] = None
 
     def refuses(self, peer: bytes, now: float) -> bool:
-        """Is this key banned, or has it flooded us?"""
-        return peer in self._banned or self._guard.refused_for(peer, now) > 0
+        """Return whether this key is banned, or temporarily blocked for flooding."""
+        return peer in self._banned or self._guard.blocked_seconds_left(peer, now) > 0
 
     def expect(self, peer: bytes, host: str) -> bytes:
-        """A new ZAP domain, valid until `forget`, that only `peer` may enter. What it wastes is charged to `host`."""
-        self._domains += 1
-        domain = b"%d" % self._domains
+        """Create a ZAP domain that admits only `peer`, and is valid until `forget`.
+
+        Args:
+            peer: The expected public key.
+            host: The IP address that flood control charges for this peer's traffic.
+        """
+        self._domain_count += 1
+        domain = b"%d" % self._domain_count
         self._expected[domain] = peer, host
         return domain
 
@@ -60,13 +72,16 @@ class Admission:
                 request = self.zap.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return
-            domain, host, mechanism, keys = request[2], request[3].decode(), request[5], request[6:]
-            is_welcome = mechanism == b"CURVE" and len(keys) == 1 and self._may_enter(keys[0], domain, host, now)
-            status, user_id = (b"200", z85.encode(keys[0])) if is_welcome else (b"400", b"")
+            domain = request[2]
+            host = request[3].decode()
+            mechanism = request[5]
+            keys = request[6:]
+            is_allowed = mechanism == b"CURVE" and len(keys) == 1 and self._may_enter(keys[0], domain, host, now)
+            status, user_id = (b"200", z85.encode(keys[0])) if is_allowed else (b"400", b"")
             self.zap.send_multipart([b"1.0", request[1], status, b"", user_id, b""])
 
     def verify(self, message: Message, peer: bytes) -> Admitted | HelloRefusal:
-        """Judge the first message of a connection."""
+        """Check that the first message of a connection is a valid hello."""
         if self._verifier is None:
             return HelloRefusal("NOT_READY", "this node is itself still joining; try again in a moment")
         if message.frame_count != 1:
@@ -77,8 +92,8 @@ class Admission:
         self.zap.close(linger=0)
 
     def _may_enter(self, key: bytes, domain: bytes, host: str, now: float) -> bool:
-        if domain != ANYBODY:
-            expected, host = self._expected.get(domain, (b"", ""))
-            if key != expected:
+        if domain != LISTENER_DOMAIN:
+            expected_key, host = self._expected.get(domain, (b"", ""))
+            if key != expected_key:
                 return False
         return key not in self._banned and self._guard.may_enter(key, host, now)

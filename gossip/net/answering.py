@@ -1,6 +1,6 @@
-"""The accepting end of a punched or relayed link: a ROUTER that connects instead of listening, for one peer only.
+"""Accepts a hole-punched or relayed link, with a ROUTER socket that connects to one peer instead of listening.
 
-Each has a socket of its own, since only closing it stops libzmq from punching again.
+Each link needs its own socket, since libzmq retries a hole punch until the socket is closed.
 """
 
 from __future__ import annotations
@@ -14,29 +14,42 @@ from gossip.net import tcp
 from gossip.net.accepting import HELLO_TIMEOUT_S, Acceptor
 from gossip.net.admission import Admission
 from gossip.net.sockets import LinkContext
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, PUNCH_S, WireEvent
 
 
-class Answer(Acceptor):
-    """Connects by `way`, and accepts `peer` there. To be closed once `is_over`. Raises ZMQError.
+class ConnectingAcceptor(Acceptor):
+    """Opens a TCP connection, and accepts one peer's link on it. Close it once `is_over` returns True.
 
-    host: the peer's IP address, for flood control; a relay's is shared by all that use it.
+    Args:
+        context: The state that the node's links share.
+        admission: Authenticates the peer.
+        peer: The only public key to accept.
+        plan: How to connect.
+        host: The peer's IP address, for flood control. A relay's address would be shared by all of its users.
+        now: Monotonic time in seconds.
+
+    Raises:
+        ZMQError: If the socket cannot be opened or connected.
     """
 
     def __init__(
-        self, context: LinkContext, admission: Admission, peer: bytes, way: Way, host: str, now: float
+        self, context: LinkContext, admission: Admission, peer: bytes, plan: ConnectPlan, host: str, now: float
     ) -> None:
-        opened = way.open(context, zmq.ROUTER)
+        socket_and_monitor = plan.open(context, zmq.ROUTER)
         self._domain = admission.expect(peer, host)
-        super().__init__(context, admission, self._domain, *opened)
-        self.peer, self.route, self.way = peer, way.route, way
+        super().__init__(context, admission, self._domain, *socket_and_monitor)
+        self.peer = peer
+        self.route = plan.route
+        self.plan = plan
         self.is_connected = False
         self._has_ended = False
-        self._end = now + (PUNCH_S if way.route is Route.PUNCHED else DIAL_PATIENCE_S)  # unless it is up
+        self._deadline = now + (
+            PUNCH_S if plan.route is Route.PUNCHED else DIAL_PATIENCE_S
+        )  # ignored once the link is up
         try:
-            way.connect(self.socket)
+            plan.connect(self.socket)
         except zmq.ZMQError:
             self.close(0)
             raise
@@ -45,20 +58,20 @@ class Answer(Acceptor):
     def has_hello(self) -> bool:
         return bool(self._by_routing_id)
 
-    def prolong(self, now: float) -> None:
-        """Go on punching for another PUNCH_S."""
-        self._end = max(self._end, now + PUNCH_S)
+    def extend_deadline(self, now: float) -> None:
+        """Keep hole punching for another PUNCH_S seconds."""
+        self._deadline = max(self._deadline, now + PUNCH_S)
 
     def is_over(self, now: float) -> bool:
-        return self._has_ended or (now >= self._end and not self.is_up(self.peer))
+        return self._has_ended or (now >= self._deadline and not self.is_up(self.peer))
 
     def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
         if peer == self.peer:
             super().hang_up(peer, now, linger_s)
-            self._end = now + (linger_s if self.has_hello else 0.0)  # nothing is queued before the hello
+            self._deadline = now + (linger_s if self.has_hello else 0.0)  # nothing is queued before the hello
 
     def next_deadline(self) -> float:
-        return math.inf if self.is_up(self.peer) else self._end
+        return math.inf if self.is_up(self.peer) else self._deadline
 
     def close(self, linger_s: float) -> None:
         self._admission.forget(self._domain)
@@ -66,10 +79,10 @@ class Answer(Acceptor):
 
     def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
         if event == zmq.EVENT_CONNECTED and not self.is_connected:
-            connection = tcp.connection_of(fd)
+            connection = tcp.connection_from_fd(fd)
             self.is_connected = True
-            self._end = now + HELLO_TIMEOUT_S
-            self.way.on_connected(connection)
+            self._deadline = now + HELLO_TIMEOUT_S
+            self.plan.on_connected(connection)
             self._add(fd, connection, now)
             return
         self._has_ended = self._has_ended or event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED)

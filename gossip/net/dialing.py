@@ -1,4 +1,4 @@
-"""An outgoing link to one peer: (host name looked up ->) dialing -> up -> over, or dialing -> refused.
+"""Opens an outgoing link to one peer: resolves its host name, connects, sends the hello, and waits for the welcome.
 
 A link is never reopened: another dial makes a new one. The socket's `curve_serverkey` is the peer's public key, so only
 the holder of that key can finish the handshake.
@@ -16,10 +16,10 @@ from gossip.errors import NetworkError, PeerError
 from gossip.net import tcp
 from gossip.net.attempts import Attempts, Detour
 from gossip.net.ledger import LinkMeter, message_bytes
-from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, Welcome, parse_reply, routing_id_with, rule_refusal
+from gossip.net.security import MEMBER_PERMIT_S, HelloRefusal, Welcome, make_routing_id, parse_reply, rule_refusal
 from gossip.net.sockets import HANDSHAKE_FAILURES, LinkContext, Message, messages, monitor_events, queue
 from gossip.net.source_port import SourcePort
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route
 from gossip.protocol.interface.wire_events import (
     DIAL_PATIENCE_S,
@@ -35,7 +35,7 @@ from gossip.protocol.interface.wire_events import (
 # From the dial to the welcome. Short enough to report a wrong ticket or a dead seed within 5 s, end to end.
 DIAL_TIMEOUT_S = DIAL_PATIENCE_S
 
-# The stages of a link before it is up, in their order, and what it means if it ends there.
+# The stages that a dial goes through, in order, each with the error message for a dial that fails there.
 _FAILURES = {
     "UNREACHABLE": "nothing answers there; is that node running, and its port open to us?",
     "NO_HANDSHAKE": "the connection ends during the handshake: that node has stopped and something else has its port, "
@@ -43,17 +43,19 @@ _FAILURES = {
     "NO_WELCOME": "it did not answer our hello",
 }
 # The kernel accepts connections for a process that does not run.
-_SILENT = "the port is open, but silent: that node is suspended or overloaded, or another program has its port"
+_SILENT_PORT_REASON = (
+    "the port is open, but silent: that node is suspended or overloaded, or another program has its port"
+)
 _FAILURES_BY_ROUTE = {
     (Route.PUNCHED, "UNREACHABLE"): "no direct connection came about: one of the two routers does not allow it",
-    (Route.RELAYED, "UNREACHABLE"): "the meeting point takes no connection for its relay",
+    (Route.RELAYED, "UNREACHABLE"): "the meeting point does not accept the relay connection",
     (Route.RELAYED, "NO_HANDSHAKE"): "that member did not come to the meeting point's relay, or it bans our key",
 }
 
-Target = Future[list[str]] | Way  # the IP addresses to dial, once they are looked up; or the one way to take
+Target = Future[list[str]] | ConnectPlan  # a pending lookup of IP addresses, or one specific way to connect
 
 
-class Trial(Attempts):
+class AddressProbe(Attempts):
     """Tests whether `peer` answers at `address`, by a handshake alone: no hello, no link. Raises ZMQError."""
 
     def __init__(
@@ -61,30 +63,31 @@ class Trial(Attempts):
     ) -> None:
         super().__init__(context, peer, detour)
         self.address = address
-        self._end = now + DIAL_TIMEOUT_S
-        self.deadline = self._end  # for the current IP address
+        self._final_deadline = now + DIAL_TIMEOUT_S
+        self.deadline = self._final_deadline  # when the attempt at the current IP address times out
         self._code = "UNREACHABLE"  # the result if nothing more happens
-        self._numbers = None if isinstance(target, Way) else target
-        if isinstance(target, Way):
-            self.deadline = now + PUNCH_S if target.route is Route.PUNCHED else self._end
+        self._lookup = None if isinstance(target, ConnectPlan) else target
+        if isinstance(target, ConnectPlan):
+            self.deadline = now + PUNCH_S if target.route is Route.PUNCHED else self._final_deadline
             try:
-                self.follow(target)
+                self.connect_with(target)
             except zmq.ZMQError:
                 self.close(0)
                 raise
 
     def outcome(self, now: float) -> AddressTried | None:
-        """The result, or None while there is none yet."""
-        if self._numbers is not None and self._numbers.done():
-            numbers, self._numbers = self._numbers, None
+        """Return the result, or None while there is none yet."""
+        if self._lookup is not None and self._lookup.done():
+            lookup = self._lookup
+            self._lookup = None
             try:
-                self.begin(numbers.result())
+                self.begin(lookup.result())
             except (NetworkError, zmq.ZMQError):
                 return AddressTried(self.peer, self.address, self._code)
-            self.deadline = now + (self._end - now) * self.share
+            self.deadline = now + (self._final_deadline - now) * self.timeout_fraction
         has_failed = now >= self.deadline
         for event, fd in monitor_events(self.monitor):
-            self.note_event(event, fd)
+            self.on_monitor_event(event, fd)
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 return AddressTried(self.peer, self.address, "")
             if event == zmq.EVENT_CONNECTED:
@@ -92,8 +95,8 @@ class Trial(Attempts):
             has_failed = has_failed or event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED)
         if not has_failed:
             return None
-        if now < self._end and self.try_next():
-            self.deadline = min(self._end, now + DIAL_TIMEOUT_S * self.share)
+        if now < self._final_deadline and self.try_next():
+            self.deadline = min(self._final_deadline, now + DIAL_TIMEOUT_S * self.timeout_fraction)
             return None
         return AddressTried(self.peer, self.address, self._code)
 
@@ -114,31 +117,44 @@ class DialedLink(Attempts):
         is_member: bool,
         connect_s: float,
     ) -> None:
-        """Raises ZMQError if libzmq cannot dial.
+        """Start dialing.
 
-        is_member: the hello's permit is one that we made ourselves, just now. connect_s: timeout of the TCP connection;
-        libzmq's own is the kernel's, two minutes.
+        Args:
+            context: The state that the node's links share.
+            peer: The peer's public key.
+            address: The peer's advertised address.
+            target: The IP addresses to try, or how to connect.
+            now: Monotonic time in seconds.
+            detour: The fallback route, if there is one.
+            source: The local port to dial from.
+            hello: The first message to send.
+            is_member: Whether this node has just created the hello's permit from a swarm key.
+            connect_s: The TCP connect timeout. libzmq's default is the kernel's, two minutes.
+
+        Raises:
+            ZMQError: If libzmq cannot dial.
         """
         super().__init__(context, peer, detour, source)
         self.address = address
         self.is_up = False
         self.is_over = False
         self.welcome: Welcome | None = None  # set once the link is up
-        self._welcome_by = now + DIAL_TIMEOUT_S
+        self._welcome_deadline = now + DIAL_TIMEOUT_S
         self._connect_s = connect_s
-        self._connect_by = math.inf  # set once the IP addresses are known
-        self._stage = self._furthest = "UNREACHABLE"  # at the current IP address, and at any so far
-        self._numbers = None if isinstance(target, Way) else target  # None once we connect
+        self._connect_deadline = math.inf  # set once the IP addresses are known
+        # the stage reached at the current IP address, and the furthest at any address
+        self._stage = self._furthest_stage = "UNREACHABLE"
+        self._lookup = None if isinstance(target, ConnectPlan) else target  # None once we connect
         self._hello = hello
-        self._opening_bytes = len(routing_id_with(context.greeting)) + message_bytes([hello])
+        self._opening_bytes = len(make_routing_id(context.greeting)) + message_bytes([hello])
         self._is_member = is_member
         self._meter: LinkMeter | None = None
-        self._inflow = tcp.Inflow(None, now)
+        self._inflow = tcp.BacklogGuard(None, now)
         try:
-            if isinstance(target, Way):
-                self._take_way(target, now)
+            if isinstance(target, ConnectPlan):
+                self._dial_with_plan(target, now)
             elif target.done() and not target.exception():
-                self._dial_numbers(target.result(), now)
+                self._dial_addresses(target.result(), now)
         except zmq.ZMQError:
             self.close(0)
             raise
@@ -149,26 +165,34 @@ class DialedLink(Attempts):
 
     @property
     def is_punching(self) -> bool:
-        """Is this a punch that has no connection yet?"""
-        return self.way.route is Route.PUNCHED and not self.is_connected
+        """Whether this link is still waiting for hole punching to connect."""
+        return self.plan.route is Route.PUNCHED and not self.is_connected
 
     @property
     def deadline(self) -> float:
-        """When the current IP address is given up, unless it has got further by then."""
-        return min(self._welcome_by, self._connect_by) if self._stage == "UNREACHABLE" else self._welcome_by
+        """The time at which the current stage of the attempt times out."""
+        return (
+            min(self._welcome_deadline, self._connect_deadline)
+            if self._stage == "UNREACHABLE"
+            else self._welcome_deadline
+        )
 
     def send(self, frames: Sequence[bytes]) -> bool:
         return queue(self.socket, frames)
 
     def read(self, now: float) -> Iterator[WireEvent]:
-        """Take events before messages, and act on them after: what came before the link broke is still read."""
+        """Yield events for the pending messages and socket events.
+
+        Socket events are collected first but handled last, so that messages which arrived before a disconnect are still
+        delivered.
+        """
         events = list(monitor_events(self.monitor))
         if any(event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in events):
             self._meter = LinkMeter(self._context.ledger, dialed=True, now=now)
             self._context.ledger.record("sent", "handshake", self._opening_bytes)
         for event, fd in events:
-            if connection := self.note_event(event, fd):
-                self._inflow = tcp.Inflow(connection, now)
+            if connection := self.on_monitor_event(event, fd):
+                self._inflow = tcp.BacklogGuard(connection, now)
         for message in messages(self.socket):
             self._inflow.on_message(message.wire_bytes)
             yield self._context.receive(self.peer, message) if self.is_up else self._on_reply(message)
@@ -176,72 +200,75 @@ class DialedLink(Attempts):
                 return
         monitor = self.monitor
         for event, _ in events:
-            if self.monitor is monitor:  # else we have gone on to the next IP address
+            if self.monitor is monitor:  # skip events of an attempt that has been replaced
                 yield from self._on_event(event, now)
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
         if self._meter is not None:
             self._meter.settle(now)
-        if self._numbers is not None and self._numbers.done():
-            yield from self._on_numbers(self._numbers, now)
+        if self._lookup is not None and self._lookup.done():
+            yield from self._on_lookup_done(self._lookup, now)
         if not self.is_up and not self.is_over and now >= self.deadline:
             yield from self._give_up(now)
-        if self._inflow.is_endless(now, is_known=True):
-            self._context.guard.on_endless(self.peer)
+        if self._inflow.close_if_overflowing(now, has_hello=True):
+            self._context.guard.on_backlog_overflow(self.peer)
             yield FramesDropped(self.peer, "ENDLESS", 1)
 
     def end(self, linger_s: float, now: float) -> None:
         """End the link for good. Queued messages get `linger_s` to be sent."""
-        self.is_up, self.is_over = False, True
+        self.is_up = False
+        self.is_over = True
         if self._meter is not None:
             self._meter.settle(now)
         self.close(linger_s)
 
-    def _open(self, way: Way) -> tuple[zmq.Socket, zmq.Socket]:
-        socket, monitor = super()._open(way)
-        socket.setsockopt(zmq.ROUTING_ID, routing_id_with(self._context.greeting))
+    def _open(self, plan: ConnectPlan) -> tuple[zmq.Socket, zmq.Socket]:
+        socket, monitor = super()._open(plan)
+        socket.setsockopt(zmq.ROUTING_ID, make_routing_id(self._context.greeting))
         return socket, monitor
 
-    def _dial_numbers(self, numbers: Sequence[str], now: float) -> None:
-        self._numbers = None
-        self.begin(numbers)
-        self._say_hello(now)
+    def _dial_addresses(self, addresses: Sequence[str], now: float) -> None:
+        self._lookup = None
+        self.begin(addresses)
+        self._queue_hello(now)
 
-    def _take_way(self, way: Way, now: float) -> None:
-        if way.route is Route.PUNCHED:
+    def _dial_with_plan(self, plan: ConnectPlan, now: float) -> None:
+        if plan.route is Route.PUNCHED:
             self._connect_s = PUNCH_S
-            self._welcome_by += PUNCH_S
-        self.follow(way)
-        self._say_hello(now)
+            self._welcome_deadline += PUNCH_S
+        self.connect_with(plan)
+        self._queue_hello(now)
 
-    def _say_hello(self, now: float) -> None:
+    def _queue_hello(self, now: float) -> None:
         """Queue the hello, always the link's first frame: libzmq sends it after the handshake.
 
         If the connection has failed already there is no queue for it, and the monitor is about to report that.
         """
-        self._connect_by = now + min(self._connect_s, DIAL_TIMEOUT_S * self.share)
+        self._connect_deadline = now + min(self._connect_s, DIAL_TIMEOUT_S * self.timeout_fraction)
         queue(self.socket, [self._hello])
 
-    def _on_numbers(self, numbers: Future[list[str]], now: float) -> Iterator[WireEvent]:
+    def _on_lookup_done(self, lookup: Future[list[str]], now: float) -> Iterator[WireEvent]:
         try:
-            self._dial_numbers(numbers.result(), now)
+            self._dial_addresses(lookup.result(), now)
         except (NetworkError, zmq.ZMQError) as error:
             yield self._fail("UNREACHABLE", str(error))
 
     def _give_up(self, now: float) -> Iterator[WireEvent]:
         """Give up the current IP address, and go on to the next if there is one."""
-        if now < self._welcome_by and (self.try_any_port() or self.try_next()):
+        if now < self._welcome_deadline and (self.try_any_port() or self.try_next()):
             self._stage = "UNREACHABLE"
-            self._say_hello(now)
+            self._queue_hello(now)
         else:
-            yield self._fail(self._furthest, self._what_failed(now))
+            yield self._fail(self._furthest_stage, self._failure_reason(now))
 
-    def _what_failed(self, now: float) -> str:
-        if self._numbers is not None:
-            return f"the name {tcp.host_of(self.address)} is still being looked up; is this machine's name server up?"
-        is_silent = self._stage == self._furthest == "NO_HANDSHAKE" and now >= self._welcome_by
-        usual = _SILENT if is_silent else _FAILURES[self._furthest]
-        return _FAILURES_BY_ROUTE.get((self.way.route, self._furthest), usual)
+    def _failure_reason(self, now: float) -> str:
+        if self._lookup is not None:
+            return (
+                f"the name {tcp.parse_host(self.address)} is still being looked up; is this machine's name server up?"
+            )
+        is_silent = self._stage == self._furthest_stage == "NO_HANDSHAKE" and now >= self._welcome_deadline
+        default_reason = _SILENT_PORT_REASON if is_silent else _FAILURES[self._furthest_stage]
+        return _FAILURES_BY_ROUTE.get((self.plan.route, self._furthest_stage), default_reason)
 
     def _on_reply(self, message: Message) -> WireEvent:
         """Read the peer's first message, which answers our hello: a welcome or a refusal."""
@@ -254,15 +281,20 @@ class DialedLink(Attempts):
             return self._fail(reply.code, self._reason(reply))
         if refusal := rule_refusal(self._context.greeting, reply.greeting):
             return self._fail(refusal.code, refusal.reason)
-        self.is_up, self.welcome = True, reply
-        route = self.way.route
-        seen = "" if route is Route.RELAYED or self.is_detour else tcp.seen(self._inflow.connection)
-        return LinkUp(self.peer, dialed=True, address=self.address, greeting=reply.greeting, route=route, seen=seen)
+        self.is_up = True
+        self.welcome = reply
+        route = self.plan.route
+        observed_address = (
+            "" if route is Route.RELAYED or self.is_detour else tcp.remote_address(self._inflow.connection)
+        )
+        return LinkUp(
+            self.peer, dialed=True, address=self.address, greeting=reply.greeting, route=route, seen=observed_address
+        )
 
     def _reason(self, refusal: HelloRefusal) -> str:
-        """Why we were refused, for a person.
+        """Return the message to show the user for a refusal.
 
-        A member has no ticket that could expire: it made its permit just now. If that has expired, the clocks differ.
+        A member creates a fresh permit for each dial. If the peer considers it expired, their clocks differ.
         """
         if refusal.code == "TICKET_EXPIRED" and self._is_member:
             return (
@@ -272,21 +304,22 @@ class DialedLink(Attempts):
 
     def _on_event(self, event: int, now: float) -> Iterator[WireEvent]:
         if event == zmq.EVENT_CONNECTED:
-            self._reach("NO_HANDSHAKE")
+            self._enter_stage("NO_HANDSHAKE")
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            self._reach("NO_WELCOME")
+            self._enter_stage("NO_WELCOME")
         elif event in HANDSHAKE_FAILURES:
             yield FramesDropped(self.peer, "HANDSHAKE_FAILED", 1)
         elif event in (zmq.EVENT_DISCONNECTED, zmq.EVENT_CLOSED) and not self.is_over:
             if self.is_up:
-                self.is_up, self.is_over = False, True
+                self.is_up = False
+                self.is_over = True
                 yield LinkDown(self.peer, "the connection was lost")
             else:
                 yield from self._give_up(now)
 
-    def _reach(self, stage: str) -> None:
+    def _enter_stage(self, stage: str) -> None:
         self._stage = stage
-        self._furthest = max(self._furthest, stage, key=list(_FAILURES).index)
+        self._furthest_stage = max(self._furthest_stage, stage, key=list(_FAILURES).index)
 
     def _fail(self, code: str, reason: str) -> LinkRefused:
         self.is_over = True

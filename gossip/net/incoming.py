@@ -1,6 +1,6 @@
-"""All the links that this node accepts: at its listening socket, if it has one, and by answering punches and relays.
+"""Manages the links that this node accepts: at its listening socket, by hole punching, and through relays.
 
-A peer has one such link at a time: a newer one replaces the older, whichever way each has come.
+A peer has one incoming link at a time. A newer link replaces the older one, whichever route each uses.
 """
 
 from __future__ import annotations
@@ -13,48 +13,53 @@ import zmq
 
 from gossip.net.accepting import LINGER_S, Acceptor
 from gossip.net.admission import Admission
-from gossip.net.answering import Answer
+from gossip.net.answering import ConnectingAcceptor
 from gossip.net.listening import Listener
 from gossip.net.sockets import LinkContext
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.wire_events import REPLACED, FramesDropped, LinkDown, LinkUp, WireEvent
 
-ANSWERS_MAX = 64  # punched and relayed links that we accept, up or on their way; each takes three sockets
+CONNECTING_ACCEPTORS_MAX = (
+    64  # most hole-punched and relayed links to accept, open or connecting; each takes three sockets
+)
 
 
 class Incoming:
-    """The listener and the answers, behind one Admission."""
+    """Combines the listening socket and the per-peer acceptors, which share one Admission."""
 
     def __init__(self, context: LinkContext) -> None:
         self._context = context
         self.admission = Admission(context)
         self.listener: Listener | None = None
-        self._answers: list[Answer] = []
+        self._connectors: list[ConnectingAcceptor] = []
 
     def listen(self, endpoint: str) -> Listener:
-        """Accept links at tcp://HOST:PORT. Raises NetworkError."""
+        """Accept links at tcp://HOST:PORT. Raises NetworkError if the socket cannot be bound."""
         self.listener = Listener(self._context, self.admission, endpoint)
         return self.listener
 
-    def answer(self, peer: bytes, way: Way, host: str, now: float) -> list[WireEvent]:
-        """Connect by `way`, and accept `peer` there, unless it is refused. host: its IP address, for flood control."""
+    def accept_peer(self, peer: bytes, plan: ConnectPlan, host: str, now: float) -> list[WireEvent]:
+        """Connect as `plan` describes, and accept a link from `peer` there, unless it is blocked.
+
+        `host` is the peer's IP address, for flood control. Returns a FramesDropped event if a limit is exceeded.
+        """
         if self.admission.refuses(peer, now):
             return []
-        if same := next(self._punches(way.number), None):
-            same.prolong(now)
+        if pending_punch := next(self._pending_punches(plan.address), None):
+            pending_punch.extend_deadline(now)
             return []
-        if len(self._answers) < ANSWERS_MAX and self._context.guard.allows_link(host, now):
+        if len(self._connectors) < CONNECTING_ACCEPTORS_MAX and self._context.guard.allows_link(host, now):
             with contextlib.suppress(zmq.ZMQError):
-                self._answers.append(Answer(self._context, self.admission, peer, way, host, now))
+                self._connectors.append(ConnectingAcceptor(self._context, self.admission, peer, plan, host, now))
                 return []
         return [FramesDropped(None, "TOO_MANY_LINKS", 1)]
 
-    def is_punching(self, number: str) -> bool:
-        """Is a punch from IP:PORT being answered, and not yet a link?"""
-        return any(self._punches(number))
+    def is_punching(self, address: str) -> bool:
+        """Return whether hole punching with this IP:PORT is in progress."""
+        return any(self._pending_punches(address))
 
     def send(self, peer: bytes, frames: Sequence[bytes]) -> bool:
-        """False: `peer` has no link here, or its queue is full."""
+        """Queue a message. Return False if `peer` has no incoming link, or its queue is full."""
         return any(acceptor.send(peer, frames) for acceptor in self._acceptors() if acceptor.is_up(peer))
 
     def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
@@ -63,7 +68,7 @@ class Incoming:
             acceptor.hang_up(peer, now, linger_s)
 
     def poll(self, ready: Container[object], now: float) -> Iterator[WireEvent]:
-        """What has happened. ready: the sockets that can be read."""
+        """Read the sockets that are in `ready`, handle timeouts, and yield the resulting events."""
         if self.admission.zap in ready:
             self.admission.answer_zap(now)
         for acceptor in self._acceptors():
@@ -73,30 +78,34 @@ class Incoming:
                         yield from self._replace(event.peer, acceptor, now)
                     yield event
             yield from acceptor.on_time(now)
-        for answer in [answer for answer in self._answers if answer.is_over(now)]:
-            if answer.is_up(answer.peer):
-                yield LinkDown(answer.peer, "the connection was lost")
-            self._answers.remove(answer)
-            answer.close(0)
+        for connector in [connector for connector in self._connectors if connector.is_over(now)]:
+            if connector.is_up(connector.peer):
+                yield LinkDown(connector.peer, "the connection was lost")
+            self._connectors.remove(connector)
+            connector.close(0)
 
     def next_deadline(self) -> float:
         return min((acceptor.next_deadline() for acceptor in self._acceptors()), default=math.inf)
 
     def close(self) -> None:
-        """Queued messages get LINGER_S to be sent."""
-        for answer in self._answers:
-            answer.close(LINGER_S if answer.is_connected else 0)
-        self._answers.clear()
+        """Close all incoming links. Queued messages get LINGER_S to be sent."""
+        for connector in self._connectors:
+            connector.close(LINGER_S if connector.is_connected else 0)
+        self._connectors.clear()
         if self.listener is not None:
             self.listener.close(LINGER_S)
             self.listener = None
         self.admission.close()
 
     def _acceptors(self) -> Sequence[Acceptor]:
-        return [self.listener, *self._answers] if self.listener else self._answers
+        return [self.listener, *self._connectors] if self.listener else self._connectors
 
-    def _punches(self, number: str) -> Iterator[Answer]:
-        return (answer for answer in self._answers if answer.way.punches(number) and not answer.has_hello)
+    def _pending_punches(self, address: str) -> Iterator[ConnectingAcceptor]:
+        return (
+            connector
+            for connector in self._connectors
+            if connector.plan.is_punch_to(address) and not connector.has_hello
+        )
 
     def _replace(self, peer: bytes, newer: Acceptor, now: float) -> Iterator[WireEvent]:
         for older in self._acceptors():

@@ -11,7 +11,7 @@ import zmq
 from gossip.errors import NetworkError
 from gossip.net import packet_filter, tcp
 from gossip.net.accepting import Acceptor
-from gossip.net.admission import ANYBODY, Admission
+from gossip.net.admission import LISTENER_DOMAIN, Admission
 from gossip.net.sockets import LinkContext
 from gossip.platforms.forks import close_in_forks
 from gossip.protocol.interface.wire_events import FramesDropped, WireEvent
@@ -33,9 +33,9 @@ class Listener(Acceptor):
         if not is_endpoint(endpoint):
             raise NetworkError(f"cannot listen at {endpoint!r}: expected {ENDPOINT_EXPECTED}")
         events = zmq.EVENT_ALL & ~zmq.EVENT_BIND_FAILED  # sending that event can overwrite the errno of `bind`
-        super().__init__(context, admission, ANYBODY, *context.open(zmq.ROUTER, events))
+        super().__init__(context, admission, LISTENER_DOMAIN, *context.open(zmq.ROUTER, events))
         self._listening_fd = -1
-        self._ignored: list[str] = []  # addresses whose new connections the kernel ignores
+        self._ignored_networks: list[str] = []  # addresses whose new connections the kernel ignores
         try:
             self.host, self.port = self._bind(endpoint)
         except BaseException:  # a socket left open would keep the context from terminating
@@ -44,19 +44,20 @@ class Listener(Acceptor):
         close_in_forks(self)
 
     def descriptor(self) -> int:
-        """The listening socket's; -1 once libzmq has closed it."""
-        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as ours:
-            if ours.getsockname()[1:2] == (self.port,):
+        """Return the listening socket's file descriptor, or -1 once libzmq has closed it."""
+        with contextlib.suppress(OSError), tcp.borrow_socket(self._listening_fd) as sock:
+            if sock.getsockname()[1:2] == (self.port,):
                 return self._listening_fd
         return -1
 
     def on_time(self, now: float) -> Iterator[WireEvent]:
-        if (closed := self._context.guard.closed(now)) != self._ignored:
-            self._ignore(closed)
+        blocked_networks = self._context.guard.blocked_networks(now)
+        if blocked_networks != self._ignored_networks:
+            self._ignore(blocked_networks)
         yield from super().on_time(now)
 
     def _bind(self, endpoint: str) -> tuple[str, int]:
-        """Start to listen. Returns the actual host and port. Raises NetworkError."""
+        """Bind the socket, and return the actual host and port. Raises NetworkError on failure."""
         try:
             self.socket.bind(endpoint)
         except zmq.ZMQError as error:
@@ -66,9 +67,10 @@ class Listener(Acceptor):
         return host, int(port)
 
     def _ignore(self, networks: list[str]) -> None:
-        self._ignored = networks
-        with contextlib.suppress(OSError), tcp.shared(self._listening_fd) as ours:  # else they are closed one by one
-            packet_filter.ignore(ours, networks)
+        self._ignored_networks = networks
+        # if the filter cannot be set, `_on_accepted` closes each connection instead
+        with contextlib.suppress(OSError), tcp.borrow_socket(self._listening_fd) as sock:
+            packet_filter.ignore(sock, networks)
 
     def _on_event(self, event: int, fd: int, now: float) -> Iterator[WireEvent]:
         if event == zmq.EVENT_ACCEPTED:
@@ -80,8 +82,8 @@ class Listener(Acceptor):
 
     def _on_accepted(self, fd: int, now: float) -> Iterator[WireEvent]:
         if fd in self._by_fd:
-            yield from self._forget(self._by_fd[fd], now)
-        connection = tcp.connection_of(fd)
+            yield from self._remove(self._by_fd[fd], now)
+        connection = tcp.connection_from_fd(fd)
         if connection is not None and connection.local[1] != self.port:
             connection = None  # closed already, and its descriptor reused
         if connection is not None and not self._context.guard.allows_link(connection.remote[0], now):

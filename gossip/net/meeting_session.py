@@ -1,7 +1,7 @@
-"""A node's control connection to one meeting point: it waits there for calls, and calls others.
+"""Keeps a node's control connection to a meeting point (rendezvous server), to receive calls and to call others.
 
-The connection comes from the port from which the node punches, so that the point sees what the router makes of that
-port. The point is not trusted: its frames are checked, its introductions are limited, and CURVE decides who a peer is.
+The connection uses the node's hole-punching port, so the point sees the public port that the router maps it to. The
+point is not trusted: its frames are validated, its introductions are rate-limited, and CURVE authenticates peers.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import NamedTuple
 from gossip.errors import NetworkError, PeerError
 from gossip.net.interfaces import outgoing_address
 from gossip.net.meeting import frames
-from gossip.net.meeting.limits import DEFAULTS, Allowance
+from gossip.net.meeting.limits import DEFAULTS, RateLimiter
 from gossip.net.meeting.opening import relay_opening as relay_opening
 from gossip.net.meeting.proof import prove
 from gossip.net.name_lookup import NameLookup
@@ -33,13 +33,15 @@ CALL_TIMEOUT_S = 4.0
 CONNECT_TIMEOUT_S = 3.0  # for each IP address of the point
 KEEP_ALIVE_S = 15.0  # well within the time for which routers remember a connection
 ANSWER_TIMEOUT_S = 10.0  # for a hello or a keep-alive
-HANG_UP_S = 30.0  # after its last call, if the node does not wait there
-RETRY_FIRST_S, RETRY_MAX_S = 0.5, 15.0  # before the next connection; doubles each time
-_EVENTS_MAX = 1_024  # that nobody has taken
-# Failures to connect that the point has no part in.
+HANG_UP_S = 30.0  # a node that does not register disconnects this long after its last call
+# Backoff before reconnecting. It doubles after each failure, up to the maximum.
+RETRY_FIRST_S = 0.5
+RETRY_MAX_S = 15.0
+_EVENTS_MAX = 1_024  # most events that are queued for `events`
+# Connection failures that are caused by this machine.
 _NO_ROUTE = "this machine has no route to it (it is offline, or lacks that IP version)"
 _FORBIDDEN = "this machine's firewall forbids the connection"
-_OWN_FAULTS: dict[int | None, str] = {
+_LOCAL_ERRORS: dict[int | None, str] = {
     **dict.fromkeys((errno.ENETUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT), _NO_ROUTE),
     **dict.fromkeys((errno.EPERM, errno.EACCES), _FORBIDDEN),
 }
@@ -57,23 +59,23 @@ _REFUSALS = {
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """The point passes calls on to us. seen: our IP:PORT as it sees it."""
+    """The point now forwards calls to us. `observed_address` is our IP:PORT as the point observes it."""
 
-    seen: str
+    observed_address: str
 
 
 @dataclass(frozen=True, slots=True)
 class Lost:
     """The point cannot be reached. Reported once for each outage."""
 
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Introduced:
-    """Punch now, from `source_port` to `address` (IP:PORT). If that is "", RelayWanted follows by itself.
+    """The point has introduced a peer: start hole punching from `source_port` to `address` (IP:PORT).
 
-    peer: for the callee, only what the caller claims to be.
+    If `address` is "", RelayWanted follows automatically. At the callee, `peer` is only the key that the caller claims.
     """
 
     token: str
@@ -93,7 +95,10 @@ class RelayWanted:
 
 @dataclass(frozen=True, slots=True)
 class CallFailed:
-    """code: UNREACHABLE (the point is), NO_NETWORK (because of this machine), NOT_THERE, BUSY or NO_RELAY."""
+    """A call has failed.
+
+    `code` is UNREACHABLE (the point is down), NO_NETWORK (this machine is at fault), NOT_THERE, BUSY or NO_RELAY.
+    """
 
     peer: bytes
     code: str
@@ -103,7 +108,7 @@ class CallFailed:
 MeetingEvent = Registered | Lost | Introduced | RelayWanted | CallFailed
 
 
-class _Question(NamedTuple):
+class _Request(NamedTuple):
     """A frame that the point has yet to answer."""
 
     peer: bytes
@@ -111,10 +116,14 @@ class _Question(NamedTuple):
 
 
 class MeetingSession:
-    """Keeps the connection on a thread of its own, while the node waits or calls. Any thread may use its methods.
+    """Keeps the connection open on a background thread while the node is registered or calling. Thread-safe.
 
-    point: HOST:PORT. source_port: shared with the node's other sockets; any port is used if it is 0 or cannot be had.
-    wake: is called from the session's thread after each event, and must not block.
+    Args:
+        point: The meeting point's HOST:PORT.
+        keys: The node's key pair.
+        source_port: The local port, shared with the node's other sockets. If it is 0 or unavailable, any port is used.
+        wake: Called from the session's thread after each event. It must not block.
+        registers: Whether to register at once.
     """
 
     def __init__(
@@ -122,43 +131,50 @@ class MeetingSession:
     ) -> None:
         self.point = point
         self.is_registered = False
-        self._keys, self._source_port, self._wake, self._registers = keys, source_port, wake, registers
+        self._keys = keys
+        self._source_port = source_port
+        self._wake = wake
+        self._registers = registers
         self._events: collections.deque[MeetingEvent] = collections.deque(maxlen=_EVENTS_MAX)
-        self._lock = threading.RLock()  # for `_is_closed`
+        self._lock = threading.RLock()  # guards `_is_closed` and `_events`
         self._is_closed = self._is_lost = False
-        self._numbers = itertools.count(1)
-        self._questions: dict[int, _Question] = {}
+        self._request_ids = itertools.count(1)
+        self._pending_requests: dict[int, _Request] = {}
         self._tokens: dict[str, bytes] = {}  # the peer of each introduction for which no relay is offered yet
-        self._incoming = Allowance(DEFAULTS.calls_by_callee, time.perf_counter())
-        self._asked_at = 0.0
+        self._incoming_call_limit = RateLimiter(DEFAULTS.calls_by_callee, time.perf_counter())
+        self._last_request_at = 0.0
         self._writer: asyncio.StreamWriter | None = None  # once the point has greeted us
         self._proof = b""  # for the latest connection; empty if the point has not greeted us on it
-        self._seen = self._proxy = ""
-        self._is_needed, self._is_looked_up = asyncio.Event(), asyncio.Event()
-        self._names = NameLookup(lambda: self._post(self._is_looked_up.set))
+        self._observed_address = self._proxy = ""
+        self._is_needed = asyncio.Event()
+        self._is_looked_up = asyncio.Event()
+        self._resolver = NameLookup(lambda: self._post(self._is_looked_up.set))
         self._loop = asyncio.SelectorEventLoop()
         self._task = self._loop.create_task(self._stay_connected())
         self._thread = threading.Thread(target=self._run, name="meeting", daemon=True)
         self._thread.start()
 
     def register(self) -> None:
-        """Wait at the point from now on. Registered follows, after each reconnection too."""
-        self._post(self._start_waiting)
+        """Register to receive calls. A Registered event follows, and again after each reconnection."""
+        self._post(self._register)
 
     def call(self, peer: bytes) -> None:
-        """Introduced or CallFailed follows within CALL_TIMEOUT_S."""
-        self._post(lambda: self._ask(peer, frames.Call(next(self._numbers), self._keys.public, peer)))
+        """Ask to be introduced to `peer`. Introduced or CallFailed follows within CALL_TIMEOUT_S."""
+        self._post(lambda: self._send_request(peer, frames.Call(next(self._request_ids), self._keys.public, peer)))
 
     def ask_for_relay(self, token: str) -> None:
-        """For the caller: RelayWanted follows at both ends, or CallFailed. Ignored if the token is used or expired."""
+        """Request a relay for a call of ours.
+
+        RelayWanted follows at both ends, or CallFailed. The request is ignored if the token is used or expired.
+        """
         self._post(lambda: self._ask_for_relay(token))
 
     def events(self) -> list[MeetingEvent]:
-        """Takes what has happened, oldest first."""
+        """Remove and return the queued events, oldest first."""
         with self._lock:
-            taken = list(self._events)
+            events = list(self._events)
             self._events.clear()
-        return taken
+        return events
 
     def close(self) -> None:
         """Ends the connection and the thread. `wake` is not called afterwards."""
@@ -190,7 +206,7 @@ class MeetingSession:
         if self._writer and not self._writer.is_closing():
             self._writer.write(frames.encode(frame))
 
-    def _start_waiting(self) -> None:
+    def _register(self) -> None:
         if not self._registers:
             self._registers = True
             self._is_needed.set()
@@ -199,104 +215,111 @@ class MeetingSession:
 
     def _ask_for_relay(self, token: str) -> None:
         if peer := self._tokens.get(token):
-            self._ask(peer, frames.RelayRequest(next(self._numbers), bytes.fromhex(token)))
+            self._send_request(peer, frames.RelayRequest(next(self._request_ids), bytes.fromhex(token)))
 
-    def _ask(self, peer: bytes, frame: frames.Call | frames.RelayRequest) -> None:
-        self._questions[frame.number] = _Question(peer, frame)
-        self._asked_at = time.perf_counter()
+    def _send_request(self, peer: bytes, frame: frames.Call | frames.RelayRequest) -> None:
+        self._pending_requests[frame.number] = _Request(peer, frame)
+        self._last_request_at = time.perf_counter()
         reason = f"the meeting point {self.point} does not answer"
         self._loop.call_later(CALL_TIMEOUT_S, self._fail, frame.number, "UNREACHABLE", reason)
         self._is_needed.set()
         self._send(frame)
 
     def _fail(self, number: int, code: str, reason: str) -> None:
-        if question := self._questions.pop(number, None):
-            self._report(CallFailed(question.peer, code, reason))
+        if request := self._pending_requests.pop(number, None):
+            self._report(CallFailed(request.peer, code, reason))
 
     async def _stay_connected(self) -> None:
         retry_s = RETRY_FIRST_S
         while True:
-            while not (self._registers or self._questions):
+            while not (self._registers or self._pending_requests):
                 self._is_needed.clear()
                 await self._is_needed.wait()
             began_at = time.perf_counter()
-            why = await self._connect_and_talk()
-            if not why or (self._proof and not self._registers and not self._questions):
+            reason = await self._connect_and_serve()
+            if not reason or (self._proof and not self._registers and not self._pending_requests):
                 continue
             if time.perf_counter() - began_at > RETRY_MAX_S and self._proof:
                 retry_s = RETRY_FIRST_S
-            self._on_lost(why)
+            self._on_lost(reason)
             self._is_needed.clear()
-            with contextlib.suppress(TimeoutError):  # a new call does not wait
-                async with asyncio.timeout(retry_s * random.uniform(0.5, 1.0)):  # nor do all nodes return at once
+            with contextlib.suppress(TimeoutError):  # a new call ends the backoff early
+                async with asyncio.timeout(retry_s * random.uniform(0.5, 1.0)):  # jitter spreads out the reconnections
                     await self._is_needed.wait()
             retry_s = min(2 * retry_s, RETRY_MAX_S)
 
-    def _on_lost(self, why: str) -> None:
+    def _on_lost(self, reason: str) -> None:
         if not self._is_lost:
             self._is_lost = True
-            self._report(Lost(why))
-        if not self._proof:  # else the point may have restarted, and the next connection asks again
-            code = "NO_NETWORK" if why in _OWN_FAULTS.values() else "UNREACHABLE"
-            for number in list(self._questions):
-                self._fail(number, code, f"the meeting point {self.point} cannot be reached: {why}")
+            self._report(Lost(reason))
+        # if it had answered, it may be restarting, and the requests are resent on the next connection
+        if not self._proof:
+            code = "NO_NETWORK" if reason in _LOCAL_ERRORS.values() else "UNREACHABLE"
+            for number in list(self._pending_requests):
+                self._fail(number, code, f"the meeting point {self.point} cannot be reached: {reason}")
 
-    async def _connect_and_talk(self) -> str:
-        """Returns why the connection has failed or ended; "" if it was no longer needed."""
+    async def _connect_and_serve(self) -> str:
+        """Connect and handle frames. Return why the connection failed or ended; "" if it was no longer needed."""
         self._proof = b""
         try:
             reader, writer = await asyncio.open_connection(sock=await self._connect())
             try:
-                await self._talk(reader, writer)
+                await self._serve(reader, writer)
             finally:
-                self._writer, self.is_registered = None, False
+                self._writer = None
+                self.is_registered = False
                 writer.transport.abort()
         except PeerError:
-            return "what answers there is no meeting point of this version"
+            return "the server there is not a meeting point of this version"
         except NetworkError as error:
             return str(error)
         except OSError as error:
             return (
-                _OWN_FAULTS.get(error.errno, socket_error_text(error.errno).lower())
+                _LOCAL_ERRORS.get(error.errno, socket_error_text(error.errno).lower())
                 if error.errno
                 else "it does not answer"
             )
         return ""
 
     async def _connect(self) -> socket.socket:
-        """A connection to the first of the point's IP addresses that answers. Raises OSError or NetworkError."""
-        answer = self._names.look_up(self.point)
-        while not answer.done():
+        """Return a connection to the first of the point's IP addresses that answers. Raises OSError or NetworkError."""
+        lookup = self._resolver.look_up(self.point)
+        while not lookup.done():
             await self._is_looked_up.wait()
             self._is_looked_up.clear()
-        if answer.exception() and not outgoing_address():
+        if lookup.exception() and not outgoing_address():
             raise NetworkError(_NO_ROUTE)
         failure: Exception = NetworkError("its name has no address")
-        for self._proxy in answer.result():
+        for self._proxy in lookup.result():
             for port in dict.fromkeys((self._source_port, 0)):
                 try:
-                    return await _connection(self._proxy, port)
+                    return await _open_connection(self._proxy, port)
                 except OSError as error:
                     failure = error
                     if error.errno not in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES):
                         break
         raise failure
 
-    async def _talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Returns when the connection is no longer needed. Raises OSError, NetworkError or PeerError."""
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Handle frames and send keep-alives while the connection is needed.
+
+        Raises OSError, NetworkError or PeerError.
+        """
         parser = frames.Parser()
         writer.write(frames.encode(frames.Hello()))
-        is_answer_due, sent_at = True, time.perf_counter()
-        while self._registers or self._questions or time.perf_counter() < self._asked_at + HANG_UP_S:
-            left_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.perf_counter()
+        is_answer_due = True
+        sent_at = time.perf_counter()
+        while self._registers or self._pending_requests or time.perf_counter() < self._last_request_at + HANG_UP_S:
+            remaining_s = sent_at + (ANSWER_TIMEOUT_S if is_answer_due else KEEP_ALIVE_S) - time.perf_counter()
             try:
-                async with asyncio.timeout(left_s):
+                async with asyncio.timeout(remaining_s):
                     data = await reader.read(1_024)
             except TimeoutError:
                 if is_answer_due:
                     raise
                 self._send(frames.KeepAlive())
-                is_answer_due, sent_at = True, time.perf_counter()
+                is_answer_due = True
+                sent_at = time.perf_counter()
                 continue
             if not data:
                 raise NetworkError("it has closed the connection")
@@ -311,26 +334,28 @@ class MeetingSession:
         if not isinstance(frame, frames.Challenge) or frame.magic != frames.MAGIC:
             raise PeerError("MALFORMED", "no challenge of this version")
         self._proof = prove(self._keys.secret, frame.key)
-        self._writer, self._seen = writer, frames.address_of(frame.seen)
+        self._writer = writer
+        self._observed_address = frames.unpack_address(frame.observed_address)
         if self._registers:
             self._send(frames.Register(self._keys.public, self._proof))
         else:
             self._is_lost = False
-        for question in self._questions.values():
-            self._send(question.frame)
+        for request in self._pending_requests.values():
+            self._send(request.frame)
 
     def _on_frame(self, frame: frames.Frame, source_port: int) -> None:
         match frame:
             case frames.Accepted() if self._registers and not self.is_registered:
-                self.is_registered, self._is_lost = True, False
-                self._report(Registered(self._seen))
+                self.is_registered = True
+                self._is_lost = False
+                self._report(Registered(self._observed_address))
             case frames.Introduction():
                 self._on_introduction(frame, source_port)
             case frames.RelayOffer(token) if self._tokens.pop(token.hex(), None):
-                self._questions = {
-                    number: question
-                    for number, question in self._questions.items()
-                    if question.frame != frames.RelayRequest(number, token)
+                self._pending_requests = {
+                    number: request
+                    for number, request in self._pending_requests.items()
+                    if request.frame != frames.RelayRequest(number, token)
                 }
                 self._report(RelayWanted(token.hex(), self._proxy))
             case frames.Refusal(number, code):
@@ -338,34 +363,36 @@ class MeetingSession:
                 self._fail(number, name, reason.format(self.point))
 
     def _on_introduction(self, frame: frames.Introduction, source_port: int) -> None:
-        if question := self._questions.pop(frame.number, None):
-            peer = question.peer
-        elif not frame.number and self.is_registered and self._incoming.take(time.perf_counter()):
+        if request := self._pending_requests.pop(frame.number, None):
+            peer = request.peer
+        elif not frame.number and self.is_registered and self._incoming_call_limit.take(time.perf_counter()):
             peer = frame.peer
         else:
             return
         token = frame.token.hex()
         self._tokens[token] = peer
         self._loop.call_later(DEFAULTS.token_s, self._tokens.pop, token, None)
-        self._report(Introduced(token, peer, frames.address_of(frame.place), bool(frame.number), source_port))
+        self._report(
+            Introduced(token, peer, frames.unpack_address(frame.peer_address), bool(frame.number), source_port)
+        )
 
 
-async def _connection(address: str, source_port: int) -> socket.socket:
-    """A connection to IP:PORT from a port that other sockets use too. Raises OSError."""
+async def _open_connection(address: str, source_port: int) -> socket.socket:
+    """Return a connection to IP:PORT from a port that other sockets use too. Raises OSError."""
     host, _, port = address.rpartition(":")
-    family, kind, _, _, place = socket.getaddrinfo(
+    family, kind, _, _, sockaddr = socket.getaddrinfo(
         host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
     )[0]
-    made = socket.socket(family, kind, socket.IPPROTO_TCP)
+    sock = socket.socket(family, kind, socket.IPPROTO_TCP)
     try:
-        made.setblocking(False)
-        share_port(made)
+        sock.setblocking(False)
+        share_port(sock)
         # Close by a reset: TIME_WAIT would block the next connection, which has the same ports and addresses.
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
-        made.bind(("", source_port))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
+        sock.bind(("", source_port))
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            await asyncio.get_running_loop().sock_connect(made, place)
+            await asyncio.get_running_loop().sock_connect(sock, sockaddr)
     except BaseException:
-        made.close()
+        sock.close()
         raise
-    return made
+    return sock

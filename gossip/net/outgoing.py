@@ -1,11 +1,11 @@
-"""The links that this node opens, and its tests of addresses: by a plain dial, a punch, or a call at a meeting point.
+"""Manages outgoing links and address probes, made by a direct dial, by TCP hole punching or through a meeting point.
 
-A peer may be dialed and punched at the same time. The first of the two that comes up ends the other, unless that is
-connected already: the peer then keeps the newer.
+A direct dial and a hole punch to the same peer may run concurrently. The first to come up cancels the other, unless
+that has already connected. The peer then keeps the newer link.
 
-Two nodes have one pair of ports for all their punches, so the first punch keeps it, and a later one in the other
-direction only waits. To start again in the other role was tried: a SYN with a new sequence number leaves both ends in
-SYN-RECEIVED, and Linux routers then let no later punch between these ports through.
+All hole punches between two nodes use the same pair of ports. So the first punch keeps the pair, and a later punch in
+the opposite direction only waits. Restarting in the other role does not work: a SYN with a new sequence number leaves
+both ends in SYN-RECEIVED, and Linux routers then block later punches between these ports.
 """
 
 from __future__ import annotations
@@ -19,27 +19,33 @@ from gossip.errors import NetworkError
 from gossip.net import tcp
 from gossip.net.accepting import LINGER_S
 from gossip.net.attempts import Detour
-from gossip.net.calls import Accept, Calls, Connect, Step
+from gossip.net.calls import Accept, CallAction, Calls, Connect
 from gossip.net.credentials import Credentials
-from gossip.net.dialing import DialedLink, Trial
+from gossip.net.dialing import AddressProbe, DialedLink
 from gossip.net.incoming import Incoming
 from gossip.net.name_lookup import NameLookup
 from gossip.net.security import OTHER_KEY_CODES, Welcome
 from gossip.net.sockets import LinkContext
 from gossip.net.source_port import SourcePort
-from gossip.net.ways import Way
+from gossip.net.ways import ConnectPlan
 from gossip.protocol.interface.routes import Route, meeting_point_of
 from gossip.protocol.interface.wire_events import DIAL_PATIENCE_S, AddressTried, LinkRefused, LinkUp, WireEvent
 
 LINKS_DIALED_MAX = 64  # each takes three sockets, and an inbound queue of 32 MiB at worst
-TRIALS_MAX = 8  # tests of other members' addresses at the same time
+ADDRESS_PROBES_MAX = 8  # most concurrent probes of other members' addresses
 
 
 class Outgoing:
-    """Methods return what has happened at once.
+    """Opens and tracks a node's outgoing links. Methods return immediate events; later ones come from `poll`.
 
-    incoming: accepts the links that others punch or call for. hello_for(peer): may raise NetworkError.
-    is_up(peer): has it any link, according to the events so far?
+    Args:
+        context: The state that the node's links share.
+        incoming: Accepts the links that peers request by hole punching or at a meeting point.
+        credentials: Chooses the swarm key for each peer.
+        detour: The fallback route, if there is one.
+        hello_for: Builds the hello for a peer. It may raise NetworkError.
+        is_up: Returns whether a peer has any link, according to the events so far.
+        wake: Called from another thread when `poll` has something to do.
     """
 
     def __init__(
@@ -53,17 +59,21 @@ class Outgoing:
         is_up: Callable[[bytes], bool],
         wake: Callable[[], None],
     ) -> None:
-        self._context, self._incoming, self._credentials, self._detour = context, incoming, credentials, detour
-        self._hello_for, self._is_up = hello_for, is_up
+        self._context = context
+        self._incoming = incoming
+        self._credentials = credentials
+        self._detour = detour
+        self._hello_for = hello_for
+        self._is_up = is_up
         self.source = SourcePort()
         self.calls = Calls(context.keys, self.source.port, wake)
         self.links: list[DialedLink] = []
-        self._newest: dict[bytes, DialedLink] = {}  # by peer: the link that has come up last
-        self._trials: list[Trial] = []
-        self._names = NameLookup(wake)
+        self._newest_links: dict[bytes, DialedLink] = {}  # by peer: the link that has come up last
+        self._probes: list[AddressProbe] = []
+        self._resolver = NameLookup(wake)
 
     def dial(self, peer: bytes, address: str, now: float, connect_s: float = DIAL_PATIENCE_S) -> list[WireEvent]:
-        """Nothing happens if `peer` is up, or is being dialed."""
+        """Start dialing `peer`, unless it is linked or already being dialed."""
         is_dialed = any(link.peer == peer and not _is_introduced(link) for link in self.links)
         if is_dialed or self._is_up(peer) or self.calls.is_calling(peer):
             return []
@@ -71,40 +81,43 @@ class Outgoing:
             return self._connect(peer, address, None, now, connect_s)
         try:
             self._check_may_dial(peer, now)
-            self.calls.call(peer, address, now, is_trial=False)
+            self.calls.call(peer, address, now, is_probe=False)
         except NetworkError as error:
             return [LinkRefused(peer, address, "CANNOT_DIAL", str(error))]
         return []
 
     def punch(self, peer: bytes, address: str, dials: bool, now: float) -> list[WireEvent]:
-        """With `dials`, nothing happens if `peer` is up, or is being punched."""
-        if not tcp.is_number(address):
-            return [LinkRefused(peer, address, "CANNOT_DIAL", "a punch needs IP:PORT, and no name")] if dials else []
-        way = Way(Route.PUNCHED, address, self.source.port)
+        """Start hole punching to `peer` at IP:PORT, as the dialing side if `dials` is set, else as the accepting side.
+
+        The dialing side does nothing if `peer` is linked, or if a punch is already in progress.
+        """
+        if not tcp.is_numeric_address(address):
+            return [LinkRefused(peer, address, "CANNOT_DIAL", "hole punching needs a numeric IP:PORT")] if dials else []
+        plan = ConnectPlan(Route.PUNCHED, address, self.source.port)
         if not dials:
-            return self._accept(Accept(peer, way, address), now)
+            return self._accept(Accept(peer, plan, address), now)
         if self._is_up(peer) or any(link.peer == peer and _is_introduced(link) for link in self.links):
             return []
-        return self._connect(peer, address, way, now)
+        return self._connect(peer, address, plan, now)
 
     def try_address(self, peer: bytes, address: str, now: float) -> list[WireEvent]:
-        if len(self._trials) + self.calls.count(is_trial=True) >= TRIALS_MAX:
+        if len(self._probes) + self.calls.count(is_probe=True) >= ADDRESS_PROBES_MAX:
             return [AddressTried(peer, address, "CANNOT_DIAL")]
         if not meeting_point_of(address):
-            return self._try(peer, address, None, now)
-        try:  # a link with that peer may have the only pair of ports that a punch can use
-            self.calls.call(peer, address, now, is_trial=True, may_punch=not self._is_up(peer))
+            return self._start_probe(peer, address, None, now)
+        try:  # an existing link may occupy the only pair of ports that hole punching can use
+            self.calls.call(peer, address, now, is_probe=True, may_punch=not self._is_up(peer))
         except NetworkError:
             return [AddressTried(peer, address, "CANNOT_DIAL")]
         return []
 
     def send(self, peer: bytes, frames: Sequence[bytes]) -> bool | None:
-        """Whether the message is queued; None if `peer` has no link here."""
-        link = self._newest.get(peer)
+        """Queue a message. Return whether it was queued, or None if `peer` has no outgoing link."""
+        link = self._newest_links.get(peer)
         return link.send(frames) if link is not None else None
 
     def welcome_from(self, peer: bytes) -> Welcome | None:
-        link = self._newest.get(peer)
+        link = self._newest_links.get(peer)
         return link.welcome if link is not None else None
 
     def hang_up(self, peer: bytes, now: float, linger_s: float) -> None:
@@ -113,28 +126,28 @@ class Outgoing:
             self._drop(link, linger_s if link.is_up else 0, now)
 
     def poll(self, ready: Container[object], now: float) -> Iterator[WireEvent]:
-        """What has happened. ready: the sockets that can be read."""
+        """Read the sockets that are in `ready`, handle timeouts, and yield the resulting events."""
         for link in list(self.links):
-            if not link.is_over:  # else another link has just made it needless
+            if not link.is_over:  # an earlier iteration may have closed it as redundant
                 yield from self._poll_link(link, ready, now)
-        for trial in list(self._trials):
-            if (tried := trial.outcome(now)) is not None:
-                self._trials.remove(trial)
-                trial.close(0)
-                if not self.calls.goes_on(tried, now):
-                    yield tried
-        for step in self.calls.poll(now):
-            yield from self._follow(step, now)
+        for probe in list(self._probes):
+            if (result := probe.outcome(now)) is not None:
+                self._probes.remove(probe)
+                probe.close(0)
+                if not self.calls.fall_back_to_relay(result, now):
+                    yield result
+        for action in self.calls.poll(now):
+            yield from self._run_action(action, now)
 
     def next_deadline(self) -> float:
-        waiting: list[DialedLink | Trial] = [*(link for link in self.links if not link.is_up), *self._trials]
-        return min((one.deadline for one in waiting), default=math.inf)
+        attempts: list[DialedLink | AddressProbe] = [*(link for link in self.links if not link.is_up), *self._probes]
+        return min((attempt.deadline for attempt in attempts), default=math.inf)
 
     def close(self, now: float) -> None:
-        """Queued messages get LINGER_S to be sent."""
+        """Close all outgoing links. Queued messages get LINGER_S to be sent."""
         self.calls.close()
-        while self._trials:
-            self._trials.pop().close(0)
+        while self._probes:
+            self._probes.pop().close(0)
         for link in list(self.links):
             self._drop(link, LINGER_S if link.is_up else 0, now)
         self.source.close()
@@ -157,91 +170,96 @@ class Outgoing:
             yield event
 
     def _on_up(self, link: DialedLink, now: float) -> None:
-        self._credentials.start_over(link.peer)
+        self._credentials.reset(link.peer)
         self.calls.cancel(link.peer)
         if not link.is_over:
-            self._newest[link.peer] = link
+            self._newest_links[link.peer] = link
             for other in [other for other in self.links if other.peer == link.peer and not other.is_connected]:
                 self._drop(other, 0, now)
 
     def _on_refused(self, link: DialedLink, refusal: LinkRefused, now: float) -> list[WireEvent]:
-        if self.calls.goes_on(refusal, now):
+        if self.calls.fall_back_to_relay(refusal, now):
             return []
-        if refusal.code not in OTHER_KEY_CODES or not self._credentials.turn_key(link.peer):
-            self._credentials.start_over(link.peer)
+        if refusal.code not in OTHER_KEY_CODES or not self._credentials.try_earlier_key(link.peer):
+            self._credentials.reset(link.peer)
             return [refusal]
-        # Only a new introduction can repeat a punch. That one takes the earlier key.
+        # A hole punch can only be retried after a new introduction, and will then use the earlier key.
         return [refusal] if _is_introduced(link) else self.dial(link.peer, link.address, now)
 
-    def _follow(self, step: Step, now: float) -> list[WireEvent]:
-        """Do what a call needs next."""
-        match step:
+    def _run_action(self, action: CallAction, now: float) -> list[WireEvent]:
+        """Carry out the next action of a call at a meeting point."""
+        match action:
             case Accept():
-                return self._accept(step, now)
-            case Connect(peer, address, way, is_trial=True):
-                return self._try(peer, address, way, now)
-            case Connect(peer, address, way) if not self._is_up(peer):
-                return self._connect(peer, address, way, now)
+                return self._accept(action, now)
+            case Connect(peer, address, plan, is_probe=True):
+                return self._start_probe(peer, address, plan, now)
+            case Connect(peer, address, plan) if not self._is_up(peer):
+                return self._connect(peer, address, plan, now)
             case Connect(peer):
                 self.calls.cancel(peer)
                 return []
             case LinkRefused(peer=peer):
-                self._credentials.start_over(peer)
-        return [step]
+                self._credentials.reset(peer)
+        return [action]
 
     def _connect(
-        self, peer: bytes, address: str, way: Way | None, now: float, connect_s: float = DIAL_PATIENCE_S
+        self, peer: bytes, address: str, plan: ConnectPlan | None, now: float, connect_s: float = DIAL_PATIENCE_S
     ) -> list[WireEvent]:
-        """way: None for a plain dial of `address`."""
-        if way is not None and self._incoming.is_punching(way.number):
-            way = way._replace(is_idle=True)
+        """Open a link as `plan` describes, or by a direct dial of `address` if it is None."""
+        if plan is not None and self._incoming.is_punching(plan.address):
+            plan = plan._replace(is_idle=True)
         try:
             self._check_may_dial(peer, now)
             hello = self._hello_for(peer)
-            target = way or self._names.look_up(tcp.checked_address(address))
+            target = plan or self._resolver.look_up(tcp.checked_address(address))
             is_member = self._credentials.keys is not None
             link = DialedLink(
                 self._context, peer, address, target, now, self._detour, self.source, hello, is_member, connect_s
             )
         except (NetworkError, zmq.ZMQError) as error:
             refusal = LinkRefused(peer, address, "CANNOT_DIAL", str(error))
-            return [] if self.calls.goes_on(refusal, now) else [refusal]
+            return [] if self.calls.fall_back_to_relay(refusal, now) else [refusal]
         self.links.append(link)
         return []
 
-    def _try(self, peer: bytes, address: str, way: Way | None, now: float) -> list[WireEvent]:
+    def _start_probe(self, peer: bytes, address: str, plan: ConnectPlan | None, now: float) -> list[WireEvent]:
         try:
-            target = way or self._names.look_up(tcp.checked_address(address))
-            trial = Trial(self._context, peer, address, target, now, self._detour)
+            target = plan or self._resolver.look_up(tcp.checked_address(address))
+            probe = AddressProbe(self._context, peer, address, target, now, self._detour)
         except (NetworkError, zmq.ZMQError):
-            tried = AddressTried(peer, address, "CANNOT_DIAL")
-            return [] if self.calls.goes_on(tried, now) else [tried]
-        self._trials.append(trial)
+            result = AddressTried(peer, address, "CANNOT_DIAL")
+            return [] if self.calls.fall_back_to_relay(result, now) else [result]
+        self._probes.append(probe)
         return []
 
     def _accept(self, accept: Accept, now: float) -> list[WireEvent]:
-        ours = (link for link in self.links if not link.is_up and not link.way.is_idle)
-        if any(link.way.punches(accept.way.number) for link in ours):
+        pending_links = (link for link in self.links if not link.is_up and not link.plan.is_idle)
+        if any(link.plan.is_punch_to(accept.plan.address) for link in pending_links):
             return []
-        return self._incoming.answer(accept.peer, accept.way, accept.host, now)
+        return self._incoming.accept_peer(accept.peer, accept.plan, accept.host, now)
 
     def _check_may_dial(self, peer: bytes, now: float) -> None:
-        """Raises NetworkError."""
+        """Raise NetworkError if `peer` is this node or is blocked, or if too many links are open."""
         if peer == self._context.keys.public:
             raise NetworkError("this key is our own")
-        if refused_s := self._context.guard.refused_for(peer, now):
+        if refused_s := self._context.guard.blocked_seconds_left(peer, now):
             raise NetworkError(f"it flooded this node, and is refused for another {refused_s:.0f} s")
-        if len(self.links) + self.calls.count(is_trial=False) >= LINKS_DIALED_MAX:
+        if len(self.links) + self.calls.count(is_probe=False) >= LINKS_DIALED_MAX:
             raise NetworkError(f"{LINKS_DIALED_MAX} links are open already")
 
     def _drop(self, link: DialedLink, linger_s: float, now: float) -> None:
         self.links.remove(link)
         link.end(linger_s, now)
-        if self._newest.get(link.peer) is link:
-            del self._newest[link.peer]
-            self._newest.update((other.peer, other) for other in self.links if other.peer == link.peer and other.is_up)
+        if self._newest_links.get(link.peer) is link:
+            del self._newest_links[link.peer]
+            self._newest_links.update(
+                (other.peer, other) for other in self.links if other.peer == link.peer and other.is_up
+            )
 
 
 def _is_introduced(link: DialedLink) -> bool:
-    """Is it a punch that a member has arranged? One by a meeting point has that point's address."""
-    return link.way.punches(link.address)
+    """Return whether another member arranged this hole punch.
+
+    A punch arranged by a meeting point has that point's address instead.
+    """
+    return link.plan.is_punch_to(link.address)

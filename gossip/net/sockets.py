@@ -1,4 +1,4 @@
-"""What all our ZeroMQ sockets have in common: options, size limits, and how messages and events are read."""
+"""Options, size limits and read helpers that all of a node's ZeroMQ sockets share."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ from gossip.protocol.interface.messages import (
 )
 from gossip.protocol.interface.wire_events import FramesDropped, FramesReceived
 
-# So that a flood of messages, or of their parts, cannot keep `poll` from returning.
-MESSAGES_PER_READ_MAX, PARTS_PER_READ_MAX = 256, 4_096
+# Limits per read, so that a flood of messages or frames cannot keep `poll` from returning.
+MESSAGES_PER_READ_MAX = 256
+PARTS_PER_READ_MAX = 4_096
 
 # Plain numbers: arithmetic on pyzmq's enums runs in Python, and takes longer than the call that they are for.
-_POLLIN, _LAST_FRAME, _MORE_FRAMES = int(zmq.POLLIN), int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
+_POLLIN = int(zmq.POLLIN)
+_LAST_FRAME = int(zmq.NOBLOCK)
+_MORE_FRAMES = int(zmq.NOBLOCK | zmq.SNDMORE)
 
 _OPTIONS = {
     # Silence of 3 s ends a link: a partition is noticed within 4 s, instead of never.
@@ -38,7 +41,7 @@ _OPTIONS = {
     zmq.MAXMSGSIZE: BODY_BYTES_MAX + 64,
     zmq.SNDHWM: QUEUE_MESSAGES,
     # No limit: libzmq 4.3.5 aborts the process if a link with a full receive queue is reset and a heartbeat is due
-    # (its issue 4364). `tcp.Inflow` limits the bytes instead.
+    # (its issue 4364). `tcp.BacklogGuard` limits the bytes instead.
     zmq.RCVHWM: 0,
     zmq.IPV6: 1,
     zmq.LINGER: 0,
@@ -52,21 +55,21 @@ HANDSHAKE_FAILURES = (
 )
 
 
-def queue(to: zmq.Socket, frames: Sequence[bytes]) -> bool:
+def queue(socket: zmq.Socket, frames: Sequence[bytes]) -> bool:
     """Hand a message to libzmq without waiting; False if its queue is full. A ROUTER may raise EHOSTUNREACH."""
     for _ in range(2):
         try:
             for frame in frames[:-1]:
-                to.send(frame, _MORE_FRAMES)
-            to.send(frames[-1], _LAST_FRAME)
+                socket.send(frame, _MORE_FRAMES)
+            socket.send(frames[-1], _LAST_FRAME)
             return True
         except zmq.Again:
-            to.get(zmq.EVENTS)  # makes libzmq notice what has left the queue; send alone checks only now and then
+            socket.get(zmq.EVENTS)  # makes libzmq notice what has left the queue; send alone checks only now and then
     return False
 
 
 def _has_message(source: zmq.Socket) -> bool:
-    """Asking is several times cheaper than the exception of a `recv` that finds nothing."""
+    """Return whether a message is waiting. This is several times cheaper than catching the exception of `recv`."""
     return bool(cast(int, source.get(zmq.EVENTS)) & _POLLIN)
 
 
@@ -83,31 +86,38 @@ class Message(NamedTuple):
 
 
 def messages(source: zmq.Socket, *, is_routed: bool = False) -> Iterator[Message]:
-    """The messages that have arrived, without waiting. MAXMSGSIZE does not limit the number of frames, so we count.
+    """Yield the messages that have arrived, without blocking.
 
-    is_routed: `source` is a ROUTER, which puts a routing id first that was not sent over the network.
+    Frames are counted here, because MAXMSGSIZE does not limit their number.
+
+    Args:
+        source: The socket to read.
+        is_routed: Whether it is a ROUTER, which prepends a routing id that was not sent over the network.
     """
-    parts = 0
+    total_frames = 0
     for _ in range(MESSAGES_PER_READ_MAX):
-        if parts > PARTS_PER_READ_MAX or not _has_message(source):
+        if total_frames > PARTS_PER_READ_MAX or not _has_message(source):
             return
         try:
             routing_id = source.recv(zmq.NOBLOCK) if is_routed else b""
             frame = source.recv(zmq.NOBLOCK, copy=False)
         except zmq.Again:
             return
-        kept, count, wire_bytes = [frame], 1, frame_bytes(len(frame))
+        frames = [frame]
+        count = 1
+        wire_bytes = frame_bytes(len(frame))
         while frame.more:
             frame = source.recv(copy=False)
-            count, wire_bytes = count + 1, wire_bytes + frame_bytes(len(frame))
-            if len(kept) < 3:
-                kept.append(frame)
-        parts += count
-        yield Message(routing_id, tuple(kept), count, wire_bytes)
+            count = count + 1
+            wire_bytes = wire_bytes + frame_bytes(len(frame))
+            if len(frames) < 3:
+                frames.append(frame)
+        total_frames += count
+        yield Message(routing_id, tuple(frames), count, wire_bytes)
 
 
 def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
-    """(event, value) for each event of a socket. The value is a file descriptor where the event has one."""
+    """Yield (event, value) for each event of a socket. The value is a file descriptor where the event has one."""
     while _has_message(monitor):
         try:
             event = parse_monitor_message(monitor.recv_multipart(zmq.NOBLOCK))
@@ -117,41 +127,49 @@ def monitor_events(monitor: zmq.Socket) -> Iterator[tuple[int, int]]:
 
 
 class LinkContext:
-    """What all links of one node share: its identity, one poller for their sockets, and the counts of what arrives.
+    """The state that all links of a node share: its identity, the socket poller, and the traffic counters.
 
-    kind_of: names received frames in the ledger.
+    `kind_of` maps a received message's frames to the kind of traffic under which the ledger counts them.
     """
 
     def __init__(
         self, keys: KeyPair, greeting: Greeting, ledger: Ledger, kind_of: Callable[[Sequence[bytes]], str]
     ) -> None:
-        self.keys, self.greeting, self.ledger, self._kind_of = keys, greeting, ledger, kind_of
+        self.keys = keys
+        self.greeting = greeting
+        self.ledger = ledger
+        self._kind_of = kind_of
         self.guard = FloodGuard()
         self.poller = zmq.Poller()
-        self.zmq_context = zmq.Context()  # our own: the ZAP address exists once in each, and `term` ends all of it
+        # not shared, since a context has one ZAP address, and `term` ends all of its sockets
+        self.zmq_context = zmq.Context()
 
     def open(self, kind: int, events: int = zmq.EVENT_ALL) -> tuple[zmq.Socket, zmq.Socket]:
-        """A socket, and the monitor that reports its events; both are polled. Raises ZMQError if none is left."""
-        opened = self.zmq_context.socket(kind)
+        """Open a socket and its event monitor, and add both to the poller.
+
+        Raises:
+            ZMQError: If no socket is available.
+        """
+        socket = self.zmq_context.socket(kind)
         try:
             for option, value in _OPTIONS.items():
-                opened.setsockopt(option, value)
-            opened.curve_publickey = z85.encode(self.keys.public)
-            opened.curve_secretkey = z85.encode(self.keys.secret)
-            monitor = opened.get_monitor_socket(events)
+                socket.setsockopt(option, value)
+            socket.curve_publickey = z85.encode(self.keys.public)
+            socket.curve_secretkey = z85.encode(self.keys.secret)
+            monitor = socket.get_monitor_socket(events)
         except zmq.ZMQError:
-            opened.close(linger=0)  # left open it would keep the context from terminating
+            socket.close(linger=0)  # left open it would keep the context from terminating
             raise
-        self.poller.register(opened, zmq.POLLIN)
+        self.poller.register(socket, zmq.POLLIN)
         self.poller.register(monitor, zmq.POLLIN)
-        return opened, monitor
+        return socket, monitor
 
-    def close(self, opened: zmq.Socket, monitor: zmq.Socket, linger_s: float) -> None:
-        self.poller.unregister(opened)
+    def close(self, socket: zmq.Socket, monitor: zmq.Socket, linger_s: float) -> None:
+        self.poller.unregister(socket)
         self.poller.unregister(monitor)
-        opened.disable_monitor()
+        socket.disable_monitor()
         monitor.close(linger=0)
-        opened.close(linger=int(linger_s * 1000))
+        socket.close(linger=int(linger_s * 1000))
 
     def receive(self, peer: bytes, message: Message) -> FramesReceived | FramesDropped:
         """Accept one frame (control) or two (payload), each within its limit. Anything else is dropped, with a code."""
@@ -166,7 +184,7 @@ class LinkContext:
         return FramesReceived(peer, frames)
 
     def drop(self, peer: bytes | None, message: Message, code: str) -> FramesDropped:
-        """Count the message in the ledger all the same, and charge it to its sender."""
+        """Discard a message, count it in the ledger, and charge it to its sender for flood control."""
         self.ledger.record("received", "dropped", message.wire_bytes)
         if peer:
             self.guard.on_useless(peer, code, message.wire_bytes, message.frame_count)

@@ -23,61 +23,64 @@ from gossip.spec.addresses import ADDRESS_EXPECTED, ADVERTISE_EXPECTED, are_addr
 # Bytes of one link that may have arrived and not been read: as many as the sender's queue may hold. Our largest message
 # has 1 MiB, and the kernel's own buffer 6 MiB by default.
 UNFINISHED_BYTES_MAX = QUEUE_MESSAGES * BODY_BYTES_MAX
-CHECK_EVERY_S = 0.25  # between two checks of one connection
+CHECK_EVERY_S = 0.25  # interval between two backlog checks of a connection
 
 IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def checked_address(text: str) -> str:
-    """`text` if it reads HOST:PORT, with an IPv6 host in brackets. Raises NetworkError."""
+    """Return `text` if it has the form HOST:PORT, with an IPv6 host in brackets. Raises NetworkError."""
     if not is_address(text):
-        raise NetworkError(f"address {_shown(text)}: expected {ADDRESS_EXPECTED}")
+        raise NetworkError(f"address {_quote_truncated(text)}: expected {ADDRESS_EXPECTED}")
     return text
 
 
 def checked_addresses(text: str) -> str:
-    """`text` if it is one address or several with commas between. Raises NetworkError."""
+    """Return `text` if it is one address or several with commas between. Raises NetworkError."""
     if not are_addresses(text):
-        raise NetworkError(f"address {_shown(text)}: expected {ADVERTISE_EXPECTED}")
+        raise NetworkError(f"address {_quote_truncated(text)}: expected {ADVERTISE_EXPECTED}")
     return text
 
 
-def _shown(text: str) -> str:
+def _quote_truncated(text: str) -> str:
     return f"{text!r}" if len(text) <= 80 else f"{text[:80]!r}... ({len(text)} characters)"
 
 
-def host_of(address: str) -> str:
-    """The host in HOST:PORT, without brackets."""
+def parse_host(address: str) -> str:
+    """Return the host in HOST:PORT, without brackets."""
     return address.rpartition(":")[0].strip("[]")
 
 
 def parse_ip(host: str) -> IPAddress:
-    """Without brackets and interface. Raises ValueError. libzmq writes IPv4 as ::ffff:IP; that becomes IPv4 again."""
+    """Parse an IP address, ignoring brackets and an interface suffix. Raises ValueError if it is invalid.
+
+    libzmq writes IPv4 addresses as ::ffff:IP. These are converted back to IPv4.
+    """
     ip = ipaddress.ip_address(host.strip("[]").partition("%")[0])
     return getattr(ip, "ipv4_mapped", None) or ip
 
 
 def host_text(ip: IPAddress) -> str:
-    """As it stands before a port: IPv6 in brackets."""
+    """Format an IP address for use in HOST:PORT, with IPv6 in brackets."""
     return f"[{ip}]" if ip.version == 6 else str(ip)
 
 
-def number_of(place: tuple) -> str:
-    """A socket address as IP:PORT, without its interface, whose name is valid on this machine only."""
-    return f"{host_text(parse_ip(place[0]))}:{place[1]}"
+def format_sockaddr(sockaddr: tuple) -> str:
+    """Format a socket address as IP:PORT, without its interface, whose name is valid on this machine only."""
+    return f"{host_text(parse_ip(sockaddr[0]))}:{sockaddr[1]}"
 
 
-def is_number(text: str) -> bool:
-    """Does `text` read IP:PORT, and not name a host?"""
+def is_numeric_address(text: str) -> bool:
+    """Return whether `text` is IP:PORT with a literal IP address instead of a host name."""
     try:
-        ipaddress.ip_address(host_of(text))
+        ipaddress.ip_address(parse_host(text))
     except ValueError:
         return False
     return is_address(text)
 
 
 def source_address(family: int, target: str) -> str:
-    """The address of ours that packets to `target`, an IP address, would carry; "" without a route. Sends nothing."""
+    """Return the local address of packets to the IP address `target`, or "" if there is no route. Sends nothing."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((target, 9))
@@ -95,37 +98,41 @@ class Connection(NamedTuple):
 
 
 @contextlib.contextmanager
-def shared(fd: int) -> Iterator[socket.socket]:
-    """The socket behind a descriptor that libzmq owns, through a duplicate. Raises OSError, also for a file."""
+def borrow_socket(fd: int) -> Iterator[socket.socket]:
+    """Yield a socket for a duplicate of a descriptor that libzmq owns.
+
+    Raises:
+        OSError: If it is closed or not a socket.
+    """
     duplicate = socket.dup(fd)
     try:
-        ours = socket.socket(fileno=duplicate)
+        sock = socket.socket(fileno=duplicate)
     except OSError:
         socket.close(duplicate)
         raise
-    with ours:
-        yield ours
+    with sock:
+        yield sock
 
 
-def connection_of(fd: int) -> Connection | None:
-    """The connection that has the descriptor `fd` now; None if it is closed or no connected socket."""
+def connection_from_fd(fd: int) -> Connection | None:
+    """Return the connection that has the descriptor `fd` now; None if it is closed or no connected socket."""
     try:
-        with shared(fd) as ours:
-            return Connection(fd, ours.getsockname(), ours.getpeername())
+        with borrow_socket(fd) as sock:
+            return Connection(fd, sock.getsockname(), sock.getpeername())
     except OSError:
         return None
 
 
-def seen(connection: Connection | None) -> str:
-    """IP:PORT of a connection's other end; "" for none."""
-    return number_of(connection.remote) if connection is not None else ""
+def remote_address(connection: Connection | None) -> str:
+    """Return the IP:PORT of a connection's remote end, or "" for None."""
+    return format_sockaddr(connection.remote) if connection is not None else ""
 
 
 def write(connection: Connection, data: bytes) -> None:
     """Send a few bytes over a new connection that libzmq owns, unless it is closed already."""
-    with contextlib.suppress(OSError), shared(connection.fd) as ours:
-        if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
-            ours.send(data)
+    with contextlib.suppress(OSError), borrow_socket(connection.fd) as sock:
+        if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
+            sock.send(data)
 
 
 def cut(connection: Connection) -> None:
@@ -133,28 +140,28 @@ def cut(connection: Connection) -> None:
 
     The duplicate is made first and checked second: a connection that reuses the number in between is never closed.
     """
-    with contextlib.suppress(OSError), shared(connection.fd) as ours:  # OSError: already gone
-        if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
-            end_zmq_connection(ours)
+    with contextlib.suppress(OSError), borrow_socket(connection.fd) as sock:  # OSError: already gone
+        if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
+            end_zmq_connection(sock)
 
 
 def received_bytes(connection: Connection) -> int:
-    """Bytes received over a connection so far; 0 if it is closed, or where the system does not say (Linux does)."""
-    with contextlib.suppress(OSError), shared(connection.fd) as ours:
-        if (ours.getsockname(), ours.getpeername()) == (connection.local, connection.remote):
-            return bytes_received(ours)
+    """Return the bytes received over a connection; 0 if it is closed, or the system does not report it (Linux does)."""
+    with contextlib.suppress(OSError), borrow_socket(connection.fd) as sock:
+        if (sock.getsockname(), sock.getpeername()) == (connection.local, connection.remote):
+            return bytes_received(sock)
     return 0
 
 
 def missing_guards() -> str:
-    """What a node cannot protect itself against on this system, in one line; "" on Linux."""
+    """Return a one-line warning about the flood protections that this system lacks; "" on Linux."""
     if sys.platform == "linux":
         return ""
     return "the guards against endless messages and floods of connections need Linux, and are off on this system"
 
 
-class Inflow:
-    """Closes a connection whose unread bytes pile up: of a message that does not end, or of too many messages.
+class BacklogGuard:
+    """Closes a connection whose unread bytes pile up, because a message never ends or too many arrive.
 
     libzmq keeps the frames of a message until the last one is there. It limits the size of each, not their number, so
     one peer could fill our memory. What the kernel has received and we have not read is the most that libzmq keeps.
@@ -163,31 +170,35 @@ class Inflow:
     def __init__(self, connection: Connection | None, now: float) -> None:
         self.connection = connection
         self._unread = 0.0  # bytes at the last check, less those read since
-        self._at, self._received = now, 0
-        self._check_at = now
+        self._last_check_at = now
+        self._received = 0
+        self._next_check_at = now
         close_in_forks(self)
 
     def descriptor(self) -> int:
-        """The connection's; -1 once libzmq has closed it."""
-        known = self.connection
-        return known.fd if known is not None and connection_of(known.fd) == known else -1
+        """Return the connection's file descriptor, or -1 once libzmq has closed it."""
+        connection = self.connection
+        return connection.fd if connection is not None and connection_from_fd(connection.fd) == connection else -1
 
     def on_message(self, wire_bytes: int) -> None:
         self._unread -= wire_bytes
 
-    def is_endless(self, now: float, *, is_known: bool) -> bool:
-        """Check, if that is due, whether too many bytes are unread; if so, close the connection.
+    def close_if_overflowing(self, now: float, *, has_hello: bool) -> bool:
+        """Close the connection if too many bytes are unread, and return whether it was closed.
 
-        is_known: the peer has sent its hello, which is short; until then less is allowed.
+        Args:
+            now: Monotonic time in seconds. The check runs at most every CHECK_EVERY_S.
+            has_hello: Whether the peer has sent its hello. Until then the limit is lower, since a hello is short.
         """
-        if now < self._check_at or self.connection is None:
+        if now < self._next_check_at or self.connection is None:
             return False
-        self._check_at = now + CHECK_EVERY_S
+        self._next_check_at = now + CHECK_EVERY_S
         received = received_bytes(self.connection)
-        heartbeats = 2 * HEARTBEAT_BYTES * (now - self._at)
+        heartbeats = 2 * HEARTBEAT_BYTES * (now - self._last_check_at)
         self._unread = max(0.0, self._unread + received - self._received - heartbeats)
-        self._at, self._received = now, received
-        if self._unread <= (UNFINISHED_BYTES_MAX if is_known else CONTROL_BYTES_MAX):
+        self._last_check_at = now
+        self._received = received
+        if self._unread <= (UNFINISHED_BYTES_MAX if has_hello else CONTROL_BYTES_MAX):
             return False
         cut(self.connection)
         return True

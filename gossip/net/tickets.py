@@ -23,13 +23,14 @@ SEEDS_MAX = 8
 TEXT_CHARS_MAX = 4_096
 
 _VERSION = 1
-# Made with a key that came with a ban. Versions before 0.3.0 take the swarm's id from the key, and would obey no owner.
+# The version of tickets whose swarm key was replaced by a ban. Releases before 0.3.0 must reject them: they derive the
+# swarm's id from the key, and so could not verify the owner's commands.
 _VERSION_AFTER_BAN = 2
 _HEAD = struct.Struct("!B8s8s32sIB")  # version, swarm id, ticket id, ticket key, expiry, number of seeds
 _CHECKSUM_BYTES = 4
 # Text that people copy along with a ticket, to be removed: the command before it, its other options, the line that
 # `gossip ticket` prints below it, and a space as mail encodes it.
-_AROUND = re.compile(r"\A.*\bjoin(=3D|\b)|\s--[a-z].*|\bvalid until\b.*|=20", re.DOTALL)
+_SURROUNDING_TEXT = re.compile(r"\A.*\bjoin(=3D|\b)|\s--[a-z].*|\bvalid until\b.*|=20", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,29 +63,43 @@ def mint(
     now: float,
     swarm: bytes = b"",
 ) -> Ticket:
-    """A new ticket. `seeds`: up to 8 members' addresses and public keys. `now` is the wall clock.
+    """Create a ticket.
 
-    swarm: the swarm's id, which follows from its first key; b"" where `swarm_key` is that one.
+    Args:
+        swarm_key: The current swarm key.
+        seeds: (address, public key) of 1 to 8 members to dial.
+        valid_for_s: The ticket's lifetime in seconds.
+        now: The current Unix time.
+        swarm: The swarm's id; b"" to derive it from `swarm_key`, which must then be the swarm's first key.
+
+    Raises:
+        NetworkError: If an address or the number of seeds is invalid.
     """
     if not 1 <= len(seeds) <= SEEDS_MAX:
         raise NetworkError(f"a ticket names 1 to {SEEDS_MAX} members to contact, not {len(seeds)}")
     permit = mint_permit(swarm_key, valid_for_s=valid_for_s, now=now)
-    checked = tuple((checked_addresses(address), key) for address, key in seeds)
-    first = swarm_id(swarm_key)
-    return Ticket(swarm or first, permit.permit_id, permit.key, permit.expiry, checked, swarm not in (b"", first))
+    valid_seeds = tuple((checked_addresses(address), key) for address, key in seeds)
+    derived_id = swarm_id(swarm_key)
+    return Ticket(
+        swarm or derived_id, permit.permit_id, permit.key, permit.expiry, valid_seeds, swarm not in (b"", derived_id)
+    )
 
 
 def swarm_id(swarm_key: bytes) -> bytes:
-    """8 bytes that identify a swarm and reveal nothing about its key: the first one, whatever bans have changed."""
+    """Derive a swarm's public 8-byte id from its first key. The id stays the same when a ban replaces the key."""
     return hmac.digest(swarm_key, b"gossip swarm id", "sha256")[:8]
 
 
 def parse_ticket(text: str) -> Ticket:
-    """The ticket in a text. Raises NetworkError: one sentence, which never quotes the ticket, as that is a secret."""
+    """Parse a ticket, ignoring the text that is often copied along with it.
+
+    Raises:
+        NetworkError: If the ticket is invalid. The message never quotes the ticket, which is a secret.
+    """
     if len(text) > TEXT_CHARS_MAX:
         raise NetworkError(f"this ticket is {len(text)} characters long, expected at most {TEXT_CHARS_MAX}")
-    plain = _AROUND.sub("", text.replace("\0", ""))  # NULs: UTF-16 text from standard input
-    letters = re.sub("[^A-Za-z0-9]", "", plain).upper()  # without line breaks, quotation marks and `> `
+    stripped_text = _SURROUNDING_TEXT.sub("", text.replace("\0", ""))  # NULs: UTF-16 text from standard input
+    letters = re.sub("[^A-Za-z0-9]", "", stripped_text).upper()  # without line breaks, quotation marks and `> `
     try:
         raw = base64.b32decode(letters + "=" * (-len(letters) % 8))
     except (binascii.Error, ValueError):
@@ -109,16 +124,14 @@ def _parse_seeds(rest: bytes, count: int) -> tuple[tuple[str, bytes], ...]:
     seeds = []
     for _ in range(count):
         length = rest[0] if rest else 0
-        address, key, rest = (
-            rest[1 : 1 + length],
-            rest[1 + length : 1 + length + KEY_BYTES],
-            rest[1 + length + KEY_BYTES :],
-        )
+        address = rest[1 : 1 + length]
+        key = rest[1 + length : 1 + length + KEY_BYTES]
+        rest = rest[1 + length + KEY_BYTES :]
         if len(key) != KEY_BYTES:
             raise NetworkError("this ticket ends in the middle of a member's address; copy it again, whole")
         seeds.append((checked_addresses(address.decode("ascii", errors="replace")), key))
     if rest:
-        raise NetworkError("this ticket is longer than what it says it holds; ask for a new one")
+        raise NetworkError("this ticket has unexpected data at its end; ask for a new one")
     return tuple(seeds)
 
 

@@ -1,4 +1,4 @@
-"""Writes and reads audits.jsonl in a run's folder: what `gossip audit` has found out about each member there."""
+"""Writes and reads audits.jsonl in a run's folder, which records the verdicts of `gossip audit`."""
 
 from __future__ import annotations
 
@@ -13,42 +13,56 @@ from gossip.errors import SpecError, cause, writing_to
 from gossip.observe import strict_json
 
 NAME = "audits.jsonl"
-CLEAR = ("sound", "unsound")
+CONCLUSIVE_VERDICTS = ("sound", "unsound")
 
 
 @dataclass(slots=True)
 class Audits:
-    """unsound: keys of members that did not do the work they claim, in any audit. sound: key -> samples."""
+    """The combined verdicts of past audits.
+
+    Attributes:
+        unsound: The keys of members that failed any audit: they did not do the work that they claim.
+        sound: The number of verified samples of each member that passed, by key.
+    """
 
     unsound: set[bytes] = field(default_factory=set)
     sound: dict[bytes, int] = field(default_factory=dict)
 
 
 def note_audits(folder: Path, results: Iterable[Mapping[str, Any]]) -> None:
-    """Add the clear ones among the results of an audit. Raises SpecError."""
+    """Append the conclusive audit results to the file in `folder`.
+
+    Raises:
+        SpecError: If it cannot be written.
+    """
     lines = [
-        strict_json({"t": round(time.time(), 3)} | {name: each[name] for name in ("key", "verdict", "samples")})
-        for each in results
-        if each["verdict"] in CLEAR
+        strict_json({"t": round(time.time(), 3)} | {name: result[name] for name in ("key", "verdict", "samples")})
+        for result in results
+        if result["verdict"] in CONCLUSIVE_VERDICTS
     ]
     with writing_to(folder / NAME, "make room"), (folder / NAME).open("a", encoding="utf-8") as file:
         file.writelines(f"{line}\n" for line in lines)
 
 
 def read_audits(folders: Iterable[Path]) -> Audits:
-    """What audits have found in these folders. Raises SpecError."""
-    found = Audits()
+    """Read and combine the audit results in these folders.
+
+    Raises:
+        SpecError: If a file is unreadable.
+    """
+    audits = Audits()
     for path in (folder / NAME for folder in folders):
         try:
             for line in path.read_text(encoding="utf-8").splitlines():
                 audit = json.loads(line)
-                key, samples = bytes.fromhex(audit["key"]), int(audit["samples"])
+                key = bytes.fromhex(audit["key"])
+                samples = int(audit["samples"])
                 if audit["verdict"] == "unsound":
-                    found.unsound.add(key)
+                    audits.unsound.add(key)
                 else:
-                    found.sound[key] = max(samples, found.sound.get(key, 0))
+                    audits.sound[key] = max(samples, audits.sound.get(key, 0))
         except FileNotFoundError:
             continue
         except (OSError, ValueError, LookupError, TypeError) as error:
             raise SpecError(f"{path}: cannot be read ({cause(error)}); remove it, and audit again") from error
-    return found
+    return audits

@@ -36,12 +36,13 @@ ROUTERS = {
 }
 MAPPING_PROTOCOLS = ("pcp", "nat-pmp", "upnp")
 NO_PROXIES = {name: "" for name in os.environ if name.lower().endswith("_proxy")}  # variables for commands in the lab
-START_S = 60.0  # for a daemon to be ready, on a busy machine too
+START_TIMEOUT_S = 60.0  # for a daemon to be ready, on a busy machine too
 _LAN = "192.168.1"  # the same in every home
-_VERSION_BYTES = {"nat-pmp": 0, "pcp": 2}  # the first of a request; miniupnpd has one switch and one port for both
+# a request's first byte; miniupnpd has one switch and one port for both protocols
+_VERSION_BYTES = {"nat-pmp": 0, "pcp": 2}
 _COUNT = itertools.count()
 
-# The counter sees what machines send to the router itself or to a group, except the kernel's own neighbour discovery.
+# The counter counts packets from the LAN to the router itself or to a multicast group, except neighbour discovery.
 _RULES = """
 table inet router {{
     counter requests {{ }}
@@ -103,15 +104,15 @@ class Host:
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """Words that run the command after them on this host."""
+        """The command prefix that runs a program on this host."""
         return ("ip", "netns", "exec", self.name)
 
-    def run(self, *words: str, stdin: str = "") -> str:
-        """What the command prints there. Raises RuntimeError if it fails."""
-        return _output(*self.prefix, *words, stdin=stdin)
+    def run(self, *args: str, stdin: str = "") -> str:
+        """Run a command on this host and return its stdout. Raises RuntimeError if it fails."""
+        return _output(*self.prefix, *args, stdin=stdin)
 
     def configure(self, *commands: str) -> None:
-        """Run these commands of `ip` there."""
+        """Run these `ip` subcommands on this host."""
         _output("ip", "-netns", self.name, "-batch", "-", stdin="".join(f"{line}\n" for line in commands))
 
 
@@ -124,14 +125,14 @@ class Home:
     outside: str
 
     def mapped_ports(self) -> list[int]:
-        """The outside ports that the router forwards at a machine's request."""
+        """Return the outside ports that the router forwards at a machine's request."""
         rules = self.router.run("nft", "--numeric", "list", "chain", "inet", "router", "mapped_in")
         return [int(port) for port in re.findall(r"dport (\d+)", rules)]
 
     def requests(self) -> int:
-        """TCP and UDP packets so far from the machines to the router itself, or to a multicast or broadcast address."""
-        listed = json.loads(self.router.run("nft", "--json", "list", "counter", "inet", "router", "requests"))
-        return next(item["counter"]["packets"] for item in listed["nftables"] if "counter" in item)
+        """Count the TCP and UDP packets from the LAN to the router itself, or to a multicast or broadcast address."""
+        listing = json.loads(self.router.run("nft", "--json", "list", "counter", "inet", "router", "requests"))
+        return next(item["counter"]["packets"] for item in listing["nftables"] if "counter" in item)
 
 
 class Internet:
@@ -150,17 +151,23 @@ class Internet:
             self._start_delay_line(round_trip_s / 2)
 
     def public_host(self, ip: Collection[int] = (4,)) -> Host:
-        """A host that everybody can reach. ip: its versions of IP."""
+        """Add a publicly reachable host with the IP versions in `ip`."""
         number = next(self._numbers)
         return self._attach(f"public{number}", number, ip, forwards=False)
 
     def home(
         self, kind: str, machines: int = 1, ip: Collection[int] = (4,), protocols: Collection[str] = MAPPING_PROTOCOLS
     ) -> Home:
-        """kind: one of ROUTERS. protocols: those that a router with miniupnpd answers.
+        """Add a home network behind a router.
 
-        With IPv6 each machine has a global address, behind the router's firewall. Raises NoMachinesError if miniupnpd
-        is needed and missing.
+        Args:
+            kind: The router's behaviour, a key of ROUTERS.
+            machines: The number of machines on the LAN.
+            ip: The IP versions. With IPv6, each machine has a global address behind the router's firewall.
+            protocols: The port mapping protocols that a router with miniupnpd answers.
+
+        Raises:
+            NoMachinesError: If miniupnpd is needed and missing.
         """
         if kind not in ROUTERS or not set(protocols) <= set(MAPPING_PROTOCOLS):
             raise ValueError(
@@ -170,9 +177,9 @@ class Internet:
         lan4, lan6 = _networks(ip, f"{_LAN}.", f"3000:{number}:1::")
         router = edge = self._attach(f"edge{number}", number, ip, forwards=True)
         if kind.startswith("double"):
-            between = _networks(ip, "100.64.0.", f"3000:{number}:2::")
-            router = self._host(f"router{number}", *_addresses(between, 2), forwards=True)
-            _cable(router, edge, "lan", between)
+            provider_networks = _networks(ip, "100.64.0.", f"3000:{number}:2::")
+            router = self._host(f"router{number}", *_addresses(provider_networks, 2), forwards=True)
+            _connect_point_to_point(router, edge, "lan", provider_networks)
             _set_rules(edge, "masquerade", MAPPING_PROTOCOLS)
             if lan6:
                 edge.configure(f"route add {lan6}/64 via {router.ip6}")
@@ -181,7 +188,7 @@ class Internet:
         router.configure("link add lan type bridge mcast_snooping 0", *_bring_up("lan", (lan4, lan6), 1))
         hosts = [self._host(f"home{number}m{n}", *_addresses((lan4, lan6), 10 + n)) for n in range(machines)]
         for index, host in enumerate(hosts):
-            _plug(host, router, f"port{index}", (lan4, lan6), 10 + index)
+            _connect_to_gateway(host, router, f"port{index}", (lan4, lan6), 10 + index)
             router.configure(f"link set port{index} master lan up")
         _set_rules(router, kind, protocols)
         if kind.endswith("upnp"):
@@ -200,10 +207,11 @@ class Internet:
         return host
 
     def _attach(self, role: str, number: int, ip: Collection[int], forwards: bool) -> Host:
-        """A new host with public addresses."""
-        networks, port = _networks(ip, f"11.0.{number}.", f"3000:{number}::"), f"line{number}"
+        """Create a host with public addresses, and connect it to the core router."""
+        networks = _networks(ip, f"11.0.{number}.", f"3000:{number}::")
+        port = f"line{number}"
         host = self._host(role, *_addresses(networks, 2), forwards=forwards)
-        _cable(host, self._core, port, networks)
+        _connect_point_to_point(host, self._core, port, networks)
         if self._is_delayed:
             for version in ip:
                 self._core.run("ip", f"-{version}", "rule", "add", "iif", port, "table", "100")
@@ -213,8 +221,8 @@ class Internet:
         core = self._core
         core.configure("tuntap add slow mode tun", "link set slow txqueuelen 10000 up")
         core.configure("route add 0.0.0.0/0 dev slow table 100", "route add ::/0 dev slow table 100")
-        line = (*DELAY_LINE, "slow", str(delay_s))
-        self._start(core, line, lambda: "NO-CARRIER" not in core.run("ip", "link", "show", "slow"))
+        command = (*DELAY_LINE, "slow", str(delay_s))
+        self._start(core, command, lambda: "NO-CARRIER" not in core.run("ip", "link", "show", "slow"))
 
     def _start_miniupnpd(self, router: Host, protocols: Collection[str]) -> None:
         program = shutil.which("miniupnpd", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
@@ -233,7 +241,7 @@ class Internet:
         with log.open("wb") as file:
             daemon = subprocess.Popen([*host.prefix, *command], stdin=subprocess.DEVNULL, stdout=file, stderr=file)
         self._daemons.append(daemon)
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while not is_ready():
             if daemon.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"{' '.join(command)} did not start: {log.read_text('utf-8')[-1000:]}")
@@ -247,9 +255,14 @@ class Internet:
 
 @contextlib.contextmanager
 def internet(round_trip_s: float = 0.04) -> Iterator[Internet]:
-    """An empty lab. At the end all processes in it are killed. Raises NoMachinesError.
+    """Yield an empty simulated internet, and kill all processes in it afterwards.
 
-    round_trip_s: between any two homes or public hosts. Without a delay, two SYNs cannot cross.
+    Args:
+        round_trip_s: The round-trip time between any two homes or public hosts. Hole punching needs a delay, so that
+            the two SYNs can cross.
+
+    Raises:
+        NoMachinesError: If this machine lacks the required privileges, programs or kernel features.
     """
     if os.geteuid() != 0:
         raise NoMachinesError("needs root for network namespaces")
@@ -268,28 +281,28 @@ def internet(round_trip_s: float = 0.04) -> Iterator[Internet]:
 
 
 def _output(*command: str, stdin: str = "") -> str:
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip()}")
-    return done.stdout
+    result = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+    if result.returncode != 0:
+        raise RuntimeError(f"{' '.join(command)}: {result.stderr.strip()}")
+    return result.stdout
 
 
-def _networks(ip: Collection[int], start4: str, start6: str) -> tuple[str, str]:
-    """How the IPv4 and the IPv6 addresses of a network begin; "" for a version that is not in `ip`."""
-    return start4 if 4 in ip else "", start6 if 6 in ip else ""
+def _networks(ip: Collection[int], prefix4: str, prefix6: str) -> tuple[str, str]:
+    """Return the IPv4 and the IPv6 address prefix of a network; "" for a version that is not in `ip`."""
+    return prefix4 if 4 in ip else "", prefix6 if 6 in ip else ""
 
 
 def _addresses(networks: tuple[str, str], number: int) -> list[str]:
-    return [start and f"{start}{number}" for start in networks]
+    return [prefix and f"{prefix}{number}" for prefix in networks]
 
 
 def _bring_up(device: str, networks: tuple[str, str], number: int) -> list[str]:
-    """Commands that give a device the addresses with this number."""
+    """Return commands that give a device the addresses with this number."""
     addresses = zip(_addresses(networks, number), (24, 64), strict=True)
     return [*(f"address add {ip}/{bits} dev {device}" for ip, bits in addresses if ip), f"link set {device} up"]
 
 
-def _plug(host: Host, gateway: Host, port: str, networks: tuple[str, str], number: int) -> None:
+def _connect_to_gateway(host: Host, gateway: Host, port: str, networks: tuple[str, str], number: int) -> None:
     """Connect the host's device `wan` to a new device of its gateway, whose addresses have the number 1."""
     host.configure(
         f"link add wan type veth peer name {port} netns {gateway.name}",
@@ -298,9 +311,9 @@ def _plug(host: Host, gateway: Host, port: str, networks: tuple[str, str], numbe
     )
 
 
-def _cable(host: Host, gateway: Host, port: str, networks: tuple[str, str]) -> None:
-    """A network of only these two."""
-    _plug(host, gateway, port, networks, 2)
+def _connect_point_to_point(host: Host, gateway: Host, port: str, networks: tuple[str, str]) -> None:
+    """Connect a host and its gateway by a point-to-point network."""
+    _connect_to_gateway(host, gateway, port, networks, 2)
     gateway.configure(*_bring_up(port, networks, 1))
 
 

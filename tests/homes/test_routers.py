@@ -1,4 +1,4 @@
-"""The lab's routers behave as their names say. Otherwise the tests of gossip behind them would prove nothing."""
+"""Tests that the simulated routers behave as documented, since the other tests in this folder rely on that."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ except OSError as error:
 # A NAT-PMP request (RFC 6886, section 3.3) for TCP port 7000, for a minute.
 MAP = """
 import socket, struct
-asker = socket.socket(type=socket.SOCK_DGRAM)
-asker.settimeout(30)
-asker.sendto(struct.pack("!BBxxHHI", 0, 2, 7000, 7000, 60), ("192.168.1.1", 5351))
-asker.recv(99)
+client = socket.socket(type=socket.SOCK_DGRAM)
+client.settimeout(30)
+client.sendto(struct.pack("!BBxxHHI", 0, 2, 7000, 7000, 60), ("192.168.1.1", 5351))
+client.recv(99)
 """
 
 
@@ -46,49 +46,52 @@ def net() -> Iterator[Internet]:
 
 @pytest.fixture(scope="module")
 def server(net: Internet) -> Host:
-    return serving(net.public_host(ip=(4, 6)))
+    return start_server(net.public_host(ip=(4, 6)))
 
 
-def serving(host: Host) -> Host:
-    """Until the lab ends, it tells each caller at port 7000 the caller's address."""
+def start_server(host: Host) -> Host:
+    """Start a server on port 7000 of `host` that replies with each client's address. Return `host`."""
     host.run("sh", "-c", '{ "$0" -c "$1" 2>&1 & } | head -n 1', sys.executable, SERVER)
     return host
 
 
 def call(caller: Host, ip: str, timeout_s: float = 30.0, source_port: int = 0) -> str:
-    """The caller's IP address and port as the server sees them, or the name of the error."""
+    """Connect to the server at `ip`.
+
+    Return the caller's IP address and port as the server sees them, or the error's name.
+    """
     return caller.run(sys.executable, "-c", CLIENT, ip, str(timeout_s), str(source_port)).strip()
 
 
 @pytest.mark.parametrize("kind", ["masquerade", "rst", "double", "random"])
-def test_a_router_lets_connections_out_and_none_in(net: Internet, server: Host, kind: str) -> None:
+def test_router_allows_outgoing_and_blocks_incoming_connections(net: Internet, server: Host, kind: str) -> None:
     home = net.home(kind, ip=(4, 6))
-    machine = serving(home.machines[0])
-    seen = [call(machine, server.ip, source_port=port) for port in (5000, 5001)]
-    assert all(address.startswith(f"{home.outside} ") for address in seen)
-    assert (seen == [f"{home.outside} 5000", f"{home.outside} 5001"]) == (kind != "random")
+    machine = start_server(home.machines[0])
+    observed_addresses = [call(machine, server.ip, source_port=port) for port in (5000, 5001)]
+    assert all(address.startswith(f"{home.outside} ") for address in observed_addresses)
+    assert (observed_addresses == [f"{home.outside} 5000", f"{home.outside} 5001"]) == (kind != "random")
     assert call(machine, server.ip6, source_port=5002) == f"{machine.ip6} 5002"
     timeout_s, error = (30.0, "ConnectionRefusedError") if kind == "rst" else (0.3, "TimeoutError")
     assert [call(server, ip, timeout_s) for ip in (home.outside, machine.ip6)] == [error, error]
     assert home.requests() == 0
 
 
-def test_a_mapped_port_is_open_and_the_request_is_counted(net: Internet, server: Host) -> None:
+def test_mapped_port_is_open_and_the_request_is_counted(net: Internet, server: Host) -> None:
     home = net.home("upnp", protocols=["nat-pmp"])
     assert (home.mapped_ports(), home.requests()) == ([], 0)
-    serving(home.machines[0]).run(sys.executable, "-c", MAP)
+    start_server(home.machines[0]).run(sys.executable, "-c", MAP)
     assert (home.mapped_ports(), home.requests()) == ([7000], 1)
     assert call(server, home.outside).startswith(f"{server.ip} ")
 
 
-def test_a_packet_to_a_multicast_group_is_counted(net: Internet) -> None:
+def test_packet_to_a_multicast_group_is_counted(net: Internet) -> None:
     home = net.home("masquerade")
     send = "import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b'', ('239.255.255.250', 1900))"
     home.machines[0].run(sys.executable, "-c", send)
     assert home.requests() >= 1
 
 
-def test_a_failure_leaves_no_namespace_and_no_process() -> None:
+def test_failure_leaves_no_namespace_and_no_process() -> None:
     with pytest.raises(ZeroDivisionError), internet() as lab:
         host = lab.public_host()
         sleeper = subprocess.Popen([*host.prefix, "sh", "-c", "echo; exec sleep 600"], stdout=subprocess.PIPE)

@@ -1,4 +1,4 @@
-"""Nodes over loopback, and waiting for named events instead of sleeping."""
+"""Test helpers: transports on loopback, and polling until a condition holds instead of sleeping."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ from gossip.net.wire import kind_of_frames
 from gossip.protocol.interface.messages import NO_GREETING
 from gossip.protocol.interface.wire_events import WireEvent
 
-# What takes milliseconds, on a machine that others use too. Whatever must not be waited for takes twice as long.
-BUSY_S = 15.0
+# A generous timeout for operations that normally take milliseconds, since the machine may be busy. To show that code
+# does not wait for something, a test makes that thing take twice as long.
+TIMEOUT_S = 15.0
 SWARM_KEY = b"s" * 32
 SPEC = b'{"name":"test"}'
 
 
 class LoopbackNode(ZmqTransport):
-    """A transport that remembers all it said, so that a test can wait for any of it."""
+    """A transport that records all its events, so that tests can wait for them."""
 
     def __init__(
         self,
@@ -45,19 +46,19 @@ class LoopbackNode(ZmqTransport):
     ) -> None:
         self.ledger = Ledger()
         super().__init__(keys or KeyPair.new(), self.ledger, wall_clock=wall_clock, name=name)
-        self.said: list[WireEvent] = []
+        self.events: list[WireEvent] = []
         if listens:
             self.listen("tcp://127.0.0.1:0")
         if is_member:
             self.become_member(SWARM_KEY, spec)
 
     def poll(self, timeout_s: float) -> list[WireEvent]:
-        news = super().poll(timeout_s)
-        self.said += news
-        return news
+        new_events = super().poll(timeout_s)
+        self.events += new_events
+        return new_events
 
-    def all(self, kind: type) -> list:
-        return [event for event in self.said if isinstance(event, kind)]
+    def events_of_type(self, kind: type) -> list:
+        return [event for event in self.events if isinstance(event, kind)]
 
 
 MakeNode = Callable[..., LoopbackNode]
@@ -65,18 +66,18 @@ MakeNode = Callable[..., LoopbackNode]
 
 @contextlib.contextmanager
 def link_context() -> Iterator[LinkContext]:
-    """For sockets without a transport."""
+    """Yield a LinkContext for tests that open sockets without a transport."""
     context = LinkContext(KeyPair.new(), NO_GREETING, Ledger(), kind_of_frames)
     with context.zmq_context:
         yield context
 
 
-def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: float = BUSY_S) -> None:
-    """Let the nodes run by turns until `is_done`."""
+def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: float = TIMEOUT_S) -> None:
+    """Poll the nodes in turn until `is_done` returns a true value, and fail on a timeout."""
     deadline = time.perf_counter() + within_s
     while not is_done():
         assert time.perf_counter() < deadline, f"not within {within_s} s; " + " | ".join(
-            str(getattr(node, "said", node)) for node in nodes
+            str(getattr(node, "events", node)) for node in nodes
         )
         for node in nodes:
             node.poll(0.005)
@@ -84,11 +85,11 @@ def poll_until(is_done: Callable[[], object], *nodes: ZmqTransport, within_s: fl
 
 @contextlib.contextmanager
 def running(*nodes: LoopbackNode) -> Iterator[None]:
-    """The nodes run in a thread of their own, for what blocks until somebody answers."""
-    is_over = threading.Event()
+    """Poll the nodes on a background thread, so that they answer while the test makes a blocking call."""
+    stop = threading.Event()
 
     def run() -> None:
-        while not is_over.is_set():
+        while not stop.is_set():
             for node in nodes:
                 node.poll(0.005)
 
@@ -97,7 +98,7 @@ def running(*nodes: LoopbackNode) -> Iterator[None]:
     try:
         yield
     finally:
-        is_over.set()
+        stop.set()
         thread.join()
 
 
@@ -106,19 +107,19 @@ def connect(dialer: LoopbackNode, listener: LoopbackNode) -> None:
     poll_until(lambda: dialer.is_up(listener.key) and listener.is_up(dialer.key), dialer, listener)
 
 
-def ticket_of(*members: LoopbackNode, swarm_key: bytes = SWARM_KEY) -> Ticket:
+def mint_ticket(*members: LoopbackNode, swarm_key: bytes = SWARM_KEY) -> Ticket:
     return mint(swarm_key, [(member.address, member.key) for member in members], 60, now=time.time())
 
 
 @functools.cache
 def _bound_socket() -> socket.socket:
-    held = socket.socket()
-    held.bind(("127.0.0.1", 0))
-    return held
+    sock = socket.socket()
+    sock.bind(("127.0.0.1", 0))
+    return sock
 
 
 def closed_port() -> int:
-    """A port on loopback that refuses connections: this process holds it, and does not listen."""
+    """Return a port on loopback that refuses connections: this process holds it, and does not listen."""
     return _bound_socket().getsockname()[1]
 
 
@@ -127,8 +128,8 @@ def closed_address() -> str:
 
 
 @contextlib.contextmanager
-def swallowing_address() -> Iterator[str]:
-    """An address whose SYNs nobody answers, as behind a firewall: its queue of connections is full."""
+def blackhole_address() -> Iterator[str]:
+    """Yield an address that ignores connection attempts, like a firewall, because its listen backlog is full."""
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server, contextlib.ExitStack() as stack:
         for _ in range(2):
             client = stack.enter_context(socket.socket())
@@ -137,15 +138,20 @@ def swallowing_address() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def play_in_own_network(prepare: str, script: str) -> None:
-    """Run Python code in a network of its own, made ready by shell commands. Skips where none can be made."""
+def run_in_network_namespace(prepare: str, script: str) -> None:
+    """Run a Python script in a new network namespace, after the shell command `prepare`.
+
+    Skips the test if that fails.
+    """
     here = Path(__file__).parent
-    inside = ["unshare", "--net", "--map-root-user", "sh", "-c"]
+    unshare = ["unshare", "--net", "--map-root-user", "sh", "-c"]
     try:
-        subprocess.run([*inside, prepare], check=True, capture_output=True)
+        subprocess.run([*unshare, prepare], check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError) as error:
         pytest.skip(f"needs a POSIX system with a network namespace: {getattr(error, 'stderr', error)}")
     environment = os.environ | {"PYTHONPATH": f"{here}{os.pathsep}{here.parents[1]}"}
-    command = [*inside, f'{prepare} && exec "$0" -c "$1"', sys.executable, script]
-    played = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=2 * BUSY_S, check=False)
-    assert played.returncode == 0, played.stderr
+    command = [*unshare, f'{prepare} && exec "$0" -c "$1"', sys.executable, script]
+    result = subprocess.run(
+        command, env=environment, capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False
+    )
+    assert result.returncode == 0, result.stderr

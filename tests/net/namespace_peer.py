@@ -1,6 +1,6 @@
-"""One end of test_ledger_namespace.py: talks, then idles, then says what it counted and what the kernel did.
+"""One peer of test_ledger_namespace.py. Sends traffic, idles, then prints the ledger's and the kernel's byte counts.
 
-Arguments: role (listen or dial), the listener's IP, the interface to read, how long to talk.
+Arguments: the role (listen or dial), the listener's IP, the network interface, and the seconds of traffic.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from gossip.net.transport import ZmqTransport
 from gossip.protocol.interface.wire_events import LinkUp
 
 PORT = 7700
-RUN_S = 6.3  # what is not talk is heartbeats only
+RUN_S = 6.3  # after the traffic ends, only heartbeats are sent
 KEYS = {role: KeyPair.from_secret(role.encode().ljust(32, b"-")) for role in ("listen", "dial")}
-# Ethernet 14, IPv4 20, TCP with timestamps 32; what is then left of a pure ACK is nothing.
+# Ethernet 14, IPv4 20, TCP with timestamps 32. A pure ACK consists of these headers alone.
 PACKET_HEADER_BYTES = 66
 
 
@@ -34,8 +34,9 @@ def interface_bytes(interface: str) -> dict[str, int]:
     }
 
 
-def main(role: str, ip: str, interface: str, talk_s: float) -> None:
-    ledger, rng = Ledger(), random.Random(role)
+def main(role: str, ip: str, interface: str, traffic_s: float) -> None:
+    ledger = Ledger()
+    rng = random.Random(role)
     node = ZmqTransport(KEYS[role], ledger)
     node.become_member(SWARM_KEY, SPEC)
     if role == "listen":
@@ -44,12 +45,14 @@ def main(role: str, ip: str, interface: str, talk_s: float) -> None:
     print("ready", flush=True)
     if role == "dial":
         node.dial(KEYS["listen"].public, f"{ip}:{PORT}")
-    while not (up := [event for event in node.poll(1.0) if isinstance(event, LinkUp)]):
-        pass
-    peer, began = up[0].peer, time.perf_counter()
-    while (elapsed := time.perf_counter() - began) < RUN_S:
+    link_events = []
+    while not link_events:
+        link_events = [event for event in node.poll(1.0) if isinstance(event, LinkUp)]
+    peer = link_events[0].peer
+    start_time = time.perf_counter()
+    while (elapsed := time.perf_counter() - start_time) < RUN_S:
         node.poll(0.01)
-        if elapsed < talk_s:
+        if elapsed < traffic_s:
             node.send(peer, [rng.randbytes(rng.choice([0, 40, 222, 223, 900]))], "membership")
             if rng.random() < 0.1:
                 node.send(peer, [rng.randbytes(64), rng.randbytes(rng.choice([300, 20_000]))], "exchange")
@@ -59,9 +62,9 @@ def main(role: str, ip: str, interface: str, talk_s: float) -> None:
         for direction in ("sent", "received")
     }
     print(json.dumps(report | {"totals": ledger.totals()}), flush=True)
-    sys.stdin.read()  # the other end may not have looked yet
+    sys.stdin.read()  # keep the link open until the other peer has read its counters
     node.close()
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:4], talk_s=float(sys.argv[4]))
+    main(*sys.argv[1:4], traffic_s=float(sys.argv[4]))

@@ -1,4 +1,4 @@
-"""Where a node listens, what it tells others of that, and what it dials."""
+"""Tests for the addresses that a transport listens at, advertises and dials."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import time
 import pytest
 import zmq
 from loopback import (
-    BUSY_S,
     SPEC,
     SWARM_KEY,
+    TIMEOUT_S,
     MakeNode,
+    blackhole_address,
     closed_address,
-    play_in_own_network,
     poll_until,
-    swallowing_address,
+    run_in_network_namespace,
 )
 
 from gossip.errors import NetworkError
@@ -28,7 +28,7 @@ from gossip.protocol.interface.messages import State, Status, Update
 from gossip.protocol.interface.wire_events import AddressTried, LinkRefused, LinkUp
 
 
-def test_what_cannot_be_listened_at_is_explained(make_node: MakeNode) -> None:
+def test_listen_errors_include_advice(make_node: MakeNode) -> None:
     member = make_node()
     for endpoint, advice in [
         (f"tcp://{member.address}", "in use"),
@@ -40,8 +40,8 @@ def test_what_cannot_be_listened_at_is_explained(make_node: MakeNode) -> None:
             make_node(listens=False).listen(endpoint)
 
 
-def test_another_port_is_taken_where_the_first_is_not_free(make_node: MakeNode) -> None:
-    """As a node does that comes back and finds its port taken. libzmq lets go of an address some time after `close`."""
+def test_listen_succeeds_on_another_port_after_port_in_use(make_node: MakeNode) -> None:
+    """A restarted node may find its port taken. libzmq releases an address only some time after `close`."""
     member, node = make_node(), make_node(listens=False)
     for _ in range(100):
         with pytest.raises(NetworkError, match="in use"):
@@ -67,26 +67,26 @@ def test_another_port_is_taken_where_the_first_is_not_free(make_node: MakeNode) 
         "inproc://x",
     ],
 )
-def test_an_endpoint_libzmq_would_misread_is_refused(make_node: MakeNode, endpoint: str) -> None:
-    """It listens at port 34463 where it was told 99999, and of a file of `ipc:` we never heard the end."""
+def test_listen_rejects_malformed_endpoint(make_node: MakeNode, endpoint: str) -> None:
+    """libzmq would listen at port 34463 when given 99999, and disconnects over `ipc:` would go unnoticed."""
     node = make_node(listens=False)
-    with pytest.raises(NetworkError, match=r"expected tcp://HOST:PORT, like") as refused:
+    with pytest.raises(NetworkError, match=r"expected tcp://HOST:PORT, like") as exc_info:
         node.listen(endpoint)
-    assert repr(endpoint) in str(refused.value)
-    node.close()  # and nothing is left that would keep it from closing
+    assert repr(endpoint) in str(exc_info.value)
+    node.close()  # must not hang
 
 
-def test_a_socket_that_fails_after_it_was_bound_is_closed(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listen_closes_socket_on_failure_after_bind(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     node = make_node(listens=False)
     monkeypatch.setattr(zmq.Socket, "getsockopt_string", lambda *_: "tcp://nowhere")
     with pytest.raises(ValueError):
         node.listen("tcp://127.0.0.1:0")
-    node.close()  # waits for ever for a socket left open
+    node.close()  # would hang if the socket were left open
 
 
 @pytest.mark.parametrize("advertise", ["nonsense", "host:0", "udp://host:1", f"{'h' * 124}:7700"])
-def test_an_address_that_cannot_be_told_to_others_is_refused_at_the_start(advertise: str) -> None:
-    """One limit for what the command line takes and what a membership message can carry."""
+def test_transport_rejects_invalid_advertised_address(advertise: str) -> None:
+    """The command line has the same length limit as a membership message."""
     with pytest.raises(NetworkError, match=r"expected HOST:PORT of at most 128 characters"):
         ZmqTransport(KeyPair.new(), Ledger(), advertise=advertise)
     longest = f"{'h' * 123}:7700"
@@ -95,7 +95,7 @@ def test_an_address_that_cannot_be_told_to_others_is_refused_at_the_start(advert
     transport.close()
 
 
-def test_a_wildcard_is_advertised_as_something_one_can_dial(make_node: MakeNode) -> None:
+def test_wildcard_listener_advertises_dialable_addresses(make_node: MakeNode) -> None:
     for endpoint in ("tcp://0.0.0.0:0", "tcp://[::]:0", "tcp://*:0"):
         node = make_node(listens=False)
         node.listen(endpoint)
@@ -103,64 +103,63 @@ def test_a_wildcard_is_advertised_as_something_one_can_dial(make_node: MakeNode)
         for address in node.address.split(","):
             other = make_node(listens=False)
             other.dial(node.key, address)
-            poll_until(lambda: other.is_up(node.key), other, node)  # noqa: B023 - within this turn
+            poll_until(lambda: other.is_up(node.key), other, node)  # noqa: B023 - called within this iteration
 
 
-def test_a_node_that_advertises_nothing_says_so(make_node: MakeNode) -> None:
-    """It is linked by its own dial only; whoever it dials must not be told to dial back."""
-    member, outbound = make_node(), ZmqTransport(KeyPair.new(), Ledger(), advertise="none")
+def test_advertise_none_sends_empty_address(make_node: MakeNode) -> None:
+    """The node only dials out, so its peers must not get an address to dial back."""
+    member = make_node()
+    outbound = ZmqTransport(KeyPair.new(), Ledger(), advertise="none")
     outbound.listen("tcp://127.0.0.1:0")
     assert outbound.address == ""
     outbound.become_member(SWARM_KEY, SPEC)
     outbound.dial(member.key, member.address)
-    poll_until(lambda: member.all(LinkUp), member, outbound)
-    assert [event.address for event in member.all(LinkUp)] == [""]
+    poll_until(lambda: member.events_of_type(LinkUp), member, outbound)
+    assert [event.address for event in member.events_of_type(LinkUp)] == [""]
     outbound.close()
 
 
 @pytest.mark.parametrize("address", ["", "host", "*:1", "eth0;10.0.0.1:1", "h:0", "h:65536", "a b:1", "h:1\n"])
-def test_an_address_from_a_peer_is_no_libzmq_command(make_node: MakeNode, address: str) -> None:
+def test_dial_rejects_malformed_address(make_node: MakeNode, address: str) -> None:
     node = make_node(listens=False)
     node.dial(b"k" * 32, address)
     assert [event.code for event in node.poll(0)] == ["CANNOT_DIAL"]  # type: ignore[union-attr]
 
 
-def test_a_dial_that_is_swallowed_is_given_up_when_told(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A lost half of the swarm is dialed twice a second: three seconds for each would be six sockets at all times."""
-    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 2 * BUSY_S)
+def test_dial_respects_connect_timeout(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a partition, lost members are dialed twice a second. A 3 s timeout would keep six sockets open."""
+    monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 2 * TIMEOUT_S)
     node = make_node(listens=False)
-    with swallowing_address() as silent:
-        began = time.perf_counter()
-        node.dial(b"k" * 32, silent, connect_s=0.2)
-        poll_until(lambda: node.all(LinkRefused), node)
-    assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
-    assert 0.2 <= time.perf_counter() - began < BUSY_S
+    with blackhole_address() as blackhole:
+        start_time = time.perf_counter()
+        node.dial(b"k" * 32, blackhole, connect_s=0.2)
+        poll_until(lambda: node.events_of_type(LinkRefused), node)
+    assert [event.code for event in node.events_of_type(LinkRefused)] == ["UNREACHABLE"]
+    assert 0.2 <= time.perf_counter() - start_time < TIMEOUT_S
 
 
 @pytest.mark.slow
-def test_trying_an_address_tells_who_is_there_and_makes_no_link(
-    make_node: MakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Only the owner of the key can finish the handshake: another node at that address is not the one asked for."""
+def test_try_address_reports_result_without_opening_link(make_node: MakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the key's owner can finish the handshake, so a different node at the address counts as a failure."""
     monkeypatch.setattr(dialing, "DIAL_TIMEOUT_S", 1.0)
-    asked, asker = make_node(), make_node()
-    with swallowing_address() as silent, socket.create_server(("127.0.0.1", 0)) as mute:
+    prober, target = make_node(), make_node()
+    with blackhole_address() as blackhole, socket.create_server(("127.0.0.1", 0)) as silent_server:
         expected = {
-            asker.address: "",
+            target.address: "",
             closed_address(): "UNREACHABLE",
-            silent: "UNREACHABLE",
-            asked.address: "NO_HANDSHAKE",
-            f"127.0.0.1:{mute.getsockname()[1]}": "NO_HANDSHAKE",
+            blackhole: "UNREACHABLE",
+            prober.address: "NO_HANDSHAKE",
+            f"127.0.0.1:{silent_server.getsockname()[1]}": "NO_HANDSHAKE",
             "no address": "CANNOT_DIAL",
         }
         for address in expected:
-            asked.try_address(asker.key, address)
-        poll_until(lambda: len(asked.all(AddressTried)) == len(expected), asked, asker)
-    assert {event.address: event.code for event in asked.all(AddressTried)} == expected
-    assert not asked.all(LinkUp) and not asker.all(LinkUp)
+            prober.try_address(target.key, address)
+        poll_until(lambda: len(prober.events_of_type(AddressTried)) == len(expected), prober, target)
+    assert {event.address: event.code for event in prober.events_of_type(AddressTried)} == expected
+    assert not prober.events_of_type(LinkUp) and not target.events_of_type(LinkUp)
 
 
-MOVES = """
+NETWORK_CHANGE_SCRIPT = """
 import subprocess
 from loopback import LoopbackNode, connect, poll_until
 from gossip.live import transport
@@ -171,24 +170,24 @@ node, other = LoopbackNode(listens=False), LoopbackNode()
 node.listen("tcp://0.0.0.0:0")
 assert node.address.startswith("10.1.0.1:"), node.address
 node.poll(0)
-assert not node.said
+assert not node.events
 subprocess.run(["ip", "addr", "del", "10.1.0.1/24", "dev", "lo"], check=True)
 node.poll(0)
-assert not node.said  # offline: nothing better to tell
+assert not node.events  # offline: the old address is kept
 subprocess.run(["ip", "addr", "add", "10.2.0.1/24", "dev", "lo"], check=True)
-poll_until(lambda: node.said, node)
-assert node.said == [AddressChanged(node.address)] and node.address.startswith("10.2.0.1:"), node.said
+poll_until(lambda: node.events, node)
+assert node.events == [AddressChanged(node.address)] and node.address.startswith("10.2.0.1:"), node.events
 connect(other, node)
 """
 
 
-def test_a_machine_that_changes_its_network_tells_its_new_address() -> None:
-    """As a laptop does that is carried home. Others would dial the old address for as long as the run lasts."""
-    play_in_own_network("ip link set lo up && ip addr add 10.1.0.1/24 dev lo", MOVES)
+def test_transport_reports_new_address_after_network_change() -> None:
+    """A laptop may move to another network. Peers would otherwise dial its old address for the rest of the run."""
+    run_in_network_namespace("ip link set lo up && ip addr add 10.1.0.1/24 dev lo", NETWORK_CHANGE_SCRIPT)
 
 
-def test_a_suspended_node_is_not_said_to_have_another_key() -> None:
-    """Its kernel still accepts connections."""
+def test_suspended_peer_is_not_reported_as_key_mismatch() -> None:
+    """The kernel still accepts connections for a suspended process."""
     now_s = [0.0]
     node = ZmqTransport(KeyPair.new(), Ledger(), clock=lambda: now_s[0])
     with contextlib.closing(node), socket.create_server(("127.0.0.1", 0)) as suspended:
@@ -197,21 +196,22 @@ def test_a_suspended_node_is_not_said_to_have_another_key() -> None:
         with suspended.accept()[0] as connection:
             connection.recv(1)
             now_s[0] = dialing.DIAL_TIMEOUT_S
-            while not (refused := [event for event in node.poll(0.1) if isinstance(event, LinkRefused)]):
-                pass
-    assert "suspended" in refused[0].reason and "key" not in refused[0].reason
+            refusals = []
+            while not refusals:
+                refusals = [event for event in node.poll(0.1) if isinstance(event, LinkRefused)]
+    assert "suspended" in refusals[0].reason and "key" not in refusals[0].reason
 
 
-OFFLINE = """
+OFFLINE_SCRIPT = """
 from loopback import LoopbackNode, poll_until
 from gossip.protocol.interface.routes import through
 
 node = LoopbackNode()
 node.dial(b"k" * 32, through("192.0.2.7:7701"))
-poll_until(lambda: node.said, node)
-assert node.said[0].code == "NO_NETWORK" and "this machine" in node.said[0].reason, node.said
+poll_until(lambda: node.events, node)
+assert node.events[0].code == "NO_NETWORK" and "this machine" in node.events[0].reason, node.events
 """
 
 
-def test_a_machine_that_is_offline_does_not_blame_the_meeting_point() -> None:
-    play_in_own_network("ip link set lo up", OFFLINE)
+def test_offline_dial_through_meeting_point_reports_no_network() -> None:
+    run_in_network_namespace("ip link set lo up", OFFLINE_SCRIPT)

@@ -1,4 +1,4 @@
-"""A client collects members' versions and names over real links."""
+"""Tests that a client collects members' versions and names over real links."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 import time
 from typing import Any
 
-from loopback import BUSY_S, SWARM_KEY, LoopbackNode, MakeNode, connect, poll_until, running
+from loopback import SWARM_KEY, TIMEOUT_S, LoopbackNode, MakeNode, connect, poll_until, running
 
 import gossip
 from gossip import spec
@@ -20,17 +20,20 @@ from gossip.protocol.node import Node, NodeSettings
 
 
 def answer_as_member(transport: LoopbackNode) -> Node:
-    """Let a core answer whatever `transport` receives. It gets no ticks, so it opens no links of its own."""
-    fixed: dict[str, Any] = {"fragments": 1, "samples_total": 10**9, "every_steps": 8, "blocks": 0.1}
-    node = Node(NodeSettings(key=transport.key, address=transport.address, seeds=(), **fixed), random.Random(1))
+    """Attach a protocol Node that answers what `transport` receives. It gets no ticks, so it opens no links itself."""
+    settings: dict[str, Any] = {"fragments": 1, "samples_total": 10**9, "every_steps": 8, "blocks": 0.1}
+    node = Node(NodeSettings(key=transport.key, address=transport.address, seeds=(), **settings), random.Random(1))
     node.start(0.0)
     poll = transport.poll
 
     def poll_and_answer(timeout_s: float) -> list[WireEvent]:
-        for event in (events := poll(timeout_s)):
+        events = poll(timeout_s)
+        for event in events:
             if isinstance(event, FramesReceived):
                 event = ev.MessageReceived(event.peer, wire.decode_message(event.frames[0]))
-            for effect in node.handle(event, 0.0) if isinstance(event, ev.MessageReceived | LinkUp | LinkDown) else ():
+            if not isinstance(event, ev.MessageReceived | LinkUp | LinkDown):
+                continue
+            for effect in node.handle(event, 0.0):
                 if isinstance(effect, ev.Send):
                     transport.send(effect.peer, (wire.encode_message(effect.message),), "membership")
         return events
@@ -39,23 +42,26 @@ def answer_as_member(transport: LoopbackNode) -> Node:
     return node
 
 
-def test_a_member_behind_nat_is_named_by_a_peer_that_the_client_has_to_dial(make_node: MakeNode) -> None:
-    """client - first - second - hidden: the first member has no link to the hidden one, and nobody can dial that."""
+def test_client_dials_peer_to_learn_name_of_member_behind_nat(make_node: MakeNode) -> None:
+    """The links are client - first - second - hidden.
+
+    Only `second` knows the name of `hidden`, which cannot be dialed.
+    """
     canonical = spec.load("mnist-mlp").canonical()
     first, second = make_node(spec=canonical, name="Anna"), make_node(spec=canonical)
     hidden = make_node(spec=canonical, name="Carl", listens=False)
-    cores = [answer_as_member(each) for each in (first, second, hidden)]
+    nodes = [answer_as_member(member) for member in (first, second, hidden)]
     connect(hidden, second)
-    poll_until(lambda: hidden.key in cores[1].membership.members, second, hidden)
+    poll_until(lambda: hidden.key in nodes[1].membership.members, second, hidden)
     connect(second, first)
-    poll_until(lambda: hidden.key in cores[0].membership.members, first, second)
+    poll_until(lambda: hidden.key in nodes[0].membership.members, first, second)
     permit = mint_permit(SWARM_KEY, valid_for_s=60, now=time.time())
     with running(first, second, hidden), SwarmClient(permit, [(first.address, first.key)]) as client:
-        client.refresh(BUSY_S)
-        client.collect_names(BUSY_S)
-        names = [client.names.of(each.key) for each in (first, second, hidden)]
+        client.refresh(TIMEOUT_S)
+        client.collect_names(TIMEOUT_S)
+        names = [client.names.lookup(member.key) for member in (first, second, hidden)]
         assert names == [Claim(gossip.__version__, name) for name in ("Anna", "", "Carl")]
         assert not client.names.is_confirmed(hidden.key, "Carl", trusted=first.key)
         assert client.names.is_confirmed(hidden.key, "Carl", trusted=second.key)
-        poll_until(lambda: second.all(LinkDown) or time.sleep(0.01))  # the client keeps only its first link
+        poll_until(lambda: second.events_of_type(LinkDown) or time.sleep(0.01))  # the client keeps only its first link
         assert client.is_linked

@@ -1,6 +1,6 @@
-"""An address may belong to something that is no node of ours: a dial ends with a reason, and never waits for it.
+"""Tests that dialing a service that is not a gossip node fails with a reason instead of hanging.
 
-Nor does what others send, or how their names and networks are set up, cost us memory, descriptors or a link.
+Also tests that unusual traffic, DNS entries and networks do not leak memory or descriptors, or break links.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from pathlib import Path
 
 import pytest
 import zmq
-from loopback import BUSY_S, LoopbackNode, closed_address, closed_port, connect, play_in_own_network, poll_until
+from loopback import TIMEOUT_S, LoopbackNode, closed_address, closed_port, connect, poll_until, run_in_network_namespace
 
 from gossip.net import tcp
 from gossip.platforms import IS_WINDOWS
 from gossip.protocol.interface.messages import CONTROL_BYTES_MAX
 from gossip.protocol.interface.wire_events import AddressTried, LinkDown, LinkRefused
 
-# What a service says as soon as somebody connects.
+# The banner that each service sends on a new connection.
 GREETINGS = {
     "ssh": b"SSH-2.0-OpenSSH_9.6\r\n",
     "mail": b"220 mail.example ESMTP\r\n",
@@ -36,7 +36,7 @@ DIALS = 100  # whether the connection fails before the hello is sent is a race
 
 @contextlib.contextmanager
 def service(greeting: bytes) -> Iterator[str]:
-    """A server that speaks first, and then hangs up."""
+    """Yield the address of a server that sends `greeting` and then disconnects."""
     with socket.create_server(("127.0.0.1", 0), backlog=DIALS) as server:
 
         def serve() -> None:
@@ -48,101 +48,104 @@ def service(greeting: bytes) -> Iterator[str]:
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
         yield f"127.0.0.1:{server.getsockname()[1]}"
-        server.close() if IS_WINDOWS else server.shutdown(socket.SHUT_RDWR)
+        if IS_WINDOWS:
+            server.close()
+        else:
+            server.shutdown(socket.SHUT_RDWR)
         thread.join()
 
 
 @contextlib.contextmanager
 def plain_zeromq() -> Iterator[str]:
-    """A ZeroMQ socket without CURVE."""
+    """Yield the address of a ZeroMQ socket without CURVE."""
     with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
         router.linger = 0
         yield f"127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}"
 
 
-def codes_of_dials(address: str) -> list[str]:
-    """What came of dialing it again and again; empty where one never came back."""
+def dial_repeatedly(address: str) -> list[str]:
+    """Dial `address` DIALS times and return the refusal codes; empty if a dial hangs."""
     codes: list[str] = []
 
     def dial() -> None:
         node = LoopbackNode(listens=False)
         for number in range(1, DIALS + 1):
             node.dial(b"k" * 32, address)
-            poll_until(lambda number=number: len(node.all(LinkRefused)) == number, node)
+            poll_until(lambda number=number: len(node.events_of_type(LinkRefused)) == number, node)
         node.close()
-        codes.extend(event.code for event in node.all(LinkRefused))
+        codes.extend(event.code for event in node.events_of_type(LinkRefused))
 
-    thread = threading.Thread(target=dial, daemon=True)  # one that hangs must not take the tests with it
+    thread = threading.Thread(target=dial, daemon=True)  # a hanging dial must not block the test run
     thread.start()
-    thread.join(2 * BUSY_S)
+    thread.join(2 * TIMEOUT_S)
     return codes
 
 
 @pytest.fixture(params=["a quick machine", pytest.param("a busy machine", marks=pytest.mark.slow)])
-def pace(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy one a connection can be over before whoever made it goes on."""
+def machine_speed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Optionally simulate a busy machine, where a connection can close before `connect` returns."""
     connect = zmq.Socket.connect
 
-    def connect_and_be_kept_waiting(self: zmq.Socket, address: str) -> object:
-        connected = connect(self, address)
+    def slow_connect(self: zmq.Socket, address: str) -> object:
+        result = connect(self, address)
         time.sleep(0.02)
-        return connected
+        return result
 
     if request.param == "a busy machine":
-        monkeypatch.setattr(zmq.Socket, "connect", connect_and_be_kept_waiting)
+        monkeypatch.setattr(zmq.Socket, "connect", slow_connect)
 
 
 @pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
-def test_a_service_that_speaks_first_is_no_member(greeting: bytes) -> None:
-    """libzmq drops such a connection at once, and a send without one waits for ever."""
+def test_dial_of_foreign_service_fails_handshake(greeting: bytes) -> None:
+    """libzmq drops such a connection at once, and a blocking send without a connection would hang."""
     with service(greeting) as address:
-        assert codes_of_dials(address) == ["NO_HANDSHAKE"] * DIALS
+        assert dial_repeatedly(address) == ["NO_HANDSHAKE"] * DIALS
 
 
-def test_neither_is_another_zeromq_socket(pace: None) -> None:
+def test_dial_of_plain_zeromq_socket_fails_handshake(machine_speed: None) -> None:
     with plain_zeromq() as address:
-        assert codes_of_dials(address) == ["NO_HANDSHAKE"] * DIALS
+        assert dial_repeatedly(address) == ["NO_HANDSHAKE"] * DIALS
 
 
-def test_a_member_that_bans_us_refuses_every_dial(make_node: Callable[..., LoopbackNode], pace: None) -> None:
+def test_member_that_bans_us_refuses_every_dial(make_node: Callable[..., LoopbackNode], machine_speed: None) -> None:
     member, banned = make_node(), make_node(listens=False)
     member.ban(banned.key)
     for number in range(1, 21):
         banned.dial(member.key, member.address)
-        poll_until(lambda number=number: len(banned.all(LinkRefused)) == number, banned, member)
-    assert {event.code for event in banned.all(LinkRefused)} == {"NO_HANDSHAKE"}
+        poll_until(lambda number=number: len(banned.events_of_type(LinkRefused)) == number, banned, member)
+    assert {event.code for event in banned.events_of_type(LinkRefused)} == {"NO_HANDSHAKE"}
 
 
-# Names with several numbers
+# Host names with several IP addresses
 
 
 @pytest.fixture
-def two_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every name has two: the machine has two networks, or has moved while its old entry lives on."""
+def two_ip_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Resolve every name to two IP addresses, as for a host with two networks or a stale DNS entry."""
 
     def getaddrinfo(host: str, port: int, **_: int) -> list[tuple]:
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (number, port)) for number in ("127.0.0.2", "127.0.0.1")]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port)) for ip in ("127.0.0.2", "127.0.0.1")]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
 
-def test_all_numbers_of_a_name_are_tried(make_node: Callable[..., LoopbackNode], two_numbers: None) -> None:
-    """Nobody listens at the first."""
+def test_dial_tries_all_ip_addresses_of_host(make_node: Callable[..., LoopbackNode], two_ip_addresses: None) -> None:
+    """Nothing listens at the first address."""
     member, node = make_node(), make_node()
     address = f"moved.example:{member.address.rpartition(':')[2]}"
     node.try_address(member.key, address)
     node.dial(member.key, address)
-    poll_until(lambda: node.is_up(member.key) and node.all(AddressTried), node, member)
-    assert node.all(AddressTried) == [AddressTried(member.key, address, "")]
+    poll_until(lambda: node.is_up(member.key) and node.events_of_type(AddressTried), node, member)
+    assert node.events_of_type(AddressTried) == [AddressTried(member.key, address, "")]
 
 
-def test_a_dial_that_gets_no_further_socket_ends(make_node: Callable[..., LoopbackNode], two_numbers: None) -> None:
-    """Each number takes sockets of its own, and a process may have only so many."""
+def test_dial_fails_when_sockets_run_out(make_node: Callable[..., LoopbackNode], two_ip_addresses: None) -> None:
+    """Each IP address needs new sockets, and their number per process is limited."""
     node = make_node(listens=False)
-    node._context.zmq_context.max_sockets = 3  # one dial's
+    node._context.zmq_context.max_sockets = 3  # enough for one attempt
     node.dial(b"k" * 32, f"moved.example:{closed_port()}")
-    poll_until(lambda: node.all(LinkRefused), node)
-    assert [event.code for event in node.all(LinkRefused)] == ["UNREACHABLE"]
+    poll_until(lambda: node.events_of_type(LinkRefused), node)
+    assert [event.code for event in node.events_of_type(LinkRefused)] == ["UNREACHABLE"]
 
 
 LINK_LOCAL = """
@@ -156,62 +159,62 @@ poll_until(lambda: node.is_up(member.key), node, member)
 
 
 @pytest.mark.slow
-def test_a_link_local_address_is_dialed_through_our_own_interface() -> None:
-    """It means nothing without one, and each machine calls its own by another name. Played on a loopback of our own."""
-    play_in_own_network("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL)
+def test_link_local_address_is_dialed_through_local_interface() -> None:
+    """A link-local address needs an interface, whose name differs between machines."""
+    run_in_network_namespace("ip link set lo up && ip -6 addr add fe80::1/64 dev lo nodad", LINK_LOCAL)
 
 
-# What others cost us
+# Resource leaks
 
 
-def test_dials_in_vain_leave_no_descriptor(make_node: Callable[..., LoopbackNode]) -> None:
-    """The lost are dialed for ever."""
+def test_failed_dials_leak_no_descriptors(make_node: Callable[..., LoopbackNode]) -> None:
+    """Lost members are redialed indefinitely, so a leak would add up."""
     node = make_node(listens=False)
-    with service(GREETINGS["ssh"]) as speaking:
+    with service(GREETINGS["ssh"]) as ssh_address:
 
         def dial(*addresses: str) -> None:
             for address in addresses:
-                before = len(node.all(LinkRefused))
+                before = len(node.events_of_type(LinkRefused))
                 node.dial(b"k" * 32, address)
-                poll_until(lambda before=before: len(node.all(LinkRefused)) > before, node)
+                poll_until(lambda before=before: len(node.events_of_type(LinkRefused)) > before, node)
 
-        dial(speaking)  # what libzmq opens once
-        held = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
-        dial(*(speaking, closed_address()) * 20)
-        poll_until(lambda: len(os.listdir("/proc/self/fd")) <= held, node)  # noqa: PTH208
+        dial(ssh_address)  # warm up, since libzmq opens some descriptors only once
+        open_descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+        dial(*(ssh_address, closed_address()) * 20)
+        poll_until(lambda: len(os.listdir("/proc/self/fd")) <= open_descriptors, node)  # noqa: PTH208
 
 
 @pytest.mark.posix("TCP_INFO")
-def test_a_message_that_does_not_end_is_cut() -> None:
-    """libzmq keeps the parts until the last one comes, however many there are."""
+def test_backlog_guard_closes_connection_with_endless_message() -> None:
+    """libzmq buffers any number of frames until the message's last frame arrives."""
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         sender = stack.enter_context(socket.create_connection(server.getsockname()))
         receiver = stack.enter_context(server.accept()[0])
-        inflow = tcp.Inflow(tcp.connection_of(receiver.fileno()), 0.0)
+        guard = tcp.BacklogGuard(tcp.connection_from_fd(receiver.fileno()), 0.0)
 
         def send(count: int) -> None:
             for _ in range(count):
                 sender.sendall(bytes(CONTROL_BYTES_MAX))
                 receiver.recv(CONTROL_BYTES_MAX, socket.MSG_WAITALL)
 
-        for second in range(1, 4):  # whole messages may be as many as they like
+        for second in range(1, 4):  # any number of complete messages is allowed
             send(2)
-            inflow.on_message(2 * CONTROL_BYTES_MAX)
-            assert not inflow.is_endless(second, is_known=False)
+            guard.on_message(2 * CONTROL_BYTES_MAX)
+            assert not guard.close_if_overflowing(second, has_hello=False)
         send(2)
-        inflow.on_message(100)  # a short one that is read does not excuse the rest
-        assert not inflow.is_endless(4.0, is_known=True), "a member's message may be long"
-        assert inflow.is_endless(5.0, is_known=False)
+        guard.on_message(100)  # reading one short message does not clear the backlog
+        assert not guard.close_if_overflowing(4.0, has_hello=True), "a member's message may be long"
+        assert guard.close_if_overflowing(5.0, has_hello=False)
         assert sender.recv(1) == b"", "the connection is over"
 
 
 @pytest.mark.parametrize("dials", [True, False])
 @pytest.mark.posix("TCP_INFO")
-def test_either_end_of_a_link_cuts_such_a_message(
+def test_either_end_closes_link_with_endless_message(
     make_node: Callable[..., LoopbackNode], monkeypatch: pytest.MonkeyPatch, dials: bool
 ) -> None:
-    """libzmq itself sends none, so the bytes that have come are made up."""
+    """libzmq cannot send such a message, so the count of received bytes is faked."""
     monkeypatch.setattr(tcp, "CHECK_EVERY_S", 0.0)
     node, other = make_node(), make_node()
     connect(*((node, other) if dials else (other, node)))
@@ -219,19 +222,19 @@ def test_either_end_of_a_link_cuts_such_a_message(
     monkeypatch.setattr(tcp, "received_bytes", lambda connection: next(received))
     poll_until(lambda: node.dropped["ENDLESS"], node)
     monkeypatch.undo()
-    poll_until(lambda: node.all(LinkDown) and other.all(LinkDown), node, other)
+    poll_until(lambda: node.events_of_type(LinkDown) and other.events_of_type(LinkDown), node, other)
 
 
-def test_nobody_is_waited_for_at_the_door(make_node: Callable[..., LoopbackNode]) -> None:
-    """libzmq may wake us for a newcomer that has gone again."""
+def test_answer_zap_does_not_block_without_request(make_node: Callable[..., LoopbackNode]) -> None:
+    """libzmq may wake us for a peer that has already disconnected."""
     make_node()._incoming.admission.answer_zap(0.0)
 
 
-def test_looking_at_a_connection_keeps_no_descriptor(tmp_path: Path) -> None:
-    """The number libzmq told us may be a file's by now, or a socket's that is not connected."""
+def test_inspecting_stale_descriptor_leaks_nothing(tmp_path: Path) -> None:
+    """A descriptor that libzmq reported may since have been reused for a file or an unconnected socket."""
     with (tmp_path / "file").open("w") as file, socket.socket() as unconnected:
         before = os.listdir("/proc/self/fd")  # noqa: PTH208
         for fd in (file.fileno(), unconnected.fileno()):
-            assert tcp.connection_of(fd) is None
+            assert tcp.connection_from_fd(fd) is None
             tcp.cut(tcp.Connection(fd, (), ()))
         assert os.listdir("/proc/self/fd") == before  # noqa: PTH208

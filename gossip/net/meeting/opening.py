@@ -1,8 +1,10 @@
-"""How a relay connection begins: with a one-time token, which the point removes from the stream. It answers nothing.
+"""Encodes and parses the opening of a relay connection: a marker and a one-time token.
+
+The meeting point removes the opening from the stream, and sends no reply.
 
 libzmq makes the connection and writes ZMTP's signature, while the node writes the token into the same connection, so
 either may come first. libzmq then waits for the other end. Its SOCKS5 client could send a token by itself, but is not
-safe with an untrusted proxy: in 4.3.5, a reply that arrives in pieces overruns its buffer. Knows bytes, no sockets.
+safe with an untrusted proxy: in 4.3.5, a reply that arrives in pieces overruns its buffer. No I/O is done here.
 """
 
 from __future__ import annotations
@@ -10,39 +12,46 @@ from __future__ import annotations
 from gossip.errors import PeerError
 from gossip.net.meeting.frames import TOKEN_BYTES
 
-_MARK = b"\x80gsmt"
-_OPENING_BYTES = len(_MARK) + TOKEN_BYTES
-_SIGNATURE, _SIGNATURE_BYTES = 0xFF, 10  # its first byte, and its length (ZeroMQ RFC 23)
-_HELD_BYTES_MAX = 64  # a whole ZMTP greeting
-FIRST_BYTES = (_MARK[0], _SIGNATURE)  # no control frame begins with one of these
+_MARKER = b"\x80gsmt"
+_OPENING_BYTES = len(_MARKER) + TOKEN_BYTES
+# The first byte and the length of the ZMTP signature (ZeroMQ RFC 23).
+_SIGNATURE = 0xFF
+_SIGNATURE_BYTES = 10
+_BUFFERED_BYTES_MAX = 64  # a whole ZMTP greeting
+FIRST_BYTES = (_MARKER[0], _SIGNATURE)  # no control frame begins with one of these
 
 
 def relay_opening(token: str) -> bytes:
-    """What a node writes into a relay connection. token: in hexadecimal, as events have it."""
-    return _MARK + bytes.fromhex(token)
+    """Return the bytes that a node writes into a new relay connection. `token` is in hexadecimal."""
+    return _MARKER + bytes.fromhex(token)
 
 
 class OpeningReader:
-    """Reads a relay connection until the other end is there."""
+    """Extracts the token from a relay connection, and buffers its other bytes until the peer connects."""
 
     def __init__(self) -> None:
-        self.held = b""  # for the other end
+        self.buffered = b""  # bytes to forward once the peer connects
         self._has_token = False
 
     def feed(self, data: bytes) -> bytes:
-        """The token, once, when `data` completes it; else b"". Raises PeerError (MALFORMED, OVERSIZED)."""
-        self.held += data
-        token = b"" if self._has_token else self._cut_token()
-        if len(self.held) > _HELD_BYTES_MAX:
-            raise PeerError("OVERSIZED", "data before the other end is there")
+        """Append `data` to the stream. Return the token if `data` completes it, else b"".
+
+        Raises:
+            PeerError: MALFORMED if there is no token; OVERSIZED if too much arrives before the peer connects.
+        """
+        self.buffered += data
+        token = b"" if self._has_token else self._extract_token()
+        if len(self.buffered) > _BUFFERED_BYTES_MAX:
+            raise PeerError("OVERSIZED", "too much data before the peer has connected")
         return token
 
-    def _cut_token(self) -> bytes:
-        start = _SIGNATURE_BYTES if self.held.startswith(bytes([_SIGNATURE])) else 0
-        opening = self.held[start : start + _OPENING_BYTES]
-        if not _MARK.startswith(opening[: len(_MARK)]):
+    def _extract_token(self) -> bytes:
+        start = _SIGNATURE_BYTES if self.buffered.startswith(bytes([_SIGNATURE])) else 0
+        opening = self.buffered[start : start + _OPENING_BYTES]
+        if not _MARKER.startswith(opening[: len(_MARKER)]):
             raise PeerError("MALFORMED", "a relay connection without a token")
         if len(opening) < _OPENING_BYTES:
             return b""
-        self.held, self._has_token = self.held[:start] + self.held[start + _OPENING_BYTES :], True
-        return opening[len(_MARK) :]
+        self.buffered = self.buffered[:start] + self.buffered[start + _OPENING_BYTES :]
+        self._has_token = True
+        return opening[len(_MARKER) :]

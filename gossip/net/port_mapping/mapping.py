@@ -32,23 +32,31 @@ from gossip.net.port_mapping.upnp import UpnpClient
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timing:
-    """How long a mapping lasts, and how long the router is waited for."""
+    """The lease duration, renewal intervals and timeouts of a port mapping, in seconds."""
 
     lease_s: int = 120  # how long a mapping outlives a crash; the least that PCP routers should grant (RFC 6887, 15)
     renewal_s_min: float = 4.0  # RFC 6887, 11.2.1
     renewal_s_max: float = 60.0  # also how long a restart or a new address of the router goes unnoticed
     answer_s: float = 1.25  # for each protocol; a router may delay its answer to a UPnP search by 1 s
-    open_s: float = 6.0  # three silent protocols, and time for UPnP's HTTP requests
+    open_s: float = 6.0  # allows all three protocols to time out, plus UPnP's HTTP requests
     close_s: float = 0.9
 
 
 class PortMapping:
-    """Has the router forward a TCP port from its public IPv4 address to `port` of this machine.
+    """Asks the router to forward a TCP port from its public IPv4 address to this machine.
 
-    `on_change` is called on the mapping's thread: with the new IP:PORT, or with "" when the mapping is lost.
-    The router is asked again until `close`, also if `open` has failed. `protocol` is "PCP", "NAT-PMP" or "UPnP" once a
-    port is mapped. secret: 12 bytes or more that a restart keeps, for PCP's nonce. A router refuses any other nonce
-    while the lease lasts (RFC 6887, 11.3).
+    Requests are repeated until `close`, even if `open` has failed.
+
+    Args:
+        port: The local port.
+        on_change: Called on the mapping's thread with the new IP:PORT, or with "" when the mapping is lost.
+        secret: At least 12 bytes that stay the same across restarts, for PCP's nonce. A router refuses any other nonce
+            while the lease lasts (RFC 6887, 11.3).
+        find_gateway: Returns the router to ask.
+        timing: Overrides the default durations.
+
+    Attributes:
+        protocol: "PCP", "NAT-PMP" or "UPnP" once a port is mapped.
     """
 
     def __init__(
@@ -68,28 +76,28 @@ class PortMapping:
         self._find_gateway = find_gateway
         self._timing = timing or Timing()
         self._nonce = secret[:NONCE_BYTES] or secrets.token_bytes(NONCE_BYTES)
-        self._held: Client | None = None  # the one that holds the mapping
-        self._first: Future[str] = Future()
+        self._active_client: Client | None = None  # the client that holds the mapping
+        self._first_result: Future[str] = Future()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="port-mapping", daemon=True)
 
     def open(self) -> str:
         """Map the port, and return the outside IP:PORT. Call it once. Blocks for `Timing.open_s` at most.
 
-        Raises NetworkError with the cause and the ways out.
+        Raises NetworkError with the cause and the workarounds.
         """
         self._thread.start()
-        wait([self._first], self._timing.open_s)
+        wait([self._first_result], self._timing.open_s)
         try:
-            if self._first.cancel():
+            if self._first_result.cancel():
                 raise MappingError(f"the router did not finish answering within {self._timing.open_s:g} s")
-            return self._first.result()
+            return self._first_result.result()
         except MappingError as error:
             where = "on every router on the way" if isinstance(error, NoPublicAddressError) else "on the router"
-            by_hand = f", or forward TCP port {self._port} by hand {where} and pass --advertise"
+            manual_advice = f", or forward TCP port {self._port} by hand {where} and pass --advertise"
             raise NetworkError(
                 f"cannot open port {self._port}: {error}; use a meeting point (--meet HOST:PORT)"
-                + ("" if isinstance(error, WrongRouterError) else by_hand)
+                + ("" if isinstance(error, WrongRouterError) else manual_advice)
             ) from error
 
     def close(self) -> None:
@@ -99,36 +107,41 @@ class PortMapping:
             self._thread.join(self._timing.close_s)
 
     def _run(self) -> None:
-        """Renew when half of the remaining time has passed. A mapping counts as lost once that time has run out.
+        """Keep the port mapped until `close`, renewing the lease when half of its remaining time has passed.
 
-        Without a mapping the waits double: after a reboot the network is usually there within seconds.
+        A mapping counts as lost once its lease has expired. Without a mapping, retries back off exponentially: after a
+        reboot the network is usually up within seconds.
         """
-        timing, reported, expires_at, wait_s = self._timing, "", 0.0, 0.0
+        timing = self._timing
+        reported_address = ""
+        expires_at = 0.0
+        wait_s = 0.0
         while not self._closed.wait(wait_s):
             try:
                 lease = self._map()
-            except Exception as error:  # `open` raises the first one, whatever it is
+            except Exception as error:  # `open` re-raises the first error, of any type
                 is_lost = (
                     isinstance(error, NoPublicAddressError | WrongRouterError) or time.perf_counter() >= expires_at
                 )
-                address = "" if is_lost else reported
+                address = "" if is_lost else reported_address
                 with contextlib.suppress(InvalidStateError):
-                    self._first.set_exception(error)
+                    self._first_result.set_exception(error)
             else:
-                address, expires_at = lease.address, time.perf_counter() + min(lease.lifetime_s, timing.lease_s)
+                address = lease.address
+                expires_at = time.perf_counter() + min(lease.lifetime_s, timing.lease_s)
                 with contextlib.suppress(InvalidStateError):  # `open` has ended
-                    self._first.set_result(address)
-                    reported = address
-            if address != reported and not self._closed.is_set():
-                reported = address
+                    self._first_result.set_result(address)
+                    reported_address = address
+            if address != reported_address and not self._closed.is_set():
+                reported_address = address
                 self._on_change(address)
             wait_s = (expires_at - time.perf_counter()) / 2 if address else 2 * wait_s
             wait_s = min(max(wait_s, timing.renewal_s_min), timing.renewal_s_max)
-        if self._held:
-            _remove(self._held)
+        if self._active_client:
+            _remove(self._active_client)
 
     def _map(self) -> Lease:
-        """A lease from the first protocol that grants one. Raises MappingError."""
+        """Return a lease from the first protocol that grants one. Raises MappingError."""
         gateway = self._find_gateway()
         refusals = []
         for client in self._clients(gateway):
@@ -143,7 +156,9 @@ class PortMapping:
             except MappingError as error:
                 refusals.append(str(error))
             else:
-                self._held, self._outside_port, self.protocol = client, lease.port, client.protocol
+                self._active_client = client
+                self._outside_port = lease.port
+                self.protocol = client.protocol
                 return lease
         if refusals:
             raise MappingError(f"the router at {gateway.host} refused ({', '.join(refusals)})")
@@ -152,10 +167,10 @@ class PortMapping:
         )
 
     def _clients(self, gateway: Gateway) -> list[Client]:
-        """The one that holds the mapping, then new ones: a restarted router may have other protocols and ports."""
-        held = [self._held] if self._held and self._held.gateway == gateway else []
-        given = (gateway, self._port, self._timing.answer_s)
-        return [*held, PcpClient(*given, self._nonce), NatPmpClient(*given), UpnpClient(*given)]
+        """Return the active client, then new ones, since a restarted router may use other protocols or ports."""
+        active_clients = [self._active_client] if self._active_client and self._active_client.gateway == gateway else []
+        args = (gateway, self._port, self._timing.answer_s)
+        return [*active_clients, PcpClient(*args, self._nonce), NatPmpClient(*args), UpnpClient(*args)]
 
     def _request(self, client: Client) -> Lease:
         try:

@@ -11,7 +11,10 @@ from ipaddress import IPv4Address
 from gossip.net.port_mapping.datagrams import ask
 from gossip.net.port_mapping.interface import Client, Lease, MappingError, require_public
 
-_VERSION, _ADDRESS, _MAP_TCP, _RESPONSE = 0, 0, 2, 0x80
+_VERSION = 0
+_ADDRESS = 0
+_MAP_TCP = 2
+_RESPONSE = 0x80
 _MAP_REQUEST = struct.Struct("!BB2xHHI")  # version, opcode, inside port, outside port, lifetime (section 3.3)
 _HEADER = struct.Struct("!BBH4x")  # of every response: version, opcode, result
 _HOST = struct.Struct("!I")  # section 3.2
@@ -25,13 +28,13 @@ _RESULTS = {  # section 3.5
 
 
 class NatPmpClient(Client):
-    """See `Client`."""
+    """Maps a port with NAT-PMP."""
 
     protocol = "NAT-PMP"
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
-        (number,) = self._ask(bytes([_VERSION, _ADDRESS]), _HOST)
-        host = require_public(IPv4Address(number))
+        (packed_ip,) = self._ask(bytes([_VERSION, _ADDRESS]), _HOST)
+        host = require_public(IPv4Address(packed_ip))
         _, port, granted_s = self._map(outside_port, lifetime_s)
         if not (port and granted_s):
             raise MappingError("NAT-PMP: no port granted")
@@ -42,16 +45,19 @@ class NatPmpClient(Client):
 
     def _map(self, outside_port: int, lifetime_s: int) -> tuple[int, ...]:
         request = _MAP_REQUEST.pack(_VERSION, _MAP_TCP, self.port, outside_port, lifetime_s)
-        return self._ask(request, _MAPPING, begins_with=self.port.to_bytes(2))
+        return self._ask(request, _MAPPING, body_prefix=self.port.to_bytes(2))
 
-    def _ask(self, request: bytes, body: struct.Struct, begins_with: bytes = b"") -> tuple[int, ...]:
-        """The fields of the answer's `body`. A refusal may come without one."""
+    def _ask(self, request: bytes, body: struct.Struct, body_prefix: bytes = b"") -> tuple[int, ...]:
+        """Send `request`, and return the answer's fields, unpacked with `body`.
+
+        A refusal, which may have no body, raises MappingError.
+        """
 
         def is_answer(answer: bytes) -> bool:
             if len(answer) < _HEADER.size:
                 return False
             version, opcode, result = _HEADER.unpack_from(answer)
-            has_body = len(answer) >= _HEADER.size + body.size and answer.startswith(begins_with, _HEADER.size)
+            has_body = len(answer) >= _HEADER.size + body.size and answer.startswith(body_prefix, _HEADER.size)
             return (version, opcode) == (_VERSION, _RESPONSE | request[1]) and (result != 0 or has_body)
 
         answer = ask(self.gateway, request, is_answer, self.timeout_s)

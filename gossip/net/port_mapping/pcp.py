@@ -13,7 +13,9 @@ from gossip.net.tcp import source_address
 
 NONCE_BYTES = 12
 
-_VERSION, _MAP, _RESPONSE = 2, 1, 0x80
+_VERSION = 2
+_MAP = 1
+_RESPONSE = 0x80
 _UNSUPPORTED_VERSION = 1
 _REQUEST_HEADER = struct.Struct("!BB2xI16s")  # version, opcode, lifetime, client's address (section 7.1)
 _RESPONSE_HEADER = struct.Struct("!BBxBI16x")  # version, opcode, result, lifetime (section 7.2)
@@ -30,7 +32,7 @@ _RESULTS = {  # section 7.4
 
 @dataclass
 class PcpClient(Client):
-    """See `Client`. The router lets only requests with the same `nonce` renew or remove a mapping."""
+    """Maps a port with PCP. The router lets only requests with the same `nonce` renew or remove a mapping."""
 
     protocol = "PCP"
     nonce: bytes
@@ -47,10 +49,15 @@ class PcpClient(Client):
         self._map(outside_port=0, lifetime_s=0)
 
     def _map(self, outside_port: int, lifetime_s: int) -> bytes:
-        own = source_address(socket.AF_INET, self.gateway.host) or "0.0.0.0"
-        request = _REQUEST_HEADER.pack(_VERSION, _MAP, lifetime_s, _as_ipv6(own))
+        local_ip = source_address(socket.AF_INET, self.gateway.host) or "0.0.0.0"
+        request = _REQUEST_HEADER.pack(_VERSION, _MAP, lifetime_s, _as_ipv6(local_ip))
         request += _MAPPING.pack(self.nonce, socket.IPPROTO_TCP, self.port, outside_port, _as_ipv6("0.0.0.0"))
-        answer = ask(self.gateway, request, lambda one: _is_other_version(one) or self._is_ours(one), self.timeout_s)
+        answer = ask(
+            self.gateway,
+            request,
+            lambda reply: _is_other_version(reply) or self._matches_request(reply),
+            self.timeout_s,
+        )
         if _is_other_version(answer):
             raise NoAnswerError(f"the router at {self.gateway.host} does not speak PCP")
         _, _, result, _ = _RESPONSE_HEADER.unpack_from(answer)
@@ -58,7 +65,7 @@ class PcpClient(Client):
             raise MappingError(f"PCP: {_RESULTS.get(result, f'error {result}')}")
         return answer
 
-    def _is_ours(self, answer: bytes) -> bool:
+    def _matches_request(self, answer: bytes) -> bool:
         if len(answer) < _RESPONSE_HEADER.size + _MAPPING.size:
             return False
         version, opcode, _, _ = _RESPONSE_HEADER.unpack_from(answer)
@@ -68,7 +75,7 @@ class PcpClient(Client):
 
 
 def _is_other_version(answer: bytes) -> bool:
-    """A router with only NAT-PMP says so in its own format, without the nonce (section 9)."""
+    """Return whether this is the "unsupported version" reply of a NAT-PMP router, which has no nonce (section 9)."""
     return len(answer) >= 4 and answer[0] != _VERSION and answer[3] == _UNSUPPORTED_VERSION
 
 

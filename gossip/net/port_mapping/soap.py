@@ -14,12 +14,12 @@ from typing import NamedTuple
 from urllib.parse import urljoin
 
 from gossip.net.port_mapping.interface import Gateway, MappingError, NoAnswerError
-from gossip.net.port_mapping.ssdp import is_on
+from gossip.net.port_mapping.ssdp import is_gateway_url
 
-_TIMEOUT_S = 10.0  # for one connect or read
+_TIMEOUT_S = 10.0  # timeout of one connect or read
 _ANSWER_BYTES_MAX = 2**18  # a description has a few kB
 _CONNECTION = re.compile(r"urn:[\w.-]+:service:WAN(IP|PPP)Connection:\d", re.ASCII)
-_ELEMENT = re.compile(r"<(?:[\w-]++:)?(\w++)[^<>]*+>([^<]*)")  # no XML parser, which one stray "&" would stop
+_ELEMENT = re.compile(r"<(?:[\w-]++:)?(\w++)[^<>]*+>([^<]*)")  # an XML parser would fail on a stray "&"
 _ENVELOPE = (
     '<?xml version="1.0"?>\r\n<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/" '
     's:encodingStyle="http://schemas.xmlsoap.org/soap/encoding/"><s:Body>{}</s:Body></s:Envelope>\r\n'
@@ -41,25 +41,35 @@ class Service(NamedTuple):
     url: str
 
     def call(self, action: str, **arguments: object) -> dict[str, str]:
-        """The answer's fields. Arguments are sent in the given order. Raises RefusedError, NoAnswerError."""
-        given = "".join(f"<{name}>{value}</{name}>" for name, value in arguments.items())
-        body = _ENVELOPE.format(f'<u:{action} xmlns:u="{self.kind}">{given}</u:{action}>')
+        """Call a SOAP action with the arguments in the given order, and return the fields of the response.
+
+        Raises:
+            RefusedError: If the router returns an error.
+            NoAnswerError: If the router does not respond.
+        """
+        arguments_xml = "".join(f"<{name}>{value}</{name}>" for name, value in arguments.items())
+        body = _ENVELOPE.format(f'<u:{action} xmlns:u="{self.kind}">{arguments_xml}</u:{action}>')
         headers = {"Content-Type": 'text/xml; charset="utf-8"', "SOAPAction": f'"{self.kind}#{action}"'}
         return _fields(_request(self.url, body.encode(), headers))
 
 
 def services(gateway: Gateway, url: str) -> list[Service]:
-    """Those in the description at `url`; at least one. Raises MappingError."""
+    """Return the WAN connection services in the device description at `url`.
+
+    Raises:
+        MappingError: If there are none.
+    """
     description = _request(url, None, {})
-    base, found = _fields(description).get("URLBase") or url, []
+    base = _fields(description).get("URLBase") or url
+    wan_services = []
     for fields in map(_fields, re.split(r"<(?:\w++:)?service[\s>]", description)):
         with contextlib.suppress(KeyError, ValueError):
             service = Service(fields["serviceType"], urljoin(base, fields["controlURL"]))
-            if _CONNECTION.fullmatch(service.kind) and is_on(gateway, service.url):
-                found.append(service)
-    if not found:
+            if _CONNECTION.fullmatch(service.kind) and is_gateway_url(gateway, service.url):
+                wan_services.append(service)
+    if not wan_services:
         raise MappingError("UPnP: it has no service of its own that forwards ports")
-    return found
+    return wan_services
 
 
 def _request(url: str, body: bytes | None, headers: dict[str, str]) -> str:
@@ -71,7 +81,8 @@ def _request(url: str, body: bytes | None, headers: dict[str, str]) -> str:
                 text = response.read(_ANSWER_BYTES_MAX).decode(errors="replace")
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise NoAnswerError(f"UPnP: {error}") from error
-    if "errorCode" in (fields := _fields(text)) or response.status != http.client.OK:
+    fields = _fields(text)
+    if "errorCode" in fields or response.status != http.client.OK:
         raise RefusedError(fields.get("errorCode", f"HTTP {response.status}"), fields.get("errorDescription", ""))
     return text
 

@@ -12,28 +12,28 @@ from gossip.net.port_mapping.ssdp import find_description
 from gossip.net.tcp import source_address
 
 _DESCRIPTION = "gossip"  # shown in the router's list of mappings
-_OTHER_PORTS = 4  # tried where the wanted one is refused: with UPnP, the client chooses
+_OTHER_PORTS = 4  # random ports to try if the requested port is refused; with UPnP, the client chooses
 # Error codes. The standard refuses a timed lease with 725; some routers say "invalid arguments" or "action failed".
 _MAY_NEED_PERMANENT = ("725", "402", "501")
 _CONFLICT = "718"
 
 
 class UpnpClient(Client):
-    """See `Client`. `timeout_s` limits the search; a router that stalls an HTTP request can block for longer."""
+    """Maps a port with UPnP. `timeout_s` limits the search; a stalled HTTP request can block for longer."""
 
     protocol = "UPnP"
 
     def __init__(self, gateway: Gateway, port: int, timeout_s: float) -> None:
         super().__init__(gateway, port, timeout_s)
         self._services: list[Service] = []
-        self._service = Service("", "")  # the one in use
-        self._own_host = ""
-        self._outside_port = 0  # 0 until one is mapped
+        self._service = Service("", "")  # the service in use
+        self._local_ip = ""
+        self._outside_port = 0  # 0 until a port is mapped
 
     def request(self, outside_port: int, lifetime_s: int) -> Lease:
         self._services = self._services or services(self.gateway, find_description(self.gateway, self.timeout_s))
-        self._service, host = _connected(self._services)
-        self._own_host = source_address(socket.AF_INET, self.gateway.host)
+        self._service, host = _find_connected_service(self._services)
+        self._local_ip = source_address(socket.AF_INET, self.gateway.host)
         refusal = MappingError("UPnP: every port that was tried is taken")
         for port in (outside_port, *random.SystemRandom().sample(range(49152, 65536), _OTHER_PORTS)):
             try:
@@ -51,11 +51,11 @@ class UpnpClient(Client):
         if self._outside_port and not self._is_taken(self._outside_port):
             self._call("DeletePortMapping", self._outside_port)
 
-    def _call(self, action: str, port: int, **more: object) -> dict[str, str]:
-        return self._service.call(action, NewRemoteHost="", NewExternalPort=port, NewProtocol="TCP", **more)
+    def _call(self, action: str, port: int, **arguments: object) -> dict[str, str]:
+        return self._service.call(action, NewRemoteHost="", NewExternalPort=port, NewProtocol="TCP", **arguments)
 
     def _entry(self, port: int) -> dict[str, str]:
-        """What the router lists for an outside port; empty if it is free."""
+        """Return the router's mapping for an outside port; empty if the port is free."""
         try:
             entry = self._call("GetSpecificPortMappingEntry", port)
         except RefusedError:
@@ -63,18 +63,21 @@ class UpnpClient(Client):
         return entry if entry.get("NewInternalClient") else {}
 
     def _is_taken(self, port: int) -> bool:
-        """Whether somebody else has mapped it. Some routers would let us overwrite or delete that mapping."""
+        """Return whether another program has mapped `port`.
+
+        Some routers would let us overwrite or delete its mapping.
+        """
         if not (entry := self._entry(port)):
             return False
         is_by_gossip = port == self._outside_port or entry.get("NewPortMappingDescription") == _DESCRIPTION
-        inside = entry["NewInternalClient"], entry.get("NewInternalPort")
-        return inside != (self._own_host, str(self.port)) or not is_by_gossip
+        target = entry["NewInternalClient"], entry.get("NewInternalPort")
+        return target != (self._local_ip, str(self.port)) or not is_by_gossip
 
     def _add(self, port: int, lifetime_s: int, *, may_replace: bool = True) -> None:
-        inside = {"NewInternalPort": self.port, "NewInternalClient": self._own_host, "NewEnabled": 1}
+        target = {"NewInternalPort": self.port, "NewInternalClient": self._local_ip, "NewEnabled": 1}
         try:
             self._call(
-                "AddPortMapping", port, **inside, NewPortMappingDescription=_DESCRIPTION, NewLeaseDuration=lifetime_s
+                "AddPortMapping", port, **target, NewPortMappingDescription=_DESCRIPTION, NewLeaseDuration=lifetime_s
             )
         except RefusedError as error:
             if error.code in _MAY_NEED_PERMANENT and lifetime_s:
@@ -86,10 +89,13 @@ class UpnpClient(Client):
                 raise
 
 
-def _connected(offered: list[Service]) -> tuple[Service, IPv4Address]:
-    """The service that has a public address, and that address. DSL routers list idle ones too. Raises MappingError."""
+def _find_connected_service(candidates: list[Service]) -> tuple[Service, IPv4Address]:
+    """Return the service that has a public address, and that address.
+
+    DSL routers also list idle services. Raises MappingError if no service has a public address.
+    """
     failures: list[MappingError] = []
-    for service in sorted(offered, key=_is_idle) if len(offered) > 1 else offered:
+    for service in sorted(candidates, key=_is_idle) if len(candidates) > 1 else candidates:
         try:
             host = service.call("GetExternalIPAddress").get("NewExternalIPAddress", "")
             return service, require_public(IPv4Address(host))
