@@ -1,4 +1,4 @@
-"""What differs between Linux, macOS and Windows. The rest of gossip calls these modules, and not the system.
+"""Hides the differences between Linux, macOS and Windows. The rest of gossip calls these modules, not the system.
 
 files.py        opening, replacing and protecting files; names and long paths
 folders.py      where caches, settings and state are kept

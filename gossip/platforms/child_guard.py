@@ -21,14 +21,14 @@ import threading
 from collections.abc import Sequence
 from typing import Any, BinaryIO
 
-# Exit statuses, as shells have them.
+# Exit statuses, by the convention of shells.
 NOT_FOUND = 127
 KILLED = 128  # plus the signal's number
-THROUGH = "--through"  # before the command: whatever it prints goes on as it comes
+THROUGH = "--through"  # guard option: pass the command's output through instead of capturing it
 
 
 class ChildGuard:
-    """The starting process's end of the pipe. The command may run while it is open."""
+    """Starts commands that are killed when this object is closed, or when this process ends."""
 
     def __init__(self) -> None:
         reader, writer = os.pipe()  # child processes inherit neither end; the guard is given the reading one
@@ -36,18 +36,22 @@ class ChildGuard:
         self._writer: BinaryIO = os.fdopen(writer, "wb")
 
     def start(self, words: Sequence[str], *, keeps_output: bool = False, **options: Any) -> subprocess.Popen[bytes]:
-        """Run a command. Its standard error can be read from the returned process; its output is discarded.
+        """Start a command under a guard process.
 
-        keeps_output: both can be read from `stdout`, in the order in which they were written. options: cwd and env, as
-        Popen has them.
+        Args:
+            argv: The command and its arguments.
+            keeps_output: If true, standard output and error are both read from the returned process's `stdout`, in the
+                order in which they were written. Otherwise output is discarded, and errors are read from `stderr`.
+            **options: `cwd` and `env`, as for Popen.
 
-        The returned process is the guard. Its exit status is the command's, 127 where the command cannot be run,
-        128 + N where signal N ended it. It ends once the command has ended and no process holds the command's standard
-        error any more. After `close` it ends at once.
+        Returns:
+            The guard process. Its exit status is the command's, 127 if the command cannot be run, or 128 + N if signal
+            N ended it. It exits once the command has ended and no process holds the command's standard error any more,
+            or immediately after `close`.
         """
         from gossip.platforms.processes import spawn
 
-        # On POSIX it starts in 10 ms: no site packages, no gossip modules.
+        # On POSIX the guard starts in 10 ms, because it loads neither site packages nor gossip modules.
         guard = ["-P", "-m", __name__] if sys.platform == "win32" else ["-I", "-S", __file__]
         return spawn(
             [sys.executable, *guard, *([THROUGH] if keeps_output else []), *words],
@@ -60,7 +64,7 @@ class ChildGuard:
 
     @staticmethod
     def ask_to_end(process: subprocess.Popen[bytes]) -> None:
-        """Send SIGTERM to a command with `keeps_output`, and to its child processes: they may still save something."""
+        """Send SIGTERM to a command started with `keeps_output`, and to its children, so that they can save."""
         from gossip.platforms.processes import ask_to_stop
 
         with contextlib.suppress(OSError):
@@ -68,7 +72,10 @@ class ChildGuard:
 
     @staticmethod
     def end_rest(process: subprocess.Popen[bytes]) -> None:
-        """Kill what a command has left running. Called at once after it has ended: its group keeps the number."""
+        """Kill the processes that a command has left running.
+
+        Call this right after the command has ended, before its process group id can be reused.
+        """
         if sys.platform != "win32":
             with contextlib.suppress(OSError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -103,10 +110,10 @@ def _signals_as_bytes() -> int:
 
 
 def _end_group_in_time(signals: int, is_through: bool) -> None:
-    """When the pipe closes, or at a signal: the command must not outlive its guard either."""
+    """Kill the process group when standard input closes, or when a signal would end the guard."""
     assert sys.platform != "win32"
     while 0 not in select.select([0, signals], [], [])[0]:
-        # With `is_through` the whole group has got SIGTERM: the command may end in its own way.
+        # With `pass_through` the whole group has received SIGTERM, and the command may shut down by itself.
         if os.read(signals, 1)[0] != signal.SIGTERM or not is_through:
             break
     os.killpg(0, signal.SIGKILL)
@@ -120,7 +127,7 @@ def _exit_at_end_of(pipe: int) -> None:
 def _guard(words: list[str]) -> int:
     """Run the command to its end, or until the pipe closes. Returns the exit status."""
     is_through = words[0] == THROUGH
-    # Before the command, so that it is always guarded.
+    # Start watching the pipe before the command starts, so that the command is always guarded.
     if sys.platform == "win32":
         from gossip.platforms import pipes, windows
 
@@ -128,10 +135,9 @@ def _guard(words: list[str]) -> int:
         threading.Thread(target=_exit_at_end_of, args=(pipes.take_standard_input(),), daemon=True).start()
     else:
         threading.Thread(target=_end_group_in_time, args=(_signals_as_bytes(), is_through), daemon=True).start()
+    command = words[1:] if is_through else words
     try:
-        process = subprocess.Popen(
-            words[is_through:], stdin=subprocess.DEVNULL, stderr=None if is_through else subprocess.PIPE
-        )
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=None if is_through else subprocess.PIPE)
     except OSError as error:
         print(f"cannot be run ({error.strerror})", file=sys.stderr)
         return NOT_FOUND

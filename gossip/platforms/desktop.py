@@ -1,4 +1,7 @@
-"""What volunteering needs of a Windows or macOS desktop. Linux desktops are asked over sockets, in apps/volunteer/."""
+"""Desktop integration for `gossip volunteer` on Windows and macOS: idle time, metered networks, start at login.
+
+Linux desktops are queried over sockets, in apps/volunteer/.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ RUN_KEY = r"Software\Microsoft\Windows\CurrentVersion\Run"  # of the current use
 
 
 def since_system_input() -> float | None:
-    """Seconds since the last key press or mouse movement; None on Linux, or if it is unknown."""
+    """Return the seconds since the last key press or mouse movement; None on Linux, or if it is unknown."""
     if sys.platform == "win32":
         return windows.seconds_since_input()
     if sys.platform != "darwin":
@@ -30,7 +33,7 @@ def since_system_input() -> float | None:
 
 
 def is_marked_metered() -> bool | None:
-    """Whether Windows counts the connection as metered; None elsewhere, or if it is unknown."""
+    """Return whether Windows counts the connection as metered; None elsewhere, or if it is unknown."""
     if sys.platform == "win32":
         return windows.is_metered()
     return None
@@ -54,7 +57,7 @@ def add_startup_app(name: str, arguments: Sequence[str]) -> None:
 
 
 def remove_startup_app(name: str) -> bool:
-    """Undo `add_startup_app`. False if there was nothing to undo. Raises OSError."""
+    """Undo `add_startup_app`. Return False if there was nothing to undo. Raises OSError."""
     if sys.platform != "win32":
         raise OSError("only Windows has startup apps")
     import winreg

@@ -18,7 +18,7 @@ if sys.platform == "win32":
 
 # Stands for a missing folder: not even an administrator can read or write there.
 NOWHERE = Path("\\|nowhere" if sys.platform == "win32" else "/dev/null/nowhere")
-# Between attempts to replace a file that is open. Readers and virus scanners hold one for milliseconds.
+# Pauses between attempts to replace an open file. Readers and virus scanners keep a file open for milliseconds.
 RETRY_PAUSES_S = (0.001, 0.004, 0.015, 0.03, 0.05, 0.1, 0.1, 0.2, 0.5, 1.0)
 PATH_MAX = 247  # characters of a folder's path that Windows accepts by default; a file's may have 12 more
 _DEVICE = re.compile(r"^(con|prn|aux|nul|com[0-9]|lpt[0-9])(?=\.|$)", re.IGNORECASE)
@@ -26,9 +26,20 @@ _seeking = threading.Lock()
 
 
 def open_descriptor(path: Path, flags: int, mode: int = 0o666) -> int:
-    """`os.open` as POSIX has it, but without O_TRUNC. Raises OSError.
+    """Open a file like `os.open`, with POSIX behaviour on all systems.
 
-    Line ends are not translated, the open file can be renamed, and a new one with mode 0o600 is its owner's alone.
+    Line endings are not translated, and the open file can be renamed.
+
+    Args:
+        path: The file.
+        flags: As for `os.open`, except that O_TRUNC is not supported.
+        mode: Permissions of a new file. With 0o600 only its owner can open it.
+
+    Returns:
+        The file descriptor.
+
+    Raises:
+        OSError: If the file cannot be opened.
     """
     if sys.platform == "win32":
         return windows.open_file(long_path(path), flags, is_private=not mode & 0o077)
@@ -36,7 +47,7 @@ def open_descriptor(path: Path, flags: int, mode: int = 0o666) -> int:
 
 
 def read_at(fd: int, size: int, offset: int) -> bytes:
-    """`os.pread`: several threads may call it. On Windows it moves the file's position."""
+    """Read `size` bytes at `offset`, like `os.pread`. Thread-safe, but moves the file position on Windows."""
     if sys.platform == "win32":
         with _seeking:
             os.lseek(fd, offset, os.SEEK_SET)
@@ -45,7 +56,7 @@ def read_at(fd: int, size: int, offset: int) -> bytes:
 
 
 def read_file(path: Path) -> bytes:
-    """`Path.read_bytes` for a file that may just be replaced: Windows denies access for that moment. Raises OSError."""
+    """Read a file, retrying while Windows denies access because the file is being replaced. Raises OSError."""
     for pause_s in RETRY_PAUSES_S if sys.platform == "win32" else ():
         try:
             return long_path(path).read_bytes()
@@ -55,7 +66,13 @@ def read_file(path: Path) -> bytes:
 
 
 def replace_file(source: Path, target: Path) -> Path:
-    """`Path.replace`. Windows refuses it while either file is open, so it is tried for 2 s. Raises OSError."""
+    """Rename `source` over `target`, like `Path.replace`, and return `target`.
+
+    Windows refuses while either file is open, so the call is retried there for 2 s.
+
+    Raises:
+        OSError: If the file cannot be replaced.
+    """
     if sys.platform == "win32":
         if target.is_dir():
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(target))
@@ -69,7 +86,12 @@ def replace_file(source: Path, target: Path) -> Path:
 
 
 def long_path(path: Path, *, always: bool = False) -> Path:
-    """The same path in a form that has no length limit. always: also a short one, for the sake of what is below it."""
+    """Return the path in a form to which the length limit of Windows does not apply.
+
+    Args:
+        path: Any path. On other systems it is returned unchanged.
+        always: Convert a short path too, because the paths below it may be long.
+    """
     if sys.platform == "win32":
         whole = os.path.normpath(path.absolute())
         if (always or len(whole) > PATH_MAX) and not whole.startswith(("\\\\?\\", "\\\\.\\")):
@@ -78,17 +100,21 @@ def long_path(path: Path, *, always: bool = False) -> Path:
 
 
 def portable_name(name: str) -> str:
-    """A name of letters, digits and "._-", with "_" added where Windows reserves it: aux_, con_.v2, end._"""
-    return _DEVICE.sub(r"\1_", name) + "_" * name.endswith(".")
+    """Add "_" to a file name that Windows reserves: "aux" becomes "aux_", "con.v2" "con_.v2", and "end." "end._".
+
+    The name must consist of letters, digits and "._-".
+    """
+    suffix = "_" if name.endswith(".") else ""
+    return _DEVICE.sub(r"\1_", name) + suffix
 
 
 def local_name(name: str) -> str:
-    """`portable_name` on Windows only: for files that other systems already keep under the name itself."""
+    """Apply `portable_name` on Windows only, so that existing files on other systems keep their names."""
     return portable_name(name) if sys.platform == "win32" else name
 
 
 def path_advice(path: str) -> str:
-    """What to do about a path that this system does not accept; "" if its form is not the problem."""
+    """Explain why this system rejects a path, or return "" if its form is not the problem."""
     if sys.platform == "win32":
         for part in Path(os.path.splitdrive(path)[1]).parts:
             if _DEVICE.match(part) or re.search(r'[<>:"|?*]', part):
@@ -99,14 +125,14 @@ def path_advice(path: str) -> str:
 
 
 def is_private(path: Path) -> bool:
-    """Whether only its owner, and administrators, can open a file. Raises OSError."""
+    """Return whether only its owner, and administrators, can open a file. Raises OSError."""
     if sys.platform == "win32":
         return windows.is_owner_only(long_path(path))
     return not path.stat().st_mode & 0o077
 
 
 def privacy_advice(path: Path) -> str:
-    """How to keep other users from reading a secret file; "" if they cannot. Raises OSError.
+    """Return advice on how to hide a secret file from other users, or "" if it is private. Raises OSError.
 
     On Windows every copy of a file inherits its folder's access list, so that is corrected here, with a note.
     """

@@ -1,4 +1,4 @@
-"""Where a user's caches, settings and state are kept. None of these folders need exist yet.
+"""Locates the user's folders for caches, settings and state. These folders may not exist yet.
 
 Linux and macOS have them in ~/.cache, ~/.config and ~/.local/state. Windows has all in %LOCALAPPDATA%, which does not
 roam: a node's key and a privacy ledger belong to one machine. XDG_CONFIG_HOME and XDG_STATE_HOME count on all systems.
@@ -23,15 +23,17 @@ FONTS = (
 
 
 def user_cache() -> Path:
-    """Raises RuntimeError for a user without a home folder, as do the next two."""
+    """Return gossip's cache folder. Raises RuntimeError if the user has no home folder."""
     return _folder(None, ".cache", "cache")
 
 
 def user_config() -> Path:
+    """Return gossip's settings folder. Raises RuntimeError if the user has no home folder."""
     return _folder(os.environ.get("XDG_CONFIG_HOME"), ".config", "config")
 
 
 def user_state() -> Path:
+    """Return gossip's state folder. Raises RuntimeError if the user has no home folder."""
     return _folder(os.environ.get("XDG_STATE_HOME"), ".local/state", "state")
 
 
@@ -42,17 +44,20 @@ def _folder(chosen: str | None, in_home: str, on_windows: str) -> Path:
 
 
 def user_runtime() -> Path:
-    """The folder with the sockets of a Linux desktop."""
+    """Return the folder with the sockets of a Linux desktop."""
     return Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{_user_id()}")
 
 
 def user_temporary(name: str) -> Path:
-    """A path in the temporary folder that differs between users. Raises FileNotFoundError without such a folder."""
+    """Return a path in the temporary folder that differs between users.
+
+    Raises FileNotFoundError without such a folder.
+    """
     return Path(tempfile.gettempdir(), f"{name}-{_user_id()}")
 
 
 def is_own_temporary(path: Path) -> bool:
-    """Whether a folder in the temporary one is ours, closed to others, and no link. Raises OSError."""
+    """Return whether a temporary folder belongs to this user, is private, and is no symlink. Raises OSError."""
     found = path.lstat()
     is_ours = sys.platform == "win32" or (found.st_uid == _user_id() and not found.st_mode & 0o077)
     return stat.S_ISDIR(found.st_mode) and is_ours

@@ -17,7 +17,7 @@ class Owner(Protocol):
     """An object with a descriptor."""
 
     def descriptor(self) -> int:
-        """Its open descriptor, or -1."""
+        """Return the open file descriptor, or -1 if it is closed."""
 
 
 _owners: weakref.WeakSet[Owner] = weakref.WeakSet()
@@ -29,7 +29,10 @@ def close_in_forks(owner: Owner) -> None:
 
 
 def _after_fork() -> None:
-    """The null device takes each descriptor's place, because inherited objects may still close that number."""
+    """Point each registered descriptor at the null device.
+
+    Closing it would be unsafe, because inherited objects may close the same number later.
+    """
     for owner in list(_owners):
         if (fd := owner.descriptor()) >= 0:
             with contextlib.suppress(OSError):

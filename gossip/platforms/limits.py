@@ -22,8 +22,8 @@ else:
 
 ROOT = Path("/")
 PROCESS_NAME = "gossip-node"  # Linux keeps 15 characters of a name
-COUNT_EVERY_S = 5.0  # between two counts of the nodes
-COUNTED_MAX = 64  # nodes on one Windows machine
+COUNT_EVERY_S = 5.0  # interval at which the nodes on this machine are counted
+COUNTED_MAX = 64  # the most nodes that can be counted on one Windows machine
 YIELD_FUNCTION = "SwitchToThread" if sys.platform == "win32" else "sched_yield"  # in C: offers the core to others
 _OWN_NAME = Path("/proc/self/comm")
 _MEMORY_FILES = {  # by version: the files with the limit and the usage, and the file cache's key in memory.stat
@@ -34,12 +34,12 @@ Group = tuple[Path, int]  # a group's folder, and the version of its files: 1 or
 
 
 def thread_time() -> float:
-    """CPU seconds of this thread. Windows counts them in units of 16 ms, too coarse for a step: there, elapsed time."""
+    """Return this thread's CPU seconds. On Windows, return elapsed time: its 16 ms ticks are too coarse for a step."""
     return time.perf_counter() if sys.platform == "win32" else time.thread_time()
 
 
 def load_average() -> float:
-    """How many cores the whole machine keeps busy, or would. Windows keeps no average, so it is measured for 0.1 s."""
+    """Return the machine's load average, in cores. Windows keeps none, so CPU usage is sampled there for 0.1 s."""
     if sys.platform == "win32":
         import psutil
 
@@ -48,7 +48,7 @@ def load_average() -> float:
 
 
 def open_files_limits() -> tuple[int, int]:
-    """How many files this process may open: (now, after raising its limit)."""
+    """Return this process's soft and hard limits on open files."""
     if sys.platform == "win32":
         return 8192, 8192  # descriptors of the C library
     soft, hard = (sys.maxsize if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
@@ -56,11 +56,12 @@ def open_files_limits() -> tuple[int, int]:
 
 
 def allow_open_files(wanted: int) -> int:
-    """Raises this process's limit of open files towards `wanted`, as far as it may. Returns how many it may open."""
+    """Raise this process's limit on open files towards `wanted`, as far as allowed, and return the new limit."""
     if sys.platform == "win32":
-        return 512  # what select() takes there
+        return 512  # the most sockets that select() accepts on Windows
     soft, hard = open_files_limits()
-    if soft < (allowed := min(wanted, hard)):
+    allowed = min(wanted, hard)
+    if soft < allowed:
         with contextlib.suppress(OSError, ValueError):  # macOS has a lower maximum than it reports
             resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
             return allowed
@@ -68,21 +69,21 @@ def allow_open_files(wanted: int) -> int:
 
 
 def available_cores(root: Path = ROOT) -> int:
-    """Threads that can run at the same time, at least 1. root: where proc and sys are mounted."""
+    """Return the number of cores that this process may use, at least 1. proc and sys are mounted under `root`."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     # Round to the nearest: a thread too many is stopped for part of each period, one too few leaves half a core idle.
     return max(1, min([cores, *(int(quota + 0.5) for quota in _quotas(root))]))
 
 
 def available_memory(root: Path = ROOT) -> int:
-    """Bytes that can be taken before something is swapped out or killed."""
+    """Return the bytes that can be allocated before something is swapped out or killed."""
     import psutil
 
     return min([psutil.virtual_memory().available, *_free_in_groups(root)])
 
 
 def granted_memory(root: Path = ROOT) -> int:
-    """Bytes that all processes here may take together, whether they are free or not."""
+    """Return the total memory of this machine or container in bytes, whether it is free or not."""
     import psutil
 
     limits = [_text(folder / _MEMORY_FILES[version][0]).strip() for folder, version in _groups(root, "memory")]
@@ -91,7 +92,7 @@ def granted_memory(root: Path = ROOT) -> int:
 
 
 class Cores:
-    """How many threads a node's trainer may use: an equal share of the cores. Counts as a node while the context lasts.
+    """Gives a node's trainer an equal share of the cores. Inside the context, this process counts as a node.
 
     A node names its process gossip-node, as `top` shows it, and counts the processes of that name. This needs no folder
     that all nodes can write to. It works for every user's nodes, with or without a login, as a systemd unit or a cron
@@ -101,7 +102,12 @@ class Cores:
     """
 
     def __init__(self, wanted: int | Literal["auto"], process_name: str = PROCESS_NAME) -> None:
-        """wanted: a number of threads, or "auto" for an equal share. process_name: of all nodes that share cores."""
+        """Configure the number of threads.
+
+        Args:
+            wanted: A number of threads, or "auto" for an equal share.
+            process_name: The name of all processes that share the cores.
+        """
         self._wanted = wanted
         self._process_name = process_name
         self._counted = contextlib.ExitStack()
@@ -123,11 +129,11 @@ class Cores:
             self._counted.close()
 
     def most(self) -> int:
-        """The most that `threads` will return."""
+        """Return the largest value that `threads` can return."""
         return available_cores() if self._wanted == "auto" else self._wanted
 
     def threads(self) -> int:
-        """The threads to use now, at least 1. Nodes are counted anew every few seconds."""
+        """Return the threads to use now, at least 1. Nodes are counted anew every few seconds."""
         if self._wanted != "auto":
             return self._wanted
         if time.perf_counter() >= self._count_at:
@@ -137,7 +143,7 @@ class Cores:
 
 
 def _count(name: str) -> int:
-    """How many living processes have this name."""
+    """Return how many living processes have this name."""
     if sys.platform == "win32":
         return sum(map(windows.has_event, _event_names(name)))
     if not _OWN_NAME.exists():
@@ -156,17 +162,18 @@ def _other_node_commands() -> int:
     for process in psutil.process_iter(["cmdline"]):
         words = [PurePosixPath(word).name for word in process.info["cmdline"] or ()]
         is_python = bool(words) and words[0].lower().startswith("python")  # not a shell or `time` around it
-        count += is_python and ("gossip", "node") in itertools.pairwise(words) and process.pid != os.getpid()
+        if is_python and ("gossip", "node") in itertools.pairwise(words) and process.pid != os.getpid():
+            count += 1
     return count
 
 
 def _is_alive(process: Path) -> bool:
-    """False for a zombie too: a process that has ended, but whose parent has not read its exit status."""
+    """Return whether the process with this /proc folder is running. A zombie counts as ended."""
     return _text(process / "stat").rpartition(") ")[2][:1] not in ("", "Z", "X")
 
 
 def _quotas(root: Path) -> Iterator[float]:
-    """The CPU time that each group grants, in cores."""
+    """Yield the CPU time that each group grants, in cores."""
     for folder, version in _groups(root, "cpu"):
         if version == 2:
             quota, period = (*_text(folder / "cpu.max").split(), "max", "")[:2]
@@ -177,7 +184,7 @@ def _quotas(root: Path) -> Iterator[float]:
 
 
 def _free_in_groups(root: Path) -> Iterator[int]:
-    """Bytes left in each group that has a limit. The file cache is not counted as used: the kernel can free it."""
+    """Yield the free bytes of each control group with a limit. The file cache counts as free: it can be reclaimed."""
     for folder, version in _groups(root, "memory"):
         limit_file, usage_file, cache_key = _MEMORY_FILES[version]
         limit, usage = (_text(folder / name).strip() for name in (limit_file, usage_file))
@@ -188,7 +195,7 @@ def _free_in_groups(root: Path) -> Iterator[int]:
 
 
 def _groups(root: Path, controller: str) -> Iterator[Group]:
-    """Our control group and those above it, as far up as visible. Nothing where there are no control groups."""
+    """Yield this process's control group and its visible ancestors, if the system has control groups."""
     own: dict[str, PurePosixPath] = {}  # by controller; "" for version 2
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, names, path = line.split(":", 2)

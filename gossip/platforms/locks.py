@@ -30,10 +30,15 @@ class Lock:
     """A lock that is held until `release`. Forked processes do not inherit it."""
 
     def __init__(self, fd: int, *, wait: bool = False) -> None:
-        """Take the lock. Raises BlockingIOError where another process has it, and OSError.
+        """Acquire the lock.
 
-        fd: open for reading and writing; the lock closes it. wait: wait for the lock, which `is_locked` in another
-        process holds for a moment.
+        Args:
+            fd: A descriptor open for reading and writing. The lock takes ownership and closes it.
+            wait: Block until the lock is free. `is_locked` in another process holds it for a moment.
+
+        Raises:
+            BlockingIOError: If another process holds the lock.
+            OSError: If locking fails for another reason.
         """
         self._fd = fd
         self._name: socket.socket | None = None
@@ -47,7 +52,7 @@ class Lock:
         close_in_forks(self)
 
     def descriptor(self) -> int:
-        """The one that holds the lock; -1 after `release`."""
+        """Return the descriptor that holds the lock, or -1 after `release`."""
         return self._fd if self._name is None else self._name.fileno()
 
     def release(self) -> None:
@@ -58,7 +63,7 @@ class Lock:
 
 
 def is_locked(fd: int) -> bool:
-    """Does another process hold the lock? fd: open for reading, and closed by the caller. Raises OSError."""
+    """Return whether another process holds the lock on `fd`, which the caller opens and closes. Raises OSError."""
     try:
         if lock_file(fd, is_shared=True) or sys.platform != "linux":
             return False
@@ -69,14 +74,27 @@ def is_locked(fd: int) -> bool:
 
 
 def open_folder_lock(folder: Path) -> int:
-    """A descriptor through which `lock_file` locks a folder. Raises OSError."""
+    """Return a descriptor through which `lock_file` locks a folder. Raises OSError."""
     if sys.platform == "win32":  # only files can be locked; this one is deleted when all have closed it
         return os.open(folder / ".lock", os.O_RDWR | os.O_CREAT | os.O_TEMPORARY)
     return os.open(folder, os.O_RDONLY)
 
 
 def lock_file(fd: int, *, is_shared: bool = False, wait: bool = False) -> bool:
-    """Lock a file until `fd` is closed. False where the file system has no locks. Raises as `Lock` does."""
+    """Lock a file until `fd` is closed.
+
+    Args:
+        fd: The open file.
+        is_shared: Take a shared lock instead of an exclusive one.
+        wait: Block until the lock is free.
+
+    Returns:
+        True, or False if the file system does not support locks.
+
+    Raises:
+        BlockingIOError: If another process holds the lock.
+        OSError: If locking fails for another reason.
+    """
     try:
         if sys.platform == "win32":
             windows.lock(fd, is_shared=is_shared, wait=wait)
@@ -90,7 +108,7 @@ def lock_file(fd: int, *, is_shared: bool = False, wait: bool = False) -> bool:
 
 
 def has_record_locks(folder: Path) -> bool:
-    """Whether the file system there has the locks that SQLite needs. Raises OSError."""
+    """Return whether the folder's file system supports the locks that SQLite needs. Raises OSError."""
     if sys.platform == "win32":
         return True
     with tempfile.TemporaryFile(dir=folder) as file:

@@ -1,4 +1,4 @@
-"""The default gateway, the names of interfaces, and what differs about sockets. Nothing here sends a packet."""
+"""Finds the default gateway, classifies interfaces, and hides socket differences between operating systems."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _RECEIVED_AT = 128  # offset of tcpi_bytes_received, 8 bytes, in Linux's struct 
 
 
 def unix_socket() -> socket.socket:
-    """Raises OSError on Windows."""
+    """Create a Unix domain socket. Raises OSError on Windows."""
     if sys.platform == "win32":
         raise OSError(errno.EAFNOSUPPORT, "Python has no Unix sockets on Windows")
     return socket.socket(socket.AF_UNIX)
@@ -64,14 +64,14 @@ def end_zmq_connection(connected: socket.socket) -> None:
 
 
 def socket_error_text(number: int) -> str:
-    """`os.strerror` that also knows the errors of Windows sockets."""
+    """Return the message for an error number, like `os.strerror`, but also for Windows socket errors."""
     if number in _SOCKET_ERRORS:
         return _SOCKET_ERRORS[number]
     return errno.errorcode.get(number, "Unknown error") if number >= 10_000 else os.strerror(number)
 
 
 def bytes_received(connected: socket.socket) -> int:
-    """Bytes that the kernel has received over a TCP connection; 0 except on Linux. Raises OSError."""
+    """Return the bytes that the kernel has received over a TCP connection; 0 except on Linux. Raises OSError."""
     if sys.platform != "linux":
         return 0
     info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED_AT + 8)
@@ -79,7 +79,7 @@ def bytes_received(connected: socket.socket) -> int:
 
 
 def ipv6_flags() -> dict[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
-    """IFA_F_* of each IPv6 address. Only Linux tells them."""
+    """Return the IFA_F_* flags of each IPv6 address. The result is empty except on Linux."""
     with contextlib.suppress(OSError):
         rows = map(str.split, IPV6_TABLE.read_text(errors="replace").splitlines())
         return {ipaddress.IPv6Address(int(row[0], 16)): int(row[4], 16) for row in rows}
@@ -87,7 +87,7 @@ def ipv6_flags() -> dict[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
 
 
 def gateway_address() -> str:
-    """The next hop of the default IPv4 route, or "". Raises OSError and subprocess.TimeoutExpired."""
+    """Return the next hop of the default IPv4 route, or "". Raises OSError and subprocess.TimeoutExpired."""
     if sys.platform == "win32":
         return windows.next_hop("192.0.2.1")  # reserved for documentation, so only the default route leads there
     if sys.platform == "linux":
@@ -97,7 +97,7 @@ def gateway_address() -> str:
 
 
 def gateway_in_linux_table(table: str) -> str:
-    """The default route's gateway in /proc/net/route, or "". Of several, the one with the lowest metric."""
+    """Return the default route's gateway in /proc/net/route, or "". Of several, the one with the lowest metric."""
     routes = [
         (int(metric), gateway)
         for _, destination, gateway, flags, _, _, metric, mask, *_ in map(str.split, table.splitlines()[1:])
@@ -110,6 +110,6 @@ def gateway_in_linux_table(table: str) -> str:
 
 
 def gateway_in_bsd_route(output: str) -> str:
-    """The gateway in the output of `route -n get default`, or ""."""
+    """Return the gateway in the output of `route -n get default`, or ""."""
     found = re.search(r"^\s*gateway: (\d+(?:\.\d+){3})$", output, re.MULTILINE)
     return found[1] if found else ""

@@ -75,14 +75,14 @@ else:
         """The reading end of a pipe, for `select` and ZeroMQ's poller."""
 
         def __init__(self, fd: int) -> None:
-            """fd: stays the caller's to close."""
+            """Duplicate `fd`. The caller must still close the original."""
             self._fd = os.dup(fd)
 
         def fileno(self) -> int:
             return self._fd
 
         def read(self) -> bytes:
-            """What has arrived; waits if nothing has. Empty at the end."""
+            """Return the available bytes, blocking until there are some. Return b"" at end of file."""
             return os.read(self._fd, READ_BYTES)
 
         def close(self) -> None:
@@ -92,12 +92,17 @@ else:
         """The writing end of a pipe, which does not block until `finish`."""
 
         def __init__(self, fd: int) -> None:
-            """fd: stays the caller's to close."""
+            """Make `fd` non-blocking. The caller must still close it."""
             self._fd = fd
             os.set_blocking(fd, False)
 
         def write(self, data: bytes | bytearray) -> int:
-            """Returns the bytes written. Raises BlockingIOError if it is full, ConnectionError without a reader."""
+            """Write without blocking, and return the number of bytes written.
+
+            Raises:
+                BlockingIOError: If the pipe is full.
+                ConnectionError: If the reader has closed the pipe.
+            """
             return os.write(self._fd, data)
 
         def finish(self, rest: bytes | bytearray) -> None:
@@ -109,7 +114,7 @@ else:
 
 
 def take_standard_input() -> int:
-    """A descriptor of standard input on which a thread may wait. Standard input itself is empty from now on.
+    """Return a descriptor of standard input on which a thread may wait. Standard input itself is empty from now on.
 
     On Windows, loading a library inspects standard input, and hangs while another thread reads from it.
     """
@@ -130,12 +135,16 @@ def redirect_to_null(fd: int) -> None:
 
 
 def is_broken_pipe(error: OSError) -> bool:
-    """Whether a write has failed because nobody reads any more."""
+    """Return whether a write has failed because nobody reads any more."""
     return error.errno == errno.EPIPE or (sys.platform == "win32" and error.errno == errno.EINVAL)
 
 
 def pass_to_child(fd: int) -> tuple[int, dict[str, Any]]:
-    """Returns (the number that the child gives to `from_parent`, the options of Popen that let it inherit `fd`)."""
+    """Prepare a descriptor to be inherited by a child process.
+
+    Returns:
+        The number that the child passes to `from_parent`, and the Popen options that let it inherit `fd`.
+    """
     if sys.platform == "win32":
         os.set_inheritable(fd, True)
         handle = msvcrt.get_osfhandle(fd)
@@ -144,7 +153,7 @@ def pass_to_child(fd: int) -> tuple[int, dict[str, Any]]:
 
 
 def from_parent(number: int) -> int:
-    """The descriptor that `pass_to_child` has passed; -1 for -1."""
+    """Return, in the child, the descriptor for a number from `pass_to_child`. -1 is returned unchanged."""
     if sys.platform == "win32" and number >= 0:
         return msvcrt.open_osfhandle(number, os.O_NOINHERIT)
     return number

@@ -1,4 +1,4 @@
-"""Keeps a process below all others: the lowest priority, and a share of the machine's cores."""
+"""Limits a process's use of the machine: lowest scheduling priority, CPU affinity and throttling."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from pathlib import Path
 import psutil
 
 LOWEST = 19
-SLICE_MIN_S = 0.001  # a clock that has not quite moved on is asked again
+SLICE_MIN_S = 0.001  # shortest time between two polls, in case a timer fires slightly early
 
 
 def limit_cores(process: psutil.Process, cores: float) -> None:
-    """Let a process, and the threads that it will start, run on so many cores, rounded up."""
+    """Restrict a process, and the threads that it will start, to `ceil(cores)` cores."""
     with contextlib.suppress(psutil.Error, OSError, AttributeError):  # not on this system, or it has ended
         process.cpu_affinity(process.cpu_affinity()[: math.ceil(cores)])
 
 
 def set_lowest_priority(process: psutil.Process) -> None:
-    """Let a process run only when nobody else wants to.
+    """Give a process the lowest CPU and I/O priority.
 
-    Called before it has threads: those that it starts inherit all this. Linux compares priorities only within a session
-    where it groups processes by these (sched(7), "The autogroup feature"), so the session gets the lowest one, too.
+    Call this before the process starts threads, so that they inherit it. With autogrouping, Linux compares priorities
+    only within a session (sched(7), "The autogroup feature"), so the session gets the lowest priority too.
     """
     if sys.platform == "win32":
         steps = [lambda: process.nice(psutil.IDLE_PRIORITY_CLASS), lambda: process.ionice(psutil.IOPRIO_VERYLOW)]
@@ -41,14 +41,14 @@ def set_lowest_priority(process: psutil.Process) -> None:
 
 
 def lower_own_priority() -> None:
-    """Let other processes go first, but not so far that this one stalls beside a run on all cores."""
+    """Lower this process's priority, but not so far that it stalls while training occupies all cores."""
     if sys.platform == "win32":
         return  # a lower priority class gets next to no time there
     os.nice(10)
 
 
 def give_time_to_leave(pid: int) -> None:
-    """Let a process of the lowest priority share busy cores with other sessions again, so that its memory is soon free.
+    """Restore the session priority of a stopping process, so that it exits and frees its memory soon.
 
     Of all that `set_lowest_priority` does, only this can be undone on Linux without privileges.
     """
@@ -70,10 +70,12 @@ class CpuThrottle:
     """
 
     def __init__(self, process: psutil.Process, cores: float) -> None:
-        self._process, self._part, self._is_suspended = process, cores / math.ceil(cores), False
+        self._process = process
+        self._part = cores / math.ceil(cores)
+        self._is_suspended = False
 
     def poll(self, now: float) -> float:
-        """Suspend or continue it. Returns in how many seconds that is due again. now: seconds, monotonic."""
+        """Suspend or resume the process, and return the seconds until the next call. `now` is monotonic time."""
         if self._part == 1.0:
             return math.inf
         into = now % 1.0
@@ -81,7 +83,7 @@ class CpuThrottle:
         return max(SLICE_MIN_S, (1.0 if self._is_suspended else self._part) - into)
 
     def end(self) -> None:
-        """Stop throttling, so that it can save and leave."""
+        """Stop throttling, so that the process can save and leave."""
         self._part = 1.0
         self._hold(False)
 

@@ -1,4 +1,4 @@
-"""Starts a process apart from our terminal, identifies it, and stops it.
+"""Starts a process detached from our terminal, identifies it, and stops it.
 
 On POSIX this needs the standard library only: it runs on hosts where gossip is not installed yet (deploy/ssh/remote/).
 """
@@ -23,16 +23,26 @@ else:
 
 
 def spawn(words: Sequence[str], own: Literal["", "group", "session"] = "", **options: Any) -> subprocess.Popen[bytes]:
-    """Popen with these options. Raises OSError.
+    """Start a process, optionally in a new process group or session.
 
-    own: in a "group" of its own, our Ctrl-C does not reach the process; in a "session" it also outlives our terminal.
-    On Windows it always gets a hidden console of its own.
+    Args:
+        argv: The command and its arguments.
+        isolation: With "group", our Ctrl-C does not reach the process. With "session", it also outlives our terminal.
+            On Windows it always gets a hidden console of its own.
+        **options: Passed to Popen.
+
+    Returns:
+        The started process.
+
+    Raises:
+        OSError: If it cannot be started.
     """
     if sys.platform == "win32":
         # A virtual environment's python.exe only starts the real one, which has another process id. So start the real
         # one, as multiprocessing does (bpo-35797).
-        if words[0] == sys.executable != (real := getattr(sys, "_base_executable", sys.executable)):
-            words = [real, *words[1:]]
+        base_python = getattr(sys, "_base_executable", sys.executable)
+        if words[0] == sys.executable and base_python != sys.executable:
+            words = [base_python, *words[1:]]
             options["env"] = {**(options.get("env") or os.environ), "__PYVENV_LAUNCHER__": sys.executable}
         flags = subprocess.CREATE_NO_WINDOW
         if own == "session":
@@ -45,10 +55,16 @@ def spawn(words: Sequence[str], own: Literal["", "group", "session"] = "", **opt
 
 
 def ask_to_stop(pid: int, *, with_group: bool = False) -> None:
-    """Send SIGTERM, unless the process has ended. Raises PermissionError for another user's.
+    """Send SIGTERM to a process, unless it has ended.
 
-    with_group: on POSIX, also to the rest of the group that it leads. On Windows the process receives it through
-    signals.py; one that does not listen is killed.
+    On Windows the process receives the request through signals.py, and is killed if it does not listen for one.
+
+    Args:
+        pid: The process id.
+        with_group: On POSIX, signal the whole process group that it leads.
+
+    Raises:
+        PermissionError: If the process belongs to another user.
     """
     if sys.platform == "win32":
         if not windows.set_event(windows.STOP_EVENT.format(pid=pid)):
@@ -59,13 +75,13 @@ def ask_to_stop(pid: int, *, with_group: bool = False) -> None:
 
 
 def terminate(child: subprocess.Popen[bytes]) -> None:
-    """`Popen.terminate` that lets the process save its work on Windows too."""
+    """Ask a child process to stop. Unlike `Popen.terminate`, this lets it save its work on Windows too."""
     if child.poll() is None:
         ask_to_stop(child.pid)
 
 
 def kill_process(pid: int) -> None:
-    """End a process at once, unless it has ended. Raises PermissionError for another user's."""
+    """Kill a process, unless it has ended. Raises PermissionError if it belongs to another user."""
     if sys.platform == "win32":
         try:
             os.kill(pid, 128 + signal.SIGTERM)  # the number becomes its exit status
@@ -80,7 +96,7 @@ def kill_process(pid: int) -> None:
 
 
 def born_at(pid: int) -> str:
-    """When a running process began, as its system writes it; "" where there is none, or only a zombie."""
+    """Return a process's start time in a system-specific format, or "" if it has ended or is a zombie."""
     if sys.platform == "win32":
         with contextlib.suppress(psutil.Error):
             return f"{psutil.Process(pid).create_time():.3f}" if psutil.pid_exists(pid) else ""
@@ -102,7 +118,7 @@ def born_at(pid: int) -> str:
 
 
 def boot_id() -> str:
-    """The number that Linux draws when it starts; elsewhere the date in `born_at` is enough."""
+    """Return the random id of this Linux boot. Other systems return "", since their start times include the date."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -110,7 +126,7 @@ def boot_id() -> str:
 
 
 def own_account() -> Any:
-    """This user's entry in the password database. Raises KeyError where there is none, as on Windows."""
+    """Return this user's entry in the password database. Raises KeyError if there is none, as on Windows."""
     if sys.platform == "win32":
         raise KeyError("Windows has no password database")
     return pwd.getpwuid(os.getuid())

@@ -14,7 +14,7 @@ SET_CLOCK = "as administrator: w32tm /resync" if IS_WINDOWS else "sudo timedatec
 
 
 def quote(word: str | PurePath) -> str:
-    """One argument: for a POSIX shell, or for both PowerShell and cmd.
+    """Quote one argument for a POSIX shell or, on Windows, for both PowerShell and cmd.
 
     These two have no common way to write $, ` or %NAME%. Such a word is written for PowerShell, the default shell.
     """
@@ -33,14 +33,20 @@ def join(words: Iterable[str | PurePath]) -> str:
 
 
 def split(command: str) -> list[str]:
-    """The words of a command; on Windows a backslash is an ordinary character. Raises ValueError for an open quote."""
+    """Split a command into arguments. On Windows a backslash is an ordinary character.
+
+    Raises:
+        ValueError: If a quotation mark is not closed.
+    """
     lexer = shlex.shlex(command, posix=True)
-    lexer.whitespace_split, lexer.commenters, lexer.escape = True, "", "" if IS_WINDOWS else "\\"
+    lexer.whitespace_split = True
+    lexer.commenters = ""
+    lexer.escape = "" if IS_WINDOWS else "\\"
     return list(lexer)
 
 
 def as_typed(arguments: list[str]) -> list[str]:
-    r"""Our arguments as the user meant them.
+    r"""Repair command-line arguments that PowerShell 5 has joined by mistake.
 
     PowerShell 5 completes a folder as '.\my photos\', and passes it in double quotes. The backslash escapes the closing
     one, so the folder arrives joined to the arguments after it. This separates them, unless they have quotes too.
@@ -52,7 +58,7 @@ def as_typed(arguments: list[str]) -> list[str]:
 
 
 def install_extra(extra: str) -> str:
-    """How to add optional packages to this installation. Those by uv and pipx have no pip on the search path."""
+    """Return the command that installs an optional extra. Installations by uv and pipx have no pip on the PATH."""
     wanted = quote(f"gossip-sgd[{extra}]")
     if Path(sys.prefix, "uv-receipt.toml").exists():
         return f"uv pip install --python {quote(sys.prefix)} {wanted}"
@@ -62,15 +68,17 @@ def install_extra(extra: str) -> str:
 
 
 def set_variable(name: str, value: str) -> str:
+    """Return the command that sets an environment variable."""
     return f"setx {name} {value} (then open a new terminal)" if IS_WINDOWS else f"export {name}={value}"
 
 
 def show_log(path: PurePath) -> str:
+    """Return the command that displays a log file."""
     return f"{'notepad' if IS_WINDOWS else 'tail -f'} {quote(path)}"
 
 
 def allow_port(port: int | str) -> str:
-    """How to let others connect to a TCP port through this machine's firewall."""
+    """Return the command that opens a TCP port in this machine's firewall."""
     if IS_WINDOWS:
         rule = f"name=gossip dir=in action=allow protocol=TCP localport={port}"
         return f"as administrator: netsh advfirewall firewall add rule {rule}"

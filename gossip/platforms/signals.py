@@ -21,7 +21,7 @@ if sys.platform == "win32":
 
 @contextlib.contextmanager
 def on_signals(handler: Callable[[int, Any], object], *numbers: int) -> Iterator[None]:
-    """Within this context these signals call the handler. For the main thread only."""
+    """Install `handler` for the given signals while the context lasts. Only the main thread may call this."""
     if signal.SIGTERM in numbers:
         _receive_stop_requests()
     before = {number: signal.signal(number, handler) for number in numbers}
@@ -34,8 +34,9 @@ def on_signals(handler: Callable[[int, Any], object], *numbers: int) -> Iterator
 
 @contextlib.contextmanager
 def ctrl_c_deferred() -> Iterator[None]:
-    """The first Ctrl-C within this context takes effect at its end; a second one at once. For any thread."""
-    handler, presses = signal.getsignal(signal.SIGINT), 0
+    """Defer the first Ctrl-C to the end of the context; a second one acts at once. Any thread may call this."""
+    handler = signal.getsignal(signal.SIGINT)
+    presses = 0
     if not callable(handler) or threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -55,7 +56,7 @@ def ctrl_c_deferred() -> Iterator[None]:
 
 
 def hangup_signals() -> tuple[int, ...]:
-    """SIGHUP, which a closed terminal sends; nothing on Windows, and under nohup."""
+    """Return the signals that a closed terminal sends: SIGHUP, or none on Windows and under nohup."""
     if sys.platform == "win32":
         return ()
     return () if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (signal.SIGHUP,)

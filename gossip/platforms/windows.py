@@ -56,9 +56,14 @@ class _Overlapped(ctypes.Structure):
 
 
 def open_file(path: Path, flags: int, *, is_private: bool) -> int:
-    """`os.open` in binary mode, without O_TRUNC. The file may be renamed or deleted while it is open."""
+    """Open a file like `os.open`, in binary mode and without O_TRUNC. It may be renamed or deleted while open."""
     access = (0 if flags & os.O_WRONLY else GENERIC_READ) | (GENERIC_WRITE if flags & (os.O_WRONLY | os.O_RDWR) else 0)
-    creation = CREATE_NEW if flags & os.O_EXCL else OPEN_ALWAYS if flags & os.O_CREAT else OPEN_EXISTING
+    if flags & os.O_EXCL:
+        creation = CREATE_NEW
+    elif flags & os.O_CREAT:
+        creation = OPEN_ALWAYS
+    else:
+        creation = OPEN_EXISTING
     attributes = _SecurityAttributes(sizeof(_SecurityAttributes), _owner_only() if is_private else None)
     handle = _kernel.CreateFileW(
         str(path), DWORD(access | FILE_READ_ATTRIBUTES), SHARE_ALL, byref(attributes), creation, 0, None
@@ -80,7 +85,7 @@ def restrict_to_owner(path: Path) -> None:
 
 
 def is_owner_only(path: Path) -> bool:
-    """Whether the access list admits only this user, the system and administrators. FAT has no access lists."""
+    """Return whether the access list admits only this user, the system and administrators. FAT has no access lists."""
     descriptor = ctypes.create_string_buffer(2**17)  # an access list has at most 64 kB
     arguments = (DACL_SECURITY_INFORMATION, descriptor, sizeof(descriptor), byref(DWORD()))
     _checked(_security.GetFileSecurityW(str(path), *arguments), path)
@@ -89,7 +94,7 @@ def is_owner_only(path: Path) -> bool:
 
 
 def _admitted(descriptor: Any) -> set[str]:
-    """The accounts in a security descriptor's "allow" entries, as SDDL writes them."""
+    """Return the accounts in a security descriptor's "allow" entries, as SDDL writes them."""
     convert = _security.ConvertSecurityDescriptorToStringSecurityDescriptorW
     with _system_string() as text:
         _checked(convert(descriptor, SDDL_REVISION, DACL_SECURITY_INFORMATION, byref(text), None))
@@ -98,7 +103,7 @@ def _admitted(descriptor: Any) -> set[str]:
 
 @functools.cache
 def _owner_only() -> LPVOID:
-    """A security descriptor that gives this user full access, and inherits nothing."""
+    """Return a security descriptor that gives this user full access, and inherits nothing."""
     token, user, descriptor = HANDLE(), (LPVOID * 32)(), LPVOID()  # TOKEN_USER begins with a pointer to the SID
     _checked(_security.OpenProcessToken(HANDLE(_kernel.GetCurrentProcess()), TOKEN_QUERY, byref(token)))
     _checked(_security.GetTokenInformation(token, TOKEN_USER, user, sizeof(user), byref(DWORD())))
@@ -129,7 +134,7 @@ _callbacks = []  # must live as long as the process
 
 
 def create_event(name: str) -> int | None:
-    """The handle of a new named event, which ends with this process; None if the name is taken."""
+    """Return the handle of a new named event, which ends with this process, or None if the name is taken."""
     ctypes.set_last_error(0)
     handle = _kernel.CreateEventW(None, False, False, name)
     if handle and ctypes.get_last_error() == ERROR_ALREADY_EXISTS:
@@ -142,12 +147,12 @@ def has_event(name: str) -> bool:
     try:
         close(_checked(_kernel.OpenEventW(EVENT_MODIFY_STATE, False, name)))
     except OSError as error:
-        return isinstance(error, PermissionError)  # another user's
+        return isinstance(error, PermissionError)  # the event exists, but belongs to another user
     return True
 
 
 def set_event(name: str) -> bool:
-    """False if there is no such event. Raises PermissionError for another user's."""
+    """Signal a named event, and return whether it exists. Raises PermissionError if another user owns it."""
     try:
         handle = _checked(_kernel.OpenEventW(EVENT_MODIFY_STATE, False, name))
     except FileNotFoundError:
@@ -162,13 +167,13 @@ def wait_for_event(handle: int) -> bool:
 
 
 def on_console_events(handler: Callable[[int], bool]) -> None:
-    """handler(CTRL_..._EVENT) is called on a new thread, and returns whether it has handled the event."""
+    """Register a handler that gets each CTRL_..._EVENT on a new thread, and returns whether it handled it."""
     _callbacks.append(ctypes.WINFUNCTYPE(BOOL, DWORD)(handler))
     _kernel.SetConsoleCtrlHandler(_callbacks[-1], True)
 
 
 def end_descendants_with_us() -> None:
-    """Enter a job object that kills all processes which we start from now on, and theirs, when we end."""
+    """Join a job object, so that all descendants started from now on are killed when this process exits."""
     job = HANDLE(_checked(_kernel.CreateJobObjectW(None, None)))
     limits = (DWORD * 36)()  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION of 64-bit Windows
     limits[4] = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE  # LimitFlags
@@ -180,21 +185,21 @@ def end_descendants_with_us() -> None:
 
 
 def next_hop(target: str) -> str:
-    """The router on the way to an IPv4 address; "" for none. Sends nothing."""
+    """Return the router on the way to an IPv4 address; "" for none. Sends nothing."""
     row = (DWORD * 14)()  # MIB_IPFORWARDROW, whose fourth field is the next hop
     failure = _library("iphlpapi").GetBestRoute(DWORD.from_buffer_copy(socket.inet_aton(target)), 0, row)
     return "" if failure or not row[3] else socket.inet_ntoa(bytes(DWORD(row[3])))
 
 
 def is_metered() -> bool | None:
-    """None if the cost is unknown, as before Windows 10 version 2004."""
+    """Return whether the connection is metered, or None if unknown, as before Windows 10 version 2004."""
     hint = (DWORD * 3)()  # NL_NETWORK_CONNECTIVITY_HINT, whose second field is the cost
     ask = getattr(_library("iphlpapi"), "GetNetworkConnectivityHint", None)
     return None if ask is None or ask(hint) else {1: False, 2: True, 3: True}.get(hint[1])
 
 
 def seconds_since_input() -> float | None:
-    """Since the last key press or mouse movement in this session."""
+    """Return the seconds since the last key press or mouse movement in this session."""
     last = (DWORD * 2)(8)  # LASTINPUTINFO: its size, and a count of milliseconds that wraps around
     if not _library("user32").GetLastInputInfo(last):
         return None

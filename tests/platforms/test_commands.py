@@ -1,4 +1,4 @@
-"""What users type and read on Windows."""
+"""Tests shell quoting and the behaviour of commands on Windows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files, locks and folders behave alike on all systems."""
+"""Tests that files, locks and folders behave the same on all operating systems."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ def test_a_locked_file_can_be_read_but_not_locked(tmp_path: Path) -> None:
 
 
 def test_replacing_waits_for_a_reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_atomically(path := tmp_path / "run.json", b"old")
+    path = tmp_path / "run.json"
+    write_atomically(path, b"old")
     with path.open("rb") as reader:
         monkeypatch.setattr("time.sleep", lambda seconds: reader.close())
         write_atomically(path, b"new")
@@ -44,7 +45,8 @@ def test_replacing_waits_for_a_reader(tmp_path: Path, monkeypatch: pytest.Monkey
 
 @on_windows
 def test_a_file_that_stays_open_is_kept_and_the_cause_is_named(tmp_path: Path) -> None:
-    write_atomically(path := tmp_path / "classes.csv", b"old")
+    path = tmp_path / "classes.csv"
+    write_atomically(path, b"old")
     with path.open("rb"), pytest.raises(PermissionError, match="open in another program"):
         write_atomically(path, b"new")
     assert [file.read_bytes() for file in tmp_path.iterdir()] == [b"old"]
@@ -71,7 +73,8 @@ def test_a_key_is_its_owners_alone(tmp_path: Path) -> None:
 
 @on_windows
 def test_a_copied_key_becomes_private(tmp_path: Path) -> None:
-    (path := tmp_path / "node.key").write_text("head" + "00" * 32)
+    path = tmp_path / "node.key"
+    path.write_text("head" + "00" * 32)
     assert read_secret(path, "head", "a key") == bytes(32)
     assert files.is_private(path)
 

@@ -1,4 +1,4 @@
-"""Processes are started, heard and stopped alike on all systems."""
+"""Tests that starting processes, stopping them and piping to them works the same on all operating systems."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from gossip.process.processes import end_processes, wait_until
 SAVES = """
 import os, signal, sys, time
 from gossip.platforms.signals import on_signals
-heard = []
-with on_signals(lambda number, frame: heard.append(number), signal.SIGTERM):
+received = []
+with on_signals(lambda number, frame: received.append(number), signal.SIGTERM):
     print("ready", flush=True)
     {}
-    while not heard:
+    while not received:
         time.sleep(0.01)
 print("saved")
 """
@@ -73,7 +73,7 @@ def test_a_process_without_a_handler_ends_at_once() -> None:
 
 
 def test_in_a_virtual_environment_the_child_is_python_itself(tmp_path: Path) -> None:
-    """uv and pipx install into one. On Windows its python.exe only starts another process."""
+    """uv and pipx install into a virtual environment, whose python.exe on Windows only launches another process."""
     venv.create(tmp_path, symlinks=not IS_WINDOWS)
     child = "import os, sys; print(os.getpid(), sys.prefix)"
     code = "import sys; from gossip.platforms.processes import spawn; "
@@ -91,7 +91,8 @@ def test_a_guarded_command_and_its_children_end_with_the_guard() -> None:
     with ChildGuard() as guard:
         code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}], stdout=1)"
         process = guard.start([sys.executable, "-c", code], keeps_output=True)
-        assert born_at(pid := int(process.stdout.readline()))
+        pid = int(process.stdout.readline())
+        assert born_at(pid)
     process.communicate()
     assert wait_until(lambda: not born_at(pid), 300)
 
@@ -108,7 +109,8 @@ def test_a_child_inherits_a_pipe() -> None:
 
 def test_a_full_pipe_neither_blocks_nor_loses_bytes() -> None:
     reader, writer = os.pipe()
-    pipe, written = PipeWriter(writer), 0
+    pipe = PipeWriter(writer)
+    written = 0
     with pytest.raises(BlockingIOError):
         while True:
             written += pipe.write(b"x" * 65_536)

@@ -1,4 +1,4 @@
-"""Python for Windows, under Wine: the tests of this folder, and a swarm together with Linux."""
+"""Runs this folder's tests, and a mixed Windows and Linux swarm, with Python for Windows under Wine."""
 
 from __future__ import annotations
 
@@ -39,11 +39,12 @@ def windows(tmp_path_factory: pytest.TempPathFactory) -> Iterator[wine.WindowsPy
 
 
 def start(windows: wine.WindowsPython, *words: str) -> subprocess.Popen[bytes]:
-    """Python with these arguments, in C:\\. Its output becomes the test's.
+    """Start Python with these arguments, in C:\\. Its output becomes the test's.
 
     Python under Wine needs pipes. Nothing waits for their end, since Wine's own processes may inherit them.
     """
-    environment, pipe = os.environ | windows.environment | ONE_THREAD, subprocess.PIPE
+    environment = os.environ | windows.environment | ONE_THREAD
+    pipe = subprocess.PIPE
     process = subprocess.Popen(
         [*windows.command, *words],
         cwd=windows.drive_c,
@@ -72,7 +73,7 @@ def test_the_platform_layer(windows: wine.WindowsPython) -> None:
 
 
 def test_windows_joins_linux_is_killed_resumes_and_moves(windows: wine.WindowsPython) -> None:
-    """Each has pictures of its own. In the end, Linux predicts a class that only it had with the model from Windows."""
+    """Each node has its own images. The Windows model must learn a class that only the Linux node has."""
     home = windows.drive_c
     draw(home / "first", {"red": 40, "green": 40})
     draw(home / "Mes photos d'été", {"green": 40, "blue": 40}, seed=2)
@@ -86,7 +87,8 @@ def test_windows_joins_linux_is_killed_resumes_and_moves(windows: wine.WindowsPy
 
         founder = on_linux("node", "first", "--classes", "blue", "--time", "5 h", *local, "linux", name="linux")
         ticket = founder.wait_for_text("gossip node --join ", PATIENCE_S)
-        folder, tail = home / "côté Windows", EventTail(home / "côté Windows")
+        folder = home / "côté Windows"
+        tail = EventTail(home / "côté Windows")
 
         def wait_for(name: str, when: Callable[[Event], bool] = lambda event: True) -> Event:
             def poll() -> Event | None:

@@ -28,10 +28,11 @@ def is_possible() -> bool:
 
 
 class WindowsPython:
-    """A Wine prefix with Python in C:\\Python, and the checkout as G:\\. command, environment: with which to run it."""
+    """A Wine prefix with Python in C:\\Python, and the checkout as G:\\. Run `command` in `environment`."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.drive_c = folder, folder / "drive_c"
+        self.folder = folder
+        self.drive_c = folder / "drive_c"
         self.command = ["wine", r"C:\Python\python.exe"]
         self.environment = {
             "WINEPREFIX": str(folder),
@@ -48,7 +49,7 @@ class WindowsPython:
         }
 
     def build(self, packages: Sequence[str]) -> None:
-        """packages: besides requirements.txt. Raises CalledProcessError."""
+        """Create the prefix, and install Python, requirements.txt and `packages`. Raises CalledProcessError."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self._run("wine", "winecfg", "-v", "win10")
         (self.folder / "dosdevices/g:").symlink_to(CHECKOUT)
@@ -77,7 +78,8 @@ class WindowsPython:
         """Wheels written in Rust import ProcessPrng, which Wine 8 lacks: link a DLL that forwards to RtlGenRandom."""
         library = self.drive_c / "windows/system32/bcryptprimitives.dll"
         if not library.exists():
-            exports, filler = scratch / "exports.def", scratch / "filler.o"
+            exports = scratch / "exports.def"
+            filler = scratch / "filler.o"
             exports.write_text("EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
             self._run("objcopy", "-I", "binary", "-O", "pe-x86-64", "-B", "i386:x86-64", exports, filler)
             self._run("ld", "-m", "i386pep", "--shared", "--entry=0", "-o", library, exports, filler)
@@ -88,7 +90,7 @@ class WindowsPython:
 
 
 def kept() -> WindowsPython:
-    """The one in .venv/wine, with the tools for tests; built if it is missing."""
+    """Return the installation in .venv/wine, with the test tools. Build it if it is missing."""
     python = WindowsPython(CHECKOUT / ".venv/wine")
     if not (python.folder / "complete").exists():
         if not is_possible():
