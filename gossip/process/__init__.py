@@ -1,9 +1,9 @@
 """Starts, finds and stops commands: on this machine, on a host, or in a cluster's queue.
 
-    processes.py       this machine, in the background: it outlives us, and is found again by its record
-    attached.py        this machine, as long as we live: it exchanges lines of text with us
-    remote_process.py  a host or a cluster's machine, as long as we live: any command of a user's
-    batch_systems.py   a cluster's queue: a job that outlives us, and is found again by its name
+    processes.py       local background processes, which outlive their parent and are found again by a saved record
+    attached.py        local child processes, which exchange lines of text with their parent and end with it
+    remote_process.py  a user's command on an ssh host or a compute node, which ends with the local caller
+    batch_systems.py   Slurm and PBS jobs, which outlive the caller and are found again by name
 
 Standard library only: parts of it run on hosts where gossip is not installed yet (deploy/ssh/remote/).
 """

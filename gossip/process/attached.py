@@ -1,7 +1,7 @@
-"""Processes of this machine that end with us, and talk with us in lines.
+"""Runs child processes that exchange lines of text with this process, and exit when it does.
 
-Each reads lines from its standard input, and ends when that closes. The kernel closes it when we end, however that is.
-Each has a process group of its own, so Ctrl-C reaches only us.
+Each child reads lines from its standard input, and exits when that closes. The kernel closes it however the parent
+ends. Each child has its own process group, so Ctrl-C reaches only the parent.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from gossip.process.processes import with_threads
 
 
 class AttachedProcesses:
-    """Processes by name."""
+    """A group of named child processes whose output is read line by line."""
 
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
@@ -30,9 +30,17 @@ class AttachedProcesses:
     def start(
         self, name: str, words: Sequence[str], errors: Path, threads: int, *, own_session: bool = False
     ) -> subprocess.Popen[bytes]:
-        """errors: the file for its standard error. threads: limit for numerical libraries. Raises OSError.
+        """Start a child process and return it.
 
-        own_session: give it a session, and not only a process group: Linux shares its cores out between sessions.
+        Args:
+            name: Identifies the process in `read`.
+            argv: The command and its arguments.
+            errors: The file for its standard error.
+            threads: The thread limit for numerical libraries.
+            own_session: Start a new session, not only a process group. Linux divides CPU time between sessions.
+
+        Raises:
+            OSError: If the process cannot be started.
         """
         with errors.open("wb") as file:
             process = spawn(
@@ -49,15 +57,16 @@ class AttachedProcesses:
         return process
 
     def read(self, timeout_s: float) -> Iterator[tuple[str, bytes | None]]:
-        """(name, line) for each line that they have written, (name, None) for each that has ended.
+        """Yield (name, line) for each line of output, and (name, None) for each process that has ended.
 
-        Waits for the first one, timeout_s at most.
+        Waits at most `timeout_s` for the first output.
         """
         if not self._selector.get_map():  # Windows cannot select on nothing
             time.sleep(max(0.0, timeout_s))
             return
         for key, _ in self._selector.select(timeout_s):
-            name, reader = key.data, cast(PipeReader, key.fileobj)
+            name = key.data
+            reader = cast(PipeReader, key.fileobj)
             data = reader.read()
             *lines, self._unread[name] = (self._unread.get(name, b"") + data).split(b"\n")
             for line in lines:
@@ -69,13 +78,14 @@ class AttachedProcesses:
                 yield name, None
 
     def kill(self) -> None:
-        """Kill all."""
+        """Kill all processes and close their pipes."""
         for process in self._processes.values():
             process.kill()
             process.wait()
             for stream in (process.stdin, process.stdout):
                 with contextlib.suppress(OSError):
-                    stream.close() if stream else None
+                    if stream:
+                        stream.close()
         self._processes.clear()
         for key in (self._selector.get_map() or {}).values():
             cast(PipeReader, key.fileobj).close()
@@ -83,7 +93,7 @@ class AttachedProcesses:
 
 
 def tell(process: subprocess.Popen[bytes], line: bytes) -> None:
-    """Write a line to a process. Nothing happens if it has ended: `read` says so next."""
+    """Write a line to a process's standard input. If it has ended, the next `AttachedProcesses.read` reports that."""
     assert process.stdin is not None
     with contextlib.suppress(OSError):
         process.stdin.write(line + b"\n")

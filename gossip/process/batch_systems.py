@@ -1,9 +1,9 @@
-"""Asks a cluster's batch system, Slurm or PBS: submits jobs, lists them, has them leave, and cancels them.
+"""Submits, lists, signals and cancels jobs in a cluster's batch system, Slurm or PBS.
 
-It runs on the login node, and in the jobs themselves. What differs between the systems stands in SYSTEMS. All jobs of a
-swarm have one name, by which they are found again; each has the number of its node.
+This module runs on the login node and in the jobs themselves. SYSTEMS holds the differences between the two. All jobs
+of a swarm share one name, by which they are found again, and each job carries the number of its node.
 
-Commands of the user's own queue get one job each (apps/queue/backends.py).
+`gossip queue` also uses it, with one job for each command (apps/queue/backends.py).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from typing import NamedTuple
 from gossip.platforms.processes import own_account
 from gossip.process.errors import MachineError
 
-ANSWER_WITHIN_S = 50.0  # for a busy controller; the machine that deploys gives up after a minute of silence
+ANSWER_WITHIN_S = 50.0  # allows for a busy controller; the deploying machine gives up after a minute of silence
 IDS_MAX = 100  # jobs named on one command line
 
 
@@ -29,42 +29,42 @@ class BatchJob(NamedTuple):
     """A job that waits or runs."""
 
     id: str  # as the system's commands take it
-    number: int  # of its node: 3 for n3
+    number: int  # the number of the job's node: 3 for n3
     is_waiting: bool
     reason: str = ""  # why it waits
     began: str = ""  # when it started: text that sorts by time
     host: str = ""  # where it runs
-    limit_s: float = 0.0  # how long it may run; 0 where the list does not tell
+    limit_s: float = 0.0  # time limit; 0 if the job listing does not show it
 
 
 class System(NamedTuple):
-    """One batch system. Its commands take job ids as further words."""
+    """The commands and conventions of one batch system. Job ids are appended to its commands as arguments."""
 
     title: str
     submit: tuple[str, ...]  # reads a script from standard input, and prints the job's id
     leave: tuple[str, ...]  # sends a signal after which the node has all the time it needs to save
-    is_leave_repeated: bool  # the signal is lost where the node is still starting, and does nothing the second time
+    is_leave_repeated: bool  # resend `leave`: a node that is still starting misses it, and repeats are harmless
     cancel: tuple[str, ...]  # ends the job, soon also by SIGKILL
-    requeue: tuple[str, ...]  # lets a running job begin again later; () where only operators may
+    requeue: tuple[str, ...]  # lets a running job begin again later; () if only operators may
     takes_arrays: bool  # one submission for many nodes
-    jobs: Callable[[str], list[BatchJob]]  # those of this name
+    jobs: Callable[[str], list[BatchJob]]  # lists the jobs with a given name
     errors: tuple[tuple[str, str, str], ...]  # (pattern of its error, code, what to do)
-    run: tuple[str, ...]  # runs a job that prints here, and ends with this command; () where we have none
-    # How a command is told of the job around it:
+    run: tuple[str, ...]  # runs a job in the foreground, which ends with this command; () if unsupported
+    # How a process finds out which job it runs in:
     own_id: str  # the variable with the job's id
-    variables: re.Pattern[str]  # those that describe it
+    variables: re.Pattern[str]  # matches the environment variables that describe the job
     state: tuple[str, ...]  # prints the state of the job whose id follows
-    is_running: re.Pattern[str]  # in what that prints, while the job runs
+    is_running: re.Pattern[str]  # matches the output of `state` while the job runs
 
 
 def jobs_of(system: str, name: str) -> dict[int, BatchJob]:
-    """The jobs of this name, by their nodes' numbers. Of two with one number, the one that runs."""
+    """Return the jobs with this name, by node number. If two share a number, the running one is returned."""
     found = sorted(SYSTEMS[system].jobs(name), key=lambda job: not job.is_waiting)
     return {job.number: job for job in found}
 
 
 def address_of(system: str, host: str) -> str:
-    """Where others reach a machine that the list of jobs names. Slurm may have an address besides the name."""
+    """Return the network address of a compute node. Slurm may have an address besides the host name."""
     if system == "slurm":
         told = ask("slurm", ["scontrol", "--oneliner", "show", "node", host], is_strict=False)
         if found := re.search(r"\bNodeAddr=(\S+)", told):
@@ -79,9 +79,17 @@ def tell(system: str, words: Sequence[str], jobs: Sequence[BatchJob]) -> None:
 
 
 def ask(system: str, words: Sequence[str], given: str = "", folder: Path | None = None, is_strict: bool = True) -> str:
-    """What a command of the batch system prints. Raises MachineError where it fails, or is not there.
+    """Run a command of the batch system and return its standard output.
 
-    given: its standard input. folder: to run it in. is_strict: False takes what it prints, even if it fails.
+    Args:
+        system: A key of SYSTEMS.
+        argv: The command and its arguments.
+        stdin_text: Its standard input.
+        folder: Its working directory.
+        is_strict: If false, return the output even if the exit status is not zero.
+
+    Raises:
+        MachineError: If the command is missing, times out or fails.
     """
     command = [*command_of(system, words[0]), *words[1:]]
     try:
@@ -105,7 +113,7 @@ def ask(system: str, words: Sequence[str], given: str = "", folder: Path | None 
 
 
 def batch_error(system: str, command: str, text: str) -> MachineError:
-    """The error of a command that failed: what it said, and what to do. text: its error output."""
+    """Turn the error output `text` of a failed command into a MachineError with advice."""
     lines = [line.strip() for line in text.splitlines() if line.strip()] or ["it gave no reason"]
     for pattern, code, advice in SYSTEMS[system].errors:
         if said := next((line for line in lines if re.search(pattern, line, re.I)), ""):
@@ -114,14 +122,15 @@ def batch_error(system: str, command: str, text: str) -> MachineError:
 
 
 def _plain(line: str) -> str:
-    """An error without the words that each one begins with."""
+    """Remove boilerplate such as "sbatch: error: " from the start of an error line."""
     return re.sub(r"^(\w+: )?(error: )?((Batch )?job submission failed: )?", "", line)
 
 
 def command_of(system: str, name: str) -> list[str]:
-    """The words that call a command. Where only logins know its folder, the user's login shell calls it.
+    """Return the arguments that run the command `name`, through the user's login shell if it is not on the PATH.
 
-    Raises MachineError where it is not there.
+    Raises:
+        MachineError: If the login shell does not find it either.
     """
     if shutil.which(name):
         return [name]
@@ -139,14 +148,17 @@ def command_of(system: str, name: str) -> list[str]:
     )
 
 
-# -- The job around us ------------------------------------------------------------------------------------
+# -- The job in which this process runs -------------------------------------------------------------------
 
 
 def without_lost_ones(variables: Mapping[str, str], is_elsewhere: bool = False) -> dict[str, str]:
-    """The variables of a command, without those of a cluster's job that it is no part of.
+    """Return a command's environment without the variables of a batch job that the command will not run in.
 
-    A later srun or mpirun that finds them attaches to that job, which is over by then. is_elsewhere: the command gets a
-    job of its own.
+    Otherwise a later srun or mpirun would try to attach to that job, which has ended by then.
+
+    Args:
+        variables: The command's environment variables.
+        is_elsewhere: The command gets a batch job of its own, so the variables are always removed.
     """
     found = dict(variables)
     for name, system in SYSTEMS.items():
@@ -156,7 +168,7 @@ def without_lost_ones(variables: Mapping[str, str], is_elsewhere: bool = False) 
 
 
 def _is_ours(name: str, job: str) -> bool:
-    """Whether this process was started within that job, which still runs."""
+    """Return whether this process was started within that job, which still runs."""
     system = SYSTEMS[name]
     if os.environ.get(system.own_id) != job:
         return False
@@ -168,7 +180,7 @@ def _is_ours(name: str, job: str) -> bool:
 # -- Slurm: sbatch(1), squeue(1), scancel(1) and scontrol(1), 22.05 ------------------------------------------
 
 
-# Why a job waits, for a person. Most other reasons say it themselves; squeue(1) has them all.
+# Explanations of why a job is pending. Most other reasons are self-explanatory; squeue(1) lists them all.
 SLURM_REASONS = {
     "Resources": "no machine is free",
     "Priority": "other jobs are ahead of it",
@@ -186,7 +198,8 @@ def _slurm_jobs(name: str) -> list[BatchJob]:
     words = ["squeue", "--noheader", "--array", f"--user={os.getuid()}", f"--name={name}", "--format=%i|%K|%t|%S|%N|%r"]
     found = []
     for line in ask("slurm", words).splitlines():
-        job, number, state, began, host, reason = [*(part.strip() for part in line.split("|", 5)), *[""] * 5][:6]
+        fields = [part.strip() for part in line.split("|", 5)]
+        job, number, state, began, host, reason = fields + [""] * (6 - len(fields))
         if number.isdigit():
             is_waiting = state == "PD"
             why = SLURM_REASONS.get(reason, reason) if is_waiting else ""
@@ -221,15 +234,16 @@ def _pbs_jobs(name: str) -> list[BatchJob]:
 
 
 def pbs_jobs_in(text: str, name: str) -> list[BatchJob]:
-    """The jobs of this name in the output of `qstat -f`, where a long value goes on in lines that begin with a tab."""
+    """Parse the jobs with this name from the output of `qstat -f`, whose continuation lines begin with a tab."""
     return [job for entry in re.split(r"^Job Id:", text, flags=re.M)[1:] for job in _pbs_job(entry, name)]
 
 
 def _pbs_job(entry: str, name: str) -> Iterator[BatchJob]:
-    """The job, if it has this name, waits or runs, and is the job of one node."""
+    """Yield the job, if it has this name, waits or runs, and is the job of one node."""
     first, _, rest = entry.replace("\n\t", "").partition("\n")
     fields = dict(re.findall(r"^\s+([\w.]+) = (.*)$", rest, re.M))
-    state, has_begun = fields.get("job_state", ""), fields.get("stime") or fields.get("start_time", "")
+    state = fields.get("job_state", "")
+    has_begun = fields.get("stime") or fields.get("start_time", "")
     number = re.search(r"\[(\d+)\]", first) or re.search(r"\bGOSSIP_NODE=(\d+)", fields.get("Variable_List", ""))
     if not number or not fields.get("Job_Name", "").startswith(name) or state not in tuple("QHWTRSUE"):
         return
@@ -246,7 +260,7 @@ def _pbs_job(entry: str, name: str) -> Iterator[BatchJob]:
 
 
 def _sortable(date: str) -> str:
-    """A date as PBS writes it, Thu Feb 22 14:27:48 2018, as 2018-02-22T14:27:48."""
+    """Convert a PBS date such as "Thu Feb 22 14:27:48 2018" to "2018-02-22T14:27:48"."""
     try:
         return time.strftime("%Y-%m-%dT%H:%M:%S", time.strptime(date))
     except ValueError:
@@ -254,7 +268,7 @@ def _sortable(date: str) -> str:
 
 
 def _seconds(duration: str) -> float:
-    """Seconds of HH:MM:SS; 0 for ""."""
+    """Convert HH:MM:SS to seconds. An empty string gives 0."""
     seconds = 0
     for part in re.findall(r"\d+", duration):
         seconds = 60 * seconds + int(part)
@@ -283,7 +297,7 @@ SYSTEMS = {
         errors=SLURM_ERRORS,
         run=("srun", "--unbuffered"),
         own_id="SLURM_JOB_ID",
-        # srun(1), salloc(1) and sbatch(1): what stays are the user's own settings, none of which describes a job.
+        # From srun(1), salloc(1) and sbatch(1). The exceptions are user settings, which do not describe a job.
         variables=re.compile(
             r"(SLURMD?|SRUN|PMI|PMIX)_"
             r"(?!(CONF|CLUSTERS|ACCOUNT|PARTITION|QOS|RESERVATION|CONSTRAINT|WCKEY|MPI_TYPE|TIME_FORMAT)$)"
@@ -294,18 +308,19 @@ SYSTEMS = {
     "pbs": System(
         title="PBS",
         submit=("qsub",),
-        # To all processes of the job. The first one is a shell that is not ours, and PBS kills the others as soon as
-        # that ends: so it must be a signal that a shell survives, and SIGTERM is none.
+        # qsig signals all processes of the job. The first is a shell started by PBS, which kills the others as soon as
+        # that shell ends. A shell survives SIGURG, but not SIGTERM.
         leave=("qsig", "-s", "SIGURG"),
         is_leave_repeated=True,
         cancel=("qdel",),
         requeue=(),
-        takes_arrays=False,  # Torque and PBS Professional write them differently, and the latter none of one job
+        # The syntax differs between Torque and PBS Professional, which also rejects arrays of one job.
+        takes_arrays=False,
         jobs=_pbs_jobs,
         errors=PBS_ERRORS,
         run=(),
         own_id="PBS_JOBID",
-        # qsub(1B); pbs.conf(8B) has the ones that stay.
+        # From qsub(1B). The exceptions are the user settings of pbs.conf(8B).
         variables=re.compile(r"PBS_(?!(CONF_FILE|DEFAULT|SERVER|EXEC|HOME|PRIMARY|SECONDARY)$)"),
         state=("qstat", "-f"),
         is_running=re.compile(r"^\s*job_state = R\b", re.M),

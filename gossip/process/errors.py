@@ -4,9 +4,11 @@ from __future__ import annotations
 
 
 class MachineError(Exception):
-    """A command cannot run on a machine, or does not end there.
+    """A command cannot be run or stopped on a machine.
 
-    code: one or two words, for programs. text: a sentence for the user.
+    Args:
+        code: A short machine-readable cause, such as "disk full".
+        text: The message for the user.
     """
 
     def __init__(self, code: str, text: str) -> None:

@@ -1,7 +1,7 @@
-"""Has programs outlive the login that starts them, also where systemd-logind ends all that a login has started.
+"""Keeps background processes running after logout, even where systemd-logind would kill them.
 
-With KillUserProcesses=yes (logind.conf(5)) it ends the scope of a login with every process in it. A process stays in a
-scope of the user's own manager, which itself stays if the user "lingers" (loginctl(1), systemd-run(1)).
+With KillUserProcesses=yes (logind.conf(5)), logind kills every process in a login's scope. A process survives in a
+scope of the user's own systemd manager, which keeps running if the user "lingers" (loginctl(1), systemd-run(1)).
 
 A desktop runs its programs, terminals included, as units of that manager. It stops them at the logout, and the manager
 ends 10 s later unless the user lingers (UserStopDelaySec in logind.conf(5)), whatever KillUserProcesses says.
@@ -23,27 +23,28 @@ OWN_GROUPS = Path("/proc/self/cgroup")
 
 
 def is_in_a_login(groups: str) -> bool:
-    """Whether a process belongs to a login. groups: its /proc/PID/cgroup."""
+    """Return whether a process belongs to a login session, given the contents of its /proc/PID/cgroup."""
     return re.search(r"/session-[^/\n]+\.scope(/|$)", groups, re.MULTILINE) is not None
 
 
 def user_unit(groups: str) -> str:
-    """The unit of the user's own manager that a process belongs to; "" for none. groups: its /proc/PID/cgroup."""
+    """Return the systemd user unit of a process, or "" if it has none, given the contents of its /proc/PID/cgroup."""
     found = re.search(r"/user@\d+\.service/(?:[^/\n]+\.slice/)*([^/\n]+\.(?:scope|service))", groups)
     return found[1] if found else ""
 
 
 def are_ended_at_logout(settings: str, user: str) -> bool:
-    """Whether a user's processes end with the login. settings: `loginctl show-session` of no session, so of logind."""
+    """Return whether logind kills a user's processes at logout, given the output of a bare `loginctl show-session`."""
     known = dict(line.split("=", 1) for line in settings.splitlines() if "=" in line)
     kills, only, spared = (known.get(name, "") for name in SETTINGS)
     return kills == "yes" and user not in (spared or "root").split() and (not only or user in only.split())
 
 
 def words_to_outlive_the_login() -> list:
-    """What to put before a command so that it goes on after the logout: nothing, on most hosts.
+    """Return the arguments to put before a command so that it survives logout. Most hosts need none.
 
-    Raises MachineError where it cannot.
+    Raises:
+        MachineError: If this host does not let the user's processes survive.
     """
     groups, user = _groups_and_user()
     asked = [word for name in SETTINGS for word in ("--property", name)]
@@ -65,7 +66,11 @@ def words_to_outlive_the_login() -> list:
 
 
 def outliving(what: str) -> list:
-    """The same for what is started all the same: where nothing helps, this says that it will end."""
+    """Return the arguments to put before a command so that it survives logout, or warn that it will not.
+
+    Args:
+        description: Names the process in the warning, such as "this node".
+    """
     groups, user = _groups_and_user()
     if unit := user_unit(groups):
         return _outliving_the_desktop(what, unit, user)
@@ -77,7 +82,10 @@ def outliving(what: str) -> list:
 
 
 def _outliving_the_desktop(what: str, unit: str, user: str) -> list:
-    """Lingering is left to the user: it would also keep all other services of a personal machine running."""
+    """Return the prefix that moves a command out of the desktop's systemd unit.
+
+    Lingering is left to the user: it would also keep all other services of a personal machine running.
+    """
     words = []
     if not re.fullmatch(r"run-.*\.scope|gossip-.*\.service", unit):  # these do not end with the desktop
         try:
@@ -96,7 +104,7 @@ def _warn(what: str, why: str) -> None:
 
 
 def _groups_and_user() -> tuple:
-    """Our control groups and our user's name; both "" without Linux, or for a user without a name."""
+    """Return our control groups and our user's name; both "" without Linux, or for a user without a name."""
     try:
         return OWN_GROUPS.read_text(), own_account().pw_name
     except (OSError, KeyError):

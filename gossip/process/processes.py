@@ -1,8 +1,7 @@
-"""Processes of this machine that go on in the background: starts them, finds them again, and stops them.
+"""Starts background processes on this machine, finds them again, and stops them.
 
-Each has a session of its own, so it outlives whoever has started it, and the terminal; logout.py has it outlive the
-login, too. It is found again by its id and by when it began, since the system gives the ids of ended processes to
-later ones.
+Each has its own session, so it outlives its parent and the terminal; logout.py makes it survive a logout too. A process
+is identified by its id and its start time, because the system reuses ids.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from typing import IO, Any
 from gossip.platforms.processes import ask_to_stop, boot_id, born_at, kill_process, spawn
 
 POLL_EVERY_S = 0.1  # how often `wait_until` checks its condition
-ASK_WITHIN_S = 30.0  # for a short command
+ASK_WITHIN_S = 30.0  # default timeout of `run_checked`
 LOG_TAIL_BYTES = 16_384  # read from the end of a log, for its last lines
 THREAD_LIMITS = ("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
@@ -27,10 +26,16 @@ THREAD_LIMITS = ("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS",
 def start_in_background(
     words: Sequence[str], *, given: bytes = b"", output: IO[bytes] | int = subprocess.DEVNULL, **options: Any
 ) -> subprocess.Popen[bytes]:
-    """Start a command. Raises OSError.
+    """Start a command in a new session, and return its process.
 
-    given: its standard input, 64 kB at most; unlike the words, no list of processes shows it. output: where it prints,
-    errors too. options: more of Popen's.
+    Args:
+        argv: The command and its arguments.
+        stdin_data: Its standard input, at most 64 kB. Unlike the arguments, it does not show in process listings.
+        output: The destination of its standard output and error.
+        **options: Passed to Popen.
+
+    Raises:
+        OSError: If the command cannot be started.
     """
     process = spawn(words, "session", stdin=subprocess.PIPE, stdout=output, stderr=output, **options)
     assert process.stdin is not None
@@ -41,47 +46,54 @@ def start_in_background(
 
 
 def with_threads(count: int) -> dict[str, str]:
-    """Our environment variables, and those that limit the threads of numerical libraries."""
+    """Return a copy of the environment that limits numerical libraries to `count` threads."""
     return {**os.environ, **dict.fromkeys(THREAD_LIMITS, str(count))}
 
 
-# -- Which process it is ------------------------------------------------------------------------------
+# -- Identifying a process ----------------------------------------------------------------------------
 
 
 def mark_of(pid: int) -> str:
-    """What tells a running process from all others on this machine, before and after a reboot; "" where it is gone.
+    """Return a string that identifies a running process even across reboots, or "" if it has ended.
 
-    No time of day is in it: clocks are set, often just after a reboot, and a process that runs would count as ended.
+    It does not depend on the wall clock. Clocks are adjusted, often just after a reboot, and a running process would
+    then appear to have ended.
     """
     born = born_at(pid)
     return f"{boot_id()} {born}" if born else ""
 
 
 def is_alive(pid: int, mark: str) -> bool:
-    """Whether the process that had this mark runs."""
+    """Return whether `pid` is still the process for which `mark_of` returned `identity`."""
     return pid > 0 and mark != "" and mark_of(pid) == mark
 
 
 def record_of(pid: int) -> dict[str, Any]:
-    """The same as plain data for a file, from which `pid_in` finds the process again."""
+    """Return a process's id, start time ("born") and boot id as JSON data for `pid_in`."""
     return {"pid": pid, "born": born_at(pid), "boot": boot_id()}
 
 
 def pid_in(record: dict[str, Any]) -> int:
-    """The id of the recorded process; 0 where it has ended. Earlier versions did not record the boot."""
+    """Return the id of the recorded process, or 0 if it has ended. Earlier versions did not record the boot."""
     pid = record.get("pid", 0)
     return pid if pid and is_alive(pid, f"{record.get('boot', boot_id())} {record['born']}") else 0
 
 
-# -- Its end ------------------------------------------------------------------------------------------
+# -- Stopping processes -------------------------------------------------------------------------------
 
 
 def wait_until(
     holds: Callable[[], bool], within_s: float = math.inf, on_poll: Callable[[], None] = lambda: None
 ) -> bool:
-    """Wait until `holds` returns true. False where it does not within the time. on_poll: called after each poll.
+    """Poll until a condition holds. Polling is needed because the condition depends on other processes.
 
-    It polls, because what it waits for happens in other processes.
+    Args:
+        condition: Returns true when the wait is over.
+        within_s: The timeout in seconds.
+        on_poll: Called after each unsuccessful poll.
+
+    Returns:
+        Whether the condition held before the timeout.
     """
     deadline = time.perf_counter() + within_s
     while not holds():
@@ -100,10 +112,20 @@ def end_processes(
     on_signal: Callable[[], None] = lambda: None,
     on_poll: Callable[[], None] = lambda: None,
 ) -> list[int]:
-    """Send SIGTERM, and after patience_s SIGKILL to those that still run. Returns these.
+    """Send SIGTERM to processes, and SIGKILL to those that still run after the timeout.
 
-    kills: False leaves them running. on_signal: called once SIGTERM was sent. on_poll: called again and again while
-    this waits. Raises PermissionError for another user's process.
+    Args:
+        pids: The process ids.
+        timeout_s: How long to wait after SIGTERM.
+        kills: If false, SIGKILL is not sent.
+        on_signal: Called once SIGTERM has been sent.
+        on_poll: Called repeatedly while waiting.
+
+    Returns:
+        The ids of the processes that were still running after the timeout.
+
+    Raises:
+        PermissionError: If a process belongs to another user.
     """
     marks = {pid: mark_of(pid) for pid in pids}
 
@@ -122,7 +144,7 @@ def end_processes(
     return left
 
 
-# -- What it has printed ------------------------------------------------------------------------------
+# -- Reading their output -----------------------------------------------------------------------------
 
 
 def run_checked(*words: str, within_s: float = ASK_WITHIN_S) -> str:
@@ -139,7 +161,7 @@ def run_checked(*words: str, within_s: float = ASK_WITHIN_S) -> str:
 
 
 def output_of(*words: str, within_s: float = ASK_WITHIN_S) -> str:
-    """What a short command prints; "" where it fails, or is not there."""
+    """Return the output of a short command, or "" if it fails or is not installed."""
     try:
         return run_checked(*words, within_s=within_s)
     except OSError:
@@ -147,7 +169,7 @@ def output_of(*words: str, within_s: float = ASK_WITHIN_S) -> str:
 
 
 def last_lines(log: Path, begin: int = 0) -> list[str]:
-    """The last lines of a log that are not empty; [] where there is no log. begin: the position of the first byte."""
+    """Return the last non-empty lines of a log after the byte offset `begin`, or [] if there is no log."""
     with contextlib.suppress(OSError), log.open("rb") as file:
         file.seek(max(begin, file.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
         return [line for line in file.read().decode(errors="replace").splitlines() if line.strip()]
@@ -155,6 +177,6 @@ def last_lines(log: Path, begin: int = 0) -> list[str]:
 
 
 def error_in(lines: Sequence[str]) -> str:
-    """The error of gossip in its output, one line; "" where it printed none."""
+    """Return the last "gossip: ..." error message among these lines, or "" if there is none."""
     own = [line.removeprefix("gossip: ") for line in lines if line.startswith("gossip: ")]
     return own[-1] if own else ""

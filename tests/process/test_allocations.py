@@ -1,4 +1,4 @@
-"""What a job learns of the cluster's job in which it was added."""
+"""Tests which Slurm and PBS variables a queued command inherits from the batch job in which it was added."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def around(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_one_that_is_not_ours_is_left_out(around: dict[str, str]) -> None:
-    """Somebody's own settings stay."""
+    """The user's own settings are kept."""
     assert without_lost_ones(around | OWN) == OWN
     assert without_lost_ones(OWN | {"SLURM_NTASKS": "2"}) == OWN | {"SLURM_NTASKS": "2"}  # set by hand
 
@@ -34,7 +34,7 @@ def test_one_that_is_not_ours_is_left_out(around: dict[str, str]) -> None:
 def test_within_one_that_runs_its_commands_work(
     around: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The queue was started there too: an srun of a local job may use its machines."""
+    """If the queue runs inside the same batch job, a local command may use that job's machines through srun."""
     for name, value in around.items():
         monkeypatch.setenv(name, value)
     assert without_lost_ones(around | OWN) == around | OWN

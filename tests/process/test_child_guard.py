@@ -1,4 +1,4 @@
-"""A command that ends with whoever wants it, at any moment of its life or theirs; and otherwise is left to itself."""
+"""Tests that ChildGuard kills a command whenever its parent ends, and does not affect it otherwise."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from gossip.platforms.child_guard import ChildGuard
 from tests.system.processes import wait_until
 
-# Holds a pipe as long as it or what it has started lives.
+# A script that keeps a FIFO open as long as it or one of its children lives.
 HOLDING = "exec 3>{pipe}; echo ready >&3; sleep 600 & sleep 600; true"
 
 pytestmark = pytest.mark.posix("sh and FIFOs")
@@ -27,7 +27,7 @@ def holding(pipe: Path) -> list[str]:
 
 
 def ended(words: list[str]) -> tuple[int, str]:
-    """The exit status of a command that is let run, and its words."""
+    """Run a guarded command to completion, and return its exit status and standard error."""
     with ChildGuard() as guard:
         process = guard.start(words)
         _, errors = process.communicate()
@@ -35,7 +35,7 @@ def ended(words: list[str]) -> tuple[int, str]:
 
 
 def test_a_command_is_told_nothing_and_heard_out() -> None:
-    """It runs as if we had started it: words as they are, nothing to read, its exit status and its errors."""
+    """The command behaves as if it had been started directly, with empty standard input."""
     assert ended(["sh", "-c", 'read line; echo "$1" >&2; exit 7', "sh", "two; $HOME"]) == (7, "two; $HOME\n")
     assert ended(["sh", "-c", "kill -TERM $$"]) == (128 + signal.SIGTERM, "")
     assert ended(["true"]) == (0, "")
@@ -44,7 +44,7 @@ def test_a_command_is_told_nothing_and_heard_out() -> None:
 
 
 def test_what_it_leaves_running_is_waited_for(tmp_path: Path) -> None:
-    """As long as that may still complain: a copy is not made before it is."""
+    """A child that still holds standard error, such as a background copy, may yet report a failure."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with ChildGuard() as guard:
@@ -67,7 +67,7 @@ def test_a_closed_guard_ends_it_and_what_it_has_started(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, 1])  # 1: SIGHUP
 def test_a_signal_to_the_guard_ends_it_all(tmp_path: Path, number: int) -> None:
-    """systemd's, to every process of a unit."""
+    """systemd sends such a signal to every process of a unit."""
     words = holding(tmp_path / "pipe")
     with ChildGuard() as guard:
         process = guard.start(words)
@@ -80,7 +80,7 @@ def test_a_signal_to_the_guard_ends_it_all(tmp_path: Path, number: int) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a signal be aimed at a thread by its id")
 def test_it_does_not_matter_which_thread_gets_the_signal(tmp_path: Path) -> None:
-    """The main one waits for the command, and would not wake to call a handler."""
+    """The main thread waits for the command, and would not wake to call a handler."""
     words = holding(tmp_path / "pipe")
     with ChildGuard() as guard:
         process = guard.start(words)
@@ -96,9 +96,9 @@ def test_it_does_not_matter_which_thread_gets_the_signal(tmp_path: Path) -> None
 
 @pytest.mark.slow
 def test_there_is_no_moment_at_which_it_is_out_of_reach(tmp_path: Path) -> None:
-    """Closed before the guard runs, while it starts the command, just after: whatever it had come to is gone."""
+    """The guard is closed before it runs, while it starts the command, and just afterwards."""
     words = holding(tmp_path / "pipe")
-    held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)  # as if somebody listened
+    held = os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO for writing needs a reader
     os.set_blocking(held, True)
     for spins in (0, 0, 0, *range(0, 400_000, 25_000)):
         with ChildGuard() as guard:
@@ -114,7 +114,7 @@ def test_there_is_no_moment_at_which_it_is_out_of_reach(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [9, signal.SIGTERM, signal.SIGSEGV])  # 9: SIGKILL
 def test_it_does_not_outlive_whoever_started_it(tmp_path: Path, number: int) -> None:
-    """However that ended: nobody closes the guard but the kernel."""
+    """The parent is killed and never calls `close`, so the kernel has to close the pipe."""
     words = holding(tmp_path / "pipe")
     program = (
         "import sys; from gossip.platforms.child_guard import ChildGuard as G; it = G(); it.start(sys.argv[1:]).wait()"

@@ -1,4 +1,4 @@
-"""Processes in the background: known again by their records, and asked to end before they are killed."""
+"""Tests identifying background processes by their records, and stopping them with SIGTERM before SIGKILL."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from gossip.process.processes import (
 
 
 def test_a_record_means_one_process_and_no_later_one() -> None:
-    """Ids are given again, and after a reboot a process with the same id may even have begun at the same moment."""
+    """Ids are reused, and after a reboot a process with the same id may even have begun at the same moment."""
     process = start_in_background([sys.executable, "-c", "import time; time.sleep(600)"])
-    record, mark = record_of(process.pid), mark_of(process.pid)
+    record = record_of(process.pid)
+    mark = mark_of(process.pid)
     earlier_version = {name: record[name] for name in ("pid", "born")}
     try:
-        assert (
-            sys.platform == "win32" or os.getsid(process.pid) == process.pid
-        )  # the end of our terminal does not reach it
+        # In its own session, the process survives the closing of our terminal.
+        assert sys.platform == "win32" or os.getsid(process.pid) == process.pid
         assert pid_in(record) == pid_in(earlier_version) == process.pid and is_alive(process.pid, mark)
         assert pid_in(record | {"born": "1"}) == pid_in(record | {"boot": "another"}) == 0
     finally:
         process.kill()
-    wait_until(lambda: pid_in(record) == 0, 10.0, "it has ended, though nobody has asked how")
+    wait_until(lambda: pid_in(record) == 0, 10.0, "the zombie counts as ended")
     assert not is_alive(process.pid, mark) and pid_in({}) == 0
     assert pid_in(record_of(process.pid)) == 0  # it was gone before it could be recorded
     process.wait()
@@ -43,7 +43,7 @@ def test_a_record_means_one_process_and_no_later_one() -> None:
 
 @pytest.mark.slow
 def test_only_who_does_not_leave_is_killed(tmp_path: Path) -> None:
-    """What is given to a process stands in no list of processes, and its last words can be read."""
+    """Also checks that a secret can be passed through standard input, and that the last error can be read."""
     log = tmp_path / "log"
     with log.open("wb") as output:
         polite = start_in_background(

@@ -1,4 +1,4 @@
-"""What runs on a host beside a job's command, in the shells that hosts have."""
+"""Tests the supervisor script that wraps a remote command, with the shells that different hosts have."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TOOLS = {"Linux": ("bash", "setsid"), "no bash": ("setsid",), "macOS": ("bash",)
 
 @pytest.fixture(params=["Linux", "no bash", "macOS"])
 def tools(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """A folder with the programs of such a host."""
+    """A folder with only the programs that this kind of host has."""
     folder = tmp_path / "bin"
     folder.mkdir()
     for name in ("sh", "sleep", "touch", *TOOLS[request.param]):
@@ -31,7 +31,7 @@ def tools(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 
 def start(tools: Path, command: str, silence_s: int = SILENCE_S) -> subprocess.Popen[str]:
-    """As sshd does, by the user's login shell."""
+    """Start a supervised command through a login shell, as sshd does."""
     line = line_above(shlex.quote(str(tools.parent)), shlex.join(["sh", "-c", command]))
     line = line.replace(f"-t {SILENCE_S}", f"-t {silence_s}")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -39,7 +39,7 @@ def start(tools: Path, command: str, silence_s: int = SILENCE_S) -> subprocess.P
 
 
 def test_it_ends_as_it_likes(tools: Path) -> None:
-    """Its output and its status arrive, and what it has left running is gone."""
+    """The command exits by itself, and leaves a background process behind."""
     process = start(tools, "sleep 600 & echo $! in $PWD; echo 'it''s' >&2; exit 7")
     assert process.stdin is not None and process.stdout is not None
     pid, _, place = process.stdout.readline().split()
@@ -53,7 +53,7 @@ def test_it_ends_as_it_likes(tools: Path) -> None:
     ("tools", "how"), [("Linux", "silence"), ("no bash", "message"), ("macOS", "hang-up")], indirect=["tools"]
 )
 def test_it_is_told_to_end(tools: Path, how: str) -> None:
-    """By a message, or because the connection is closed or dead. A child of its shell has time to save something."""
+    """The trigger is an `end` message, or a closed or silent connection. The command's child has time to save."""
     saves = "trap 'sleep 0.3; touch saved; exit' TERM; echo $$; while true; do sleep 0.1; done"
     process = start(tools, f"sh -c {shlex.quote(saves)}; echo over", 2 if how == "silence" else 600)
     assert process.stdin is not None and process.stdout is not None
@@ -68,7 +68,7 @@ def test_it_is_told_to_end(tools: Path, how: str) -> None:
 
 
 def test_a_lost_connection_is_reported_only_once_the_host_has_ended_the_command() -> None:
-    """Else the queue would start the next job there, or the same one again, beside it."""
+    """Otherwise the queue could start another job on the host while this one is still running."""
     assert GONE_S > SILENCE_S + GRACE_S
     code = "from gossip.process import remote_process as it; it.CONNECTED_S, it.GONE_S = 0, 0.3; import time; "
     code += (
