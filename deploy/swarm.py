@@ -1,6 +1,6 @@
-"""`gossip deploy` from a checkout: python deploy/swarm.py up | status | logs | add | pause | ... | collect | down.
+"""Runs `gossip deploy` from a checkout: python deploy/swarm.py up | status | logs | add | ... | collect | down.
 
-What is deployed is noted in the checkout, wherever this is called from.
+The deployment's state is stored in the checkout, regardless of the working directory.
 """
 
 from __future__ import annotations

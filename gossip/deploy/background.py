@@ -39,8 +39,8 @@ LOG_NAME, OLDER_LOG_NAME = "node.log", "node.1.log"
 LOG_BYTES_MAX = 8 * 2**20
 LOG_LINE_EVERY_S = 60.0  # between lines of progress in the log
 BEGAN = ("ready", "training", "paused", "settling", "state_received", "finished")  # events that show a node has begun
-# Wait for a node to begin. A joining node may take longer to receive its state over a slow line: then it goes on, and
-# the command that started it ends before it knows the outcome.
+# How long to wait for a node to begin. A joining node may need longer to download the model over a slow connection. It
+# then keeps running, and the command that started it returns without knowing the outcome.
 PATIENCE_S = 60.0
 
 
@@ -53,14 +53,14 @@ class DetachedConsole(NodeConsole):
     line_every_s = LOG_LINE_EVERY_S
 
     def __init__(self, report_fd: int) -> None:
-        """report_fd: the pipe's end to report to; -1 for none. Standard output must be a file until `move_in`."""
+        """Report the start to the pipe `report_fd` (-1 for none). Standard output must be a file until `move_in`."""
         super().__init__()
         self._report_fd = report_fd
         self._log: Path | None = None
         self._notices: list[str] = []
 
     def move_in(self, run: Path) -> None:
-        """The run folder is known: from now on standard output and error go to its node.log.
+        """Redirect standard output and error to node.log in the run folder.
 
         What was printed before is copied into it.
         """
@@ -79,7 +79,7 @@ class DetachedConsole(NodeConsole):
         self._report(ticket=ticket)
 
     def on_notice(self, line: str) -> None:
-        """Pass a line that is in the log on to whoever has started this node."""
+        """Forward a logged notice to the process that started this node."""
         if self._report_fd >= 0:
             self._notices.append(line)
             self._report(notices=self._notices)
@@ -122,25 +122,32 @@ class DetachedConsole(NodeConsole):
             self._report_fd = -1
 
 
-# -- Where it is started --------------------------------------------------------------------------------
+# -- Starting a node ------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """A node in the background. began: the event, one of BEGAN, that shows that it has begun; "" where it has not."""
+    """A node in the background. `began` is its first event from `BEGAN`, or "" if it is still starting."""
 
     run: Path
     pid: int
     ticket: str
     began: str
-    notices: tuple[str, ...] = ()  # what it has said of how others reach it
+    notices: tuple[str, ...] = ()  # the node's messages about how peers can reach it
 
 
 def start_detached(words: Sequence[str], ticket: str = "") -> Started:
-    """Run `gossip node WORDS` in the background, and wait until it has begun or failed, PATIENCE_S at most.
+    """Run `gossip node` in the background, and wait at most `PATIENCE_S` until it has begun or failed.
 
-    ticket: passed through standard input, so that no list of processes shows it. Raises GossipError with the node's
-    own error.
+    Args:
+        args: The arguments after `gossip node`.
+        ticket: A ticket to join with. It is passed through standard input, so that no process listing shows it.
+
+    Returns:
+        The node's run folder, process id and ticket.
+
+    Raises:
+        GossipError: If the node fails to start, with the node's own message.
     """
     reader, writer = os.pipe()
     number, inheriting = pass_to_child(writer)
@@ -172,7 +179,8 @@ def start_detached(words: Sequence[str], ticket: str = "") -> Started:
 def _read_reports(pipe: PipeReader) -> tuple[dict[str, Any], bool]:
     """Returns (what the node reported, whether it ended before it had begun)."""
     reports: dict[str, Any] = {}
-    unread, deadline = b"", time.perf_counter() + PATIENCE_S
+    unread = b""
+    deadline = time.perf_counter() + PATIENCE_S
     while "began" not in reports and (left_s := deadline - time.perf_counter()) > 0:
         if not select.select([pipe], [], [], min(left_s, 0.25))[0]:  # on Windows, Ctrl-C does not interrupt it
             continue
@@ -186,20 +194,25 @@ def _read_reports(pipe: PipeReader) -> tuple[dict[str, Any], bool]:
 
 
 def _error_of(printed: bytes, reports: dict[str, Any], status: int) -> str:
-    """The one-line error of a node that ended, or else the last line of its log."""
+    """Return the one-line error of a node that ended, or else the last line of its log."""
     lines = printed.decode(errors="replace").strip().splitlines()
     if "run" in reports:
         lines = last_lines(Path(reports["run"], LOG_NAME), reports["log_bytes"]) or lines
     return error_in(lines) or (lines or [f"the node ended with exit status {status}"])[-1]
 
 
-# -- Where it is stopped --------------------------------------------------------------------------------
+# -- Stopping a node ------------------------------------------------------------------------------------
 
 
 def the_running_node(given: str, under: Path = Path("runs")) -> RunFolder:
-    """The run folder of a node that runs on this machine. Raises SpecError where there is none, or several.
+    """Return the run folder of a node that runs on this machine.
 
-    given: the folder or its name under runs/; "" for the only one of `under` whose node runs.
+    Args:
+        name: The folder, or its name under runs/. If empty, `under` is searched for the only running node.
+        under: The folder that holds the runs.
+
+    Raises:
+        SpecError: If no node runs there, or several do.
     """
     if given:
         run = RunFolder.open(given)
@@ -211,15 +224,25 @@ def the_running_node(given: str, under: Path = Path("runs")) -> RunFolder:
     running = [path.parent for path in sorted(under.glob("*/node.pid")) if running_pid(path.parent)]
     if len(running) == 1:
         return RunFolder(running[0])
-    found = f"{len(running)} nodes run there; say which: {', '.join(map(str, running))}" if running else "no node runs"
-    raise SpecError(f"{under}/: {found}" if running else f"{found} under {under}/; expected a run's folder")
+    if running:
+        raise SpecError(f"{under}/: {len(running)} nodes run there; say which: {', '.join(map(str, running))}")
+    raise SpecError(f"no node runs under {under}/; expected a run's folder")
 
 
 def stop_node(run: RunFolder, patience_s: float, kill: bool, on_signal: Callable[[int], None]) -> dict[str, Any]:
-    """Send SIGTERM to a run's node and wait patience_s for its end. Returns how it ended, as plain data.
+    """Send SIGTERM to a run's node and wait for it to exit.
 
-    kill: send SIGKILL if it still runs then; without it, GossipError is raised. on_signal: called with the process id
-    once SIGTERM was sent.
+    Args:
+        run: The node's run folder.
+        timeout_s: How long to wait.
+        kill: Send SIGKILL after the timeout, instead of raising an error.
+        on_signal: Called with the process id once SIGTERM has been sent.
+
+    Returns:
+        A dict with "run", "pid", "killed" and "result". The result is None if the node wrote no new one.
+
+    Raises:
+        GossipError: If the node still runs after the timeout, or belongs to another user.
     """
     pid = running_pid(run.path)
     notes = run.path / "run.json"

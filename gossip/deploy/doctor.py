@@ -40,7 +40,12 @@ SLOW_FSYNC_S = 1.0
 
 
 def check_machine(experiment: Experiment | None, run_parent: Path) -> Iterator[Finding]:
-    """One finding per check. experiment: what the node would train; None where unknown. run_parent: holds the runs."""
+    """Yield one finding for each check of this machine.
+
+    Args:
+        experiment: What the node would train, or None if that is unknown.
+        run_parent: The folder that will hold the runs.
+    """
     yield _python()
     yield _libzmq()
     yield _processor()
@@ -62,7 +67,11 @@ def check_machine(experiment: Experiment | None, run_parent: Path) -> Iterator[F
 
 
 def check_firewall(endpoint: str) -> Iterator[Finding]:
-    """On Windows, whose firewall is on by default, how to open a node's port. endpoint: tcp://HOST:PORT, or none."""
+    """On Windows, whose firewall is on by default, yield advice on opening the port of `endpoint`.
+
+    Args:
+        endpoint: The node's listening address, "tcp://HOST:PORT" or "none".
+    """
     port = endpoint.rpartition(":")[2]
     if IS_WINDOWS and port.isdigit():
         found = "Windows blocks incoming connections until you allow them; joining a swarm works without"
@@ -99,7 +108,8 @@ def _processor() -> Finding:
 
 
 def _cores() -> Finding:
-    cores, all_cores = available_cores(), os.cpu_count() or 1
+    cores = available_cores()
+    all_cores = os.cpu_count() or 1
     load = load_average()  # of the whole machine, not of the cores that this process may use
     found = f"{cores} available{f' of {all_cores}' if cores < all_cores else ''}, load {load:.1f}"
     if load > all_cores:
@@ -108,7 +118,8 @@ def _cores() -> Finding:
 
 
 def _memory(experiment: Experiment | None) -> Finding:
-    free, needed = available_memory(), memory_needed(experiment)
+    free = available_memory()
+    needed = memory_needed(experiment)
     found = f"{free / 1e9:.1f} GB free, a node takes about {needed / 1e9:.2f} GB"
     if free >= 2 * needed:
         return Finding("memory", OK, found)
@@ -124,7 +135,7 @@ def _memory(experiment: Experiment | None) -> Finding:
 
 
 def memory_needed(experiment: Experiment | None) -> float:
-    """Memory of one node in bytes, by the formula that `gossip plan` prints; BARE_BYTES without an experiment."""
+    """Estimate one node's memory in bytes, by the formula of `gossip plan`; BARE_BYTES without an experiment."""
     if experiment is None:
         return BARE_BYTES
     from gossip.training.building import model_of
@@ -141,7 +152,7 @@ def memory_needed(experiment: Experiment | None) -> float:
 
 
 def backbone_to_run(experiment: Experiment) -> Backbone | None:
-    """The backbone that a node of this experiment runs itself; None where it gets features, or has no backbone."""
+    """Return the backbone that a node runs itself, or None if it gets precomputed features or has no backbone."""
     return BACKBONES.get(experiment.model.backbone) if experiment.lacks_features or experiment.recipe.is_own else None
 
 
@@ -177,7 +188,8 @@ def _disk_speed(parent: Path) -> Finding:
     """Measures the disk as a checkpoint uses it: write, then fsync."""
     try:
         with tempfile.NamedTemporaryFile(dir=parent) as file:
-            data, began = os.urandom(TEST_BYTES), time.perf_counter()
+            data = os.urandom(TEST_BYTES)
+            began = time.perf_counter()
             file.write(data)
             file.flush()
             written_s = time.perf_counter() - began
@@ -238,7 +250,7 @@ def _open_files() -> Finding:
 
 
 def _clock() -> Finding:
-    """The wall clock decides when tickets expire; nothing else depends on it."""
+    """Check the wall clock, which matters only for the expiry of tickets."""
     newest = max(path.stat().st_mtime for path in Path(__file__).parents[1].rglob("*.py"))
     now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
     fix = shell.SET_CLOCK

@@ -1,7 +1,7 @@
 """Runs a swarm on this machine, one process per node. Each is the same `gossip node` that a user starts by hand.
 
 The launcher starts the processes, reads their events, and adds up their results. It decides nothing about training. If
-the launcher ends, the nodes leave in order and end too. If it kills a node, the others have to notice by themselves.
+the launcher ends, the nodes leave gracefully and exit. If it kills a node, the others have to notice by themselves.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from gossip.runs.node_result import has_model
 from gossip.spec import Experiment
 from gossip.ui.console import TROUBLES, SwarmConsole, command_note
 
-# Time for nodes that were told to leave; then they are killed. It is longer than their own limits for finishing a step,
-# writing to a slow disk and the last evaluation (first value), and for the last backup (second, where there is one).
+# Grace period before stopping nodes are killed. It exceeds their own timeouts for finishing a step, writing to a slow
+# disk and the last evaluation. The second value is added if they also make a final backup.
 GOODBYE_S = 13.0
 BACKUP_GOODBYE_S = 5.0
 # How long nodes that are ready wait for one that is not. Compiling or a slow disk may take that long.
@@ -43,7 +43,7 @@ READY_WITHIN_S = 120.0
 # Nodes that start at the same time. Each computes for a second or two, then waits for the swarm's model. Forty at once
 # would all be slow, and would all ask the first node for the model, since none of them could give it yet.
 STARTING_PER_CORE, STARTING_MIN = 2, 4
-AT_ONCE_S = 1.0  # after a second signal: nodes end at once then, unless they are inside a library's code
+AT_ONCE_S = 1.0  # after a second signal, nodes exit at once unless they are inside library code
 
 
 @dataclass(slots=True, kw_only=True)
@@ -55,7 +55,7 @@ class LocalNode(NodeHistory):
     is_ready: bool = False  # it has a model, and waits for the others
 
     def last_error(self) -> str:
-        """The last line that the process wrote to standard error, or how it ended."""
+        """Return the last line that the process wrote to standard error, or how it ended."""
         return (last_lines(self.folder / "stderr.log") or [f"exit status {self.process.returncode}"])[-1]
 
 
@@ -81,7 +81,8 @@ class Launcher:
         self.ticket = ""
         # [(condition, action)]: each action is done once its condition holds, in this order. The demo uses it.
         self.schedule: list[tuple[Callable[[], bool], Callable[[], None]]] = []
-        # So many more nodes start with the others, but join only at `admit`: starting beside a run can take very long.
+        # Number of extra nodes that start with the others but join only at `admit`. They start early because starting
+        # on cores that are busy with training can take very long.
         self.latecomers = 0
         self._processes = AttachedProcesses()
         self._unadmitted: list[str] = []
@@ -89,7 +90,7 @@ class Launcher:
         self._has_complained = False
         self._data_ready_at = 0.0
         self._command = 0  # sequence number of the owner's latest command that was printed
-        self._stop_by: float | None = None  # when nodes that were told to leave are killed; None where none were
+        self._stop_by: float | None = None  # when stopping nodes are killed; None until a signal arrives
         self._stop_signal = 0
         self._has_said_stopping = False
 
@@ -121,10 +122,10 @@ class Launcher:
     # -- The whole run -------------------------------------------------------------------------------
 
     def run(self, alone_steps: int) -> dict[str, Any]:
-        """Run the swarm and print a summary. Returns the result. Raises GossipError as `play` does.
+        """Run the swarm as `play` does, print a summary, and return the result.
 
-        On SIGINT or SIGTERM, while nodes run, they leave in order, and their results are added up. Before and after
-        that the signal ends the process at once, because nothing is lost.
+        While nodes run, SIGINT or SIGTERM makes them leave gracefully, and their results are combined. Before and after
+        that, the signal ends the process at once, because nothing is lost.
         """
         from gossip.ui.summary import print_summary
 
@@ -133,9 +134,14 @@ class Launcher:
         return result
 
     def play(self, alone_steps: int, stops_on: Sequence[int] = ()) -> dict[str, Any]:
-        """Run the swarm and return the result. Raises GossipError when nodes could not start or none finished.
+        """Run the swarm and return the result.
 
-        stops_on: signals on which the nodes leave in order.
+        Args:
+            alone_steps: Training steps of the baseline that trains on a shard without exchanges; 0 skips it.
+            stops_on: Signals on which the nodes leave gracefully.
+
+        Raises:
+            GossipError: If the nodes could not start, or none finished.
         """
         began = time.perf_counter()
         self.prepare()
@@ -168,7 +174,8 @@ class Launcher:
         from gossip.data.store import load_dataset, obtain
 
         began = time.perf_counter()
-        recipe, sample = self.experiment.recipe, self.experiment.sample
+        recipe = self.experiment.recipe
+        sample = self.experiment.sample
         if self.experiment.trains_while_data_arrives:
             obtain(recipe, recipe.files[0], self.experiment.node.data_dir)
         else:
@@ -237,7 +244,7 @@ class Launcher:
         return self._stop_by is not None
 
     def survivors(self) -> list[LocalNode]:
-        """Nodes that finished the run with a trained model; where it was stopped, also those that left in order."""
+        """Return the nodes that finished with a trained model, or that left with one if the run was stopped."""
         ends = (*COMPLETED, "left") if self.was_stopped else COMPLETED
         return [c for c in self.children.values() if c.end in ends and c.result and has_model(c.result)]
 
@@ -246,7 +253,8 @@ class Launcher:
     def add_node(self, *, is_late: bool = False) -> str:
         """Start one more node and return its name. Ctrl-C reaches only the launcher: the node has its own group."""
         number = len(self.children)
-        name, shard = f"n{number}", number % self.experiment.data.shards
+        name = f"n{number}"
+        shard = number % self.experiment.data.shards
         folder = self.run_folder.path / "nodes" / name
         folder.mkdir(parents=True)
         command = [sys.executable, "-m", "gossip", "node", "--follow", "--name", name, "--shard", str(shard)]
@@ -282,7 +290,7 @@ class Launcher:
         self.children[name].process.kill()
 
     def say_goodbye(self, name: str) -> None:
-        """Ask one node to leave in order."""
+        """Ask one node to leave gracefully."""
         terminate(self.children[name].process)
 
     def end_all(self) -> None:
@@ -315,7 +323,7 @@ class Launcher:
 
     def _on_event(self, child: LocalNode, event: Event) -> None:
         match event["event"]:
-            case "ticket":  # the newest member's names earlier members too, so it works even if some of them are gone
+            case "ticket":  # the newest ticket also lists earlier members, so it works even if some have left
                 self.ticket = event["ticket"]
                 return
             case "notice":
@@ -341,7 +349,8 @@ class Launcher:
         if self.was_stopped or child.name in self._unadmitted:
             child.end = "left"
             return
-        child.end, words = "failed", child.last_error()
+        child.end = "failed"
+        words = child.last_error()
         if child.joined_at is None and any(other.end in COMPLETED for other in self.children.values()):
             words += " (the run was over by then: too few samples for so many nodes?)"  # no member was left to join
         self._record({"t": round(time.time(), 4), "node": child.name, "event": "failed", "why": words})
@@ -365,10 +374,11 @@ class Launcher:
         return [child for child in self.children.values() if child.process.returncode is None]
 
     def _on_signal(self, number: int, frame: object) -> None:
-        """The first signal makes all nodes leave in order, a second one ends them at once."""
+        """The first signal makes all nodes leave gracefully, a second one ends them at once."""
         now = time.perf_counter()
         if self._stop_by is None:
-            self._stop_by, self._stop_signal = now + self.goodbye_s, number
+            self._stop_by = now + self.goodbye_s
+            self._stop_signal = number
         else:
             self._stop_by = min(self._stop_by, now + AT_ONCE_S)
         for child in self._running():

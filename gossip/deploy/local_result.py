@@ -1,4 +1,4 @@
-"""Adds up what a swarm on this machine has reached: its result, the mean model and the picture."""
+"""Combines the results of a local swarm's nodes into one result, a mean model and an accuracy plot."""
 
 from __future__ import annotations
 
@@ -19,7 +19,18 @@ def add_up(
     survivors: Sequence[NodeHistory],
     alone_steps: int,
 ) -> dict[str, Any]:
-    """The result. Saves the survivors' mean model and the picture. Raises GossipError without survivors."""
+    """Save the survivors' mean model and the accuracy plot, and return the swarm's result.
+
+    Args:
+        experiment: The experiment that was trained.
+        run: The swarm's run folder.
+        nodes: The histories of all nodes.
+        survivors: The nodes that ended with a trained model.
+        alone_steps: Training steps of the baseline that trains on a shard without exchanges; 0 skips it.
+
+    Raises:
+        GossipError: If there are no survivors.
+    """
     from gossip.data.store import load_dataset
     from gossip.runs import result as results
     from gossip.spec.private_data import guarantee_of
@@ -27,7 +38,7 @@ def add_up(
     from gossip.ui.summary import save
 
     recipe = experiment.recipe
-    # What arrives in chunks may be larger than memory, or not here whole: then no shard can be trained alone.
+    # A chunked data set may exceed memory or be only partly downloaded. The baseline is skipped then.
     fits = not recipe.is_chunked or recipe.pixel_bytes < available_memory() / 2
     parts = ("train", "test") if alone_steps and fits else ("test",)
     dataset = load_dataset(recipe, experiment.node.data_dir, parts=parts, only_here=True)
@@ -37,7 +48,8 @@ def add_up(
     result = results.add_up(experiment, run, nodes, survivors)
     models = {node.name: RunFolder(run.path / "nodes" / node.name).load_model(model) for node in survivors}
     if guarantee := guarantee_of(recipe, experiment.node.data_dir):  # the nodes had only synthetic samples to test with
-        dataset, alone_steps = guarantee.held_out(), 0
+        dataset = guarantee.held_out()
+        alone_steps = 0
         real = {
             name: model.evaluate(x, dataset.test_images, dataset.test_labels).accuracy for name, x in models.items()
         }

@@ -2,7 +2,7 @@
 
 The job's script starts this module, and hands it a line of JSON (`QueuedSwarm`). The job that has run longest begins
 the swarm, unless that began elsewhere; the others join it. When the job's time is over, or the cluster wants the
-machine back, the node leaves the swarm, saves, and its job is put back into the queue. There it goes on as who it was.
+machine back, the node leaves the swarm, saves, and its job is put back into the queue. It resumes with the same key.
 """
 
 from __future__ import annotations
@@ -37,12 +37,13 @@ from gossip.spec import Experiment
 
 # Jobs that begin in the same second are listed by the end of the next one: then all agree which is first.
 LISTED_WITHIN_S = 2.0
-JOIN_WITHIN_S = 30.0  # for members that do not answer yet; then the queue is asked again who they are
-GIVE_UP_S = 900.0  # a swarm that cannot be reached for so long costs too many hours of the cluster
-# Join errors that no later try changes.
+JOIN_WITHIN_S = 30.0  # timeout for joining; then the queue is asked again which jobs run
+GIVE_UP_S = 900.0  # stop trying to join after this long, to save cluster hours
+# Join errors that retrying cannot fix.
 FINAL = ("BAD_VERSION", "BAD_TICKET", "TICKET_REVOKED", "BAD_SPEC", "BAD_RULE", "TICKET_EXPIRED")
-POLL_EVERY_S = 5.0  # for the queue, while there is no member to join
-NUMBER = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "GOSSIP_NODE")  # set by Slurm, PBS Pro, Torque, us
+POLL_EVERY_S = 5.0  # interval for polling the queue while there is no member to join
+# The node's number is in one of these, set by Slurm, PBS Pro, Torque and gossip respectively.
+NUMBER = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "GOSSIP_NODE")
 
 
 def main() -> None:
@@ -62,7 +63,9 @@ class QueuedNode:
     """This job's node."""
 
     def __init__(self, swarm: QueuedSwarm, number: int) -> None:
-        self.swarm, self.number, self.place = swarm, number, swarm.nodes[number]
+        self.swarm = swarm
+        self.number = number
+        self.place = swarm.nodes[number]
         self.run_folder = swarm.run(number)
         self.folder = NodeFolder(self.run_folder.parent)
         self._began = time.perf_counter()
@@ -85,14 +88,16 @@ class QueuedNode:
             return "goes on later"
         return outcome
 
-    # -- Into the swarm ------------------------------------------------------------------------------
+    # -- Founding or joining the swarm ---------------------------------------------------------------
 
     def _run_node(self, experiment: Experiment) -> str:
-        """Begin the swarm, join it, or go on in it; again and again, until a member answers."""
-        is_new, has_tried_joining = True, False  # is_new: all who may have begun a swarm run since before us
+        """Found, join or rejoin the swarm, retrying until a member answers. Return the node's outcome."""
+        is_new = True  # until we have waited, only an older job can have founded the swarm
+        has_tried_joining = False
         while True:
             jobs = self._jobs()
-            ticket, has_state = way_in(self.swarm, self.number, jobs), self.folder.has_state()
+            ticket = way_in(self.swarm, self.number, jobs)
+            has_state = self.folder.has_state()
             may_begin = not has_state and not self.swarm.ticket and is_first(self.swarm, self.number, jobs)
             begins = may_begin and (not ticket or has_tried_joining or (is_new and not has_begun(self.swarm)))
             if begins and time.perf_counter() < self._began + LISTED_WITHIN_S:
@@ -112,7 +117,8 @@ class QueuedNode:
                     if is_over or not str(error).startswith("could not join"):
                         raise
                     print(f"{error}; looking for other members again", flush=True)
-                    is_new, has_tried_joining = False, True
+                    is_new = False
+                    has_tried_joining = True
 
     def _live(self, experiment: Experiment, ticket: str) -> str:
         """Run the node to its end, and return its outcome. Raises GossipError."""
@@ -134,7 +140,7 @@ class QueuedNode:
             return run_node(experiment, options, console)["outcome"]
 
     def _free_port(self) -> int:
-        """Our port, which others try first; 0, which is any, where another swarm on this machine has it."""
+        """Return the planned port, which peers try first, or 0 (any port) if it is already in use."""
         with socket.socket() as tried:
             tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ does
             try:
@@ -144,7 +150,7 @@ class QueuedNode:
         return self.place.port
 
     def _jobs(self) -> Mapping[int, BatchJob]:
-        """The swarm's jobs; {} where this machine may not ask the queue."""
+        """Return the swarm's jobs, or {} if this machine may not ask the queue."""
         try:
             return jobs_of(self.swarm.queue.system, self.swarm.name)
         except MachineError as error:
@@ -152,7 +158,7 @@ class QueuedNode:
             return {}
 
     def _forget_the_lost_swarm(self) -> None:
-        """Remove a run that had joined a swarm of which nothing is left, and has saved nothing of it."""
+        """Remove the run folder of a node that saved no checkpoint and whose swarm no longer exists."""
         if (self.run_folder / "run.json").exists():
             shutil.rmtree(self.run_folder)
             self._keep_keys()
@@ -160,7 +166,7 @@ class QueuedNode:
     # -- The node's folder ---------------------------------------------------------------------------
 
     def _move_in(self) -> None:
-        """Make the folder, print into its log from now on, and note which process runs there since when."""
+        """Create the node's folder, redirect output to its log, and record this process and its start time."""
         self.folder.path.mkdir(parents=True, exist_ok=True)
         fd = os.open(self.folder.start_log, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
         for standard in (1, 2):
@@ -176,15 +182,16 @@ class QueuedNode:
             create_secret(self.run_folder / "node.key", KEY_FILE_HEAD, self.swarm.keys(self.number).secret)
 
     def _experiment(self) -> Experiment:
-        """The experiment, with as many threads as the job has cores. Raises SpecError."""
+        """Return the experiment, with as many threads as the job has cores. Raises SpecError."""
         for name, text in self.swarm.files.items():
             write(self.folder.path / name, text.encode())
         experiment = spec.load(self.folder.path / "spec.toml")
         cores = int(os.environ.get("SLURM_CPUS_PER_TASK") or os.environ.get("PBS_NUM_PPN") or self.swarm.queue.cpus)
         threads = min(cores, 64) if experiment.node.threads == "auto" else experiment.node.threads
-        node = msgspec.structs.replace(experiment.node, threads=threads, advertise="")  # the same address for all jobs
+        # Clear `advertise`, which would be the same for all jobs.
+        node = msgspec.structs.replace(experiment.node, threads=threads, advertise="")
         experiment = msgspec.structs.replace(experiment, node=node)
-        with contextlib.suppress(NetworkError):  # it is there already
+        with contextlib.suppress(NetworkError):  # the key file already exists
             if experiment.owner == self.swarm.owner_key.public:
                 self.swarm.owner_key.save(self.run_folder / "owner.key")
         return experiment
@@ -216,20 +223,20 @@ class QueuedNode:
         self._on_leave(number, frame)
 
     def _on_leave(self, number: int, frame: FrameType | None) -> None:
-        """Leave, however often this is asked: a second SIGTERM would end the node at once."""
+        """Raise SIGTERM on the first call only, because a second one would end the node without saving."""
         if not self._is_leaving:
             self._is_leaving = True
             signal.raise_signal(signal.SIGTERM)
 
     def _is_preempted(self) -> bool:
-        """Whether Slurm has taken this job's machine for a more urgent one."""
+        """Return whether Slurm has taken this job's machine for a more urgent one."""
         if self.swarm.queue.system != "slurm":
             return False
         told = ask("slurm", ["scontrol", "--oneliner", "show", "job", _own_id()], is_strict=False)
         return "PreemptTime=" in told and "PreemptTime=None" not in told
 
     def _queue_again(self) -> None:
-        """Put this job back into the queue, or submit one like it. Raises MachineError where neither is allowed."""
+        """Put this job back into the queue, or submit one like it. Raises MachineError if neither is allowed."""
         system = SYSTEMS[self.swarm.queue.system]
         if system.requeue:
             with contextlib.suppress(MachineError):
@@ -240,7 +247,7 @@ class QueuedNode:
 
 
 def _own_id() -> str:
-    """This job's id. Of an array's first job SLURM_JOB_ID would mean the whole array."""
+    """Return this job's id. For the first job of an array, SLURM_JOB_ID would refer to the whole array."""
     array = os.environ.get("SLURM_ARRAY_JOB_ID")
     return f"{array}_{os.environ['SLURM_ARRAY_TASK_ID']}" if array else os.environ["SLURM_JOB_ID"]
 

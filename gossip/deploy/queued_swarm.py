@@ -1,8 +1,7 @@
-"""How the jobs of one swarm find each other in a cluster.
+"""Lets the jobs of one swarm find each other in a cluster.
 
-All jobs have one secret. From it they make the swarm's key and each node's key pair, so that every job knows all
-others' public keys. Where they run is read from the run folders, if the jobs share a file system, and asked from the
-batch system.
+All jobs share one secret. From it they derive the swarm's key and each node's key pair, so every job knows the others'
+public keys. Addresses come from the batch system and, if the jobs share a file system, from their run folders.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from gossip.process.batch_systems import BatchJob, address_of
 from gossip.runs.swarmfile import SwarmFile, read_swarm_file
 from gossip.spec.addresses import joined
 
-PROXY_WITHIN_S = 2.0  # for a connection to the login node
+PROXY_WITHIN_S = 2.0  # timeout for connecting to the proxy on the login node
 
 
 class JobPlace(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,24 +42,24 @@ class JobPlace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueuedSwarm(msgspec.Struct, frozen=True, kw_only=True):
-    """What a job is told: the line of JSON in its script. Secret."""
+    """The configuration of a swarm's jobs, embedded as one line of JSON in the job script. Contains the secret."""
 
-    name: str  # of the jobs
+    name: str  # the job name, shared by all jobs
     queue: Queue
-    python: str  # the word that calls it in the script
+    python: str  # the Python executable, as written in the job script
     secret: str  # 32 bytes, hex
-    nodes: dict[int, JobPlace]  # by their numbers
+    nodes: dict[int, JobPlace]  # by node number
     folder: str  # holds nodes/nK/run; made where it is missing
     files: dict[str, str]  # spec.toml, and recipe.toml beside it
     data_dir: str = ""
-    ticket: str = ""  # of the swarm, if it began elsewhere
+    ticket: str = ""  # a ticket to join with, if the swarm was founded outside the cluster
 
     def told(self) -> dict[str, Any]:
-        """As plain data, for the script."""
+        """Return this configuration as JSON data for the job script."""
         return msgspec.to_builtins(self, str_keys=True)
 
     def derived(self, what: str) -> bytes:
-        """32 secret bytes for one purpose."""
+        """Derive a 32-byte key for one purpose from the shared secret."""
         return hmac.digest(bytes.fromhex(self.secret), what.encode(), "sha256")
 
     @property
@@ -69,22 +68,25 @@ class QueuedSwarm(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def owner_key(self) -> OwnerKey:
-        """The owner's, if the experiment names no other."""
+        """The owner's key, used if the experiment names no other owner."""
         return OwnerKey(self.derived("owner"))
 
     def keys(self, number: int) -> KeyPair:
-        """A node's key pair."""
+        """Return a node's key pair."""
         return KeyPair.from_secret(self.derived(f"node {number}"))
 
     def run(self, number: int) -> Path:
-        """A node's run folder."""
+        """Return a node's run folder."""
         return Path(self.folder, "nodes", f"n{number}", "run")
 
 
 def way_in(swarm: QueuedSwarm, own: int, jobs: Mapping[int, BatchJob]) -> Ticket | None:
-    """A ticket that names members which may be reached now; None where nobody is known.
+    """Return a ticket that lists the members which may be reachable now, or None if none is known.
 
-    own: our number. jobs: those that wait or run, by their nodes' numbers.
+    Args:
+        swarm: The jobs' configuration.
+        node_number: The number of this job's node.
+        jobs: The pending and running jobs, by node number.
     """
     files = dict(_swarm_files(swarm))
     given = parse_ticket(swarm.ticket) if swarm.ticket else None
@@ -112,7 +114,7 @@ def way_in(swarm: QueuedSwarm, own: int, jobs: Mapping[int, BatchJob]) -> Ticket
 
 
 def detour_of(swarm: QueuedSwarm) -> Detour | None:
-    """The way through the proxy on the login node, if we have one there and this machine reaches it."""
+    """Return a route through the login node's proxy, or None if there is no proxy that this machine can reach."""
     known = read_json(Path(swarm.folder, FORWARDER_FILE))
     login = os.environ.get("SLURM_SUBMIT_HOST") or os.environ.get("PBS_O_HOST")
     for host in filter(None, [*known["hosts"], login] if known else []):
@@ -122,21 +124,21 @@ def detour_of(swarm: QueuedSwarm) -> Detour | None:
 
 
 def is_first(swarm: QueuedSwarm, own: int, jobs: Mapping[int, BatchJob]) -> bool:
-    """Whether no other job has run longer. Of those that began in the same second, the lowest number is first.
+    """Return whether no other job has run longer. Of those that began in the same second, the lowest number is first.
 
-    Where the queue does not tell (jobs lacks our own), the swarm's lowest number is first.
+    If `jobs` does not list this job as running, the swarm's lowest node number counts as the oldest.
     """
     running = {number: job.began for number, job in jobs.items() if not job.is_waiting}
     return own == (min(running, key=lambda n: (running[n], n)) if own in running else min(swarm.nodes))
 
 
 def has_begun(swarm: QueuedSwarm) -> bool:
-    """Whether a node that shares our folder is, or was, in the swarm."""
+    """Return whether a node that shares our folder is, or was, in the swarm."""
     return any(True for _ in _swarm_files(swarm))
 
 
 def _swarm_files(swarm: QueuedSwarm) -> Iterator[tuple[int, SwarmFile]]:
-    """What the nodes that share our folder know of the swarm, by their numbers."""
+    """Yield the node number and the swarm.json of each node that shares this job's folder."""
     for number in swarm.nodes:
         with contextlib.suppress(GossipError):
             if found := read_swarm_file(swarm.run(number)):

@@ -1,7 +1,7 @@
 """Makes systemd user units: for the node of a run folder, for the queue, and for `gossip volunteer`.
 
-They do so over crashes, logouts and reboots. The node resumes from its folder, which holds its own key and the swarm's
-(mode 0600). So no ticket appears in the unit, on a command line, or in the environment.
+The units keep these running across crashes, logouts and reboots. A node resumes from its folder, which holds its own
+key and the swarm's (mode 0600). So no ticket appears in the unit, on a command line, or in the environment.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from gossip.spec import load
 from gossip.util.web import proxy_for
 
 HEADROOM_BYTES = 512e6  # memory beyond training: compiling takes about 300 MB, once
-# Environment variables that the unit takes over from here. All but HUB_SETTINGS are paths. HF_TOKEN is a secret.
+# Environment variables that are copied into the unit. All but HUB_SETTINGS are paths. HF_TOKEN is left out: it is
+# secret.
 HUB_SETTINGS = (
     "HF_ENDPOINT",
     "HF_HUB_OFFLINE",
@@ -55,7 +56,7 @@ NO_USER_NAMESPACES = {
 # ProtectKernelLogs). A user has no capabilities to drop, and some versions of systemd refuse to start a user's unit
 # that tries (status=218/CAPABILITIES).
 SANDBOX = """\
-# What it may see and do. These need no namespaces and hold everywhere:
+# Sandbox settings that need no namespaces, and so work everywhere:
 UMask=0077
 NoNewPrivileges=yes
 RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK
@@ -93,15 +94,15 @@ Type=exec
 ExecStart={command}
 WorkingDirectory={folder}
 {environment}
-# A node that is asked to leave says goodbye and writes a checkpoint; one that crashed goes on from the last.
+# On SIGTERM the node leaves the swarm and writes a checkpoint. After a crash it resumes from the last checkpoint.
 KillSignal=SIGTERM
 TimeoutStopSec=90
 Restart=on-failure
 RestartSec=15
-# Wrong usage, or a run that is finished: trying again helps neither.
+# Do not restart after a usage error or a finished run.
 RestartPreventExitStatus=2 3
 
-# What it may take from whoever works here.
+# Resource limits, so that the machine stays usable.
 Nice=10
 CPUWeight=20
 IOWeight=20
@@ -117,12 +118,12 @@ WantedBy=default.target
 
 
 def unit_name(run: RunFolder) -> str:
-    """gossip-NAME.service; characters of the folder's name that systemd does not allow there become "-"."""
+    """Return "gossip-NAME.service", with "-" for each character of the folder's name that systemd does not allow."""
     return f"gossip-{re.sub(r'[^A-Za-z0-9_.-]', '-', run.path.resolve().name)}.service"
 
 
 def unit_text(run: RunFolder) -> str:
-    """The text of the unit for a run folder. Raises SpecError, such as where no node has begun in it yet."""
+    """Return the text of the unit for a run folder. Raises SpecError, such as where no node has begun in it yet."""
     folder = run.path.resolve()
     if read_swarm_file(folder) is None:
         hint = "; those of its nodes are under nodes/" if (folder / "nodes").is_dir() else ""
@@ -150,7 +151,7 @@ def unit_text(run: RunFolder) -> str:
 
 
 def _backup_folder(folder: Path) -> list[Path]:
-    """The folder for backups that the run's spec.toml names, in a list; [] where it names none, or a command."""
+    """Return the folder for backups that the run's spec.toml names, in a list, or [] if it names none, or a command."""
     target = load(folder / "spec.toml").node.backup
     return [Path(target).expanduser()] if target and "{file}" not in target else []
 
@@ -160,7 +161,7 @@ def _backup_folder(folder: Path) -> list[Path]:
 QUEUE_UNIT = "gossip-queue.service"
 PASSED_ON_TO_THE_QUEUE = ("GOSSIP_QUEUE", "XDG_STATE_HOME", "PYTHONPATH", "PATH")
 
-# Jobs are commands of all kinds, so nothing is forbidden to them here.
+# Jobs are arbitrary commands, so this unit has no sandbox.
 QUEUE_TEMPLATE = """\
 # Made by: gossip queue unit. Start it with: systemctl --user enable --now gossip-queue.service
 [Unit]
@@ -175,7 +176,7 @@ Restart=on-failure
 RestartSec=15
 # Wrong usage: trying again does not help.
 RestartPreventExitStatus=2
-# A job that takes too much memory ends alone.
+# If a job runs out of memory, only that job is killed.
 OOMPolicy=continue
 # When the machine shuts down, jobs are asked to end, may save something, and are named as interrupted.
 KillMode=control-group
@@ -187,8 +188,9 @@ WantedBy=default.target
 
 
 def queue_unit_text() -> str:
-    """The text of a unit that works on the queue from the start of the machine on."""
-    command = command_line(sys.executable, "-P", "-m", "gossip", "queue", "run", "--stay")  # -P: it begins in the home
+    """Return the text of a unit that runs the job queue whenever the machine is up."""
+    # -P keeps the unit's working directory, the home folder, off sys.path.
+    command = command_line(sys.executable, "-P", "-m", "gossip", "queue", "run", "--stay")
     return QUEUE_TEMPLATE.format(command=command, environment=environment(passed_on(PASSED_ON_TO_THE_QUEUE)))
 
 
@@ -205,7 +207,7 @@ Documentation=man:systemd.exec(5)
 Type=exec
 ExecStart={command}
 {environment}
-# The node that it runs is asked by it to save and leave; a second signal would end the node at once.
+# Signal only the supervisor, which asks its node to save and leave. A second signal would end the node at once.
 KillMode=mixed
 TimeoutStopSec=30
 Restart=on-failure
@@ -231,9 +233,16 @@ IOWeight=1
 
 
 def volunteer_unit_text(folder: Path, *, has_lowest_priority: bool = True) -> str:
-    """The text of a unit that lends this machine as `gossip volunteer --install` was told. folder: with its runs.
+    """Return the text of the unit for `gossip volunteer --install`.
 
-    Makes the folders that the unit writes to: it cannot make them itself. Raises SpecError.
+    Also creates the folders that the unit writes to, since its sandbox cannot.
+
+    Args:
+        folder: The folder for the volunteer's runs.
+        has_lowest_priority: Run only when no other unit of the user needs the cores.
+
+    Raises:
+        SpecError: If a folder cannot be created.
     """
     variables = passed_on((*PASSED_ON, "XDG_STATE_HOME"))
     if is_temporary():
@@ -246,10 +255,11 @@ def volunteer_unit_text(folder: Path, *, has_lowest_priority: bool = True) -> st
         except OSError as error:
             raise SpecError(f"{path}: cannot be made ({error.strerror}); gossip needs to write there") from error
     return VOLUNTEER_TEMPLATE.format(
-        command=command_line(sys.executable, "-P", "-m", "gossip", "volunteer"),  # -P: it begins in the home
+        # -P keeps the unit's working directory, the home folder, off sys.path.
+        command=command_line(sys.executable, "-P", "-m", "gossip", "volunteer"),
         environment=environment(variables),
         priority=LOWEST_PRIORITY if has_lowest_priority else "",
-        # An X server's socket is in /tmp, and tells when somebody types.
+        # Detecting user input needs the X server's socket in /tmp.
         sandbox=_sandbox([str(path) for path in writable], has_private_tmp=False),
     )
 
@@ -258,13 +268,13 @@ def volunteer_unit_text(folder: Path, *, has_lowest_priority: bool = True) -> st
 
 
 def require_linux(instead: str) -> None:
-    """Raises SpecError on a system that has no systemd. instead: what the user can do there."""
+    """Raise SpecError on a system other than Linux. The message suggests the alternative `instead`."""
     if platforms.NAME != "Linux":
         raise SpecError(f"a service needs Linux with systemd, and this is {platforms.NAME}; {instead}")
 
 
 def install_warnings(*, is_sandboxed: bool = True) -> list[str]:
-    """What will not work as expected in a unit on this machine, one line each."""
+    """Return one warning for each thing that will not work as expected in a unit on this machine."""
     found = []
     if shutil.which("systemctl") is None:
         found.append("systemctl was not found; without systemd, nothing starts this unit")
@@ -285,7 +295,7 @@ def _sandbox(writable: Iterable[str], *, has_private_tmp: bool) -> str:
 
 
 def _namespaces_forbidden_by() -> str:
-    """The kernel's setting that keeps users from making user namespaces, as NAME=VALUE; "" where there is none."""
+    """Return the kernel setting that forbids user namespaces, as NAME=VALUE, or "" if there is none."""
     for name, value in NO_USER_NAMESPACES.items():
         with contextlib.suppress(OSError):  # this kernel has no such setting
             if SYSCTLS.joinpath(*name.split(".")).read_text().strip() == value:
@@ -313,7 +323,7 @@ def enable(unit: Path) -> None:
 
 
 def uninstall(name: str) -> bool:
-    """Undo `install` and `enable`. False where there was no such unit. Raises SpecError."""
+    """Undo `install` and `enable`. False if there was no such unit. Raises SpecError."""
     path = _unit_folder() / name
     if not path.exists():
         return False
@@ -334,12 +344,12 @@ def _link(unit: Path) -> Path:
 
 
 def command_line(*words: str) -> str:
-    """The value of ExecStart."""
+    """Quote a command for ExecStart."""
     return " ".join(_quoted(word).replace("$", "$$") for word in words)
 
 
 def passed_on(names: Iterable[str]) -> dict[str, str]:
-    """Those of these variables that are set, with paths made absolute: the unit runs in another folder."""
+    """Return the named environment variables that are set. Paths become absolute, since the unit runs elsewhere."""
     given = {name: os.environ[name] for name in names if os.environ.get(name)}
     for name, value in given.items():
         if name in HUB_SETTINGS:
@@ -350,7 +360,7 @@ def passed_on(names: Iterable[str]) -> dict[str, str]:
 
 
 def environment(variables: Mapping[str, str]) -> str:
-    """The lines that set them."""
+    """Return the Environment= lines that set these variables."""
     return "\n".join(f"Environment={_quoted(f'{name}={value}')}" for name, value in variables.items())
 
 
@@ -359,7 +369,7 @@ def _escaped(text: str) -> str:
 
 
 def _quoted(text: str) -> str:
-    """The text as one word of a systemd setting, quoted where needed."""
+    """Return the text as one word of a systemd setting, quoted where needed."""
     text = _escaped(text)
     if re.fullmatch(r"[A-Za-z0-9_./%=:@+,-]+", text):
         return text

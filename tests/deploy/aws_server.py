@@ -1,8 +1,8 @@
-"""Runs moto, and the real aws against it, in one process: python aws_server.py SPOOL. Prints a line when it is ready.
+"""Runs moto, a mock of AWS, and the real aws program in one process: python aws_server.py SPOOL.
 
-aws takes a second of CPU time to start, mostly to read the description of EC2, and a test calls it fifty times. Here
-that is read once. Every machine that is ordered or ended gets a note in the folder SPOOL. The ports are fixed, so it
-needs a network namespace of its own.
+aws takes a second of CPU time to start, mostly to read the description of EC2, and a test calls it fifty times. This
+server reads that description once, and prints a line when it is ready. It writes a file to the folder SPOOL for every
+instance that is launched or terminated. The ports are fixed, so it needs a network namespace of its own.
 """
 
 from __future__ import annotations
@@ -38,12 +38,14 @@ def main(spool: Path) -> None:
     loader = create_clidriver().session.get_component("data_loader")
 
     def aws(caller: int, name: str, words: list[str], allows_partial: bool) -> tuple[str, str, int]:
-        driver, output, errors = create_clidriver(), io.StringIO(), io.StringIO()
+        driver = create_clidriver()
+        output = io.StringIO()
+        errors = io.StringIO()
         driver.session.register_component("data_loader", loader)
         with contextlib.redirect_stdout(output), contextlib.redirect_stderr(errors):
             try:
                 status = driver.main(words)
-            except SystemExit:  # words that it does not understand
+            except SystemExit:  # invalid arguments
                 status = 2
         if status == 0:
             note(spool, words, output.getvalue())

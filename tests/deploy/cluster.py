@@ -1,4 +1,4 @@
-"""A Slurm cluster on machines of its own: a login node with the controller, and compute nodes."""
+"""Starts a real Slurm cluster in network namespaces: a login node with the controller, and compute nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from netlab import Machine
 from processes import wait_until
 
-# Limits that a test can reach: a job of one minute, two jobs at once in `small`.
+# slurm.conf, with short scheduling intervals and preemption by partition priority.
 CONFIGURATION = """\
 ClusterName=test
 SlurmctldHost={host}({login})
@@ -47,15 +47,17 @@ SBIN = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
 
 
 class Cluster:
-    """The daemons, and what the controller says."""
+    """A running Slurm cluster, on whose login node tests run commands."""
 
     def __init__(self, login: Machine, folder: Path, private: Path | None) -> None:
-        self.login, self.folder, self.configuration = login, folder, folder / "slurm.conf"
+        self.login = login
+        self.folder = folder
+        self.configuration = folder / "slurm.conf"
         self.nodes: list[subprocess.Popen[bytes]] = []
         self._private = private
 
     def ask(self, *words: str, given: str = "", folder: Path | None = None) -> str:
-        """What a Slurm command prints on the login node. given: its standard input. folder: to run it in."""
+        """Run a Slurm command on the login node, in `folder`, and return its output and errors."""
         result = subprocess.run(
             [*self.login.prefix, *words],
             env=os.environ | {"SLURM_CONF": str(self.configuration)},
@@ -68,11 +70,11 @@ class Cluster:
         return result.stdout + result.stderr
 
     def own_folders(self) -> list[Path]:
-        """The private folders of the compute nodes, as seen from here."""
+        """Return the private folders of the compute nodes, as seen from here."""
         return [Path(f"/proc/{node.pid}/root{self._private}") for node in self.nodes]
 
     def jobs(self, state: str = "%T") -> list[str]:
-        """One word for each job that waits or runs."""
+        """Return one squeue field, by default the state, for each pending or running job."""
         return self.ask("squeue", "--noheader", "--array", f"--format={state}").split()
 
 
@@ -80,10 +82,14 @@ class Cluster:
 def slurm(
     folder: Path, login: Machine, nodes: Sequence[Machine], limits: str = "", private: Path | None = None
 ) -> Iterator[Cluster]:
-    """Slurm with these compute nodes, c1, c2 ... Skips where it is not installed.
+    """Run Slurm while the context lasts. Skips the test if Slurm is not installed.
 
-    limits: more settings of the partition `cpu`, such as MaxTime=60. private: a folder of which each compute node has
-    one of its own; everything else they share.
+    Args:
+        folder: A new folder for the configuration, state and logs.
+        login: The machine that runs the controller.
+        nodes: The compute nodes, named c1, c2 and so on.
+        limits: More settings of the partition `cpu`, such as MaxTime=60.
+        private: A folder that is separate on each compute node. They share all other files.
     """
     for name in DAEMONS:
         if shutil.which(name, path=SBIN) is None:
@@ -129,5 +135,5 @@ def slurm(
 
 
 def _with_own(folder: Path) -> tuple[str, ...]:
-    """Words before a command, by which it sees an empty folder there that nobody else sees."""
+    """Return a command prefix that mounts an empty, private file system on `folder`."""
     return ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs tmpfs "$0" && exec "$@"', str(folder))

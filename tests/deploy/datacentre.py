@@ -1,7 +1,7 @@
-"""Amazon EC2 for tests: moto answers the real aws, and a machine that is ordered there starts in our laboratory.
+"""A mock Amazon EC2: moto answers the real aws program, and each instance boots as a machine of laboratory.py.
 
-Its sshd shows the host key, and lets in the key, that the order's own first-boot script brings along. The machine has
-the public address that moto gave it.
+An instance's sshd uses the host key and the authorized key from its first-boot script. Its public address is the one
+that moto assigned.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from laboratory import LabMachine, Laboratory, preinstall
 from netlab import Machine, ip
 from processes import wait_until
 
-# There is no other user than root in the laboratory.
+# An ssh wrapper that logs in as root, the only user on the test machines.
 SSH = """\
 #!/bin/sh
 for word; do shift; [ "$word" = User=gossip ] && word=User=root; set -- "$@" "$word"; done
@@ -35,16 +35,17 @@ exec {ssh} "$@"
 
 
 class Datacentre:
-    """The machines that run there, by the cloud's id."""
+    """Boots and kills test machines as instances are launched and terminated. `machines` is keyed by instance id."""
 
     def __init__(self, lab: Laboratory, folder: Path) -> None:
-        self._lab, self._folder = lab, folder
+        self._lab = lab
+        self._folder = folder
         self.machines: dict[str, LabMachine] = {}
         self._free = list(lab.spare)
         self._is_over = threading.Event()
 
     def watch(self) -> None:
-        """Starts and ends machines as the notes say. One for which no spare one is left never boots."""
+        """Follow the spool files of aws_server.py. An instance never boots if no spare machine is left."""
         while not self._is_over.wait(0.05):
             for note in sorted(self._folder.glob("spool/i-*")):
                 name = note.name.removesuffix(".ended")
@@ -56,7 +57,8 @@ class Datacentre:
                         self._boot(name, json.loads(note.read_text()))
 
     def _boot(self, name: str, note: dict[str, str]) -> None:
-        machine, home = self._free.pop(0), self._folder / name / "home"
+        machine = self._free.pop(0)
+        home = self._folder / name / "home"
         home.mkdir(parents=True)
         ip("-n", machine.name, "addr", "add", f"{note['address']}/32", "dev", machine.name)
         texts = re.findall(r"<<'END_OF_FILE'\n(.*?)\nEND_OF_FILE", note["script"], re.DOTALL)
@@ -67,18 +69,18 @@ class Datacentre:
         self.machines[name] = LabMachine(machine, home.parent, authorized, host_key + "\n", self._lab.variables)
 
     def _pull_the_plug(self, name: str) -> None:
-        """The machine is gone, and tells nobody."""
+        """Kill the instance's processes without warning."""
         machine = self.machines.pop(name).machine
         kill_all(machine)
 
     def listed(self) -> int:
-        """How many machines the cloud says that we pay for."""
+        """Return the number of billable instances that the cloud lists."""
         states = "Name=instance-state-name,Values=pending,running,stopping,stopped"
         words = ["ec2", "describe-instances", "--region", "eu-central-1", "--output", "json", "--filters", states]
         return sum(len(group["Instances"]) for group in json.loads(self.aws(*words))["Reservations"])
 
     def aws(self, *words: str) -> str:
-        """What the real program prints."""
+        """Run the real aws program and return its output."""
         environment = os.environ | self._lab.environment
         command = [*self._lab.user.prefix, str(self._folder / "bin" / "aws"), *words]
         return subprocess.run(command, check=True, capture_output=True, text=True, env=environment).stdout
@@ -88,7 +90,7 @@ class Datacentre:
 
 
 def kill_all(machine: Machine) -> None:
-    """Every process that runs there, at once."""
+    """Kill every process on the machine."""
     pids = subprocess.run(["ip", "netns", "pids", machine.name], check=True, capture_output=True, text=True).stdout
     for pid in pids.split():
         with contextlib.suppress(ProcessLookupError):
@@ -97,7 +99,7 @@ def kill_all(machine: Machine) -> None:
 
 @contextlib.contextmanager
 def datacentre(lab: Laboratory) -> Iterator[Datacentre]:
-    """A cloud whose machines are the laboratory's spare ones. Skips where moto or aws is missing."""
+    """Run a mock cloud on the laboratory's spare machines. Skips the test if moto or aws is missing."""
     if not all(map(importlib.util.find_spec, ("awscli", "moto"))):
         pytest.skip("needs moto and awscli: pip install -e '.[clouds]'")
     folder = lab.folder / "cloud"

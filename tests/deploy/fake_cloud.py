@@ -1,8 +1,8 @@
-"""Three clouds in a dict, and programs that behave like gcloud, aws and az.
+"""Fakes of the gcloud, aws and az programs, backed by an in-memory state.
 
-The programs are shell scripts that ask a thread of the test, since a test calls them a hundred times. The dict holds
-the machines and whatever else exists, every command so far, and what a test wants to go wrong. The forms of lists and
-errors are those of the clouds' documentation (see gossip/deploy/clouds/).
+The programs are shell scripts that forward their arguments to a server thread, since a test calls them a hundred times.
+The state holds the machines, other resources, the commands so far, and the faults to inject. Listings and errors have
+the formats of the clouds' documentation (see gossip/deploy/clouds/).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-# Each way, every field ends with a zero byte; a request ends with a field that is END.
+# In requests and responses, every field ends with a zero byte. The last field of a request is END.
 PROGRAM = r"""#!/bin/bash
 exec 3<>/dev/tcp/127.0.0.1/{port} || exit
 printf '%s\0' $PPID "$CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR" {name} "$@" END >&3
@@ -30,19 +30,19 @@ printf %s "$output"; printf %s "$errors" >&2; exit "${{status:-1}}"
 """
 EMPTY: dict[str, Any] = {
     "machines": {},
-    "others": [],
+    "others": [],  # resources other than machines: firewall rules and groups
     "commands": [],
     "refusals": [],  # [pattern of commands, what they fail with]
     "refuse_once": [],  # patterns of commands that fail the first time
-    "unseen": [],  # [pattern of lists, why they lack everything]: exit status 0, and a warning
-    "accounts": {},  # in which each program works now, if not the one that all begin with
-    "kill_at": 0,  # number of a command, negative for before it is carried out; or how the command begins
-    "kill_all": False,  # not only gossip, but the shell, too, that it has left two orders to
+    "unseen": [],  # if set, gcloud lists no machines, and gives this text as the reason
+    "accounts": {},  # the current account of each program, if it is not the default
+    "kill_at": 0,  # kill gossip after the nth command (before it if negative), or after one with this prefix
+    "kill_all": False,  # also kill the shell that creates a machine and schedules its shutdown
 }
 
 
 class RefusedError(Exception):
-    """The program prints this, and fails."""
+    """Makes the fake program print this message and fail."""
 
 
 class Programs(socketserver.TCPServer):
@@ -51,9 +51,10 @@ class Programs(socketserver.TCPServer):
     request_queue_size = 64
 
     def __init__(self, run: Callable[[int, str, list[str], bool], tuple[str, str, int]], port: int = 0) -> None:
-        """run: as `call` below, without its state."""
+        """Serve with `run`, which takes the arguments of `call` except for the state."""
         super().__init__(("127.0.0.1", port), socketserver.BaseRequestHandler)
-        self._run, self.lock = run, threading.Lock()
+        self._run = run
+        self.lock = threading.Lock()
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         asked = b""
@@ -66,7 +67,7 @@ class Programs(socketserver.TCPServer):
 
 
 class Clouds(Programs):
-    """Hold `lock` to read or change `state`."""
+    """The server behind the three fake programs. Hold `lock` to read or change `state`."""
 
     def __init__(self) -> None:
         self.state = copy.deepcopy(EMPTY)
@@ -75,11 +76,11 @@ class Clouds(Programs):
 
 @contextlib.contextmanager
 def clouds(programs: Path) -> Iterator[Clouds]:
-    """Puts the three programs, and an ssh that reaches nobody, into a new folder for PATH."""
+    """Start the fake clouds, and write their programs and an always-failing ssh into a new folder for PATH."""
     with Clouds() as server:
         texts = {name: PROGRAM.format(name=name, port=server.server_address[1]) for name in ("gcloud", "aws", "az")}
         texts["ssh"] = "#!/bin/sh\necho 'ssh: connect to host: Connection refused' >&2\nexit 255\n"
-        texts["sleep"] = "#!/bin/sh\n"  # between the tries of an order
+        texts["sleep"] = "#!/bin/sh\n"  # skips the pauses between retries
         programs.mkdir()
         for name, text in texts.items():
             (programs / name).write_text(text)
@@ -92,7 +93,7 @@ def clouds(programs: Path) -> Iterator[Clouds]:
 
 
 def after(words: list[str], option: str) -> str:
-    """The value of an option, written --option VALUE or --option=VALUE."""
+    """Return the value of an option, written --option VALUE or --option=VALUE."""
     for word, following in zip(words, [*words[1:], ""], strict=True):
         if word == option:
             return following
@@ -102,26 +103,33 @@ def after(words: list[str], option: str) -> str:
 
 
 def ordered(name: str, words: list[str]) -> tuple[str, dict[str, Any]]:
-    """The machine that an order makes, and its name. ends: whether it does so by itself after its hours."""
+    """Return the name and record of the machine that a command creates. "ends" means that it has a shutdown time."""
     line = " ".join(words)
     if name == "az":
         label, ends = after(words, "--tags").removeprefix("gossip="), False  # until vm auto-shutdown
-        title, place = after(words, "--name"), after(words, "--location")
+        title = after(words, "--name")
+        place = after(words, "--location")
     elif name == "aws":
         found = re.search(r"Key=gossip,Value=([a-z0-9-]+).*Key=Name,Value=([a-z0-9-]+)", line)
         assert found is not None
         boot = Path(after(words, "--user-data").removeprefix("file://")).read_text()
         ends = "gossip-end.timer" in boot and after(words, "--instance-initiated-shutdown-behavior") == "terminate"
-        label, title, place = found[1], found[2], after(words, "--region")
+        label = found[1]
+        title = found[2]
+        place = after(words, "--region")
     else:
-        label, title, place = after(words, "--labels").removeprefix("gossip="), words[3], after(words, "--zone")
+        label = after(words, "--labels").removeprefix("gossip=")
+        title = words[3]
+        place = after(words, "--zone")
         ends = bool(after(words, "--max-run-duration")) and after(words, "--instance-termination-action") == "DELETE"
     return title, {"cloud": name, "label": label, "place": place, "spot": "spot" in line.lower(), "ends": ends}
 
 
 def answer(name: str, words: list[str], state: dict[str, Any]) -> str:
     """Carry out one command, and return what its program would print. Raises RefusedError."""
-    machines, others, line = state["machines"], state["others"], " ".join(words)
+    machines = state["machines"]
+    others = state["others"]
+    line = " ".join(words)
     account = state["accounts"].get(name, "ours")
     mine = {key: one for key, one in machines.items() if one["cloud"] == name and account == "ours"}
     if name == "aws" and not after(words, "--region"):
@@ -167,7 +175,7 @@ def answer(name: str, words: list[str], state: dict[str, Any]) -> str:
 
 
 def listing(name: str, machines: dict[str, Any]) -> Any:
-    """The machines in the form that each cloud has for them."""
+    """Return the machines in the listing format of the program `name`."""
     if name == "gcloud":
         return [
             {
@@ -205,7 +213,7 @@ def listing(name: str, machines: dict[str, Any]) -> Any:
 
 
 def kill(caller: int, and_its_shell: bool) -> None:
-    """End the gossip that has called us, itself or by a shell."""
+    """Kill the gossip process that ran the fake program, directly or through a shell."""
     _, name, _, above, *_ = Path(f"/proc/{caller}/stat").read_text().split()
     is_shell = name == "(sh)"
     os.kill(int(above) if is_shell else caller, signal.SIGKILL)
@@ -214,7 +222,7 @@ def kill(caller: int, and_its_shell: bool) -> None:
 
 
 def call(state: dict[str, Any], caller: int, name: str, words: list[str], allows_partial: bool) -> tuple[str, str, int]:
-    """(output, errors, exit status) of one command, with whatever the test wants to go wrong."""
+    """Run one command with the injected faults, and return (output, errors, exit status)."""
     line = " ".join([name, *words])
     state["commands"].append([name, *words])
     at = state["kill_at"]
@@ -230,7 +238,7 @@ def call(state: dict[str, Any], caller: int, name: str, words: list[str], allows
                 state["refuse_once"].remove(pattern)
                 raise RefusedError("ERROR: (ServiceUnavailable) later")
         if state["unseen"] and line.startswith("gcloud compute instances list"):
-            # gcloud prints what it may see, and fails only if it was told to.
+            # gcloud succeeds with a partial listing, unless it is configured to fail.
             if allows_partial:
                 return "[]", f"WARNING: Some requests did not succeed.\n - {state['unseen']}\n", 0
             why = f"ERROR: (gcloud.compute.instances.list) Some requests did not succeed:\n - {state['unseen']}\n"

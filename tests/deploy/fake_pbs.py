@@ -1,10 +1,10 @@
-"""A batch system that knows the words of PBS: qsub, qselect, qstat, qsig and qdel, on this machine.
+"""A fake PBS batch system that implements qsub, qselect, qstat, qsig and qdel on this machine.
 
 It takes only options that both the manual pages of Torque (qsub(1B) of 2.4.16, qstat(1B) of 3.0) and those of PBS
-Professional (qsub(1B), qstat(1B) and qsig(1B) of 2020) describe. It notes every call, and runs the jobs as processes.
+Professional (qsub(1B), qstat(1B) and qsig(1B) of 2020) describe. It logs every call, and runs the jobs as processes.
 While there is a file named `full`, new jobs wait.
 
-A job starts and ends as pbs_mom of both has it. Its first process is a shell that reads the script's name, and runs
+A job starts and ends as under the real pbs_mom. Its first process is a shell that reads the script's name, and runs
 that as a command. Signals go to all processes of the job's session. Once the shell has ended, the others get SIGKILL:
 at once, or after a while (kill_delay) where qdel has sent SIGTERM.
 """
@@ -23,7 +23,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-# Options that both kinds take, as in getopt(3).
+# The options that both Torque and PBS Professional accept, in getopt(3) syntax.
 OPTIONS = {
     "qsub": "a:A:c:C:e:hIj:k:l:m:M:N:o:p:q:r:S:u:v:VW:z",
     "qselect": "a:A:c:h:l:N:p:q:r:s:u:",
@@ -32,13 +32,13 @@ OPTIONS = {
     "qdel": "W:",
 }
 FOLDER = Path(__file__).parent
-MOM = "pbs_mom"  # has a process for each job
+MOM = "pbs_mom"  # the execution daemon; here, one process for each job
 KILL_DELAY_S = 2.0  # 10 by default
 POLL_EVERY_S = 0.02
 
 
 def install(folder: Path) -> None:
-    """Put the commands there, for the PATH."""
+    """Write the fake commands into a new folder for the PATH."""
     folder.mkdir()
     for name in (*OPTIONS, MOM):
         (folder / name).write_text(f"#!{sys.executable} -S\n{Path(__file__).read_text()}")
@@ -77,7 +77,7 @@ def file(number: int | str, kind: str) -> Path:
 
 
 def run_job(number: str, shell: str) -> None:
-    """A job from its start to its end."""
+    """Run a job's script, and kill its remaining processes at the end."""
     top = subprocess.Popen([shell], stdin=subprocess.PIPE, start_new_session=True)
     file(number, "session").write_text(f"{top.pid}\n")
     assert top.stdin is not None
@@ -94,7 +94,7 @@ def run_job(number: str, shell: str) -> None:
 
 
 def members(session: int) -> list[int]:
-    """The processes of a session."""
+    """Return the processes of a session."""
     found = []
     for path in Path("/proc").glob("[0-9]*/stat"):
         try:
@@ -107,7 +107,7 @@ def members(session: int) -> list[int]:
 
 
 def send(number: str, what: int) -> None:
-    """A signal to all processes of a job."""
+    """Send a signal to all processes of a job."""
     session = file(number, "session")
     while not session.exists() or not session.read_text().endswith("\n"):
         time.sleep(POLL_EVERY_S)
@@ -117,7 +117,7 @@ def send(number: str, what: int) -> None:
 
 
 def jobs() -> dict[str, dict[str, Any]]:
-    """Those that wait or run."""
+    """Return the pending and running jobs by id."""
     found = [json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.job"))]
     return {job["id"]: job for job in found if not job.get("is_gone") and (not job["pid"] or is_alive(job["pid"]))}
 

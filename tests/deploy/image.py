@@ -1,7 +1,7 @@
-"""Builds the image with buildah, and runs it as an engine would: alone, its root read-only, as its user.
+"""Builds the container image with buildah, and runs it isolated, with a read-only root and as the image's user.
 
-No registry of images is asked: the base is Debian, made on the spot from its packages. Engines need control groups,
-which are not to be had everywhere; namespaces are enough here.
+No image registry is used: the base is built from Debian's packages. Container engines need control groups, which are
+not available everywhere, so the image runs in plain namespaces.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import pytest
 CHECKOUT = Path(__file__).parents[2]
 TOOLS = {"buildah": "buildah", "mmdebstrap": "mmdebstrap", "ip": "iproute2"}  # command -> Debian's package
 PYTHON = "python3,python3-venv,libstdc++6,dash,coreutils,findutils,libc-bin"  # what the image needs of its base
-# Root, volume and user, then the command: it becomes process 1 of the new namespaces.
+# Arguments: the root folder, the volume, the user, and the command that becomes process 1 of the new namespaces.
 ENTER = """
 mount --bind "$1" "$1"
 mount --bind /dev "$1/dev"
@@ -45,14 +45,14 @@ def skip_without_tools() -> None:
 
 
 def call(*words: str | Path, **more: Any) -> str:
-    """The command's output. Its errors are shown when a test fails."""
+    """Run a command and return its output. Its errors are shown when a test fails."""
     result = subprocess.run([*map(str, words)], stdout=subprocess.PIPE, text=True, check=False, **more)
     assert result.returncode == 0, f"{words[0]} {words[1]}: exit status {result.returncode}"
     return result.stdout.strip()
 
 
 class Store:
-    """A place for images of our own, so that nothing is left on the machine."""
+    """A temporary image store, so that nothing is left on the machine."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -62,9 +62,13 @@ class Store:
         return call(*self._buildah, *words)
 
     def make_base(self) -> str:
-        """A small Debian with Python. Its packages are unpacked and not set up, which takes a tenth of the time."""
+        """Build a small Debian image with Python.
+
+        Packages are unpacked but not configured, which is ten times faster.
+        """
         root = self.folder / "base.tar"
-        release = platform.freedesktop_os_release()["VERSION_CODENAME"]  # of this machine: it has the keys for it
+        # This machine has the signing keys for its own release.
+        release = platform.freedesktop_os_release()["VERSION_CODENAME"]
         call("mmdebstrap", "--quiet", "--variant=extract", f"--include={PYTHON}", release, root)
         container = self.buildah("from", "scratch")
         self.buildah("add", "--quiet", container, root, "/")
@@ -72,7 +76,7 @@ class Store:
         return self.buildah("commit", "--quiet", "--rm", container, "localhost/base")
 
     def build(self, base: str) -> Image:
-        """What a user's `podman build` does; pip reaches its registry as it does here."""
+        """Build the image as `podman build` would, with this machine's pip index."""
         pip = self.folder / "pip.conf"
         given = [line for line in call("pip", "config", "list").splitlines() if ".index-url=" in line]
         index = given[0].partition("=")[2].strip("'") if given else ""
@@ -92,7 +96,7 @@ class Image:
     containers: list[Container] = field(default_factory=list)  # all that were started
 
     def new_volume(self, folder: Path) -> Path:
-        """A folder for /data, as an engine makes it: with the owner that it has in the image."""
+        """Create a folder for /data with the owner that it has in the image, as a container engine does."""
         volume = folder / "data"
         volume.mkdir()
         owner = (self.root / "data").stat()
@@ -100,7 +104,7 @@ class Image:
         return volume
 
     def start(self, volume: Path, *words: str) -> Container:
-        """A container that runs `words`, or what the image runs."""
+        """Start a container with these arguments, or with the image's default command."""
         variables = ["env", "--ignore-environment", f"--chdir={self.config['WorkingDir']}", *self.config["Env"]]
         program = [*self.config["Entrypoint"], *(words or self.config["Cmd"])]
         namespaces = [f"--{kind}" for kind in ("mount", "pid", "net", "ipc", "uts")]
@@ -116,7 +120,7 @@ class Container:
     process: subprocess.Popen[str]  # unshare: its only child is the container's process 1
 
     def stop(self, number: int = signal.SIGTERM) -> None:
-        """What `podman stop` sends. The kernel drops it if process 1 does not handle it."""
+        """Signal process 1, as `podman stop` does. The kernel drops the signal if it has no handler."""
         pid = self.process.pid
         (child,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         os.kill(int(child), number)
@@ -126,6 +130,6 @@ class Container:
         return self.process.stdout.readline().rstrip("\n")
 
     def wait(self, within_s: float) -> tuple[int, str]:
-        """Its exit status, and what it printed."""
+        """Wait for the container to exit, and return its exit status and output."""
         printed, _ = self.process.communicate(timeout=within_s)
         return self.process.returncode, printed

@@ -1,4 +1,4 @@
-"""Machines with an sshd each, and a user's machine from which they are deployed to."""
+"""A test laboratory for `gossip deploy`: hosts that each run an sshd, and a user's machine that deploys to them."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from gossip.observe import read_events
 
 CHECKOUT = Path(__file__).parents[2]
 SSHD = shutil.which("sshd", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
-# The installed dependencies of the Python that runs the tests: there is no network to fetch them by.
+# Options that reuse the packages of this Python, because the hosts have no network to download them from.
 OFFLINE = ("--system-site-packages", "--python", sys.executable)
 SITE = Path(__file__).with_name("lab_site")  # for PYTHONPATH
 NAME = "digits"  # of the experiment, and so of the deployment
 
 
 def write_spec(folder: Path, shards: int) -> Path:
-    """An endless run with a checkpoint every second."""
+    """Write the experiment file of an endless run with a checkpoint every second."""
     text = spec_text(data_shards=shards, train_warmup=0.0, node_checkpoint_every_s=1, node_threads=1)
     path = folder / f"{NAME}.toml"
     path.write_text(text.replace('name = "test"', f'name = "{NAME}"'))
@@ -44,14 +44,14 @@ def write_spec(folder: Path, shards: int) -> Path:
 
 @functools.cache
 def _stamp() -> str:
-    """What `up` with OFFLINE leaves on a host once it has installed this checkout there."""
+    """Return the contents of installed.json after `up` with OFFLINE has installed this checkout on a host."""
     with tempfile.TemporaryDirectory() as folder:
         wheel = fingerprint(make_wheel(Path(folder)))
     return json.dumps({"wheel": wheel, "wheelhouse": [], "system_site_packages": True, "python": sys.executable})
 
 
 def preinstall(home: Path, label: str, name: str = NAME) -> None:
-    """As if `up` had installed gossip for this host, which takes seconds: its Python is that of the tests."""
+    """Fake an installation of gossip that uses this Python, since a real one takes seconds."""
     there = Home(str(home / ".gossip" / name / label))
     there.python.parent.mkdir(parents=True)
     there.python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
@@ -65,9 +65,14 @@ class LabMachine:
     def __init__(
         self, machine: Machine, folder: Path, authorized_keys: Path, host_key: str = "", variables: str = ""
     ) -> None:
-        """host_key: "" makes one. variables: more for every login, as NAME=VALUE NAME=VALUE."""
-        self.machine, self.ip = machine, machine.ip
-        self.home, self._log = folder / "home", folder / "sshd.log"
+        """Start sshd.
+
+        An empty `host_key` generates one. `variables` are space-separated NAME=VALUE pairs for logins.
+        """
+        self.machine = machine
+        self.ip = machine.ip
+        self.home = folder / "home"
+        self._log = folder / "sshd.log"
         if host_key:
             (folder / "host_key").write_text(host_key)
             (folder / "host_key").chmod(0o600)
@@ -91,7 +96,7 @@ class LabMachine:
         wait_until(is_listening, 10.0, f"sshd listens on {self.ip}")
 
     def end_sshd(self) -> None:
-        """The listener and the connections it has: from now on nobody can ask this machine anything."""
+        """Kill sshd and its open connections, so that this machine can no longer be reached by ssh."""
         pids = subprocess.run(["ip", "netns", "pids", self.machine.name], check=True, capture_output=True, text=True)
         for pid in pids.stdout.split():
             with contextlib.suppress(OSError):  # it has just ended
@@ -103,7 +108,7 @@ class LabMachine:
         preinstall(self.home, self.ip, name)
 
     def forget_tickets(self) -> None:
-        """As if those printed so far were too old to use."""
+        """Remove the tickets from the nodes' logs, as if they had expired."""
         for log in self.home.glob(".gossip/*/*/nodes/*/run/node.log"):
             lines = log.read_text().splitlines(keepends=True)
             log.write_text("".join(line for line in lines if not line.startswith("gossip node --join ")))
@@ -113,23 +118,24 @@ class LabMachine:
         return json.loads(file.read_text())["pid"]
 
     def checkpoint_step(self, node: str) -> int:
-        """Of its newest checkpoint; 0 where it has none."""
+        """Return the step of a node's newest checkpoint, or 0 if it has none."""
         (run,) = self.home.glob(f".gossip/*/*/nodes/{node}/run")
         return max((int(path.stem.partition("-")[2]) for path in run.glob("checkpoints/*.safetensors")), default=0)
 
     def events(self, node: str, name: str) -> list[dict[str, Any]]:
-        """Its events of this name, as they lie there."""
+        """Return a node's events with this name, read directly from its log."""
         paths = self.home.glob(f".gossip/*/*/nodes/{node}/run/events.jsonl")
         return [event for path in paths for event in read_events(path) if event["event"] == name]
 
     def reported(self, node: str) -> dict[str, Any]:
-        """The last status event of its present process; {} before the first. Far cheaper than `status`."""
-        starts, reports = self.events(node, "started"), self.events(node, "status")
+        """Return the last status event of a node's current process, or {}. Far cheaper than `gossip deploy status`."""
+        starts = self.events(node, "started")
+        reports = self.events(node, "status")
         return reports[-1] if starts and reports and reports[-1]["t"] >= starts[-1]["t"] else {}
 
 
 def wait_for_members(**host_of: LabMachine) -> None:
-    """Until each of these nodes trains, and counts exactly so many members."""
+    """Wait until each of these nodes is training, in a swarm of exactly this many members."""
 
     def have_met() -> bool:
         reports = [host.reported(node) for node, host in host_of.items()]
@@ -139,19 +145,21 @@ def wait_for_members(**host_of: LabMachine) -> None:
 
 
 def poll(is_true: Callable[[], Any], what: str) -> Any:
-    """`wait_until` for a condition that reads whole logs, or starts a process."""
+    """Wait for a condition that is expensive to check, because it reads whole logs or starts a process."""
     return wait_until(lambda: is_true() or time.sleep(0.2), 90.0, what)
 
 
 class Laboratory:
-    """The machines, and the user's command line."""
+    """Holds the hosts, and runs deploy commands on the user's machine."""
 
     def __init__(self, user: Machine, hosts: list[LabMachine], folder: Path, key: Path) -> None:
-        self.user, self.hosts, self.folder = user, hosts, folder
+        self.user = user
+        self.hosts = hosts
+        self.folder = folder
         self.spare: list[Machine] = []
         # All machines share compiled kernels and prepared data.
         self.variables = f"NUMBA_CACHE_DIR={folder}/kernels GOSSIP_CACHE={folder}/cache PYTHONPATH={SITE}"
-        self.environment: dict[str, str] = {}  # of the user's commands, besides the usual
+        self.environment: dict[str, str] = {}  # extra variables for the user's commands
         self._ssh = [
             f"IdentityFile={key}",
             "IdentitiesOnly=yes",
@@ -167,7 +175,7 @@ class Laboratory:
         return path
 
     def behind(self, jump: LabMachine, host: LabMachine) -> str:
-        """An option with which every name is this host's, and the way to it goes through the jump host."""
+        """Return an ssh option that connects every host name to `host`, through the jump host."""
         inner = shlex.join(["ssh", *(word for option in self._ssh for word in ("-o", option))])
         return f"ProxyCommand={inner} -o StrictHostKeyChecking=accept-new -W {host.ip}:22 {jump.ip}"
 
@@ -176,7 +184,7 @@ class Laboratory:
         return ["up", str(spec), "--hosts", str(hostfile), *OFFLINE, *options]
 
     def start(self, *words: str) -> subprocess.Popen[str]:
-        """One command of the user's, in a session of its own."""
+        """Start deploy/swarm.py on the user's machine, in a new session."""
         return subprocess.Popen(
             [*self.user.prefix, sys.executable, str(CHECKOUT / "deploy" / "swarm.py"), *words],
             cwd=self.folder,
@@ -192,8 +200,9 @@ class Laboratory:
         )
 
     def swarm(self, *words: str, status: int = 0) -> str:
-        """What the command printed; it must end with this exit status."""
-        began, process = time.perf_counter(), self.start(*words)
+        """Run deploy/swarm.py, assert its exit status, and return its output."""
+        began = time.perf_counter()
+        process = self.start(*words)
         try:
             output, _ = process.communicate(timeout=patient(240))
         finally:
@@ -205,10 +214,9 @@ class Laboratory:
         return output
 
     def nodes(self, status: int = 0) -> dict[str, dict[str, Any]]:
-        """What `status --json` says of each node."""
-        hosts = json.loads(self.swarm("status", "--json", status=status).split("\ngossip:")[0].splitlines()[-1])[
-            "hosts"
-        ]
+        """Return each node's entry in `status --json`, by name."""
+        output = self.swarm("status", "--json", status=status).split("\ngossip:")[0]
+        hosts = json.loads(output.splitlines()[-1])["hosts"]
         return {node["node"]: node | {"host": host["host"]} for host in hosts for node in host["nodes"]}
 
 
@@ -221,18 +229,25 @@ def make_key(path: Path) -> Path:
 def laboratory(
     folder: Path, count: int, strangers: tuple[int, ...] = (), small_disks: tuple[int, ...] = (), spare: int = 0
 ) -> Iterator[Laboratory]:
-    """`count` machines, numbered from 1; all but the strangers know the user's key. Skips where there is no sshd.
+    """Run a laboratory while the context lasts. Skips the test if sshd is not installed.
 
-    spare: more machines, on which nothing runs.
+    Args:
+        folder: Holds the keys, the hosts' home folders and the deployment's state.
+        count: The number of hosts. They are numbered from 1.
+        without_key: The hosts that do not accept the user's key.
+        small_disks: The hosts whose home folder holds only 2 MB.
+        spare: The number of extra machines, on which nothing runs.
     """
     if SSHD is None or shutil.which("ssh") is None:
         pytest.skip("needs sshd and ssh (openssh-server, openssh-client)")
     with contextlib.ExitStack() as stack:
         user, *others = stack.enter_context(machines(count + spare + 1))
         others, unused = others[:count], others[count:]
-        Path("/run/sshd").mkdir(exist_ok=True)  # where sshd gives its privileges up
-        key, other_key = make_key(folder / "user_key"), make_key(folder / "other_key")
-        lab, kernels = Laboratory(user, [], folder, key), folder / "kernels"
+        Path("/run/sshd").mkdir(exist_ok=True)  # sshd needs this folder for privilege separation
+        key = make_key(folder / "user_key")
+        other_key = make_key(folder / "other_key")
+        lab = Laboratory(user, [], folder, key)
+        kernels = folder / "kernels"
         half_written = shutil.ignore_patterns("*.tmp.*", "*.pyc.*")  # by a test that runs at the same time
         compiled = CHECKOUT / "gossip" / "kernels" / "__pycache__"
         shutil.copytree(compiled, kernels / f"gossip-{SOURCES[:16]}", ignore=half_written)
@@ -251,7 +266,7 @@ def laboratory(
 
 @contextlib.contextmanager
 def _small_disk(folder: Path) -> Iterator[None]:
-    """A file system of 2 MB. Skips where it cannot be had."""
+    """Mount a 2 MB file system on `folder`. Skips the test if that is not possible."""
     mount = ["mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", folder]
     result = subprocess.run(mount, check=False, capture_output=True, text=True)
     if result.returncode != 0:

@@ -1,5 +1,4 @@
-"""Every order for Azure and Google Cloud is one that their real programs understand: they are never logged in, and have
-no network."""
+"""Tests that the real az and gcloud programs accept our commands. They run without a login or a network."""
 
 from __future__ import annotations
 
@@ -22,19 +21,19 @@ MACHINE = "/subscriptions/0/resourceGroups/g/providers/Microsoft.Compute/virtual
 
 
 def orders(cloud: Cloud) -> list[str]:
-    """One of each form: those that differ in their values only would teach nothing more."""
+    """Return one command of each form, leaving out those that differ only in their values."""
     limits = [cloud.limit, cloud.undo] if cloud.limit else []
     every = (*cloud.open, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.close)
     return list({(*order.split()[:3], *re.findall(r"--[a-z-]+", order)): order for order in every}.values())
 
 
 @pytest.mark.parametrize(
-    ("cloud", "order"),
+    ("cloud", "command"),
     [(cloud, order) for cloud in (azure.AZURE, gcp.GCP) for order in orders(cloud)],
     ids=lambda value: " ".join(value.split()[:4]) if isinstance(value, str) else value.program,
 )
 def test_its_program_understands(cloud: Cloud, order: str, tmp_path: Path) -> None:
-    """It checks the words of an order first, and only then whether somebody is logged in."""
+    """The programs check their arguments before the login, so a login error means that the arguments are valid."""
     program = shutil.which(cloud.program)
     if program is None:
         pytest.skip(f"needs {cloud.program}: {PROGRAMS[cloud.program]}")
@@ -57,7 +56,7 @@ def test_its_program_understands(cloud: Cloud, order: str, tmp_path: Path) -> No
     assert "az login" in done.stderr or "gcloud auth login" in done.stderr, done.stderr
 
 
-# A cloud of its own on this network of one machine, and what our code makes of the real gcloud's answer about it.
+# Serves a mock Compute API on loopback, lists its machines through the real gcloud, and prints the result.
 ASKED = """
 import json, os, subprocess, sys, threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -104,7 +103,7 @@ except HostError as error:
     ],
 )
 def test_gcloud_says_so_where_it_cannot_see_all(status: int, message: str, expected: str, tmp_path: Path) -> None:
-    """Left to itself it prints an empty list then, and succeeds."""
+    """By default gcloud would print an empty list and succeed."""
     if shutil.which("gcloud") is None:
         pytest.skip(f"needs gcloud: {PROGRAMS['gcloud']}")
     answer = {"error": {"code": status, "message": message}} if message else {"items": []}

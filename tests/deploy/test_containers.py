@@ -1,4 +1,4 @@
-"""The files in deploy/ for containers, as their tools read them; and the image, built and run."""
+"""Validates the container files in deploy/ with their own tools, and builds and runs the image."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ SKYPILOT = yaml.safe_load((DEPLOY / "skypilot.yaml").read_text())
 
 @pytest.mark.parametrize("manifest", [SERVICE, STATEFUL_SET], ids=lambda manifest: manifest["kind"])
 def test_kubernetes_knows_every_field(manifest: dict[str, Any]) -> None:
-    """An unknown one is silently dropped by the cluster."""
+    """An unknown field is silently dropped by the cluster."""
     kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
 def test_compose_reads_its_file() -> None:
-    """`config` needs no engine."""
+    """`docker-compose config` needs no container engine."""
     if shutil.which("docker-compose") is None:
         pytest.skip("needs docker-compose")
-    text = (DEPLOY / "compose.yaml").read_text().replace("name: gossip\n", "")  # version 1 does not know this one
+    text = (DEPLOY / "compose.yaml").read_text().replace("name: gossip\n", "")  # version 1 rejects this key
     result = subprocess.run(
         ["docker-compose", "--file", "-", "config", "--quiet"], input=text, capture_output=True, text=True, check=False
     )
@@ -67,7 +67,7 @@ def test_shellcheck_finds_nothing(name: str) -> None:
 
 
 def test_all_that_the_image_is_built_from_is_there() -> None:
-    """Paths that the Containerfile copies from the checkout."""
+    """Every path that the Containerfile copies must exist in the checkout."""
     copied = re.findall(r"^COPY (?!--from)(.*) \S+$", (DEPLOY / "Containerfile").read_text(), re.MULTILINE)
     names = " ".join(copied).split()
     assert "gossip" in names
@@ -78,13 +78,13 @@ def test_all_that_the_image_is_built_from_is_there() -> None:
 
 
 def options_of(words: list[str]) -> dict[str, Any]:
-    """What `gossip node` reads from these words. It refuses options that it does not have."""
+    """Parse the arguments of `gossip node`, failing on an unknown option."""
     assert words[0] == "node"
     return cli.commands["node"].make_context("gossip node", words[1:]).params
 
 
 def played(script: str, folder: Path, shell: str, **variables: str) -> dict[str, Any]:
-    """The options with which a script would start its node: in the place of `gossip` a program writes them down."""
+    """Run a script with a fake `gossip` that prints its arguments, and return the node's options."""
     program = folder / ".venv" / "bin" / "gossip"
     program.parent.mkdir(parents=True, exist_ok=True)
     program.write_text('#!/bin/sh\nprintf "%s\\n" "$@"\n')
@@ -95,7 +95,7 @@ def played(script: str, folder: Path, shell: str, **variables: str) -> dict[str,
 
 
 def begins_and_joins(first: dict[str, Any], other: dict[str, Any]) -> None:
-    """`first` begins a swarm, with an experiment that we ship, and `other` joins it with the same secret."""
+    """Assert that `first` founds a swarm with a shipped experiment, and `other` joins it with the same secret."""
     assert load(first["spec"]).name == "mnist-mlp" and not first["ticket"]
     assert other["spec"] is None and other["ticket"]
     assert first["secret_file"] == other["secret_file"] is not None
@@ -111,7 +111,7 @@ def test_compose_nodes_join_at_the_first_service() -> None:
 
 
 def test_pods_join_at_the_first_pods_name(tmp_path: Path) -> None:
-    """Its address changes, its name does not: POD.SERVICE, where the service has no address of its own."""
+    """A pod's address changes, but its name under a headless service, POD.SERVICE, does not."""
     first, other = (played(POD["args"][0], tmp_path, "sh", POD=f"gossip-{number}") for number in (0, 11))
     begins_and_joins(first, other)
     service = SERVICE["metadata"]["name"]
@@ -121,7 +121,7 @@ def test_pods_join_at_the_first_pods_name(tmp_path: Path) -> None:
 
 
 def test_rented_machines_join_at_the_first_one(tmp_path: Path) -> None:
-    """SkyPilot tells each machine its rank and all addresses. The secret is in a variable, and no list of processes."""
+    """SkyPilot gives each machine its rank and all addresses. The secret must stay out of process listings."""
     given = {"SKYPILOT_NODE_IPS": "192.0.2.1\n192.0.2.2\n192.0.2.3", "GOSSIP_SECRET": "0123456789abcdef" * 4}
     first, other = (played(SKYPILOT["run"], tmp_path, "bash", SKYPILOT_NODE_RANK=rank, **given) for rank in "02")
     begins_and_joins(first, other)
@@ -170,7 +170,7 @@ def test_a_container_that_is_stopped_goes_on_as_who_it_was(image: Image, tmp_pat
     run = volume / "runs" / "test"
 
     def live_a_while() -> str:
-        """What a node prints that is stopped some steps after its start."""
+        """Start a node, stop it after some steps, and return its output."""
         began = time.time()
 
         def is_training() -> bool:
@@ -193,7 +193,7 @@ def test_a_container_that_is_stopped_goes_on_as_who_it_was(image: Image, tmp_pat
 @pytest.mark.xdist_group("image")
 @pytest.mark.soak
 def test_a_container_that_has_not_begun_ends_when_told(image: Image, tmp_path: Path) -> None:
-    """Process 1 gets no signal that it does not handle: an engine would wait in vain, and kill it."""
+    """Process 1 ignores signals that it has no handler for, so the engine would time out and kill it."""
     volume = image.new_volume(tmp_path)
     (volume / "secret").write_text("0123456789abcdef" * 4)
     container = image.start(volume, "node", "--join", "127.0.0.1:7700", "--secret", "secret")

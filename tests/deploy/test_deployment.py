@@ -1,4 +1,4 @@
-"""What is kept on the user's machine."""
+"""Tests the state of a deployment that is stored on the user's machine."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-ma
 
 
 def test_the_owner_of_a_swarm_is_who_deploys_it(tmp_path: Path) -> None:
-    """One key for good: it is made once, only its owner reads it, and the hosts are sent its public half."""
+    """The key is created once, only the user can read it, and the hosts get only its public half."""
     state = StateFolder(tmp_path, "lab")
     with state.alone():
         owned = state.owned(EXPERIMENT)
@@ -48,7 +48,7 @@ def test_an_experiment_that_names_its_owner_keeps_that_owner(tmp_path: Path) -> 
 
 
 def test_a_folder_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """NFS without a lock server, here or on a host: nobody is kept out there, and nobody stopped."""
+    """NFS without a lock server must not block commands, either locally or on a host."""
     fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
 
     def flock(file: Any, operation: int) -> None:
@@ -60,14 +60,14 @@ def test_a_folder_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_model_to_begin_with_is_not_sent_to_hosts(tmp_path: Path) -> None:
-    """Only its path would arrive there, and the first host could not begin."""
+    """Only the file's path would reach the hosts, so the first node could not start."""
     model = msgspec.structs.replace(EXPERIMENT.model, init="trained.safetensors", init_sha256="0" * 64)
     with pytest.raises(SpecError, match="is not sent to hosts; begin the swarm here"):
         StateFolder(tmp_path, "lab").keep_experiment(msgspec.structs.replace(EXPERIMENT, model=model))
 
 
 def test_a_deployment_that_never_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No command leaves anything behind but its answer: what there is, and what to do."""
+    """They name the existing deployments, say what to do, and create no files."""
     monkeypatch.setenv("GOSSIP_DEPLOY_STATE", str(tmp_path))
     for line in (["down"], ["add", "lab5"], ["status"], ["measure"]):
         for name, expected in (([], "no deployment in"), (["--name", "lba"], "no deployment lba in")):
@@ -84,15 +84,16 @@ def test_a_deployment_that_never_was(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize(("page", "block"), [("deploy", 1), ("clusters", 1), ("clusters", 2)])
 def test_the_manuals_hostfiles_are_good(page: str, block: int, tmp_path: Path) -> None:
-    """People copy them as a whole."""
+    """Users copy these examples verbatim."""
     text = (DOCS / f"{page}.md").read_text(encoding="utf-8").split("```text\n")[block].partition("```")[0]
-    state, hosts = StateFolder(tmp_path, "lab"), parse_hostfile(text, page)
+    state = StateFolder(tmp_path, "lab")
+    hosts = parse_hostfile(text, page)
     state.path.mkdir()
     assert state.planned(state.owned(EXPERIMENT), Options(), hosts).hosts == hosts
 
 
 def test_a_host_that_never_answered_can_be_forgotten(tmp_path: Path) -> None:
-    """A mistyped name stays nobody's fault for ever: corrected, its node and shard go to the right machine."""
+    """Once a mistyped host name is corrected, its node and shard go to the right machine."""
     deployment = Deployment(name="lab", spec_hash="", options=Options(), hosts=[], nodes=[])
     for host in parse_hostfile("lab1\nlbb2\nlab3 slots=2", "hosts"):
         deployment.plan(host, 4)
@@ -102,7 +103,7 @@ def test_a_host_that_never_answered_can_be_forgotten(tmp_path: Path) -> None:
     deployment = state.load()
     assert deployment.unreached == ["lbb2"]
 
-    deployment.forget_unreached(but=["lbb2"])  # it still stands in the hostfile
+    deployment.forget_unreached(but=["lbb2"])  # it is still in the hostfile
     assert len(deployment.hosts) == 3
     deployment.forget_unreached(but=["lab1", "lab2", "lab3"])
     for host in parse_hostfile("lab1\nlab2\nlab3 slots=2", "hosts"):
@@ -126,7 +127,7 @@ def test_the_slots_of_a_host_that_never_answered_may_be_corrected() -> None:
 
 
 def test_a_model_from_before_its_node_went_on_is_known(tmp_path: Path) -> None:
-    """`collect` during a run that was once down fetches what was saved then."""
+    """After `down` and another `up`, `collect` fetches the outdated model that was saved at `down`."""
     for names, expected in ((["started", "finished"], False), (["started", "finished", "started"], True), ([], False)):
         lines = (json.dumps({"t": 1.0, "node": "n0", "event": name}) + "\n" for name in names)
         (tmp_path / "events.jsonl").write_text("".join(lines), encoding="utf-8")
@@ -134,8 +135,9 @@ def test_a_model_from_before_its_node_went_on_is_known(tmp_path: Path) -> None:
 
 
 def test_up_notices_a_second_down(tmp_path: Path) -> None:
-    """While `up` looks for the sign of `down`, it must not keep the lock that an earlier `down` has left."""
-    up, down = StateFolder(tmp_path, "lab"), StateFolder(tmp_path, "lab")
+    """When `up` checks the lock file of an earlier `down`, it must not keep it locked."""
+    up = StateFolder(tmp_path, "lab")
+    down = StateFolder(tmp_path, "lab")
     up.path.mkdir()
     for _ in range(2):
         assert not up.is_going_down()

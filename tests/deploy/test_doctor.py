@@ -1,4 +1,4 @@
-"""What `gossip doctor` says of a machine that is smaller for us than it is."""
+"""Tests the findings of `gossip doctor` about container limits and the kernel cache."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ def finding(name: str, folder: Path) -> Finding:
 
 @pytest.mark.posix("control groups")
 def test_a_container_has_the_cores_and_the_memory_it_was_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the machine's other containers do with its other cores is no fault of ours; more swap would not help."""
+    """Load on the machine's other cores is irrelevant, and the advice is a higher memory limit, not more swap."""
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
     monkeypatch.setattr("gossip.deploy.doctor.load_average", lambda: 20.0)
     monkeypatch.setattr(doctor, "available_cores", lambda: 2)
     monkeypatch.setattr(doctor, "available_memory", lambda: min(100_000_000, psutil.virtual_memory().available))
-    cores, memory = finding("cores", tmp_path), finding("memory", tmp_path)
+    cores = finding("cores", tmp_path)
+    memory = finding("memory", tmp_path)
     assert (cores.verdict, cores.found) == (OK, "2 available of 64, load 20.0")
     assert memory.verdict == BAD and memory.found.startswith("0.1 GB free") and "--memory" in memory.fix
 

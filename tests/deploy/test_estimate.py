@@ -1,4 +1,4 @@
-"""A forecast: from real steps, by formulas a person can check."""
+"""Tests the estimates of `gossip plan`, which come from real steps and printed formulas."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ FOLDER = Path(__file__).parents[2] / "deploy" / "experiments"
 
 def test_the_printed_formula_is_the_forecast() -> None:
     found = plan(load(FOLDER / "two-machines.toml"), nodes=2, seconds=0.3)
-    traffic, memory, end = found["traffic"], found["memory"], found["time"]
+    traffic = found["traffic"]
+    memory = found["memory"]
+    end = found["time"]
     shown = traffic["exchange_bytes"] * traffic["exchanges_per_s"] + traffic["membership"] + traffic["heartbeat"]
     assert traffic["up_per_hour"] == pytest.approx(3600 * shown)
     assert memory["working"] + memory["checkpoint"] == pytest.approx(28 * found["parameters"], rel=0.02)
@@ -35,7 +37,7 @@ def test_traffic_falls_on_iid_data() -> None:
 
 
 def test_a_cap_bounds_traffic_and_distance_thins_exchanges() -> None:
-    """100 ms there and back: four exchanges are open at most, however fast the steps."""
+    """At most four exchanges are in flight, so a round trip of one second allows four per second."""
     experiment = load(FOLDER / "two-machines.toml")
     capped = plan(experiment.on_this_machine(upload="20 kB/s"), nodes=8, seconds=0.2)["traffic"]
     assert capped["up_per_s"] == pytest.approx(20_000)
@@ -49,7 +51,7 @@ def test_one_node_alone_sends_nothing() -> None:
 
 
 def test_nodes_that_share_a_machine_share_its_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As their trainers will; without --slots each has a core, and what the file says holds."""
+    """Without --slots each node has one core. A thread count in the experiment file overrides the equal share."""
     monkeypatch.setattr(estimate, "available_cores", lambda: 8)
     experiment = load(FOLDER / "two-machines.toml")
     assert [threads_of(experiment, slots) for slots in (0, 1, 3, 16)] == [1, 8, 2, 1]
@@ -58,7 +60,7 @@ def test_nodes_that_share_a_machine_share_its_cores(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_common_sample_is_advised_where_it_helps() -> None:
-    """Not where all nodes hold all classes, nor where there is one already."""
+    """There is no advice for IID data, or if a common sample is already configured."""
     non_iid = {"data.partition": "classes(3)"}
     assert any('share = "1%"' in line for line in advice(load("mnist-mlp", non_iid)))
     for changes in ({"data.partition": "iid"}, non_iid | {"data.share": "5%"}):

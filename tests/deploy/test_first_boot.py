@@ -1,4 +1,4 @@
-"""What runs on a rented machine from its first start on: the script that makes it ready, and its watchdog."""
+"""Tests the first-boot script and the watchdog of a rented machine."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from gossip.deploy.rented.first_boot import boot_script
 
 
 class Metadata(BaseHTTPRequestHandler):
-    """What a cloud tells its machines; 404 until the test announces something."""
+    """A mock metadata server. It answers 404 until a test sets `announced`."""
 
     announced = b""
 
@@ -52,7 +52,7 @@ def metadata() -> Iterator[str]:
 
 
 def node_in(folder: Path) -> subprocess.Popen[bytes]:
-    """A process that looks like a node of this machine, and leaves when it is asked to."""
+    """Start a process in `folder` that the watchdog takes for a node, and that exits on SIGTERM."""
     folder.mkdir(exist_ok=True)
     line = [sys.executable, "-I", "-S", "-c", "import time; time.sleep(600)", "gossip", "node", "x"]
     process = subprocess.Popen(line, cwd=folder)
@@ -71,12 +71,13 @@ def watched(settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> tuple[
     return thread, ended
 
 
-@pytest.mark.parametrize("words_of_cloud", ['{"action": "terminate"}', "TRUE", '{"EventType": "Preempt"}'])
+@pytest.mark.parametrize("announcement", ['{"action": "terminate"}', "TRUE", '{"EventType": "Preempt"}'])
 def test_nodes_leave_in_order_when_their_machine_is_taken_away(
     words_of_cloud: str, metadata: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Amazon's, Google's and Azure's notice. Nodes of other folders are none of its business."""
-    node, other = node_in(tmp_path / "ours"), node_in(tmp_path / "theirs")
+    """The notices are those of Amazon, Google and Azure. Nodes in other folders keep running."""
+    node = node_in(tmp_path / "ours")
+    other = node_in(tmp_path / "theirs")
     notice = asdict(Notice(metadata, "terminate|TRUE|Preempt"))
     settings = {"folder": str(tmp_path / "ours"), "ends_at": time.time() + 1e6, "idle_s": 0.2, "powers_off": True}
     try:
@@ -84,7 +85,7 @@ def test_nodes_leave_in_order_when_their_machine_is_taken_away(
         assert node.poll() is None
         Metadata.announced = words_of_cloud.encode()
         assert node.wait(20) != 0
-        thread.join(20)  # and after a moment without a node it ends the machine
+        thread.join(20)  # once idle, the watchdog powers the machine off
         assert ended == ["off"] and other.poll() is None
     finally:
         for process in (node, other):
@@ -104,7 +105,7 @@ def test_the_cloud_is_asked_without_a_proxy(metadata: str, monkeypatch: pytest.M
 
 
 def test_a_machine_ends_when_its_hours_are_over(metadata: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A minute early, so that its nodes can save."""
+    """It acts a minute early, so that the nodes can save."""
     node = node_in(tmp_path / "ours")
     settings = {"folder": str(tmp_path), "ends_at": time.time() + 59, "idle_s": 0, "powers_off": True}
     thread, ended = watched(settings | {"notice": asdict(Notice(metadata, "."))}, monkeypatch)
@@ -113,7 +114,7 @@ def test_a_machine_ends_when_its_hours_are_over(metadata: str, tmp_path: Path, m
 
 
 def test_a_machine_that_may_not_power_off_yet_asks_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else it would be paid for until somebody looks."""
+    """Otherwise the machine would be billed until somebody noticed."""
     systemctl = tmp_path / "systemctl"
     systemctl.write_text(f'#!/bin/sh\necho "$1" >> {tmp_path}/asked\n[ $(wc -l < {tmp_path}/asked) -gt 2 ]\n')
     systemctl.chmod(0o755)
@@ -124,7 +125,7 @@ def test_a_machine_that_may_not_power_off_yet_asks_again(tmp_path: Path, monkeyp
 
 
 def test_the_first_start_is_a_sound_script(tmp_path: Path) -> None:
-    """It lets one key in, and its last act is that: who gets in finds everything ready."""
+    """A successful login must imply that the machine is ready."""
     for name, cloud in CLOUDS.items():
         text = boot_script(cloud, 1e9, "PRIVATE HOST KEY", "ssh-ed25519 AAAA me")
         assert len(text) < 16_384  # EC2's limit for user data
@@ -137,10 +138,10 @@ def test_the_first_start_is_a_sound_script(tmp_path: Path) -> None:
 
 
 def test_what_powers_off_at_its_end_needs_no_python_for_it() -> None:
-    """An image may have none, or the watchdog may fail: a timer of systemd's ends the machine all the same."""
+    """An image may lack Python, or the watchdog may fail, so a systemd timer also powers the machine off."""
     ends_at = 1_900_000_000.0
     assert "OnCalendar=2030-03-17 17:46:40 UTC\n" in boot_script(CLOUDS["aws"], ends_at, "", "")
-    for name in ("gcp", "azure"):  # one that is off is paid for there
+    for name in ("gcp", "azure"):  # these clouds still bill a machine that is powered off
         assert "poweroff" not in boot_script(CLOUDS[name], ends_at, "", "").replace('"systemctl", "poweroff"', "")
 
 
@@ -169,7 +170,7 @@ esac
 
 
 def test_a_new_machine_may_still_be_reading_its_lists_of_packages(tmp_path: Path) -> None:
-    """Debian does so by itself at the first start, and an update fails at once meanwhile, whatever it is told."""
+    """Debian updates its package lists at first boot, and a concurrent update fails regardless of its options."""
     programs = {"apt-get": APT, "python3": "#!/bin/sh\ntest -e installed\n", "sleep": "#!/bin/sh\n"}
     for name, text in programs.items():
         (tmp_path / name).write_text(text)

@@ -1,4 +1,4 @@
-"""The proxy on a login node: who may use it, and for what."""
+"""Tests the authentication and the allowed destinations of the SOCKS5 proxy on a login node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SECRET = "5a" * 32
 
 @pytest.fixture
 def port(tmp_path: Path) -> Iterator[int]:
-    """Of a proxy that runs, as `up` starts it."""
+    """Start the proxy as `gossip deploy up` does, and yield its port."""
     start_forwarder(tmp_path, Path(sys.executable), SECRET)
     record = json.loads((tmp_path / FORWARDER_FILE).read_text())
     start_forwarder(tmp_path, Path(sys.executable), SECRET)  # `up` again
@@ -31,7 +31,7 @@ def port(tmp_path: Path) -> Iterator[int]:
 
 
 def ask(port: int, *frames: bytes) -> list[bytes]:
-    """What it answers to each frame; b"" once it has hung up."""
+    """Send each frame to the proxy, and return its replies. A reply is b"" once it has closed the connection."""
     with socket.create_connection(("127.0.0.1", port), 10) as connection:
         answers = []
         for frame in frames:
@@ -56,7 +56,7 @@ def test_what_listens_on_the_login_node_alone_stays_its_own(port: int, kind: int
 
 
 def test_a_node_outlives_the_proxy(port: int, tmp_path: Path) -> None:
-    """Refused by it, or without it, a link just ends. (The login node may be restarted at any time.)"""
+    """Only the connection ends. This matters because the login node may be restarted at any time."""
     own = f"127.0.0.1:{port}"
     with socket.socket() as gone:
         gone.bind(("127.0.0.1", 0))  # and does not listen

@@ -1,4 +1,4 @@
-"""The file a person writes by hand: what it may say, and what it says when it is wrong."""
+"""Tests hostfile parsing and its error messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gossip.errors import SpecError
 
 
 def test_a_usual_hostfile() -> None:
-    """Comments, users, ports both ways, several nodes on a machine, a public address."""
+    """Covers comments, users, both port syntaxes, several nodes on a machine, and public addresses."""
     hosts = parse_hostfile(
         """
         # our laboratory
@@ -60,13 +60,13 @@ def test_a_usual_hostfile() -> None:
     ],
 )
 def test_lines_as_people_paste_them(line: str, host: Host) -> None:
-    """From an ssh command, a spreadsheet, a web page or a wiki: there is one thing that they can mean."""
+    """Lines copied from an ssh command, a spreadsheet or a web page are accepted if they are unambiguous."""
     assert parse_hostfile(line, "hosts") == [host]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
 def test_a_hostfile_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
-    """Where only a comment is in an old code page, nothing is lost by it."""
+    """A legacy code page is harmless, since only comments contain non-ASCII text."""
     path = tmp_path / "hosts"
     path.write_bytes("# Büro\r\nlab1\r\nlab2\tslots=2  # für Ada\r\n".encode(encoding))
     assert read_hostfile(path) == [Host(target="lab1"), Host(target="lab2", slots=2)]
@@ -87,7 +87,7 @@ def test_a_hostfile_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
         ("lab1 slots=0", "slots=0: expected a whole number from 1 to 64"),
         ("lab1 slots=two", "slots=two: expected a whole number"),
         ("lab1 slots", "'slots': expected HOST or USER@HOST"),
-        ("lab1 sluts=2", "'sluts=2': expected HOST or USER@HOST"),
+        ("lab1 slotz=2", "'slotz=2': expected HOST or USER@HOST"),
         ("lab1 slots=1 slots=2", "slots is given twice"),
         ("lab1:22 port=23", "port is given twice"),
         ("lab1 advertise=a;b", "advertise=a;b: expected HOST or HOST:PORT"),
@@ -99,7 +99,7 @@ def test_a_hostfile_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
     ],
 )
 def test_a_wrong_line_is_named(line: str, expected: str) -> None:
-    """File, line, what was given, what was expected, in one sentence."""
+    """The one-line message also says what was given and what was expected."""
     with pytest.raises(SpecError) as raised:
         parse_hostfile(f"lab0\n\n{line}\n", "my-hosts")
     assert str(raised.value).startswith("my-hosts:3: ")
@@ -114,7 +114,7 @@ def test_no_host_at_all() -> None:
 @pytest.mark.slow
 @given(st.text(max_size=40))
 def test_nothing_in_a_hostfile_becomes_an_option_or_a_command(text: str) -> None:
-    """Whatever stands there either is refused or is one plain word after `--` on ssh's command line."""
+    """Any text is either refused, or becomes one plain argument after `--` on ssh's command line."""
     try:
         hosts = parse_hostfile(text, "hosts")
     except SpecError:
@@ -134,7 +134,7 @@ def test_an_ssh_option_that_is_none(option: str) -> None:
 
 @pytest.mark.posix("ssh control sockets")
 def test_our_options_come_after_the_users() -> None:
-    """Of an option given twice ssh takes the first."""
+    """If an option is given twice, ssh uses the first value."""
     words = Ssh(["StrictHostKeyChecking=yes"]).words(Host(target="lab1", port=2222))
     options = [option for flag, option in itertools.pairwise(words) if flag == "-o"]
     assert options[0] == "StrictHostKeyChecking=yes"
@@ -144,7 +144,7 @@ def test_our_options_come_after_the_users() -> None:
 
 
 def test_a_line_takes_no_longer_than_it_is_long() -> None:
-    """Of columns aligned by a program, say. 60,000 spaces took a quarter of a minute."""
+    """Generated files may pad their columns. Quadratic matching takes 15 s for 60,000 spaces."""
     gap = " " * 60_000
     (host,) = parse_hostfile(f"lab1{gap}slots{gap}={gap}2,{gap}port=22", "hosts")
     assert (host.target, host.slots, host.port) == ("lab1", 2, 22)
@@ -152,7 +152,7 @@ def test_a_line_takes_no_longer_than_it_is_long() -> None:
 
 @pytest.mark.posix("sparse files")
 def test_a_file_of_another_kind_is_not_read_to_its_end(tmp_path: Path) -> None:
-    """A disk image given by mistake: with a hole, it takes no room here."""
+    """A sparse file stands in for a disk image that was passed by mistake."""
     with (tmp_path / "disk.img").open("wb") as file:
         file.truncate(1 << 40)
     with pytest.raises(SpecError, match=r"disk\.img: more than 1 MB; expected a text file"):

@@ -1,4 +1,4 @@
-"""A researcher with a few lab machines: real sshd, real nodes, a network of their own."""
+"""End-to-end tests of `gossip deploy` with real sshd servers and real nodes, in network namespaces."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_three_lab_machines(tmp_path: Path) -> None:
-    """Up, add a third, kill a node, bring it back as who it was, pause, down, fetch all: the manual's steps."""
+    """Follows the manual: up, add a host, kill a node and restart it with the same key, pause, down and collect."""
     with laboratory(tmp_path, 3) as lab:
         first, second, third = lab.hosts
         for host in lab.hosts:
@@ -39,14 +39,15 @@ def test_three_lab_machines(tmp_path: Path) -> None:
         poll(lambda: second.checkpoint_step("n1"), "n1 has a checkpoint")
         pids = first.pid_of("n0"), third.pid_of("n2")
         os.kill(second.pid_of("n1"), signal.SIGKILL)
-        nodes, saved = lab.nodes(), second.checkpoint_step("n1")
+        nodes = lab.nodes()
+        saved = second.checkpoint_step("n1")
         assert nodes["n1"]["state"] == "died" and (nodes["n0"]["pid"], nodes["n2"]["pid"]) == pids
         assert "is up" in lab.swarm(*up)
         assert (first.pid_of("n0"), third.pid_of("n2")) == pids  # what runs is left alone
         poll(lambda: second.reported("n1").get("step", 0) > saved, "n1 trains on")
         assert [event["step"] for event in second.events("n1", "restored")] == [saved]
         assert len({event["key"] for event in second.events("n1", "started")}) == 1
-        wait_for_members(n0=first, n1=second, n2=third)  # not four
+        wait_for_members(n0=first, n1=second, n2=third)  # the restarted node must not count as a fourth member
 
         assert "pause: known to all 3 living members" in lab.swarm("pause")  # from the user's machine, with its own key
         poll(lambda: third.reported("n2")["phase"] == "paused", "n2 pauses")
@@ -55,13 +56,13 @@ def test_three_lab_machines(tmp_path: Path) -> None:
         assert "n2 | " in lab.swarm("logs", third.ip, "-n", "3")
         assert "no node has saved a model yet" in lab.swarm("collect", str(tmp_path / "got"))
 
-        third.end_sshd()  # its node trains on
+        third.end_sshd()  # its node keeps training
         assert f"{third.ip}  failed: cannot be reached" in lab.swarm("down", status=1)
         assert {name for name, node in lab.nodes(status=1).items() if node["state"] == "left"} == {"n0", "n1"}
         said = lab.swarm("collect", str(tmp_path / "got"), status=1)
         assert float(re.search(r"best     n\d: ([0-9.]+)%, of 2 models", said)[1]) > 50  # type: ignore[index]
         assert sorted(path.name for path in (tmp_path / "got").iterdir()) == ["n0", "n1", "n2"]
-        for name in ("n0", "n1", "n2"):  # of the last what came before
+        for name in ("n0", "n1", "n2"):  # n2's files come from the earlier collect
             assert {"events.jsonl", "run.json", "spec.toml"} <= {p.name for p in (tmp_path / "got" / name).iterdir()}
         kept = b"".join(path.read_bytes() for path in (tmp_path / "got").rglob("*") if path.is_file())
         assert b"--join" not in kept
@@ -72,7 +73,7 @@ def test_three_lab_machines(tmp_path: Path) -> None:
 
 
 def test_what_is_wrong_with_each_host_is_said_and_the_others_go_on(tmp_path: Path) -> None:
-    """Nobody there, no key, no Python, no room, and Ctrl-C in the middle of a real installation."""
+    """Covers an unreachable host, a refused key, no Python, a full disk, and Ctrl-C during a real installation."""
     with laboratory(tmp_path, 4, strangers=(2,), small_disks=(4,)) as lab:
         good, stranger, bare, full = lab.hosts
         nobody = "10.231.9.99"
@@ -101,13 +102,13 @@ def test_what_is_wrong_with_each_host_is_said_and_the_others_go_on(tmp_path: Pat
         nodes = lab.nodes(status=1)
         assert {name for name, node in nodes.items() if node.get("pid")} == {"n4", "n5"}
         assert nodes["n0"]["state"] == "unreachable" and nodes["n1"]["state"] == "key refused"
-        # Where nobody ever answered there is nothing of ours.
+        # A host that never answered needs no cleanup.
         assert f"{nobody}  ok: was never reached: nothing runs there" in lab.swarm("down", "--purge")
         assert not (good.home / ".gossip").exists()
 
 
 def test_many_hosts_behind_one_jump_host(tmp_path: Path) -> None:
-    """With its defaults sshd turns some away where more than ten log in at once: every host is reached all the same."""
+    """By default sshd refuses some logins when more than ten arrive at once. Every host must still be reached."""
     with laboratory(tmp_path, 2) as lab:
         names = [f"lab{number}" for number in range(1, 21)]
         hostfile = lab.hostfile(*(f"{name} python=no-such-python3" for name in names))
@@ -117,7 +118,7 @@ def test_many_hosts_behind_one_jump_host(tmp_path: Path) -> None:
 
 
 def test_each_clinic_trains_on_its_own_pictures(tmp_path: Path) -> None:
-    """The hostfile names the folder there. Nothing of it leaves its host, and the model knows all classes."""
+    """The hostfile names each host's folder. The images stay on their host, and the model learns all classes."""
     with laboratory(tmp_path, 2) as lab:
         first, second = lab.hosts
         draw(first.home / "scans", {"red": 30, "green": 30})
@@ -139,7 +140,7 @@ def test_each_clinic_trains_on_its_own_pictures(tmp_path: Path) -> None:
 
 
 def test_hosts_get_features_and_need_no_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They have neither the photos nor this backbone."""
+    """The hosts have neither the photos nor this backbone."""
     (tmp_path / "user").mkdir()
     install(monkeypatch, tmp_path / "user")  # a cache that hosts do not share
     photos = experiment_for(write_photos(tmp_path / "photos"), None, 2, {"train.samples": 20_000}, "tiny")

@@ -1,4 +1,4 @@
-"""Which of two lab machines is worth it: real sshd, real nodes, and links whose limits are known."""
+"""Tests `gossip deploy measure` with real sshd servers, real nodes, and links with known limits."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def measured(lab: Laboratory, *words: str, status: int = 0) -> tuple[str, dict[str, Any]]:
-    """What was printed, and the JSON object in it."""
+    """Run `measure --json`, and return its output and the parsed report."""
     said = lab.swarm("measure", "--json", *words, status=status)
     return said, json.loads(next(line for line in said.splitlines() if line.startswith("{")))
 
@@ -33,9 +33,9 @@ def open_ports(host: LabMachine) -> set[int]:
 
 
 def test_a_slow_link_and_a_closed_port_are_found(tmp_path: Path) -> None:
-    """One machine sends 10 mbit/s at most, the other cannot be dialled. Measured while they train.
+    """One host uploads at most 10 mbit/s, and the other blocks incoming connections. Both are training.
 
-    How near the measured rate comes to the true one: analysis/bench/link_probe.py.
+    analysis/bench/link_probe.py measures how accurate the rate is.
     """
     spec = write_spec(tmp_path, 2)
     with laboratory(tmp_path, 2) as lab:
@@ -51,13 +51,13 @@ def test_a_slow_link_and_a_closed_port_are_found(tmp_path: Path) -> None:
         assert re.search(r"gossip plan \S+spec\.toml --measured \S+measured\.json", said)
         links = by_ends(found)
         assert links[slow.ip, closed.ip]["error"] == "no answer" and links[closed.ip, slow.ip]["round_trip_s"] > 0
-        # Over a connection that the closed one has dialled. The node's own exchanges take a part, and a
-        # receiver that had to wait for a core finds a backlog. Without the limit it is thousands of mbit/s.
+        # The firewalled host opened this connection. The bounds are loose, because the node's exchanges use part of the
+        # bandwidth, and a receiver that waited for a core finds a backlog. Without the limit it is thousands of mbit/s.
         assert 0 < 8e-6 * links[slow.ip, closed.ip]["bytes_per_s"] < 30
         assert all(host["steps_per_s"] > 10 and len(host["training"]) == 1 for host in found["hosts"])
         first = found["hosts"][0]
         assert first["steps_per_money"] == pytest.approx(3600 * first["steps_per_s"] / 0.5)
-        wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "what was open for the others is closed again")
+        wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "the measurement port is closed")
 
         open_up(closed.machine)
         interrupted = lab.start("measure")
@@ -68,4 +68,4 @@ def test_a_slow_link_and_a_closed_port_are_found(tmp_path: Path) -> None:
         assert "interrupted" in interrupted.communicate(timeout=patient(30))[0]
         assert interrupted.returncode == 130
         wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "nobody listens for a measurement that was given up")
-        assert is_running(slow.pid_of("n0")) and is_running(closed.pid_of("n1"))  # they train on
+        assert is_running(slow.pid_of("n0")) and is_running(closed.pid_of("n1"))  # both nodes keep training

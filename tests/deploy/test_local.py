@@ -1,4 +1,4 @@
-"""The launcher as a keeper of processes: what it makes of their events and of their ends."""
+"""Tests how the local Launcher handles the events and exits of its node processes."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ FINISHED = {"t": 3.0, "node": "n0", "event": "finished", "outcome": "finished", 
 
 
 def script(*events: dict[str, Any], status: int = 0, stderr: str = "", waits: bool = False) -> str:
-    """What a stand-in for a node does: say these events, perhaps wait for the end of its input, and end."""
-    if waits:  # as a node does, for the others
+    """Return the code of a fake node that prints these events, optionally waits for end of input, and exits."""
+    if waits:  # a real node reports that it is ready before it waits for the others
         events = (*events, {"t": 1.5, "node": "", "event": "ready"})
     lines = "".join(json.dumps(event) + "\n" for event in events)
     return (
@@ -45,7 +45,7 @@ MakeLauncher = Callable[..., Launcher]
 
 @pytest.fixture
 def make_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeLauncher]:
-    """A launcher whose nodes are stand-ins, one script each."""
+    """A factory for launchers whose nodes are fakes, one for each script."""
     made: list[Launcher] = []
 
     def make(*scripts: str) -> Launcher:
@@ -71,7 +71,7 @@ def play(launcher: Launcher) -> dict[str, str]:
 
 
 def test_nodes_that_finish(make_launcher: MakeLauncher) -> None:
-    """The first one's ticket starts the second; both are survivors; events are merged into one log."""
+    """The first node's ticket starts the second; both are survivors; events are merged into one log."""
     launcher = make_launcher(script(READY, TRAINING, FINISHED), script(FINISHED | {"node": "n1"}))
     assert play(launcher) == {"n0": "finished", "n1": "finished"}
     assert [child.name for child in launcher.survivors()] == ["n0", "n1"]
@@ -83,7 +83,7 @@ def test_nodes_that_finish(make_launcher: MakeLauncher) -> None:
 def test_a_large_swarm_starts_a_few_nodes_at_a_time(
     make_launcher: MakeLauncher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of forty at once, five were ready after two minutes: all asked the first one for its model."""
+    """If forty start at once, all ask the first node for its model, and only five are ready after two minutes."""
     monkeypatch.setattr(local, "STARTING_MIN", 2)
     monkeypatch.setattr(local, "STARTING_PER_CORE", 0)
     launcher = make_launcher(script(READY, waits=True), *[script(waits=True)] * 3, script(status=1), script(waits=True))
@@ -101,7 +101,7 @@ def test_a_large_swarm_starts_a_few_nodes_at_a_time(
 
 
 def test_everybody_is_told_once_all_are_ready(make_launcher: MakeLauncher) -> None:
-    """The second reads a ticket first. One that can never be ready keeps nobody waiting."""
+    """The second node reads a ticket first. A node that fails at start does not block the others."""
 
     def ready(*events: dict[str, Any], lines: int) -> str:
         heard = f"assert [input() for _ in range({lines})][-1] == 'all are ready';"
@@ -138,7 +138,7 @@ def test_a_node_that_is_killed_was_not_a_failure(make_launcher: MakeLauncher) ->
 
 
 def test_what_is_no_event_is_passed_over(make_launcher: MakeLauncher) -> None:
-    """A stray print, half a line, bytes: a launcher reads events and nothing else."""
+    """Covers invalid UTF-8, a stray print and malformed JSON events."""
     noise = "import sys; sys.stdout.buffer.write(b'\\xff\\xfe\\nhello\\n{\"event\":1}\\n'); sys.stdout.flush();"
     launcher = make_launcher(noise + script(READY, TRAINING, FINISHED))
     assert play(launcher) == {"n0": "finished"}
@@ -172,12 +172,13 @@ def test_a_number_that_is_none_is_written_so_that_everybody_can_read_it(make_lau
 
 @pytest.mark.parametrize(("progress", "end"), [(0.0, "finished"), (2.0, "left")])
 def test_a_latecomer_trains_only_if_it_is_admitted(make_launcher: MakeLauncher, progress: float, end: str) -> None:
-    """One that never is neither keeps the launcher waiting, nor counts as failed."""
+    """A late node that is never admitted neither blocks the launcher nor counts as failed."""
     first = script(READY, {"t": 1.5, "node": "", "event": "ready"}).replace("sys.exit(0)", "input();") + script(
         FINISHED
     )
     launcher = make_launcher(first, "assert input() == 'TICKET';" + script(FINISHED))
-    launcher.nodes, launcher.latecomers = 1, 1
+    launcher.nodes = 1
+    launcher.latecomers = 1
     launcher.schedule = [(lambda: launcher.progress >= progress, launcher.admit)]
     play(launcher)
     launcher.end_all()

@@ -1,4 +1,4 @@
-"""Nodes go on after the logout, also where logind ends all that a login has started."""
+"""Tests that nodes survive a logout, even where logind kills all processes of a login."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ KILLS = "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"  # systemd 
     ],
 )
 def test_only_what_a_login_has_started_ends_with_it(groups: str, expected: bool) -> None:
-    """A node that a service, a container or another node's scope has started is nobody's business at a logout."""
+    """A logout does not affect processes in a service, a container or a scope of their own."""
     assert logout.is_in_a_login(groups) is expected
 
 
@@ -51,14 +51,14 @@ def test_only_what_a_login_has_started_ends_with_it(groups: str, expected: bool)
     ],
 )
 def test_whose_processes_end_at_the_logout(settings: str, user: str, expected: bool) -> None:
-    """As logind.conf(5) has it."""
+    """The cases follow logind.conf(5)."""
     assert logout.are_ended_at_logout(settings, user) is expected
 
 
 def test_a_node_in_the_background_starts_all_the_same(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Somebody who stays logged in needs nothing more; who does not is told in time."""
+    """A user who stays logged in is not affected, so this is not an error."""
 
     def refuse() -> list[str]:
         raise MachineError("logout", "it ends all; sudo loginctl enable-linger ada")
@@ -86,7 +86,7 @@ def test_a_desktop_ends_its_programs_at_the_logout(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """They are in no login's scope. The queue's jobs stay in its unit, which asks them to end at a shutdown."""
+    """Desktop programs are in no login's scope. Queue jobs stay in the queue's unit, which stops them at shutdown."""
     for name, script in (("loginctl", f"echo Linger={linger}"), ("systemd-run", "true")):
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / name).chmod(0o755)
@@ -97,7 +97,7 @@ def test_a_desktop_ends_its_programs_at_the_logout(
     assert ("loginctl enable-linger" in capsys.readouterr().err) == is_warned
 
 
-# -- On a machine of its own, with the real systemd ------------------------------------------------------
+# -- In a container with the real systemd ----------------------------------------------------------------
 
 PACKAGES = "systemd,dbus-user-session,libpam-systemd,polkitd,openssh-server,python3"
 # No apt, no manuals, and no waiting for the disk.
@@ -121,10 +121,11 @@ NODE = '#!/bin/sh\ncat > /dev/null\necho "gossip node --join TICKET"\nexec sleep
 
 
 class Box:
-    """A Debian that ends all of a login's processes at the logout. ada may log in there."""
+    """A Debian container in which logind kills a login's processes at logout. The user ada can log in."""
 
     def __init__(self, folder: Path, root: Path, boot: subprocess.Popen[bytes]) -> None:
-        self._boot, self.home = boot, root / "home" / "ada" / ".gossip" / "test" / "lab1"
+        self._boot = boot
+        self.home = root / "home" / "ada" / ".gossip" / "test" / "lab1"
         self._ssh = folder / "ssh"
         options = "-o HostName=127.0.0.1 -o User=ada -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null"
         network = f"nsenter --target {self.systemd()} --net"
@@ -141,8 +142,9 @@ class Box:
         return subprocess.run(line, capture_output=True, text=True, check=False).stdout
 
     def call(self, action: str, **more: Any) -> dict[str, Any]:
-        """One call as `gossip deploy` makes it, after which ada has logged out."""
-        ssh, lab = Ssh(command=str(self._ssh)), Host(target="lab1")
+        """Run one remote action as `gossip deploy` does, and wait until ada has logged out."""
+        ssh = Ssh(command=str(self._ssh))
+        lab = Host(target="lab1")
         try:
             request = {"action": action, "root": "~/.gossip/test/lab1", **more}
             return ssh.call(lab, "python3", request, on_piece=lambda message, read: None)
@@ -154,18 +156,21 @@ class Box:
 
 @pytest.fixture
 def box(tmp_path: Path) -> Iterator[Box]:
-    """The machine, in namespaces. Skips where that, or Debian's packages, cannot be had."""
+    """Boot the container. Skips the test if namespaces or Debian's packages are unavailable."""
     for program in ("mmdebstrap", "unshare", "nsenter", "ssh", "ip"):
         if shutil.which(program) is None:
             pytest.skip(f"needs {program}")
     groups = next((path for path in map(Path, ("/sys/fs/cgroup/unified", "/sys/fs/cgroup")) if is_unified(path)), None)
     if groups is None:
         pytest.skip("needs control groups, version 2")
-    root, group = tmp_path / "root", groups / f"gossip-test-{os.getpid()}"
-    release = platform.freedesktop_os_release()["VERSION_CODENAME"]  # of this machine: it has the keys for it
+    root = tmp_path / "root"
+    group = groups / f"gossip-test-{os.getpid()}"
+    # This machine has the signing keys for its own release.
+    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
     made = ["mmdebstrap", "--quiet", *LEAN, f"--include={PACKAGES}", release, str(root)]
-    if (done := subprocess.run(made, capture_output=True, text=True, check=False)).returncode:
-        pytest.skip(f"no Debian to be had: {done.stderr.splitlines()[-1]}")
+    done = subprocess.run(made, capture_output=True, text=True, check=False)
+    if done.returncode:
+        pytest.skip(f"cannot install Debian: {done.stderr.splitlines()[-1]}")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)
     prepare(root, (tmp_path / "key.pub").read_text())
     group.mkdir()
@@ -195,7 +200,7 @@ def is_removed(group: Path) -> bool:
 
 
 def prepare(root: Path, key: str) -> None:
-    """Ada, her key, and a node of hers; and logind as its makers ship it."""
+    """Create the user ada with her ssh key and a fake node, and restore logind's upstream default."""
     subprocess.run(["chroot", root, "useradd", "--create-home", "--shell", "/bin/bash", "ada"], check=True)
     home = root / "home" / "ada"
     (home / ".ssh").mkdir(mode=0o700)
@@ -213,7 +218,7 @@ def prepare(root: Path, key: str) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1_800)  # most of it for installing Debian
 def test_a_node_goes_on_after_the_logout(box: Box) -> None:
-    """And where ada may not have that, `up` says so, and who can put it right."""
+    """If the user may not enable lingering, the error names the command for an administrator."""
     nodes = {"n0": {"port": 7700, "shard": 0, "advertise": ""}}
     start = {"nodes": nodes, "ticket": "T", "ready_within_s": 30.0, "files": {}, "data_dir": ""}
     (node,) = box.call("start", **start)["nodes"]

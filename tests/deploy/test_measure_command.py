@@ -1,7 +1,7 @@
-"""`gossip deploy measure` from its command line to its exit status, on hosts that are folders of this machine.
+"""Tests the command `gossip deploy measure`, with local folders as hosts.
 
-`ssh` is a script that runs the command here. The gossip installed on a host is one that says how fast the host is, so
-that the story knows what must come out.
+`ssh` is a script that runs the command locally. Each host has a fake gossip that reports a fixed speed, so that the
+expected results are known.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ exec sh -c "$3"
 
 
 def installed(home: Path, host: str, steps_per_s: float) -> None:
-    """A gossip on a host: asked for a plan it says this speed, asked for the host's addresses this machine's own."""
+    """Install a fake gossip whose `plan` reports this speed, and which gives 127.0.0.1 as the host's address."""
     costs = {"step_s": 0.5 / steps_per_s, "slowdown": 2.0, "exchange_s": 0.001, "on_trainer_s": 0.0005}
     costs |= {"offer_bytes": 9e3, "answer_bytes": 6e3, "blocks": 0.25, "with_momentum": False}
     measured = costs | {"steps": 1_000, "exchanges": 100}
@@ -62,7 +62,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def measure(home: Path, *lines: str) -> tuple[Result, dict[str, Any]]:
-    """Deploy to the hosts of these lines, measure, and return what it said and the object in it."""
+    """Plan a deployment from these hostfile lines, measure it, and return the command's result and JSON report."""
     hosts = parse_hostfile("\n".join(lines), "hosts")
     state = StateFolder(home / "state", "digits")
     with state.alone():
@@ -73,7 +73,7 @@ def measure(home: Path, *lines: str) -> tuple[Result, dict[str, Any]]:
 
 @pytest.mark.slow
 def test_three_hosts_one_slow_and_one_off(home: Path) -> None:
-    """The slow one is named, the one that is off does not keep the others waiting, and the result is kept."""
+    """The unreachable host does not block the others, and the report is saved."""
     installed(home, "new", 1_000.0)
     installed(home, "old", 150.0)
     installed(home, "also-new", 900.0)
@@ -84,14 +84,14 @@ def test_three_hosts_one_slow_and_one_off(home: Path) -> None:
     speeds = {host["host"]: round(host["steps_per_s"]) for host in found["hosts"]}
     assert speeds == {"new": 2_000, "old": 150, "also-new": 900, "off": 0}  # two nodes on the first
     assert found["hosts"][0]["steps_per_money"] == pytest.approx(3600 * 2_000 / 0.5)
-    assert len(found["links"]) == 6  # each of those that are on, to each other one
+    assert len(found["links"]) == 6  # both directions between the three reachable hosts
     assert all(link["round_trip_s"] > 0 and link["bytes_per_s"] > 0 for link in found["links"])
     assert found["verdict"][0].startswith("old is slow: 150 steps/s a node, where 900 are usual")
     assert json.loads((home / "state" / "digits" / "measured.json").read_text()) == found
 
 
 def test_hosts_that_have_no_gossip_yet(home: Path) -> None:
-    """One line for each, with what to do, and no file that says nothing."""
+    """Each host gets a line of advice, and no empty measured.json is written."""
     result, found = measure(home, "lab1", "lab2")
     assert result.exit_code == 1 and not found
     assert result.output.count("gossip is not installed there yet; up does that") == 2

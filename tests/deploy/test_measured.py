@@ -1,4 +1,4 @@
-"""What is said of measured machines, and a forecast with them."""
+"""Tests the verdict, the table and the forecast that are derived from measured machines."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ MBIT = 125_000.0  # bytes
 
 @dataclass(frozen=True)
 class Lab:
-    """A host in a story: steps per second, mbit/s of its link each way, and what an hour costs."""
+    """A made-up host: its steps per second, its bandwidth in mbit/s each way, and its hourly price."""
 
     name: str
     steps_per_s: float = 1_000.0
     mbit: float = 100.0
     price: float | None = None
-    is_closed: bool = False  # nobody can dial it
+    is_closed: bool = False  # blocks incoming connections
     slots: int = 1
 
 
 def swarm_of(*labs: Lab, wanted: float = 5.0) -> MeasuredSwarm:
-    """What would be measured there. wanted: mbit/s that a node would use."""
+    """Return the measurements of these hosts. `required_mbit` is the bandwidth that one node would use."""
     hosts = [
         HostFigures(
             host=lab.name,
@@ -100,7 +100,7 @@ def test_a_host_with_many_nodes_is_not_fast_for_that() -> None:
 
 
 def test_a_thin_line_is_the_bottleneck_if_the_experiment_would_use_more() -> None:
-    """2 mbit/s are short for a node that would send 5, and plenty for one that sends 0.1."""
+    """2 mbit/s are too little for a node that would send 5, and plenty for one that sends 0.1."""
     labs = Lab("town"), Lab("city"), Lab("farm", mbit=2.0)
     assert swarm_of(*labs).verdict[1] == (
         "The bottleneck: farm sends 2.0 mbit/s, where this experiment would use 5.0; its nodes exchange less often."
@@ -109,13 +109,13 @@ def test_a_thin_line_is_the_bottleneck_if_the_experiment_would_use_more() -> Non
 
 
 def test_of_two_hosts_nobody_knows_whose_line_is_thin() -> None:
-    """Only a third one shows it, so the way between them is named."""
+    """It takes a third host to tell whose connection is slow."""
     _, lines = swarm_of(Lab("town"), Lab("farm", mbit=2.0)).verdict
     assert lines.startswith("The bottleneck: town to farm carries 2.0 mbit/s")
 
 
 def test_two_closed_hosts_are_named() -> None:
-    """One closed host is no trouble, as it can dial the others; two never meet."""
+    """One firewalled host can still connect to the others, but two cannot connect to each other."""
     one = swarm_of(Lab("open"), Lab("home", is_closed=True))
     assert len(one.verdict) == 2
     two = swarm_of(Lab("open"), Lab("home", is_closed=True), Lab("cafe", is_closed=True))
@@ -127,13 +127,13 @@ def test_two_closed_hosts_are_named() -> None:
 
 def test_a_few_hosts_are_shown_with_every_link() -> None:
     text = shown(swarm_of(Lab("lab1", price=0.5), Lab("lab2"), Lab("home", mbit=9.7, is_closed=True)))
-    assert "7.2 M" in text  # 1,000 steps/s for an hour, twice
+    assert "7.2 M" in text  # 1.00 buys two hours at 1,000 steps/s
     assert "9.7, closed" in text and "100, 20" in text
     assert max(map(len, shown(swarm_of(Lab("lab1"), Lab("lab2")), width=60).splitlines())) <= 60
 
 
 def test_a_machine_that_others_use_is_said_to_be_busy() -> None:
-    """Its steps count by the clock, so it may look slower than it is tomorrow."""
+    """Steps are timed by the wall clock, so a busy host looks slower than it usually is."""
     swarm = swarm_of(Lab("quiet"), Lab("shared"))
     busy = msgspec.structs.replace(swarm.hosts[1], costs=msgspec.structs.replace(COSTS, slowdown=3.0))
     text = shown(msgspec.structs.replace(swarm, hosts=[swarm.hosts[0], busy]))
@@ -153,14 +153,14 @@ def test_of_many_hosts_the_median_and_the_worst_line_are_shown() -> None:
 
 
 def test_a_forecast_with_unequal_machines(tmp_path: Path) -> None:
-    """Three nodes on two hosts, one of them twice as fast as the others: the run takes as long as all of them need."""
+    """Three nodes run on two hosts, one of which is twice as fast as the other."""
     file = tmp_path / "measured.json"
     file.write_bytes(msgspec.json.encode(swarm_of(Lab("fast", steps_per_s=2_000.0), Lab("two", slots=2))))
     local = plan(EXPERIMENT, nodes=3, seconds=0.2)
     swarm = msgspec.structs.replace(read_measured(file), parameters=local["parameters"])
     found = on_machines(local, EXPERIMENT, swarm, file)
     fast, two = found["machines"]
-    # Exchanges and evaluations take the rest: as much as they take on this machine, which may be busy.
+    # The bounds are loose, because exchanges and evaluations also take time.
     assert two["samples_per_s"] < 16_000 < fast["samples_per_s"] < 64_000
     rate = fast["samples_per_s"] + 2 * two["samples_per_s"]
     assert found["time"]["seconds"] == pytest.approx(EXPERIMENT.train.samples / rate)
@@ -194,8 +194,9 @@ def test_a_file_that_is_no_measurement_is_refused(tmp_path: Path, text: str, exp
 
 
 def test_plan_takes_the_file_and_nothing_that_the_file_says(tmp_path: Path) -> None:
-    """How many nodes there are, and how far apart, was measured: another number beside it is a mistake."""
-    file, spec = tmp_path / "measured.json", str(EXPERIMENTS / "two-machines.toml")
+    """The file already fixes the number of nodes and their round trips."""
+    file = tmp_path / "measured.json"
+    spec = str(EXPERIMENTS / "two-machines.toml")
     file.write_bytes(msgspec.json.encode(swarm_of(Lab("lab1"), Lab("lab2", slots=3))))
     words = ["plan", spec, "--measured", str(file), "--seconds", "0.2"]
     done = CliRunner().invoke(cli, words)

@@ -1,4 +1,4 @@
-"""Which machines are worth it: the probe between two hosts, who meets whom, and what is made of the figures."""
+"""Tests the round-trip and bandwidth probe between two hosts, and how hosts are paired for it."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from gossip.deploy.ssh.measuring import ROUNDS_MAX, rounds, traffic
 from gossip.deploy.ssh.remote import measuring as probe
 from gossip.deploy.ssh.remote import program
 
-TOKEN = "what only the hosts were told"
+TOKEN = "secret token of the hosts"
 SIZE = 2_000_000
 
 
 @contextlib.contextmanager
 def listening(size: int = SIZE) -> Iterator[str]:
-    """The address of a host's listener, which serves whoever knows TOKEN."""
+    """Run a listener that accepts TOKEN, and yield its address."""
     with probe.listener_at(20_000, 1) as listener:
         threading.Thread(target=probe.serve, args=(listener, TOKEN.encode(), size, 3.0), daemon=True).start()
         yield f"127.0.0.1:{listener.getsockname()[1]}"
@@ -29,7 +29,7 @@ def listening(size: int = SIZE) -> Iterator[str]:
 
 @contextlib.contextmanager
 def far_away(address: str, there_s: float) -> Iterator[str]:
-    """An address that leads to `address` over a long way: whatever is sent arrives `there_s` later, as do answers."""
+    """Yield the address of a relay to `address` that delays data by `delay_s` in each direction."""
     host, _, port = address.rpartition(":")
     is_over = threading.Event()
 
@@ -63,7 +63,7 @@ def link(address: str, token: str = TOKEN, size: int = SIZE) -> dict:
 
 
 def test_two_hosts_measure_their_link() -> None:
-    """One listens and one dials; 20 ms there and 20 back are at least 40."""
+    """With 20 ms of delay each way, the round trip is at least 40 ms."""
     with listening() as address, far_away(address, 0.02) as remote:
         found = dial(remote)
         assert found["address"] == remote and 0.04 <= found["round_trip_s"]
@@ -72,7 +72,7 @@ def test_two_hosts_measure_their_link() -> None:
 
 
 def test_who_does_not_know_the_token_gets_nothing() -> None:
-    """Neither an echo nor a byte, and the hosts that know it are served as before."""
+    """Such a client gets only the challenge, and hosts with the right token are still served."""
     with listening() as address:
         refused = dial(address, token="guessed")
         assert refused["error"] and refused["round_trip_s"] is None
@@ -90,7 +90,7 @@ def test_who_does_not_know_the_token_gets_nothing() -> None:
 
 
 def test_no_more_is_sent_than_was_said() -> None:
-    """A metered connection must be able to count on it, whatever the client would take."""
+    """Users of metered connections rely on this limit, however much the client would read."""
     with listening(size=300_000) as address:
         connection = probe._connect(address, TOKEN.encode(), probe.GIVE)
         with connection:
@@ -103,7 +103,7 @@ def test_no_more_is_sent_than_was_said() -> None:
 
 
 def test_a_host_whose_ports_are_all_used_by_its_nodes() -> None:
-    """The listener takes the next port. If a firewall closes that one, a node's own still shows that it is reached."""
+    """If a firewall blocks that port, the round trip is measured at a node's port instead."""
     with socket.create_server(("127.0.0.1", 0)) as node, socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))  # and does not listen
         port = node.getsockname()[1]
@@ -111,16 +111,16 @@ def test_a_host_whose_ports_are_all_used_by_its_nodes() -> None:
             assert listener.getsockname()[1] != port
         closed = f"127.0.0.1:{deaf.getsockname()[1]}"
         found = dial(closed, node=(f"127.0.0.1:{port}",))
-        assert found["round_trip_s"] is not None and found["address"] == ""  # nowhere to send megabytes to
+        assert found["round_trip_s"] is not None and found["address"] == ""  # no listener for a bandwidth test
         assert dial(closed) == {"address": "", "round_trip_s": None, "error": "refused"}
 
 
-# -- Who meets whom ----------------------------------------------------------------------------------
+# -- Pairing hosts -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("count", [2, 3, 7, 12])
 def test_few_hosts_all_meet_once(count: int) -> None:
-    """And nobody is in two pairs at a time, or one would take the other's bandwidth."""
+    """No host may be in two pairs of a round, because they would share its bandwidth."""
     tournament = rounds(count)
     for pairs in tournament:
         players = [host for pair in pairs for host in pair]
@@ -130,7 +130,7 @@ def test_few_hosts_all_meet_once(count: int) -> None:
 
 
 def test_forty_hosts_meet_eleven_others_each() -> None:
-    """Not 780 pairs: each host's link is used as often as among twelve, and so is everybody's time."""
+    """Sampling from the 780 pairs keeps the time and each host's traffic the same as with twelve hosts."""
     tournament = rounds(40)
     met = {frozenset(pair) for pairs in tournament for pair in pairs}
     assert len(tournament) == ROUNDS_MAX and len(met) == 220
@@ -143,7 +143,7 @@ def test_forty_hosts_meet_eleven_others_each() -> None:
 
 
 def test_no_part_of_the_program_on_a_host_hides_a_name_of_another() -> None:
-    """Its modules become one text there, in which the later of two functions of the same name would be both."""
+    """Its modules are joined into one source text, in which a later definition would shadow an earlier one."""
     names: list[str] = []
     for statement in ast.parse(program()).body:
         if isinstance(statement, ast.FunctionDef | ast.ClassDef):

@@ -1,4 +1,4 @@
-"""One swarm on a lab machine, in a Slurm cluster, and on a machine that the real aws orders from moto."""
+"""Tests one swarm across an ssh host, a Slurm cluster, and a machine rented from moto, a mock of AWS."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_a_lab_machine_a_cluster_and_a_rented_machine(tmp_path: Path) -> None:
-    """The cluster's compute node reaches only its login node. The rented machine is taken away, and replaced.
+    """The compute node reaches only its login node. The rented machine is preempted and replaced.
 
-    Then `down` gives it back, `up` goes on where all stood, the run ends with one model, and nothing is left.
+    Then `down` deletes it, `up` resumes all nodes, the run ends with one model, and no cloud resource remains.
     """
     with laboratory(tmp_path, 2, spare=4) as lab:
         (lab_machine, login), compute = lab.hosts, lab.spare.pop()
@@ -33,7 +33,7 @@ def test_a_lab_machine_a_cluster_and_a_rented_machine(tmp_path: Path) -> None:
             up = [*lab.up_words(write_spec(tmp_path, 3), hosts), "--yes"]
 
             def wait_for_all() -> dict[str, int]:
-                """Returns the nodes' steps."""
+                """Wait until all three nodes train together, and return their steps."""
                 (rented,) = cloud.machines.values()
                 host_of = {"n0": lab_machine, "n1": login, "n2": rented}
                 wait_for_members(**host_of)

@@ -1,4 +1,4 @@
-"""What differs on machines that are not like this one: macOS, and hosts behind a proxy."""
+"""Tests behaviour that is specific to macOS and to hosts behind a proxy."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_the_doctor_says_which_guards_need_linux(tmp_path: Path, monkeypatch: py
 def test_without_proc_a_process_is_found_again_in_another_time_zone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """ps writes the local time. A node that counted as ended could not be stopped."""
+    """ps prints local time. A node that wrongly counted as ended could not be stopped."""
     monkeypatch.setattr(processes, "Path", lambda name: tmp_path / name.lstrip("/"))
     monkeypatch.setenv("TZ", "EAST-5")
     mark = processes.mark_of(os.getpid())

@@ -1,4 +1,4 @@
-"""Clusters' queues, without a cluster: the script, what the queue prints, and who begins the swarm."""
+"""Tests batch queue support without a cluster: job scripts, parsing of queue output, and peer discovery."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def script_of(line: str, numbers: list[int]) -> str:
 
 
 def test_the_script_for_slurm() -> None:
-    """Every word of the hostfile is an option of sbatch, and a requeued job leaves in time."""
+    """The script also asks for requeueing, and for a signal before the time limit."""
     line = "slurm:login count=9 partition=cpu cpus=4 hours=1.5 mem=8G account=nets qos=low constraint=avx2&ib"
     options = [part.split()[1] for part in script_of(line, [0, 1, 2, 7]).splitlines() if part.startswith("#SBATCH")]
     assert options == [
@@ -67,7 +67,7 @@ def test_the_script_for_slurm() -> None:
 
 
 def test_the_script_for_pbs() -> None:
-    """The old form of -l, which Torque and PBS Professional both read."""
+    """It uses the old form of -l, which Torque and PBS Professional both read."""
     text = script_of("pbs:login count=2 queue=flux ppn=4 hours=4 mem=8G account=nets", [1])
     options = [part.removeprefix("#PBS ") for part in text.splitlines() if part.startswith("#PBS")]
     assert options == [
@@ -87,7 +87,7 @@ def test_the_script_for_pbs() -> None:
 
 @pytest.mark.parametrize("line", ["slurm:login count=3 hours=1", "pbs:login hours=1"])
 def test_what_a_script_hands_over_is_never_a_command(line: str, tmp_path: Path) -> None:
-    """An experiment's text with all that a shell knows arrives as it was, and shellcheck finds nothing to say."""
+    """Text full of shell metacharacters arrives unchanged, and shellcheck accepts the script."""
     evil = f"$(touch {tmp_path}/x) `touch {tmp_path}/x` \\ ' \" \n{END}\ntouch {tmp_path}/x\n"
     echo = tmp_path / "python3"
     echo.write_text("#!/bin/sh\nexec cat\n")
@@ -141,7 +141,7 @@ Job Id: 77[5].pbs
 
 
 def test_what_qstat_prints() -> None:
-    """Both kinds of PBS; values that are cut into lines, other jobs, jobs that are over, and an array's own entry."""
+    """Covers both kinds of PBS, wrapped values, unrelated jobs, completed jobs, and an array's parent entry."""
     running, waiting = pbs_jobs_in(TORQUE, "gossip-1a2b3c4d")
     assert running == BatchJob("548.moab", 12, False, "", "2018-02-22T14:27:48", "n003", 5400)
     assert waiting == BatchJob("549.moab", 3, True, "Not Running: Not enough of the right type of nodes are available")
@@ -153,7 +153,7 @@ REFUSED = "sbatch: error: Batch job submission failed: "
 
 
 @pytest.mark.parametrize(
-    ("system", "text", "code", "said"),
+    ("system", "text", "code", "expected"),
     [
         ("slurm", f"sbatch: error: invalid partition specified: gpu\n{REFUSED}Invalid partition name specified",
          "no partition", "invalid partition specified: gpu; `sinfo -s` there lists them: say which with partition="),
@@ -171,13 +171,13 @@ REFUSED = "sbatch: error: Batch job submission failed: "
     ],
 )  # fmt: skip
 def test_what_a_queue_refuses_is_one_sentence_with_what_to_do(system: str, text: str, code: str, said: str) -> None:
-    """The texts are those of the systems themselves."""
+    """The inputs are real error messages of Slurm and PBS."""
     error = batch_error(system, "qsub", text)
     assert error.code == code and said in str(error) and "\n" not in str(error)
 
 
 def test_a_host_without_the_command() -> None:
-    """Somebody wrote slurm: before a machine that is no login node."""
+    """This happens if the host after "slurm:" is not a login node."""
     with pytest.raises(
         batch_systems.MachineError, match=r"^no sbatch-x there; name the login node of a cluster with Slurm"
     ):
@@ -192,8 +192,9 @@ def test_a_wrong_word_about_a_queue(word: str) -> None:
 
 
 def test_two_queues_need_somebody_who_begins(tmp_path: Path) -> None:
-    """Each would train a swarm of its own."""
-    state, queues_only = StateFolder(tmp_path, "two"), "slurm:a count=2\npbs:b count=2"
+    """Otherwise each cluster would found a swarm of its own."""
+    state = StateFolder(tmp_path, "two")
+    queues_only = "slurm:a count=2\npbs:b count=2"
     with state.alone():
         with pytest.raises(SpecError, match="add an ordinary host to start the swarm"):
             state.plan(EXPERIMENT, Options(), parse_hostfile(queues_only, "hosts"))
@@ -209,7 +210,7 @@ def running(*began: str) -> dict[int, BatchJob]:
 
 
 def test_one_job_begins_the_swarm(tmp_path: Path) -> None:
-    """The one that runs longest; without an answer of the queue, the first; never one that still waits."""
+    """Pending jobs never do. If the queue does not answer, the lowest node number does."""
     swarm = swarm_at(tmp_path)
     for jobs, first in ((running("10:02", "10:01", "10:01"), 1), (running("", "", "10:05"), 2), ({}, 0)):
         assert [
@@ -220,7 +221,7 @@ def test_one_job_begins_the_swarm(tmp_path: Path) -> None:
 def test_without_a_shared_folder_the_queue_says_where_the_others_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their keys are known to every job, and so a ticket can be made that nobody has sent."""
+    """Every job can derive the others' keys, so it can create a ticket itself."""
     monkeypatch.setattr("gossip.deploy.queued_swarm.address_of", lambda system, host: f"{host}.cluster")
     swarm = swarm_at(tmp_path)
     assert way_in(swarm, 0, running("10:01")) is None
@@ -230,7 +231,7 @@ def test_without_a_shared_folder_the_queue_says_where_the_others_are(
 
 
 def test_a_swarm_that_began_elsewhere(tmp_path: Path) -> None:
-    """Its ticket lets the first job in; the next ones find its key in the first one's folder."""
+    """The first job uses the external ticket. Later jobs find the swarm's key in the first job's folder."""
     key = b"k" * 32
     outside = mint(key, [("203.0.113.5:7700", b"o" * 32)], now=0)
     swarm = swarm_at(tmp_path, ticket=outside.text())
@@ -244,7 +245,7 @@ def test_a_swarm_that_began_elsewhere(tmp_path: Path) -> None:
 
 
 def test_the_parts_of_the_program_share_their_names() -> None:
-    """They are sent as one text: of two functions with one name, the first would be lost."""
+    """The parts are sent as one source text, in which a later definition would shadow an earlier one."""
     names: Counter[str] = Counter()
     for part in PARTS:
         for node in ast.parse(part.read_text()).body:
@@ -256,7 +257,7 @@ def test_the_parts_of_the_program_share_their_names() -> None:
 
 
 def test_what_a_job_is_told_is_plain_data(tmp_path: Path) -> None:
-    """What the login node writes as JSON is what the job reads."""
+    """The login node writes it as JSON, and the job reads it back."""
     swarm = swarm_at(tmp_path)
     assert msgspec.json.decode(json.dumps(swarm.told()), type=QueuedSwarm) == swarm
     assert isinstance(swarm.queue, Queue)
@@ -264,10 +265,10 @@ def test_what_a_job_is_told_is_plain_data(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("system", ["slurm", "pbs"])
 def test_a_script_to_submit_by_hand(system: str) -> None:
-    """It needs nothing else: experiment, keys and ports are in it, and its owner's key is made from its secret."""
+    """The script holds the experiment, keys and ports. The owner's key is derived from its secret."""
     words = ["deploy", "script", system, "mnist-mlp", "count=3", "hours=2", "python=~/my env/bin/python"]
     refused = CliRunner().invoke(cli, words)
-    assert refused.exit_code != 0  # a path with a space is no word of a hostfile
+    assert refused.exit_code != 0  # hostfile values cannot contain spaces
     result = CliRunner().invoke(cli, [*words[:-1], "python=~/env/bin/python"])
     assert result.exit_code == 0, result.output
     lines = result.stdout.splitlines()

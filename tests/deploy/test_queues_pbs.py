@@ -1,4 +1,4 @@
-"""PBS, played by a program that takes the options of its manual pages: submit, list, leave, and nothing is left."""
+"""Tests submitting, listing and stopping PBS jobs, against the fake PBS of fake_pbs.py."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from gossip.observe import read_events
 from gossip.process.batch_systems import ask
 from gossip.process.errors import MachineError
 
-# In the place of the environment's Python: reads what it is told, and runs until it is asked to leave, which takes it a
-# moment; with `deaf` beyond that.
+# Replaces the environment's Python with a fake node. It reads its configuration, and on SIGURG takes a moment to save
+# and exit. It ignores SIGURG if the file `ignore_leave` exists.
 NODE = """#!/bin/sh
 exec {python} -S -c '
 import os, signal, sys, time
@@ -34,9 +34,9 @@ def leave(*_):
     time.sleep(0.2)
     open(number + ".saved", "w").close()
     sys.exit()
-open(number + ".told", "w").write(sys.stdin.read())
+open(number + ".config", "w").write(sys.stdin.read())
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
-signal.signal(signal.SIGURG, signal.SIG_IGN if os.path.exists("deaf") else leave)
+signal.signal(signal.SIGURG, signal.SIG_IGN if os.path.exists("ignore_leave") else leave)
 while True:
     signal.pause()
 '
@@ -45,7 +45,7 @@ while True:
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> QueueHome:
-    """A login node's, with gossip installed."""
+    """A deployment's folder on a login node, with a fake gossip installed."""
     fake_pbs.install(tmp_path / "bin")
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
     queue = {"system": "pbs", "cpus": 2, "hours": 1.0, "options": {"queue": "flux"}}
@@ -72,7 +72,7 @@ def calls(home: QueueHome, name: str) -> list[list[str]]:
 
 @pytest.mark.slow
 def test_jobs_of_pbs_from_up_to_down(home: QueueHome) -> None:
-    """Two run, one waits; `up` again submits none; `down` has the two leave and save, and deletes the third."""
+    """Two jobs run and one is pending. Stopping lets the running ones save, and deletes the pending one."""
     start_jobs(home, request("n0", "n1"))
     (home.path.parent / "bin" / "full").touch()
     answer = start_jobs(home, request("n0", "n1", "n2"))
@@ -87,7 +87,7 @@ def test_jobs_of_pbs_from_up_to_down(home: QueueHome) -> None:
 
 @pytest.mark.slow
 def test_a_node_says_goodbye_and_saves(home: QueueHome) -> None:
-    """A real one. The shell above it is PBS's, and its end would be that of the node."""
+    """The signal must not end the job's shell, or PBS would kill the node before it has saved."""
     home.python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     asked = request("n0")
     asked["files"]["spec.toml"] = spec_text(node_checkpoint_every_s=3600)
@@ -95,7 +95,7 @@ def test_a_node_says_goodbye_and_saves(home: QueueHome) -> None:
     log = home.nodes / "n0" / "run" / "events.jsonl"
 
     def has_made_a_step() -> bool:
-        """The first status comes before the first step, when there is nothing to save."""
+        """Return the first status comes before the first step, when there is nothing to save."""
         return log.exists() and any(event["step"] > 0 for event in read_events(log, names=("status",)))
 
     wait_until(has_made_a_step, 120.0, "it trains")
@@ -107,14 +107,14 @@ def test_a_node_says_goodbye_and_saves(home: QueueHome) -> None:
 
 @pytest.mark.slow
 def test_a_node_that_does_not_leave_is_killed(home: QueueHome) -> None:
-    home.path.joinpath("deaf").touch()
+    home.path.joinpath("ignore_leave").touch()
     start_jobs(home, request("n0"))
     assert stop_jobs(home, {"goodbye_s": 0.2, "purge": False}) == {"stopped": ["n0"], "killed": ["n0"]}
     assert home.jobs() == {}
 
 
 def test_a_queue_that_is_not_there(home: QueueHome) -> None:
-    """Nothing is submitted, and the sentence says what to write into the hostfile."""
+    """Nothing is submitted, and the error says what to write into the hostfile."""
     home.queue["options"]["queue"] = "nowhere"
     with pytest.raises(MachineError, match=r"Unknown queue .*say which with queue="):
         start_jobs(home, request("n0"))
@@ -123,7 +123,7 @@ def test_a_queue_that_is_not_there(home: QueueHome) -> None:
 
 @pytest.fixture
 def job(home: QueueHome) -> Iterator[QueuedNode]:
-    """The inside of a job: what it does when its time is over."""
+    """A QueuedNode whose job is about to reach its time limit."""
     start_jobs(home, request("n0", "n1"))
     told = json.loads(home.swarm_file.read_text())
     told["queue"]["hours"] = 0.0001
@@ -138,7 +138,7 @@ def job(home: QueueHome) -> Iterator[QueuedNode]:
 def test_a_job_ends_itself_in_time_and_submits_the_next(
     home: QueueHome, job: QueuedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PBS sends no signal before the time is over, and lets no user put a running job back."""
+    """PBS sends no warning before the time limit, and does not let users requeue a running job."""
     with pytest.raises(SystemExit), job._time_limit():
         time.sleep(20.0)
     monkeypatch.chdir(home.path)

@@ -1,4 +1,4 @@
-"""A researcher whose machines are a cluster's: real Slurm, real sshd on its login node, real nodes as its jobs."""
+"""End-to-end tests of `gossip deploy` on a real Slurm cluster, with real nodes as its jobs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SEED = 7
 
 
 def test_a_swarm_of_jobs(tmp_path: Path) -> None:
-    """Mistyped, up, up again, pushed away by urgent work, out of time, down; and nothing is left, however one stops."""
+    """Covers invalid options, a repeated `up`, preemption, the time limit, and cleanup after killed commands."""
     with laboratory(tmp_path, 1, spare=2) as lab:
         (login,) = lab.hosts
         preinstall(login.home, f"slurm_{login.ip}")
@@ -54,7 +54,7 @@ def play(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> No
     lab.swarm(*up("hours=1"))
     assert cluster.jobs("%i") == jobs and len(jobs) == 2
 
-    # Urgent work takes the machine that both share. They go on elsewhere, as who they were.
+    # An urgent job preempts both nodes. They resume on the other machine with the same keys.
     poll(lambda: all(login.checkpoint_step(node) for node in nodes), "each has a checkpoint")
     (machine,) = set(cluster.jobs("%N"))
     urgent = ("--partition=urgent", f"--nodelist={machine}", "--cpus-per-task=4", "--output=/dev/null")
@@ -80,7 +80,7 @@ def play(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> No
     assert cluster.jobs() == []
     assert {node["state"] for node in lab.nodes().values()} == {"left"}
 
-    # Killed at drawn points, `up` and `down` leave nothing that a later `down` does not find.
+    # If `up` and `down` are killed at random moments, a later `down` still cleans up everything.
     chance = random.Random(SEED)
     for words in (up("hours=1"), ["down"]):
         interrupted = lab.start(*words)
@@ -95,9 +95,9 @@ def play(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> No
 
 
 def test_a_script_by_hand_without_a_shared_folder(tmp_path: Path) -> None:
-    """Each machine has its own disk: the jobs find each other by what the queue knows, and train as one swarm.
+    """Each compute node has its own disk, so the jobs find each other through the queue.
 
-    They read a backbone's features from the user's cache, which is not theirs.
+    They read a backbone's features from the user's cache, although their own cache is elsewhere.
     """
     own = tmp_path / "own"
     own.mkdir()
@@ -121,6 +121,6 @@ def test_a_script_by_hand_without_a_shared_folder(tmp_path: Path) -> None:
             last = [[event["members"] for event in read_events(log) if event["event"] == "status"] for log in logs]
             return [counts[-1] for counts in last if counts]
 
-        poll(lambda: members() == [2, 2], "two disks, one swarm")
+        poll(lambda: members() == [2, 2], "both nodes are in one swarm")
         cluster.ask("scancel", "--user=0")
         poll(lambda: cluster.jobs() == [], "all have left")

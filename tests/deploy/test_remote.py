@@ -1,6 +1,6 @@
-"""One call to one host: what goes there, what comes back, and every way it can go wrong.
+"""Tests calls to the remote program on one host: requests, answers and failures.
 
-`ssh` is a script here that runs the command on this machine, as a login shell with something to say would.
+`ssh` is replaced by a script that prints a login banner and runs the command on this machine.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Connect = Callable[..., Ssh]
 
 @pytest.fixture
 def connect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Connect:
-    """connect(script) -> an Ssh whose command is that script; home is a folder of the test's."""
+    """A factory for `Ssh` clients that run a given script instead of ssh, with a temporary home folder."""
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("USERPROFILE", str(tmp_path))
 
@@ -62,7 +62,7 @@ def test_a_host_that_has_nothing_yet(connect: Connect, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("says", "status", "code", "expected"),
+    ("stderr", "status", "code", "expected"),
     [
         ("ssh: connect to host lab1 port 22: Connection refused", 255, "unreachable", "Connection refused"),
         ("ssh: connect to host lab1 port 22: No route to host", 255, "unreachable", "is it on"),
@@ -96,14 +96,14 @@ def test_a_host_that_has_nothing_yet(connect: Connect, tmp_path: Path) -> None:
     ],
 )  # fmt: skip
 def test_every_refusal_has_a_name(connect: Connect, says: str, status: int, code: str, expected: str) -> None:
-    """What OpenSSH says becomes what to do about it, in one line."""
+    """Each OpenSSH error becomes one line that says what to do."""
     with pytest.raises(HostError) as raised:
         call(connect(f"cat >&2 <<'END'\n{says}\nEND\nexit {status}\n"), "probe")
     assert raised.value.code == code and expected in str(raised.value) and "\n" not in str(raised.value)
 
 
 def test_a_host_key_can_be_taken_by_hand(connect: Connect) -> None:
-    """The option that refuses every unknown key here would refuse it there, too."""
+    """With the user's StrictHostKeyChecking=yes, the suggested command would refuse the key too."""
     ssh = connect("echo 'Host key verification failed.' >&2; exit 255")
     ssh = Ssh(["StrictHostKeyChecking=yes", "User=ada"], ssh.words(LAB)[0])
     with pytest.raises(HostError, match=r"by hand: ssh -o StrictHostKeyChecking=ask -o User=ada -p 2222 lab1$"):
@@ -133,7 +133,7 @@ def test_advice_names_the_port(connect: Connect) -> None:
 def test_a_busy_sshd_is_asked_again(
     connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusals: int
 ) -> None:
-    """It turns away whoever comes while ten others log in; one that never lets us in is said to be so."""
+    """sshd refuses connections while ten others log in. If all retries fail, the error names that limit."""
     monkeypatch.setattr(ssh_module, "PAUSES_S", (0.0, 0.0, 0.0))
     busy = f"""echo again >> {tmp_path}/asked
 if [ $(wc -l < {tmp_path}/asked) -le {refusals} ]; then
@@ -154,7 +154,7 @@ fi
 
 @pytest.mark.slow
 def test_only_so_many_log_in_at_once(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Behind one jump host, whose sshd turns the eleventh away."""
+    """All logins may go through one jump host, whose sshd accepts only ten at once."""
     monkeypatch.setattr(ssh_module, "CONNECTING_MAX", 2)
     monkeypatch.setattr(ssh_module, "LOGIN_SLOT_WITHIN_S", 60.0)  # on a busy machine a login takes seconds
     log = tmp_path / "logins"
@@ -167,7 +167,7 @@ def test_only_so_many_log_in_at_once(connect: Connect, tmp_path: Path, monkeypat
 
 @pytest.mark.parametrize("shell", ["sh", "bash", "fish", "tcsh", "zsh"])
 def test_a_python_in_the_home_there(connect: Connect, tmp_path: Path, shell: str) -> None:
-    """Whatever the login shell is, it puts the home in, and reads nothing else in the path."""
+    """No login shell may interpret any other part of the path."""
     if shutil.which(shell) is None:
         pytest.skip(f"needs {shell}")
     folder = tmp_path / "ada's $(touch harm) env"
@@ -182,7 +182,7 @@ def test_a_python_in_the_home_there(connect: Connect, tmp_path: Path, shell: str
 
 
 def test_an_old_python_is_named(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It says so itself, before it reads anything that it could not understand."""
+    """The bootstrap line checks the version before it compiles code that an old Python cannot parse."""
     monkeypatch.setattr(ssh_module, "BOOTSTRAP", ssh_module.BOOTSTRAP.replace("(3, 11)", "(9, 0)"))
     with pytest.raises(HostError) as raised:
         call(connect(), "probe")
@@ -190,7 +190,7 @@ def test_an_old_python_is_named(connect: Connect, monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_python_without_venv_is_named(connect: Connect, tmp_path: Path) -> None:
-    """Debian has it in a package of its own."""
+    """Debian ships venv as a separate package."""
     python = tmp_path / "python"
     hide = "import sys; sys.modules['ensurepip'] = None; exec(sys.argv[1])"
     python.write_text(f'#!/bin/sh\nexec {sys.executable} -c "{hide}" "$2"\n')
@@ -200,7 +200,7 @@ def test_a_python_without_venv_is_named(connect: Connect, tmp_path: Path) -> Non
 
 
 def test_a_command_with_spaces_and_quotes_stays_one_word(connect: Connect, tmp_path: Path) -> None:
-    """The only words a shell ever sees there are quoted."""
+    """Everything that the remote shell sees is quoted."""
     python = tmp_path / "my 'own' $(touch harm) python"
     python.symlink_to(sys.executable)
     assert call(connect(), "probe", python=str(python))["nodes"] == []
@@ -229,15 +229,16 @@ def says(event: str, t: float, **fields: Any) -> bytes:
 
 
 def lives(run: Path, **fields: Any) -> None:
-    """This very process is the node."""
+    """Record the test's own process as the node's, so that the node appears to be running."""
     record = {"pid": os.getpid(), "born": born_at(os.getpid()), "began": 0.0, "log_bytes": 0, **fields}
     (run.parent / "process.json").write_text(json.dumps(record))
 
 
 @pytest.mark.slow
 def test_collecting_again_fetches_what_is_new(connect: Connect, tmp_path: Path) -> None:
-    """Events only grow, and a copy that was cut off goes on where it ended; keys and logs stay where they are."""
-    ssh, folder = connect(), tmp_path / "got"
+    """Only appended events are sent, an interrupted copy resumes, and keys and logs stay on the host."""
+    ssh = connect()
+    folder = tmp_path / "got"
     run = run_of(tmp_path, "n0", b'{"event": "a"}\n' * 100)
     assert collect(ssh, folder).files == 2
     assert collect(ssh, folder).files == 0
@@ -255,8 +256,9 @@ def test_collecting_again_fetches_what_is_new(connect: Connect, tmp_path: Path) 
 
 
 def test_events_that_began_a_new_file_meanwhile(connect: Connect, tmp_path: Path) -> None:
-    """What is here under the old name comes again under the new one: whole, and not mixed."""
-    ssh, folder = connect(), tmp_path / "got"
+    """The old log arrives again under its new name, and is not mixed with the new log."""
+    ssh = connect()
+    folder = tmp_path / "got"
     run = run_of(tmp_path, "n0", b"first\n" * 100)
     collect(ssh, folder)
     (run / "events.jsonl").replace(run / "events.1.jsonl")
@@ -267,8 +269,9 @@ def test_events_that_began_a_new_file_meanwhile(connect: Connect, tmp_path: Path
 
 
 def test_checkpoints_come_when_asked_for(connect: Connect, tmp_path: Path) -> None:
-    """The newest one only, and only once."""
-    ssh, folder = connect(), tmp_path / "got"
+    """Only the newest checkpoint is fetched, and only once."""
+    ssh = connect()
+    folder = tmp_path / "got"
     run = run_of(tmp_path, "n0", b"{}\n")
     collect(ssh, folder)
     assert not (folder / "n0" / "checkpoints").exists()
@@ -290,7 +293,7 @@ def test_a_host_does_not_choose_where_we_write(tmp_path: Path, name: str) -> Non
 
 
 def test_a_process_that_only_has_the_number_of_ours_is_left_alone(connect: Connect, tmp_path: Path) -> None:
-    """After a restart of the machine a node's number may be anybody's: it is neither shown nor stopped."""
+    """After a reboot any process may have the node's id. It is neither reported nor stopped."""
     run = run_of(tmp_path, "n0", b"")
     lives(run, pid=1, born="another time")
     (node,) = call(connect(), "status")["nodes"]
@@ -299,7 +302,7 @@ def test_a_process_that_only_has_the_number_of_ours_is_left_alone(connect: Conne
 
 
 def test_the_last_status_may_be_in_the_older_file(connect: Connect, tmp_path: Path) -> None:
-    """events.jsonl has just begun anew, with the old `started` alone; its node is as far as it was."""
+    """Just after rotation, events.jsonl holds only a copy of the `started` event."""
     run = run_of(tmp_path, "n0", says("started", 1.0, key="aa"))
     (run / "events.1.jsonl").write_bytes(
         says("started", 1.0, key="aa") + says("status", 2.0, step=70, accuracy=0.5, phase="training", members=3)
@@ -310,7 +313,7 @@ def test_the_last_status_may_be_in_the_older_file(connect: Connect, tmp_path: Pa
 
 
 def test_what_an_earlier_life_said_is_not_said_of_this_one(connect: Connect, tmp_path: Path) -> None:
-    """It left, was started again, and could not: that it died, and why, and where it stands."""
+    """The node left, and then failed to restart. The status shows that failure, with the last step reached."""
     run = run_of(tmp_path, "n0", says("status", 1.0, step=40) + says("finished", 2.0, outcome="left", steps=50))
     (run / "run.json").write_text('{"result": {"outcome": "left"}}')
     lives(run, pid=1, born="another time", began=3.0, log_bytes=6)
@@ -318,12 +321,12 @@ def test_what_an_earlier_life_said_is_not_said_of_this_one(connect: Connect, tmp
     (node,) = call(connect(), "status")["nodes"]
     assert (node["state"], node["step"], node["why"]) == ("died", 50, "tcp://0.0.0.0:7700: cannot listen")
     assert node["has_state"]
-    (run / "run.json").write_text('{"result": {"outcome": "finished"}}')  # and then was killed
+    (run / "run.json").write_text('{"result": {"outcome": "finished"}}')  # a node that finished and was then killed
     assert call(connect(), "status")["nodes"][0]["state"] == "finished"
 
 
 def test_the_log_moves_into_the_run_folder(connect: Connect, tmp_path: Path) -> None:
-    """The ticket of this life is found in either file; the one of the life before, in neither."""
+    """A ticket that an earlier process wrote to the same log is ignored."""
     run = run_of(tmp_path, "n0", b"")
     before = "gossip node --join OLD\n"
     (run.parent / "start.log").write_text("")
@@ -337,7 +340,7 @@ def test_the_log_moves_into_the_run_folder(connect: Connect, tmp_path: Path) -> 
 
 
 def test_a_node_that_died_goes_on_in_its_own_run_folder(connect: Connect, tmp_path: Path) -> None:
-    """No word of a fresh start, nothing renamed, and no list of processes shows the ticket."""
+    """No folder is renamed, and the ticket goes through standard input, so that no process listing shows it."""
     run = run_of(tmp_path, "n0", b"")
     python = tmp_path / ".gossip/test/lab1/env/bin/python"
     python.parent.mkdir(parents=True)
@@ -353,7 +356,7 @@ def test_a_node_that_died_goes_on_in_its_own_run_folder(connect: Connect, tmp_pa
 
 
 def test_a_living_nodes_folder_gives_a_new_ticket(connect: Connect, tmp_path: Path) -> None:
-    """The printed one is for a day; a laboratory lets machines in on the third."""
+    """The ticket printed at start is valid for one day, but hosts may be added later."""
     run = run_of(tmp_path, "n0", b"")
     swarm = SwarmFile(
         swarm_id="00" * 8, swarm_key="11" * 32, spec_hash="22" * 8, key="33" * 32, address="192.0.2.7:7700"
@@ -364,14 +367,14 @@ def test_a_living_nodes_folder_gives_a_new_ticket(connect: Connect, tmp_path: Pa
     python.parent.mkdir(parents=True)
     python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     python.chmod(0o700)
-    assert call(connect(), "ticket", valid="1 day") == {"ticket": ""}  # nobody lives there
+    assert call(connect(), "ticket", valid="1 day") == {"ticket": ""}  # no node is running yet
     lives(run)
     ticket = parse_ticket(call(connect(), "ticket", valid="1 day")["ticket"])
     assert ticket.seeds == (("192.0.2.7:7700", b"\x33" * 32),)
 
 
 def test_a_damaged_copy_is_not_used(connect: Connect, tmp_path: Path) -> None:
-    """The hash says so before pip sees it."""
+    """The hash is checked before pip sees the file."""
     wheel = tmp_path / "some.whl"
     wheel.write_bytes(b"as sent")
     upload = ssh_module.Upload(wheel, wheel.name, "0" * 64)
@@ -398,7 +401,7 @@ def test_the_last_lines_of_a_log(connect: Connect, tmp_path: Path, lines: int, e
 def test_a_host_that_hangs(
     connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, printed: str, code: str
 ) -> None:
-    """Before its first message, or in the middle of a file."""
+    """The host hangs before its first message, or in the middle of a file."""
     monkeypatch.setattr(ssh_module, "ANSWER_TIMEOUT_S", 5.0)  # a busy machine must start a shell within it
     with pytest.raises(HostError) as raised:
         collect(connect(f"echo '{printed}'; cat >/dev/null; exec sleep 60"), tmp_path / "got")

@@ -1,4 +1,4 @@
-"""Machines to rent: what is ordered, what it costs, and that nothing is ever left."""
+"""Tests renting machines from fake clouds: what is ordered, what it costs, and that everything is deleted again."""
 
 from __future__ import annotations
 
@@ -41,10 +41,12 @@ azure:westeurope    count=1 type=Standard_D4as_v5 hours=6
 
 
 class User:
-    """Somebody who types `gossip deploy`, logged in at three clouds that exist in this test only."""
+    """Runs `gossip deploy` commands against three fake clouds."""
 
     def __init__(self, folder: Path, clouds: fake_cloud.Clouds) -> None:
-        self.clouds, self.programs, self.hosts = clouds, folder / "bin", folder / "hosts"
+        self.clouds = clouds
+        self.programs = folder / "bin"
+        self.hosts = folder / "hosts"
         self.hosts.write_text(HOSTS)
         self.up = ["up", "mnist-mlp", "--hosts", str(self.hosts), "--yes"]
 
@@ -60,7 +62,7 @@ class User:
             self.clouds.state.update(values)
 
     def killed(self, *line: str, at: int | str, and_its_shell: bool = True) -> None:
-        """Type a command that is killed at one of its calls of a cloud; see kill_at in fake_cloud.py."""
+        """Run a command that is killed at one of its cloud calls; see "kill_at" in fake_cloud.py."""
         self.change(commands=[], kill_at=at, kill_all=and_its_shell)
         command = [sys.executable, "-m", "gossip", "deploy", *line]
         done = subprocess.run(
@@ -71,7 +73,7 @@ class User:
         wait_until(lambda: not self._has_processes(), 60.0, "the orders that were under way are carried out")
 
     def _has_processes(self) -> bool:
-        """Whether a program that a killed command has started still runs. They inherit this test's PATH."""
+        """Return whether a program that a killed command has started still runs. They inherit this test's PATH."""
         for environment in Path("/proc").glob("[0-9]*/environ"):
             with contextlib.suppress(OSError):
                 if bytes(self.programs) in environment.read_bytes():
@@ -83,7 +85,7 @@ class User:
 def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[User]:
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setenv("GOSSIP_DEPLOY_STATE", str(tmp_path / "state"))
-    monkeypatch.setattr(fleet, "QUIET_S", 0.0)  # these clouds forget no order
+    monkeypatch.setattr(fleet, "QUIET_S", 0.0)  # the fake clouds list every order immediately
     monkeypatch.setattr(fleet, "POLL_EVERY_S", 0.05)
     monkeypatch.setattr(renting, "POLL_EVERY_S", 0.05)
     monkeypatch.setattr(renting, "BOOT_S", 0.0)  # nothing boots here
@@ -93,7 +95,7 @@ def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[User]:
 
 
 def test_a_line_may_stand_for_machines_that_are_not_there_yet() -> None:
-    """Each becomes a host with a name of its own; a host called gcp remains one."""
+    """ "gcp:22" is still an ordinary host named gcp, with a port."""
     hosts = parse_hostfile(f"lab1\n{HOSTS}gcp:22\naws:eu-central-1 type=c7g.large hours=1 slots=2 closed", "hosts")
     names = [host.target for host in hosts]
     assert names == [
@@ -141,7 +143,7 @@ def test_a_wrong_line_about_machines_to_rent(line: str, expected: str) -> None:
 
 @pytest.mark.parametrize("name", CLOUDS)
 def test_a_cloud_is_a_whole_table(name: str) -> None:
-    """Every placeholder of its commands is one that we fill, and a value stays one word, whatever is in it."""
+    """A value also stays one argument, whatever it contains."""
     cloud = CLOUDS[name]
     values = {key: f"{key} --evil" for key in fleet_values()}
     orders = (
@@ -159,13 +161,13 @@ def test_a_cloud_is_a_whole_table(name: str) -> None:
 
 
 def fleet_values() -> list[str]:
-    """The placeholders that cloud.py promises."""
+    """Return the placeholders that the docstring of cloud.py lists."""
     text = sys.modules["gossip.deploy.clouds.cloud"].__doc__ or ""
     return [field for _, field, _, _ in string.Formatter().parse(text) if field]
 
 
 def test_up_twice_then_down(user: User) -> None:
-    """The second up orders nothing, and after down nothing is left: no machine, group or opening."""
+    """The second up orders nothing, and after down nothing is left: no machine, group or firewall rule."""
     first = user.types(*user.up)
     assert "5 machines to rent; the price of" in first.output
     machines = user.state()["machines"]
@@ -187,7 +189,7 @@ def test_up_twice_then_down(user: User) -> None:
 
 
 def test_nothing_is_rented_without_a_yes(user: User) -> None:
-    """Nor by --dry-run, which prints what a person could type."""
+    """--dry-run rents nothing either, and prints the commands instead."""
     refused = user.types(*user.up[:-1])
     assert refused.exit_code != 0 and "--yes" in refused.output
     dry = user.types(*user.up[:-1], "--dry-run")
@@ -197,7 +199,7 @@ def test_nothing_is_rented_without_a_yes(user: User) -> None:
 
 
 def test_where_a_cloud_does_not_answer_nothing_is_ordered(user: User) -> None:
-    """Not logged in, no program, a mistyped region: said before the question, and `down` has nothing to wait for."""
+    """The cause, such as a missing login, is reported before the confirmation, and `down` has nothing to wait for."""
     user.change(refusals=[("^(gcloud|az) ", "ERROR: gcloud auth login, or az login"), ("^aws ", "no such endpoint")])
     dry = user.types(*user.up, "--dry-run")
     assert dry.exit_code == 0 and "run-instances" in dry.output
@@ -215,7 +217,7 @@ def test_where_a_cloud_does_not_answer_nothing_is_ordered(user: User) -> None:
 
 
 def test_a_dry_run_without_orders_says_why(user: User) -> None:
-    """All machines are there; or nobody knows, because a cloud that has some does not answer."""
+    """Either all machines exist, or a cloud that may have some does not answer."""
     user.types(*user.up)
     assert "nothing to rent" in user.types(*user.up, "--dry-run").output
     user.change(refusals=[("^az ", "ERROR: Please run 'az login'")], machines={})
@@ -241,7 +243,7 @@ def test_a_refused_list_is_not_blamed_on_a_kind_of_machine(user: User) -> None:
 
 
 def test_what_was_taken_away_is_replaced(user: User) -> None:
-    """By the same name, for the same nodes; nothing else is ordered."""
+    """The replacement gets the same name and nodes, and nothing else is ordered."""
     user.types(*user.up)
     before = user.state()["machines"]
     gone = sorted(before)[0]
@@ -252,7 +254,7 @@ def test_what_was_taken_away_is_replaced(user: User) -> None:
 
 
 def test_what_was_switched_off_makes_room(user: User) -> None:
-    """After its hours a machine at Azure still has its name, and so has one that somebody stopped by hand."""
+    """A machine that Azure has shut down, or that was stopped by hand, still occupies its name."""
     user.types(*user.up)
     before = user.state()["machines"]
     user.change(machines={name: one | {"is_off": True} for name, one in before.items()})
@@ -262,7 +264,7 @@ def test_what_was_switched_off_makes_room(user: User) -> None:
 
 @pytest.mark.parametrize("order", ["create", "auto-shutdown"])
 def test_an_order_that_failed_leaves_no_machine(user: User, order: str) -> None:
-    """Azure may have made it all the same, and it would have no end."""
+    """Azure may have created the machine despite the error, and it would have no shutdown time."""
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.change(refusals=[(f"^az vm {order}", "ERROR: (ServiceUnavailable) later")])
     said = " ".join(user.types(*user.up).output.split())
@@ -286,9 +288,10 @@ def test_an_end_that_is_refused_once_is_ordered_again(user: User) -> None:
 def test_a_machine_that_is_not_known_to_end_is_given_its_end(
     user: User, tmp_path: Path, age_h: float, end_in_h: float
 ) -> None:
-    """The notes are lost, or an earlier version was killed between its two orders: once, and for the hours asked for.
+    """The markers may be lost, or an earlier version was killed before it scheduled the shutdown.
 
-    Where they are over, half an hour is left to collect the models.
+    The shutdown is scheduled once, for the end of the rental. If that has passed, half an hour is left to collect the
+    models.
     """
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.types(*user.up)
@@ -313,7 +316,7 @@ def test_a_machine_that_is_not_known_to_end_is_given_its_end(
 
 
 def test_add_rents_what_it_adds(user: User) -> None:
-    """Not what was taken away meanwhile: it starts no node there."""
+    """It does not replace preempted machines, since it would start no nodes on them."""
     user.types(*user.up)
     user.change(machines={})
     said = user.types("add", "aws:eu-central-1", "type=c7a.large", "hours=1", "--yes")
@@ -322,7 +325,7 @@ def test_add_rents_what_it_adds(user: User) -> None:
 
 
 def test_no_machine_is_rented_for_a_run_that_is_over(user: User, tmp_path: Path) -> None:
-    """After `down` its models lie here, and a new machine would only cost money."""
+    """After `down` the models are stored locally, and a new machine would only cost money."""
     user.types(*user.up)
     user.types("down")
     run = tmp_path / "state" / "mnist-mlp" / "kept" / "gcp-europe-west4-a-0" / "nodes" / "n0" / "run"
@@ -333,7 +336,7 @@ def test_no_machine_is_rented_for_a_run_that_is_over(user: User, tmp_path: Path)
 
 
 def test_status_works_while_it_goes_down(user: User, tmp_path: Path) -> None:
-    """`down` ends an `up` in another window; `status` and `logs` there go on."""
+    """`down` aborts a concurrent `up`, but not `status` or `logs`."""
     user.types(*user.up)
     with StateFolder(tmp_path / "state", "mnist-mlp").going_down():
         assert "down was called" not in user.types("status").output
@@ -365,7 +368,7 @@ def test_a_refusal_is_one_sentence_with_what_to_do(user: User, refusal: tuple[st
 
 
 def test_where_one_cloud_refuses_the_others_go_on(user: User) -> None:
-    """Half of the quota makes a smaller swarm, which says what is missing."""
+    """An exhausted quota results in a smaller swarm, and the output names the missing machine."""
     user.change(refusals=[("run-instances.*n3", "An error occurred (VcpuLimitExceeded) when calling RunInstances")])
     said = " ".join(user.types(*user.up).output.split())
     assert "aws-eu-central-1-1 failed: Amazon EC2: your quota is used up" in said, said
@@ -385,7 +388,7 @@ def test_a_cloud_whose_program_is_missing(user: User) -> None:
 def test_a_list_that_may_lack_some_does_not_say_that_they_are_gone(
     user: User, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """gcloud prints what it may see, and succeeds. Machines that run on would be called gone, and rented again."""
+    """gcloud succeeds with an incomplete listing. Running machines would count as gone, and be rented again."""
     monkeypatch.setattr(fleet, "END_WITHIN_S", 0.0)
     user.hosts.write_text(HOSTS.splitlines()[0])
     user.types(*user.up)
@@ -403,7 +406,7 @@ def test_a_list_that_may_lack_some_does_not_say_that_they_are_gone(
 
 @pytest.mark.parametrize("name", ["gcloud", "aws", "az"])
 def test_an_account_that_has_none_does_not_say_that_they_are_gone(user: User, name: str) -> None:
-    """Somebody works on another project meanwhile. There nothing is listed under our label, and all runs on."""
+    """The user has switched projects. The new one lists no machines, although they are still running."""
     user.hosts.write_text(HOSTS.splitlines()[["gcloud", "aws", "az"].index(name)])
     user.types(*user.up)
     machines = user.state()["machines"]
@@ -418,7 +421,7 @@ def test_an_account_that_has_none_does_not_say_that_they_are_gone(user: User, na
 
 
 def test_a_run_is_not_given_up_because_a_cloud_does_not_answer(user: User, tmp_path: Path) -> None:
-    """Nobody knows then where its machine is reached, nor that it is gone; a minute later all may be well."""
+    """Without the machine's address its run cannot be saved, and the outage may be brief."""
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.types(*user.up)
     file = tmp_path / "state" / "mnist-mlp" / "state.json"
@@ -432,22 +435,22 @@ def test_a_run_is_not_given_up_because_a_cloud_does_not_answer(user: User, tmp_p
 
 
 def test_a_subscription_that_is_not_found_is_no_group_that_is_gone(user: User) -> None:
-    """Azure has both errors; only the second one says that nothing is left."""
+    """Only Azure's ResourceGroupNotFound means that nothing is left."""
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.types(*user.up)
     user.change(refusals=[("^az ", "ERROR: (SubscriptionNotFound) The subscription 'x' could not be found.")])
     assert "SubscriptionNotFound" in " ".join(user.types(*user.up).output.split())
 
 
-BETWEEN = "az vm create"  # the machine is ordered then, and its end is not
+BETWEEN = "az vm create"  # after this command the machine exists, but has no shutdown time
 
 
 @pytest.mark.slow
 def test_killed_between_two_orders_its_machine_ends_though_nobody_comes_back(user: User) -> None:
-    """Somebody closes the terminal, and forgets it."""
+    """The user may close the terminal and never run another command."""
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.killed(*user.up, at=BETWEEN, and_its_shell=False)
-    wait_until(lambda: all(one["ends"] for one in user.state()["machines"].values()), 60.0, "the end is ordered")
+    wait_until(lambda: all(one["ends"] for one in user.state()["machines"].values()), 60.0, "the shutdown is scheduled")
     assert len(user.state()["machines"]) == 1
 
 
@@ -464,7 +467,7 @@ def test_after_a_power_cut_between_two_orders_the_next_command_orders_the_end(us
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_killed_at_any_point_the_next_command_leaves_no_machine_without_an_end(user: User, seed: int) -> None:
-    """kill -9 of up, or of down, just before or just after a cloud has done what it was asked."""
+    """`up` or `down` gets SIGKILL just before or just after a cloud command."""
     draw = random.Random(seed)
     sign = draw.choice((-1, 1))
     if seed % 2:

@@ -1,4 +1,4 @@
-"""How much sooner `gossip plan` says that a swarm is, from costs that a test dictates."""
+"""Tests the speed-up that `gossip plan` predicts from given costs."""
 
 from __future__ import annotations
 
@@ -81,5 +81,5 @@ def test_a_plan_prints_it_from_its_own_measurements() -> None:
 
 
 def test_no_speedup_is_promised_with_a_backbone() -> None:
-    """The head's steps are paced in a swarm, and one node is done sooner without the pace."""
+    """A swarm slows the head's steps down for its exchanges, so a single node finishes sooner."""
     assert speedups(load("mnist-lenet", {"model.backbone": "dinov2-small"}), LENET, 8, 0.001, math.inf) is None

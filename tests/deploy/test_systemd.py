@@ -1,4 +1,4 @@
-"""The unit that keeps a node running: read by systemd itself, where it is installed."""
+"""Tests the systemd unit that keeps a node running, with systemd-analyze if it is installed."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def begun(folder: Path) -> RunFolder:
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs a POSIX system with systemd-analyze")
 @pytest.mark.parametrize("name", ["run", 'a folder, "50%" of it $HOME'])
 def test_systemd_understands_it(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No directive it does not know, no word that falls apart, whatever the folder is called."""
+    """All directives are valid, and paths are quoted correctly whatever the folder is called."""
     monkeypatch.setenv("GOSSIP_DATA", str(tmp_path / "data of mine"))
     run = begun(tmp_path / name)
     path = tmp_path / unit_name(run)
@@ -56,7 +56,7 @@ def test_systemd_understands_it(tmp_path: Path, name: str, monkeypatch: pytest.M
         ["systemd-analyze", "security", "--offline=true", str(path)], capture_output=True, text=True, check=False
     )
     if found := re.search(r"exposure level for .*: ([0-9.]+)", scored.stdout):
-        assert float(found[1]) < 6, "of a service that may do everything: 9.6"
+        assert float(found[1]) < 6, "an unrestricted service scores 9.6"
 
 
 def test_it_resumes_from_the_folder_and_holds_no_secret(tmp_path: Path) -> None:
@@ -86,7 +86,7 @@ def test_only_wsl_is_said_to_stop_units(release: str, monkeypatch: pytest.Monkey
 
 
 def test_it_may_write_where_the_backups_go(tmp_path: Path) -> None:
-    """ProtectSystem=strict makes all else read-only: each backup would fail, and training go on without them."""
+    """ProtectSystem=strict makes other paths read-only, so every backup would fail while training continued."""
     run = begun(tmp_path / "run")
     text = (run.path / "spec.toml").read_text()
     (run.path / "spec.toml").write_text(text.replace("[node]", '[node]\nbackup = "/mnt/safe place"'))
@@ -96,7 +96,7 @@ def test_it_may_write_where_the_backups_go(tmp_path: Path) -> None:
 
 
 def test_it_may_write_where_kernels_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else each start compiles for half a minute, or fails."""
+    """Otherwise each start compiles for half a minute, or fails."""
     run = begun(tmp_path / "run")
     monkeypatch.delenv("NUMBA_CACHE_DIR", raising=False)
     assert f"-{find_folder()}" in writable(unit_text(run))
@@ -106,7 +106,7 @@ def test_it_may_write_where_kernels_are_kept(tmp_path: Path, monkeypatch: pytest
 
 
 def test_a_temporary_folder_for_kernels_is_not_written_into_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a reboot another user could make a folder of that name, and what lies there is executed."""
+    """After a reboot another user could make a folder of that name, and its contents would be executed."""
     temporary = tmp_path / f"{TEMPORARY_NAME}-0-0"
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(temporary))
     run = begun(tmp_path / "run")

@@ -1,4 +1,4 @@
-"""The wheel that hosts get is made of the gossip that runs here."""
+"""Tests the wheel that is built for the hosts from the local gossip."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gossip.deploy.ssh.wheels import fingerprint, make_wheel
 
 @pytest.mark.slow
 def test_pip_installs_it_and_it_is_whole(tmp_path: Path) -> None:
-    """Sources, recipes, experiments, and the command; an older one of the folder is gone."""
+    """It holds the sources, recipes, experiments and the command. Older wheels in the folder are deleted."""
     (tmp_path / "gossip_sgd-0.0.1-py3-none-any.whl").touch()
     wheel = make_wheel(tmp_path)
     assert list(tmp_path.glob("*.whl")) == [wheel]
@@ -29,7 +29,7 @@ def test_pip_installs_it_and_it_is_whole(tmp_path: Path) -> None:
 
 
 def test_the_same_sources_have_the_same_fingerprint(tmp_path: Path) -> None:
-    """Else running swarms would be told that they are out of date."""
+    """Otherwise running swarms would be told that they are out of date."""
     first = make_wheel(tmp_path / "first")
     second = fingerprint(make_wheel(tmp_path / "second"))
     assert fingerprint(first) == second

@@ -1,4 +1,4 @@
-"""The clouds that machines can be rented from. A further one is one more table."""
+"""The supported cloud providers. To add one, define a `Cloud` and list it in CLOUDS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Amazon EC2, by aws; its words: docs.aws.amazon.com/cli/latest/reference/ec2. Needs a region's default network."""
+"""Commands for Amazon EC2, through `aws` (docs.aws.amazon.com/cli/latest/reference/ec2). Needs a default VPC."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
 
 
 def machines(listed: Any) -> Iterator[RentedMachine]:
+    """Yield the machines in the JSON output of `aws ec2 describe-instances`."""
     for one in (one for group in listed["Reservations"] for one in group["Instances"]):
         name = next((tag["Value"] for tag in one.get("Tags", ()) if tag["Key"] == "Name"), one["InstanceId"])
         runs = one["State"]["Name"] in ("pending", "running")
@@ -18,7 +19,7 @@ def machines(listed: Any) -> Iterator[RentedMachine]:
 
 
 def price_in(answer: Any) -> float:
-    """US dollars an hour, on demand. A spot machine costs no more, unless one bids more."""
+    """Return the on-demand price in US dollars per hour. A spot machine costs no more without a higher bid."""
     terms = json.loads(answer["PriceList"][0])["terms"]["OnDemand"].values()
     return max(float(one["pricePerUnit"]["USD"]) for term in terms for one in term["priceDimensions"].values())
 

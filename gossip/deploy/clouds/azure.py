@@ -1,7 +1,8 @@
-"""Microsoft Azure, by az; its words: learn.microsoft.com/cli/azure (vm, network nsg, group).
+"""Commands for Microsoft Azure, through `az` (learn.microsoft.com/cli/azure: vm, network nsg, group).
 
-Everything lies in one resource group, which is deleted as a whole. A machine that powers itself off is paid for all the
-same; one that auto-shutdown ends costs its disk and address only. That happens at a time of day: within 23 hours.
+All resources are in one resource group, which is deleted as a whole. A machine that powers itself off is still billed,
+whereas after auto-shutdown only its disk and address are. Auto-shutdown is set as a time of day, so a machine can be
+rented for at most 23 hours.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
 
 
 def machines(listed: Any) -> Iterator[RentedMachine]:
+    """Yield the machines in the JSON output of `az vm list`."""
     for one in listed:
         runs = one.get("powerState") in ("VM running", "VM starting", None) and one["provisioningState"] != "Deleting"
-        address, made = (one.get("publicIps") or "").partition(",")[0], one.get("timeCreated")  # an old az lacks it
+        address = (one.get("publicIps") or "").partition(",")[0]
+        made = one.get("timeCreated")  # missing in old versions of az
         made_at = datetime.fromisoformat(made).timestamp() if made else None
         yield RentedMachine(one["name"], one["id"], one["location"], address, runs, made_at)
 

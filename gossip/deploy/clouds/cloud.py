@@ -1,15 +1,16 @@
-"""What renting machines needs to know of a cloud: a table of the words that its own command line program takes.
+"""Describes a cloud provider as a table of command templates for its command line program.
 
 Commands are written as they would be typed, without the program's name. Placeholders are filled in word by word, so a
 value never becomes a second word:
 
     {swarm}      the label of everything that belongs to a deployment
     {name}       a machine's name
-    {place} {type} {image}    what the hostfile says; {image_project} and {image_name}: an image PROJECT/NAME in two
-    {seconds}    the longest a machine may live; {end} the time of day, in UTC, at which that is over
-    {boot}       the file with what a machine does at its first start; {public_key} the file with its owner's key
+    {place} {type} {image}    zone or region, machine type and image, from the hostfile
+    {image_project} {image_name}    the two parts of an image PROJECT/NAME
+    {seconds}    a machine's maximum lifetime; {end} is the UTC time of day at which it expires
+    {boot}       the file with the first-boot script; {public_key} is the file with the user's public ssh key
     {ports}      the range that nodes listen on
-    {ids}        machines to delete; becomes as many words
+    {ids}        the machines to delete, one argument each
 """
 
 from __future__ import annotations
@@ -25,64 +26,68 @@ class RentedMachine:
     """A machine that a cloud lists for a deployment."""
 
     name: str
-    id: str  # what the cloud's command to delete it takes
-    place: str
-    address: str  # the public one; "" while it has none
+    id: str  # the identifier that the delete command takes
+    place: str  # zone or region
+    address: str  # public IP address; "" while the machine has none
     runs: bool  # False once it is stopped, or being deleted
-    made_at: float | None = None  # in unix seconds; needed only where the cloud has a `limit`
+    made_at: float | None = None  # creation time in Unix seconds; needed only if the cloud has a `limit` command
 
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """Where a machine is told that it will be taken away, and by which words."""
+    """The metadata URL at which a cloud announces preemption, and the pattern of that announcement."""
 
     url: str
     pattern: str
     header: tuple[str, str] = ("", "")
-    token_url: str = ""  # gives, to a PUT, the token that the other request has to show
+    token_url: str = ""  # a PUT to this URL returns the token that the request to `url` needs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cloud:
-    """One cloud. Its commands may be given again: what exists already, or is gone already, is no error."""
+    """The command templates and error patterns of one cloud provider.
+
+    Commands can be repeated safely: errors that match `exists` or `gone` are ignored.
+    """
 
     title: str
-    program: str  # the user's own, logged in by the user
+    program: str  # the provider's command line program, which the user installs and logs in to
     install: str  # where the program comes from
-    place: str  # what the word behind the colon is called there
+    place: str  # the provider's term for PLACE in a hostfile's CLOUD:PLACE, such as "zone" or "region"
     places: str  # pattern that every place of this cloud matches
-    example: str
+    example: str  # a valid place, for error messages
     example_type: str
     account: str  # prints, as JSON, in which account or project the program works
-    choose: str  # how one goes back to {account}
+    choose: str  # tells the user how to switch back to {account}
     image: str
     arm_image: str
     arm_types: str  # pattern of the types with an ARM processor
     hours_max: float = 720.0
 
-    open: tuple[str, ...]  # before the first machine of a place; those with {ports} are left out where none is to open
+    # Set up the firewall of a place; commands with {ports} are skipped if nodes need no open port.
+    open: tuple[str, ...]
     create: str
-    spot: str  # added to `create` for a machine that may be taken away
-    limit: str = ""  # orders the end of a machine that is there, where `create` cannot; given again, it changes it
-    undo: str = ""  # goes with `limit`: deletes {name}, where one of the two orders failed
+    spot: str  # appended to `create` for a spot machine
+    limit: str = ""  # sets or changes the shutdown time of an existing machine, if `create` cannot set it
+    undo: str = ""  # deletes {name} if `create` or `limit` has failed; needed only with `limit`
     list: str
-    partial: str = r"(?!)"  # pattern of the warning that `list` has left some out
+    partial: str = r"(?!)"  # pattern of the warning that the output of `list` is incomplete
     machines: Callable[[Any], Iterable[RentedMachine]]  # reads what `list` prints as JSON
     delete: str
-    close: tuple[str, ...]  # once no machine is left at a place
+    close: tuple[str, ...]  # undo `open`, once no machine is left at a place
     price: str = ""  # prints what an hour costs, where the program can tell
-    price_in: Callable[[Any], float] = float  # finds it there, in JSON
+    price_in: Callable[[Any], float] = float  # extracts the hourly price from the JSON output of `price`
 
     exists: str  # pattern of the error that something exists already
-    gone: str  # of the error that this very machine, opening or group is not there; no wider one, such as a project
-    errors: tuple[tuple[str, str, str], ...]  # (pattern, code, sentence); {words} are the cloud's own
+    gone: str  # pattern of "not found" for a machine, firewall rule or group; must not match a missing project
+    errors: tuple[tuple[str, str, str], ...]  # (pattern, code, message); {words} is the provider's error text
     notice: Notice
     powers_off: bool  # whether a machine that powers itself off is deleted, and costs nothing more
-    end: str  # how a machine ends when nobody ends it, for the user to read
+    end: str  # tells the user what happens to a machine that is never deleted with `down`
 
 
 def words(cloud: Cloud, command: str, values: Mapping[str, str], ids: Sequence[str] = ()) -> list[str]:
-    """The command line, as a list of words."""
+    """Fill in a command template with `values` and the machine `ids`, and return the program and its arguments."""
     filled = [cloud.program]
     for word in shlex.split(command):
         filled += ids if word == "{ids}" else [word.format_map(values)]

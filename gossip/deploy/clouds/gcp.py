@@ -1,7 +1,7 @@
-"""Google Cloud, by gcloud; its words: cloud.google.com/sdk/gcloud/reference/compute.
+"""Commands for Google Cloud, through `gcloud` (cloud.google.com/sdk/gcloud/reference/compute).
 
 The limit on a machine's run time deletes it with its disk (cloud.google.com/compute/docs/instances/limit-vm-runtime).
-One that powers itself off would lose that limit, and its disk would be paid for ever.
+A machine that powered itself off would lose that limit, and its disk would be billed indefinitely.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
 
 
 def machines(listed: Any) -> Iterator[RentedMachine]:
+    """Yield the machines in the JSON output of `gcloud compute instances list`."""
     for one in listed:
         ways = [way for card in one.get("networkInterfaces", ()) for way in card.get("accessConfigs", ())]
         address = next((way["natIP"] for way in ways if way.get("natIP")), "")

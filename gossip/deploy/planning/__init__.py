@@ -1,1 +1,1 @@
-"""What will a run cost, and which machines are worth their price?"""
+"""Estimates what a run will cost, and which machines are worth their price."""

@@ -17,12 +17,20 @@ from gossip.spec.units import duration
 
 
 def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dict[str, Any]]:
-    """(the experiment as it will train, its data, what is to be computed first: {} for nothing). Raises GossipError.
+    """Prepare the data on which `gossip plan` times an experiment.
 
-    Random features stand in for missing ones: steps and exchanges cost the same with them.
+    Random features stand in for missing ones, since steps and exchanges cost the same with them.
+
+    Returns:
+        The experiment as it will train, its data set, and a description of the features that must be computed first ({}
+        if there are none).
+
+    Raises:
+        GossipError: If the data cannot be loaded.
     """
     if experiment.lacks_features:
-        features, recipe = Features(experiment), experiment.recipe_trained_on
+        features = Features(experiment)
+        recipe = experiment.recipe_trained_on
         if (prepared := features.work.finished()) is None:
             photos = recipe.train_samples + recipe.test_samples
             to_do = {"backbone": recipe.backbone, "photos": photos, "seconds": features.seconds()}
@@ -36,7 +44,7 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
 
 
 def feature_lines(found: dict[str, Any]) -> list[str]:
-    """Of a plan, for a person; none where nothing is to be computed."""
+    """Format the part of a plan about computing features. Return [] if none need computing."""
     if not (features := found.get("features")):
         return []
     return [
@@ -46,8 +54,10 @@ def feature_lines(found: dict[str, Any]) -> list[str]:
 
 
 def _random(recipe: Recipe, count: int) -> tuple[NDArray[np.float32], NDArray[np.uint16]]:
-    """(features float32[count, 1, F, 1] of length 1, each near its class's centre; labels uint16[count])."""
-    rng, classes, width = np.random.default_rng(0), len(recipe.classes), recipe.shape[1]
+    """Return unit-norm features float32[count, 1, F, 1], clustered by class, and labels uint16[count]."""
+    rng = np.random.default_rng(0)
+    classes = len(recipe.classes)
+    width = recipe.shape[1]
     labels = (np.arange(count) % classes).astype(np.uint16)
     features = rng.standard_normal((count, width), np.float32)
     for label, centre in enumerate(rng.standard_normal((classes, width), np.float32)):

@@ -41,7 +41,7 @@ EVENT_BYTES = 220  # a line of events.jsonl
 # Memory of a node beyond what this process holds: sockets, threads and evaluations. Nodes of both MNIST experiments
 # took 24 to 28 MB.
 NODE_BYTES = 25e6
-WARM_UP_EXCHANGES = 4  # the first ones, whose sizes are left out
+WARM_UP_EXCHANGES = 4  # the first exchanges are left out of the mean message sizes
 
 
 def plan(
@@ -52,9 +52,20 @@ def plan(
     seconds: float = MEASURE_S,
     slots: int = 0,
 ) -> dict[str, Any]:
-    """The estimate, as plain data for --json. Raises GossipError.
+    """Measure an experiment on this machine, and estimate what a run will cost each node.
 
-    seconds: how long to measure. slots: nodes that share this machine's cores; 0 for a core each.
+    Args:
+        experiment: The experiment to estimate.
+        nodes: The size of the swarm.
+        round_trip_s: The assumed round-trip time between nodes.
+        seconds: How long to measure.
+        slots: The number of nodes that share this machine's cores; 0 assumes one core each.
+
+    Returns:
+        The estimate, as the data that `gossip plan --json` prints.
+
+    Raises:
+        GossipError: If the data cannot be loaded, or training diverges.
     """
     warm_up()
     bare = psutil.Process().memory_info().rss
@@ -86,7 +97,7 @@ def plan(
         "events_per_day": int(86_400 * EVENT_BYTES * min(3 * EVENTS_PER_S_MAX, 3 * traffic["exchanges_per_s"] + 2)),
         "events_max": (OLDER_KEPT + 1) * FILE_BYTES_MAX,
     }
-    disk["data"] = disk["data"] or data  # as it is in memory
+    disk["data"] = disk["data"] or data  # chunks take as much space on disk as in memory
     # Nodes exchange less on IID data, once loss and learning rate fall: rule/rule.py.
     slows_down = experiment.exchange.every_steps == "auto" and experiment.partition.kind == "iid"
     disk["total"] = disk["data"] + disk["checkpoints"] + disk["model"] + disk["events_max"]
@@ -109,7 +120,7 @@ def plan(
 
 
 def advice(experiment: Experiment) -> list[str]:
-    """What would bring more accuracy for the same bytes, as lines (figures: analysis/common_sample.py)."""
+    """Return lines of advice on getting more accuracy for the same traffic (measured by analysis/common_sample.py)."""
     if experiment.partition.kind == "iid" or experiment.data.share != "":
         return []
     return [
@@ -119,7 +130,7 @@ def advice(experiment: Experiment) -> list[str]:
 
 
 def threads_of(experiment: Experiment, slots: int) -> int:
-    """Threads of a node's trainer, where `slots` nodes share this machine; 0: where each has one core."""
+    """Return a trainer's thread count when `slots` nodes share this machine. With `slots=0` each has one core."""
     if not slots:
         return 1
     wanted = experiment.node.threads
@@ -143,13 +154,15 @@ def _measure(
     offers: list[int] = []
     answers: list[int] = []
     own, peer = trainers
-    steps, number = 0, sum(trainer.replica.counts.offers for trainer in trainers)
+    steps = 0
+    number = sum(trainer.replica.counts.offers for trainer in trainers)
     longest_s = seconds / len(trainers) / (WARM_UP_EXCHANGES + 1)
     began = time.perf_counter()
     while time.perf_counter() < began + seconds or len(offers) <= WARM_UP_EXCHANGES:
         for trainer in trainers:
             trainer.progress = 0.2  # after the learning rate's warm-up, as for most of a run
-            at, cpu_at = time.perf_counter(), thread_time()
+            at = time.perf_counter()
+            cpu_at = thread_time()
             for _ in range(every):
                 trainer.step()
                 steps += 1
@@ -184,7 +197,7 @@ def _measure(
 def _exchange(
     own: Trainer, peer: Trainer, number: int, blocks: float, with_momentum: bool, bits: int, clocks: dict[str, float]
 ) -> tuple[int, int]:
-    """One exchange, with both messages encoded and decoded. Returns their sizes on the wire (offer, answer)."""
+    """Run one exchange, encoding and decoding both messages. Return the wire sizes of the offer and the answer."""
     began = at = thread_time()
     request = own.replica.offer(number, blocks, with_moments=with_momentum, bits=bits, with_projections=False)
     picked_s = thread_time() - at
@@ -207,12 +220,12 @@ def _exchange(
 
 
 def samples_per_s(experiment: Experiment, traffic: dict[str, float]) -> float:
-    """Samples per second of a node with this traffic."""
+    """Return a node's training throughput, given its estimate from `traffic_of`."""
     return (1 - EVALUATION_SHARE) * experiment.train.batch_first / traffic["step_s"]
 
 
 def time_of(experiment: Experiment, rate: float, nodes: int) -> dict[str, Any]:
-    """How long the run takes, and what ends it. rate: samples per second of a node, on average."""
+    """Estimate how long the run takes and which limit ends it. `rate` is a node's mean samples per second."""
     by_samples_s = experiment.train.samples / (nodes * rate)
     ends = {"train.samples": by_samples_s, "train.time": experiment.train.time_s}
     return {
@@ -224,17 +237,20 @@ def time_of(experiment: Experiment, rate: float, nodes: int) -> dict[str, Any]:
     }
 
 
-# -- For a person ---------------------------------------------------------------------------------------
+# -- Formatting -----------------------------------------------------------------------------------------
 
 
 def lines(found: dict[str, Any]) -> list[str]:
-    """The estimate with its formulas, as lines of at most 80 columns."""
+    """Return the estimate with its formulas, as lines of at most 80 columns."""
     traffic, end, measured = (found[n] for n in ("traffic", "time", "measured"))
-    pace, nodes, step_ms = found["pace"], found["nodes"], 1e3 * traffic["step_s"]
-    every, batch = pace["every_steps"], end["batch"]
+    pace = found["pace"]
+    nodes = found["nodes"]
+    step_ms = 1e3 * traffic["step_s"]
+    every = pace["every_steps"]
+    batch = end["batch"]
     speedup = found["speedup"]
     return [
-        f"{found['name']}: {found['parameters']:,} parameters; {nodes} node{'s' * (nodes > 1)} like this machine",
+        f"{found['name']}: {found['parameters']:,} parameters; {nodes} node{'s' if nodes > 1 else ''} like this machine",
         f"measured in {measured['steps']:,} steps and {measured['exchanges']:,} exchanges; load {found['load']:g} "
         f"on {found['cores']} cores",
         "",
@@ -259,8 +275,9 @@ def lines(found: dict[str, Any]) -> list[str]:
 
 
 def lines_of_space(found: dict[str, Any]) -> list[str]:
-    """Memory and disk space, which are the same on every machine."""
-    memory, disk = found["memory"], found["disk"]
+    """Format the estimates of memory and disk space, which are the same on every machine."""
+    memory = found["memory"]
+    disk = found["disk"]
     return [
         f"memory   {size(memory['total'])} a node",
         f"         {size(memory['bare'])} Python and kernels + {size(memory['data'])} data + "
@@ -276,7 +293,7 @@ def lines_of_space(found: dict[str, Any]) -> list[str]:
 
 
 def _busy(measured: dict[str, Any]) -> list[str]:
-    """A warning where other programs slowed the steps down."""
+    """Return a warning if other programs slowed the measured steps down."""
     if measured["slowdown"] < BUSY:
         return []
     times = f"{measured['slowdown']:.1f} times"
@@ -288,7 +305,7 @@ def _busy(measured: dict[str, Any]) -> list[str]:
 
 
 def size(count: float) -> str:
-    """Bytes as text, such as "1.5 MB"."""
+    """Format a number of bytes, such as "1.5 MB"."""
     for unit, name in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")):
         if count >= unit:
             return f"{count / unit:,.1f} {name}"

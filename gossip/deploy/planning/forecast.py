@@ -27,11 +27,22 @@ from gossip.spec.units import duration
 
 
 def on_machines(found: dict[str, Any], experiment: Experiment, swarm: MeasuredSwarm, source: Path) -> dict[str, Any]:
-    """The plan `found`, with the time and traffic of the measured machines. source: their file, for errors.
+    """Replace the time and traffic of an estimate with those of the measured machines.
 
-    `traffic` becomes that of a node on average. Raises SpecError where other steps than this experiment's were timed.
+    Args:
+        estimate: The result of `plan`.
+        experiment: The experiment that was estimated.
+        swarm: The measurements.
+        source: The file with the measurements, for error messages.
+
+    Returns:
+        The updated estimate. Its "traffic" is the mean over all nodes.
+
+    Raises:
+        SpecError: If the machines were measured with another model size or batch size.
     """
-    timed, wanted = (swarm.parameters, swarm.batch), (found["parameters"], found["time"]["batch"])
+    timed = (swarm.parameters, swarm.batch)
+    wanted = (found["parameters"], found["time"]["batch"])
     if timed != wanted:
         raise SpecError(
             f"{source}: measured with {timed[0]:,} parameters and batches of {timed[1]}, but "
@@ -39,7 +50,8 @@ def on_machines(found: dict[str, Any], experiment: Experiment, swarm: MeasuredSw
             "measure again"
         )
     cap = experiment.node.upload_bytes_per_s
-    machines, traffics = [], []
+    machines = []
+    traffics = []
     for host in swarm.timed:
         traffic, machine = _machine(host, experiment, swarm, cap)
         machines.append(machine)
@@ -57,7 +69,7 @@ def on_machines(found: dict[str, Any], experiment: Experiment, swarm: MeasuredSw
 def _machine(
     host: HostFigures, experiment: Experiment, swarm: MeasuredSwarm, cap: float
 ) -> tuple[dict[str, float], dict[str, Any]]:
-    """(traffic of a node there, what the plan says of this host)."""
+    """Return the traffic of one node on this host, and the host's entry in the estimate."""
     assert host.costs is not None, "only hosts whose steps were timed come here"
     costs = msgspec.structs.replace(host.costs, step_s=host.slots / host.steps_per_s)
     round_trip_s = statistics.median(swarm.round_trips_s(host.host) or [ROUND_TRIP_S])
@@ -76,8 +88,9 @@ def _machine(
 
 
 def lines_with_machines(found: dict[str, Any]) -> list[str]:
-    """The estimate for a person."""
-    end, machines = found["time"], found["machines"]
+    """Format an estimate for measured machines as lines of text."""
+    end = found["time"]
+    machines = found["machines"]
     width = max(len(machine["host"]) for machine in machines)
     all_per_s = found["nodes"] * end["samples_per_s"]
     return [

@@ -1,4 +1,4 @@
-"""The file measured.json: what `gossip deploy measure` has found out about a swarm's machines and their lines."""
+"""The format of measured.json, in which `gossip deploy measure` records the speed of hosts and their links."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 from gossip.errors import SpecError
 
 VERSION = 1
-BUSY = 1.25  # slowdown from which on a machine is reported as busy
+BUSY = 1.25  # a machine is reported as busy if its slowdown is at least this
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
@@ -18,49 +18,49 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
 
     step_s: float
     slowdown: float  # wall time of the steps over their CPU time: above 1 where other programs run
-    exchange_s: float  # of both sides together
-    on_trainer_s: float  # the part of it, also of both sides, during which training waits
+    exchange_s: float  # CPU time of one exchange, both sides together
+    on_trainer_s: float  # the part of `exchange_s` during which training waits
     offer_bytes: float
     answer_bytes: float
     blocks: float  # share of the model these exchanges offered
     with_momentum: bool  # whether they averaged momentum too
     steps: int
     exchanges: int
-    # Between two models, relative to their length, if they were averaged whole after every step at one node's peak
-    # learning rate; 0 where it was not measured.
+    # Distance between two models, relative to their norm, if they were fully averaged after every step at a single
+    # node's peak learning rate; 0 if it was not measured.
     distance: float = 0.0
 
 
 class HostFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """One host. Where `error` says why it was not measured, the figures are 0 or null."""
+    """The measurements of one host. If `error` is set, the host was not measured, and they are 0 or null."""
 
     host: str
-    slots: int = 1  # nodes there
+    slots: int = 1  # number of nodes on the host
     error: str = ""
-    training: list[str] = []  # nodes that trained there meanwhile, and shared its cores
-    threads: int = 0  # of each node
+    training: list[str] = []  # nodes that were training on the host during the measurement
+    threads: int = 0  # threads per node
     steps_per_s: float = 0.0  # of all its nodes together
     wanted_bytes_per_s: float = 0.0  # what a node would send with unlimited bandwidth; it receives as much
     price_per_hour: float | None = None
-    steps_per_money: float | None = None  # steps that 1.00 buys, in the currency of the price
-    costs: Measured | None = None  # of one node there
+    steps_per_money: float | None = None  # steps per unit of the price's currency
+    costs: Measured | None = None  # step and exchange costs of one node on the host
 
 
 class LinkFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """From one host to another; the way back is an entry of its own."""
+    """The measurements from one host to another. The opposite direction has its own entry."""
 
     sender: str = msgspec.field(name="from")
     receiver: str = msgspec.field(name="to")
-    round_trip_s: float | None = None  # null where `from` cannot dial `to`; `error` says why
+    round_trip_s: float | None = None  # null if `from` cannot dial `to`; `error` says why
     error: str = ""
-    bytes_per_s: float | None = None  # null where it was not measured
+    bytes_per_s: float | None = None  # null if it was not measured
 
 
 class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
-    """The whole file."""
+    """The contents of measured.json."""
 
     version: int = VERSION
-    name: str  # the deployment's
+    name: str  # name of the deployment
     measured_at: float  # unix seconds
     parameters: int  # of the model that was trained
     batch: int
@@ -75,22 +75,23 @@ class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def nodes(self) -> int:
-        """Nodes on the hosts whose steps were timed."""
+        """The number of nodes on the hosts whose steps were timed."""
         return sum(host.slots for host in self.timed)
 
     def links_of(self, host: str) -> Iterator[LinkFigures]:
-        """Those that begin or end there."""
+        """Return the links that begin or end at this host."""
         return (link for link in self.links if host in (link.sender, link.receiver))
 
     def round_trips_s(self, host: str) -> list[float]:
         return sorted(link.round_trip_s for link in self.links_of(host) if link.round_trip_s is not None)
 
     def bandwidths(self) -> tuple[dict[str, float], dict[str, float]]:
-        """What each host's own link carries: the most bytes per second that it sent to any other, and received.
+        """Return each host's upload and download bandwidth: its highest bytes per second to and from any other.
 
         Hosts for which nothing was measured are left out.
         """
-        up, down = dict[str, float](), dict[str, float]()
+        up = dict[str, float]()
+        down = dict[str, float]()
         for link in self.links:
             if link.bytes_per_s is not None:
                 up[link.sender] = max(link.bytes_per_s, up.get(link.sender, 0.0))
@@ -99,7 +100,7 @@ class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_measured(path: Path) -> MeasuredSwarm:
-    """Raises SpecError."""
+    """Read and validate measured.json. Raises SpecError if it is unreadable, outdated, or has no timed host."""
     try:
         found = msgspec.json.decode(path.read_bytes(), type=MeasuredSwarm)
     except OSError as error:

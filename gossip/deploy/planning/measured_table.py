@@ -1,6 +1,6 @@
 """The report of `gossip deploy measure`: a table of the hosts, their links, and the verdict.
 
-The links are a table of each host with each other one. Where that is too wide, their median and the worst are shown.
+Links are shown as a host-by-host matrix or, if that is too wide, as their median and worst values.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from gossip.deploy.planning.measured import BUSY, HostFigures, LinkFigures, Meas
 from gossip.deploy.planning.verdict import mbits
 from gossip.ui.console import Text, counted, printable, table_that_fits
 
-MATRIX_MAX = 20  # hosts: more fit on no terminal
+MATRIX_MAX = 20  # a matrix of more hosts fits on no terminal
 FIRST_TO_GO = ("threads\neach", "nodes", "price\n/h", "mbit/s\ndown", "mbit/s\nup")
 
 
 def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
-    """The whole report. The hosts' table loses columns where the terminal is narrow."""
+    """Return the whole report. The hosts' table loses columns where the terminal is narrow."""
     up, down = swarm.bandwidths()
     rows = [_row(host, up.get(host.host), down.get(host.host)) for host in swarm.hosts]
     has_price = any(host.price_per_hour for host in swarm.hosts)
@@ -35,7 +35,7 @@ def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
 
 
 def _notes(swarm: MeasuredSwarm) -> Iterator[str]:
-    """What else ran on the hosts while steps were timed there."""
+    """Yield notes about other work that ran on the hosts while their steps were timed."""
     if training := [host.host for host in swarm.timed if host.training]:
         yield f"nodes trained meanwhile on {', '.join(training)}"
     busy = {host.host: host.costs.slowdown for host in swarm.timed if host.costs and not host.training}
@@ -57,7 +57,7 @@ def _row(host: HostFigures, up: float | None, down: float | None) -> dict[str, s
 
 
 def _rounded(count: float) -> str:
-    """A large number in three figures: "12.3 M"."""
+    """Format a large number with three significant digits, such as "12.3 M"."""
     for size, unit in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if count >= size:
             return f"{count / size:.3g} {unit}" if count < 1e3 * size else f"{count / size:,.0f} {unit}"
@@ -65,7 +65,7 @@ def _rounded(count: float) -> str:
 
 
 def _matrix(swarm: MeasuredSwarm, console: Console) -> list[RenderableType]:
-    """From the host of the row to that of the column; [] where that is too wide.
+    """Return a table of links from the row's host to the column's, or [] if it is too wide.
 
     Columns have the hosts' numbers, as names may be long.
     """
@@ -95,16 +95,18 @@ def _ms(seconds: float) -> str:
 
 
 def _summary(links: list[LinkFigures]) -> list[str]:
-    """Median and worst of all links, and how many cannot be dialled."""
+    """Describe the median and the worst link, and how many cannot be dialled."""
     named = {f"{link.sender} to {link.receiver}": link for link in links}
     dialled = {name: link.round_trip_s for name, link in named.items() if link.round_trip_s is not None}
     rates = {name: link.bytes_per_s for name, link in named.items() if link.bytes_per_s is not None}
     found = []
     if dialled:
-        median, worst = statistics.median(dialled.values()), max(reversed(dialled), key=lambda name: dialled[name])
+        median = statistics.median(dialled.values())
+        worst = max(reversed(dialled), key=lambda name: dialled[name])
         found.append(f"round trip  median {_ms(median)} ms, worst {_ms(dialled[worst])}: {worst}")
     if rates:
-        median, worst = statistics.median(rates.values()), min(rates, key=lambda name: rates[name])
+        median = statistics.median(rates.values())
+        worst = min(rates, key=lambda name: rates[name])
         share = f"measured for {counted(len(rates), 'way')} of {len(links):,}"
         found.append(f"mbit/s      median {mbits(median)}, worst {mbits(rates[worst])}: {worst}; {share}")
     if len(dialled) < len(links):

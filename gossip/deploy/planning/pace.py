@@ -1,4 +1,4 @@
-"""How often a node will exchange and what it will send, from measured costs and the rules that nodes follow."""
+"""Predicts how often a node will exchange and how much it will send, from measured costs and the pacing rules."""
 
 from __future__ import annotations
 
@@ -20,16 +20,26 @@ EVALUATION_SHARE = 0.02  # share of a node's time that goes into evaluation on h
 
 
 def share_wanted(found: Measured, rate: float) -> float:
-    """The share per step that keeps models close at this multiple of the peak learning rate, as in `RateScale`."""
-    return (rate * found.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2  # half of it is answered
+    """Return the fraction of the model to offer per step to keep models close, as `RateScale` computes it.
+
+    Args:
+        costs: The measured costs and model distance.
+        rate: The learning rate, as a multiple of a single node's peak rate.
+    """
+    return (rate * found.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2  # peers' offers cover the other half
 
 
 def pace_of(
     experiment: Experiment, found: Measured, round_trip_s: float, cap: float, wanted: float = math.inf
 ) -> Decision:
-    """How often a node exchanges. cap: bytes per second that it may send.
+    """Predict how often a node exchanges, and what fraction of the model it offers.
 
-    wanted: `share_wanted`, which counts only with `train.scaling = "members"`.
+    Args:
+        experiment: The experiment being trained.
+        costs: The measured costs of steps and exchanges.
+        round_trip_s: The round-trip time to peers.
+        cap: The upload limit in bytes per second.
+        target_share: The result of `share_wanted`. Used only with `train.scaling = "members"`.
     """
     whole = (1 + DEFAULTS.pace.fixed_share) / (found.blocks + DEFAULTS.pace.fixed_share)
     momentum_cost = MOMENTUM_COST if found.with_momentum else 1.0
@@ -45,35 +55,42 @@ def pace_of(
             experiment.exchange.momentum, experiment.train.shared_momentum, is_scaled
         ),
     )
-    config, scaling = DEFAULTS.pace, DEFAULTS.scaling
+    config = DEFAULTS.pace
+    scaling = DEFAULTS.scaling
     if is_scaled:
         config = scaling.pace(config)
         figures = replace(figures, share_wanted=wanted, cpu_share=config.cpu_share)
-    every, blocks = experiment.exchange.every_steps, experiment.exchange.blocks
+    every = experiment.exchange.every_steps
+    blocks = experiment.exchange.blocks
     return decide(figures, None if every == "auto" else every, None if blocks == "auto" else blocks, config)
 
 
 def _latency_s(found: Measured, round_trip_s: float) -> float:
-    """Time from an offer to its answer: the round trip, both sides' CPU time, and the step that either side finishes
-    first, half of one on average.
+    """Return the time from an offer to its answer.
+
+    That is the round trip, both sides' CPU time, and on each side the rest of its current step, half a step on average.
     """
     return round_trip_s + found.exchange_s + found.step_s
 
 
 def traffic_of(found: Measured, pace: Decision, nodes: int, cap: float, round_trip_s: float) -> dict[str, float]:
-    """Traffic of one node in bytes per second. It starts as many exchanges as it answers, so up and down are equal.
+    """Predict one node's traffic in bytes per second.
 
-    A node wants to start an exchange every every_steps steps, and does so where one of its slots is free. An exchange
-    occupies its slot for whole periods of every_steps.
+    A node starts as many exchanges as it answers, so upload and download are equal. It starts one every
+    `pace.every_steps` steps, unless `pace.slots` exchanges are already in flight. An exchange therefore occupies its
+    slot for a whole number of such periods.
     """
-    links, latency_s = min(LINKS, nodes - 1), _latency_s(found, round_trip_s)
-    step_s = found.step_s + found.on_trainer_s / pace.every_steps * (nodes > 1)
+    links = min(LINKS, nodes - 1)
+    latency_s = _latency_s(found, round_trip_s)
+    step_s = found.step_s
+    if nodes > 1:
+        step_s += found.on_trainer_s / pace.every_steps
     period_s = pace.every_steps * step_s
     periods = max(1.0, math.ceil(latency_s / period_s) / pace.slots)
     rate = 1 / (periods * period_s) if nodes > 1 else 0.0
     scale = pace.blocks / found.blocks
     exchange = rate * scale * (found.offer_bytes + found.answer_bytes)
-    membership = 2 / PROBE_INTERVAL_S * (PROBE_BYTES + UPDATE_BYTES * min(UPDATES_MAX, nodes)) * (nodes > 1)
+    membership = 2 / PROBE_INTERVAL_S * (PROBE_BYTES + UPDATE_BYTES * min(UPDATES_MAX, nodes)) if nodes > 1 else 0.0
     heartbeat = links * HEARTBEAT_BYTES / HEARTBEAT_INTERVAL_S
     if exchange + membership + heartbeat > cap:
         allowed = max(0.0, cap - membership - heartbeat)

@@ -27,15 +27,24 @@ GAIN_UNSCALED, GAIN_POWER, SHARE_MAX, STALE_STEPS = 1.5, 0.5, 0.9, 2.0
 # CPU time of both sides in a live node beyond what is measured here: network loop, threads, and caches that a step has
 # filled (analysis/bench/exchange_cost.py).
 EXCHANGE_OVERHEAD_S = 0.0035
-ENDING_S = 1.0  # the final averaging
-POINTS = 10  # of the schedule
-PAYS_FROM = 0.1  # what one more machine must add to the speed-up; the first has added 1
-NODES_MAX = 64  # up to which that is searched
+ENDING_S = 1.0  # duration of the final averaging
+POINTS = 10  # number of points at which the learning-rate schedule is sampled
+PAYS_FROM = 0.1  # another machine is worthwhile if it adds this much to the speed-up
+NODES_MAX = 64  # the largest swarm that is considered
 
 
 @dataclass(frozen=True, slots=True)
 class Speedup:
-    """A run that ends at one node's accuracy. samples: of all nodes. bytes_sent: by one. rate_scale: on average."""
+    """The estimate for a swarm that trains to the accuracy of a single node.
+
+    Attributes:
+        nodes: The size of the swarm.
+        times: The speed-up over a single node.
+        seconds: The duration of the run.
+        samples: The samples of all nodes together.
+        bytes_sent: The bytes that one node sends.
+        rate_scale: The mean factor on the learning rate.
+    """
 
     nodes: int
     times: float
@@ -46,21 +55,21 @@ class Speedup:
 
 
 def speedup_of(experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float) -> Speedup:
-    """`train.samples` is taken as what one node needs. cap: bytes per second that a node may send."""
+    """Estimate the speed-up over one node that needs `train.samples`. `cap` is the upload limit in bytes per second."""
     train = experiment.train
     alone_steps = train.samples / train.batch_first
     alone_s = alone_steps * found.step_s / (1 - EVALUATION_SHARE)
     if nodes == 1:
         return Speedup(1, 1.0, alone_s, train.samples, 0, 1.0)
     rates = [learning_rate_at((point + 0.5) / POINTS, 1.0, train.warmup) for point in range(POINTS)]
-    # The warm-up is paced for the peak.
+    # During warm-up, nodes exchange as often as the peak learning rate requires.
     paced_for = [1.0 if point + 0.5 < train.warmup * POINTS else rate for point, rate in enumerate(rates)]
     points = [_point(experiment, found, nodes, round_trip_s, cap, *both) for both in zip(rates, paced_for, strict=True)]
     scales, steps_s, step_bytes, step_shares = zip(*points, strict=True)
     scale = statistics.fmean(scales, rates)
     useful = 1 + (scale - 1) / (1 + (round_trip_s / found.step_s / STALE_STEPS) ** 2)
     gain = min(SHARE_MAX * nodes, GAIN_UNSCALED * useful**GAIN_POWER)
-    mixings = alone_steps * statistics.fmean(step_shares)  # of the whole model; nodes that never mix gain nothing
+    mixings = alone_steps * statistics.fmean(step_shares)  # full-model averagings; without any, nodes gain nothing
     steps = alone_steps / (1 + (gain - 1) * mixings / (mixings + math.log2(nodes)))
     seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + ENDING_S
     samples = int(float(f"{steps * nodes * train.batch_first:.2g}"))
@@ -70,11 +79,15 @@ def speedup_of(experiment: Experiment, found: Measured, nodes: int, round_trip_s
 def _point(
     experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float, rate: float, paced_for: float
 ) -> tuple[float, float, float, float]:
-    """The factor, and a step's seconds, bytes and mixed share of the model. rate, paced_for: of the schedule's peak."""
+    """Return the learning-rate factor, and one step's seconds, bytes and averaged fraction of the model.
+
+    `rate` is the learning rate at this point of the schedule, and `pacing_rate` is the one that sets the frequency of
+    exchanges. Both are fractions of the peak rate.
+    """
     pace = pace_of(experiment, found, round_trip_s, cap, share_wanted(found, paced_for * ceiling(nodes)))
     traffic = traffic_of(found, pace, nodes, cap, round_trip_s)
     per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)  # no block is in flight twice
-    exchanges = per_s * traffic["step_s"]  # that a node begins per step; it answers as many
+    exchanges = per_s * traffic["step_s"]  # exchanges that a node starts per step; it answers as many
     unscaled = rate * found.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
     config = DEFAULTS.scaling.for_model(experiment.has_batch_norm)
     scale = _scale(unscaled, nodes, config) if experiment.train.scaling == "members" else 1.0
@@ -84,8 +97,12 @@ def _point(
 
 
 def _scale(distance: float, nodes: int, config: ScalingConfig) -> float:
-    """The factor that agrees with the distance it causes, by bisection. distance: at a factor of 1."""
-    low, high = 1.0, ceiling(nodes)
+    """Find by bisection the learning-rate factor that is consistent with the model distance it causes.
+
+    `distance` is the distance at a factor of 1.
+    """
+    low = 1.0
+    high = ceiling(nodes)
     while high - low > 0.001:
         middle = (low + high) / 2
         low, high = (middle, high) if scale_at(middle * distance, nodes, config) > middle else (low, middle)
@@ -95,10 +112,12 @@ def _scale(distance: float, nodes: int, config: ScalingConfig) -> float:
 def speedups(
     experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float
 ) -> dict[str, Any] | None:
-    """For `nodes` and some other sizes, as plain data; None for non-IID shards, whose accuracy no single node reaches.
+    """Estimate the speed-up for `nodes` and for some other swarm sizes.
 
-    None with a backbone too: one node fits its head sooner than a swarm, whose steps are paced for the exchanges.
-    nodes_that_pay: beyond so many, one more adds less than PAYS_FROM to the speed-up.
+    Returns:
+        JSON data, in which "nodes_that_pay" is the size beyond which another node adds less than `PAYS_FROM`. None for
+        non-IID shards, whose accuracy no single node reaches. Also None with a backbone: one node fits the head sooner
+        than a swarm, whose steps are slowed down for the exchanges.
     """
     if experiment.partition.kind != "iid" or experiment.model.backbone:
         return None
@@ -116,14 +135,16 @@ def speedups(
 
 
 def speedup_lines(found: dict[str, Any], sent: str) -> list[str]:
-    """What `speedups` has returned, for a person. sent: its `bytes_sent` as text."""
+    """Format the result of `speedups` as lines of text. `sent_text` is its "bytes_sent", already formatted."""
     if found["times"] <= 1.0:
         return [
             f"speed-up none: one node takes {duration(found['seconds_alone'])}, and these are no sooner.",
             "         The run is too short, or exchanges are too slow for its steps.",
         ]
-    paying, others = found["nodes_that_pay"], ", ".join(f"{e['nodes']}: {e['times']:.1f}" for e in found["by_nodes"])
-    together, alone = duration(found["seconds"]), duration(found["seconds_alone"])
+    paying = found["nodes_that_pay"]
+    others = ", ".join(f"{e['nodes']}: {e['times']:.1f}" for e in found["by_nodes"])
+    together = duration(found["seconds"])
+    alone = duration(found["seconds_alone"])
     limit = f"beyond {paying} nodes, one more" if paying > 1 else "a second node"
     return [
         f"speed-up {found['times']:.1f} times: {together} instead of {alone}",

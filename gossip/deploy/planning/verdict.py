@@ -8,14 +8,14 @@ from dataclasses import dataclass
 
 from gossip.deploy.planning.measured import MeasuredSwarm
 
-SLOW = 0.5  # a host is slow whose nodes do less than this share of the median host's steps
+SLOW = 0.5  # a host is slow if its nodes reach less than this fraction of the median step rate
 EXPENSIVE = 1.5  # a host is expensive if a step costs more than this many times what it costs on the cheapest
-SHOWN_MAX = 3  # pairs named one by one
+SHOWN_MAX = 3  # the most unconnected pairs that are listed by name
 
 
 @dataclass(frozen=True, slots=True)
 class _Way:
-    """A host's link, or the path from one host to another."""
+    """The measured and required bandwidth of a host's connection, or of the path between two hosts."""
 
     name: str
     verb: str
@@ -28,14 +28,16 @@ class _Way:
 
 
 def verdict(swarm: MeasuredSwarm) -> list[str]:
-    """One sentence about the machines, one about their links, and one more where some cannot connect."""
+    """Return one sentence about the machines, one about their links, and one more where some cannot connect."""
     return [sentence for sentence in (_of_machines(swarm), _of_links(swarm), _of_closed_pairs(swarm)) if sentence]
 
 
 def mbits(bytes_per_s: float) -> str:
-    """A rate in mbit/s, with two figures or more."""
+    """Format a rate in mbit/s, with at least two significant digits."""
     rate = 8e-6 * bytes_per_s
-    return f"{rate:.2g}" if rate < 1 else f"{rate:.1f}" if rate < 100 else f"{rate:,.0f}"
+    if rate < 1:
+        return f"{rate:.2g}"
+    return f"{rate:.1f}" if rate < 100 else f"{rate:,.0f}"
 
 
 def _of_machines(swarm: MeasuredSwarm) -> str:
@@ -43,7 +45,8 @@ def _of_machines(swarm: MeasuredSwarm) -> str:
     if len(speed) < 2:
         return ""
     found = []
-    usual, slowest = statistics.median_high(speed.values()), min(speed, key=lambda name: speed[name])
+    usual = statistics.median_high(speed.values())
+    slowest = min(speed, key=lambda name: speed[name])
     if speed[slowest] < SLOW * usual:
         share = next(host.steps_per_s for host in swarm.timed if host.host == slowest)
         share /= sum(host.steps_per_s for host in swarm.timed)
@@ -54,7 +57,8 @@ def _of_machines(swarm: MeasuredSwarm) -> str:
     bought = {host.host: host.steps_per_money for host in swarm.timed if host.steps_per_money}
     if len(bought) > 1:
         cheapest, costliest = (choose(bought, key=lambda name: bought[name]) for choose in (max, min))
-        if (times := bought[cheapest] / bought[costliest]) > EXPENSIVE:
+        times = bought[cheapest] / bought[costliest]
+        if times > EXPENSIVE:
             found.append(f"{costliest} is expensive: a step there costs {times:.1f} times what it costs on {cheapest}")
     if found:
         return "; ".join(found) + "."
@@ -62,7 +66,8 @@ def _of_machines(swarm: MeasuredSwarm) -> str:
 
 
 def _of_links(swarm: MeasuredSwarm) -> str:
-    links, ways = list(_links(swarm)), list(_ways(swarm))
+    links = list(_links(swarm))
+    ways = list(_ways(swarm))
     if not ways:
         return ""
     short_links = [link for link in links if link.share < 1]  # a slow link slows every path over it
@@ -77,9 +82,9 @@ def _of_links(swarm: MeasuredSwarm) -> str:
 
 
 def _links(swarm: MeasuredSwarm) -> Iterator[_Way]:
-    """Each host's own link, both ways, against what all its nodes would use.
+    """Yield each host's upload and download bandwidth, with what all its nodes need.
 
-    Nothing for two hosts: which of their links is the slow one shows only beside a third.
+    Yields nothing for two hosts, because it takes a third to tell whose connection is slow.
     """
     if len(swarm.bandwidths()[0]) < 3:
         return
@@ -90,11 +95,12 @@ def _links(swarm: MeasuredSwarm) -> Iterator[_Way]:
 
 
 def _ways(swarm: MeasuredSwarm) -> Iterator[_Way]:
-    """Each path from host to host, against its share of that: a node exchanges equally with all others."""
+    """Yield the bandwidth of each host-to-host path, assuming that a node exchanges equally with all peers."""
     hosts = {host.host: host for host in swarm.timed}
     for link in swarm.links:
         if link.bytes_per_s is not None and link.sender in hosts and link.receiver in hosts:
-            sender, receiver = hosts[link.sender], hosts[link.receiver]
+            sender = hosts[link.sender]
+            receiver = hosts[link.receiver]
             part = sender.slots * receiver.slots / max(1, swarm.nodes - 1)
             name = f"{link.sender} to {link.receiver}"
             yield _Way(name, "carries", link.bytes_per_s, part * sender.wanted_bytes_per_s)

@@ -1,1 +1,1 @@
-"""How do rented machines appear, and how do they vanish again?"""
+"""Rents cloud machines for a deployment, and makes sure that they are deleted again."""

@@ -1,7 +1,7 @@
-"""What a rented machine does at its first start: a shell script, which every cloud runs as root.
+"""Builds the shell script that a cloud runs as root when a rented machine first boots.
 
-It gives the machine a host key that we know already, so that nobody can pretend to be it; starts watchdog.py; sees to
-it that Python can make environments; and lets us in last: once a login works, all is ready.
+The script starts watchdog.py, installs a host key that we already know, so that nobody can impersonate the machine, and
+installs Python's venv. It authorizes our ssh key last, so the machine is ready as soon as a login works.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ systemctl restart ssh || systemctl restart sshd
 
 if ! python3 -c 'import ensurepip, venv'; then
     export DEBIAN_FRONTEND=noninteractive
-    # DPkg::Lock::Timeout is for the lock of installing; that of the lists makes an update fail at once.
+    # DPkg::Lock::Timeout covers only the install lock. An update fails at once if the lists are locked, so retry.
     for _ in $(seq 60); do
         apt-get -q update && apt-get -q -y -o DPkg::Lock::Timeout=300 install python3-venv && break
         command -v apt-get || break
@@ -66,7 +66,7 @@ END_OF_FILE
 chown -R {user}: /home/{user}/.ssh
 """
 
-# Where powering off ends a machine: it does so though there is no Python for the watchdog, and after a restart, too.
+# For clouds that delete a powered-off machine. This timer needs no Python, unlike the watchdog, and survives reboots.
 END = """\
 cat > /etc/systemd/system/gossip-end.service <<'END_OF_FILE'
 [Service]
@@ -85,7 +85,14 @@ systemctl enable --now gossip-end.timer
 
 
 def boot_script(cloud: Cloud, ends_at: float, host_key: str, public_key: str) -> str:
-    """The script. ends_at: unix seconds. host_key: the private one, as in its file. public_key: the user's."""
+    """Return the first-boot script of one machine.
+
+    Args:
+        cloud: The machine's provider.
+        ends_at: When the rental expires, in Unix seconds.
+        host_key: The contents of the private ssh host key file.
+        public_key: The user's public ssh key.
+    """
     settings = {
         "folder": f"/home/{USER}/.gossip",
         "ends_at": ends_at,

@@ -1,7 +1,7 @@
-"""The rented machines of a deployment: which there are, how they are reached, and their end.
+"""Lists a deployment's rented machines, sets up ssh access to them, and deletes them.
 
-What exists is what the clouds list under the deployment's label, never what a file says. So machines that were ordered
-by a command that was killed are found, and so are those that were taken away.
+The source of truth is what the clouds list under the deployment's label, never a local file. This finds machines that
+were ordered by a command that was later killed, and reveals machines that were preempted.
 """
 
 from __future__ import annotations
@@ -26,49 +26,57 @@ from gossip.deploy.ssh.rental import Rental
 from gossip.errors import GossipError
 from gossip.process.processes import run_checked
 
-AT_ONCE_MAX = 8  # commands of the clouds' programs
+AT_ONCE_MAX = 8  # cloud commands that run in parallel
 POLL_EVERY_S = 3.0
-QUIET_S = 30.0  # nothing may have been there for so long: an order that was under way turns up within it
+QUIET_S = 30.0  # the listing must stay empty this long, so that an order still in progress can show up
 END_WITHIN_S = 900.0
-ASK_AGAIN_S = 60.0  # a machine that still is there so long after it was deleted is deleted again
+ASK_AGAIN_S = 60.0  # deletion is retried if a machine still exists after this long
 FOR_THE_USER = ("login", "no program", "no rights", "other account")  # codes of errors that waiting does not fix
 
-Place = tuple[str, str]  # a key of CLOUDS, and the place there
+Place = tuple[str, str]  # (a key of CLOUDS, a zone or region)
 
 
 class Fleet:
-    """Asks the clouds, by their own programs."""
+    """The rented machines of one deployment, managed through the clouds' command line programs."""
 
     def __init__(self, state: StateFolder, deployment: Deployment) -> None:
-        self.state, self.deployment = state, deployment
+        self.state = state
+        self.deployment = deployment
         plain = re.sub(r"[^a-z0-9]+", "-", deployment.name.lower()).strip("-")
-        self.swarm = f"gossip-{plain}-{deployment.spec_hash[:8]}"  # the owner's key is in the hash: no other has it
-        self.key, self.host_key = state.path / "ssh_key", state.path / "host_key"
-        self.accounts, self.ends = Accounts(state.path), Ends(state.path)
-        self._endless: set[str] = set()  # for which this command has ordered an end in vain
+        self.swarm = f"gossip-{plain}-{deployment.spec_hash[:8]}"  # unique: the hash covers the owner's key
+        self.key = state.path / "ssh_key"
+        self.host_key = state.path / "host_key"
+        self.accounts = Accounts(state.path)
+        self.ends = Ends(state.path)
+        self._endless: set[str] = set()  # machines whose shutdown could not be scheduled
         self._off: list[RentedMachine] = []
 
     def hosts(self) -> list[Host]:
         return [host for host in self.deployment.hosts if host.rental]
 
     def name_of(self, host: Host) -> str:
-        """The machine's name at its cloud: it ends with that of its first node."""
+        """Return the machine's name at its cloud, which ends with the name of its first node."""
         return f"{self.swarm}-{self.deployment.nodes_on(host)[0].name}"
 
     def values_at(self, place: str) -> dict[str, str]:
         return {"swarm": self.swarm, "place": place}
 
-    # -- What there is -------------------------------------------------------------------------------
+    # -- Listing machines ----------------------------------------------------------------------------
 
     def refresh(self, sets_shutdown: bool = True) -> dict[str, HostError]:
-        """Ask the clouds, and note in the deployment how each machine is reached. Returns why others are not there.
+        """Query the clouds, and record each machine's ssh options in the deployment.
 
-        sets_shutdown: set a shutdown time for each machine that has none.
+        Args:
+            sets_shutdown: Schedule a shutdown for each machine that has none.
+
+        Returns:
+            An error for each unavailable machine, by host label.
         """
         listed, silent = self._listed(self.deployment.rented_at)
         if sets_shutdown:
             self._limit(listed)
-        by_name = {machine.name: machine for machine in sorted(listed, key=lambda one: one.runs)}  # the last one counts
+        # If two machines share a name, the running one wins.
+        by_name = {machine.name: machine for machine in sorted(listed, key=lambda one: one.runs)}
         self._off = [machine for machine in listed if not machine.runs]
         absent: dict[str, HostError] = {}
         for position, host in enumerate(self.deployment.hosts):
@@ -89,13 +97,14 @@ class Fleet:
         return absent
 
     def _limit(self, listed: Iterable[RentedMachine]) -> None:
-        """Order an end for each machine that is not known to have one; say so where that fails."""
+        """Schedule a shutdown for each machine that is not known to have one, and warn if that fails."""
         hours = {self.name_of(host): rental_of(host).hours for host in self.hosts()}
         clouds = {place: CLOUDS[name] for name, place in self.deployment.rented_at if CLOUDS[name].limit}
 
         def order(machine: RentedMachine) -> None:
             now = time.time()
-            over_at = (machine.made_at or now) + hours.get(machine.name, 0.0) * 3600  # 0: no host of ours
+            # A machine that belongs to none of our hosts gets 0 hours.
+            over_at = (machine.made_at or now) + hours.get(machine.name, 0.0) * 3600
             values = self.values_at(machine.place) | {"name": machine.name, "end": time_of_day(over_at, now)}
             try:
                 self.ends.order(clouds[machine.place], values)
@@ -109,20 +118,20 @@ class Fleet:
             list(pool.map(order, [one for one in due if one.name not in self._endless]))
 
     def switched_off(self, host: Host) -> list[str]:
-        """What is to be deleted before this host's machine can be ordered anew, as the cloud's ids."""
+        """Return the ids of stopped machines that must be deleted before this host can be rented again."""
         return [machine.id for machine in self._off if machine.name == self.name_of(host)]
 
     def closed_to_us(self) -> dict[str, HostError]:
-        """Why nothing can be rented at places that are new to the deployment, by the host's label.
+        """Return an error, by host label, for each host in a new zone or region whose machines cannot be listed.
 
-        Where we cannot see what exists, nothing may be ordered: `down` could not say that it is gone.
+        Nothing may be rented there, because `down` could not confirm that it was deleted.
         """
         places = {host.label: place_of(host) for host in self.hosts()}
         _, silent = self._listed([place for place in {*places.values()} if place not in self.deployment.rented_at])
         return {label: silent[place] for label, place in places.items() if place in silent}
 
     def _listed(self, places: Sequence[Place]) -> tuple[list[RentedMachine], dict[Place, HostError]]:
-        """(all machines that the clouds list at these places, why a place could not be asked)."""
+        """Return the machines at these places, and an error for each place that could not be queried."""
 
         def ask(place: Place) -> list[RentedMachine] | HostError:
             try:
@@ -140,7 +149,7 @@ class Fleet:
         return list({(machine.id, machine.place): machine for machine in found}.values()), silent
 
     def _reached(self, host: Host, machine: RentedMachine) -> Host:
-        """The host with the way to its machine: ssh goes to the address, and its errors have the host's name."""
+        """Return the host with the ssh options for its machine. It keeps its name, which error messages show."""
         known = self.state.path / "known_hosts"
         options = (
             f"HostName={machine.address}",
@@ -156,7 +165,7 @@ class Fleet:
         return msgspec.structs.replace(host, ssh_options=options, advertise=public)
 
     def make_keys(self) -> None:
-        """The key that opens the machines, and the one that they all show. Raises GossipError."""
+        """Create the ssh login key and the host key that all machines share. Raises GossipError."""
         for path in (self.key, self.host_key):
             if not path.exists():
                 try:
@@ -166,15 +175,20 @@ class Fleet:
         kind, text, *_ = self.host_key.with_suffix(".pub").read_text(encoding="utf-8").split()
         (self.state.path / "known_hosts").write_text(f"* {kind} {text}\n", encoding="utf-8")
 
-    # -- The end -------------------------------------------------------------------------------------
+    # -- Deleting machines ---------------------------------------------------------------------------
 
     def end_all(self, say: Callable[[str], None]) -> None:
-        """Delete every machine, then what was made for them; return once nothing has been there for QUIET_S.
+        """Delete all machines and their shared resources, and wait until none has been listed for QUIET_S.
 
-        Raises GossipError where something is left.
+        Args:
+            report: Called with each progress message.
+
+        Raises:
+            GossipError: If the deletion cannot be confirmed.
         """
         asked_at = dict[tuple[str, str], float]()
-        until, quiet_since = time.perf_counter() + END_WITHIN_S, 0.0
+        until = time.perf_counter() + END_WITHIN_S
+        quiet_since = 0.0
         while self.deployment.rented_at:
             listed, errors = self._listed(self.deployment.rented_at)
             now = time.perf_counter()
@@ -212,7 +226,7 @@ class Fleet:
         return errors
 
     def _close(self) -> dict[Place, HostError]:
-        """Remove what was made before the first machine: openings in the firewall, groups."""
+        """Delete the firewall rules and groups that were created before the first machine."""
         errors = {}
         for name, place in self.deployment.rented_at:
             cloud = CLOUDS[name]
@@ -225,15 +239,16 @@ class Fleet:
 
 
 def _quoted(path: Path) -> str:
-    """A path as a value of an ssh option, where spaces separate several and % begins a placeholder."""
+    """Quote a path for an ssh option, in which spaces separate values and % begins a placeholder."""
     return '"' + str(path.absolute()).replace("%", "%%") + '"'
 
 
 def rental_of(host: Host) -> Rental:
-    """A rented host's rental."""
+    """Return `host.rental`, which must not be None."""
     assert host.rental is not None
     return host.rental
 
 
 def place_of(host: Host) -> Place:
+    """Return a rented host's cloud, and its zone or region."""
     return rental_of(host).cloud, rental_of(host).place

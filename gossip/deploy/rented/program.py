@@ -1,4 +1,4 @@
-"""Runs a cloud's own command line program, turns its errors into a sentence, and knows in which account it works."""
+"""Runs a cloud's command line program, explains its errors, and tracks which account it uses."""
 
 from __future__ import annotations
 
@@ -18,20 +18,31 @@ from gossip.deploy.ssh.failures import HostError
 from gossip.observe import write_atomically
 
 PATIENCE_S = 900.0  # Azure takes minutes to delete a group
-# No pager, no question, no colours, no news about versions.
+# Disable pagers, prompts, colours and update notices.
 QUIET = {"AWS_PAGER": "", "CLOUDSDK_CORE_DISABLE_PROMPTS": "1", "AZURE_CORE_ONLY_SHOW_ERRORS": "1", "NO_COLOR": "1"}
-# gcloud lists what it may see, and succeeds; so it fails where that is not all. An older one warns, if it may.
+# By default gcloud succeeds with a partial listing. These variables make it fail instead, or warn in older versions.
 WHOLE = {"CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR": "false", "CLOUDSDK_CORE_VERBOSITY": "warning"}
-SAID_MAX = 300  # characters of a cloud's own words: Azure may print a whole order as one line
+SAID_MAX = 300  # limit for quoted error text: Azure may print a whole request as one line
 
 
 def run(
     cloud: Cloud, command: str, values: Mapping[str, str], ids: Sequence[str] = (), fine: str = "", then: str = ""
 ) -> Any:
-    """Run a command of the cloud's table, and return the JSON that it prints; None where it prints none.
+    """Run one of a cloud's command templates.
 
-    fine: pattern of an error that is none, such as that something exists already. then: for a shell, what follows where
-    the command succeeds, though we are killed meanwhile. Raises HostError.
+    Args:
+        cloud: The provider.
+        command: The template.
+        values: The values of its placeholders.
+        ids: The machines for {ids}.
+        ignored_error: Pattern of a harmless error, such as that a resource already exists.
+        on_success: A shell command to run after success, even if this process is killed in the meantime.
+
+    Returns:
+        The parsed JSON output, or None if there is none.
+
+    Raises:
+        HostError: If the command fails.
     """
     line = words(cloud, command, values, ids)
     done = _finished(cloud, ["sh", "-c", f"{shlex.join(line)} && {{ {then}; }}"] if then else line)
@@ -47,7 +58,7 @@ def run(
 
 
 def machines_at(cloud: Cloud, values: Mapping[str, str]) -> list[RentedMachine]:
-    """All machines of a deployment at a place. Raises HostError where the cloud's answer may lack some."""
+    """Return all machines of a deployment at a place. Raises HostError if the cloud's answer may lack some."""
     done = _finished(cloud, words(cloud, cloud.list, values))
     if done.returncode and re.search(cloud.gone, done.stderr):
         return []
@@ -60,7 +71,7 @@ def machines_at(cloud: Cloud, values: Mapping[str, str]) -> list[RentedMachine]:
 
 
 def _finished(cloud: Cloud, line: Sequence[str]) -> subprocess.CompletedProcess[str]:
-    try:  # a pipe would break with us, and what writes to it
+    try:  # use files: a pipe would break if this process died, and would kill the command
         with TemporaryFile("w+", errors="replace") as output, TemporaryFile("w+", errors="replace") as errors:
             done = subprocess.run(
                 line,
@@ -69,7 +80,7 @@ def _finished(cloud: Cloud, line: Sequence[str]) -> subprocess.CompletedProcess[
                 stderr=errors,
                 env=os.environ | QUIET | WHOLE,
                 timeout=PATIENCE_S,
-                start_new_session=True,  # Ctrl-C does not reach it: what was asked for is done, and seen later
+                start_new_session=True,  # the request completes despite Ctrl-C, and a later listing shows it
                 check=False,
             )
             output.seek(0)
@@ -88,8 +99,10 @@ def _explained(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostError:
     for pattern, code, sentence in cloud.errors:
         if "{type}" in sentence and "type" not in values:  # the command was about no single machine
             continue
-        if found := next((match for line in lines if (match := re.search(pattern, line))), None):
-            said = found.string if len(found.string) <= SAID_MAX else found.string[found.start() :][:SAID_MAX] + "..."
+        if match := next(filter(None, (re.search(pattern, line) for line in lines)), None):
+            said = match.string
+            if len(said) > SAID_MAX:
+                said = said[match.start() :][:SAID_MAX] + "..."
             return HostError(code, f"{cloud.title}: {sentence.format(words=said, **values)}")
     telling = next((at for at, line in enumerate(lines) if re.search(f"error|{cloud.partial}", line, re.I)), -1)
     said = lines[telling] if lines else "it gave no reason"
@@ -99,27 +112,28 @@ def _explained(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostError:
 
 
 class Accounts:
-    """In which account of each cloud a deployment has ordered machines: from another one none is seen, whatever runs.
+    """Records, in the deployment's folder, which account of each cloud rented its machines.
 
-    It is noted in a file of the deployment's folder.
+    Another account would list no machines, although they are still running.
     """
 
     def __init__(self, folder: Path) -> None:
-        self._file, self._lock = folder / "accounts.json", threading.Lock()
+        self._file = folder / "accounts.json"
+        self._lock = threading.Lock()
 
     def _known(self) -> dict[str, str]:
-        """The accounts by a key of CLOUDS; none where an earlier version of gossip ordered."""
+        """Return the recorded account of each cloud. Earlier versions of gossip recorded none."""
         return json.loads(self._file.read_text(encoding="utf-8")) if self._file.exists() else {}
 
     def note(self, name: str, place: str) -> None:
-        """Before the first order at a cloud, a key of CLOUDS. Raises HostError where it does not say who orders."""
+        """Record the current account of the cloud `name` before its first order. Raises HostError if that fails."""
         with self._lock:
             known = self._known()
             if name not in known:
                 write_atomically(self._file, json.dumps(known | {name: _now_in(name, place)}).encode(), mode=0o600)
 
     def check(self, name: str, place: str) -> None:
-        """Raises HostError where a cloud's program now works in another account than the one that ordered."""
+        """Raise HostError if the cloud's program no longer uses the account that rented the machines."""
         then = self._known().get(name)
         if then and (now := _now_in(name, place)) != then:
             cloud = CLOUDS[name]
@@ -132,7 +146,7 @@ class Accounts:
             )
 
     def forget(self) -> None:
-        """Once nothing that was ordered is left."""
+        """Delete the record, once all rented machines are gone."""
         self._file.unlink(missing_ok=True)
 
 

@@ -1,6 +1,6 @@
-"""Rents the machines that a deployment lacks: prices first, then one order each, then the wait for their ssh.
+"""Rents the machines that a deployment lacks: prints the prices, orders the machines, and waits for ssh.
 
-Where a cloud refuses some, the others go on.
+If a cloud refuses some machines, the others are still rented.
 """
 
 from __future__ import annotations
@@ -31,15 +31,18 @@ PORTS = f"{LISTEN_PORT}-{LISTEN_PORT + SLOTS_MAX - 1}"  # where nodes listen
 
 
 class Order:
-    """The commands that rent one host's machine. Its hours count from the moment when this is made."""
+    """The commands that rent one host's machine. The rental period starts when this object is created."""
 
     def __init__(self, fleet: Fleet, host: Host) -> None:
-        self.fleet, self.rental = fleet, rental_of(host)
-        rental, name, now = self.rental, fleet.name_of(host), time.time()
+        self.fleet = fleet
+        self.rental = rental_of(host)
+        rental = self.rental
+        name = fleet.name_of(host)
+        now = time.time()
         self.cloud = cloud = CLOUDS[rental.cloud]
         self.ends_at = now + rental.hours * 3600
         self.switched_off = fleet.switched_off(host)
-        # The commands before the first machine of a place. Without an open port, nodes there dial others.
+        # These run before the first machine of a zone or region. Nodes without an open port only connect outwards.
         self.openings = [command for command in cloud.open if not (rental.closed and "{ports}" in command)]
         self.create = f"{cloud.create} {cloud.spot}" if rental.spot else cloud.create
         image = rental.image or (cloud.arm_image if re.match(cloud.arm_types, rental.type) else cloud.image)
@@ -57,26 +60,28 @@ class Order:
         }
 
     def lines(self) -> list[str]:
-        """The exact commands of `open_firewall` and `submit`, as a person would type them."""
+        """Return the exact commands of `open_firewall` and `submit`, as a person would type them."""
         commands = (self.cloud.delete if self.switched_off else "", *self.openings, self.create, self.cloud.limit)
         return [shlex.join(words(self.cloud, each, self.values, self.switched_off)) for each in commands if each]
 
     def price(self) -> float:
-        """What an hour costs; 0 where the cloud's program does not tell."""
+        """Return the hourly price, or 0 if the cloud's program does not report it."""
         try:
             return self.cloud.price_in(run(self.cloud, self.cloud.price, self.values)) if self.cloud.price else 0.0
-        except (HostError, KeyError, IndexError, TypeError, ValueError):  # an account may rent, and not see prices
+        except (HostError, KeyError, IndexError, TypeError, ValueError):  # the account may not be allowed to see prices
             return 0.0
 
     def open_firewall(self) -> None:
-        """Prepare the place for its first machine. Raises HostError."""
+        """Create the firewall rules of this zone or region. Raises HostError."""
         self.fleet.accounts.note(self.rental.cloud, self.rental.place)
         for command in self.openings:
             run(self.cloud, command, self.values, fine=self.cloud.exists)
 
     def submit(self) -> None:
-        """Order the machine, and its end. Raises HostError."""
-        fleet, cloud, values = self.fleet, self.cloud, self.values
+        """Create the machine and schedule its shutdown. Raises HostError."""
+        fleet = self.fleet
+        cloud = self.cloud
+        values = self.values
         if self.switched_off:
             run(cloud, cloud.delete, values, self.switched_off, fine=cloud.gone)
         host_key = fleet.host_key.read_text(encoding="utf-8")
@@ -85,7 +90,7 @@ class Order:
         write_atomically(boot, boot_script(cloud, self.ends_at, host_key, public_key).encode(), mode=0o600)
         fleet.ends.forget(values["name"])
         try:
-            run(cloud, self.create, values, fine=cloud.exists, then=fleet.ends.ordering(cloud, values))
+            run(cloud, self.create, values, fine=cloud.exists, on_success=fleet.ends.ordering(cloud, values))
         except HostError as error:
             if cloud.undo:
                 raise HostError(error.code, f"{error}; {self._undo()}") from error
@@ -94,7 +99,7 @@ class Order:
             boot.unlink(missing_ok=True)
 
     def _undo(self) -> str:
-        """Delete what an order that failed may have left, a machine without an end. Returns how that went."""
+        """Delete the machine that a failed order may have left without a shutdown time. Return a status message."""
         try:
             run(self.cloud, self.cloud.undo, self.values, fine=self.cloud.gone)
         except HostError as error:
@@ -103,7 +108,7 @@ class Order:
 
 
 def missing(fleet: Fleet, absent: dict[str, HostError]) -> list[Host]:
-    """The machines to rent: those that are not there, where their cloud could be asked."""
+    """Return the hosts to rent: those whose cloud has confirmed that their machine does not exist."""
     return [host for host in fleet.hosts() if (error := absent.get(host.label)) and error.code == "gone"]
 
 
@@ -118,7 +123,8 @@ def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
     table = Table(box=None, pad_edge=False, header_style="dim")
     for name in ("machines", "where", "kind", "hours", "an hour", "at most"):
         table.add_column(name, justify="left" if name in ("where", "kind") else "right", no_wrap=True)
-    total, unknown = 0.0, set()
+    total = 0.0
+    unknown = set()
     for alike, price in zip(kinds.values(), prices, strict=True):
         rental = rental_of(alike[0])
         most = len(alike) * price * rental.hours
@@ -135,7 +141,7 @@ def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
 
 
 def _price_line(most: float, unknown: str) -> str:
-    """The most that all can cost, in a sentence. unknown: the kinds of machines that have no price."""
+    """Describe the maximum total cost, and name the machine types whose price is unknown."""
     if not unknown:
         return f"{most:.2f} at most, without disks and traffic"
     more = f"{most:.2f} at most for the others; " if most else ""
@@ -143,9 +149,16 @@ def _price_line(most: float, unknown: str) -> str:
 
 
 def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
-    """Order these machines, and wait until ssh answers. Returns why some are not there. Raises GossipError."""
+    """Order the machines of these hosts, and wait until ssh answers.
+
+    Returns:
+        An error for each machine that did not come up, by host label.
+
+    Raises:
+        GossipError: If the ssh keys or the deployment's state cannot be written.
+    """
     fleet.make_keys()
-    # One host opens the firewall for all of its place: if any needs the nodes' ports, such a one.
+    # One host sets up the firewall of each zone or region. Prefer a host that needs the nodes' ports open.
     openers = {place_of(host): host for host in sorted(hosts, key=lambda host: not rental_of(host).closed)}
     fleet.deployment.rented_at = list({*fleet.deployment.rented_at, *openers})
     fleet.state.save(fleet.deployment)  # before the first order, so that `down` checks there whatever happens
@@ -166,7 +179,8 @@ def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
 
 def _wait_for_ssh(fleet: Fleet, labels: list[str], calls: Calls) -> dict[str, HostError]:
     """Wait until the machines have an address and their first start is over. Returns the errors of the others."""
-    until, failures = time.perf_counter() + BOOT_S, {}
+    until = time.perf_counter() + BOOT_S
+    failures = {}
     while labels:
         absent = fleet.refresh()
         seen = calls.ask([fleet.deployment.host(label) for label in labels if label not in absent], "status")

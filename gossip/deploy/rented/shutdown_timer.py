@@ -1,8 +1,8 @@
-"""Sees to it that every machine ends, also at a cloud that takes this order only for a machine that is there.
+"""Schedules the shutdown of rented machines at clouds that can only do so after a machine has been created.
 
-Both orders are then one process, which goes on though `up` is killed. Which machines have their end is noted; any other
-that the cloud lists is given one: that process was killed, too, the notes are lost, or an earlier version of gossip
-rented the machine.
+Creating and scheduling run in one shell process, which continues even if `gossip deploy up` is killed. A marker file
+records each scheduled shutdown. A listed machine without a marker gets its shutdown later: the shell may have been
+killed too, the markers lost, or the machine rented by an earlier version of gossip.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from pathlib import Path
 from gossip.deploy.clouds import Cloud, words
 from gossip.deploy.rented.program import run
 
-DAILY_AHEAD_S = 1_800.0  # an end that is a time of day: one that is over before it is ordered comes a day late
+DAILY_AHEAD_S = 1_800.0  # minimum lead time: a time of day that has just passed would take effect a day late
 
 
 class Ends:
-    """The notes of one deployment: an empty file for each machine, so that two commands may write at once."""
+    """Records which machines have a shutdown time, with one empty file each so that commands can run concurrently."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder / "ends"
@@ -28,24 +28,25 @@ class Ends:
         return (self._folder / name).exists()
 
     def forget(self, name: str) -> None:
-        """Before a machine of this name is ordered."""
+        """Remove a stale marker, before a new machine with this name is ordered."""
         self._folder.mkdir(exist_ok=True)
         (self._folder / name).unlink(missing_ok=True)
 
     def order(self, cloud: Cloud, values: Mapping[str, str]) -> None:
-        """Have a machine end at {end}. Raises HostError."""
+        """Schedule the shutdown of the machine `values["name"]` for the time `values["end"]`. Raises HostError."""
         run(cloud, cloud.limit, values)
         self._folder.mkdir(exist_ok=True)
         (self._folder / values["name"]).touch()
 
     def ordering(self, cloud: Cloud, values: Mapping[str, str]) -> str:
-        """The same for a shell, with three tries; "" where a machine is ordered with its end."""
+        """Return a shell command that tries three times to schedule the shutdown, or "" if the cloud needs none."""
         if not cloud.limit:
             return ""
-        limit, note = words(cloud, cloud.limit, values), ["touch", str(self._folder / values["name"])]
+        limit = words(cloud, cloud.limit, values)
+        note = ["touch", str(self._folder / values["name"])]
         return f"for _ in 1 2 3; do {shlex.join(limit)} && {shlex.join(note)} && exit; sleep 1; done; exit 1"
 
 
 def time_of_day(over_at: float, now: float) -> str:
-    """When a machine ends whose hours are over at `over_at`, as {end}. Both in unix seconds."""
+    """Return the UTC shutdown time, as HHMM, of a rental that ends at `expires_at`. Arguments are Unix seconds."""
     return time.strftime("%H%M", time.gmtime(max(over_at, now + DAILY_AHEAD_S)))

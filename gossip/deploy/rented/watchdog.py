@@ -1,13 +1,13 @@
-"""Runs on a rented machine, as root: lets its nodes save when it is taken away, and ends it when nobody needs it.
+"""Runs as root on a rented machine: stops its nodes before preemption, and powers it off when idle or expired.
 
 It is sent with the machine's first start (first_boot.py), before gossip is there, so it uses the standard library only.
 Its settings are a file with JSON:
 
     folder       where the nodes of this machine have their working folders
-    ends_at      when the machine's hours are over, in seconds since 1970
-    idle_s       it also ends after so many seconds without a node; 0: never
-    powers_off   whether it ends by powering off; otherwise its cloud ends it, and only its nodes are told
-    notice       where the cloud says that it takes the machine away: url, pattern, header, token_url
+    ends_at      when the rental expires, in Unix seconds
+    idle_s       also power off after this many seconds without a node; 0 for never
+    powers_off   whether to power off; otherwise only the nodes are stopped, and the cloud shuts the machine down
+    notice       where the cloud announces preemption: url, pattern, header, token_url
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 POLL_EVERY_S = 5.0
-GOODBYE_S = 15.0  # Google and Azure give 30 s from the notice on
-EARLY_S = 60.0  # nodes are told so long before the hours are over
+GOODBYE_S = 15.0  # time for nodes to save; Google and Azure give 30 s of notice
+EARLY_S = 60.0  # nodes are stopped this long before the rental expires
 
 
 def nodes(folder: str) -> list[int]:
-    """The process ids of the nodes that work below this folder."""
+    """Return the process ids of the nodes that work below this folder."""
     found = []
     for path in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
@@ -41,7 +41,7 @@ def nodes(folder: str) -> list[int]:
 
 
 def say_goodbye(folder: str) -> None:
-    """Ask all nodes to leave: each writes a checkpoint and tells its peers. Waits for that, GOODBYE_S at most."""
+    """Ask all nodes to write a checkpoint and leave the swarm, and wait at most `GOODBYE_S` for them."""
     for pid in nodes(folder):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
@@ -51,7 +51,7 @@ def say_goodbye(folder: str) -> None:
 
 
 def is_taken_away(notice: dict) -> bool:
-    """Whether the cloud has announced that it takes this machine away."""
+    """Return whether the cloud has announced the preemption of this machine."""
     headers = dict([notice["header"]]) if notice["header"][0] else {}
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # a proxy would ask about its own machine
     try:
@@ -67,7 +67,7 @@ def is_taken_away(notice: dict) -> bool:
 
 
 def watch(settings: dict, power_off: Callable[[], object]) -> None:
-    """Returns once the machine is told to end."""
+    """Poll for preemption, expiry and idleness. Return after calling `power_off`."""
     busy_at = time.perf_counter()
     while True:
         running = nodes(settings["folder"])
@@ -84,7 +84,7 @@ def watch(settings: dict, power_off: Callable[[], object]) -> None:
 
 
 def power_off() -> None:
-    """Ask systemd until it accepts: it refuses while it is busy, or while a program holds the machine up."""
+    """Power off, retrying while systemd refuses because it is busy or a program inhibits shutdown."""
     while subprocess.run(["systemctl", "poweroff"], check=False).returncode:
         time.sleep(POLL_EVERY_S)
 

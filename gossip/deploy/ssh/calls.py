@@ -1,4 +1,4 @@
-"""Calls the program in remote/ on all hosts of a deployment at once. Where one fails, the others go on."""
+"""Calls the program in remote/ on all hosts of a deployment at once. If one fails, the others continue."""
 
 from __future__ import annotations
 
@@ -44,24 +44,44 @@ class Calls:
     """The connections to the hosts of one deployment, and the table that shows their progress."""
 
     def __init__(self, state: StateFolder, is_cancellable: bool = False) -> None:
-        """is_cancellable: for `up`, which ends when `down` is called meanwhile. Raises SpecError."""
-        self.state, self.deployment, self._is_cancellable = state, state.load(), is_cancellable
+        """Load the deployment.
+
+        Args:
+            state: The deployment's local folder.
+            is_cancellable: Abort when `gossip deploy down` is started. Used by `up`.
+
+        Raises:
+            SpecError: If the state cannot be read.
+        """
+        self.state = state
+        self.deployment = state.load()
+        self._is_cancellable = is_cancellable
         self.absent: dict[str, HostError] = {}  # why rented machines are not there, by label
         self.ssh = Ssh(self.deployment.options.ssh_options)
         self.console = Console(highlight=False)
         self.table = HostTable(self.console, ())
 
     def showing(self, hosts: Sequence[Host]) -> HostTable:
-        """A context in which the progress of these hosts is shown."""
+        """Return a context in which the progress of these hosts is shown."""
         self.table = HostTable(self.console, hosts)
         return self.table
 
     def call(self, host: Host, action: str, fields: dict[str, Any], **options: Any) -> dict[str, Any]:
-        """Call one host's program; for a machine that was given back, read what it has left here. Raises HostError.
+        """Run an action on one host, and return its answer.
 
-        fields: of the request. options: those of `Ssh.call`.
+        If a rented machine no longer exists, read-only actions use the local copy of its run folders.
+
+        Args:
+            host: The host.
+            action: A key of ACTIONS in remote/main.py.
+            fields: Further fields of the request.
+            **options: Passed to `Ssh.call`.
+
+        Raises:
+            HostError: If the host cannot be reached, or the action fails.
         """
-        root, is_here = self.deployment.root_on(host), host.label in self.absent
+        root = self.deployment.root_on(host)
+        is_here = host.label in self.absent
         if is_here:
             kept = self.state.kept / host.label
             if action not in READING or not kept.is_dir():
@@ -72,11 +92,11 @@ class Calls:
         return self.ssh.call(host, host.python or self.deployment.options.python, request, is_here=is_here, **options)
 
     def send(self, host: Host, action: str, uploads: Sequence[Upload], **fields: Any) -> None:
-        """A call that is followed by files. Raises HostError."""
+        """Run an action on one host, and upload files for it. Raises HostError."""
         self.call(host, action, fields | {"files": [upload.header() for upload in uploads]}, uploads=uploads)
 
     def ask(self, hosts: Sequence[Host], action: str, **fields: Any) -> Outcome:
-        """Send the same request to all these hosts, without showing it."""
+        """Send the same request to all these hosts, without showing progress."""
         call = partial(self.call, action=action, fields=fields, on_news=lambda text: None)
         return self.on_hosts(hosts, call, is_shown=False)
 
@@ -88,7 +108,8 @@ class Calls:
         Any other exception, KeyboardInterrupt among them, closes all connections and is raised again.
         """
         self._check_cancelled()
-        outcome, waiting = Outcome(), {}
+        outcome = Outcome()
+        waiting = {}
         with ThreadPoolExecutor(at_once) as pool:
             try:
                 for host in hosts:
@@ -117,9 +138,13 @@ class Calls:
             raise GossipError(f"{self.deployment.name}: down was called meanwhile, so this ends here")
 
     def raise_failures(self, outcome: Outcome, done: str, advice: str = "", with_reasons: bool = False) -> None:
-        """Raises GossipError that names the hosts that failed; returns where none did.
+        """Raise a GossipError that names the failed hosts, if there are any.
 
-        done: completes "could not be ...". with_reasons: include each host's error, where it was not printed before.
+        Args:
+            outcome: The hosts' answers and errors.
+            done: A participle that completes "could not be ...", such as "stopped".
+            advice: Text to append to the message.
+            with_reasons: Include each host's error. Use this if they were not printed before.
         """
         if failed := [(self.deployment.host(label).target, error) for label, error in outcome.failures.items()]:
             reasons = "".join(f"\n  {name}: {error}" for name, error in failed)

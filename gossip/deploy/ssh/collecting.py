@@ -30,12 +30,12 @@ class Collection:
     nodes: list[str]
     on_news: News
     checkpoints: bool = False
-    keys: bool = False  # also the nodes' own; all goes to DIR/NODE/run/ then, from where they can go on
+    keys: bool = False  # also fetch the nodes' keys, and write to DIR/NODE/run/, so that they can resume
     bytes: int = 0  # received so far
     files: int = 0
 
     def have(self) -> dict[str, tuple[int, str]]:
-        """Path -> (bytes, SHA-256) of the files that are here already. For an interrupted copy: of its beginning."""
+        """Return {path: (size, SHA-256)} for the files already downloaded, including partial ones."""
         found = {}
         for node in self.nodes:
             run = self._run(node)
@@ -46,9 +46,15 @@ class Collection:
         return found
 
     def on_piece(self, message: dict[str, Any], read: Read) -> None:
-        """Receive a file, or the rest of one. message: announces it. read: returns the bytes that follow.
+        """Receive a file, or the rest of a partly downloaded one.
 
-        Raises HostError, SpecError.
+        Args:
+            message: The host's header, with the file's name, offset, size and hash.
+            read: Reads the bytes that follow the header.
+
+        Raises:
+            HostError: If the file is unexpected, truncated or corrupt.
+            SpecError: If it cannot be written.
         """
         if "file" not in message:
             return
@@ -96,7 +102,7 @@ def fetch(calls: Calls, host: Host, folder: Path, checkpoints: bool, keys: bool 
 
 
 def has_gone_on(run: Path) -> bool:
-    """Whether a fetched run's node started again after it had written its model."""
+    """Return whether a fetched run's node started again after it had written its model."""
     with contextlib.suppress(GossipError):
         lives = [
             event["event"] for event in read_events(run / "events.jsonl") if event["event"] in ("started", "finished")
@@ -106,7 +112,7 @@ def has_gone_on(run: Path) -> bool:
 
 
 def result_of(run: Path) -> dict[str, Any]:
-    """The result that belongs to a fetched run's model; {} where there is no model."""
+    """Return the result that belongs to a fetched run's model, or {} if there is no model."""
     if not (run / "model.safetensors").is_file():
         return {}
     try:
@@ -115,11 +121,11 @@ def result_of(run: Path) -> dict[str, Any]:
         return {}
 
 
-# -- The run folders of a rented machine, here while it is gone, so that its nodes go on at the next ------------
+# -- Local copies of a rented machine's runs, from which its replacement resumes --------------------------------
 
 
 def keep(calls: Calls, host: Host) -> None:
-    """Fetch all that the host's nodes need to go on elsewhere, keys too, into the state folder. Raises HostError."""
+    """Fetch all that the host's nodes need to resume elsewhere, keys too, into the state folder. Raises HostError."""
     folder = calls.state.kept / host.label / "nodes"
     fetch(calls, host, folder, checkpoints=True, keys=True)
     for checkpoints in folder.glob("*/run/checkpoints"):

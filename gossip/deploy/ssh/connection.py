@@ -1,7 +1,7 @@
 """Calls the program in remote/ on hosts, over OpenSSH.
 
 Each host has one connection, which is kept open for later calls. ssh never asks the user a question. A call sends the
-program to the host's Python, and talks to it over standard input and output. Knows ssh; does not know what is deployed.
+program to the host's Python, and talks to it over standard input and output. This module is only the transport.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Upload:
 
     @classmethod
     def of(cls, path: Path, folder: Path) -> Upload:
-        """folder: the one here that corresponds to the host's. Raises SpecError."""
+        """Describe a file inside `folder`, the local counterpart of the host's folder. Raises SpecError."""
         try:
             return cls(path, path.relative_to(folder).as_posix(), file_hash(path))
         except OSError as error:
@@ -97,19 +97,20 @@ class Upload:
 
 
 News = Callable[[str], None]  # takes a line of progress
-Read = Callable[[int], bytes]  # returns up to so many bytes from the host; raises TimeoutError
-Piece = Callable[[dict[str, Any], Read], None]  # takes a message that is no answer, and reads the data that follows it
+Read = Callable[[int], bytes]  # reads up to n bytes from the host; raises TimeoutError
+Piece = Callable[[dict[str, Any], Read], None]  # handles a data message, and reads its payload
 
 
 class Ssh:
     """OpenSSH's client, with the user's own configuration. Safe to use from several threads."""
 
     def __init__(self, options: Sequence[str] = (), command: str = "ssh") -> None:
-        """options: the user's, as after -o. They come before DEFAULTS: ssh uses the first value of an option."""
+        """Use the user's `ssh -o` options. They precede DEFAULTS, because ssh takes an option's first value."""
         for option in options:
             if not re.fullmatch(r"[A-Za-z]+[= ].+", option):
                 raise SpecError(f"--ssh-option {option!r}: expected Name=value, as after ssh -o")
-        self._options, self._command = tuple(options), command
+        self._options = tuple(options)
+        self._command = command
         self._running: set[subprocess.Popen[bytes]] = set()
         self._lock = threading.Lock()
         self._login_slots = threading.BoundedSemaphore(CONNECTING_MAX)
@@ -118,7 +119,7 @@ class Ssh:
         self._program = program()
 
     def words(self, host: Host, is_kept: bool = True) -> list[str]:
-        """The ssh command line up to the host. is_kept: the connection stays open for later calls."""
+        """Return the ssh arguments up to the host name. With `keep_open`, later calls reuse the connection."""
         words = [self._command, "-T"]
         for option in (*host.ssh_options, *self._options, *(() if is_kept else NOT_KEPT), *DEFAULTS):
             words += ["-o", option]
@@ -139,12 +140,22 @@ class Ssh:
         on_piece: Piece = lambda message, read: None,
         is_here: bool = False,
     ) -> dict[str, Any]:
-        """Send a request to a host and return the program's answer. Raises HostError.
+        """Send a request to a host and return the program's answer.
 
-        is_here: run the program on this machine, for what a host that is gone has left here.
+        If an sshd refuses the connection because too many clients log in at once, the call is retried. Every second
+        try, and the last one, does not keep its connection open: only then does ssh print the errors of a jump host.
 
-        Where an sshd refuses the connection because too many log in at once, the call is tried again. Every second try,
-        and the last one, does not keep its connection open: only then does ssh print the errors of a jump host.
+        Args:
+            host: The host.
+            python: The Python executable on the host.
+            request: The action and its fields.
+            uploads: Files to send after the request.
+            on_progress: Called with each line of progress.
+            on_data: Called with each data message, such as a log line or a file's header.
+            is_local: Run the program on this machine, on the local copy of a deleted host's folders.
+
+        Raises:
+            HostError: If the host cannot be reached, or the action fails.
         """
         attempt = partial(self._call_once, host, python, request, uploads, on_news, on_piece)
         if is_here:
@@ -179,7 +190,8 @@ class Ssh:
                 stdin.sendall(head)
             if not uploads and not stays_open:
                 stdin.close()  # a shell that runs instead of Python may wait for the end (fish)
-            is_ready, printed = False, deque[str](maxlen=1)
+            is_ready = False
+            printed = deque[str](maxlen=1)
             for message in _messages(stdout, printed):
                 if "ready" in message:
                     is_ready = True
@@ -222,7 +234,7 @@ class Ssh:
                 subprocess.run([*words[:-2], "-O", "exit", *words[-2:]], capture_output=True, timeout=5, check=False)
 
     def _login_slot(self) -> contextlib.ExitStack:
-        """Limits how many connections log in at the same time. It is closed once the host's program has answered."""
+        """Acquire one of the slots that limit concurrent logins. Closing the returned stack releases it."""
         slot = contextlib.ExitStack()
         if self._login_slots.acquire(timeout=LOGIN_SLOT_WITHIN_S):
             slot.callback(self._login_slots.release)
@@ -276,7 +288,8 @@ class Ssh:
 
 
 def _send(stdin: socket.socket, uploads: Sequence[Upload], on_news: News) -> None:
-    total, sent = sum(upload.path.stat().st_size for upload in uploads), 0
+    total = sum(upload.path.stat().st_size for upload in uploads)
+    sent = 0
     for upload in uploads:
         with upload.path.open("rb") as file:
             while data := file.read(COPY_BYTES):
@@ -286,7 +299,7 @@ def _send(stdin: socket.socket, uploads: Sequence[Upload], on_news: News) -> Non
 
 
 def _messages(stream: IO[bytes], printed: deque[str]) -> Iterator[dict[str, Any]]:
-    """The messages of the host's program. Other output there, such as a login's greeting, goes to `printed`."""
+    """Yield the messages of the host's program. Other output there, such as a login's greeting, goes to `printed`."""
     while line := stream.readline(1 << 20):
         if line.startswith(MARK.encode()):
             with contextlib.suppress(ValueError):
@@ -296,7 +309,7 @@ def _messages(stream: IO[bytes], printed: deque[str]) -> Iterator[dict[str, Any]
 
 
 def shell_word(command: str) -> str:
-    """The command as one word for any shell on the host. The shell still expands ~, ~USER and $HOME at its start."""
+    """Quote a command as one argument for any shell, but let it expand a leading ~, ~USER or $HOME."""
     match = re.fullmatch(r"(~(?:[A-Za-z_][A-Za-z0-9._-]*)?|\$HOME|\$\{HOME\})/(.+)", command, re.ASCII | re.DOTALL)
     if match is None:
         return shlex.quote(command)
@@ -305,7 +318,7 @@ def shell_word(command: str) -> str:
 
 
 def _socket_folder(options: Sequence[str]) -> str:
-    """The folder for the sockets of kept connections; "" where connections are not kept.
+    """Return the folder for the sockets of kept connections, or "" if connections are not kept.
 
     Its path is short, because the path of a socket has 104 characters at most. Each set of options has its own folder:
     a connection made with another key must not be reused.

@@ -61,7 +61,7 @@ class Deployment(msgspec.Struct, kw_only=True):
     nodes: list[PlannedNode]
     has_begun: bool = False  # a first node was started: all later ones join it
     ticket: str = ""
-    unreached: list[str] = []  # labels of hosts that have never answered, so nothing can be installed there
+    unreached: list[str] = []  # labels of hosts that have never answered, so nothing is installed there
     rented_at: list[tuple[str, str]] = []  # (cloud, place) where machines were ordered, and may still be
 
     def host(self, label: str) -> Host:
@@ -69,7 +69,7 @@ class Deployment(msgspec.Struct, kw_only=True):
 
     @property
     def tickets_valid(self) -> str:
-        """How long new tickets let others in: a job may wait in its queue for weeks."""
+        """How long new tickets are valid. A batch job may wait in its queue for weeks."""
         return "30 days" if any(host.queue for host in self.hosts) else "1 day"
 
     @property
@@ -78,7 +78,7 @@ class Deployment(msgspec.Struct, kw_only=True):
         return all(host.queue for host in self.hosts)
 
     def root_on(self, host: Host) -> str:
-        """The deployment's folder on a host."""
+        """Return the deployment's folder on a host."""
         return f"~/.gossip/{self.name}/{host.label}"
 
     def nodes_on(self, host: Host) -> list[PlannedNode]:
@@ -89,9 +89,9 @@ class Deployment(msgspec.Struct, kw_only=True):
 
         Nodes get the first free names; node nK trains on shard K modulo `shards`.
         """
-        if host.label in self.unreached:  # nothing can be installed there: a mistyped line may be corrected
+        if host.label in self.unreached:  # nothing is installed there yet, so a mistyped line may be corrected
             self.forget_unreached(but=set(self.unreached) - {host.label})
-        known = [other for other in self.hosts if other.label == host.label]
+        is_known = any(other.label == host.label for other in self.hosts)
         have = len(self.nodes_on(host))
         if host.slots < have:
             raise SpecError(
@@ -99,8 +99,9 @@ class Deployment(msgspec.Struct, kw_only=True):
             )
         if len(self.nodes) + host.slots - have > NODES_MAX:
             raise SpecError(f"more than {NODES_MAX} nodes in one deployment; use fewer slots")
-        self.hosts = [host if other.label == host.label else other for other in self.hosts] + [host] * (not known)
-        if not known:
+        self.hosts = [host if other.label == host.label else other for other in self.hosts]
+        if not is_known:
+            self.hosts.append(host)
             self.unreached.append(host.label)
         taken = {node.name for node in self.nodes}
         free = (number for number in range(NODES_MAX) if f"n{number}" not in taken)
@@ -112,7 +113,7 @@ class Deployment(msgspec.Struct, kw_only=True):
         self.unreached = [label for label in self.unreached if label not in labels]
 
     def forget_unreached(self, but: Collection[str] = ()) -> None:
-        """Remove the hosts that have never answered, except `but`, with their nodes. They may be mistyped names."""
+        """Remove the hosts that have never answered, which may be typos, and their nodes. Keep `except_for`."""
         gone = [label for label in self.unreached if label not in but]
         self.hosts = [host for host in self.hosts if host.label not in gone]
         self.nodes = [node for node in self.nodes if node.host not in gone]
@@ -125,15 +126,18 @@ class StateFolder:
     def __init__(self, base: Path, name: str) -> None:
         if not NAME.fullmatch(name):
             raise SpecError(f"--name {name!r}: expected 1 to 32 letters, digits, '.', '_' or '-'")
-        self.path, self.name = base / name, name
-        self.file, self.spec, self.wheels = self.path / "state.json", self.path / "spec.toml", self.path / "wheel"
+        self.path = base / name
+        self.name = name
+        self.file = self.path / "state.json"
+        self.spec = self.path / "spec.toml"
+        self.wheels = self.path / "wheel"
         self.owner_key = self.path / "owner.key"
         self.features = self.path / "features"  # of an experiment with a backbone; they are sent to the hosts
-        self.kept = self.path / "kept"  # what rented machines held when they were given back; like a host's, by label
+        self.kept = self.path / "kept"  # run folders fetched from rented machines before deletion, by host label
 
     @classmethod
     def existing(cls, base: Path, name: str) -> StateFolder:
-        """The deployment of this name in `base`; without a name, the only one. Raises SpecError."""
+        """Return the deployment of this name in `base`; without a name, the only one. Raises SpecError."""
         names = ", ".join(sorted(file.parent.name for file in base.glob("*/state.json")))
         if name:
             state = cls(base, name)
@@ -173,7 +177,7 @@ class StateFolder:
             write_atomically(self.file, text, mode=0o600)
 
     def owned(self, experiment: Experiment) -> Experiment:
-        """The experiment with an owner: the one in its file, else the key in this folder. Raises GossipError."""
+        """Return the experiment with an owner: the one in its file, else the key in this folder. Raises GossipError."""
         experiment = experiment.as_begun(self.spec)
         if experiment.owner:
             return experiment
@@ -189,7 +193,10 @@ class StateFolder:
         self.save(deployment)
 
     def planned(self, experiment: Experiment, options: Options, hosts: Sequence[Host]) -> Deployment:
-        """The deployment with these hosts, not saved yet. experiment: one with an owner. Raises SpecError."""
+        """Return the deployment with these hosts added, without saving it.
+
+        The experiment must have an owner. Raises SpecError if it or the hosts conflict with the existing deployment.
+        """
         if self.exists():
             deployment = self.load()
             if deployment.spec_hash != experiment.hash.hex():
@@ -231,17 +238,14 @@ class StateFolder:
         return {path.name: path.read_text(encoding="utf-8") for path in (self.spec, self.path / "recipe.toml")}
 
     def data_dir(self, deployment: Deployment, host: Host) -> str:
-        """A host's data: the features that were sent; else the folder in its line of the hostfile, or --data-dir."""
+        """Return a host's data folder: the uploaded features, else data= from the hostfile, else --data-dir."""
         if (self.features / MANIFEST).is_file():
             return f"{deployment.root_on(host)}/features"
         return host.data or deployment.options.data_dir
 
     @contextlib.contextmanager
     def alone(self, patience_s: float = 0.0) -> Iterator[None]:
-        """Lock the deployment against other commands. Raises SpecError where another one is at work on it.
-
-        patience_s: how long to wait for its end.
-        """
+        """Lock the deployment against other commands. Raises SpecError if it is still locked after the timeout."""
         until = time.perf_counter() + patience_s
         with writing_to(self.path, "set GOSSIP_DEPLOY_STATE to another folder"):
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -256,7 +260,7 @@ class StateFolder:
 
     @contextlib.contextmanager
     def going_down(self) -> Iterator[None]:
-        """Makes an `up` that is still at work end soon. The sign for it is a lock, so a crash leaves none behind."""
+        """Signal a running `up` to abort. The signal is a file lock, so a crash leaves none behind."""
         folder = self.path / "down"
         with contextlib.suppress(OSError):
             folder.mkdir(exist_ok=True)
@@ -268,7 +272,7 @@ class StateFolder:
                 lock.release()
 
     def is_going_down(self) -> bool:
-        """Whether `down` is at work on the deployment."""
+        """Return whether `down` is at work on the deployment."""
         try:
             with (self.path / "down" / RunLock.NAME).open("rb") as file:
                 return is_locked(file.fileno())
@@ -277,12 +281,12 @@ class StateFolder:
 
 
 def files_of(experiment: Experiment) -> dict[str, str]:
-    """The experiment as hosts and jobs get it: texts by their file names."""
+    """Return the experiment's files for hosts and jobs, as {file name: text}."""
     return {"recipe.toml": spec.recipe_to_toml(experiment.recipe), "spec.toml": experiment.to_toml("recipe.toml")}
 
 
 def _lock(folder: Path) -> RunLock | None:
-    """The folder's lock; None while another process has it. Raises OSError."""
+    """Return the folder's lock; None while another process has it. Raises OSError."""
     try:
         return RunLock.take(folder)
     except BlockingIOError:

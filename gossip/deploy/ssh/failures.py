@@ -47,11 +47,11 @@ _CLOSED = re.compile(
     r"banner exchange: Connection to .*(closed|reset|Broken pipe)"
 )
 _BEHIND_A_JUMP_HOST = re.compile(r"(ssh|kex)_exchange_identification: |.* UNKNOWN port ")
-_NOT_ASKED = ("batchmode", "stricthostkeychecking")  # left out of suggested commands, which a person runs by hand
+_NOT_ASKED = ("batchmode", "stricthostkeychecking")  # left out of commands suggested to the user
 
 
 class HostError(GossipError):
-    """One host failed; the others go on. code: one or two words, for programs."""
+    """One host has failed; the others continue. `code` is a short machine-readable cause."""
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(text)
@@ -63,10 +63,14 @@ class TurnedAwayError(HostError):
 
 
 def failure_of(host: Host, python: str, status: int, text: str, options: Sequence[str]) -> HostError:
-    """The error of a failed ssh call.
+    """Return the error that explains a failed ssh call.
 
-    status: ssh's exit status. text: the error output of ssh and of the host's shell. options: the user's, as after -o;
-    they are repeated in the commands that the error suggests.
+    Args:
+        host: The host that was called.
+        python: The Python executable that was to run there.
+        status: The exit status of ssh.
+        text: The error output of ssh and of the host's shell.
+        options: The user's `ssh -o` options. They are repeated in the commands that the error suggests.
     """
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     words = lines[-1] if lines else f"exit status {status}"
@@ -96,7 +100,7 @@ def failure_of(host: Host, python: str, status: int, text: str, options: Sequenc
 
 
 def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) -> HostError:
-    """The error where ssh itself failed (exit status 255). lines: its error output."""
+    """Explain a failure of ssh itself (exit status 255) from the lines of its error output."""
     telling = [line for line in lines if not _CLOSED.match(line)]
     for pattern, code, meaning in _FAILURES:
         if found := next((line for line in reversed(telling) if re.search(pattern, line)), None):
@@ -112,7 +116,7 @@ def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) ->
 
 
 def _advice(host: Host, lines: list[str], options: Sequence[str], is_jump_host: bool) -> dict[str, str]:
-    """Words for the placeholders in _FAILURES: which machine failed, and commands with this connection's options."""
+    """Return the values of the placeholders in _FAILURES: which machine failed, and which commands to suggest."""
     asked = [option for option in options if re.split("[= ]", option)[0].lower() not in _NOT_ASKED]
     target = [word for option in asked for word in ("-o", option)]
     target += [*(["-p", str(host.port)] if host.port else []), host.target]
@@ -120,7 +124,12 @@ def _advice(host: Host, lines: list[str], options: Sequence[str], is_jump_host: 
     # The name that ssh uses in known_hosts: HOST, [HOST]:PORT, or an alias from the ssh config.
     name = re.search(r"[Hh]ost key for (\S+) has changed", text)
     file = re.search(r"Offending \S+ key in (.+):[0-9]+", text)
-    known_as = name[1] if name else f"[{host.name}]:{host.port}" if host.port not in (0, 22) else host.name
+    if name:
+        known_as = name[1]
+    elif host.port not in (0, 22):
+        known_as = f"[{host.name}]:{host.port}"
+    else:
+        known_as = host.name
     forget = ["ssh-keygen", "-R", known_as, *(["-f", file[1]] if file else [])]
     return {
         "it": "the jump host" if is_jump_host else "it",

@@ -16,17 +16,18 @@ from gossip.spec import Experiment
 
 
 def features_here(experiment: Experiment) -> Path | None:
-    """The folder with all of the experiment's features; None where it has none, or this machine lacks some."""
+    """Return the local folder with the experiment's features, or None if it has none or they are incomplete."""
     recipe = experiment.recipe
     found = find_here(recipe, recipe.files[0], experiment.node.data_dir) if recipe.backbone and recipe.files else None
     if found is None or found[1].name != MANIFEST:
         return None
-    folder, chunks = found[1].parent, chunk_files(recipe, parse_manifest(*found))
+    folder = found[1].parent
+    chunks = chunk_files(recipe, parse_manifest(*found))
     return folder if all((folder / chunk.name).is_file() for chunk in chunks) else None
 
 
 def keep_features(experiment: Experiment, kept: Path) -> None:
-    """Copy its features into a deployment's folder, so that hosts can be added after the cache was emptied.
+    """Copy the features into a deployment's folder, so that hosts can be added after the cache was emptied.
 
     Raises OSError.
     """
@@ -37,8 +38,16 @@ def keep_features(experiment: Experiment, kept: Path) -> None:
 
 
 def features_to_send(kept: Path, there: list[str]) -> list[Upload]:
-    """The kept features, if there are any and a host lacks them. there: the checksum of its manifest, if it has one."""
-    if not (kept / MANIFEST).is_file() or (manifest := Upload.of(kept / MANIFEST, kept.parent)).sha256 in there:
+    """Return the feature files to upload to a host, or [] if there are none or it already has them.
+
+    Args:
+        features_dir: The deployment's copy of the features.
+        host_checksums: The checksum of the host's manifest, or [] if it has none.
+    """
+    if not (kept / MANIFEST).is_file():
+        return []
+    manifest = Upload.of(kept / MANIFEST, kept.parent)
+    if manifest.sha256 in there:
         return []
     chunks = [Upload.of(path, kept.parent) for path in sorted((kept / "chunks").iterdir())]
-    return [*chunks, manifest]  # the manifest says that all have come
+    return [*chunks, manifest]  # the manifest goes last, and marks the upload as complete

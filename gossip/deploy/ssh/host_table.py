@@ -18,7 +18,7 @@ MARKS = {"ok": Text("ok", style="green"), "failed": Text("failed", style="bold r
 
 
 class HostTable:
-    """The progress of some hosts, by their labels; that of others is ignored. Any thread may call it."""
+    """Displays the progress of the given hosts, by label, and ignores other labels. Thread-safe."""
 
     def __init__(self, console: Console, hosts: Sequence[Host]) -> None:
         self._console = console

@@ -1,8 +1,8 @@
 """Reads a hostfile: the machines of a deployment, one host per line.
 
-    lab1                                    # a name of your ssh config, or any name or number
+    lab1                                    # an alias from your ssh config, a host name or an IP address
     ada@lab2  slots=2                       # two nodes there
-    lab3:2222 advertise=203.0.113.5:7700    # sshd elsewhere; others reach its nodes from outside
+    lab3:2222 advertise=203.0.113.5:7700    # another ssh port, and a public address for its nodes
     clinic data=~/scans                     # trains on a folder of its own
     aws:eu-central-1 count=4 type=c7a.xlarge spot hours=6    # machines to rent: each becomes a host
     slurm:login.uni.edu count=16 partition=cpu hours=4       # a cluster's queue: one host, each of its nodes a job
@@ -61,17 +61,17 @@ _BETWEEN = re.compile(
 class Host(msgspec.Struct, frozen=True, kw_only=True):
     """A machine to reach by ssh, and the nodes that it runs."""
 
-    target: str  # HOST or USER@HOST, for ssh; a rented machine's is a name for people
+    target: str  # HOST or USER@HOST, for ssh; only a display name for a rented machine
     slots: int = 1  # number of nodes
-    port: int = 0  # sshd's; 0 leaves it to the ssh config
+    port: int = 0  # ssh port; 0 leaves it to the ssh config
     listen: int = LISTEN_PORT  # the first node's port; each further node has the next one
     advertise: str = ""  # HOST or HOST:PORT; "" lets each node find its own address
-    data: str = ""  # folder there with data files, or with data of its own; "" takes the command line's
-    python: str = ""  # "" takes the command line's
-    price: float = 0.0  # of an hour, in any currency; 0 where the user does not say
+    data: str = ""  # folder on the host with data files or its own data; "" uses --data-dir
+    python: str = ""  # "" uses --python
+    price: float = 0.0  # hourly price in any currency; 0 if not given
     rental: Rental | None = None  # a machine to rent
     queue: Queue | None = None  # its nodes are jobs of this queue
-    ssh_options: tuple[str, ...] = ()  # as after -o: how a rented machine is reached now; () while it is not there
+    ssh_options: tuple[str, ...] = ()  # `ssh -o` options for a rented machine; () while it does not exist
 
     @property
     def name(self) -> str:
@@ -86,11 +86,11 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
         return re.sub(r"[^A-Za-z0-9._@+-]", "_", system + self.target + port)
 
     def place_of(self, slot: int, shard: int) -> dict[str, Any]:
-        """Where the node in this slot listens, and what it trains on: a `JobPlace` as plain data."""
+        """Return the port, shard and address of the node in this slot: a `JobPlace` as JSON data."""
         return {"port": self.listen + slot, "shard": shard, "advertise": self.advertised_address(slot)}
 
     def advertised_address(self, slot: int) -> str:
-        """HOST:PORT of the node in this slot; "" where none was given."""
+        """Return the advertised HOST:PORT of the node in this slot; "" if none was given."""
         if not self.advertise:
             return ""
         if is_address(self.advertise):
@@ -100,7 +100,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_hostfile(path: Path) -> list[Host]:
-    """The hosts in their order. Raises SpecError naming file and line."""
+    """Read a hostfile and return its hosts in order. Raises SpecError with the file name and line number."""
     try:
         if path.stat().st_size > TEXT_BYTES_MAX:
             raise SpecError(f"{path}: more than {TEXT_BYTES_MAX >> 20} MB; expected a text file, one host a line")
@@ -117,7 +117,7 @@ def read_hostfile(path: Path) -> list[Host]:
 
 
 def parse_hostfile(text: str, source: str) -> list[Host]:
-    """The hosts in their order. Raises SpecError naming source and line."""
+    """Parse a hostfile's text and return its hosts in order. Raises SpecError with `source` and the line number."""
     hosts: list[Host] = []
     line_of: dict[str, int] = {}
     for number, line in enumerate(text.split("\n"), 1):
@@ -140,22 +140,29 @@ def parse_hostfile(text: str, source: str) -> list[Host]:
 
 
 def words_of(line: str) -> list[str]:
-    """The words HOST and KEY=VALUE of a line, whatever separates them. Invisible characters are removed."""
+    """Split a line into HOST and KEY=VALUE words, whatever separates them, and remove invisible characters."""
     seen = "".join(character for character in line.translate(_PLAIN) if unicodedata.category(character) != "Cf")
-    spaced = " ".join(seen.split())  # one space at most, so that the patterns below take time in proportion to the line
+    spaced = " ".join(seen.split())  # collapse spaces, so that the patterns below take linear time
     return re.sub(" ?= ?", "=", " ".join(_BETWEEN.sub(" ", spaced).split())).split()
 
 
 def parse_line(words: list[str], where: str, known: Sequence[Host] = ()) -> list[Host]:
-    """The hosts that a line's words describe: one, or as many as it asks to rent. Raises SpecError.
+    """Parse one hostfile line into one host, or into as many as it asks to rent.
 
-    known: the deployment's hosts so far. Rented machines at the same place get the next numbers.
+    Args:
+        words: The text of the line, whole or split.
+        location: The prefix of error messages, such as "hosts.txt:3".
+        known_hosts: The deployment's hosts so far. Rented machines in the same zone or region get the next numbers.
+
+    Raises:
+        SpecError: If the line is invalid.
     """
     first, *others = words_of(" ".join(words)) or [""]
     match = _RENTED.fullmatch(first)
     if match is None:
         return [parse_host(words, where)]
-    kind, place = match[1].lower(), match[2]
+    kind = match[1].lower()
+    place = match[2]
     own, usual = split(kind, others, where)
     count = whole("count", own.pop("count", "1"), HOSTS_MAX, where)
     if kind in QUEUES:
@@ -169,7 +176,7 @@ def parse_line(words: list[str], where: str, known: Sequence[Host] = ()) -> list
 
 
 def parse_host(words: list[str], where: str) -> Host:
-    """The host that a line's words describe. Raises SpecError, which begins with `where`."""
+    """Return the host that a line's words describe. Raises SpecError, which begins with `where`."""
     target, *options = words_of(" ".join(words)) or [""]
     fields = _target(target, where)
     for word in options:
@@ -193,7 +200,7 @@ def parse_host(words: list[str], where: str) -> Host:
 
 
 def _target(word: str, where: str) -> dict[str, Any]:
-    """The fields target and port of `Host` from [ssh://][USER@]HOST[:PORT]. Raises SpecError."""
+    """Return the fields target and port of `Host` from [ssh://][USER@]HOST[:PORT]. Raises SpecError."""
     text = re.sub(r"^ssh://([^/]*)/?$", r"\1", word, flags=re.IGNORECASE)
     match = _TARGET.fullmatch(text)
     if match is None:

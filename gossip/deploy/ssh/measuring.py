@@ -26,10 +26,10 @@ from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import GossipError
 from gossip.spec.addresses import is_address
 
-STEPS_S = 4.0  # for timing steps
-FLOW_S = 3.0  # at most, for the bytes from one host to another
-ROUNDS_MAX = 11  # of pairs that send: every pair among 12 hosts; among more, each host with 11 others
-ROUND_TRIP_S = 0.04  # where no other host can be dialled, as gossip plan assumes
+STEPS_S = 4.0  # how long training steps are timed
+FLOW_S = 3.0  # time limit of a bandwidth test in one direction
+ROUNDS_MAX = 11  # rounds of bandwidth tests: all pairs of up to 12 hosts, otherwise 11 partners for each host
+ROUND_TRIP_S = 0.04  # assumed if no other host can be reached, as in gossip plan
 NOT_MEASURED = {"address": "", "round_trip_s": None, "error": "not measured"}
 
 
@@ -38,13 +38,13 @@ class _HungUpError(Exception):
 
 
 def rounds(count: int, seed: int = 1) -> list[list[tuple[int, int]]]:
-    """A round-robin tournament of `count` hosts, ROUNDS_MAX rounds of it: nobody is in two pairs of a round.
+    """Pair up `count` hosts in at most ROUNDS_MAX round-robin rounds. No host is in two pairs of one round.
 
-    Whole, it has every pair once. Hosts are shuffled first, so that the rounds of a large one are a fair sample.
+    A complete schedule has every pair once. Hosts are shuffled first, so that a truncated one is a fair sample.
     """
     order: list[int | None] = list(range(count))
     random.Random(seed).shuffle(order)
-    order += [None] * (count % 2)  # who meets nobody rests
+    order += [None] * (count % 2)  # with an odd count, the host paired with None sits the round out
     found = []
     for _ in range(min(ROUNDS_MAX, len(order) - 1) if count > 1 else 0):
         pairs = zip(order[: len(order) // 2], reversed(order), strict=False)
@@ -54,8 +54,9 @@ def rounds(count: int, seed: int = 1) -> list[list[tuple[int, int]]]:
 
 
 def traffic(hosts: int, megabytes: float) -> str:
-    """What measuring so many hosts will send, for the user to read before it begins."""
-    others, pairs = min(hosts - 1, ROUNDS_MAX), sum(map(len, rounds(hosts)))
+    """Describe how much traffic the measurement will cause, so that the user is warned before it begins."""
+    others = min(hosts - 1, ROUNDS_MAX)
+    pairs = sum(map(len, rounds(hosts)))
     if not (pairs and megabytes):
         return "sends next to nothing: bandwidth is not measured"
     return (
@@ -66,20 +67,25 @@ def traffic(hosts: int, megabytes: float) -> str:
 
 
 class Measuring:
-    """`gossip deploy measure`."""
+    """Carries out `gossip deploy measure` on the hosts of one deployment."""
 
     def __init__(self, calls: Calls) -> None:
-        self._calls, self.deployment = calls, calls.deployment
-        # Those that can be measured. A queue's nodes are jobs, on machines that it chooses anew each time.
+        self._calls = calls
+        self.deployment = calls.deployment
+        # Clusters cannot be measured, because their queue chooses other machines each time.
         self.hosts = [host for host in self.deployment.hosts if host.queue is None]
         # Both by the labels of (sender, receiver):
         self._links: dict[tuple[str, str], LinkFigures] = {}
         self._reached_at: dict[tuple[str, str], str] = {}  # where the sender can dial the receiver's listener
 
     def measure(self, flow_bytes: int) -> MeasuredSwarm:
-        """Measure all hosts. flow_bytes: what a host may send to another; 0 leaves bandwidth out.
+        """Measure all hosts, and return the results.
 
-        Raises GossipError where no host can be measured.
+        Args:
+            flow_bytes: The most bytes that one host may send to another; 0 skips the bandwidth tests.
+
+        Raises:
+            GossipError: If no host can be measured.
         """
         hosts = self.hosts
         if not hosts:
@@ -114,7 +120,7 @@ class Measuring:
 
     @contextmanager
     def _listening(self, hosts: Sequence[Host], request: dict[str, Any]) -> Iterator[Outcome]:
-        """Every host listens while the context lasts. Yields where, or why not."""
+        """Run a listener on every host while the context lasts. Yield each host's address or error."""
         places = {host.label: Future[dict[str, Any]]() for host in hosts}
         is_over = threading.Event()
 
@@ -143,7 +149,7 @@ class Measuring:
                 is_over.set()
 
     def _addresses(self, host: Host, place: dict[str, Any]) -> dict[str, Any]:
-        """Where others find a host's listener; and its first node, where nodes use all the ports meant for them."""
+        """Return the addresses of a host's listener, and of its first node if nodes occupy all planned ports."""
 
         def at(port: int) -> list[str]:
             own = [f"{address}:{port}" for address in place["hosts"]]
@@ -206,21 +212,22 @@ class Measuring:
 
 
 def name_of(host: Host) -> str:
-    """The host as people know it. Two may differ by the port of their sshd alone."""
+    """Return a host's display name. It includes the ssh port, since two hosts may differ only in that."""
     return f"{host.target}:{host.port}" if host.port else host.target
 
 
 def _figures(host: Host, answer: dict[str, Any] | None, error: HostError | None) -> HostFigures:
-    """A host's figures from its own forecasts, one of each process that timed steps there."""
+    """Combine the `gossip plan` results of a host's timing processes into its measurements."""
     price = host.price or None
     if answer is None:
         return HostFigures(
             host=name_of(host), slots=host.slots, error=str(error or "not measured"), price_per_hour=price
         )
-    plans, training = answer["plans"], answer["training"]
+    plans = answer["plans"]
+    training = answer["training"]
     costs = [msgspec.convert(plan["measured"], Measured) for plan in plans]
-    # A machine that is busy with something else is as slow as the clock says. Nodes of ours are no reason to call it
-    # slow: beside them CPU time counts.
+    # Use wall time, so that a machine that is busy with other programs counts as slow. If our own nodes are training
+    # there, use CPU time instead.
     rates = [1 / (cost.step_s * (1.0 if training else cost.slowdown)) for cost in costs]
     steps_per_s = host.slots * statistics.mean(rates)
     return HostFigures(

@@ -1,7 +1,7 @@
 """The steps of `gossip deploy` up, add, status, collect and down, on all hosts in parallel.
 
-Hosts are independent: where one fails, the others go on. What runs on a host is asked from it each time, so `up` may be
-given again after any failure.
+Hosts are independent: if one fails, the others continue. Each host is asked for its state every time, so `up` can be
+repeated after any failure.
 """
 
 from __future__ import annotations
@@ -29,14 +29,21 @@ TICKET_LEFT_S = 300.0  # a ticket that expires sooner is not used
 
 
 class Operations(Calls):
-    """What the commands do with the hosts of one deployment."""
+    """Installs, starts, inspects and stops the nodes on the hosts of one deployment."""
 
     # -- up and add ----------------------------------------------------------------------------------
 
     def bring_up(self, only: Sequence[str] = ()) -> Outcome:
-        """Install gossip on the hosts, and start the nodes that do not run. only: labels of the hosts; () for all.
+        """Install gossip on the hosts, and start the nodes that are not running. Completed steps are skipped.
 
-        May be called repeatedly: steps that are done already are skipped. Raises GossipError where no host can go on.
+        Args:
+            only: The labels of the hosts to work on; () for all.
+
+        Returns:
+            Each host's answer to "probe", and the errors of all steps.
+
+        Raises:
+            GossipError: If no host can proceed.
         """
         wheel = self._kept_wheel()
         dependencies = self._wheelhouse()  # raises its errors before anything is done
@@ -63,7 +70,7 @@ class Operations(Calls):
         return seen
 
     def _probe(self, host: Host) -> dict[str, Any]:
-        """Ask a host what it has. A machine that was rented anew is given the run folders of the one before it."""
+        """Ask a host what is installed. A replacement for a rented machine first gets the old one's run folders."""
         found = self.call(host, "probe", {})
         if host.rental and not found["nodes"] and restore(self, host):
             found = self.call(host, "probe", {})
@@ -72,7 +79,7 @@ class Operations(Calls):
     def _prepare(self, host: Host, found: dict[str, Any], wheels: list[Upload]) -> None:
         """Send a host its features and install gossip, unless it has them.
 
-        found: the host's answer to "probe". wheels: gossip's own first, then those of the wheelhouse.
+        `inventory` is the host's answer to "probe". `wheels` has gossip's own first, then those of the wheelhouse.
         """
         options = self.deployment.options
         if features := features_to_send(self.state.features, found["features"]):
@@ -93,11 +100,11 @@ class Operations(Calls):
         self.send(host, "install", uploads, wheels=names, stamp=stamp, offline=bool(options.wheelhouse))
 
     def _kept_wheel(self) -> Path | None:
-        """The wheel that the hosts have; None before the first one."""
+        """Return the wheel that the hosts have; None before the first one."""
         return next(iter(sorted(self.state.wheels.glob("*.whl"))), None)
 
     def _choose_wheel(self, built: Path, is_alive: bool) -> Path:
-        """The wheel to install: `built`, or while nodes run the one that they run with."""
+        """Return the wheel to install: the new one, or the deployed one while nodes are still running."""
         kept = self._kept_wheel()
         if kept is None or (not is_alive and kept != built):
             if kept is not None:
@@ -111,7 +118,10 @@ class Operations(Calls):
         return kept
 
     def _wheelhouse(self) -> list[Path]:
-        """The wheels of the dependencies; [] without --wheelhouse. Raises SpecError where that folder has none."""
+        """Return the wheels of the dependencies; [] without --wheelhouse.
+
+        Raises SpecError if that folder has none.
+        """
         house = self.deployment.options.wheelhouse
         return [path for path in wheels_in(Path(house)) if not path.name.startswith("gossip_sgd-")] if house else []
 
@@ -134,7 +144,8 @@ class Operations(Calls):
         resuming = [node for node in wanted if node.name in saved_step]
         joining = [node for node in wanted if node.name not in saved_step]
         queues = {host.label for host in hosts if host.queue}
-        ticket, outcome = self._fresh_ticket(seen) or _best_ticket(live), Outcome()
+        ticket = self._fresh_ticket(seen) or _best_ticket(live)
+        outcome = Outcome()
         if resuming:
             if not live and any(self.deployment.host(node.host).rental for node in wanted):
                 # Machines rented anew have new addresses, so their nodes need a ticket to find each other.
@@ -159,9 +170,10 @@ class Operations(Calls):
         return outcome
 
     def _stored_ticket(self, seen: Outcome) -> str:
-        """The saved ticket, where the swarm may still run on hosts that do not answer; "" where it cannot.
+        """Return the saved ticket if the swarm may still run on unreachable hosts, otherwise "".
 
-        Raises GossipError where it may, but the ticket has expired.
+        Raises:
+            GossipError: If that ticket is needed but has expired.
         """
         lost = seen.failures.keys() - set(self.deployment.unreached) - self.absent.keys()
         if not (self.deployment.has_begun and lost):
@@ -182,7 +194,7 @@ class Operations(Calls):
     def _start_first(self, candidates: list[PlannedNode], outcome: Outcome) -> PlannedNode:
         """Start a swarm's first node, on the first host where that works, and return it. Each try goes to `outcome`.
 
-        Raises GossipError where it works on none.
+        Raises GossipError if it works on none.
         """
         self.deployment.has_begun = True
         self.state.save(self.deployment)
@@ -195,7 +207,7 @@ class Operations(Calls):
         raise GossipError(f"no first node: none started on {failed}, see above; put one right and run the same again")
 
     def _start_on(self, host: Host, nodes: list[PlannedNode], ticket: str) -> dict[str, Any]:
-        """Start those of the nodes that belong on this host. Raises HostError where one did not become ready."""
+        """Start those of the nodes that belong on this host. Raises HostError if one did not become ready."""
         places = {node.name: host.place_of(node.slot, node.shard) for node in nodes if node.host == host.label}
         request = {
             "nodes": places,
@@ -216,7 +228,7 @@ class Operations(Calls):
         return answer
 
     def ticket(self) -> str:
-        """A ticket for the running swarm. Raises GossipError."""
+        """Return a ticket for the running swarm. Raises GossipError."""
         seen = self.status()
         ticket = self._fresh_ticket(seen) or _best_ticket(seen.nodes())  # a fresh one names more members
         if not ticket:
@@ -224,7 +236,7 @@ class Operations(Calls):
         return ticket
 
     def _fresh_ticket(self, seen: Outcome) -> str:
-        """A new ticket, made on a host where a node runs: printed ones are valid for a day only. "" where none runs."""
+        """Return a new ticket from a running node, or "" if none runs. Tickets printed at start last only a day."""
         alive = [label for label, answer in seen.answers.items() if any(node["pid"] for node in answer["nodes"])]
         made = self.ask([self.deployment.host(label) for label in alive], "ticket", valid=self.deployment.tickets_valid)
         return _best_ticket(list(made.answers.values()))
@@ -236,7 +248,7 @@ class Operations(Calls):
         return self.ask(self.deployment.hosts, "status")
 
     def collect(self, folder: Path, checkpoints: bool) -> Outcome:
-        """Fetch the nodes' run folders without their keys. checkpoints: also each node's newest checkpoint."""
+        """Fetch the nodes' run folders without their keys, and optionally each node's newest checkpoint."""
         with self.showing(self.deployment.hosts) as table:
             outcome = self.on_hosts(self.deployment.hosts, lambda host: fetch(self, host, folder, checkpoints))
             for label, fetched in outcome.answers.items():
@@ -244,12 +256,12 @@ class Operations(Calls):
                 table.done(label, what if fetched.files else "nothing new")
         return outcome
 
-    # -- The end -------------------------------------------------------------------------------------
+    # -- down ----------------------------------------------------------------------------------------
 
     def take_down(self, purge: bool) -> Outcome:
-        """Stop every node, after it has saved. purge: also delete everything that gossip has stored on the hosts.
+        """Let every node save and stop. With `purge`, also delete all of gossip's files on the hosts.
 
-        What rented machines hold is fetched, because they will be deleted.
+        Without `purge`, the run folders of rented machines are fetched, because those machines will be deleted.
         """
 
         def work(host: Host) -> dict[str, Any]:
@@ -259,7 +271,7 @@ class Operations(Calls):
             return answer
 
         with self.showing(self.deployment.hosts) as table:
-            # Where a cloud does not say whether its machine is there, the run on it may still be saved.
+            # If a cloud could not be queried, its machine may still exist, so try to save its runs.
             gone = {label for label, error in self.absent.items() if error.code == "gone"}
             nothing_there = {*self.deployment.unreached, *gone}
             hosts = [host for host in self.deployment.hosts if host.label not in nothing_there]
@@ -281,7 +293,7 @@ class Operations(Calls):
 
 
 def _best_ticket(nodes: Sequence[dict[str, Any]]) -> str:
-    """The nodes' ticket that is valid longest; "" where none is valid for TICKET_LEFT_S."""
+    """Return the nodes' ticket that is valid longest, or "" if none is valid for TICKET_LEFT_S."""
     best = max((node["ticket"] for node in nodes if node["ticket"]), key=_seconds_left, default="")
     return best if best and _seconds_left(best) > TICKET_LEFT_S else ""
 

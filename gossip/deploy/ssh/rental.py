@@ -1,4 +1,4 @@
-"""Reads the lines of a hostfile that stand for machines which are not there yet: a cloud's, or a cluster's queue."""
+"""Parses the hostfile lines that request machines from a cloud or jobs from a cluster's queue."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from gossip.deploy.clouds import CLOUDS
 from gossip.errors import SpecError
 
 HOURS_MAX = 720.0
-# What a queue's line may say besides count, hours and the words of any host. cpus and ppn are the same.
+# Options of each batch system, besides count, hours and the general host options. cpus and ppn are synonyms.
 QUEUES = {
     "slurm": ("partition", "cpus", "mem", "account", "qos", "constraint"),
     "pbs": ("queue", "ppn", "cpus", "mem", "account"),
 }
 CLOUD_WORDS = ("type", "hours", "image")
-OWN_WORDS = {"count", *CLOUD_WORDS}.union(*QUEUES.values())  # every NAME of NAME=VALUE that only such lines have
+OWN_WORDS = {"count", *CLOUD_WORDS}.union(*QUEUES.values())  # options only for clouds and queues
 FLAGS = ("spot", "closed")
-# The words of any host that such a line may have, too.
+# The general host options that cloud and queue lines also accept.
 USUAL_OF_CLOUDS = ("slots", "python", "price")
 USUAL_OF_QUEUES = ("port", "listen", "advertise", "python", "price")
 
@@ -32,8 +32,8 @@ class Rental(msgspec.Struct, frozen=True, kw_only=True):
     cloud: str  # a key of CLOUDS
     place: str  # the cloud's name of a zone or region
     type: str  # the cloud's name of a kind of machine
-    hours: float  # after which the machine ends itself
-    spot: bool = False  # cheaper, and may be taken away
+    hours: float  # the machine shuts down after this many hours
+    spot: bool = False  # cheaper, but may be preempted
     closed: bool = False  # no port is opened: its nodes dial others
     image: str = ""  # "" takes Debian
 
@@ -48,16 +48,20 @@ class Queue(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def words_for(kind: str) -> list[str]:
-    """What a line with this cloud or batch system may say: NAME= or a flag."""
+    """Return the options, as "NAME=" or a flag, that a line for this cloud or batch system accepts."""
     if kind in QUEUES:
         return [f"{name}=" for name in ("count", "hours", *QUEUES[kind], *USUAL_OF_QUEUES)]
     return [*(f"{name}=" for name in ("count", *CLOUD_WORDS)), *FLAGS, *(f"{name}=" for name in USUAL_OF_CLOUDS)]
 
 
 def split(kind: str, words: Sequence[str], where: str) -> tuple[dict[str, str], list[str]]:
-    """Sort the words of such a line: (those of its own, by name; a flag is "yes"), (words of any host).
+    """Separate the options of a cloud or queue line from the general host options.
 
-    Raises SpecError for a word that such a line cannot have.
+    Returns:
+        The provider's options by name, with "yes" for a flag, and the remaining NAME=VALUE words.
+
+    Raises:
+        SpecError: If an option is unknown or repeated.
     """
     own: dict[str, str] = {}
     others = []
@@ -78,7 +82,7 @@ def split(kind: str, words: Sequence[str], where: str) -> tuple[dict[str, str], 
 
 
 def read_rental(cloud: str, place: str, own: Mapping[str, str], where: str) -> Rental:
-    """A line's machine. Raises SpecError."""
+    """Build a `Rental` from the options of a cloud line. Raises SpecError if one is missing or invalid."""
     if not re.fullmatch(CLOUDS[cloud].places, place.lower(), re.ASCII):
         raise SpecError(f"{where}: {cloud}:{place}: expected a {CLOUDS[cloud].place}, like {CLOUDS[cloud].example}")
     for name, why in (
@@ -99,7 +103,7 @@ def read_rental(cloud: str, place: str, own: Mapping[str, str], where: str) -> R
 
 
 def read_queue(system: str, own: Mapping[str, str], where: str) -> Queue:
-    """A line's queue. Raises SpecError."""
+    """Build a `Queue` from the options of a Slurm or PBS line. Raises SpecError if one is invalid."""
     if "cpus" in own and "ppn" in own:
         raise SpecError(f"{where}: cpus= and ppn= say the same; keep one")
     options = {name: _word(name, value, where) for name, value in own.items() if name not in ("hours", "cpus", "ppn")}
@@ -121,7 +125,7 @@ def _hours(text: str, most: float, where: str) -> float:
 
 
 def whole(name: str, text: str, most: int, where: str) -> int:
-    """The value of NAME=TEXT as a whole number. Raises SpecError."""
+    """Parse the value of the option `name` as an integer from 1 to `maximum`. Raises SpecError."""
     if not re.fullmatch(r"[0-9]{1,6}", text) or not 1 <= int(text) <= most:
         raise SpecError(f"{where}: {name}={text}: expected a whole number from 1 to {most}")
     return int(text)

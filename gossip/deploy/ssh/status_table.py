@@ -12,17 +12,19 @@ from gossip.observe import Event
 from gossip.ui.console import COLOURS, Text, counted, printable, rate, table_that_fits
 
 COLUMNS = ("host", "node", "state", "step", "accu-\nracy", "mem-\nbers", "samples\n/s", "last\nseen")
-FIRST_TO_GO = ("last\nseen", "samples\n/s", "step", "mem-\nbers")  # columns left out first on a narrow terminal
+FIRST_TO_GO = ("last\nseen", "samples\n/s", "step", "mem-\nbers")  # left out first on a narrow terminal
 WRONG = ("died", "failed")  # states of nodes that should still run; `up` starts them again
 UNSAID = "no error message: killed, or its machine went down; up restarts it"
 
 
 def status_table(operations: Operations, outcome: Outcome, console: Console) -> Group:
-    """A table of all nodes, the swarm's progress, and the errors of nodes that should still run."""
+    """Return a table of all nodes, the swarm's progress, and the errors of nodes that should still run."""
     rows: list[list[Any]] = []
     for host in operations.deployment.hosts:
         for node in _nodes_of(operations, outcome, host):
-            state, accuracy, seen = node["state"], node.get("accuracy"), node.get("seen_s_ago")
+            state = node["state"]
+            accuracy = node.get("accuracy")
+            seen = node.get("seen_s_ago")
             rows.append(
                 [
                     host.name,
@@ -51,7 +53,7 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
 
 
 def status_json(operations: Operations, outcome: Outcome) -> dict[str, Any]:
-    """The same report as plain data, without the tickets."""
+    """Return the status of all hosts and nodes as JSON data, without the tickets."""
     hosts = []
     for host in operations.deployment.hosts:
         error = outcome.failures.get(host.label)
@@ -64,7 +66,10 @@ def status_json(operations: Operations, outcome: Outcome) -> dict[str, Any]:
 
 
 def _nodes_of(operations: Operations, outcome: Outcome, host: Host) -> list[Event]:
-    """The state of every node planned on a host. Where the host did not answer, the state is its error's code."""
+    """Return the state of every node planned on a host.
+
+    Where the host did not answer, the state is its error's code.
+    """
     error = outcome.failures.get(host.label)
     found = {node["node"]: node for node in outcome.answers.get(host.label, {"nodes": []})["nodes"]}
     unknown = {"state": error.code if error else "not started"}
@@ -75,7 +80,7 @@ def _nodes_of(operations: Operations, outcome: Outcome, host: Host) -> list[Even
 
 
 def _ago(seconds: float) -> str:
-    """Seconds as text in one unit: "3 s", "12 min", "5 h"."""
+    """Format seconds in one unit: "3 s", "12 min", "5 h"."""
     for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"

@@ -14,11 +14,13 @@ from gossip.util.shipped import PACKAGE, experiment_folder, recipe_folder
 
 DISTRIBUTION = "gossip-sgd"
 TAGS = "Wheel-Version: 1.0\nGenerator: gossip deploy\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-LONG_AGO = (1980, 1, 1, 0, 0, 0)  # the date of every file in the wheel, so that the same sources give the same bytes
+LONG_AGO = (1980, 1, 1, 0, 0, 0)  # fixed timestamp, so that the same sources give the same wheel
 
 
 def make_wheel(goal: Path) -> Path:
-    """Make gossip's wheel in the folder `goal`, and delete other wheels there. Raises GossipError, OSError.
+    """Build gossip's wheel in `output_dir`, delete other wheels there, and return its path.
+
+    Raises GossipError if gossip is not installed, and OSError if the wheel cannot be written.
 
     It works for an installed package as for a checkout, and follows the specification of binary distributions
     (packaging.python.org). Pure Python needs no build step, and nothing is downloaded.
@@ -33,7 +35,8 @@ def make_wheel(goal: Path) -> Path:
     for old in goal.glob("*.whl"):
         old.unlink()
     name = f"{DISTRIBUTION.replace('-', '_')}-{installed.version}"
-    notes, record = f"{name}.dist-info", []
+    notes = f"{name}.dist-info"
+    record = []
     path = goal / f"{name}-py3-none-any.whl"
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
         for inside, content in [*_package(), *_notes(installed, notes), (f"{notes}/WHEEL", TAGS.encode())]:
@@ -45,7 +48,10 @@ def make_wheel(goal: Path) -> Path:
 
 
 def fingerprint(wheel: Path) -> str:
-    """A hash of the sources in a wheel. Its metadata is left out: a checkout's and an installed package's differ."""
+    """Return a hash of the sources in a wheel.
+
+    Its metadata is left out: a checkout's and an installed package's differ.
+    """
     digest = hashlib.sha256()
     with zipfile.ZipFile(wheel) as archive:
         for name in sorted(name for name in archive.namelist() if name.startswith("gossip/")):
@@ -55,7 +61,7 @@ def fingerprint(wheel: Path) -> str:
 
 
 def wheels_in(folder: Path) -> list[Path]:
-    """The wheels in a folder. Raises SpecError where there are none."""
+    """Return the wheels in a folder. Raises SpecError if there are none."""
     found = sorted(folder.glob("*.whl")) if folder.is_dir() else []
     if not found:
         raise SpecError(f"{folder}: no wheels there; make them with: pip download -r requirements.txt -d {folder}")
@@ -63,7 +69,7 @@ def wheels_in(folder: Path) -> list[Path]:
 
 
 def _package() -> Iterator[tuple[str, bytes]]:
-    """(path in the wheel, content) of the sources, and of the shipped recipes and experiments."""
+    """Yield (path in the wheel, content) of the sources, and of the shipped recipes and experiments."""
     for path in sorted([*PACKAGE.rglob("*.py"), PACKAGE / "py.typed"]):
         yield f"gossip/{path.relative_to(PACKAGE).as_posix()}", path.read_bytes()
     for name, folder in (("_datasets", recipe_folder()), ("_experiments", experiment_folder())):
@@ -72,7 +78,7 @@ def _package() -> Iterator[tuple[str, bytes]]:
 
 
 def _notes(installed: importlib.metadata.Distribution, goal: str) -> Iterator[tuple[str, bytes]]:
-    """(path in the wheel, content) of the metadata that pip reads: version, dependencies, commands, licences."""
+    """Yield (path in the wheel, content) of the metadata that pip reads: version, dependencies, commands, licences."""
     licences = [f"licenses/{name}" for name in installed.metadata.get_all("License-File") or ()]
     for name, *others in (("METADATA", "PKG-INFO"), ("entry_points.txt",), *((each,) for each in licences)):
         # A checkout has PKG-INFO instead of METADATA.

@@ -1,6 +1,6 @@
-"""Every Python of a laboratory runs this first. It makes the machines slow, and the user's commands less patient.
+"""Slows down training and shortens deploy timeouts in every Python process that laboratory.py starts.
 
-A node that trains at full speed takes a whole core for as long as a test lasts, and no test here needs its steps.
+At full speed a node would occupy a whole core for the entire test, and these tests do not need many steps.
 """
 
 import sys
@@ -26,7 +26,8 @@ def shorten_waits() -> None:
     from gossip.deploy.ssh import measuring
 
     fleet.QUIET_S, fleet.POLL_EVERY_S = 0.0, 0.5  # the mock cloud lists a machine as soon as it is ordered
-    measuring.STEPS_S, measuring.FLOW_S = 0.5, 1.0
+    measuring.STEPS_S = 0.5
+    measuring.FLOW_S = 1.0
 
 
 if sys.orig_argv[2:5] == ["-m", "gossip", "node"] or "gossip.deploy.queued_node" in sys.orig_argv:

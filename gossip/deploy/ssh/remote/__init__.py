@@ -13,9 +13,9 @@ from pathlib import Path
 
 HERE = Path(__file__).parent
 PACKAGE = HERE.parents[2]
-# Each uses only earlier ones. They share their names: no two may define the same.
+# Each part uses only earlier ones. They share one namespace, so no two may define the same name.
 PARTS = [
-    PACKAGE / "history.py",  # with which everybody reads events
+    PACKAGE / "history.py",  # parses events.jsonl
     *(PACKAGE / "platforms" / f"{name}.py" for name in ("locks", "processes")),
     *(PACKAGE / "process" / f"{name}.py" for name in ("errors", "processes", "logout", "batch_systems")),
     *(HERE / f"{name}.py" for name in ("replies", "files", "folders", "receiving", "installing", "nodes")),
@@ -27,7 +27,7 @@ PARTS = [
 def program() -> bytes:
     """The source text of all parts in order, without their imports from each other.
 
-    Python 3.11 cannot parse source in several threads at once: call this first where there is only one.
+    Python 3.11 cannot parse source in several threads at once: call this first before starting threads.
     """
     return "\n\n".join(["from __future__ import annotations", *map(_without_own_imports, PARTS)]).encode()
 

@@ -25,7 +25,7 @@ KEPT = (
     "recipe.toml",
     "accuracy.svg",
 )
-# What a node needs besides, to go on elsewhere as who it was. Only for the owner's own state folder.
+# Further files that a node needs to resume elsewhere with the same identity. They go only to the owner's state folder.
 KEYS = ("node.key", "swarm.json", "owner.key", "init.safetensors")
 
 
@@ -75,7 +75,7 @@ def collect(home: Home, request: dict) -> dict:
 
 
 def newest_checkpoint(run: Path) -> str:
-    """The newest checkpoint's path in the run folder. Without a checkpoint, a path where no file is."""
+    """Return the relative path of the newest checkpoint, or a nonexistent path if there is none."""
     steps = [int(match[1]) for path in run.glob("checkpoints/*") if (match := CHECKPOINT.fullmatch(path.name))]
     return f"checkpoints/checkpoint-{max(steps, default=0)}.safetensors"
 

@@ -13,14 +13,14 @@ COPY_BYTES = 1 << 18
 
 
 def blocks(read: Callable[[int], bytes], size: int) -> Iterator[bytes]:
-    """The next `size` bytes of a stream, block by block; fewer where it ends before."""
+    """Yield the next `size` bytes of a stream in buffers of at most COPY_BYTES. Stop early at end of file."""
     while size and (data := read(min(size, COPY_BYTES))):
         yield data
         size -= len(data)
 
 
 def hash_of(file: IO[bytes], size: int) -> str:
-    """SHA-256 of the first `size` bytes."""
+    """Return the SHA-256 of the first `size` bytes."""
     digest = hashlib.sha256()
     file.seek(0)
     for data in blocks(file.read, size):
@@ -41,7 +41,7 @@ def write(path: Path, data: bytes) -> None:
 
 
 def read_json(path: Path) -> dict:
-    """A file's JSON object; {} where the file is missing, or holds none."""
+    """Return a file's JSON object, or {} if the file is missing, or holds none."""
     with contextlib.suppress(OSError, ValueError):
         found = json.loads(path.read_text())
         return found if isinstance(found, dict) else {}
@@ -49,15 +49,15 @@ def read_json(path: Path) -> dict:
 
 
 def size_of(path: Path) -> int:
-    """A file's size in bytes; 0 where it is missing."""
+    """Return a file's size in bytes, or 0 if it is missing."""
     return path.stat().st_size if path.exists() else 0
 
 
 def modified_at(path: Path) -> int:
-    """When a file was last changed, in nanoseconds; 0 where it is missing."""
+    """Return when a file was last changed, in nanoseconds, or 0 if it is missing."""
     return path.stat().st_mtime_ns if path.exists() else 0
 
 
 def in_home(path: str) -> str:
-    """An absolute path for one that may be relative to the home folder; "" for ""."""
+    """Resolve a path relative to the home folder. An empty string is returned unchanged."""
     return path and str(Path.home() / Path(path).expanduser())

@@ -30,7 +30,9 @@ class Home:
 
     def __init__(self, root: str) -> None:
         self.path = Path(root).expanduser()
-        self.env, self.wheels, self.nodes = self.path / "env", self.path / "wheels", self.path / "nodes"
+        self.env = self.path / "env"
+        self.wheels = self.path / "wheels"
+        self.nodes = self.path / "nodes"
         self.python = self.env / "bin" / "python"
         self.features = self.path / "features"
         self.stamp = self.path / "installed.json"
@@ -46,7 +48,7 @@ class Home:
         """Lock the deployment, so that only one command at a time changes it.
 
         The other command may be another person's, or an earlier one that still runs after its connection was lost.
-        Raises MachineError where it takes longer than EARLIER_ATTEMPT_S.
+        Raises MachineError if it takes longer than EARLIER_ATTEMPT_S.
         """
         self.path.mkdir(parents=True, exist_ok=True)
         with open(self.path / "lock", "w") as lock:  # noqa: PTH123
@@ -58,9 +60,9 @@ class Home:
 
 
 def _is_locked_by_us(file: IO[str]) -> bool:
-    """Take the lock; False while another process has it. True, too, where the file system has no locks.
+    """Try to take the lock. Return False if another process holds it, and True if locks are unsupported.
 
-    Some NFS servers have none (ENOLCK).
+    Some NFS servers have no locks (ENOLCK).
     """
     try:
         lock_file(file.fileno())
@@ -75,16 +77,19 @@ class NodeFolder:
     """One node's folder: whether the node runs, and what it has reported."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self.name, self.run = path, path.name, path / "run"
+        self.path = path
+        self.name = path.name
+        self.run = path / "run"
         # The node's own record of its process, in the run folder, does not exist until the node has its data.
         self.process_file = path / "process.json"
-        self.start_log, self.run_log = path / "start.log", self.run / "node.log"
+        self.start_log = path / "start.log"
+        self.run_log = self.run / "node.log"
 
     def _process(self) -> dict:
         return read_json(self.process_file)
 
     def pid(self) -> int:
-        """The id of the node's process; 0 where it has ended. A later process with the same id is not taken for it."""
+        """Return the node's process id, or 0 if it has ended, even if the id has been reused."""
         return pid_in(self._process())
 
     @property
@@ -93,12 +98,12 @@ class NodeFolder:
         return max((self.run_log, self.start_log), key=modified_at)
 
     def _begin_of_log(self) -> int:
-        """The position in the log where the output of the present process begins."""
+        """Return the position in the log where the output of the present process begins."""
         begun_at = self._process().get("log_bytes", 0) if self.log == self.run_log else 0
         return begun_at if begun_at <= size_of(self.log) else 0  # the log was full, and a new one has begun
 
     def ticket(self) -> str:
-        """The ticket that the node printed when it was ready; "" before that, and once a new log has begun since."""
+        """Return the ticket that the node printed when it became ready; "" before that, or after log rotation."""
         with contextlib.suppress(OSError), self.log.open(errors="replace") as file:
             file.seek(self._begin_of_log())
             for line in file:
@@ -107,24 +112,25 @@ class NodeFolder:
         return ""
 
     def has_state(self) -> bool:
-        """Whether the node can resume without other members: it has a checkpoint, or founded the swarm."""
+        """Return whether the node can resume without other members: it has a checkpoint, or founded the swarm."""
         if any(CHECKPOINT.fullmatch(path.name) for path in self.run.glob("checkpoints/*")):
             return True
         return read_json(self.run / "swarm.json").get("seeds") == []
 
     def error_line(self) -> str:
-        """The node's error, one line; "" where it printed none."""
+        """Return the node's error, one line, or "" if it printed none."""
         lines = last_lines(self.log, self._begin_of_log())
         has_crashed = any(line.startswith("Traceback") for line in lines)
         return error_in(lines) or (lines[-1] if has_crashed else "")
 
     def status(self) -> dict:
-        """The node's state and last figures, from its process and the end of its events."""
-        pid, began = self.pid(), self._process().get("began", 0.0)
+        """Return the node's state and last figures, from its process and the end of its events."""
+        pid = self.pid()
+        began = self._process().get("began", 0.0)
         history = RunHistory(self.run / "events.jsonl")
         history.read_end(TAIL_BYTES)
         node = next(iter(history.nodes.values()), NodeHistory(self.name))
-        status = node.status if node.status.get("t", 0.0) >= began else {}  # else it is of an earlier process
+        status = node.status if node.status.get("t", 0.0) >= began else {}  # ignore an earlier process's status
         result = node.result if node.result and node.result["t"] >= began else {}
         return {
             "node": self.name,
@@ -146,6 +152,7 @@ class NodeFolder:
         if pid:
             return status.get("phase", "starting")
         result = read_json(self.run / "run.json").get("result") or {}
-        if finished or result.get("outcome") in ("finished", "cut off"):  # any other is that of an earlier process
+        # Other stored outcomes belong to an earlier process.
+        if finished or result.get("outcome") in ("finished", "cut off"):
             return (finished or result).get("outcome", "finished")
         return "died" if self._process() else "not started"

@@ -1,11 +1,10 @@
 """Lets the jobs of a cluster reach members outside, where only the login node can: a small SOCKS5 proxy (RFC 1928).
 
-It runs on the login node from `up` to `down`, by the Python of the deployment's environment, and uses the standard
-library only. Whoever uses it must know a password that only the jobs have (RFC 1929). What passes is encrypted between
-the nodes; here it is bytes.
+The proxy runs on the login node from `gossip deploy up` to `down`, with the deployment's Python, and uses the standard
+library only. Clients need a password that only the jobs have (RFC 1929). The traffic is encrypted between the nodes.
 
-In a job, `ProxyClient` opens a port of that machine alone for each member outside, and passes on what comes there.
-libzmq has a SOCKS client of its own, but 4.3.5 ends the whole process where a proxy refuses or is gone.
+In a job, `ProxyClient` opens a loopback port for each outside member, and forwards its connections through the proxy.
+libzmq has a SOCKS client of its own, but 4.3.5 aborts the process if a proxy refuses or is gone.
 """
 
 from __future__ import annotations
@@ -27,32 +26,38 @@ from gossip.process.errors import MachineError
 from gossip.process.logout import words_to_outlive_the_login
 from gossip.process.processes import end_processes, pid_in, record_of, start_in_background, wait_until
 
-FORWARDER_FILE = "forwarder.json"  # where it listens, and its process
+FORWARDER_FILE = "forwarder.json"  # holds the proxy's address and process record
 FORWARDER_CODE = "from gossip.deploy.ssh.remote import forwarder; forwarder.run_forwarder()"
 HANDSHAKE_WITHIN_S = 10.0
 CHECK_FILE_EVERY_S = 10.0  # a cluster may have several login nodes: `down` on another one removes our file
 CONNECTIONS_MAX = 1_024
 LISTENS_WITHIN_S = 10.0
 COPY_AT_ONCE_BYTES = 1 << 16
-PORTS_MAX = 256  # members with a port here; the oldest is closed for a new one
+PORTS_MAX = 256  # forwarded loopback ports; the oldest is closed to make room
 LEADS_WITHIN_S = 10.0
 OPENS_WITHIN_S = 5.0
 DENIED, OK, UNREACHABLE, NOT_SUPPORTED = 2, 0, 4, 7  # answers of RFC 1928
 
 
 def password_of(secret: str) -> str:
-    """The password that jobs with this secret (hex) give."""
+    """Derive the proxy's password from the jobs' hex secret."""
     return hmac.digest(bytes.fromhex(secret), b"proxy", "sha256").hex()
 
 
 def start_forwarder(folder: Path, python: Path, secret: str) -> None:
-    """Start it in the background, unless it runs. folder: of the deployment. secret: its jobs', hex."""
+    """Start the proxy in the background, unless it is running.
+
+    Args:
+        folder: The deployment's folder.
+        python: The Python executable that runs the proxy.
+        secret: The jobs' shared secret, in hex.
+    """
     if _forwarder_pid(folder):
         return
     (folder / FORWARDER_FILE).unlink(missing_ok=True)
     try:
         outliving = words_to_outlive_the_login()
-    except MachineError:  # where compute nodes reach the others themselves, nobody needs it
+    except MachineError:  # not fatal: compute nodes may reach the other members without the proxy
         outliving = []
     words = [*outliving, str(python), "-P", "-c", FORWARDER_CODE, str(folder)]
     process = start_in_background(words, given=password_of(secret).encode())
@@ -66,20 +71,20 @@ def stop_forwarder(folder: Path) -> None:
 
 
 def _forwarder_pid(folder: Path) -> int:
-    """Its process; 0 where it has ended, or runs on another login node."""
+    """Return the proxy's process id, or 0 if it has ended or runs on another login node."""
     known = read_json(folder / FORWARDER_FILE)
     return pid_in(known) if known.get("host") == socket.gethostname() else 0
 
 
 class Forwarder:
-    """The proxy: one connection in, one out."""
+    """The SOCKS5 server. It relays each incoming connection to the address that the client requests."""
 
     def __init__(self, password: str) -> None:
         self._password = password.encode()
         self._open = 0
 
     async def serve(self, folder: Path) -> None:
-        """Listen at any free port, and write where into the folder. Returns when that file is gone, or another's."""
+        """Listen on a free port, record it in FORWARDER_FILE, and serve until that file is removed or replaced."""
         async with await asyncio.start_server(self._on_connection, "0.0.0.0", 0) as server:
             record = {"port": server.sockets[0].getsockname()[1], "host": socket.gethostname(), "hosts": _own_hosts()}
             record |= record_of(os.getpid())
@@ -105,7 +110,7 @@ class Forwarder:
     async def _greeted(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
-        """The connection that the other end asks for; None where it may not have one."""
+        """Authenticate a client and open the connection that it requests. Return None if either fails."""
         version, count = await reader.readexactly(2)
         if version != 5 or 2 not in await reader.readexactly(count):
             writer.write(b"\x05\xff")  # no way in without a password
@@ -126,7 +131,7 @@ class Forwarder:
         host = getattr(host, "ipv4_mapped", None) or host  # ::ffff:127.0.0.1 is this machine, too
         port = int.from_bytes(await reader.readexactly(2))
         if host.is_loopback or host.is_unspecified or host.is_link_local:
-            writer.write(_answer(DENIED))  # what listens on this machine alone is not meant for others
+            writer.write(_answer(DENIED))  # services bound to this machine's local addresses must stay private
             return None
         try:
             there = await asyncio.open_connection(str(host), port)
@@ -152,7 +157,7 @@ async def copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 
 
 def _own_hosts() -> list[str]:
-    """This machine's address as others see it: of the interface that leads outside. No packet is sent."""
+    """Return the address of the interface that has the default route, in a list. No packet is sent."""
     with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect(("192.0.2.1", 9))
         return [probe.getsockname()[0]]
@@ -169,17 +174,18 @@ def run_forwarder() -> None:
 
 
 class ProxyClient:
-    """Ports of this machine that lead to members outside. They last as long as the process."""
+    """Forwards loopback ports through the proxy to outside members. The ports last as long as the process."""
 
     def __init__(self, host: str, port: int, password: str) -> None:
-        """host, port: of the proxy."""
-        self._proxy, self._password = (host, port), password
+        """Use the proxy at `host` and `port`."""
+        self._proxy = (host, port)
+        self._password = password
         self._ports: dict[str, asyncio.Server] = {}
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
     def lead(self, address: str) -> str:
-        """The address on this machine, IP:PORT, that leads to `address`, an IP:PORT elsewhere. Raises OSError."""
+        """Return a loopback IP:PORT that is forwarded to the remote IP:PORT `address`. Raises OSError."""
         return asyncio.run_coroutine_threadsafe(self._open(address), self._loop).result(OPENS_WITHIN_S)
 
     async def _open(self, address: str) -> str:
@@ -202,7 +208,7 @@ class ProxyClient:
 
 
 async def _has_opened(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, password: str, address: str) -> bool:
-    """Ask a proxy for a connection to IP:PORT. Returns whether it is there. Raises OSError, EOFError."""
+    """Ask a proxy for a connection to IP:PORT. Returns whether it succeeded. Raises OSError, EOFError."""
     ip, _, port = address.rpartition(":")
     host = ipaddress.ip_address(ip.strip("[]"))
     writer.write(b"\x05\x01\x02")

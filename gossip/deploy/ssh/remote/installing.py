@@ -43,7 +43,7 @@ def probe(home: Home, request: dict) -> dict:
 
 
 def install(home: Home, request: dict) -> dict:
-    """Receive the wheels that follow, make the environment, and install them. The stamp, written last, records it."""
+    """Receive wheels, create the environment and install them. A stamp file, written last, marks success."""
     with home.alone():
         receive(home.wheels, request["files"])
         for old in home.wheels.glob("*.whl"):
@@ -53,7 +53,7 @@ def install(home: Home, request: dict) -> dict:
             return {}  # an earlier command, whose connection was lost, has done it meanwhile
         sees_all = request["stamp"]["system_site_packages"]
         home.stamp.unlink(missing_ok=True)
-        needed = ROOM_BYTES[sees_all] * (not home.python.exists())
+        needed = 0 if home.python.exists() else ROOM_BYTES[sees_all]
         free = shutil.disk_usage(home.path).free
         if free < needed:
             raise MachineError(
@@ -73,7 +73,7 @@ def install(home: Home, request: dict) -> dict:
 def _make_environment(home: Home, sees_all: bool) -> None:
     say(news="making a virtual environment")
     shutil.rmtree(home.env, ignore_errors=True)
-    options = ["--system-site-packages", "--without-pip"] if sees_all else []  # then nothing is left for pip to do
+    options = ["--system-site-packages", "--without-pip"] if sees_all else []  # pip is not needed then
     run([sys.executable, "-m", "venv", *options, str(home.env)], "no venv", "cannot make a virtual environment")
     if sees_all and sys.prefix != sys.base_prefix:
         # This Python is in an environment itself. An environment made from it sees only the system's packages, so the
@@ -82,15 +82,15 @@ def _make_environment(home: Home, sees_all: bool) -> None:
 
 
 def _packages_of(home: Home) -> Path:
-    """Where the environment's Python looks for packages."""
+    """Return the environment's site-packages folder."""
     query = "import sysconfig; print(sysconfig.get_path('purelib'))"
     return Path(subprocess.run([home.python, "-c", query], capture_output=True, text=True, check=True).stdout.strip())
 
 
 def _unpack(home: Home, wheel: Path) -> None:
-    """Install gossip's own wheel, in the place of any before. It is pure Python, so that is to unpack it.
+    """Install gossip's pure-Python wheel by unpacking it in place of any earlier version.
 
-    pip would take ten seconds for it, and would leave a changed wheel of the same version out.
+    pip would take ten seconds, and would skip a changed wheel with the same version number.
     """
     place = _packages_of(home)
     for old in (place / "gossip", *place.glob("gossip_sgd-*.dist-info")):
@@ -116,13 +116,13 @@ def _install_wheels(home: Home, ours: Path, sees_all: bool, is_offline: bool) ->
     check = "import gossip.live.node, gossip.training.effect_stages, gossip.cli, rich, click, psutil"
     advice = "; install it there, or leave --system-site-packages out" if sees_all else ""
     run([str(home.python), "-P", "-c", check], "install failed", "gossip does not start there", advice)
-    # Here, because all hosts do it at the same time. Their nodes start one after the other: the first, then the rest.
+    # Compile now, while all hosts work in parallel. Later the other nodes would have to wait for the first.
     say(news="compiling kernels")
     run([str(home.python), "-P", "-m", "gossip", "warmup"], "install failed", "gossip cannot compile there")
 
 
 def proxy_note() -> str:
-    """The end of pip's error where a proxy is set, which pip's last line does not name. Never has its password."""
+    """Return a hint about the configured proxy, without its password, since pip's last error line omits it."""
     for name in ("PIP_PROXY", "https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY"):
         if os.environ.get(name):
             host = re.search(r"(?:^|@|://)([\w.-]+(?::\d+)?)/?$", os.environ[name])

@@ -14,9 +14,9 @@ from typing import Any
 
 from gossip.process.processes import THREAD_LIMITS
 
-LEAVE_S = 120  # a node is told to leave so long before its job's time is over
-LEAVE_SHARE = 0.25  # and a short job this share of its time before
-END = "END-OF-SWARM"  # no line of JSON is this
+LEAVE_S = 120  # a node is told to leave this long before its job's time limit
+LEAVE_SHARE = 0.25  # but no earlier than this fraction of the limit before it
+END = "END-OF-SWARM"  # cannot occur as a line of JSON
 MISSING = (
     "    echo 'gossip: this Python has no gossip: install it there, or name another Python with python=' >&2",
     "    exit 1",
@@ -24,11 +24,13 @@ MISSING = (
 
 
 def job_script(swarm: dict[str, Any], numbers: Sequence[int], output: str = "", is_by_hand: bool = False) -> str:
-    """The script for these nodes, given by their numbers.
+    """Return the job script for some nodes of a swarm.
 
-    swarm: `QueuedSwarm` (deploy/queued_swarm.py) as plain data. output: the file for what the script prints; %a stands
-    for the node's number; "" leaves it to the system. is_by_hand: a person submits it, and sees to the Python that it
-    needs.
+    Args:
+        swarm: A `QueuedSwarm` (deploy/queued_swarm.py) as JSON data.
+        numbers: The node numbers.
+        output: The job's log file, in which %a stands for the node number. "" uses the batch system's default.
+        is_by_hand: The user submits the script and provides its Python, so the script checks both.
     """
     is_slurm = swarm["queue"]["system"] == "slurm"
     options = _slurm_options(swarm, numbers, output) if is_slurm else _pbs_options(swarm)
@@ -55,7 +57,7 @@ def job_script(swarm: dict[str, Any], numbers: Sequence[int], output: str = "", 
 
 
 def _submission(is_slurm: bool, numbers: Sequence[int]) -> tuple[str, str]:
-    """(what the shell knows only in a job that was submitted as it should be, how that is done)."""
+    """Return a shell variable that is set only in a correctly submitted job, and the command that submits one."""
     if is_slurm:
         return "${SLURM_JOB_ID:-}", "sbatch FILE"
     if len(numbers) == 1:  # needs no array
@@ -66,7 +68,7 @@ def _submission(is_slurm: bool, numbers: Sequence[int]) -> tuple[str, str]:
 
 
 def seconds_before_the_end(hours: float) -> int:
-    """How long before the end of its job a node leaves. hours: the job's limit; 0 where the queue sets it."""
+    """Return how long before its job's time limit a node leaves. `hours` is that limit, or 0 if unknown."""
     return min(LEAVE_S, int(3600 * hours * LEAVE_SHARE)) if hours else LEAVE_S
 
 
@@ -90,7 +92,8 @@ def _slurm_options(swarm: dict[str, Any], numbers: Sequence[int], output: str) -
 
 def _pbs_options(swarm: dict[str, Any]) -> list[str]:
     queue = swarm["queue"]
-    options, seconds = queue["options"], math.ceil(3600 * queue["hours"])
+    options = queue["options"]
+    seconds = math.ceil(3600 * queue["hours"])
     # PBS runs a script by the user's login shell, whatever its first line says. nodes= is the old form of a request,
     # which both kinds of PBS take.
     lines = [f"-N {swarm['name']}", "-S /bin/bash", f"-l nodes=1:ppn={queue['cpus']}", "-r y", "-j oe"]
@@ -102,13 +105,13 @@ def _pbs_options(swarm: dict[str, Any]) -> list[str]:
 
 
 def _memory(text: str, form: str) -> str:
-    """8G, 8gb or 8000 (megabytes) as the system writes it. Anything else stays as it is."""
+    """Convert 8G, 8gb or 8000 (megabytes) to the batch system's format. Other text is returned unchanged."""
     match = re.fullmatch(r"(\d+)([KMGT]?)B?", text, re.IGNORECASE)
     return form.format(match[1], match[2].upper() or "M") if match else text
 
 
 def _ranges(numbers: Sequence[int]) -> str:
-    """0-3,7 for 0, 1, 2, 3, 7."""
+    """Format numbers as ranges, such as "0-3,7" for 0, 1, 2, 3, 7."""
     parts: list[list[int]] = []
     for number in sorted(numbers):
         if parts and parts[-1][-1] == number - 1:

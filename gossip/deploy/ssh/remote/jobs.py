@@ -1,7 +1,7 @@
 """Runs a host's nodes as jobs of its cluster's queue: the host is the login node, and shares its home with the others.
 
-jobs.json in the deployment's folder (mode 0600) holds what every job is told, the swarm's secret included. Which jobs
-there are is asked from the queue each time, so nothing is forgotten where a command was interrupted.
+jobs.json in the deployment's folder (mode 0600) holds the jobs' configuration, including the swarm's secret. The list
+of jobs always comes from the queue, so no job is forgotten after an interrupted command.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, command_of, job
 from gossip.process.errors import MachineError
 from gossip.process.processes import last_lines
 
-# Until the queue is asked again whether jobs have ended: doubles each time, up to the maximum. All users share it.
+# Interval for polling the queue. It doubles up to the maximum, because all users share the scheduler.
 POLL_FIRST_S, POLL_MAX_S = 0.25, 4.0
-END_WITHIN_S = 60.0  # for the queue to end jobs that it was told to cancel; a lost machine may keep one for longer
+END_WITHIN_S = 60.0  # timeout for cancelled jobs to disappear; a job on a lost machine may stay longer
 
 
 class JobFolder(NodeFolder):
@@ -33,10 +33,11 @@ class JobFolder(NodeFolder):
 
     def __init__(self, path: Path, job: BatchJob | None) -> None:
         super().__init__(path)
-        self.job, self.job_log = job, path / "job.log"
+        self.job = job
+        self.job_log = path / "job.log"
 
     def pid(self) -> int:
-        """The job's number while it runs: its process is on another machine."""
+        """Return the job id while the job runs, otherwise 0. The real process is on another machine."""
         return int(re.split(r"\D", self.job.id)[0]) if self.job and not self.job.is_waiting else 0
 
     def status(self) -> dict:
@@ -46,7 +47,7 @@ class JobFolder(NodeFolder):
         return found
 
     def error_line(self) -> str:
-        """The node's error, or that of its job's script, where the node did not get to run."""
+        """Return the node's error, or the job script's error if the node never started."""
         if modified_at(self.job_log) > modified_at(self.log) and (lines := last_lines(self.job_log)):
             return lines[-1]
         return super().error_line()
@@ -57,11 +58,12 @@ class QueueHome(Home):
 
     def __init__(self, root: str, queue: dict) -> None:
         super().__init__(root)
-        self.queue, self.system = queue, queue["system"]
+        self.queue = queue
+        self.system = queue["system"]
         self.swarm_file = self.path / "jobs.json"
 
     def jobs(self) -> dict[int, BatchJob]:
-        """The jobs that wait or run now, by their nodes' numbers. Raises MachineError."""
+        """Return the jobs that wait or run now, by their nodes' numbers. Raises MachineError."""
         name = read_json(self.swarm_file).get("name")
         return jobs_of(self.system, name) if name else {}
 
@@ -72,24 +74,24 @@ class QueueHome(Home):
 
 
 def number_of(node: str) -> int:
-    """3 for n3."""
+    """Return the number in a node's name, such as 3 for "n3"."""
     return int(node[1:])
 
 
 def probe_queue(home: QueueHome, request: dict) -> dict:
-    """As `probe`. Raises MachineError, before anything is installed, also where this is no login node."""
+    """Check that this host can submit jobs, then run `probe`. Raises MachineError if it is not a login node."""
     command_of(home.system, SYSTEMS[home.system].submit[0])
     return probe(home, request)
 
 
 def start_jobs(home: QueueHome, request: dict) -> dict:
-    """Submit a job for each requested node that has none. They may wait for hours, so nobody waits for them."""
+    """Submit a job for each requested node that has none, and return at once: jobs may be pending for hours."""
     wanted = {number_of(name): place for name, place in request["nodes"].items()}
     with home.alone():
         for number in wanted:
             (home.nodes / f"n{number}").mkdir(parents=True, exist_ok=True)
         swarm = _write_swarm(home, request, wanted)
-        if swarm["ticket"]:  # it began outside the cluster, where only the login node may reach it
+        if swarm["ticket"]:  # the swarm began outside the cluster, where only the login node may reach it
             start_forwarder(home.path, home.python, swarm["secret"])
         have = home.jobs()
         missing = [number for number in wanted if number not in have]
@@ -100,7 +102,7 @@ def start_jobs(home: QueueHome, request: dict) -> dict:
 
 
 def _write_swarm(home: QueueHome, request: dict, wanted: dict[int, dict]) -> dict:
-    """What the jobs are told, also written into jobs.json. The secret is made once."""
+    """Write the jobs' configuration to jobs.json and return it. An existing secret is reused."""
     known = read_json(home.swarm_file)
     secret = known.get("secret") or secrets.token_hex(32)
     swarm = {
@@ -131,7 +133,7 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
     """
     with home.alone():  # an interrupted `up` may still be submitting
         system = SYSTEMS[home.system]
-        told: dict[tuple[str, str], int] = {}  # (id, start) -> its node's number; a job that began again is told again
+        told: dict[tuple[str, str], int] = {}  # (id, start) -> node number; a restarted job is signalled again
         killed: dict[tuple[str, str], int] = {}
         deadline = time.perf_counter() + request["goodbye_s"]
         pause_s = POLL_FIRST_S

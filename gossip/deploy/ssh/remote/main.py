@@ -34,8 +34,7 @@ ACTIONS = {
     "measure round trips": measure_round_trips,
     "measure link": measure_line,
 }
-# Where the host's nodes are jobs, the request has `queue`. Then these take the place of the others, or ask the queue,
-# too; logs and run folders are read without it.
+# Actions for a request with `queue`, whose nodes are batch jobs. Logs and run folders are read without the queue.
 QUEUE_ACTIONS = {"probe": probe_queue, "start": start_jobs, "stop": stop_jobs, "status": status, "ticket": ticket}
 
 
@@ -59,8 +58,9 @@ def main() -> None:
 
 
 def _act(request: dict) -> dict:
-    """Do what is asked, and return the answer. Raises MachineError, OSError."""
-    action, queue = request["action"], request.get("queue")
+    """Run the requested action and return its answer. Raises MachineError or OSError."""
+    action = request["action"]
+    queue = request.get("queue")
     if queue and action in QUEUE_ACTIONS:
         return QUEUE_ACTIONS[action](QueueHome(request["root"], queue), request)
     return ACTIONS[action](Home(request["root"]), request)

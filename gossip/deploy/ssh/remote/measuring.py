@@ -29,16 +29,16 @@ from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, say
 from gossip.process.errors import MachineError
 from gossip.process.processes import wait_until
 
-PORTS_BEYOND = 8  # tried above the nodes' own ports, where nodes use all of those
-LISTEN_MAX_S = 3600.0  # then a listener ends, whatever the other end does
+PORTS_BEYOND = 8  # extra ports to try if running nodes occupy all the planned ones
+LISTEN_MAX_S = 3600.0  # a listener exits after this long, even if the caller stays connected
 CLIENTS_MAX = 64  # connections that a listener serves at the same time
-DIAL_S = 4.0  # for a connection, and for each answer of a listener
-SILENCE_S = 6.0  # without any data, after which a measurement is given up
+DIAL_S = 4.0  # timeout for connecting, and for each reply of a listener
+SILENCE_S = 6.0  # a measurement is abandoned after this long without data
 DIALS_AT_ONCE = 16
 PINGS = 7
 CHALLENGE_BYTES, PROOF_BYTES, KIND_BYTES = 16, 32, 4
-ECHO, TAKE, GIVE = b"echo", b"take", b"give"  # what a client may ask for
-FLOW_BYTES = 1 << 16  # sent at once
+ECHO, TAKE, GIVE = b"echo", b"take", b"give"  # client requests: a ping, an upload, a download
+FLOW_BYTES = 1 << 16  # bytes per send call
 
 # Asks the installed gossip which addresses a node here would tell the others. A running swarm keeps its version, so
 # the module goes by its old name, which every version knows.
@@ -48,7 +48,7 @@ OWN_ADDRESSES = "from gossip.live.interfaces import reachable_hosts; print(*reac
 def measure_steps(home: Home, request: dict) -> dict:
     """Let the installed gossip time training steps: a process for each slot, all at once, as nodes share the cores.
 
-    Where nodes train meanwhile it is one process, so as to take little from them.
+    If nodes are training on the host, only one process is used, to disturb them less.
     """
     _require_gossip(home)
     training = [node.name for node in home.all_nodes() if node.pid() and node.status()["state"] != "paused"]
@@ -75,7 +75,7 @@ def measure_steps(home: Home, request: dict) -> dict:
 
 
 def _json_in(output: str) -> dict:
-    """The last JSON object that a command printed: warnings may surround it."""
+    """Return the last JSON object that a command printed: warnings may surround it."""
     return json.loads(next(line for line in reversed(output.splitlines()) if line.startswith("{")))
 
 
@@ -84,19 +84,21 @@ def _require_gossip(home: Home) -> None:
         raise MachineError("not installed", "gossip is not installed there yet; up does that")
 
 
-# -- The end that listens ----------------------------------------------------------------------------
+# -- The server --------------------------------------------------------------------------------------
 
 
 def measure_listen(home: Home, request: dict) -> dict:
     """Serve the other hosts until the other end of this call hangs up.
 
-    Twice a second it says where: so the other end learns of the port, and can hang up soon.
+    The port is reported twice a second. Each report gives the caller a chance to hang up.
     """
     _require_gossip(home)
     words = [str(home.python), "-P", "-c", OWN_ADDRESSES]
     asked = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     with listener_at(request["listen"], request["slots"]) as listener:
-        token, size, seconds = request["token"].encode(), request["bytes"], request["seconds"]
+        token = request["token"].encode()
+        size = request["bytes"]
+        seconds = request["seconds"]
         server = threading.Thread(target=serve, args=(listener, token, size, seconds), daemon=True)
         server.start()
         ends_at = time.perf_counter() + LISTEN_MAX_S
@@ -138,7 +140,8 @@ def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: f
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     challenge = os.urandom(CHALLENGE_BYTES)
     connection.sendall(challenge)
-    proof, kind = read_exactly(connection, PROOF_BYTES), read_exactly(connection, KIND_BYTES)
+    proof = read_exactly(connection, PROOF_BYTES)
+    kind = read_exactly(connection, KIND_BYTES)
     if not hmac.compare_digest(proof, hmac.digest(token, challenge + kind, "sha256")):
         return
     if kind == ECHO:
@@ -154,11 +157,11 @@ def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: f
         pour(connection, size, seconds)
 
 
-# -- The end that dials ------------------------------------------------------------------------------
+# -- The client --------------------------------------------------------------------------------------
 
 
 def measure_round_trips(home: Home, request: dict) -> dict:
-    """Dial every other host: how long the way there and back takes, or why there is none."""
+    """Measure the round-trip time to every other host, or report why it cannot be reached."""
     token = request["token"].encode()
     with ThreadPoolExecutor(DIALS_AT_ONCE) as pool:
         asked = {peer["host"]: pool.submit(round_trip_to, peer, token) for peer in request["peers"]}
@@ -167,9 +170,9 @@ def measure_round_trips(home: Home, request: dict) -> dict:
 
 
 def round_trip_to(peer: dict, token: bytes) -> dict:
-    """Dial a listener at the first of its addresses that answers.
+    """Measure the round-trip time to a host's listener, at the first of its addresses that answers.
 
-    Where none does, its running node's addresses are tried: a connection is all that a stranger gets there.
+    If none does, time a TCP connect to its running node instead, which is all that a node allows without a key.
     """
     why = "it has no address"
     for address in peer["addresses"]:
@@ -187,8 +190,9 @@ def round_trip_to(peer: dict, token: bytes) -> dict:
 
 
 def measure_line(home: Home, request: dict) -> dict:
-    """Send to another host's listener, then receive from it. Bytes per second each way, as the receiver counts them."""
-    address, token = request["address"], request["token"].encode()
+    """Upload to another host's listener, then download from it. Return both rates, as each receiver measured them."""
+    address = request["address"]
+    token = request["token"].encode()
     try:
         with _connect(address, token, TAKE) as connection:
             # What is left in our buffer when the other end has seen enough is dropped.
@@ -229,7 +233,7 @@ def _ping_s(connection: socket.socket) -> float:
 
 
 def reason_of(error: OSError) -> str:
-    """Why a connection failed, in a few words."""
+    """Return why a connection failed, in a few words."""
     if isinstance(error, TimeoutError):
         return "no answer"
     return "refused" if isinstance(error, ConnectionRefusedError) else error.strerror or str(error)
@@ -239,7 +243,7 @@ def reason_of(error: OSError) -> str:
 
 
 def read_exactly(connection: socket.socket, size: int) -> bytes:
-    """The next `size` bytes. Raises OSError where the connection ends before."""
+    """Return the next `size` bytes. Raises OSError if the connection ends before."""
     data = b"".join(blocks(connection.recv, size))
     if len(data) < size:
         raise ConnectionResetError("it hung up")
@@ -249,7 +253,9 @@ def read_exactly(connection: socket.socket, size: int) -> bytes:
 def pour(connection: socket.socket, size: int, seconds: float) -> bytes:
     """Send up to `size` random bytes, which no link can compress, until the other end replies. Returns the reply."""
     connection.setblocking(False)
-    piece, left, ends_at = os.urandom(FLOW_BYTES), size, time.perf_counter() + seconds + 2 * SILENCE_S
+    piece = os.urandom(FLOW_BYTES)
+    left = size
+    ends_at = time.perf_counter() + seconds + 2 * SILENCE_S
     while (left_s := ends_at - time.perf_counter()) > 0:
         readable, writable, _ = select.select([connection], [connection] if left else [], [], left_s)
         if readable:
@@ -262,10 +268,11 @@ def pour(connection: socket.socket, size: int, seconds: float) -> bytes:
 def count_flow(connection: socket.socket, size: int, seconds: float) -> tuple[float, int]:
     """Receive `size` bytes, or for `seconds`. Returns (bytes per second, bytes of `size` that have not come).
 
-    The second half of the time counts: TCP begins slowly, and some links let a first burst pass.
+    Only the second half of the time is measured, because of TCP slow start and links that allow an initial burst.
     """
     connection.settimeout(SILENCE_S)
-    buffer, left = bytearray(4 * FLOW_BYTES), size
+    buffer = bytearray(4 * FLOW_BYTES)
+    left = size
     began, arrived = time.perf_counter(), list[tuple[float, int]]()  # when, and how many bytes by then
     while left > 0 and (not arrived or arrived[-1][0] < arrived[0][0] + seconds):
         got = connection.recv_into(buffer)
@@ -276,7 +283,8 @@ def count_flow(connection: socket.socket, size: int, seconds: float) -> tuple[fl
     if not arrived:
         raise ConnectionResetError("it hung up")
     (first_at, _), (last_at, total) = arrived[0], arrived[-1]
-    since, before = [one for one in arrived if one[0] <= (first_at + last_at) / 2][-1]
+    since, before = [arrival for arrival in arrived if arrival[0] <= (first_at + last_at) / 2][-1]
     if since == last_at:  # all came at once
-        since, before = began, 0
+        since = began
+        before = 0
     return (total - before) / max(last_at - since, 1e-6), left

@@ -81,7 +81,7 @@ def status(home: Home, request: dict) -> dict:
 
 
 def ticket(home: Home, request: dict) -> dict:
-    """A new ticket, made from the run folder of a running node; "" where that is not possible."""
+    """Return a new ticket, made from the run folder of a running node, or "" if that is not possible."""
     for node in home.all_nodes():
         if node.pid():
             words = [str(home.python), "-P", "-m", "gossip", "ticket", str(node.run), "--valid", request["valid"]]

@@ -1,4 +1,4 @@
-"""Receives files from the machine that deploys: wheels, features, and run folders of machines that were given back."""
+"""Receives files from the deploying machine: wheels, features, and the run folders of replaced cloud machines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gossip.process.errors import MachineError
 
 
 def receive(folder: Path, files: list) -> None:
-    """Receive files from standard input, one after the other. files: [path in the folder, bytes, sha256] of each."""
+    """Receive files from standard input into `folder`. `files` lists [relative path, size, SHA-256] for each."""
     for name, size, sha256 in files:
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -26,7 +26,7 @@ def receive(folder: Path, files: list) -> None:
 
 
 def store(home: Home, request: dict) -> dict:
-    """Receive features/, which the nodes train on, or nodes/: runs of an earlier machine, which go on here."""
+    """Receive the features that the nodes train on, or the run folders of an earlier machine to resume from."""
     with home.alone():
         receive(home.path, request["files"])
     return {}

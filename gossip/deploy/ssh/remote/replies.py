@@ -30,7 +30,7 @@ def has_hung_up() -> bool:
 
 
 class Heartbeat:
-    """Call it often during a long action: it sends a heartbeat every HEARTBEAT_S."""
+    """Sends a heartbeat every HEARTBEAT_S, provided that it is called often during a long action."""
 
     def __init__(self) -> None:
         self._beat_at = time.perf_counter() + HEARTBEAT_S
