@@ -1,6 +1,6 @@
-"""A `gossip` node that spoils the models of its peers, with one of the replicas that simulated bad members have.
+"""Runs a `gossip` node that attacks its peers' models, with one of the simulator's attacks.
 
-Started before the usual command line: bad_node.py ATTACK PYTHON -m gossip node ...
+Use it as a prefix of the usual command line: bad_node.py ATTACK PYTHON -m gossip node ...
 """
 
 from __future__ import annotations
@@ -13,12 +13,13 @@ from gossip.training.trainer import Trainer
 
 
 def bad(attack: str) -> tuple[str, ...]:
-    """The prefix of a node's command line that makes it bad. attack: one of ATTACKS but "flood"."""
+    """Return the command prefix that makes a node attack. `attack` is any key of ATTACKS except "flood"."""
     return sys.executable, __file__, attack
 
 
 if __name__ == "__main__":
-    attack, honest = sys.argv[1], Trainer.__init__
+    attack = sys.argv[1]
+    honest = Trainer.__init__
     spoil = SPOILED_DATA.get(attack, lambda data: data)
     Trainer.__init__ = lambda self, train, seed, model, data, *more, **named: honest(
         self, train, seed, model, spoil(data), *more, **named, new_replica=ATTACKS[attack]

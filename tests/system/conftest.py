@@ -18,7 +18,7 @@ from gossip.platforms import IS_WINDOWS
 
 @pytest.fixture(scope="session", autouse=True)
 def forks() -> Iterator[ForkServer | None]:
-    """Also for tests that do not fork: the server compiles the kernels, so that no test waits for the compiler."""
+    """Run the fork server. It compiles the kernels, so even tests that do not fork never wait for the compiler."""
     if IS_WINDOWS:
         yield None
         return
@@ -29,7 +29,7 @@ def forks() -> Iterator[ForkServer | None]:
 
 @pytest.fixture
 def start(tmp_path: Path, request: pytest.FixtureRequest, forks: ForkServer) -> Iterator[Start]:
-    """start(*words) runs `gossip *words` in the test's folder: as a fork, or with forks=None in a new interpreter."""
+    """A function that runs `gossip *args` in the test's folder: as a fork, or with forks=None in a new interpreter."""
     processes: list[GossipProcess] = []
 
     def start(*words: Any, name: str = "", cwd: Path = tmp_path, **more: Any) -> GossipProcess:
@@ -46,23 +46,23 @@ def start(tmp_path: Path, request: pytest.FixtureRequest, forks: ForkServer) -> 
 
 @pytest.fixture
 def start_node(start: Start, tmp_path: Path) -> Start:
-    """start_node(spec or "--join", ...) runs a node on loopback that keeps its run in the test's folder.
+    """A function that starts a node on loopback, with its run folder inside the test's folder.
 
-    Its steps are paced (`paced.py`), so that it leaves the cores to others while a test waits. prefix=(): full speed.
+    Its steps are slowed down (`paced.py`), so that it leaves the cores free. Pass prefix=() for full speed.
     """
     count = iter(range(100))
 
     def start_node(*words: Any, name: str = "", prefix: tuple[str, ...] = PACED, **more: Any) -> GossipProcess:
         name = name or f"node{next(count)}"
         own = ("--listen", "tcp://127.0.0.1:0", "--run-dir", tmp_path / name, "--name", name)
-        return start("node", *own, *words, name=name, prefix=prefix, **more)  # the last of two options counts
+        return start("node", *own, *words, name=name, prefix=prefix, **more)  # later options override the defaults
 
     return start_node
 
 
 @pytest.fixture
 def write_spec(tmp_path: Path) -> WriteSpec:
-    """write_spec(section_key=value, ...) -> the file."""
+    """A function that writes an experiment file and returns its path. It takes settings as section_key=value."""
 
     def write(file: str = "test.toml", **changes: Any) -> Path:
         path = tmp_path / file

@@ -21,7 +21,8 @@ def main(device: str, delay_s: float) -> None:
     fcntl.ioctl(tun, TUNSETIFF, struct.pack("16sH22x", device.encode(), IFF_TUN | IFF_NO_PI))
     held: deque[tuple[float, bytes]] = deque()  # (when it is due, packet)
     while True:
-        if select.select([tun], [], [], max(0.0, held[0][0] - time.monotonic()) if held else None)[0]:
+        timeout_s = max(0.0, held[0][0] - time.monotonic()) if held else None
+        if select.select([tun], [], [], timeout_s)[0]:
             held.append((time.monotonic() + delay_s, os.read(tun, 65_536)))
         while held and held[0][0] <= time.monotonic():
             os.write(tun, held.popleft()[1])

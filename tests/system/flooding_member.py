@@ -1,7 +1,7 @@
-"""Somebody with a ticket who floods the member that it names: flooding_member.py TICKET KIND SECONDS [SOURCE].
+"""Floods a test's node, using a valid ticket: flooding_member.py TICKET KIND SECONDS [SOURCE].
 
-Follows no rules but ZeroMQ's, and comes back whenever it is cut off. Prints a line of JSON: how often it connected and
-was welcomed, and how many bytes it handed to ZeroMQ.
+It follows only ZeroMQ's protocol, and reconnects whenever it is cut off. It prints a line of JSON: how often it
+connected and was welcomed, and how many bytes it handed to ZeroMQ.
 """
 
 from __future__ import annotations
@@ -21,20 +21,27 @@ from gossip.net.security import KeyPair, Welcome, make_hello, parse_reply, spec_
 from gossip.net.tickets import parse_ticket
 from gossip.protocol.interface.messages import BODY_BYTES_MAX, CONTROL_BYTES_MAX, Header, PayloadKind
 
-FRAME, BODY, PARTS = os.urandom(CONTROL_BYTES_MAX), os.urandom(BODY_BYTES_MAX), [b"x"] * 10_000
+FRAME = os.urandom(CONTROL_BYTES_MAX)
+BODY = os.urandom(BODY_BYTES_MAX)
+PARTS = [b"x"] * 10_000
 
 
 def flood(ticket_text: str, kind: str, seconds: float, source: str = "") -> dict[str, int]:
-    """junk: frames of 64 KiB that cannot be read. payloads: exchanges of 1 MiB that cannot. parts: 10,000 a message.
+    """Flood the first member that a ticket lists, and return the counts of links, welcomes and bytes.
 
-    links: nothing but new links of one key. keys: the same, each with a key of its own.
-    source: the address on loopback to come from.
+    Args:
+        ticket_text: The ticket of a node on loopback.
+        kind: "junk" sends undecodable frames of 64 KiB, "payloads" undecodable offers of 1 MiB, and "parts" messages of
+            10,000 parts. "links" only opens links, all with one key, and "keys" uses a new key for each.
+        seconds: How long to flood.
+        source: The loopback address to connect from.
     """
     ticket = parse_ticket(ticket_text)
     address, listener = ticket.seeds[0]
     assert address.startswith("127.0.0.1:"), f"{address}: expected a node that a test has started on loopback"
     address = f"{source}:0;{address}" if source else address
-    end, keys = time.perf_counter() + seconds, KeyPair.new()
+    end = time.perf_counter() + seconds
+    keys = KeyPair.new()
     told = {"links": 0, "welcomes": 0, "bytes": 0}
     with zmq.Context() as context:
         while time.perf_counter() < end:
@@ -43,7 +50,7 @@ def flood(ticket_text: str, kind: str, seconds: float, source: str = "") -> dict
                 told["links"] += 1
                 with contextlib.suppress(zmq.Again):  # closed already
                     link.send(make_hello(ticket.permit, keys.public, listener, b"", ""))
-                if not link.poll(10 if told["welcomes"] else 3_000):  # once it is refused, it tries ever faster
+                if not link.poll(10 if told["welcomes"] else 3_000):  # retry quickly after the first welcome
                     continue
                 welcome = parse_reply(link.recv(), listener)
                 assert isinstance(welcome, Welcome), welcome
@@ -59,16 +66,18 @@ def flood(ticket_text: str, kind: str, seconds: float, source: str = "") -> dict
 @contextlib.contextmanager
 def opened(context: zmq.Context, keys: KeyPair, address: str, listener: bytes) -> Iterator[zmq.Socket]:
     with context.socket(zmq.DEALER) as link:
-        link.linger, link.sndtimeo = 0, 10
+        link.linger = 0
+        link.sndtimeo = 10
         link.setsockopt(zmq.RECONNECT_IVL, -1)
         link.curve_serverkey = z85.encode(listener)
-        link.curve_publickey, link.curve_secretkey = z85.encode(keys.public), z85.encode(keys.secret)
+        link.curve_publickey = z85.encode(keys.public)
+        link.curve_secretkey = z85.encode(keys.secret)
         link.connect(f"tcp://{address}")
         yield link
 
 
 def message_of(kind: str, welcome: Welcome) -> list[bytes]:
-    """What to send again and again; nothing for a flood of links."""
+    """Return the message to send repeatedly, or [] for a flood of links."""
     header = wire.encode_header(Header(PayloadKind.OFFER, 0, 1, 1, 0, 0), spec_hash(welcome.spec))
     return {"junk": [FRAME], "payloads": [header, BODY], "parts": PARTS}.get(kind, [])
 

@@ -32,8 +32,12 @@ class Fork:
     """A process that the server has started, with the part of `subprocess.Popen` that tests use."""
 
     def __init__(self, stdin: IO[bytes], report: IO[bytes]) -> None:
-        """report: unbuffered; gives a line with the process id, and one with the exit status once there is one."""
-        self.stdin, self._report = stdin, report
+        """Wrap a fork.
+
+        The unbuffered stream `report` gives a line with its process id, then one with its exit status.
+        """
+        self.stdin = stdin
+        self._report = report
         self.pid = int(report.readline())
         self.returncode: int | None = None
 
@@ -60,7 +64,7 @@ class Fork:
 
 
 class ForkServer:
-    """The tests' side of the server. It is ready when the constructor returns, and has compiled the kernels by then."""
+    """The client of the fork server. It is ready when the constructor returns, and has compiled the kernels by then."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -72,13 +76,14 @@ class ForkServer:
         assert self._socket.recv(16) == b"ready", "the fork server has failed to start"
 
     def can_start(self, command: list[str], env: Mapping[str, str]) -> bool:
-        """Does it run our Python, here or in a network namespace? env: further variables; some need a new Python."""
+        """Return whether a fork can run the command: it must use our Python, with no PYTHON* variable in `env`."""
         program = command[4] if command[:3] == IN_NAMESPACE else command[0]
         return program == sys.executable and not any(name.startswith("PYTHON") for name in env)
 
     def start(self, command: list[str], cwd: Path, out: IO[bytes], err: IO[bytes], env: Mapping[str, str]) -> Fork:
-        """command: [ip netns exec NAME] PYTHON (-m MODULE | SCRIPT) ... Its standard input is a pipe."""
-        (their_stdin, stdin), (report, their_report) = os.pipe(), os.pipe()
+        """Fork a process, with piped standard input, for [ip netns exec NAME] PYTHON (-m MODULE | SCRIPT) ARGS."""
+        their_stdin, stdin = os.pipe()
+        report, their_report = os.pipe()
         request = json.dumps({"command": command, "cwd": str(cwd), "env": dict(env)}).encode()
         socket.send_fds(self._socket, [request], [their_stdin, out.fileno(), err.fileno(), their_report])
         os.close(their_stdin)
@@ -101,7 +106,7 @@ def _preload() -> None:
 
 
 def _serve(requests: socket.socket) -> dict[str, Any]:
-    """Returns only in a fork, with its request. The server itself exits when the tests close the socket."""
+    """Fork for each request, and return the request in the child. The server exits when the socket closes."""
     requests.send(b"ready")
     while True:
         request, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4)
@@ -119,7 +124,7 @@ def _serve(requests: socket.socket) -> dict[str, Any]:
 
 
 def _fork_and_report(stdin: int, out: int, err: int, report: int) -> None:
-    """Returns in the child. The parent stays to report its exit status, which only a parent can learn."""
+    """Fork again and return in the child. The parent stays to report the child's process id and exit status."""
     if pid := os.fork():
         with contextlib.suppress(BrokenPipeError):
             os.write(report, b"%d\n" % pid)

@@ -1,7 +1,7 @@
-"""The same with a swarm around the node that is killed: it comes back, the others carry on, all end as calm ones do.
+"""Repeatedly kills and restarts one node of a swarm, and compares the result with that of an undisturbed swarm.
 
-Beside it, at the same time, the same swarm is left alone. Steps are paced (`paced.py`), so that six processes do
-with two cores, and so that the samples that outlast the kills are known beforehand.
+Both swarms run at the same time. Steps are slowed down (`paced.py`), so that two cores suffice for six processes, and
+so that the number of samples needed to outlast the kills is known. In the report, "calm" means never killed.
 """
 
 from __future__ import annotations
@@ -22,27 +22,28 @@ from processes import EventTail, GossipProcess, spec_text, wait_until
 from gossip.observe import Event
 
 BATCH = 32
-KILL_S = 20.0  # what a life and the start of the next take, at most, on a machine that has much to do
-SETTLED = 0.5  # the share of lives that end only after everybody has seen it alive, and it has exchanged again
+KILL_S = 20.0  # upper bound on one kill-and-restart cycle on a busy machine
+SETTLED = 0.5  # probability of waiting with a kill until the victim has fully rejoined
 BACK_S = 30.0
 VIEWS = ("member_alive", "member_suspect", "member_dead", "member_left")
 
 
 class Calm:
-    """A node that nobody kills, and how it sees the others."""
+    """A node that is never killed, and its view of the other members."""
 
     def __init__(self, process: GossipProcess) -> None:
         self.process = process
-        self.story = EventTail(process.run)
-        self.view: dict[str, str] = {}  # the last it said of each member
+        self.tail = EventTail(process.run)
+        self.view: dict[str, str] = {}  # the latest state that it reported for each member
         self.deaths: list[str] = []
 
     def refresh(self) -> None:
         assert self.process.process.poll() in (None, 0), self.process.story()
-        for event in self.story.read():
+        for event in self.tail.read():
             if event["event"] in VIEWS:
                 self.view[event["peer"]] = event["event"].removeprefix("member_")
-                self.deaths += [event["peer"]] * (event["event"] == "member_dead")
+                if event["event"] == "member_dead":
+                    self.deaths.append(event["peer"])
 
     def sees_alive(self, peer: str) -> bool:
         self.refresh()
@@ -53,7 +54,7 @@ class Swarm:
     """A founder and those who join it, each in a run folder of its own."""
 
     def __init__(self, folder: Path, names: list[str], samples: int, forks: ForkServer | None = None) -> None:
-        """Returns once all of them train."""
+        """Start the nodes, and wait until all of them are training."""
         self.forks = forks
         folder.mkdir()
         spec = folder / "swarm.toml"
@@ -74,7 +75,7 @@ class Swarm:
             process.wait_for("training", 60.0)
 
     def accuracies(self, within_s: float) -> dict[str, float]:
-        """At its end."""
+        """Wait for the run to end, and return each node's final accuracy."""
         return {name: process.result(within_s)["accuracy"] for name, process in self.processes.items()}
 
     def close(self) -> None:
@@ -85,7 +86,7 @@ class Swarm:
 def kill_in_swarm(
     folder: Path, kills: int, seed: int, others: int, *, founds: bool = True, samples: int = 0
 ) -> dict[str, Any]:
-    """Play both swarms in `folder`. founds: the victim is the swarm's first node, which had no ticket."""
+    """Run both swarms in `folder`, and return a report. With `founds`, the victim is the swarm's first node."""
     draw = random.Random(seed)
     samples = samples or int(kills * KILL_S * (1 + others) * BATCH / STEP_S)
     calm_ones = [f"calm{number}" for number in range(others)]
@@ -95,7 +96,8 @@ def kill_in_swarm(
     try:
         found = play_kills(swarm, draw, kills)
         longest_s = samples * STEP_S / BATCH + 60.0
-        killed, calm = swarm.accuracies(longest_s), beside.accuracies(longest_s)
+        killed = swarm.accuracies(longest_s)
+        calm = beside.accuracies(longest_s)
     finally:
         swarm.close()
         beside.close()
@@ -103,13 +105,16 @@ def kill_in_swarm(
 
 
 def play_kills(swarm: Swarm, draw: random.Random, kills: int) -> dict[str, Any]:
-    """Kill and restart the node named "victim", check each of its lives, and return what the kills cost."""
-    victim, *others = (swarm.processes["victim"], *(p for name, p in swarm.processes.items() if name != "victim"))
+    """Kill and restart the node named "victim", check each restart, and report the training time that was lost."""
+    victim = swarm.processes["victim"]
+    others = [process for name, process in swarm.processes.items() if name != "victim"]
     calm = [Calm(process) for process in others]
     calm_keys = [process.all("started")[0]["key"] for process in others]
     key = victim.all("started")[0]["key"]
     wait_until(lambda: all(one.sees_alive(key) for one in calm), BACK_S, "the others see the victim")
-    story, losses, returns = EventTail(victim.run), Losses(), Returns()
+    story = EventTail(victim.run)
+    losses = Losses()
+    returns = Returns()
     life = Life(story, victim)
     words = ("node", "--run-dir", victim.run)
     while len(losses) < kills:
@@ -140,13 +145,13 @@ def play_kills(swarm: Swarm, draw: random.Random, kills: int) -> dict[str, Any]:
 
 
 class Returns:
-    """How long it took until the victim was back, after it began to train."""
+    """The longest times from the victim's start of training until it exchanged, and until all saw it alive."""
 
     def __init__(self) -> None:
         self.longest_to_exchange_s = self.longest_to_view_s = 0.0
 
     def wait_until_back(self, life: Life, calm: list[Calm], key: str, calm_keys: list[str]) -> None:
-        """It exchanges, each of the others sees it alive and each other too."""
+        """Wait until the victim has exchanged, and all other nodes see it and each other as alive."""
         began = life.wait_for("training")
         assert began is not None, life.process.story()
         exchanged = life.wait_for("exchange_mixed", "exchange_answered", within_s=BACK_S)
@@ -161,7 +166,10 @@ class Returns:
 
 
 def _choices(events: list[Event]) -> dict[str, int]:
-    """What state each life trained from: its own, the swarm's, its own for want of a donor, or a newcomer's."""
+    """Count the starts by where their model came from.
+
+    "given_up" means that the node kept its checkpoint for lack of a donor, and "from_none" that it had none.
+    """
 
     def says(name: str) -> Callable[[list[Event]], bool]:
         return lambda life: any(event["event"] == name for event in life)

@@ -1,11 +1,11 @@
-"""A run whose node is killed again and again, and one that is left alone: what do they end at?
+"""Compares the final accuracy of a node that is killed repeatedly with that of an undisturbed ("calm") one.
 
     python tests/system/kill_often.py --kills 200
     python tests/system/kill_often.py --kills 30 --others 2
 
-Each life ends by SIGKILL at a random moment, while it starts, trains or saves; the next one is started at once with
-nothing but the run folder. With --others it has a swarm around it, which goes on, and which it must find again
-(`kill_in_swarm.py`). Prints one JSON object; fails where a state does not load or more than an interval is lost.
+The node gets SIGKILL at a random moment while it starts, trains or saves, and is restarted at once from its run
+folder. With --others it is part of a swarm, which it must find again (`kill_in_swarm.py`). The script prints one JSON
+object, and fails if a checkpoint does not load or more than one checkpoint interval of training is lost.
 """
 
 from __future__ import annotations
@@ -33,13 +33,14 @@ def write_spec(folder: Path, samples: int) -> Path:
 
 
 def kill_often(folder: Path, kills: int, seed: int, samples: int) -> dict[str, Any]:
-    """Play both runs in `folder`, at the same time."""
+    """Run the victim and the undisturbed node side by side in `folder`, and return a report."""
     draw = random.Random(seed)
     spec = write_spec(folder, samples)
     calm = GossipProcess("node", spec, "--run-dir", folder / "calm", "--json", cwd=folder, name="calm")
     with contextlib.closing(calm):
         words = ("node", spec, "--run-dir", folder / "victim")
-        story, losses = EventTail(folder / "victim"), Losses()
+        story = EventTail(folder / "victim")
+        losses = Losses()
         while len(losses) < kills:
             life = Life.start(story, *words, cwd=folder, name="victim")
             wait_at_random(draw, life)
@@ -69,10 +70,10 @@ def kill_often(folder: Path, kills: int, seed: int, samples: int) -> dict[str, A
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--kills", type=int, default=200)
-    parser.add_argument("--others", type=int, default=0, help="calm nodes beside it, in its swarm")
-    parser.add_argument("--joins", action="store_true", help="with --others: it came by a ticket, and did not found")
+    parser.add_argument("--others", type=int, default=0, help="number of undisturbed nodes in the victim's swarm")
+    parser.add_argument("--joins", action="store_true", help="with --others: the victim joins instead of founding")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--samples", type=int, default=0, help="of the run; 0 for some that outlast the kills")
+    parser.add_argument("--samples", type=int, default=0, help="length of the run; 0 for enough to outlast the kills")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="leave the runs in this new folder")
     given = parser.parse_args()
     with contextlib.ExitStack() as stack:

@@ -1,6 +1,6 @@
-"""A `gossip` node that claims a step every few milliseconds and makes none.
+"""Runs a `gossip` node that reports a step every few milliseconds without training.
 
-Started before the usual command line: lazy_node.py PYTHON -m gossip node ...
+Use it as a prefix of the usual command line: lazy_node.py PYTHON -m gossip node ...
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A node that is killed with SIGKILL and started again from its run folder: what every one of its lives must show."""
+"""Helpers that kill a node with SIGKILL, restart it from its run folder, and check each restart."""
 
 from __future__ import annotations
 
@@ -16,24 +16,25 @@ from processes import EventTail, GossipProcess, wait_until
 from gossip.observe import Event
 
 INTERVAL_S = 1.0  # between checkpoints
-SLACK_S = 2.0  # a save's duration, and a tick's lateness on a busy machine
-EARLY = 0.2  # the share of lives that end at any moment of the start, which takes about a second
-START_S, LIFE_S = 1.5, 3.0  # at most, after the process began, or after it began to train
-TOLD_EVERY = 10  # kills
+SLACK_S = 2.0  # allowance for a save's duration, and for a late timer on a busy machine
+EARLY = 0.2  # fraction of kills that happen during start-up, which takes about a second
+START_S = 1.5  # an early kill comes at most this long after the process started
+LIFE_S = 3.0  # any other kill comes at most this long after training started
+TOLD_EVERY = 10  # print progress after this many kills
 
 
 class Life:
     """One process in a run folder, from its start to its kill."""
 
     def __init__(self, story: EventTail, process: GossipProcess, before: int = 0) -> None:
-        """before: how many events were there when it began."""
+        """Track a process. `first_event` is the number of events that were in the log when it started."""
         self.process = process
         self._story = story
         self._before = before
 
     @classmethod
     def start(cls, story: EventTail, *words: str | Path, **more: Any) -> Life:
-        """more: for GossipProcess."""
+        """Start a process with these arguments. `options` are passed to GossipProcess."""
         story.read()
         return cls(story, GossipProcess(*words, "--json", **more), len(story.events))
 
@@ -43,12 +44,12 @@ class Life:
 
     @property
     def events(self) -> list[Event]:
-        """Of this life."""
+        """The events of this process."""
         self._story.read()
         return self._story.events[self._before :]
 
     def wait_for(self, *names: str, within_s: float = 60.0) -> Event | None:
-        """The first event of one of these names; None if the run ends before."""
+        """Return the first event of one of these names, or None if the run ends before."""
         unseen = self._story.events[self._before :]
 
         def poll() -> Event | bool:
@@ -62,7 +63,7 @@ class Life:
         return found if isinstance(found, dict) else None
 
     def survives(self, seconds: float) -> bool:
-        """False where it has ended by itself before."""
+        """Wait for `seconds`, and return whether the process is still running."""
         try:
             self.process.process.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -70,7 +71,7 @@ class Life:
         return False
 
     def kill(self) -> Loss | None:
-        """What that cost, or None where the run was over."""
+        """Kill the process, and return the work that was lost, or None if the run had already finished."""
         self.process.process.kill()
         killed_at = time.time()
         is_over = self.process.process.wait() == 0
@@ -80,19 +81,19 @@ class Life:
 
 
 class Loss:
-    """The training of one life that the disk knows nothing of."""
+    """The training that a kill has destroyed, because no checkpoint contained it yet."""
 
     def __init__(self, lost_s: float, write_s: float, late_s: float, silent_s: float) -> None:
-        self.lost_s = lost_s  # since the state on the disk was copied
-        self.write_s = write_s  # the longest save of this life
-        self.late_s = late_s  # the latest that one was asked for, after it was due
-        # From its last event to the kill. A node that trains among others has many a second: it was starved, or a step
-        # took that long.
+        self.lost_s = lost_s  # time since the last checkpoint's state was captured
+        self.write_s = write_s  # the longest save of this process
+        self.late_s = late_s  # the longest delay from a checkpoint being due to its being requested
+        # Time from the last event to the kill. A node in a swarm logs many events a second, so a large value means that
+        # it was starved of CPU time, or that a step took that long.
         self.silent_s = silent_s
 
     @classmethod
     def of(cls, events: list[Event], killed_at: float) -> Loss:
-        """events: this life's."""
+        """Compute the lost work from the events of the killed process."""
         saved = [event for event in events if event["event"] == "checkpoint_saved"]
         began = [event["t"] for event in events if event["event"] == "training"]
         since = saved[-1]["t"] - saved[-1].get("seconds", 0.0) if saved else (began or [killed_at])[0]
@@ -102,7 +103,7 @@ class Loss:
 
 
 class Losses:
-    """Of all kills."""
+    """Collects the work lost in all kills."""
 
     def __init__(self) -> None:
         self._all: list[Loss] = []
@@ -118,10 +119,10 @@ class Losses:
         return len(self._all)
 
     def report(self) -> dict[str, Any]:
-        """How much, and, of the worst, why: saves took so long, were asked for so late, or nothing went on at all.
+        """Summarize the lost time, and possible causes of the worst case: slow saves, late saves, or a stall.
 
-        What is not explained by these passed before a step had ended and the disk's thread was free, or in the save
-        during which the kill fell, of which no event tells.
+        Any time that these do not explain was spent waiting for a step to end and for the disk thread, or in the save
+        that the kill interrupted, which no event records.
         """
         worst = max(self._all, key=lambda loss: loss.lost_s)
         return {
@@ -138,21 +139,23 @@ class Losses:
 
 
 def wait_at_random(draw: random.Random, life: Life) -> bool:
-    """Until a random moment of this life, in its start or in its training; False where it ended by itself before."""
-    is_early, start_s, life_s = draw.random() < EARLY, draw.uniform(0, START_S), draw.uniform(0, LIFE_S)
+    """Wait until a random moment of start-up or training. Return False if the process has exited by then."""
+    is_early = draw.random() < EARLY
+    start_s = draw.uniform(0, START_S)
+    life_s = draw.uniform(0, LIFE_S)
     if is_early:
         return life.survives(start_s)
     return life.wait_for("training") is not None and life.survives(life_s)
 
 
 def lives_of(events: list[Event]) -> list[list[Event]]:
-    """The events of each start that got as far as to say so."""
+    """Split a node's events into one list for each `started` event."""
     starts = [n for n, event in enumerate(events) if event["event"] == "started"]
     return [events[first:end] for first, end in zip(starts, [*starts[1:], None], strict=True)]
 
 
 def check_lives(events: list[Event]) -> None:
-    """Every start: who it was, a higher incarnation, and the newest checkpoint said to be saved, or a newer one."""
+    """Assert that each restart keeps the key, raises the incarnation number, and restores the newest checkpoint."""
     lives = lives_of(events)
     started = [life[0] for life in lives]
     assert len({event["key"] for event in started}) == 1

@@ -1,6 +1,6 @@
-"""A `gossip` node that trains like any other, and gives newcomers its model a thousand times too large.
+"""Runs a `gossip` node that trains normally, but sends newcomers its weights multiplied by 1,000.
 
-Started before the usual command line: lying_node.py PYTHON -m gossip node ...
+Use it as a prefix of the usual command line: lying_node.py PYTHON -m gossip node ...
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Several machines in one: network namespaces joined by a virtual cable, or by a switch."""
+"""Test helpers that simulate machines with network namespaces, joined by a veth pair or a bridge."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _COUNT = itertools.count()
 
 @contextlib.contextmanager
 def two_machines() -> Iterator[tuple[Machine, Machine]]:
-    """Two namespaces and a cable on which nothing else speaks. Skips where that cannot be had."""
+    """Yield two machines joined by a veth pair with no other traffic. Skips the test if that is not possible."""
     if os.geteuid() != 0:
         pytest.skip("needs root for network namespaces")
     tag = f"gs{os.getpid() % 100_000}x{next(_COUNT)}"
@@ -50,12 +50,12 @@ def _lay_cable(first: Machine, second: Machine) -> None:
         ip("-n", name, "addr", "add", f"{machine.ip}/24", "dev", name)
         ip("-n", name, "link", "set", name, "address", machine.mac, "up")
         ip("-n", name, "route", "add", "default", "dev", name)  # how a machine finds its own public address
-        ip("-n", name, "neigh", "add", other.ip, "lladdr", other.mac, "dev", name)  # nor ARP
+        ip("-n", name, "neigh", "add", other.ip, "lladdr", other.mac, "dev", name)  # keeps ARP out of the counters
 
 
 @contextlib.contextmanager
 def machines(count: int) -> Iterator[netlab.Machines]:
-    """Namespaces on one switch. Skips where that cannot be had."""
+    """Yield `count` machines on one switch. Skips the test if namespaces are unavailable."""
     with contextlib.ExitStack() as stack:
         try:
             found = stack.enter_context(netlab.machines(count))
@@ -65,7 +65,7 @@ def machines(count: int) -> Iterator[netlab.Machines]:
 
 
 def start_on(places: Sequence[Machine], start_node: Start, spec: Path, *words: str, **env: str) -> list[GossipProcess]:
-    """One swarm, with a paced node on each machine. Node i is named ni and trains on shard i."""
+    """Start a swarm with one paced node on each machine. The nodes are n0, n1, ..., and node i trains on shard i."""
     nodes: list[GossipProcess] = []
     for number, place in enumerate(places):
         entry = ("--join", nodes[0].ticket()) if nodes else (spec,)
@@ -75,7 +75,7 @@ def start_on(places: Sequence[Machine], start_node: Start, spec: Path, *words: s
 
 
 def firewall(machine: Machine, incoming: str, outgoing: str = "") -> None:
-    """Install these nft rules there, in the place of any before."""
+    """Replace the machine's firewall with these nft rules."""
     open_up(machine)
     chains = [
         f"chain {hook} {{ type filter hook {hook} priority 0; {rule}; }}"
@@ -90,7 +90,7 @@ def firewall(machine: Machine, incoming: str, outgoing: str = "") -> None:
 
 
 def cut_off(machine: Machine, *others: Machine) -> None:
-    """Nothing passes between it and those, silently and both ways; without others: between it and anybody."""
+    """Silently drop all packets between `machine` and `others`, or all its packets if there are no others."""
     ips = ", ".join(other.ip for other in others)
     if others:
         firewall(machine, f"ip saddr {{ {ips} }} drop", f"ip daddr {{ {ips} }} drop")
@@ -99,21 +99,23 @@ def cut_off(machine: Machine, *others: Machine) -> None:
 
 
 def outbound_only(machine: Machine) -> None:
-    """As behind a NAT: whoever dials it gets no answer."""
+    """Drop incoming connections, as a NAT does."""
     firewall(machine, "tcp flags & (syn | ack) == syn drop")
 
 
 def open_up(machine: Machine) -> None:
+    """Remove the machine's firewall."""
     subprocess.run([*machine.prefix, "nft", "delete table inet gossip"], check=False, capture_output=True)
 
 
 def tutorial_blocks(section: str) -> list[tuple[str, str]]:
-    """(info string, text) of the fenced blocks in a section of the first tutorial."""
+    """Return (info string, text) of the fenced blocks in a section of the first tutorial."""
     page = Path(__file__).parents[2] / "docs" / "tutorials" / "first-swarm.md"
     text = page.read_text(encoding="utf-8")
     _, found, rest = text.partition(f"\n## {section}\n")
     assert found, f"{page.name} has no section {section!r}"
-    lines, blocks = rest.partition("\n## ")[0].splitlines(), []
+    lines = rest.partition("\n## ")[0].splitlines()
+    blocks = []
     while lines:
         line = lines.pop(0)
         if line.startswith("```"):

@@ -35,11 +35,11 @@ class Machine:
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """Words that run the command after them on this machine, where /sys is the namespace's own."""
+        """The command prefix that runs a program on this machine, with the namespace's own /sys."""
         return ("ip", "netns", "exec", self.name)
 
     def tcp_bytes(self) -> dict[str, int]:
-        """Bytes so far, by the interface's counters: TCP payload sent and received, and all that was sent."""
+        """Return the interface's byte counts: TCP payload "sent" and "received", and "line" for all bytes sent."""
         names = ("tx_bytes", "tx_packets", "rx_bytes", "rx_packets")
         files = [f"/sys/class/net/{self.name}/statistics/{name}" for name in names]
         text = subprocess.run([*self.prefix, "cat", *files], check=True, capture_output=True, text=True).stdout
@@ -51,11 +51,11 @@ class Machine:
         }
 
     def slow_down(self, rate: str, burst: str = "5kb") -> None:
-        """Limit the upload to `rate`, in tc's words, such as 1mbit. Packets queue for up to 3 s."""
+        """Limit the upload to `rate`, in tc's syntax, such as 1mbit. Packets queue for up to 3 s."""
         _shape(self.name, self.name, rate, burst)
 
     def ip_bytes(self) -> int:
-        """Both ways so far, as a provider counts them: without the 14 bytes that Ethernet adds to each packet."""
+        """Return the bytes sent and received as a provider counts them: without each packet's 14 Ethernet bytes."""
         command = ["ip", "-json", "-statistics", "-netns", self.name, "link", "show", self.name]
         (link,) = json.loads(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
         return sum(link["stats64"][way]["bytes"] - 14 * link["stats64"][way]["packets"] for way in ("rx", "tx"))
@@ -72,13 +72,13 @@ class Machines(list[Machine]):
         self._switch = switch
 
     def slow_down(self, rate: str, burst: str) -> None:
-        """Limit every link to `rate` each way. burst: what may pass at once; the kernel wakes too rarely for less."""
+        """Limit every link to `rate` each way. `burst` must cover the bytes between two ticks of the kernel's timer."""
         for machine in self:
             machine.slow_down(rate, burst)
             _shape(self._switch, _port(machine), rate, burst)
 
     def bytes_sent(self) -> list[int]:
-        """By each machine so far, packet headers included. One command for all, so that it can be called often."""
+        """Return the bytes sent by each machine, with packet headers. Runs only one command, so it can be polled."""
         command = ["ip", "-json", "-statistics", "-netns", self._switch, "link"]
         links = json.loads(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
         received = {link["ifname"]: link["stats64"]["rx"]["bytes"] for link in links}
@@ -91,7 +91,7 @@ def ip(*words: str) -> None:
 
 @contextlib.contextmanager
 def machines(count: int) -> Iterator[Machines]:
-    """Machines on one switch, which is a bridge in a namespace of its own. Raises NoMachinesError.
+    """Yield machines on one switch, which is a bridge in a namespace of its own. Raises NoMachinesError.
 
     At the end all processes in them are killed, since a daemon outlives the command that started it.
     """
@@ -118,7 +118,7 @@ def machines(count: int) -> Iterator[Machines]:
 
 
 def delay(router: Machine, others: list[Machine], round_trip_s: float) -> None:
-    """Send all packets between `others` through `router`, which holds each back. Lasts as long as the machines."""
+    """Route all packets between `others` through `router`, which delays each by half of `round_trip_s`."""
     router.run("ip", "tuntap", "add", "slow", "mode", "tun")
     router.run("ip", "link", "set", "slow", "txqueuelen", "10000", "up")
     router.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
@@ -134,7 +134,7 @@ def delay(router: Machine, others: list[Machine], round_trip_s: float) -> None:
 
 
 def make(machine: Machine) -> None:
-    """Make the namespace. Its TCP is always Reno: BBR, some hosts' default, pauses 0.2 s of every 10 to measure."""
+    """Create the namespace. It uses TCP Reno, because BBR, some hosts' default, pauses for 0.2 s every 10 s."""
     ip("netns", "add", machine.name)
     reno = "net.ipv4.tcp_congestion_control=reno"
     subprocess.run([*machine.prefix, "sysctl", "-qw", reno], check=True, capture_output=True, text=True)
@@ -160,7 +160,8 @@ def undisturbed() -> Iterator[None]:
 
 
 def _plug_in(machine: Machine, switch: str) -> None:
-    name, port = machine.name, _port(machine)
+    name = machine.name
+    port = _port(machine)
     make(machine)
     ip("link", "add", name, "netns", name, "type", "veth", "peer", "name", port, "netns", switch)
     ip("-n", switch, "link", "set", port, "master", "bridge", "up")
@@ -171,7 +172,7 @@ def _plug_in(machine: Machine, switch: str) -> None:
 
 
 def _port(machine: Machine) -> str:
-    """The machine's port at the switch."""
+    """Return the machine's port at the switch."""
     return f"p{machine.name}"
 
 

@@ -1,4 +1,4 @@
-"""Pictures for members with data of their own: small, of one colour each, and learnt in seconds."""
+"""Generates small single-colour images, which a model learns in seconds, as a member's own data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,14 @@ COLOURS = {"red": (200, 40, 40), "green": (40, 180, 40), "blue": (40, 40, 200), 
 
 
 def draw(folder: Path, counts: Mapping[str, int], names: Mapping[str, str] | None = None, seed: int = 1) -> Path:
-    """So many pictures of each colour, a folder each. names: what the folders are called, where not as the colour."""
+    """Write noisy images into one subfolder for each colour, and return `folder`.
+
+    Args:
+        folder: The root of the data set.
+        counts: The number of images of each colour.
+        names: The subfolder of each colour, if it is not the colour's name.
+        seed: The seed of the noise.
+    """
     random = np.random.default_rng(seed)
     for colour, count in counts.items():
         place = folder / (names or {}).get(colour, colour)

@@ -1,9 +1,9 @@
-"""`gossip` with steps of a known length at next to no work, so that two cores are enough for a swarm.
+"""Runs `gossip` with a sleep after each training step, so that two cores are enough for a swarm.
 
     python tests/system/paced.py PYTHON -m gossip node ...
 
-Put before a command (`GossipProcess(prefix=PACED)`). As with a step of that length, what is asked of the trainer waits
-for its end. $PACED_STEP_S sets another length.
+Use it as a command prefix: `GossipProcess(prefix=PACED)`. Requests to the trainer wait for the sleep to end, as they
+would for a slow step. $PACED_STEP_S overrides its duration.
 """
 
 from __future__ import annotations

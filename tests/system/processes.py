@@ -1,4 +1,4 @@
-"""Real `gossip` processes, and waiting for named events instead of sleeping."""
+"""Test helpers that start real `gossip` processes, and wait for their events instead of sleeping."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 GOSSIP = [sys.executable, "-m", "gossip"]
 ONE_THREAD = dict.fromkeys(("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
-POLL_EVERY_S = 0.03  # for a file that grows there is nothing to select on
+POLL_EVERY_S = 0.03  # select() cannot wait for a file to grow
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell's background job ignores Ctrl-C, and so would every process started here.
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -32,7 +32,7 @@ ENDLESS = 10**12  # samples: more than any test waits for
 
 
 def spec_text(**changes: Any) -> str:
-    """A small experiment on glyphs; `changes` replace or add keys, as section_key=value."""
+    """Return a small experiment on glyphs; `changes` replace or add keys, as section_key=value."""
     values: dict[str, Any] = {
         "data_recipe": "glyphs",
         "data_partition": "iid",
@@ -54,34 +54,34 @@ def spec_text(**changes: Any) -> str:
 
 
 def draw_digit(digit: str) -> Image.Image:
-    """Ink on paper, as somebody would photograph it."""
+    """Draw a black digit on white, like a photo of ink on paper."""
     image = Image.new("L", (240, 240), "white")
     ImageDraw.Draw(image).text((120, 120), digit, fill="black", font=ImageFont.load_default(size=210), anchor="mm")
     return image
 
 
 def patient(seconds: float) -> float:
-    """What `seconds` on a machine of our own come to on this one: twice the processes per core, twice the time."""
+    """Scale a timeout up in proportion to the machine's load per core, or by four on Windows."""
     return seconds * max(1.0, 4.0 if IS_WINDOWS else 2 * load_average() / (os.cpu_count() or 1))
 
 
 def wait_until(is_true: Callable[[], Any], within_s: float, what: str) -> Any:
-    """What `is_true` returns, as soon as it is true. Fails by `what` after `within_s`."""
+    """Poll `is_true` and return its first true value. Fail with the description `what` after `within_s` seconds."""
     began = time.perf_counter()
     while not (found := is_true()):
-        # Asked anew each time: a load that has just begun is in no average yet.
+        # Rescale the timeout each time, because the load average lags behind.
         assert time.perf_counter() < began + patient(within_s), f"not within {within_s:g} s: {what}"
         time.sleep(POLL_EVERY_S)
     return found
 
 
 def is_running(pid: int) -> bool:
-    """Is there a process with this id that has not ended? A zombie has."""
+    """Return whether the process exists and is not a zombie."""
     return bool(born_at(pid))
 
 
 class EventTail:
-    """A node's events.jsonl, read on as it grows."""
+    """Reads a node's events.jsonl incrementally as it grows."""
 
     def __init__(self, run: Path) -> None:
         self.run = run
@@ -89,7 +89,7 @@ class EventTail:
         self._offset = 0
 
     def read(self) -> list[Event]:
-        """What is new in it since the last call."""
+        """Return the events that were added since the last call."""
         try:
             with (self.run / "events.jsonl").open("rb") as file:
                 file.seek(self._offset)
@@ -115,14 +115,26 @@ class GossipProcess:
         program: Sequence[str] = GOSSIP,
         **env: str,
     ) -> None:
-        """forks: starts it if it can. Otherwise it gets a new interpreter. program: another in place of `gossip`."""
+        """Start the process.
+
+        Args:
+            *args: The arguments after `gossip`.
+            cwd: The working directory, which also gets the files NAME.out and NAME.err.
+            name: Names the output files and the expected run folder.
+            prefix: A wrapper command, such as PACED.
+            forks: A fork server to use if possible, instead of a new interpreter.
+            program: The command to run instead of `gossip`.
+            **env: Additional environment variables.
+        """
         self.name = name
         self.cwd = cwd
-        self.out, self.err = cwd / f"{name}.out", cwd / f"{name}.err"
+        self.out = cwd / f"{name}.out"
+        self.err = cwd / f"{name}.err"
         self.run = cwd / name  # a node's run folder; see `start_node`
         self._tail = EventTail(self.run)
         self.began_at = time.time()
-        command, environment = [*prefix, *program, *map(str, words)], os.environ | ONE_THREAD | env
+        command = [*prefix, *program, *map(str, words)]
+        environment = os.environ | ONE_THREAD | env
         self.process: subprocess.Popen[bytes] | Fork
         with self.out.open("wb") as out, self.err.open("wb") as err:
             if forks and forks.can_start(command, env):
@@ -132,11 +144,11 @@ class GossipProcess:
                     command, "group", cwd=cwd, stdin=subprocess.PIPE, stdout=out, stderr=err, env=environment
                 )
 
-    # -- What it says --------------------------------------------------------------------------------
+    # -- Events and output ---------------------------------------------------------------------------
 
     @property
     def events(self) -> list[Event]:
-        """All in its run folder, those of earlier processes included."""
+        """All events in the run folder, including those of earlier processes."""
         if self._tail.run != self.run:
             self._tail = EventTail(self.run)
         self._tail.read()
@@ -146,10 +158,10 @@ class GossipProcess:
         return [event for event in self.events if event["event"] == name]
 
     def wait_for(self, name: str, within_s: float = 20.0, when: Callable[[Event], bool] = lambda e: True) -> Event:
-        """The first event of this name for which `when` holds."""
+        """Wait for the first event of this name for which `when` holds, and return it."""
 
         def poll() -> Event | None:
-            is_alive = self.process.poll() is None  # first: it may write the event and end in between
+            is_alive = self.process.poll() is None  # check this first: the process may write the event and then exit
             found = next((event for event in self.all(name) if when(event)), None)
             assert found or is_alive, f"{self.name} ended before {name}\n{self.story()}"
             return found
@@ -157,7 +169,7 @@ class GossipProcess:
         return wait_until(poll, within_s, f"{name} of {self.name}")
 
     def wait_for_text(self, text: str, within_s: float = 20.0) -> str:
-        """The rest of the first line of its output that begins with `text`."""
+        """Wait for an output line that begins with `text`, and return the rest of it."""
 
         def poll() -> str | None:
             is_alive = self.process.poll() is None
@@ -172,19 +184,19 @@ class GossipProcess:
         return self.wait_for_text("gossip node --join ")
 
     def key(self) -> str:
-        """The node's key, as short as events have it."""
+        """Return the node's key in the abbreviated form that events use."""
         return self.wait_for("started")["key"]
 
     def story(self) -> str:
-        """Its last events and output, for a failure."""
+        """Return the last events and output, for a failure message."""
         events = [json.dumps(event)[:300] for event in self.events[-12:]]
         output = [f"{path.name}: {path.read_text(errors='replace')[-1500:]}" for path in (self.out, self.err)]
         return "\n".join([f"--- {self.name}, exit status {self.process.poll()}", *events, *output])
 
-    # -- How it ends ---------------------------------------------------------------------------------
+    # -- Exiting -------------------------------------------------------------------------------------
 
     def wait(self, within_s: float = 20.0) -> int:
-        """Its exit status."""
+        """Wait for the process to exit, and return its exit status."""
         try:
             wait_until(lambda: self.process.poll() is not None, within_s, f"{self.name} ends")
         except AssertionError as error:
@@ -192,18 +204,21 @@ class GossipProcess:
         return self.process.returncode
 
     def result(self, within_s: float = 20.0) -> dict[str, Any]:
-        """The JSON object that is the last line of what it printed."""
+        """Wait for a successful exit, and return the JSON result."""
         status = self.wait(within_s)
         assert status == 0, self.story()
         return self.json()
 
     def json(self) -> dict[str, Any]:
-        """The last line of what it has printed."""
+        """Parse the last line of the output as JSON."""
         return json.loads(self.out.read_text(encoding="utf-8").splitlines()[-1])
 
     def interrupt(self, number: int = signal.SIGINT) -> float:
-        """Send a signal to it alone, and return the moment. On Windows it is always SIGTERM."""
-        terminate(self.process) if IS_WINDOWS else self.process.send_signal(number)
+        """Signal this process only, and return the current time. On Windows the signal is always SIGTERM."""
+        if IS_WINDOWS:
+            terminate(self.process)
+        else:
+            self.process.send_signal(number)
         return time.perf_counter()
 
     def close(self) -> None:

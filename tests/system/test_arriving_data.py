@@ -1,4 +1,4 @@
-"""Nodes that begin without their data: it comes from the swarm's members, or from any web server, while they train."""
+"""Tests nodes that download their data from other members or a web server while they train."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ QUICK = {"PACED_STEP_S": "0.004"}
 
 
 def wait_until_good(*nodes: GossipProcess) -> None:
-    """Until each has learnt from the data, with most of the run before them."""
+    """Wait until each node's accuracy exceeds 0.9."""
     for node in nodes:
         node.wait_for("evaluated", 60.0, lambda event: event["accuracy"] > 0.9)
 
@@ -56,7 +56,8 @@ class Server(http.server.ThreadingHTTPServer):
 
         class Handler(http.server.SimpleHTTPRequestHandler):
             def log_request(self, *words: object) -> None:
-                outer.sent += [self.path] if self.path.endswith(".bin") else []
+                if self.path.endswith(".bin"):
+                    outer.sent.append(self.path)
 
         super().__init__(("127.0.0.1", 0), functools.partial(Handler, directory=str(folder)))
 
@@ -72,7 +73,7 @@ def server(prepared: Path) -> Iterator[Server]:
 def test_a_newcomer_needs_nothing_but_a_ticket(
     start_node: Start, write_spec: WriteSpec, prepared: Path, tmp_path: Path
 ) -> None:
-    """Its part of the data, and all held-out samples, come from the member that has them."""
+    """It has only a ticket, and receives its assigned chunks and all held-out samples."""
     spec = write_spec(data_recipe=str(prepared / "recipe.toml"), data_shards=2, **LONG)
     first = start_node(
         spec, "--json", "--data-dir", prepared, name="first", GOSSIP_CACHE=str(tmp_path / "one"), **QUICK
@@ -88,15 +89,15 @@ def test_a_newcomer_needs_nothing_but_a_ticket(
     wait_until_good(first, joiner)
     chunks = len(list((prepared / "chunks").iterdir()))
     mine = joiner.all("chunks_dealt")[-1]["chunks"] + chunks - count
-    wait_until(lambda: len(list((tmp_path / "two").rglob("*.bin"))) >= mine, 40.0, "it has its part, and all held-out")
+    wait_until(lambda: len(list((tmp_path / "two").rglob("*.bin"))) >= mine, 40.0, "the newcomer has its chunks")
     assert len(list((tmp_path / "two").rglob("*.bin"))) < 0.9 * chunks
-    assert not list((tmp_path / "one").rglob("*.bin")), "what lies in --data-dir is not copied"
+    assert not list((tmp_path / "one").rglob("*.bin")), "files in --data-dir must not be copied"
 
 
 def test_a_web_server_sends_one_copy(
     start_node: Start, write_spec: WriteSpec, prepared: Path, server: Server, tmp_path: Path
 ) -> None:
-    """To three nodes that all train on everything; they begin before it is there, and learn without the server."""
+    """Three nodes need all chunks, and share their downloads. They keep learning once the server's files are gone."""
     recipe = read_recipe(prepared / "recipe.toml")
     text = recipe_to_toml(recipe) + f'urls = ["http://127.0.0.1:{server.server_port}/manifest.json"]\n'
     (tmp_path / "web.toml").write_text(text)
@@ -115,7 +116,9 @@ def test_a_web_server_sends_one_copy(
     ]
     count = len(list((prepared / "chunks").iterdir()))
     caches = [tmp_path / f"cache{number}" for number in range(3)]
-    wait_until(lambda: all(len(list(cache.rglob("*.bin"))) == count for cache in caches), 60.0, "all have all")
+    wait_until(
+        lambda: all(len(list(cache.rglob("*.bin"))) == count for cache in caches), 60.0, "every node has every chunk"
+    )
     print(f"{len(server.sent)} of {count} chunks sent")
     assert count <= len(server.sent) <= 1.5 * count
     shutil.rmtree(prepared)

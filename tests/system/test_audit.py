@@ -1,4 +1,4 @@
-"""Anybody audits members that run: those that train are told from one that only says so."""
+"""Tests that `gossip audit` distinguishes members that train from one that only claims to."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from gossip.live.find_swarm import find_swarm
 from gossip.net import tcp
 
 STEPS = 1_500  # the last quarter of them is judged
-AUDITS = 8  # at most: one alone may be unclear, since invented losses can fit a little by chance
+AUDITS = 8  # maximum attempts: one audit may be unclear, since invented losses can correlate by chance
 
 
 @pytest.mark.slow
 def test_a_member_that_makes_no_steps_is_named(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """The honest one is not, and trains on. Whoever is asked for by name is audited alone."""
+    """The honest member is not flagged and keeps training. Naming a member audits only that one."""
     spec = write_spec(train_warmup=0.0)
     first = start_node(spec, name="first", PACED_STEP_S="0.003")
     idle = start_node("--join", first.ticket(), name="idle", prefix=LAZY)
@@ -53,7 +53,7 @@ def test_a_member_that_makes_no_steps_is_named(start: Start, start_node: Start, 
 def test_a_member_is_dialed_again_that_closed_its_link_while_the_auditor_was_busy(
     start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """To load the data, or to judge another member, can take minutes."""
+    """A member may close the link while the auditor spends minutes loading data or judging another member."""
     first = start_node(write_spec(), name="first")
     first.wait_for("status", 120.0, lambda event: event["step"] > 0)
     found = find_swarm(str(first.run))

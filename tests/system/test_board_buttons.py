@@ -1,4 +1,4 @@
-"""The owner's buttons of the board, on a node that trains."""
+"""Tests the control buttons of `gossip board` on a running node."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ from gossip.runs.listing import mark
 
 @pytest.mark.slow
 def test_a_running_swarm_obeys_the_board(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Pause, go on, another learning rate; an unhealthy run's rate is halved; and the end for all nodes."""
-    run, runs = tmp_path / "runs/a", OpenRuns()
+    """Covers pause, resume, setting the learning rate, halving it for an unhealthy run, and stop."""
+    run = tmp_path / "runs/a"
+    runs = OpenRuns()
     node = start_node(write_spec(), "--run-dir", run)
     node.ticket()
     wait_until(lambda: swarm_of_run(RunFolder(run)).endpoints, 60.0, "the run folder has the node's address")
@@ -36,7 +37,7 @@ def test_a_running_swarm_obeys_the_board(start_node: Start, write_spec: WriteSpe
     for finding in (guess, guess | {"is_certain": True}, guess | {"is_certain": True}):
         watch._on("a", finding)
     rates = [text.partition("learning rate is ")[2] for text in messages]
-    assert rates == ["", "0.005 now.", "0.0025 now."], "only for what is certain, and half of what it is now"
+    assert rates == ["", "0.005 now.", "0.0025 now."], "only certain findings halve the current rate"
     assert tell(run, "stop")["missing"] == 0  # it may have left by now
     assert node.wait(60) == 0
     said = [event.get("name") for event in runs.refresh(run)["moments"] if event["event"] == "command"]

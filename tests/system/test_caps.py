@@ -1,4 +1,4 @@
-"""An upload cap and a slow link, by the interface's own counters.
+"""Tests an upload cap and a slow link, using the network interface's own byte counters.
 
 analysis/bench/link_use.py measures how fully they are used, and tests/sim/test_pace.py checks that in virtual time.
 """
@@ -13,18 +13,20 @@ from processes import Start, WriteSpec
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 RATE = 125_000  # 1 mbit/s
-GREEDY = {"exchange_every_steps": 2, "exchange_blocks": 0.25}  # 50 exchanges a second of 18 kB each: seven times RATE
+GREEDY = {"exchange_every_steps": 2, "exchange_blocks": 0.25}  # 50 exchanges/s of 18 kB: seven times RATE
 
 
 def test_a_cap_holds_at_the_interface_over_ten_seconds(start_node: Start, write_spec: WriteSpec) -> None:
-    """Somebody promised a household 1 mbit/s: at most 105 % of it, framing and heartbeats included."""
+    """With a cap of 1 mbit/s a node sends at most 105 % of that, including framing and heartbeats."""
     with two_machines() as both:
         nodes = start_on(both, start_node, write_spec(**GREEDY), "--upload", "1 mbit/s")
         for node in nodes:
             node.wait_for("exchange_mixed", 60)
-        began, before = time.perf_counter(), [machine.tcp_bytes()["sent"] for machine in both]
+        began = time.perf_counter()
+        before = [machine.tcp_bytes()["sent"] for machine in both]
         time.sleep(10)
-        after, seconds = [machine.tcp_bytes()["sent"] for machine in both], time.perf_counter() - began
+        after = [machine.tcp_bytes()["sent"] for machine in both]
+        seconds = time.perf_counter() - began
     shares = [(last - first) / seconds / RATE for first, last in zip(before, after, strict=True)]
     print(f"{shares} of the cap")
     assert max(shares) <= 1.05
@@ -33,7 +35,7 @@ def test_a_cap_holds_at_the_interface_over_ten_seconds(start_node: Start, write_
 
 
 def test_nodes_exchange_over_slow_links_and_nobody_is_taken_for_dead(start_node: Start, write_spec: WriteSpec) -> None:
-    """Each link carries 1 mbit/s and queues for up to 3 s, and nobody has told the nodes: probes get through."""
+    """Each link carries 1 mbit/s and queues for up to 3 s. No cap is configured, yet probes get through."""
     with machines(2) as both:
         for machine in both:
             machine.slow_down("1mbit")

@@ -1,4 +1,4 @@
-"""Nodes come, are killed, and break; the others train on."""
+"""Tests that a swarm keeps training while nodes join, are killed or diverge."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import statistics
 import pytest
 from processes import Start, WriteSpec
 
-CALM = 0.95  # accuracy of six nodes of which nobody is killed, by gossip simulate --nodes 6 --step 10ms --together
+CALM = 0.95  # with no kills, from gossip simulate --nodes 6 --step 10ms --together
 QUICK = {"PACED_STEP_S": "0.008"}
 
 
 @pytest.mark.slow
 def test_a_newcomer_is_level_at_once_and_half_of_the_swarm_is_killed(start_node: Start, write_spec: WriteSpec) -> None:
-    """A sixth node joins in mid-run. Then SIGKILL takes three, the first among them: the rest end as a calm run does.
+    """A sixth node joins mid-run. Then three are killed, including the founder, and the rest reach the baseline.
 
-    How long they pause for it is measured by analysis/bench/failures.py.
+    analysis/bench/failures.py measures how long the survivors pause.
     """
     nodes = [start_node(write_spec(data_shards=6, train_samples=160_000), "--shard", 0, **QUICK)]
     nodes += [start_node("--join", nodes[0].ticket(), "--shard", shard, **QUICK) for shard in range(1, 5)]
@@ -25,7 +25,7 @@ def test_a_newcomer_is_level_at_once_and_half_of_the_swarm_is_killed(start_node:
     level = joiner.wait_for("evaluated", 60.0, lambda event: event["step"] > 0)
     swarm = [min(node.all("evaluated"), key=lambda e: abs(e["t"] - level["t"]))["accuracy"] for node in nodes]
     print(f"joiner {level['accuracy']:.3f} after {level['step']} own steps, the others {swarm}")
-    assert statistics.fmean(swarm) >= 0.9  # or being level would mean little
+    assert statistics.fmean(swarm) >= 0.9  # otherwise matching them would prove little
     assert level["accuracy"] >= min(swarm) - 0.02
 
     for node in nodes[:3]:
@@ -40,7 +40,7 @@ def test_a_newcomer_is_level_at_once_and_half_of_the_swarm_is_killed(start_node:
 def test_a_node_whose_loss_is_not_finite_leaves_and_says_why(
     start: Start, start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """One sentence, exit status 1, and no model of NaNs left behind."""
+    """It prints a one-line error, exits with status 1, and saves no model of NaNs."""
     spec = write_spec(train_learning_rate=100, train_warmup=0.0, train_momentum=0.99)
     node = start_node(spec)
     assert node.wait(20) == 1

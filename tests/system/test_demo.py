@@ -1,4 +1,4 @@
-"""`gossip demo`: everything it says happened did happen. analysis/bench/fresh_demo.py times it."""
+"""Tests that everything `gossip demo` reports really happened. analysis/bench/fresh_demo.py times it."""
 
 from __future__ import annotations
 

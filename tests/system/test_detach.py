@@ -1,4 +1,4 @@
-"""A node in the background: begun when the command comes back, and stopped by its folder."""
+"""Tests starting a node in the background with --detach, and stopping it by its run folder."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ def no_node_is_left(tmp_path: Path) -> Iterator[None]:
 
 @pytest.mark.slow
 def test_a_life_in_the_background(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """It trains once the command is back, in a session of its own, lets others in, and is stopped in order."""
+    """It is training in its own session when the command returns, accepts a newcomer, and stops gracefully."""
     begun = start("node", write_spec(), "--detach", *QUIET, "--json", "--name", "a").result(60)
-    run, pid = tmp_path / begun["run"], begun["pid"]
+    run = tmp_path / begun["run"]
+    pid = begun["pid"]
     assert begun["began"] == "training"
     assert running_pid(run) == pid != os.getpid()
     assert os.getsid(pid) == pid
@@ -60,7 +61,7 @@ def test_a_life_in_the_background(start: Start, write_spec: WriteSpec, tmp_path:
 
 @pytest.mark.slow
 def test_a_node_that_cannot_begin_says_why(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """In the words it would have said in front of us; whether or not it had a folder by then."""
+    """The message is the same as in the foreground, whether or not the run folder exists yet."""
     spec = write_spec()
     for words, why in [
         (("--join", "hello, world!"), "not a ticket"),
@@ -77,7 +78,7 @@ def test_a_node_that_cannot_begin_says_why(start: Start, write_spec: WriteSpec, 
 
 @pytest.mark.slow
 def test_a_unit_is_made_of_a_node_that_has_begun_once(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """By its spec: it is begun, stopped, and its unit goes on from the folder; only the unit is printed."""
+    """`gossip unit` starts and stops the node once, and prints only a unit that resumes from its folder."""
     process = start("unit", write_spec(), *QUIET, "--run-dir", "kept")
     assert process.wait(60) == 0, process.story()
     unit = process.out.read_text()

@@ -1,4 +1,4 @@
-"""A stranger finds a run in a directory, and joins it."""
+"""Tests publishing a run to a directory of runs, and joining it from there."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from gossip.apps.directory.client import trainings
 
 @pytest.mark.slow
 def test_from_the_owner_to_a_stranger(start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Published into a folder and to an address; shown by both; joined with nothing else; gone with the run."""
+    """The run is published to a folder and to a server. Its entry suffices to join, and goes when the run ends."""
     first = start_node(write_spec(train_samples=300_000), name="first")
     first.wait_for("evaluated", 90.0)
-    # Evaluations are spread over the run's length, so it was short. But it must not end before this test does.
+    # The run began short, so that its first evaluation came early. Now extend it to outlast the test.
     assert start("set", f"samples={ENDLESS}", "--run", first.run).wait(60.0) == 0
     (tmp_path / "board").mkdir()
     with socket.create_server(("127.0.0.1", 0)) as free:

@@ -1,4 +1,4 @@
-"""gossip doctor against real members, taken ports and a starved process."""
+"""Tests `gossip doctor` with real members, ports in use, and a low limit on open files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HERE = ("--listen", "tcp://127.0.0.1:0")
 
 
 def findings(process: GossipProcess, status: int) -> dict[str, Any]:
-    """By name."""
+    """Check the doctor's exit status and that every problem has a fix, and return its findings by name."""
     assert process.wait(60) == status, process.story()
     found = json.loads(process.out.read_text())["findings"]
     assert all(each["fix"] for each in found if each["verdict"] in ("warn", "bad")), found
@@ -27,9 +27,9 @@ def findings(process: GossipProcess, status: int) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_a_way_that_works_both_ways(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """It listens, is let in, measures, and is dialed back by a member; the swarm's own data is looked for.
+    """The doctor listens, is admitted, measures the link, is dialed back, and checks for the swarm's data.
 
-    Another swarm's ticket for the same member is told from a closed port.
+    It also distinguishes a ticket of another swarm from a closed port.
     """
     member = start_node(write_spec())
     ticket = member.ticket()
@@ -40,7 +40,8 @@ def test_a_way_that_works_both_ways(start: Start, start_node: Start, write_spec:
     assert sum(name.startswith("hello 127.0.0.1") for name in found) == 1
     assert ticket not in process.out.read_text()
 
-    address, key = member.wait_for("started")["address"], json.loads((member.run / "swarm.json").read_text())["key"]
+    address = member.wait_for("started")["address"]
+    key = json.loads((member.run / "swarm.json").read_text())["key"]
     foreign = mint(b"k" * 32, [(address, bytes.fromhex(key))], now=time.time()).text()
     found = findings(start("doctor", "--join", foreign, *HERE, "--json"), 1)
     assert found[f"dial {address}"]["verdict"] == "ok"
@@ -51,7 +52,7 @@ def test_a_way_that_works_both_ways(start: Start, start_node: Start, write_spec:
 def test_a_way_through_a_meeting_point(
     start: Start, start_node: Start, write_spec: WriteSpec, closed_port: int
 ) -> None:
-    """Nobody can dial either end, and that is no reason for a warning."""
+    """Neither end accepts incoming connections, which causes no warning."""
     hidden = ("--advertise", f"127.0.0.1:{closed_port}")
     with MeetingPoint(0, host="127.0.0.1") as server:
         point = f"127.0.0.1:{server.port}"
@@ -86,4 +87,4 @@ def test_what_a_person_sees_fits_a_terminal(start: Start) -> None:
     lines = process.out.read_text().splitlines()
     assert next(line for line in lines if "open files" in line).startswith("BAD")
     assert any(line.strip().startswith("-> ulimit -n") for line in lines)
-    assert max(map(len, lines)) <= 100, "a command may be longer, a sentence not"
+    assert max(map(len, lines)) <= 100, "a line is too long"

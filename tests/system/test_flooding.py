@@ -1,4 +1,4 @@
-"""A ticket lets somebody in, but not keep a node from its work."""
+"""Tests that a member with a valid ticket cannot stall a node by flooding it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def flood(node: GossipProcess, kind: str, source: str) -> Iterator[None]:
 
 @pytest.mark.slow
 def test_members_that_flood_are_cut_off_and_training_goes_on(start_node: Start, write_spec: WriteSpec) -> None:
-    """One kind of flood after the other, each with a key and a loopback address of its own."""
+    """Each kind of flood is tried in turn, with its own key and loopback address."""
     node = start_node(write_spec(), name="node")
     member = start_node("--join", node.ticket(), name="member")
     member.wait_for("exchange_mixed")

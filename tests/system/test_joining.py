@@ -1,4 +1,4 @@
-"""A newcomer in mid-run: its donors die, or lie, and it trains all the same."""
+"""Tests that a newcomer gets the model even if a donor, a member that sends it, dies or sends garbage."""
 
 from __future__ import annotations
 
@@ -27,15 +27,17 @@ def test_a_newcomer_outlives_the_donor_that_is_killed_while_it_gives(start_node:
     received = joiner.wait_for("state_received", 40.0)
     joiner.wait_for("training")
     print(received["donors"], [event["why"] for event in joiner.all("fragment_lost")])
-    assert received["donors"].get(second.key(), 0) >= 8, "the other had given nearly all of it before it was killed"
+    assert received["donors"].get(second.key(), 0) >= 8, "the first donor was killed too late"
     assert sum(received["donors"].values()) <= 64 + 2
     joiner.wait_for("status", 40.0, lambda event: event["step"] > 10)
 
 
 @pytest.mark.slow
 def test_a_donor_whose_state_is_garbage_is_distrusted(start_node: Start, write_spec: WriteSpec) -> None:
-    """Its state a thousand times too large would ruin the newcomer, and through it the swarm: it is told from the
-    other's by evaluating it on held-out samples, before it is trained on or given on."""
+    """Weights that are 1,000 times too large would ruin the newcomer, and through it the swarm.
+
+    The newcomer detects them by evaluating on held-out samples, before it trains on them or passes them on.
+    """
     spec = write_spec(data_shards=3, train_warmup=0.0)
     honest = start_node(spec, "--shard", 0, name="honest")
     liar = start_node("--join", honest.ticket(), "--shard", 1, name="liar", prefix=LIAR)

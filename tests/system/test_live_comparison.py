@@ -1,4 +1,4 @@
-"""The comparison with PyTorch on slow links: how it reads a run, and that ours can run there."""
+"""Tests the benchmark against PyTorch on slow links: how it scores a run, and how it cleans up."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ EVALUATIONS = ([(1.0, 0.5), (2.0, 0.9), (4.0, 0.8)], [(1.5, 0.7), (3.0, 0.95)])
 
 
 def namespaces_of(pid: int) -> list[str]:
-    """Those that this process has made."""
+    """Return the network namespaces that this process has created."""
     told = subprocess.run(["ip", "netns", "list"], check=True, capture_output=True, text=True).stdout
     return [line.split()[0] for line in told.splitlines() if line.startswith(f"gm{pid % 100_000}x")]
 
 
 def nodes_of(pid: int) -> list[int]:
-    """Whatever runs in those."""
+    """Return the ids of the processes in the namespaces that this process has created."""
     found = [
         subprocess.run(["ip", "netns", "pids", name], capture_output=True, text=True) for name in namespaces_of(pid)
     ]
@@ -31,12 +31,12 @@ def nodes_of(pid: int) -> list[int]:
 
 
 def test_a_swarm_is_as_good_as_its_worst_worker_by_its_latest_evaluation() -> None:
-    """One early lucky worker proves nothing of the others."""
+    """One worker's early, lucky result says nothing about the others."""
     assert list(worst_of(EVALUATIONS)) == [(1.5, 0.5), (2.0, 0.7), (3.0, 0.9), (4.0, 0.8)]
 
 
 def test_bytes_are_those_since_the_first_step() -> None:
-    """What handshakes and a newcomer's state cost came before."""
+    """Handshakes and the initial model download are excluded."""
     run = TimedRun(5.0, EVALUATIONS, ((-1.0, 1000.0), (1.0, 3000.0), (5.0, 7000.0)), 5.0, "done", None)
     assert (run.seconds_to(0.9), run.seconds_to(0.96), run.accuracy) == (3.0, None, 0.9)
     assert run.bytes_by(3.0) == 3000.0
@@ -45,9 +45,9 @@ def test_bytes_are_those_since_the_first_step() -> None:
 @pytest.mark.slow
 @pytest.mark.root
 def test_an_interrupted_comparison_leaves_nothing_behind() -> None:
-    """Neither namespaces nor what ran in them."""
+    """The namespaces and all their processes are removed."""
     with machines(1):
-        pass  # or skip
+        pass  # skips the test if namespaces are unavailable
     words = ["--methods", "gossip-H8-f0.5", "--lines", "100mbit", "--data", "glyphs"]
     process = subprocess.Popen([sys.executable, LIVE, *words], stderr=subprocess.DEVNULL)
     wait_until(lambda: len(nodes_of(process.pid)) >= 4, 60, "nodes run")

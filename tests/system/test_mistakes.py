@@ -1,4 +1,4 @@
-"""Whatever a user gets wrong ends in one line that says what to do."""
+"""Tests that each user mistake results in a one-line error that says what to do."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossip.spec import load
 
 
 def complaint(process: GossipProcess) -> str:
-    """The one line on standard error."""
+    """Assert that the process fails with a single line on standard error, and return that line."""
     assert process.wait() == 1, process.story()
     lines = process.err.read_text().splitlines()
     assert len(lines) == 1, process.story()
@@ -54,7 +54,7 @@ def text_of(spec: Path, *replacements: tuple[str, str]) -> None:
     ],
 )
 def test_a_wrong_experiment_file(write_spec: WriteSpec, old: str, new: str, expected: list[str]) -> None:
-    """File, key, value, and what was expected or the nearest right name, in one line."""
+    """It names the file, key and value, and what was expected or the closest valid name."""
     spec = write_spec()
     text_of(spec, (old, new))
     with pytest.raises(SpecError) as raised:
@@ -73,7 +73,8 @@ def test_every_command_that_reads_an_experiment_says_so(start: Start, start_node
 
 
 def test_a_shard_that_is_not_there_leaves_no_run_that_bars_the_way(start: Start, write_spec: WriteSpec) -> None:
-    spec, mistyped = write_spec(), ("--shard", "99", "--run-dir", "run")
+    spec = write_spec()
+    mistyped = ("--shard", "99", "--run-dir", "run")
     process = start("node", spec, *mistyped)
     assert "--shard 99: this experiment has shards 0 to" in complaint(process)
     assert not list(process.out.parent.rglob("run.json"))
@@ -91,7 +92,7 @@ def test_no_experiment_file_at_all(start: Start, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_missing_data(start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path, closed_port: int) -> None:
-    """No file, no network: where it looked, and where else it may lie; no run is left, a program is told too."""
+    """Without files or a network, the error says where to put the data, also as JSON, and no run folder is left."""
     spec = write_spec(data_recipe="offline.toml")
     recipe = (Path(__file__).parents[2] / "datasets" / "mnist.toml").read_text()
     spec.with_name("offline.toml").write_text(recipe.replace("https://", f"http://127.0.0.1:{closed_port}/"))
@@ -124,8 +125,9 @@ def test_a_port_in_use_and_addresses_that_are_none(start_node: Start, start: Sta
 
 @pytest.mark.slow
 def test_key_files(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Malformed, readable by others, not a file, in a folder that is not there."""
-    spec, key = write_spec(), tmp_path / "node.key"
+    """Covers a malformed key, one that others can read, a folder, and a path in a missing folder."""
+    spec = write_spec()
+    key = tmp_path / "node.key"
     key.write_text("not a key\n")
     key.chmod(0o600)
     assert f"{key}: not a gossip key file; delete it" in complaint(start_node(spec, "--key", key))
@@ -144,7 +146,7 @@ def test_key_files(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_tickets_that_admit_nobody(start_node: Start, write_spec: WriteSpec, closed_port: int) -> None:
-    """A typo, no ticket at all, another swarm's, an expired one, and one whose members are gone."""
+    """Covers a typo, arbitrary text, an expired ticket, another swarm's ticket, and one whose members are gone."""
     member = start_node(write_spec(), name="member")
     ticket = member.ticket()
     address = member.wait_for("started")["address"]
@@ -177,7 +179,7 @@ def test_tickets_that_admit_nobody(start_node: Start, write_spec: WriteSpec, clo
 
 @pytest.mark.slow
 def test_joining_with_another_experiment_is_refused_on_both_sides(start_node: Start, write_spec: WriteSpec) -> None:
-    """What a swarm must share it shares: the reason is said to the newcomer, and logged by the member."""
+    """The newcomer prints the reason, and the member logs it."""
     member = start_node(write_spec(), name="member")
     ticket = member.ticket()
     other = write_spec("other.toml", train_learning_rate=0.01)

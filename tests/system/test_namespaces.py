@@ -1,4 +1,4 @@
-"""Two machines: what the tutorial promises them, and what travels between them, counted twice."""
+"""Tests two machines in network namespaces: the tutorial's commands, and the accuracy of the byte counts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.root
 def test_two_machines_join_by_ticket_train_and_count_their_bytes_as_the_kernel_does(
     start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """Some seconds of two real nodes over CURVE; the ledgers and the interface's counters agree within 2 %."""
+    """Two real nodes train over encrypted links. Their counts agree with the interface's counters within 2 %."""
     spec = write_spec(train_learning_rate=0.01, train_warmup=0.0)
     with two_machines() as (here, there):
         first = start_node(
@@ -43,7 +43,7 @@ def test_two_machines_join_by_ticket_train_and_count_their_bytes_as_the_kernel_d
 
 
 def test_the_tutorials_two_machines(start: Start, tmp_path: Path) -> None:
-    """Word for word: every command of the tutorial, on two machines, each in an empty folder; the run is shorter."""
+    """Each command runs on its machine, starting from an empty folder. Only the length of the run is reduced."""
     blocks = [(info.split(), text) for info, text in tutorial_blocks("Two machines")]
     consoles = [(info[1], text) for info, text in blocks if info[:1] == ["console"] and len(info) == 2]
     assert {where for where, _ in consoles} == {"first", "second"}
@@ -71,7 +71,7 @@ def test_the_tutorials_two_machines(start: Start, tmp_path: Path) -> None:
 def run_line(
     start: Start, machine: Machine, folder: Path, where: str, words: list[str], nodes: dict[str, GossipProcess]
 ) -> None:
-    """A node is left running; what looks at the run afterwards waits for its end."""
+    """Run one tutorial command. A node is left running; any other command first waits for that node to finish."""
     if words[0] == "node":
         words = [str(shorter_experiment(folder.parent)) if word == "two-machines" else word for word in words]
         nodes[where] = start(*words, cwd=folder, name=f"{where}-node", prefix=machine.prefix)
@@ -87,7 +87,7 @@ def run_line(
 
 
 def shorter_experiment(folder: Path) -> Path:
-    """The one that the tutorial names, with fewer samples."""
+    """Write a copy of the tutorial's experiment with fewer samples."""
     text, count = re.subn(r"(?m)^samples = [0-9_]+", "samples = 200_000", find_experiment("two-machines").read_text())
     assert count == 1
     path = folder / "two-machines.toml"

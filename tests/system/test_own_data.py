@@ -1,4 +1,4 @@
-"""A folder of one's own pictures: trained with one command, kept as an experiment, and its model used."""
+"""Tests training on a user's folder of images with one command, and using the resulting model."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ pytestmark = pytest.mark.slow
 
 
 def draw(path: Path, is_square: bool, chance: random.Random) -> Path:
-    """A shape somewhere on paper, as a small photo of any size: larger ones get a larger model."""
+    """Save an image of a square or a disc, with a random size. It is small, because larger ones get a larger model."""
     side = chance.randint(29, 32)
     image = Image.new("RGB", (side, side), (250, 250, 240))
-    size, left, top = chance.randint(15, 20), chance.randint(2, 7), chance.randint(2, 7)
-    pen, box = ImageDraw.Draw(image), (left, top, left + size, top + size)
+    size = chance.randint(15, 20)
+    left = chance.randint(2, 7)
+    top = chance.randint(2, 7)
+    pen = ImageDraw.Draw(image)
+    box = (left, top, left + size, top + size)
     (pen.rectangle if is_square else pen.ellipse)(box, fill=(chance.randint(0, 90), 40, 60))
     path.parent.mkdir(parents=True, exist_ok=True)
     image.save(path)
@@ -27,7 +30,7 @@ def draw(path: Path, is_square: bool, chance: random.Random) -> Path:
 
 
 def stop_after(launcher: GossipProcess, run: Path, name: str) -> Event:
-    """Ctrl-C once its first node trains and has had an event of this name, which is returned."""
+    """Send Ctrl-C once the first node has trained and logged an event of this name. Return that event."""
     tail = EventTail(run / "nodes" / "n0")
 
     def found() -> Event | None:
@@ -48,7 +51,8 @@ def test_a_folder_of_pictures(start: Start, tmp_path: Path) -> None:
         is_square = number % 2 == 1
         draw(tmp_path / "shapes" / ("square" if is_square else "disc") / f"{number}.jpg", is_square, chance)
     cache = {"GOSSIP_CACHE": str(tmp_path / "cache")}
-    words, kept = ("--alone-steps", 0, "--json"), tmp_path / "shapes.toml"
+    words = ("--alone-steps", 0, "--json")
+    kept = tmp_path / "shapes.toml"
     first = start("train", "shapes", "--nodes", 2, *words, name="first", **cache)
     result = first.result(240.0)
     assert result["accuracy_min"] > 0.9

@@ -1,4 +1,4 @@
-"""The owner speaks to real processes: everybody pauses, steps on, learns slower and ends; nobody else is obeyed."""
+"""Tests the owner's commands on real nodes: pause, resume, set, stop, ban, rollback and status."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossip.runs.swarmfile import read_swarm_file
 
 
 def swarm_of(start_node: Start, spec: Path, *words: Any) -> list[GossipProcess]:
-    """Three nodes that train."""
+    """Start three nodes, and wait until they train together."""
     first = start_node(spec, *words, name="first")
     nodes = [first, *(start_node("--join", first.ticket(), name=name) for name in ("second", "third"))]
     for node in nodes:
@@ -28,7 +28,7 @@ def swarm_of(start_node: Start, spec: Path, *words: Any) -> list[GossipProcess]:
 
 
 def settled_step(node: GossipProcess) -> int:
-    """Its step, once it says twice in a row that it is paused there."""
+    """Return the node's step once it has reported twice that it is paused."""
     first = node.wait_for("status", when=lambda event: event["phase"] == "paused")
     second = node.wait_for("status", when=lambda event: event["t"] > first["t"] and event["phase"] == "paused")
     return second["step"]
@@ -56,18 +56,19 @@ def test_the_owner_pauses_resumes_slows_and_stops_a_swarm(
     assert [node.all("status")[-1]["step"] for node in nodes] == steps, "nobody steps"
     late.interrupt()
     assert late.wait() == 0
-    assert (late.run / "model.safetensors").exists(), "what it was given is kept, though it made no step"
-    again, ended_at = start_node(name="late"), late.all("finished")[-1]["t"]
+    assert (late.run / "model.safetensors").exists(), "the downloaded model is saved even without a step"
+    again = start_node(name="late")
+    ended_at = late.all("finished")[-1]["t"]
     again.wait_for("paused", when=lambda event: event["t"] > ended_at)
     again.interrupt()
-    assert again.wait() == 0 and again.all("finished")[-1]["has_model"], "also in its next life"
+    assert again.wait() == 0 and again.all("finished")[-1]["has_model"], "also after a restart"
     say("resume")
     for node, step in zip(nodes, steps, strict=True):
         node.wait_for("status", when=lambda event, step=step: event["step"] > step)
     slower = say("set", "lr=0.001")
     for node in nodes:
         node.wait_for("command", when=lambda event: event["sequence"] == slower["sequence"])
-    with gossip.connect(first.run) as swarm:  # a program instead of a person
+    with gossip.connect(first.run) as swarm:  # the Python API
         phases = [member["phase"] for member in swarm.members() if member["state"] == "alive"]
         assert phases == ["training"] * 3, "the fourth has left"
         told = swarm.stop()
@@ -80,7 +81,7 @@ def test_the_owner_pauses_resumes_slows_and_stops_a_swarm(
 
 @pytest.mark.slow
 def test_the_owner_throws_a_member_out(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """Its node says why it ends, also when it is started again. The others train on, and remember after a restart."""
+    """The banned node says why it exits, also when restarted. The others continue, and remember the ban."""
     first, second, third = swarm_of(start_node, write_spec())
     keys = {node: node.wait_for("started")["key"] for node in (first, second, third)}
     for wrong, why in (("nobody", "no member has this name or key"), ("first", "this is your own node")):
@@ -115,7 +116,7 @@ def test_the_owner_throws_a_member_out(start: Start, start_node: Start, write_sp
     assert shown.wait() == 0 and f"banned by the owner: {keys[third]}" in shown.out.read_text()
     again.interrupt()
     assert again.wait() == 0
-    with gossip.connect(first.run) as swarm:  # a program instead of a person, while that node is away
+    with gossip.connect(first.run) as swarm:  # the Python API, while the banned node is offline
         assert swarm.ban(keys[second]).missing == []
     late = start_node(name="second")
     assert late.wait() == 0 and late.out.read_text().count(why) == 1, late.story()
@@ -127,7 +128,8 @@ def test_after_a_ban_only_members_and_new_tickets_get_in(
 ) -> None:
     """The banned person has an old ticket and the node's run folder. A member that was away has only its old folder."""
     first, second, third = swarm_of(start_node, write_spec())
-    old, key = first.ticket(), third.wait_for("started")["key"]
+    old = first.ticket()
+    key = third.wait_for("started")["key"]
     second.interrupt()
     assert second.wait() == 0
     left_at = second.all("finished")[-1]["t"]
@@ -156,7 +158,7 @@ def test_after_a_ban_only_members_and_new_tickets_get_in(
 
 @pytest.mark.slow
 def test_the_owner_takes_a_swarm_back(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """All nodes go on from old checkpoints, in the same processes. One that was away is further, and does not win."""
+    """The nodes keep their processes. A node that was offline has trained further, but rolls back too."""
     spec = write_spec(node_checkpoint_every_s=1.0)
     first = start_node(spec, name="first")
     second, third = (start_node(spec, "--join", first.ticket(), name=name) for name in ("second", "third"))
@@ -167,7 +169,7 @@ def test_the_owner_takes_a_swarm_back(start: Start, start_node: Start, write_spe
     assert too_early.wait(10.0) == 1 and "expected one of these times or later: " in too_early.err.read_text()
     to = int(time.time()) + 1
     before = {node: node.wait_for("status", when=lambda event: event["t"] > to)["step"] for node in nodes}
-    for node in nodes:  # what follows is to be undone
+    for node in nodes:  # train the steps that the rollback will undo
         node.wait_for("status", when=lambda event, node=node: event["step"] > before[node] + 400)
     third.interrupt()
     assert third.wait() == 0
@@ -193,8 +195,10 @@ def test_the_owner_takes_a_swarm_back(start: Start, start_node: Start, write_spe
 
 @pytest.mark.slow
 def test_an_owner_who_pinned_a_key_speaks_from_anywhere(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """With the key and a ticket, from a machine that never saw the run; another key, a wrong value are refused."""
-    key, other, spec = Path("owner.key"), Path("other.key"), write_spec()
+    """No run folder is needed. Another key and invalid values are refused."""
+    key = Path("owner.key")
+    other = Path("other.key")
+    spec = write_spec()
     made = start("owner-key", key)
     assert made.wait() == 0 and start("owner-key", other).wait() == 0
     spec.write_text(made.out.read_text() + spec.read_text())
@@ -221,7 +225,7 @@ def test_an_owner_who_pinned_a_key_speaks_from_anywhere(start: Start, start_node
 
 @pytest.mark.slow
 def test_a_swarm_of_the_launcher_has_one_owner(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """`gossip train` makes the key for all its nodes, and its run's name is all one has to know."""
+    """`gossip train` creates one owner key for all its nodes, and commands need only the run's name."""
     launcher = start("train", write_spec(), "--nodes", 2, "--alone-steps", 0, "--json")
     run = tmp_path / "runs" / "test"
     n0, n1 = (GossipProcessFolder(run / "nodes" / name) for name in ("n0", "n1"))
@@ -240,7 +244,7 @@ def test_a_swarm_of_the_launcher_has_one_owner(start: Start, write_spec: WriteSp
 def test_status_from_every_side(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path, closed_port: int
 ) -> None:
-    """By folder, by ticket, by address; and after the end what the folder remembers, marked as past."""
+    """After the node has died, status shows the folder's last record, marked as past."""
     node = start_node(write_spec(), "--run-dir", tmp_path / "runs" / "mine", name="node")
     ticket = node.ticket()
     node.run = tmp_path / "runs" / "mine"
@@ -268,7 +272,7 @@ def complaint_of(process: GossipProcess) -> str:
 
 
 class GossipProcessFolder:
-    """The events of a node somebody else started."""
+    """Reads the events of a node that the launcher has started."""
 
     def __init__(self, folder: Path) -> None:
         self._events = folder / "events.jsonl"

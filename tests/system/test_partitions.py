@@ -1,4 +1,4 @@
-"""Real nodes whose network is cut, restored or one-way, or whose processes pause.
+"""Tests real nodes whose network is cut, restored or one-way, or whose processes pause.
 
 How soon they notice is measured by analysis/bench/failures.py, and checked in virtual time by tests/sim/test_swarm.py.
 """
@@ -31,9 +31,9 @@ def latest(node: GossipProcess) -> Event:
 @pytest.mark.root
 @pytest.mark.slow
 def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec: WriteSpec) -> None:
-    """Two of four swallow every SYN; one says so and one finds out, and both ask others and are asked.
+    """Two of four nodes drop incoming connections. One is configured not to listen, and the other finds out itself.
 
-    As often as the rest do: tests/sim/test_reachability.py counts that.
+    Both start and answer exchanges. tests/sim/test_reachability.py checks that they do so as often as the rest.
     """
     with machines(4) as places:
         hidden = places[2:]
@@ -43,7 +43,9 @@ def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec:
         ticket = nodes[0].ticket()
         says, finds = (
             start_node("--join", ticket, "--listen", listen, prefix=(*place.prefix, *PACED), name=name)
-            for place, name, listen in zip(hidden, ("says", "finds"), ("none", "tcp://0.0.0.0:7700"), strict=True)
+            for place, name, listen in zip(
+                hidden, ("non-listening", "listening"), ("none", "tcp://0.0.0.0:7700"), strict=True
+            )
         )
         nodes += [says, finds]
         wait_for_members(nodes, 4, 60)
@@ -59,7 +61,7 @@ def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec:
 @pytest.mark.root
 @pytest.mark.slow
 def test_two_halves_become_one_swarm_again(start_node: Start, write_spec: WriteSpec) -> None:
-    """Packets vanish, so only probes can tell. Each half gives up the other and trains on; later their models agree."""
+    """Packets are dropped silently. Each half declares the other dead and keeps training; later they reconverge."""
     with machines(4) as places:
         # Three classes each: the halves learn different things, and drift apart while they cannot exchange.
         non_iid = {"data_partition": "classes(3)", "data_shards": 4, "train_momentum": 0.0, "train_warmup": 0.0}
@@ -82,7 +84,7 @@ def test_two_halves_become_one_swarm_again(start_node: Start, write_spec: WriteS
             node.wait_for("exchange_mixed", 30, lambda e, far=others[node]: e["t"] > healed_at and e["peer"] in far)
 
         def agree_again() -> bool:
-            """A status has the distance of recent exchanges, |peer - own| / |own|. It peaks when the halves meet."""
+            """Return whether the distance |peer - own| / |own| has fallen to half of its peak after the partition."""
             peak = max(event["distance"] for node in nodes for event in node.all("status") if event["t"] > cut_at)
             return max(latest(node)["distance"] for node in nodes) < peak / 2
 
@@ -91,7 +93,7 @@ def test_two_halves_become_one_swarm_again(start_node: Start, write_spec: WriteS
 
 @pytest.mark.slow
 def test_a_process_that_pauses_is_not_taken_for_dead(start_node: Start, write_spec: WriteSpec) -> None:
-    """Nor does it blame the others for the silence when it wakes up. A suspicion may arise."""
+    """After waking, it does not declare the others dead either. A temporary suspicion is allowed."""
     first = start_node(write_spec())
     nodes = [first, *(start_node("--join", first.ticket()) for _ in range(2))]
     wait_for_members(nodes, 3, 60)

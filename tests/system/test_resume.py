@@ -1,4 +1,4 @@
-"""Killed and started again: a node goes on where its disk says it stood, as who it was, and says so in one line."""
+"""Tests that a killed node resumes from its run folder with the same identity, and tests its backups."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ LOCAL = {"train_warmup": 0.0, "node_checkpoint_every_s": 1, "node_listen": "tcp:
 
 
 def wait_for_checkpoint(process: GossipProcess) -> int:
-    """The step of its next checkpoint in this life."""
+    """Wait until this process has saved a checkpoint, and return its step."""
     return process.wait_for("checkpoint_saved", when=lambda e: e["t"] > process.began_at)["step"]
 
 
 def event_of_this_life(process: GossipProcess, name: str) -> Event:
+    """Wait for an event of this process, ignoring those of earlier processes in the same run folder."""
     return process.wait_for(name, when=lambda e: e["t"] > process.began_at)
 
 
@@ -47,9 +48,9 @@ def kill(process: GossipProcess) -> None:
 
 @pytest.mark.slow
 def test_a_killed_node_goes_on_where_it_stood(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """With nothing but the folder: same key, same address, higher incarnation, steps and clock that only grow.
+    """The run folder alone restores the key and address. The incarnation number, steps and progress only grow.
 
-    The folder's lock refuses a second process, and dies with the first.
+    The folder's lock keeps a second process out, and is released when the first dies.
     """
     first = start_node(write_spec(**LOCAL), name="it")
     saved = wait_for_checkpoint(first)
@@ -60,7 +61,8 @@ def test_a_killed_node_goes_on_where_it_stood(start: Start, start_node: Start, w
     before = first.all("started")[0]
     again = start("node", "--run-dir", first.run, name="it", prefix=PACED)
     assert again.wait_for_text("resuming ").startswith(f"{again.run} at step ")
-    restored, started = event_of_this_life(again, "restored"), event_of_this_life(again, "started")
+    restored = event_of_this_life(again, "restored")
+    started = event_of_this_life(again, "started")
     assert restored["step"] >= saved
     assert (started["key"], started["address"]) == (before["key"], before["address"])
     assert (before["incarnation"], started["incarnation"]) == (0, 1)
@@ -75,7 +77,7 @@ def test_a_killed_node_goes_on_where_it_stood(start: Start, start_node: Start, w
 
 @pytest.mark.slow
 def test_the_spec_alone_finds_the_run_again(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """As somebody types it the second time; --fresh, and a finished run, begin a new one."""
+    """With --fresh, or after the run has finished, it starts a new run instead."""
     spec = write_spec(**LOCAL)
     runs = tmp_path / "runs"
     for name, words, folder in (("a", (), "test"), ("b", (), "test"), ("c", ("--fresh",), "test-2")):
@@ -98,7 +100,7 @@ def test_the_spec_alone_finds_the_run_again(start: Start, write_spec: WriteSpec,
 def test_a_folder_of_something_else_is_refused_in_a_sentence(
     start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """Another experiment, another key, a finished run, no run at all: each says what to do."""
+    """Covers another experiment, another key, a finished run and a missing run. Each error says what to do."""
     node = start_node(write_spec(**LOCAL), name="it")
     wait_for_checkpoint(node)
     node.interrupt()
@@ -117,7 +119,7 @@ def test_a_folder_of_something_else_is_refused_in_a_sentence(
         (("--run-dir", tmp_path / "nothing"), "no run there to go on with"),
     ):
         refused = start_node(*words, name=f"refused-{len(sentence)}")
-        assert refused.wait() == (3 if "finished" in sentence else 1)  # systemd need not try that again
+        assert refused.wait() == (3 if "finished" in sentence else 1)  # 3 tells systemd not to restart
         assert sentence in refused.err.read_text() and "Traceback" not in refused.err.read_text()
 
 
@@ -125,12 +127,12 @@ def test_a_folder_of_something_else_is_refused_in_a_sentence(
 def test_a_member_that_was_killed_is_the_same_member_again(
     start: Start, start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """The others dial no stranger: same key, next incarnation, and exchanges go on; no ticket is needed."""
+    """It needs no ticket, the others recognize it, and exchanges continue."""
     first = start_node(write_spec(**LOCAL), name="first")
     second = start_node("--join", first.ticket(), name="second")
     key = second.wait_for("started")["key"]
     second.wait_for("exchange_mixed")
-    # A joiner's checkpoint is a minute away: before it is written a kill costs the state and not the name.
+    # The joiner's first checkpoint is a minute away, so this kill loses its model but not its identity.
     kill(second)
     first.wait_for("member_dead", when=lambda e: e["peer"] == key)
     again = start("node", "--run-dir", second.run, name="second", prefix=PACED)
@@ -142,7 +144,7 @@ def test_a_member_that_was_killed_is_the_same_member_again(
     again.interrupt()
     again.wait()
     assert Checkpoints(again.run / "checkpoints").paths()
-    # And now the founder: it knows whom to dial.
+    # The founder can rejoin too, because it has saved the members' addresses.
     kill(first)
     third = start("node", "--run-dir", second.run, name="second", prefix=PACED)
     back = start("node", "--run-dir", first.run, name="first", prefix=PACED)
@@ -154,7 +156,10 @@ def test_a_member_that_was_killed_is_the_same_member_again(
 def test_a_rotten_checkpoint_costs_one_interval_and_two_are_no_silent_fresh_start(
     start: Start, start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """What a killed process left half written is removed, or it would fill the disk in time; the user's files stay."""
+    """If both are corrupt, the node fails instead of starting over.
+
+    Half-written files of the killed process are removed, or they would fill the disk. The user's files stay.
+    """
     first = start_node(write_spec(**LOCAL), name="it")
     wait_until(lambda: len(first.all("checkpoint_saved")) >= 2, 30.0, "two checkpoints")
     kill(first)
@@ -199,7 +204,7 @@ def test_a_full_disk_stops_nothing_and_is_said_once(start_node: Start, write_spe
 
 @pytest.mark.slow
 def test_a_member_that_is_killed_at_random_moments_comes_back_each_time(tmp_path: Path, forks: ForkServer) -> None:
-    """Each life has the same key and the newest checkpoint, and finds its swarm."""
+    """Each restart has the same key and the newest checkpoint, and finds its swarm."""
     with contextlib.closing(Swarm(tmp_path / "swarm", ["victim", "calm0", "calm1"], ENDLESS, forks)) as swarm:
         found = play_kills(swarm, random.Random(11), kills=3)
     print(found)
@@ -209,7 +214,7 @@ def test_a_member_that_is_killed_at_random_moments_comes_back_each_time(tmp_path
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_a_node_that_is_killed_again_and_again_ends_where_a_calm_one_does(tmp_path: Path) -> None:
-    """Three lives of a second or two; `python tests/system/kill_often.py --kills 200` plays many more."""
+    """Uses three kills; `python tests/system/kill_often.py --kills 200` does many more."""
     found = kill_often(tmp_path, kills=3, seed=11, samples=1_400_000)
     assert found["kills"] == 3 and found["restored"] >= 2
     assert found["longest_lost_s"] < patient(INTERVAL_S + SLACK_S)
@@ -219,7 +224,7 @@ def test_a_node_that_is_killed_again_and_again_ends_where_a_calm_one_does(tmp_pa
 @pytest.mark.soak
 @pytest.mark.parametrize("founds", [True, False], ids=["founder", "joiner"])
 def test_a_member_that_is_killed_again_and_again_ends_where_its_swarm_does(tmp_path: Path, founds: bool) -> None:
-    """Three lives among two others; `kill_often.py --kills 30 --others 2` plays more of them, and longer runs."""
+    """Uses three kills in a swarm of three; `kill_often.py --kills 30 --others 2` does more, in longer runs."""
     found = kill_in_swarm(tmp_path, kills=3, seed=11, others=2, founds=founds)
     assert found["longest_lost_s"] < patient(INTERVAL_S + SLACK_S)
     calm = found["accuracy_calm"].values()
@@ -229,7 +234,7 @@ def test_a_member_that_is_killed_again_and_again_ends_where_its_swarm_does(tmp_p
 
 @pytest.mark.slow
 def test_a_run_is_copied_outside_the_swarm(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """From its first checkpoint on; what is there can be evaluated by itself, and holds no key."""
+    """Backups start with the first checkpoint."""
     spec = write_spec(node_backup="copies", **LOCAL)
     node = start_node(spec, name="it")
     node.wait_for("backup_made")
@@ -259,7 +264,7 @@ def test_a_backup_that_fails_is_said_once_and_stops_nothing(start_node: Start, w
 def test_a_disk_that_does_not_take_the_model_fails_the_run_with_a_result(
     start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """No traceback, `finished` is said, and the checkpoints are there to go on from."""
+    """The node logs a `finished` event with the reason, and prints no traceback."""
     node = start_node(write_spec(**LOCAL), name="it", prefix=("bash", "-c", 'ulimit -f 300; exec "$@"', "bash", *PACED))
     node.wait_for("checkpoint_failed")
     node.interrupt()
@@ -270,21 +275,23 @@ def test_a_disk_that_does_not_take_the_model_fails_the_run_with_a_result(
 
 
 def latest(process: GossipProcess) -> Event:
-    return event_of_this_life(process, "status") and process.all("status")[-1]
+    event_of_this_life(process, "status")
+    return process.all("status")[-1]
 
 
 def wait_until_ahead(process: GossipProcess, share: float, within_s: float = 60.0) -> None:
-    """Until it has gone on by so much of the run."""
+    """Wait until the run has advanced by the fraction `share`."""
     goal = latest(process)["progress"] + share
     process.wait_for("status", within_s, when=lambda e: e["progress"] > goal)
 
 
 def check_far_behind(back: GossipProcess) -> None:
-    """It has taken the swarm's state, and is who it was."""
+    """Assert that a restarted node has kept its identity and downloaded the swarm's model."""
     restored = event_of_this_life(back, "restored")
     lives = back.all("started")
     assert lives[0]["key"] == lives[1]["key"] and lives[1]["incarnation"] == lives[0]["incarnation"] + 1
-    behind, received = event_of_this_life(back, "far_behind"), event_of_this_life(back, "state_received")
+    behind = event_of_this_life(back, "far_behind")
+    received = event_of_this_life(back, "state_received")
     training = back.wait_for("training", when=lambda e: e["t"] >= received["t"])
     assert behind["step"] >= restored["step"] > 0 and training["progress"] >= behind["progress"] - 0.001
     status = back.wait_for("status", when=lambda e: e["t"] > training["t"])
@@ -295,7 +302,7 @@ def check_far_behind(back: GossipProcess) -> None:
 def test_who_was_away_for_long_comes_back_with_the_swarms_model(
     start: Start, start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """Killed, and back when much of the run has passed: no old model is mixed in, and the end is the same for all."""
+    """Its stale model is not mixed in, and all nodes end with the same accuracy."""
     first = start_node(write_spec(train_time="100 s", **LOCAL), name="first")
     others = [start_node("--join", first.ticket(), "--json", name=name) for name in ("second", "third")]
     for node in others:
@@ -317,7 +324,7 @@ def test_who_was_away_for_long_comes_back_with_the_swarms_model(
 def test_a_swarm_that_answers_late_is_followed_all_the_same(
     start: Start, start_node: Start, write_spec: WriteSpec
 ) -> None:
-    """Its only member stands still while we come back: we go on alone, until it speaks and is far ahead."""
+    """The only peer is suspended during the restart. The node trains alone until it learns that it is far behind."""
     first = start_node(write_spec(train_time="100 s", **LOCAL), name="first")
     second = start_node("--join", first.ticket(), name="second")
     second.wait_for("exchange_mixed")

@@ -1,4 +1,4 @@
-"""A trained model's last layer is retrained by a swarm, one member of which has nothing but a ticket."""
+"""Tests retraining a model's last layer in a swarm in which one member lacks the initial model file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KEPT = ["0.conv.weight", "0.conv.bias", "3.dense.weight", "3.dense.bias"]
 def test_the_last_layer_is_retrained_and_nothing_else(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """Whoever has the file ends with its layers to the bit; whoever came by ticket has them in 8 bits, and says so."""
+    """Nodes with the file keep the frozen layers exactly. The newcomer gets them in 8 bits, and reports that."""
     layers = {"model_preset": "", "model_layers": CHAIN, "data_shards": 3}
     assert start_node(write_spec(train_samples=30_000, **layers), name="teacher", prefix=()).wait(60) == 0
     before = read(tmp_path / "teacher" / "model.safetensors")
@@ -43,5 +43,5 @@ def test_the_last_layer_is_retrained_and_nothing_else(
         assert np.array_equal(ended["second"].parameters[name], original), name
         assert ended["newcomer"].parameters[name] == pytest.approx(original, abs=0.01), name
     assert not np.array_equal(ended["first"].parameters["5.dense.weight"], before.parameters["5.dense.weight"])
-    for name in ended:  # of the bare file
+    for name in ended:  # evaluate the model file without its run folder
         assert start("eval", tmp_path / name / "model.safetensors", "--json").result()["accuracy"] > 0.9, name

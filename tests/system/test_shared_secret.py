@@ -1,4 +1,4 @@
-"""Containers and batch jobs: nobody carries a ticket, and everything is started at once, and again."""
+"""Tests swarms that form from a shared secret instead of tickets, as containers and batch jobs do."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ QUICK, SLOW = {"PACED_STEP_S": "0.003"}, {"PACED_STEP_S": "0.05"}
 def test_a_swarm_begins_in_any_order_and_outlives_the_first_nodes_disk(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """The other is there before the first node listens. Then the first one's machine is lost, with its disk: a new one
-    begins the same swarm, is found by the other, and takes the model that has gone on training meanwhile.
+    """The joiner starts before the founder listens. Then the founder is lost with its disk.
+
+    Its replacement founds the same swarm, is found by the joiner, and downloads the model that was trained meanwhile.
     """
     secret = tmp_path / "secret"
     secret.write_text("0123456789abcdef" * 4)
@@ -38,10 +39,10 @@ def test_a_swarm_begins_in_any_order_and_outlives_the_first_nodes_disk(
     again = start_node(*words, name="again", **SLOW)
     again.wait_for("far_behind", 60.0)
     again.wait_for("state_received", 60.0)
-    assert again.all("started")[0]["key"] == other.all("link_up")[0]["peer"], "it is who it was"
+    assert again.all("started")[0]["key"] == other.all("link_up")[0]["peer"], "the key must be the same"
 
     assert start("stop", "--run", again.run, "--yes").wait() == 0
-    # The run is over. What --stay is for: the container stays, and one that is started again does not train again.
+    # The run is over. With --stay the process keeps running, and does not train again after a restart.
     assert again.wait(180.0) == 0
     other.wait_for_text("waits to be stopped", 60.0)
     assert other.process.poll() is None

@@ -1,4 +1,4 @@
-"""Ctrl-C, SIGTERM, and a launcher that is gone: whatever a process is doing, it ends, and keeps what it has."""
+"""Tests that Ctrl-C, SIGTERM or a dead launcher stop a node promptly in every phase, and that it saves its work."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gossip.net.tickets import mint
 from gossip.observe import read_events
 from gossip.platforms import IS_WINDOWS
 
-# What a process must not wait for takes minutes in these tests. analysis/bench/failures.py measures how soon it ends.
+# The hanging operations in these tests take minutes. analysis/bench/failures.py measures actual exit times.
 GONE_WITHIN_S = 10.0
 
 
@@ -31,15 +31,15 @@ def check_saved(run: Path) -> None:
 
 
 def status_after(process: GossipProcess, number: int) -> int:
-    """Its exit status after a signal, which must take effect within GONE_WITHIN_S."""
+    """Send a signal, and return the exit status. The process must exit within `GONE_WITHIN_S`."""
     process.interrupt(number)
     return process.wait(GONE_WITHIN_S)
 
 
 def nodes_of(launcher: GossipProcess, count: int) -> list[int]:
-    """The process ids of the launcher's nodes, once `count` of them have trained and exchanged.
+    """Wait until `count` of the launcher's nodes have exchanged, and return their process ids.
 
-    Who has only said that it begins may be stopped before its first step, and has nothing to save.
+    The `training` event is not enough: a node that is stopped before its first step has nothing to save.
     """
 
     def training() -> list[int] | None:
@@ -53,15 +53,16 @@ def nodes_of(launcher: GossipProcess, count: int) -> list[int]:
 
 
 def never_compiled(folder: Path) -> str:
-    """A copy of the package, without machine code."""
-    source, copy = Path(gossip.__file__).parent, folder / "cold"
+    """Copy the package without its compiled kernels, and return the folder for PYTHONPATH."""
+    source = Path(gossip.__file__).parent
+    copy = folder / "cold"
     shutil.copytree(source, copy / "gossip", ignore=shutil.ignore_patterns("__pycache__"))
     shutil.copytree(source.parent / "datasets", copy / "datasets")
     return str(copy)
 
 
 def test_a_training_node_says_goodbye_and_saves(start_node: Start, write_spec: WriteSpec) -> None:
-    """In order: exit status 0, the model written, and the others hear of it at once."""
+    """It exits with status 0, writes its model, and notifies its peers at once."""
     first = start_node(write_spec(), "--json", name="first")
     second = start_node("--join", first.ticket(), "--json", name="second")
     second.wait_for("exchange_mixed")
@@ -78,7 +79,7 @@ def test_a_training_node_says_goodbye_and_saves(start_node: Start, write_spec: W
 def test_a_node_that_has_nothing_to_lose_ends_where_it_stands(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """While kernels compile, while Numba is imported: no traceback, no wait."""
+    """Ctrl-C while kernels compile or Numba is imported causes no traceback and no delay."""
     compiling = start_node(write_spec(), name="compiling", prefix=(), PYTHONPATH=never_compiled(tmp_path))
     compiling.wait_for("started")
     importing = start_node(write_spec(), name="importing", prefix=(), forks=None)
@@ -92,7 +93,7 @@ def test_a_node_that_has_nothing_to_lose_ends_where_it_stands(
 
 @pytest.mark.slow
 def test_a_joining_node_ends_at_once(start_node: Start) -> None:
-    """The member that it dials does not answer; nobody has to wait for that to be given up."""
+    """It does not wait for the timeout of a member that does not answer."""
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         deaf.settimeout(patient(10.0))
         seed = (f"127.0.0.1:{deaf.getsockname()[1]}", KeyPair.new().public)
@@ -104,7 +105,7 @@ def test_a_joining_node_ends_at_once(start_node: Start) -> None:
 
 @pytest.mark.slow
 def test_a_step_that_takes_minutes_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec) -> None:
-    """The step in hand is not waited for."""
+    """The node does not wait for the current step."""
     node = start_node(write_spec(), name="slow", PACED_STEP_S="300")
     began = node.wait_for("training")["t"]
     node.wait_for("status", when=lambda event: event["t"] > began + 0.5)
@@ -113,7 +114,7 @@ def test_a_step_that_takes_minutes_does_not_hold_up_ctrl_c(start_node: Start, wr
 
 @pytest.mark.slow
 def test_a_settling_node_leaves_in_order(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
-    """It waits for a member that trains no more, because it is stopped: it does not have to."""
+    """Ctrl-C ends its wait for a suspended member."""
     first = start_node(write_spec(exchange_every_steps=4), name="first")
     second = start_node("--join", first.ticket(), name="second")
     second.wait_for("status", when=lambda event: event["step"] > 0)
@@ -126,9 +127,9 @@ def test_a_settling_node_leaves_in_order(start: Start, start_node: Start, write_
 
 @pytest.mark.slow
 def test_ctrl_c_ends_a_swarm_in_order(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Everybody saves; what they have is added up; nothing is left running.
+    """All nodes save, their results are combined, and no process is left.
 
-    [node] holds for every node, so each makes a backup. No command line shows a ticket. Without a terminal,
+    [node] applies to every node, so each makes a backup. No command line shows a ticket. Without a terminal,
     progress is printed as plain lines.
     """
     launcher = start("train", write_spec(node_backup="copies", node_checkpoint_every_s=1), "--nodes", 2, "--json")
@@ -150,20 +151,20 @@ def test_ctrl_c_ends_a_swarm_in_order(start: Start, write_spec: WriteSpec, tmp_p
 
 
 def hanging_backup(pipe: Path) -> dict[str, Any]:
-    """A backup that never ends, and a pipe that each of its processes holds as long as it lives."""
+    """Return settings for a backup that never ends, and whose processes keep a FIFO open while they live."""
     os.mkfifo(pipe)
     return {"node_backup": f"sh -c 'exec 3>{pipe}; echo begun >&3; sleep 600; true' {{file}}"}
 
 
 @pytest.mark.slow
 def test_a_backup_that_hangs_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """A few seconds and one sentence; what the run has itself is saved by then."""
+    """The node saves its own files, waits a few seconds, and prints one warning."""
     node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
     with (tmp_path / "pipe").open() as held:
         held.readline()
         node.interrupt()
         assert node.wait(GONE_WITHIN_S) == 0
-        held.read()  # to its end: whatever the command has started is gone with it
+        held.read()  # end of file means that all the backup's processes are gone
     check_saved(node.run)
     assert node.out.read_text().count("the last backup was not finished") == 1
     assert "no backup could be made" not in node.out.read_text()
@@ -171,7 +172,7 @@ def test_a_backup_that_hangs_does_not_hold_up_ctrl_c(start_node: Start, write_sp
 
 @pytest.mark.slow
 def test_ctrl_c_twice_leaves_no_backup_behind(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Also in the middle of the last one."""
+    """The second Ctrl-C arrives during the final backup."""
     node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
     with (tmp_path / "pipe").open() as held:
         held.readline()
@@ -184,7 +185,7 @@ def test_ctrl_c_twice_leaves_no_backup_behind(start_node: Start, write_spec: Wri
 
 @pytest.mark.slow
 def test_no_backup_outlives_a_node_that_was_killed(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Nobody is there to end it: it notices by itself."""
+    """The backup's guard process notices by itself that the node has died."""
     node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
     with (tmp_path / "pipe").open() as held:
         held.readline()
@@ -196,7 +197,7 @@ def test_no_backup_outlives_a_node_that_was_killed(start_node: Start, write_spec
 def test_a_run_that_is_over_can_be_told_not_to_wait_for_its_backup(
     start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """It has ten minutes for that, and somebody who wants the terminal back has not."""
+    """Otherwise the node would wait up to ten minutes for it."""
     node = start_node(write_spec(train_samples=1_000, **hanging_backup(tmp_path / "pipe")), name="it")
     with (tmp_path / "pipe").open() as held:
         held.readline()
@@ -209,7 +210,7 @@ def test_a_run_that_is_over_can_be_told_not_to_wait_for_its_backup(
 
 @pytest.mark.slow
 def test_ctrl_c_twice_ends_a_swarm_and_its_backups(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """Whatever the nodes are doing, and whether they end themselves in time or are killed."""
+    """This holds whether the nodes exit in time or are killed."""
     launcher = start("train", write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), "--nodes", 2)
     with (tmp_path / "pipe").open() as held:
         pids = nodes_of(launcher, 2)
@@ -237,7 +238,7 @@ def test_a_launcher_that_still_prepares_ends_where_it_stands(
 def test_a_launcher_that_measures_shards_alone_ends_where_it_stands(
     start: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """The models are saved by then, and no worker outlives it."""
+    """The models are saved by then, and no worker outlives the launcher."""
     launcher = start("train", write_spec(train_samples=40_000), "--nodes", 2, "--alone-steps", 10**6)
     run = tmp_path / "runs" / "test"
     wait_until(lambda: (run / "model.safetensors").exists(), 30.0, "the nodes have ended")
@@ -248,7 +249,7 @@ def test_a_launcher_that_measures_shards_alone_ends_where_it_stands(
 
 @pytest.mark.slow
 def test_nodes_do_not_outlive_a_launcher_that_was_killed(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
-    """SIGKILL leaves it no time to tell them; the end of their standard input does. They save before they go."""
+    """The nodes notice that their standard input has closed, and save before they exit."""
     launcher = start("train", write_spec(), "--nodes", 2)
     pids = nodes_of(launcher, 2)
     launcher.process.kill()

@@ -1,4 +1,4 @@
-"""Bytes from somebody without a ticket change nothing: the node trains on, and the next member gets in."""
+"""Tests that garbage from a client without a ticket neither stops training nor keeps new members out."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ def test_a_node_under_garbage_trains_on(start_node: Start, write_spec: WriteSpec
         plain.connect(f"tcp://127.0.0.1:{port}")
         plain.send(b"let me in")
         assert not plain.poll(500)
-    held_open = [socket.create_connection(("127.0.0.1", port)) for _ in range(50)]  # who says nothing takes no place
+    # Silent connections must not block members.
+    held_open = [socket.create_connection(("127.0.0.1", port)) for _ in range(50)]
 
     before = node.all("status")[-1]
     after = node.wait_for("status", when=lambda event: event["t"] > before["t"] + 1.5)

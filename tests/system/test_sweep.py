@@ -1,4 +1,4 @@
-"""gossip sweep with real processes: whatever ends it, what had ended is kept, and nobody is left behind."""
+"""Tests `gossip sweep` with real processes: finished trials survive any interruption, and no worker is left."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def sweep(start: Start, tmp_path: Path, *words: str, name: str = "sweep", **chan
 
 
 def ended(process: GossipProcess, status: int = 0) -> dict[str, Any]:
-    """Its table, as JSON."""
+    """Wait for a sweep to exit with this status, and return its JSON report."""
     assert process.wait(90) == status, process.story()
     lines = [line for line in process.out.read_text().splitlines() if line.startswith('{"folder"')]
     return json.loads(lines[-1])
@@ -40,7 +40,7 @@ def workers_of(process: GossipProcess) -> list[int]:
 
 @pytest.mark.slow
 def test_a_sweep_finds_the_better_rate_and_a_diverging_one_is_a_row(start: Start, tmp_path: Path) -> None:
-    """From the command to the promoted file."""
+    """The best trial is then promoted to an experiment file."""
     words = ("--grid", "train.learning_rate=0.0001,0.05,100", "--grid", "train.warmup=0", *SAMPLES, "--sample", "20%")
     told = ended(sweep(start, tmp_path, *words, model_preset="lenet"))
     assert [row["state"] for row in told["rows"]] == ["finished", "finished", "diverged"]
@@ -77,7 +77,7 @@ def test_ctrl_c_keeps_what_has_ended_and_the_same_command_goes_on(start: Start, 
 
 @pytest.mark.slow
 def test_a_worker_that_breaks_says_why(start: Start) -> None:
-    """Its last line is what the table shows of it."""
+    """The sweep's table shows the worker's last line."""
     worker = start("sweep", "worker")
     assert worker.process.stdin is not None
     worker.process.stdin.write(b"{}\n")
@@ -88,17 +88,22 @@ def test_a_worker_that_breaks_says_why(start: Start) -> None:
 
 @pytest.mark.slow
 def test_a_kill_leaves_no_worker_behind(start: Start, tmp_path: Path) -> None:
-    """Nobody is left to end them: they notice by themselves."""
+    """The workers notice by themselves that their parent has died."""
     process = sweep(start, tmp_path, "--grid", RATES, "--jobs", "2", "--samples", str(10**12))
-    found = wait_until(lambda: workers if len(workers := workers_of(process)) == 2 else None, 60, "two workers")
+
+    def two_workers() -> list[int] | None:
+        pids = workers_of(process)
+        return pids if len(pids) == 2 else None
+
+    workers = wait_until(two_workers, 60, "two workers")
     process.process.kill()
     process.process.wait()
-    wait_until(lambda: not any(map(is_running, found)), 20, "the workers end")
+    wait_until(lambda: not any(map(is_running, workers)), 20, "the workers end")
 
 
 @pytest.mark.slow
 def test_a_worker_that_is_killed_costs_its_trial_only(start: Start, tmp_path: Path) -> None:
-    """As where memory runs out: the others go on, and the same command tries that one again."""
+    """This imitates an out-of-memory kill. The trial is not recorded, so the same command would retry it."""
     grid = ("--grid", "train.samples=6000,10000000000000")
     process = sweep(start, tmp_path, *grid, "--jobs", "2")
     process.wait_for_text("1 of 2", 60)

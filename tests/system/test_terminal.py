@@ -1,4 +1,4 @@
-"""What a person sees: a table that fits the terminal, and a cursor that comes back."""
+"""Tests output on a real terminal: tables fit its width, and the cursor is restored."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 def screen_of(words: list[str], cwd: Path, until: str = "") -> tuple[str, int]:
-    """All that a command wrote to a terminal of 80 columns, and its exit status. Ctrl-C once it wrote `until`."""
+    """Run a command on an 80-column terminal, and return its output and exit status. Send Ctrl-C after `until`."""
     termios = pytest.importorskip("termios", reason="needs POSIX")
     pty = pytest.importorskip("pty", reason="needs POSIX")
     fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
@@ -58,13 +58,13 @@ def screen_of(words: list[str], cwd: Path, until: str = "") -> tuple[str, int]:
 
 
 def has_made_a_step(run: Path) -> bool:
-    """A node says "training" before its first step, and saves no model if it is stopped in between."""
+    """Return whether the node has made a step. It logs "training" earlier, when it has no model to save yet."""
     log = run / "events.jsonl"
     return log.exists() and any(event["event"] == "status" and event["step"] > 0 for event in read_events(log))
 
 
 def rows(screen: str) -> list[str]:
-    """Lines as they stand on the terminal, but for what is made to be copied whole: tickets and paths."""
+    """Return the visible lines, except for tickets and paths, which are left unwrapped for copying."""
     plain = [ESCAPE.sub("", line).rsplit("\r", 1)[-1] for line in screen.replace("\r\n", "\n").split("\n")]
     return [line for line in plain if not line.startswith(("gossip node --join", "run folder", "picture"))]
 
@@ -86,13 +86,14 @@ def test_a_swarm_on_a_terminal_is_a_table_that_fits(write_spec: WriteSpec, tmp_p
 
 @pytest.mark.slow
 def test_a_closed_terminal_lets_its_node_leave_in_order(write_spec: WriteSpec, tmp_path: Path) -> None:
-    """People close the window when they have seen enough: the others hear of it, and the model is saved."""
+    """Users often just close the window. Peers must still be notified, and the model saved."""
     pty = pytest.importorskip("pty", reason="needs POSIX")
-    spec, run = str(write_spec()), tmp_path / "run"
+    spec = str(write_spec())
+    run = tmp_path / "run"
     pid, terminal = pty.fork()
     if pid == 0:
         os.chdir(tmp_path)
-        signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup, with which the tests may run, has it ignored
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup, which ignores it
         os.execvpe(
             GOSSIP[0], [*GOSSIP, "node", spec, "--listen", "tcp://127.0.0.1:0", "--run-dir", str(run)], os.environ
         )
@@ -115,9 +116,9 @@ def test_a_node_stopped_on_a_terminal_gives_the_cursor_back(write_spec: WriteSpe
 
 @pytest.mark.slow
 def test_a_node_whose_reader_left_still_saves_its_model(write_spec: WriteSpec, tmp_path: Path) -> None:
-    """`gossip node ... | tee log`: Ctrl-C ends tee at once, and the node has things to say while it leaves.
+    """In `gossip node ... | tee log`, Ctrl-C ends tee at once, but the node still prints while it leaves.
 
-    Its folder's name is one that its output, of ASCII, cannot spell.
+    The run folder's name also cannot be encoded in the node's ASCII output.
     """
     run = tmp_path / "läuft ☃"
     words = ["node", str(write_spec()), "--listen", "tcp://127.0.0.1:0", "--run-dir", str(run)]

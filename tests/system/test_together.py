@@ -1,4 +1,4 @@
-"""Members that each bring their own pictures or table, which stay with them."""
+"""Tests swarms whose members each train on their own local images or table."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_three_folders_one_model(start_node: Start, start: Start, tmp_path: Path) -> None:
-    """Other classes each, names spelled differently, one without a folder for its class: the model knows all four."""
+    """Class names are spelled differently, and one member has no class subfolders. The model learns all four."""
     env = {"GOSSIP_CACHE": str(tmp_path / "cache")}
     draw(tmp_path / "one", {"red": 40, "green": 40})
     draw(
@@ -43,15 +43,16 @@ def test_three_folders_one_model(start_node: Start, start: Start, tmp_path: Path
         assert result["accuracy"] == results[0]["accuracy"] > 0.85
     kept = tmp_path / "again"
     seen = start("predict", tmp_path / "greys", draw(kept, {"red": 1}) / "red" / "IMG_0.png", "--json", **env)
-    assert seen.result(30.0)["class"] == "red", "a member that never had one"
+    assert seen.result(30.0)["class"] == "red", "this member never had a red image"
 
 
 def test_tables_with_other_columns(start_node: Start, tmp_path: Path) -> None:
-    """In another order, with another separator, and with one that nobody else has."""
+    """The second table has another column order, another separator, and an extra column."""
     env = {"GOSSIP_CACHE": str(tmp_path / "cache")}
+    offset = {"ill": 20, "well": 0}
     rows = [(f"{number % 7}.5", f"{10 + number % 5}", ("ill", "well")[number % 2]) for number in range(80)]
-    first = [f"{a},{int(b) + 20 * (label == 'ill')},{label}" for a, b, label in rows]
-    second = [f"{label};{number};{int(b) + 20 * (label == 'ill')},0;{a}" for number, (a, b, label) in enumerate(rows)]
+    first = [f"{a},{int(b) + offset[label]},{label}" for a, b, label in rows]
+    second = [f"{label};{number};{int(b) + offset[label]},0;{a}" for number, (a, b, label) in enumerate(rows)]
     (tmp_path / "one.csv").write_text("\n".join(["age,pressure,state", *first]))
     (tmp_path / "two.csv").write_text("\n".join(["State;shoe size;Pressure;Age", *second]))
     founder = start_node("one.csv", "--label", "state", "--time", "4 s", "--json", name="first", **env)
@@ -61,7 +62,7 @@ def test_tables_with_other_columns(start_node: Start, tmp_path: Path) -> None:
 
 
 def test_a_private_member_trains_with_another(start_node: Start, start: Start, tmp_path: Path) -> None:
-    """Its accuracy is of its real rows, which the other member never hears of. No assertion depends on the noise."""
+    """The private member evaluates on its real rows, which it never shares. No assertion depends on the noise."""
     env = {"GOSSIP_CACHE": str(tmp_path / "cache"), "XDG_STATE_HOME": str(tmp_path / "state")}
     one, two = (write_patients(str(tmp_path / f"{n}.csv"), seed=n) for n in (1, 2))
     founder = start_node(one, "--time", "10 min", "--json", name="first", **env)

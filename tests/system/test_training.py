@@ -1,4 +1,4 @@
-"""A swarm of processes on this machine: it learns, and says how it went in words and in JSON."""
+"""Tests that a local swarm of processes learns, and reports its result as text and JSON."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def mnist() -> str:
 
 
 def check_shape(result: dict[str, Any]) -> None:
-    """Everything promised is there, and adds up."""
+    """Assert that a result has all documented keys, and that its totals are consistent."""
     assert result.keys() >= RESULT_KEYS
     for node in result["nodes"]:
         assert node.keys() >= NODE_KEYS
@@ -60,7 +60,7 @@ def check_shape(result: dict[str, Any]) -> None:
 
 @pytest.mark.slow
 def test_a_swarm_outlives_its_first_node_and_still_lets_others_in(start_node: Start, write_spec: WriteSpec) -> None:
-    """A newcomer is told of the dead too, and says so; the second node's ticket works as well as the first's."""
+    """A newcomer joins with the second node's ticket, and learns that the first node is dead."""
     first = start_node(write_spec(), name="first")
     second = start_node("--join", first.ticket(), name="second")
     second.wait_for("training")
@@ -80,7 +80,7 @@ def test_a_swarm_outlives_its_first_node_and_still_lets_others_in(start_node: St
 def test_a_run_of_a_second_has_everybody_in_it_and_ends_near_its_samples(
     start: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """The first trained alone while the others began, and the last to come found the run over."""
+    """The first node must wait for the others, or a one-second run would be over before the last one joins."""
     result = start("train", write_spec(train_samples=200_000), "--nodes", 4, "--alone-steps", 0, "--json").result(60)
     assert [node["end"] for node in result["nodes"]] == ["finished"] * 4
     assert all(node["steps"] for node in result["nodes"])
@@ -104,7 +104,7 @@ def test_a_run_of_ten_steps_says_once_that_it_was_too_short(start: Start, write_
 def test_a_single_node_prints_its_result_as_json_and_its_model_evaluates_to_it_and_reads_an_image(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
-    """A swarm of one is a swarm."""
+    """A swarm of one node trains and reports like any other."""
     node = start_node(write_spec(train_samples=100_000), "--json", prefix=(), forks=None)
     result = node.result(30)
     assert result["why"].startswith("the run is over: ")
@@ -131,9 +131,9 @@ def test_four_nodes_learn_all_digits_of_mnist_from_three_each(start: Start, mnis
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("experiment", "accuracy_least"), [("mnist-mlp", 0.96), ("mnist-lenet", 0.987)])
+@pytest.mark.parametrize(("experiment", "accuracy_min"), [("mnist-mlp", 0.96), ("mnist-lenet", 0.987)])
 def test_mnist_as_promised(start: Start, mnist: str, experiment: str, accuracy_least: float) -> None:
-    """The two shipped experiments, at their full length."""
+    """Both experiments run at their full length."""
     command = start("train", EXPERIMENTS / f"{experiment}.toml", "--nodes", 4, "--json", GOSSIP_DATA=mnist)
     result = command.result(115)
     check_shape(result)
