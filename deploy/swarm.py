@@ -13,7 +13,7 @@ import click
 from gossip.commands.deploy import Commands, deploy
 from gossip.ui import streams
 
-STATES = Path(__file__).resolve().parents[1] / ".gossip-deploy"
+STATE_DIR = Path(__file__).resolve().parents[1] / ".gossip-deploy"
 
 
 @click.group(cls=Commands, commands=deploy.commands, context_settings={"help_option_names": ["-h", "--help"]})
@@ -22,6 +22,6 @@ def swarm() -> None:
 
 
 if __name__ == "__main__":
-    os.environ["GOSSIP_DEPLOY_STATE"] = os.environ.get("GOSSIP_DEPLOY_STATE") or str(STATES)
+    os.environ["GOSSIP_DEPLOY_STATE"] = os.environ.get("GOSSIP_DEPLOY_STATE") or str(STATE_DIR)
     streams.prepare()
     swarm(prog_name="python deploy/swarm.py")

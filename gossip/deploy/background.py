@@ -38,10 +38,17 @@ LOG_NAME, OLDER_LOG_NAME = "node.log", "node.1.log"
 # it in two hours.
 LOG_BYTES_MAX = 8 * 2**20
 LOG_LINE_EVERY_S = 60.0  # between lines of progress in the log
-BEGAN = ("ready", "training", "paused", "settling", "state_received", "finished")  # events that show a node has begun
+START_EVENTS = (
+    "ready",
+    "training",
+    "paused",
+    "settling",
+    "state_received",
+    "finished",
+)  # events that show a node has begun
 # How long to wait for a node to begin. A joining node may need longer to download the model over a slow connection. It
 # then keeps running, and the command that started it returns without knowing the outcome.
-PATIENCE_S = 60.0
+START_TIMEOUT_S = 60.0
 
 
 # -- In the node ----------------------------------------------------------------------------------------
@@ -65,11 +72,11 @@ class DetachedConsole(NodeConsole):
         What was printed before is copied into it.
         """
         self._log = run / LOG_NAME
-        said = read_at(1, 1 << 20, 0)
-        begun_at = self._open_log()
+        early_output = read_at(1, 1 << 20, 0)
+        log_offset = self._open_log()
         with contextlib.suppress(OSError):
-            os.write(1, said)
-        self._report(run=str(run), log_bytes=begun_at)
+            os.write(1, early_output)
+        self._report(run=str(run), log_bytes=log_offset)
 
     def say(self, line: str) -> None:
         self._write(time.strftime("%Y-%m-%d %H:%M:%S ") + line)
@@ -93,7 +100,7 @@ class DetachedConsole(NodeConsole):
 
     def on_event(self, event: Event) -> None:
         super().on_event(event)
-        if event["event"] in BEGAN:
+        if event["event"] in START_EVENTS:
             self._report(began=event["event"])
             self._stop_reporting()
 
@@ -104,8 +111,8 @@ class DetachedConsole(NodeConsole):
         """
         assert self._log is not None
         fd = open_descriptor(self._log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        for standard in (1, 2):
-            os.dup2(fd, standard)
+        for standard_fd in (1, 2):
+            os.dup2(fd, standard_fd)
         os.close(fd)
         return os.fstat(1).st_size
 
@@ -126,8 +133,8 @@ class DetachedConsole(NodeConsole):
 
 
 @dataclass(frozen=True, slots=True)
-class Started:
-    """A node in the background. `began` is its first event from `BEGAN`, or "" if it is still starting."""
+class DetachedNode:
+    """A node in the background. `began` is its first event from `START_EVENTS`, or "" if it is still starting."""
 
     run: Path
     pid: int
@@ -136,8 +143,8 @@ class Started:
     notices: tuple[str, ...] = ()  # the node's messages about how peers can reach it
 
 
-def start_detached(words: Sequence[str], ticket: str = "") -> Started:
-    """Run `gossip node` in the background, and wait at most `PATIENCE_S` until it has begun or failed.
+def start_detached(args: Sequence[str], ticket: str = "") -> DetachedNode:
+    """Run `gossip node` in the background, and wait at most `START_TIMEOUT_S` until it has begun or failed.
 
     Args:
         args: The arguments after `gossip node`.
@@ -150,37 +157,37 @@ def start_detached(words: Sequence[str], ticket: str = "") -> Started:
         GossipError: If the node fails to start, with the node's own message.
     """
     reader, writer = os.pipe()
-    number, inheriting = pass_to_child(writer)
-    command = [*outliving("this node"), sys.executable, "-m", "gossip", "node", *words, "--detached", str(number)]
+    number, popen_options = pass_to_child(writer)
+    command = [*outliving("this node"), sys.executable, "-m", "gossip", "node", *args, "--detached", str(number)]
     if ticket:
         command += ["--join", "-"]
     with tempfile.TemporaryFile() as log, contextlib.closing(PipeReader(reader)) as pipe:
-        process = start_in_background(command, given=ticket.encode(), output=log, **inheriting)
+        process = start_in_background(command, stdin_data=ticket.encode(), output=log, **popen_options)
         os.close(writer)
         try:
             with on_signals(signal.default_int_handler, signal.SIGINT):  # raises KeyboardInterrupt
-                reports, is_over = _read_reports(pipe)
+                reports, has_exited = _read_reports(pipe)
         except KeyboardInterrupt:
             terminate(process)
             raise SystemExit(130) from None
         finally:
             os.close(reader)
-        if is_over:
+        if has_exited:
             process.wait()
-            raise GossipError(_error_of(read_at(log.fileno(), 1 << 20, 0), reports, process.returncode))
+            raise GossipError(_exit_message(read_at(log.fileno(), 1 << 20, 0), reports, process.returncode))
         if "run" not in reports:
             terminate(process)
-            raise GossipError(f"the node had not opened its run folder after {PATIENCE_S:g} s, and was stopped")
+            raise GossipError(f"the node had not opened its run folder after {START_TIMEOUT_S:g} s, and was stopped")
     process.returncode = 0  # keeps Popen from warning that the process still runs
     notices = tuple(reports.get("notices", ()))
-    return Started(Path(reports["run"]), process.pid, reports.get("ticket", ""), reports.get("began", ""), notices)
+    return DetachedNode(Path(reports["run"]), process.pid, reports.get("ticket", ""), reports.get("began", ""), notices)
 
 
 def _read_reports(pipe: PipeReader) -> tuple[dict[str, Any], bool]:
     """Returns (what the node reported, whether it ended before it had begun)."""
     reports: dict[str, Any] = {}
     unread = b""
-    deadline = time.perf_counter() + PATIENCE_S
+    deadline = time.perf_counter() + START_TIMEOUT_S
     while "began" not in reports and (left_s := deadline - time.perf_counter()) > 0:
         if not select.select([pipe], [], [], min(left_s, 0.25))[0]:  # on Windows, Ctrl-C does not interrupt it
             continue
@@ -193,9 +200,9 @@ def _read_reports(pipe: PipeReader) -> tuple[dict[str, Any], bool]:
     return reports, False
 
 
-def _error_of(printed: bytes, reports: dict[str, Any], status: int) -> str:
+def _exit_message(output: bytes, reports: dict[str, Any], status: int) -> str:
     """Return the one-line error of a node that ended, or else the last line of its log."""
-    lines = printed.decode(errors="replace").strip().splitlines()
+    lines = output.decode(errors="replace").strip().splitlines()
     if "run" in reports:
         lines = last_lines(Path(reports["run"], LOG_NAME), reports["log_bytes"]) or lines
     return error_in(lines) or (lines or [f"the node ended with exit status {status}"])[-1]
@@ -204,7 +211,7 @@ def _error_of(printed: bytes, reports: dict[str, Any], status: int) -> str:
 # -- Stopping a node ------------------------------------------------------------------------------------
 
 
-def the_running_node(given: str, under: Path = Path("runs")) -> RunFolder:
+def the_running_node(name: str, under: Path = Path("runs")) -> RunFolder:
     """Return the run folder of a node that runs on this machine.
 
     Args:
@@ -214,11 +221,11 @@ def the_running_node(given: str, under: Path = Path("runs")) -> RunFolder:
     Raises:
         SpecError: If no node runs there, or several do.
     """
-    if given:
-        run = RunFolder.open(given)
+    if name:
+        run = RunFolder.open(name)
         if not running_pid(run.path):
-            goes_on = any(map(running_pid, run.path.glob("nodes/*")))
-            hint = f"; gossip stop --run {shell.quote(given)} ends a run on all its nodes" if goes_on else ""
+            has_running_nodes = any(map(running_pid, run.path.glob("nodes/*")))
+            hint = f"; gossip stop --run {shell.quote(name)} ends a run on all its nodes" if has_running_nodes else ""
             raise SpecError(f"{run.path}: no node runs directly in this folder{hint}")
         return run
     running = [path.parent for path in sorted(under.glob("*/node.pid")) if running_pid(path.parent)]
@@ -229,7 +236,7 @@ def the_running_node(given: str, under: Path = Path("runs")) -> RunFolder:
     raise SpecError(f"no node runs under {under}/; expected a run's folder")
 
 
-def stop_node(run: RunFolder, patience_s: float, kill: bool, on_signal: Callable[[int], None]) -> dict[str, Any]:
+def stop_node(run: RunFolder, timeout_s: float, kill: bool, on_signal: Callable[[int], None]) -> dict[str, Any]:
     """Send SIGTERM to a run's node and wait for it to exit.
 
     Args:
@@ -245,20 +252,20 @@ def stop_node(run: RunFolder, patience_s: float, kill: bool, on_signal: Callable
         GossipError: If the node still runs after the timeout, or belongs to another user.
     """
     pid = running_pid(run.path)
-    notes = run.path / "run.json"
-    before = notes.stat().st_mtime_ns  # a node that never trained ends with the same result each time
+    run_file = run.path / "run.json"
+    previous_mtime = run_file.stat().st_mtime_ns  # a node that never trained ends with the same result each time
     try:
-        still_runs = end_processes([pid], patience_s, kills=kill, on_signal=lambda: on_signal(pid))
+        still_runs = end_processes([pid], timeout_s, kills=kill, on_signal=lambda: on_signal(pid))
     except PermissionError as error:
         raise GossipError(f"{run.path}: process {pid} belongs to another user, who has to stop it") from error
     if still_runs and not kill:
         raise GossipError(
-            f"{run.path}: process {pid} still runs after {patience_s:g} s; keep waiting, or: gossip "
+            f"{run.path}: process {pid} still runs after {timeout_s:g} s; keep waiting, or: gossip "
             f"stop {shell.quote(run.path)} --kill"
         )
     return {
         "run": str(run.path),
         "pid": pid,
         "killed": bool(still_runs),
-        "result": run.notes().get("result") if notes.stat().st_mtime_ns != before else None,
+        "result": run.notes().get("result") if run_file.stat().st_mtime_ns != previous_mtime else None,
     }

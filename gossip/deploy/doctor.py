@@ -25,7 +25,7 @@ from gossip.net.tcp import missing_guards, source_address
 from gossip.observe import sync
 from gossip.platforms import IS_WINDOWS, shell
 from gossip.platforms.limits import available_cores, available_memory, load_average, open_files_limits
-from gossip.process.processes import output_of
+from gossip.process.processes import output_or_empty
 from gossip.spec import Experiment
 
 LIBZMQ_MIN = (4, 3, 5)
@@ -74,55 +74,55 @@ def check_firewall(endpoint: str) -> Iterator[Finding]:
     """
     port = endpoint.rpartition(":")[2]
     if IS_WINDOWS and port.isdigit():
-        found = "Windows blocks incoming connections until you allow them; joining a swarm works without"
-        found += "" if int(port) else ". A rule needs a fixed port: --listen 7700"
-        yield Finding("firewall", UNKNOWN, found, shell.allow_port(int(port) or 7700))
+        detail = "Windows blocks incoming connections until you allow them; joining a swarm works without"
+        detail += "" if int(port) else ". A rule needs a fixed port: --listen 7700"
+        yield Finding("firewall", UNKNOWN, detail, shell.allow_port(int(port) or 7700))
 
 
 def _python() -> Finding:
-    found = f"{platform.python_version()} at {sys.executable}"
+    detail = f"{platform.python_version()} at {sys.executable}"
     if sys.version_info[:2] < PYTHON_MIN:
-        return Finding("python", BAD, found, "sudo apt install python3.12 (3.11 or later)")
-    return Finding("python", OK, found)
+        return Finding("python", BAD, detail, "sudo apt install python3.12 (3.11 or later)")
+    return Finding("python", OK, detail)
 
 
 def _libzmq() -> Finding:
-    found = f"libzmq {zmq.zmq_version()}, pyzmq {zmq.pyzmq_version()}"
+    detail = f"libzmq {zmq.zmq_version()}, pyzmq {zmq.pyzmq_version()}"
     fix = "pip install --upgrade --force-reinstall --only-binary :all: pyzmq"
     if not zmq.has("curve"):
-        return Finding("libzmq", BAD, f"{found}, without CURVE: links cannot be encrypted", fix)
+        return Finding("libzmq", BAD, f"{detail}, without CURVE: links cannot be encrypted", fix)
     if zmq.zmq_version_info() < LIBZMQ_MIN:
-        return Finding("libzmq", BAD, f"{found}; expected 4.3.5 or later", fix)
-    return Finding("libzmq", OK, f"{found}, with CURVE")
+        return Finding("libzmq", BAD, f"{detail}; expected 4.3.5 or later", fix)
+    return Finding("libzmq", OK, f"{detail}, with CURVE")
 
 
 def _processor() -> Finding:
     from llvmlite import binding
 
     features = binding.get_host_cpu_features()
-    has = [name for name in ("avx512f", "avx2", "neon") if features.get(name)]
-    found = f"{binding.get_host_cpu_name()}, {platform.machine()}, {', '.join(has) or 'no wide vectors'}"
-    if not has and platform.machine() not in ("aarch64", "arm64"):  # these always have NEON
-        return Finding("processor", WARN, found, "in a virtual machine: choose CPU type host")
-    return Finding("processor", OK, found)
+    extensions = [name for name in ("avx512f", "avx2", "neon") if features.get(name)]
+    detail = f"{binding.get_host_cpu_name()}, {platform.machine()}, {', '.join(extensions) or 'no wide vectors'}"
+    if not extensions and platform.machine() not in ("aarch64", "arm64"):  # these always have NEON
+        return Finding("processor", WARN, detail, "in a virtual machine: choose CPU type host")
+    return Finding("processor", OK, detail)
 
 
 def _cores() -> Finding:
     cores = available_cores()
     all_cores = os.cpu_count() or 1
     load = load_average()  # of the whole machine, not of the cores that this process may use
-    found = f"{cores} available{f' of {all_cores}' if cores < all_cores else ''}, load {load:.1f}"
+    detail = f"{cores} available{f' of {all_cores}' if cores < all_cores else ''}, load {load:.1f}"
     if load > all_cores:
-        return Finding("cores", WARN, f"{found}: others keep them busy", "top -o %CPU")
-    return Finding("cores", OK, found)
+        return Finding("cores", WARN, f"{detail}: others keep them busy", "top -o %CPU")
+    return Finding("cores", OK, detail)
 
 
 def _memory(experiment: Experiment | None) -> Finding:
     free = available_memory()
     needed = memory_needed(experiment)
-    found = f"{free / 1e9:.1f} GB free, a node takes about {needed / 1e9:.2f} GB"
+    detail = f"{free / 1e9:.1f} GB free, a node takes about {needed / 1e9:.2f} GB"
     if free >= 2 * needed:
-        return Finding("memory", OK, found)
+        return Finding("memory", OK, detail)
     if IS_WINDOWS:
         fix = "close other programs; taskmgr shows which use the most"
     elif free < psutil.virtual_memory().available:  # a container's or service's limit: more swap would not help
@@ -131,7 +131,7 @@ def _memory(experiment: Experiment | None) -> Finding:
         fix = "sudo fallocate -l 2G /swap && sudo mkswap /swap && sudo swapon /swap"
     else:
         fix = "top -o %MEM"
-    return Finding("memory", BAD if free < needed else WARN, found, fix)
+    return Finding("memory", BAD if free < needed else WARN, detail, fix)
 
 
 def memory_needed(experiment: Experiment | None) -> float:
@@ -147,8 +147,10 @@ def memory_needed(experiment: Experiment | None) -> float:
     if experiment.lacks_features:
         data += experiment.recipe_trained_on.pixel_bytes
         experiment = experiment.on_features(experiment.recipe_trained_on, "")
-    each = 36.2 if experiment.train.optimizer == "adamw" else 28.2  # AdamW: one more vector, and its checkpoint copy
-    return BARE_BYTES + data + each * model_of(experiment).dim
+    bytes_per_parameter = (
+        36.2 if experiment.train.optimizer == "adamw" else 28.2
+    )  # AdamW: one more vector, and its checkpoint copy
+    return BARE_BYTES + data + bytes_per_parameter * model_of(experiment).dim
 
 
 def backbone_to_run(experiment: Experiment) -> Backbone | None:
@@ -177,11 +179,11 @@ def _disk(parent: Path) -> Finding:
         free = shutil.disk_usage(parent).free
     except OSError as error:
         return Finding("disk", BAD, f"{parent}: {error.strerror}", f"mkdir -p {parent}")
-    found = f"{free / 1e9:.1f} GB free at {parent}"
+    detail = f"{free / 1e9:.1f} GB free at {parent}"
     if free < DISK_MIN:
         fix = "cleanmgr" if IS_WINDOWS else f"du -xh {parent} | sort -h | tail"
-        return Finding("disk", BAD if free < DISK_BAD else WARN, found, fix)
-    return Finding("disk", OK, found)
+        return Finding("disk", BAD if free < DISK_BAD else WARN, detail, fix)
+    return Finding("disk", OK, detail)
 
 
 def _disk_speed(parent: Path) -> Finding:
@@ -189,19 +191,19 @@ def _disk_speed(parent: Path) -> Finding:
     try:
         with tempfile.NamedTemporaryFile(dir=parent) as file:
             data = os.urandom(TEST_BYTES)
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             file.write(data)
             file.flush()
-            written_s = time.perf_counter() - began
+            written_s = time.perf_counter() - started_at
             sync(file.fileno())
-            synced_s = time.perf_counter() - began - written_s
+            synced_s = time.perf_counter() - started_at - written_s
     except OSError as error:
         fix = "change to a folder of your own" if IS_WINDOWS else f"chmod u+w {parent}"
         return Finding("disk speed", BAD, f"{parent}: {error.strerror}", f"{fix}, or --run-dir elsewhere")
     rate = TEST_BYTES / (written_s + synced_s)
-    found = f"{rate / 1e6:,.0f} MB/s, 16 MB on the disk after {written_s + synced_s:.2f} s"
+    detail = f"{rate / 1e6:,.0f} MB/s, 16 MB on the disk after {written_s + synced_s:.2f} s"
     slow = synced_s > SLOW_FSYNC_S
-    return Finding("disk speed", WARN if slow else OK, found, "checkpoint_every_s = 600 under [node]" if slow else "")
+    return Finding("disk speed", WARN if slow else OK, detail, "checkpoint_every_s = 600 under [node]" if slow else "")
 
 
 def _kernel_cache() -> Finding:
@@ -242,11 +244,11 @@ def _data(experiment: Experiment | None) -> Finding:
 
 def _open_files() -> Finding:
     soft, hard = open_files_limits()
-    found = f"{soft} at most"
+    detail = f"{soft} at most"
     if soft < FILES_MIN:
         wanted = min(hard, FILES_MIN)
-        return Finding("open files", BAD if soft < FILES_BAD else WARN, found, f"ulimit -n {wanted}")
-    return Finding("open files", OK, found)
+        return Finding("open files", BAD if soft < FILES_BAD else WARN, detail, f"ulimit -n {wanted}")
+    return Finding("open files", OK, detail)
 
 
 def _clock() -> Finding:
@@ -256,7 +258,7 @@ def _clock() -> Finding:
     fix = shell.SET_CLOCK
     if time.time() < newest - 86_400:
         return Finding("clock", BAD, f"{now}: before this program was installed", fix)
-    synchronized = output_of("timedatectl", "show", "-p", "NTPSynchronized", "--value", within_s=3).strip()
+    synchronized = output_or_empty("timedatectl", "show", "-p", "NTPSynchronized", "--value", within_s=3).strip()
     if synchronized == "no":
         return Finding("clock", WARN, f"{now}, not synchronized", fix)
     return Finding("clock", OK, f"{now}, {'synchronized' if synchronized == 'yes' else 'NTP synchronization unknown'}")

@@ -36,14 +36,14 @@ from gossip.ui.console import TROUBLES, SwarmConsole, command_note
 
 # Grace period before stopping nodes are killed. It exceeds their own timeouts for finishing a step, writing to a slow
 # disk and the last evaluation. The second value is added if they also make a final backup.
-GOODBYE_S = 13.0
-BACKUP_GOODBYE_S = 5.0
+STOP_TIMEOUT_S = 13.0
+BACKUP_STOP_TIMEOUT_S = 5.0
 # How long nodes that are ready wait for one that is not. Compiling or a slow disk may take that long.
-READY_WITHIN_S = 120.0
+READY_TIMEOUT_S = 120.0
 # Nodes that start at the same time. Each computes for a second or two, then waits for the swarm's model. Forty at once
 # would all be slow, and would all ask the first node for the model, since none of them could give it yet.
 STARTING_PER_CORE, STARTING_MIN = 2, 4
-AT_ONCE_S = 1.0  # after a second signal, nodes exit at once unless they are inside library code
+FORCED_STOP_TIMEOUT_S = 1.0  # after a second signal, nodes exit at once unless they are inside library code
 
 
 @dataclass(slots=True, kw_only=True)
@@ -86,13 +86,13 @@ class Launcher:
         self.latecomers = 0
         self._processes = AttachedProcesses()
         self._unadmitted: list[str] = []
-        self._have_begun = False
-        self._has_complained = False
+        self._has_training_begun = False
+        self._has_reported_log_error = False
         self._data_ready_at = 0.0
-        self._command = 0  # sequence number of the owner's latest command that was printed
-        self._stop_by: float | None = None  # when stopping nodes are killed; None until a signal arrives
+        self._last_command_sequence = 0  # sequence number of the owner's latest command that was printed
+        self._stop_deadline: float | None = None  # when stopping nodes are killed; None until a signal arrives
         self._stop_signal = 0
-        self._has_said_stopping = False
+        self._has_announced_stop = False
 
     @functools.cached_property
     def run_folder(self) -> RunFolder:
@@ -115,9 +115,9 @@ class Launcher:
         return folder.path / "spec.toml"
 
     @property
-    def goodbye_s(self) -> float:
+    def stop_timeout_s(self) -> float:
         """Seconds until nodes that were told to leave are killed."""
-        return GOODBYE_S + (BACKUP_GOODBYE_S if self.experiment.node.backup else 0.0)
+        return STOP_TIMEOUT_S + (BACKUP_STOP_TIMEOUT_S if self.experiment.node.backup else 0.0)
 
     # -- The whole run -------------------------------------------------------------------------------
 
@@ -143,7 +143,7 @@ class Launcher:
         Raises:
             GossipError: If the nodes could not start, or none finished.
         """
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         self.prepare()
         with on_signals(self._on_signal, *stops_on), self.console:
             try:
@@ -159,7 +159,7 @@ class Launcher:
         survivors = self.survivors()
         steps = 0 if self.was_stopped else alone_steps
         result = add_up(self.experiment, self.run_folder, nodes, survivors, steps)
-        result |= {"seconds_total": round(time.perf_counter() - began, 2)}
+        result |= {"seconds_total": round(time.perf_counter() - started_at, 2)}
         self.run_folder.note(result=result)
         return result
 
@@ -173,7 +173,7 @@ class Launcher:
     def _load_data(self) -> None:
         from gossip.data.store import load_dataset, obtain
 
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         recipe = self.experiment.recipe
         sample = self.experiment.sample
         if self.experiment.trains_while_data_arrives:
@@ -190,7 +190,7 @@ class Launcher:
                 "node is not used"
             )
         self._data_ready_at = time.perf_counter()
-        self.console.say(f"data ready ({self._data_ready_at - began:.1f} s); preparing kernels ...")
+        self.console.say(f"data ready ({self._data_ready_at - started_at:.1f} s); preparing kernels ...")
 
     def start(self) -> None:
         """Start the first node and, once its ticket is known, the others. Training begins when all are ready.
@@ -202,25 +202,25 @@ class Launcher:
             self._read(1.0)
             if not self._running() and not self.was_stopped:
                 raise GossipError(f"the first node could not start: {self.children['n0'].last_error()}")
-        deadline = time.perf_counter() + READY_WITHIN_S
+        deadline = time.perf_counter() + READY_TIMEOUT_S
         for _ in range(self.nodes - 1):
-            while self._are_enough_starting() and not self.was_stopped and time.perf_counter() < deadline:
+            while self._is_start_limit_reached() and not self.was_stopped and time.perf_counter() < deadline:
                 self._read(1.0)
             if not self.was_stopped:
                 self.add_node()
-        first = list(self.children.values())
+        initial_nodes = list(self.children.values())
         for _ in range(0 if self.was_stopped else self.latecomers):
             self.add_node(is_late=True)
-        deadline = time.perf_counter() + READY_WITHIN_S
+        deadline = time.perf_counter() + READY_TIMEOUT_S
         while not self.was_stopped and time.perf_counter() < deadline:
-            if all(child.is_ready or child.end for child in first):
+            if all(child.is_ready or child.end for child in initial_nodes):
                 break
             self._read(1.0)
-        self._have_begun = True
-        for child in first:
+        self._has_training_begun = True
+        for child in initial_nodes:
             tell(child.process, b"all are ready")
 
-    def _are_enough_starting(self) -> bool:
+    def _is_start_limit_reached(self) -> bool:
         starting = sum(not child.is_ready and not child.end for child in self.children.values())
         return starting >= max(STARTING_MIN, STARTING_PER_CORE * available_cores())
 
@@ -230,7 +230,7 @@ class Launcher:
             self._read(0.25)
             while not self.was_stopped and self.schedule and self.schedule[0][0]():
                 self.schedule.pop(0)[1]()
-            if self._stop_by is not None and time.perf_counter() > self._stop_by:
+            if self._stop_deadline is not None and time.perf_counter() > self._stop_deadline:
                 self.end_all()
 
     @property
@@ -241,12 +241,12 @@ class Launcher:
     @property
     def was_stopped(self) -> bool:
         """Whether a signal has asked for the end before the run was over."""
-        return self._stop_by is not None
+        return self._stop_deadline is not None
 
     def survivors(self) -> list[LocalNode]:
         """Return the nodes that finished with a trained model, or that left with one if the run was stopped."""
-        ends = (*COMPLETED, "left") if self.was_stopped else COMPLETED
-        return [c for c in self.children.values() if c.end in ends and c.result and has_model(c.result)]
+        outcomes = (*COMPLETED, "left") if self.was_stopped else COMPLETED
+        return [c for c in self.children.values() if c.end in outcomes and c.result and has_model(c.result)]
 
     # -- Nodes ---------------------------------------------------------------------------------------
 
@@ -259,7 +259,7 @@ class Launcher:
         folder.mkdir(parents=True)
         command = [sys.executable, "-m", "gossip", "node", "--follow", "--name", name, "--shard", str(shard)]
         command += ["--listen", f"tcp://{self.host}:0", "--run-dir", str(folder)]
-        if not self._have_begun and not is_late:
+        if not self._has_training_begun and not is_late:
             command += ["--wait-for-others"]
         if self.ticket:  # passed through standard input, so that no list of processes shows it
             command += [str(self._joiners_spec), "--join", "-"]
@@ -295,13 +295,13 @@ class Launcher:
 
     def end_all(self) -> None:
         """End all nodes that still run, so that no process is left behind: ask them to leave, then kill them."""
-        self._say_stopping()
+        self._announce_stop()
         running = self._running()
         for child in running:
             if child.process.stdin is not None:
                 with contextlib.suppress(OSError):  # it has ended, with a line unread
                     child.process.stdin.close()
-        deadline = time.perf_counter() + (0.0 if self.was_stopped else self.goodbye_s)
+        deadline = time.perf_counter() + (0.0 if self.was_stopped else self.stop_timeout_s)
         for child in running:
             try:
                 child.process.wait(max(0.0, deadline - time.perf_counter()))
@@ -319,7 +319,7 @@ class Launcher:
                 self._on_exit(child)
             elif event := parse_event(line.decode(errors="replace")):
                 self._on_event(child, event)
-        self._say_stopping()
+        self._announce_stop()
 
     def _on_event(self, child: LocalNode, event: Event) -> None:
         match event["event"]:
@@ -331,8 +331,8 @@ class Launcher:
                 return
             case "ready":
                 child.is_ready = True
-            case "command" if event["sequence"] > self._command:
-                self._command = event["sequence"]
+            case "command" if event["sequence"] > self._last_command_sequence:
+                self._last_command_sequence = event["sequence"]
                 self.console.note(command_note(event))
             case name if name in TROUBLES:
                 self.console.note(f"{child.name}: {TROUBLES[name](event)}")
@@ -350,23 +350,23 @@ class Launcher:
             child.end = "left"
             return
         child.end = "failed"
-        words = child.last_error()
+        reason = child.last_error()
         if child.joined_at is None and any(other.end in COMPLETED for other in self.children.values()):
-            words += " (the run was over by then: too few samples for so many nodes?)"  # no member was left to join
-        self._record({"t": round(time.time(), 4), "node": child.name, "event": "failed", "why": words})
-        self._on_failure(child, words)
+            reason += " (the run was over by then: too few samples for so many nodes?)"  # no member was left to join
+        self._record({"t": round(time.time(), 4), "node": child.name, "event": "failed", "why": reason})
+        self._on_failure(child, reason)
 
-    def _on_failure(self, child: LocalNode, why: str) -> None:
-        child.why = why
-        self.console.note(f"{child.name} failed: {why}")
+    def _on_failure(self, child: LocalNode, reason: str) -> None:
+        child.why = reason
+        self.console.note(f"{child.name} failed: {reason}")
 
     def _record(self, event: Event) -> None:
         """Write an event to the run's events.jsonl, and show it. A full disk stops neither nodes nor launcher."""
         try:
             self._log.write(strict_json(event) + "\n")
         except (OSError, ValueError) as error:
-            if not self._has_complained:
-                self._has_complained = True
+            if not self._has_reported_log_error:
+                self._has_reported_log_error = True
                 self.console.say(f"cannot write {self.run_folder.events} any more ({cause(error)}); the run goes on")
         self.console.on_event(event)
 
@@ -376,16 +376,16 @@ class Launcher:
     def _on_signal(self, number: int, frame: object) -> None:
         """The first signal makes all nodes leave gracefully, a second one ends them at once."""
         now = time.perf_counter()
-        if self._stop_by is None:
-            self._stop_by = now + self.goodbye_s
+        if self._stop_deadline is None:
+            self._stop_deadline = now + self.stop_timeout_s
             self._stop_signal = number
         else:
-            self._stop_by = min(self._stop_by, now + AT_ONCE_S)
+            self._stop_deadline = min(self._stop_deadline, now + FORCED_STOP_TIMEOUT_S)
         for child in self._running():
             terminate(child.process)
 
-    def _say_stopping(self) -> None:
+    def _announce_stop(self) -> None:
         """Print that the nodes stop, once. Not done in the signal's handler: it may interrupt the console in a line."""
-        if self.was_stopped and not self._has_said_stopping:
-            self._has_said_stopping = True
+        if self.was_stopped and not self._has_announced_stop:
+            self._has_announced_stop = True
             self.console.note("stopping: the nodes are leaving the swarm (press Ctrl-C again to stop at once)")

@@ -39,8 +39,8 @@ def add_up(
 
     recipe = experiment.recipe
     # A chunked data set may exceed memory or be only partly downloaded. The baseline is skipped then.
-    fits = not recipe.is_chunked or recipe.pixel_bytes < available_memory() / 2
-    parts = ("train", "test") if alone_steps and fits else ("test",)
+    fits_in_memory = not recipe.is_chunked or recipe.pixel_bytes < available_memory() / 2
+    parts = ("train", "test") if alone_steps and fits_in_memory else ("test",)
     dataset = load_dataset(recipe, experiment.node.data_dir, parts=parts, only_here=True)
     if len(dataset.train_labels) < recipe.train_samples:
         alone_steps = 0
@@ -50,12 +50,16 @@ def add_up(
     if guarantee := guarantee_of(recipe, experiment.node.data_dir):  # the nodes had only synthetic samples to test with
         dataset = guarantee.held_out()
         alone_steps = 0
-        real = {
+        real_accuracies = {
             name: model.evaluate(x, dataset.test_images, dataset.test_labels).accuracy for name, x in models.items()
         }
         for node in result["nodes"]:
-            node["accuracy"] = real.get(node["id"])
-        result |= {"accuracy_mean": fmean(real.values()), "accuracy_min": min(real.values()), **guarantee.as_json()}
+            node["accuracy"] = real_accuracies.get(node["id"])
+        result |= {
+            "accuracy_mean": fmean(real_accuracies.values()),
+            "accuracy_min": min(real_accuracies.values()),
+            **guarantee.as_json(),
+        }
     result |= results.mean_model(experiment, run, list(models.values()), model, dataset)
     if not guarantee:  # real samples must not choose a private model
         result |= results.keep_best_if_apart(result, experiment, run, models, model, dataset)

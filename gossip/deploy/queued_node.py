@@ -21,8 +21,8 @@ import msgspec
 
 from gossip import spec
 from gossip.deploy.background import DetachedConsole
-from gossip.deploy.queued_swarm import QueuedSwarm, detour_of, has_begun, is_first, way_in
-from gossip.deploy.ssh.remote.files import size_of, write
+from gossip.deploy.queued_swarm import QueuedSwarm, find_proxy_detour, has_begun, is_oldest_job, ticket_for_job
+from gossip.deploy.ssh.remote.files import file_size, write
 from gossip.deploy.ssh.remote.folders import NodeFolder
 from gossip.deploy.ssh.remote.job_script import job_script, seconds_before_the_end
 from gossip.errors import GossipError, NetworkError, RunIsFinishedError
@@ -30,9 +30,9 @@ from gossip.history import COMPLETED
 from gossip.identity.key_files import create_secret
 from gossip.live.node import NodeOptions, run_node
 from gossip.net.security import KEY_FILE_HEAD
-from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, jobs_of
+from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, list_batch_jobs
 from gossip.process.errors import MachineError
-from gossip.process.processes import record_of
+from gossip.process.processes import process_record
 from gossip.spec import Experiment
 
 # Jobs that begin in the same second are listed by the end of the next one: then all agree which is first.
@@ -40,16 +40,16 @@ LISTED_WITHIN_S = 2.0
 JOIN_WITHIN_S = 30.0  # timeout for joining; then the queue is asked again which jobs run
 GIVE_UP_S = 900.0  # stop trying to join after this long, to save cluster hours
 # Join errors that retrying cannot fix.
-FINAL = ("BAD_VERSION", "BAD_TICKET", "TICKET_REVOKED", "BAD_SPEC", "BAD_RULE", "TICKET_EXPIRED")
+FATAL_JOIN_ERRORS = ("BAD_VERSION", "BAD_TICKET", "TICKET_REVOKED", "BAD_SPEC", "BAD_RULE", "TICKET_EXPIRED")
 POLL_EVERY_S = 5.0  # interval for polling the queue while there is no member to join
 # The node's number is in one of these, set by Slurm, PBS Pro, Torque and gossip respectively.
-NUMBER = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "GOSSIP_NODE")
+NODE_NUMBER_VARIABLES = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "PBS_ARRAYID", "GOSSIP_NODE")
 
 
 def main() -> None:
     """Read the swarm from standard input, run this job's node, and exit."""
     swarm = msgspec.json.decode(sys.stdin.buffer.read(), type=QueuedSwarm)
-    number = int(next((os.environ[name] for name in NUMBER if os.environ.get(name)), "0"))
+    number = int(next((os.environ[name] for name in NODE_NUMBER_VARIABLES if os.environ.get(name)), "0"))
     try:
         outcome = QueuedNode(swarm, number).run()
     except (GossipError, MachineError) as error:
@@ -68,13 +68,13 @@ class QueuedNode:
         self.place = swarm.nodes[number]
         self.run_folder = swarm.run(number)
         self.folder = NodeFolder(self.run_folder.parent)
-        self._began = time.perf_counter()
+        self._started_at = time.perf_counter()
         self._is_out_of_time = self._is_leaving = False
-        self.detour = detour_of(swarm)
+        self.detour = find_proxy_detour(swarm)
 
     def run(self) -> str:
         """Run the node to its end, and return how it ended. Raises GossipError."""
-        self._move_in()
+        self._prepare_folder()
         experiment = self._experiment()
         with self._time_limit():
             try:
@@ -84,7 +84,7 @@ class QueuedNode:
             except RunIsFinishedError:
                 return "finished"
         if outcome not in COMPLETED and (self._is_out_of_time or self._is_preempted()):
-            self._queue_again()
+            self._requeue()
             return "goes on later"
         return outcome
 
@@ -92,35 +92,39 @@ class QueuedNode:
 
     def _run_node(self, experiment: Experiment) -> str:
         """Found, join or rejoin the swarm, retrying until a member answers. Return the node's outcome."""
-        is_new = True  # until we have waited, only an older job can have founded the swarm
+        is_first_attempt = True  # until we have waited, only an older job can have founded the swarm
         has_tried_joining = False
         while True:
             jobs = self._jobs()
-            ticket = way_in(self.swarm, self.number, jobs)
+            ticket = ticket_for_job(self.swarm, self.number, jobs)
             has_state = self.folder.has_state()
-            may_begin = not has_state and not self.swarm.ticket and is_first(self.swarm, self.number, jobs)
-            begins = may_begin and (not ticket or has_tried_joining or (is_new and not has_begun(self.swarm)))
-            if begins and time.perf_counter() < self._began + LISTED_WITHIN_S:
+            may_found = not has_state and not self.swarm.ticket and is_oldest_job(self.swarm, self.number, jobs)
+            founds_swarm = may_found and (
+                not ticket or has_tried_joining or (is_first_attempt and not has_begun(self.swarm))
+            )
+            if founds_swarm and time.perf_counter() < self._started_at + LISTED_WITHIN_S:
                 time.sleep(LISTED_WITHIN_S)
-            elif begins:
-                self._forget_the_lost_swarm()
-                return self._live(experiment, "")
+            elif founds_swarm:
+                self._remove_stale_run()
+                return self._run_with_ticket(experiment, "")
             elif not (ticket or has_state):
                 print("waits for another job to begin the swarm", flush=True)
                 time.sleep(POLL_EVERY_S)
-                is_new = False
+                is_first_attempt = False
             else:
                 try:
-                    return self._live(experiment, ticket.text() if ticket else "")
+                    return self._run_with_ticket(experiment, ticket.text() if ticket else "")
                 except NetworkError as error:
-                    is_over = time.perf_counter() > self._began + GIVE_UP_S or any(code in str(error) for code in FINAL)
-                    if is_over or not str(error).startswith("could not join"):
+                    gives_up = time.perf_counter() > self._started_at + GIVE_UP_S or any(
+                        code in str(error) for code in FATAL_JOIN_ERRORS
+                    )
+                    if gives_up or not str(error).startswith("could not join"):
                         raise
                     print(f"{error}; looking for other members again", flush=True)
-                    is_new = False
+                    is_first_attempt = False
                     has_tried_joining = True
 
-    def _live(self, experiment: Experiment, ticket: str) -> str:
+    def _run_with_ticket(self, experiment: Experiment, ticket: str) -> str:
         """Run the node to its end, and return its outcome. Raises GossipError."""
         console = DetachedConsole(-1)
         options = NodeOptions(
@@ -141,10 +145,10 @@ class QueuedNode:
 
     def _free_port(self) -> int:
         """Return the planned port, which peers try first, or 0 (any port) if it is already in use."""
-        with socket.socket() as tried:
-            tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ does
+        with socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ does
             try:
-                tried.bind(("0.0.0.0", self.place.port))
+                probe.bind(("0.0.0.0", self.place.port))
             except OSError:
                 return 0
         return self.place.port
@@ -152,31 +156,31 @@ class QueuedNode:
     def _jobs(self) -> Mapping[int, BatchJob]:
         """Return the swarm's jobs, or {} if this machine may not ask the queue."""
         try:
-            return jobs_of(self.swarm.queue.system, self.swarm.name)
+            return list_batch_jobs(self.swarm.queue.system, self.swarm.name)
         except MachineError as error:
             print(f"the queue does not say which other jobs run: {error}", flush=True)
             return {}
 
-    def _forget_the_lost_swarm(self) -> None:
+    def _remove_stale_run(self) -> None:
         """Remove the run folder of a node that saved no checkpoint and whose swarm no longer exists."""
         if (self.run_folder / "run.json").exists():
             shutil.rmtree(self.run_folder)
-            self._keep_keys()
+            self._write_node_key()
 
     # -- The node's folder ---------------------------------------------------------------------------
 
-    def _move_in(self) -> None:
+    def _prepare_folder(self) -> None:
         """Create the node's folder, redirect output to its log, and record this process and its start time."""
         self.folder.path.mkdir(parents=True, exist_ok=True)
         fd = os.open(self.folder.start_log, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
-        for standard in (1, 2):
-            os.dup2(fd, standard)
+        for standard_fd in (1, 2):
+            os.dup2(fd, standard_fd)
         os.close(fd)
-        record = {"began": time.time(), "log_bytes": size_of(self.folder.run_log)} | record_of(os.getpid())
+        record = {"began": time.time(), "log_bytes": file_size(self.folder.run_log)} | process_record(os.getpid())
         write(self.folder.process_file, msgspec.json.encode(record))
-        self._keep_keys()
+        self._write_node_key()
 
-    def _keep_keys(self) -> None:
+    def _write_node_key(self) -> None:
         self.run_folder.mkdir(parents=True, exist_ok=True)
         with contextlib.suppress(FileExistsError):
             create_secret(self.run_folder / "node.key", KEY_FILE_HEAD, self.swarm.keys(self.number).secret)
@@ -204,7 +208,9 @@ class QueuedNode:
 
         Slurm sends SIGUSR1 then. PBS sends nothing, so an alarm of our own does it.
         """
-        signal.signal(signal.SIGTERM, _end)  # the node has its own handler as soon as it has something to save
+        signal.signal(
+            signal.SIGTERM, _exit_on_signal
+        )  # the node has its own handler as soon as it has something to save
         signal.signal(signal.SIGURG, self._on_leave)
         for number in (signal.SIGUSR1, signal.SIGALRM):
             signal.signal(number, self._on_time_limit)
@@ -232,27 +238,27 @@ class QueuedNode:
         """Return whether Slurm has taken this job's machine for a more urgent one."""
         if self.swarm.queue.system != "slurm":
             return False
-        told = ask("slurm", ["scontrol", "--oneliner", "show", "job", _own_id()], is_strict=False)
-        return "PreemptTime=" in told and "PreemptTime=None" not in told
+        output = ask("slurm", ["scontrol", "--oneliner", "show", "job", _slurm_job_id()], is_strict=False)
+        return "PreemptTime=" in output and "PreemptTime=None" not in output
 
-    def _queue_again(self) -> None:
+    def _requeue(self) -> None:
         """Put this job back into the queue, or submit one like it. Raises MachineError if neither is allowed."""
         system = SYSTEMS[self.swarm.queue.system]
         if system.requeue:
             with contextlib.suppress(MachineError):
-                ask(self.swarm.queue.system, [*system.requeue, _own_id()])
+                ask(self.swarm.queue.system, [*system.requeue, _slurm_job_id()])
                 return
         script = job_script(self.swarm.told(), [self.number], os.path.relpath(self.folder.path / "job.log"))
         ask(self.swarm.queue.system, system.submit, script)
 
 
-def _own_id() -> str:
+def _slurm_job_id() -> str:
     """Return this job's id. For the first job of an array, SLURM_JOB_ID would refer to the whole array."""
     array = os.environ.get("SLURM_ARRAY_JOB_ID")
     return f"{array}_{os.environ['SLURM_ARRAY_TASK_ID']}" if array else os.environ["SLURM_JOB_ID"]
 
 
-def _end(number: int, frame: FrameType | None) -> None:
+def _exit_on_signal(number: int, frame: FrameType | None) -> None:
     sys.exit(128 + number)
 
 

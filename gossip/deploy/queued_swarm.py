@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from gossip.deploy.ssh.remote.files import read_json
-from gossip.deploy.ssh.remote.forwarder import FORWARDER_FILE, ProxyClient, password_of
+from gossip.deploy.ssh.remote.forwarder import FORWARDER_FILE, ProxyClient, proxy_password
 from gossip.deploy.ssh.rental import Queue
 from gossip.errors import GossipError
 from gossip.identity.owner import OwnerKey
@@ -26,7 +26,7 @@ from gossip.live.find_swarm import latest_of
 from gossip.net.dialing import Detour
 from gossip.net.security import KeyPair
 from gossip.net.tickets import SEEDS_MAX, Ticket, mint, parse_ticket
-from gossip.process.batch_systems import BatchJob, address_of
+from gossip.process.batch_systems import BatchJob, compute_node_address
 from gossip.runs.swarmfile import SwarmFile, read_swarm_file
 from gossip.spec.addresses import joined
 
@@ -58,29 +58,29 @@ class QueuedSwarm(msgspec.Struct, frozen=True, kw_only=True):
         """Return this configuration as JSON data for the job script."""
         return msgspec.to_builtins(self, str_keys=True)
 
-    def derived(self, what: str) -> bytes:
+    def derive_key(self, purpose: str) -> bytes:
         """Derive a 32-byte key for one purpose from the shared secret."""
-        return hmac.digest(bytes.fromhex(self.secret), what.encode(), "sha256")
+        return hmac.digest(bytes.fromhex(self.secret), purpose.encode(), "sha256")
 
     @property
     def swarm_key(self) -> bytes:
-        return self.derived("swarm")
+        return self.derive_key("swarm")
 
     @property
     def owner_key(self) -> OwnerKey:
         """The owner's key, used if the experiment names no other owner."""
-        return OwnerKey(self.derived("owner"))
+        return OwnerKey(self.derive_key("owner"))
 
     def keys(self, number: int) -> KeyPair:
         """Return a node's key pair."""
-        return KeyPair.from_secret(self.derived(f"node {number}"))
+        return KeyPair.from_secret(self.derive_key(f"node {number}"))
 
     def run(self, number: int) -> Path:
         """Return a node's run folder."""
         return Path(self.folder, "nodes", f"n{number}", "run")
 
 
-def way_in(swarm: QueuedSwarm, own: int, jobs: Mapping[int, BatchJob]) -> Ticket | None:
+def ticket_for_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, BatchJob]) -> Ticket | None:
     """Return a ticket that lists the members which may be reachable now, or None if none is known.
 
     Args:
@@ -89,21 +89,21 @@ def way_in(swarm: QueuedSwarm, own: int, jobs: Mapping[int, BatchJob]) -> Ticket
         jobs: The pending and running jobs, by node number.
     """
     files = dict(_swarm_files(swarm))
-    given = parse_ticket(swarm.ticket) if swarm.ticket else None
-    if given and not files:
-        return given  # nobody here knows the swarm's key yet
+    external_ticket = parse_ticket(swarm.ticket) if swarm.ticket else None
+    if external_ticket and not files:
+        return external_ticket  # nobody here knows the swarm's key yet
     addresses: dict[bytes, str] = {}
-    others = [job for number, job in jobs.items() if number != own and number in swarm.nodes and job.host]
+    others = [job for number, job in jobs.items() if number != node_number and number in swarm.nodes and job.host]
     for job in sorted(others, key=lambda job: job.began)[:SEEDS_MAX]:
-        told = files[job.number].address.split(",") if job.number in files else []
-        by_queue = f"{address_of(swarm.queue.system, job.host)}:{swarm.nodes[job.number].port}"
-        addresses[swarm.keys(job.number).public] = joined(dict.fromkeys([by_queue, *filter(None, told)]))
-    for address, key in given.seeds if given else ():
+        advertised = files[job.number].address.split(",") if job.number in files else []
+        queue_address = f"{compute_node_address(swarm.queue.system, job.host)}:{swarm.nodes[job.number].port}"
+        addresses[swarm.keys(job.number).public] = joined(dict.fromkeys([queue_address, *filter(None, advertised)]))
+    for address, key in external_ticket.seeds if external_ticket else ():
         addresses.setdefault(key, address)
     for file in files.values():
         for endpoint in file.endpoints():
             addresses.setdefault(endpoint.key_bytes, endpoint.address)
-    addresses.pop(swarm.keys(own).public, None)
+    addresses.pop(swarm.keys(node_number).public, None)
     seeds = [(address, key) for key, address in addresses.items() if address][:SEEDS_MAX]
     if not seeds:
         return None
@@ -113,23 +113,28 @@ def way_in(swarm: QueuedSwarm, own: int, jobs: Mapping[int, BatchJob]) -> Ticket
     return mint(latest.swarm_key_bytes, seeds, now=time.time(), swarm=bytes.fromhex(latest.swarm_id))
 
 
-def detour_of(swarm: QueuedSwarm) -> Detour | None:
+def find_proxy_detour(swarm: QueuedSwarm) -> Detour | None:
     """Return a route through the login node's proxy, or None if there is no proxy that this machine can reach."""
-    known = read_json(Path(swarm.folder, FORWARDER_FILE))
+    proxy = read_json(Path(swarm.folder, FORWARDER_FILE))
     login = os.environ.get("SLURM_SUBMIT_HOST") or os.environ.get("PBS_O_HOST")
-    for host in filter(None, [*known["hosts"], login] if known else []):
-        with contextlib.suppress(OSError), socket.create_connection((host, known["port"]), PROXY_WITHIN_S) as tried:
-            return Detour(ProxyClient(tried.getpeername()[0], known["port"], password_of(swarm.secret)).lead)
+    for host in filter(None, [*proxy["hosts"], login] if proxy else []):
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection((host, proxy["port"]), PROXY_WITHIN_S) as connection,
+        ):
+            return Detour(
+                ProxyClient(connection.getpeername()[0], proxy["port"], proxy_password(swarm.secret)).forward_port
+            )
     return None
 
 
-def is_first(swarm: QueuedSwarm, own: int, jobs: Mapping[int, BatchJob]) -> bool:
+def is_oldest_job(swarm: QueuedSwarm, node_number: int, jobs: Mapping[int, BatchJob]) -> bool:
     """Return whether no other job has run longer. Of those that began in the same second, the lowest number is first.
 
     If `jobs` does not list this job as running, the swarm's lowest node number counts as the oldest.
     """
     running = {number: job.began for number, job in jobs.items() if not job.is_waiting}
-    return own == (min(running, key=lambda n: (running[n], n)) if own in running else min(swarm.nodes))
+    return node_number == (min(running, key=lambda n: (running[n], n)) if node_number in running else min(swarm.nodes))
 
 
 def has_begun(swarm: QueuedSwarm) -> bool:
@@ -141,5 +146,5 @@ def _swarm_files(swarm: QueuedSwarm) -> Iterator[tuple[int, SwarmFile]]:
     """Yield the node number and the swarm.json of each node that shares this job's folder."""
     for number in swarm.nodes:
         with contextlib.suppress(GossipError):
-            if found := read_swarm_file(swarm.run(number)):
-                yield number, found
+            if swarm_file := read_swarm_file(swarm.run(number)):
+                yield number, swarm_file

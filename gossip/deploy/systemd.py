@@ -38,7 +38,7 @@ HUB_SETTINGS = (
     "HF_HUB_ETAG_TIMEOUT",
     "HF_HUB_DOWNLOAD_TIMEOUT",
 )
-PASSED_ON = (
+INHERITED_VARIABLES = (
     *("GOSSIP_DATA", "GOSSIP_CACHE", "NUMBA_CACHE_DIR", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "PYTHONPATH"),
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "HF_HOME", *CACHES, *HUB_SETTINGS),
 )
@@ -130,7 +130,7 @@ def unit_text(run: RunFolder) -> str:
         raise SpecError(f"{run.path}: no node has run there yet, so a unit would have nothing to resume{hint}")
     if re.search(r"[\x00-\x1f]", str(folder)):
         raise SpecError(f"{folder}: a unit cannot name this folder, because its name has control characters; rename it")
-    variables = passed_on(PASSED_ON)
+    variables = inherited_variables(INHERITED_VARIABLES)
     kernels = find_folder()
     if is_temporary():  # the unit outlives this folder, and then any user could create one of that name
         variables["NUMBA_CACHE_DIR"] = str(folder / "kernels")
@@ -144,7 +144,7 @@ def unit_text(run: RunFolder) -> str:
         environment=environment(variables),
         sandbox=_sandbox(
             [f"-{path}" for path in writable],
-            has_private_tmp=not any(folder.is_relative_to(each) for each in ("/tmp", "/var/tmp")),
+            has_private_tmp=not any(folder.is_relative_to(tmp_dir) for tmp_dir in ("/tmp", "/var/tmp")),
         ),
         memory_mb=int((2 * memory_needed(run.experiment()) + HEADROOM_BYTES) / 1e6),
     )
@@ -159,7 +159,7 @@ def _backup_folder(folder: Path) -> list[Path]:
 # -- The queue --------------------------------------------------------------------------------------------
 
 QUEUE_UNIT = "gossip-queue.service"
-PASSED_ON_TO_THE_QUEUE = ("GOSSIP_QUEUE", "XDG_STATE_HOME", "PYTHONPATH", "PATH")
+QUEUE_VARIABLES = ("GOSSIP_QUEUE", "XDG_STATE_HOME", "PYTHONPATH", "PATH")
 
 # Jobs are arbitrary commands, so this unit has no sandbox.
 QUEUE_TEMPLATE = """\
@@ -191,7 +191,7 @@ def queue_unit_text() -> str:
     """Return the text of a unit that runs the job queue whenever the machine is up."""
     # -P keeps the unit's working directory, the home folder, off sys.path.
     command = command_line(sys.executable, "-P", "-m", "gossip", "queue", "run", "--stay")
-    return QUEUE_TEMPLATE.format(command=command, environment=environment(passed_on(PASSED_ON_TO_THE_QUEUE)))
+    return QUEUE_TEMPLATE.format(command=command, environment=environment(inherited_variables(QUEUE_VARIABLES)))
 
 
 # -- Volunteering -----------------------------------------------------------------------------------------
@@ -244,7 +244,7 @@ def volunteer_unit_text(folder: Path, *, has_lowest_priority: bool = True) -> st
     Raises:
         SpecError: If a folder cannot be created.
     """
-    variables = passed_on((*PASSED_ON, "XDG_STATE_HOME"))
+    variables = inherited_variables((*INHERITED_VARIABLES, "XDG_STATE_HOME"))
     if is_temporary():
         variables["NUMBA_CACHE_DIR"] = str(folder / "kernels")
     writable = [folder, cache_folder(), Path(variables.get("NUMBA_CACHE_DIR") or find_folder())]
@@ -275,16 +275,16 @@ def require_linux(instead: str) -> None:
 
 def install_warnings(*, is_sandboxed: bool = True) -> list[str]:
     """Return one warning for each thing that will not work as expected in a unit on this machine."""
-    found = []
+    warnings = []
     if shutil.which("systemctl") is None:
-        found.append("systemctl was not found; without systemd, nothing starts this unit")
+        warnings.append("systemctl was not found; without systemd, nothing starts this unit")
     if "microsoft" in platform.release().lower():
-        found.append("services do not keep WSL running: this unit stops soon after its last terminal is closed")
+        warnings.append("services do not keep WSL running: this unit stops soon after its last terminal is closed")
     if is_sandboxed and (setting := _namespaces_forbidden_by()):
-        found.append(f"the unit can read and write all your files: its file sandbox is left out, because {setting}")
+        warnings.append(f"the unit can read and write all your files: its file sandbox is left out, because {setting}")
     if proxy := proxy_for("https") or proxy_for("http"):
-        found.append(f"the unit does not take over {proxy}; if it needs one, set it in ~/.config/environment.d/")
-    return [f"note   {line}" for line in found]
+        warnings.append(f"the unit does not take over {proxy}; if it needs one, set it in ~/.config/environment.d/")
+    return [f"note   {line}" for line in warnings]
 
 
 def _sandbox(writable: Iterable[str], *, has_private_tmp: bool) -> str:
@@ -348,15 +348,17 @@ def command_line(*words: str) -> str:
     return " ".join(_quoted(word).replace("$", "$$") for word in words)
 
 
-def passed_on(names: Iterable[str]) -> dict[str, str]:
+def inherited_variables(names: Iterable[str]) -> dict[str, str]:
     """Return the named environment variables that are set. Paths become absolute, since the unit runs elsewhere."""
-    given = {name: os.environ[name] for name in names if os.environ.get(name)}
-    for name, value in given.items():
+    variables = {name: os.environ[name] for name in names if os.environ.get(name)}
+    for name, value in variables.items():
         if name in HUB_SETTINGS:
-            given[name] = re.sub("//.*@", "//", value.strip())  # others may read the unit, so it gets no password
+            variables[name] = re.sub("//.*@", "//", value.strip())  # others may read the unit, so it gets no password
         else:
-            given[name] = os.pathsep.join(str(Path(path).expanduser().absolute()) for path in value.split(os.pathsep))
-    return given
+            variables[name] = os.pathsep.join(
+                str(Path(path).expanduser().absolute()) for path in value.split(os.pathsep)
+            )
+    return variables
 
 
 def environment(variables: Mapping[str, str]) -> str:

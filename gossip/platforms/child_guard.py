@@ -24,7 +24,7 @@ from typing import Any, BinaryIO
 # Exit statuses, by the convention of shells.
 NOT_FOUND = 127
 KILLED = 128  # plus the signal's number
-THROUGH = "--through"  # guard option: pass the command's output through instead of capturing it
+PASS_THROUGH = "--through"  # guard option: pass the command's output through instead of capturing it
 
 
 class ChildGuard:
@@ -35,7 +35,7 @@ class ChildGuard:
         self._reader: BinaryIO = os.fdopen(reader, "rb")
         self._writer: BinaryIO = os.fdopen(writer, "wb")
 
-    def start(self, words: Sequence[str], *, keeps_output: bool = False, **options: Any) -> subprocess.Popen[bytes]:
+    def start(self, argv: Sequence[str], *, keeps_output: bool = False, **options: Any) -> subprocess.Popen[bytes]:
         """Start a command under a guard process.
 
         Args:
@@ -54,7 +54,7 @@ class ChildGuard:
         # On POSIX the guard starts in 10 ms, because it loads neither site packages nor gossip modules.
         guard = ["-P", "-m", __name__] if sys.platform == "win32" else ["-I", "-S", __file__]
         return spawn(
-            [sys.executable, *guard, *([THROUGH] if keeps_output else []), *words],
+            [sys.executable, *guard, *([PASS_THROUGH] if keeps_output else []), *argv],
             "group",
             stdin=self._reader,
             stdout=subprocess.PIPE if keeps_output else subprocess.DEVNULL,
@@ -95,7 +95,7 @@ class ChildGuard:
 # -- The guard ------------------------------------------------------------------------------------
 
 
-def _signals_as_bytes() -> int:
+def _signal_pipe() -> int:
     """Returns a pipe from which the numbers of signals that would end us can be read.
 
     A handler would not do: it waits for the main thread to wake, and a signal may reach another thread.
@@ -109,35 +109,35 @@ def _signals_as_bytes() -> int:
     return reader
 
 
-def _end_group_in_time(signals: int, is_through: bool) -> None:
+def _kill_group_on_eof_or_signal(signals: int, pass_through: bool) -> None:
     """Kill the process group when standard input closes, or when a signal would end the guard."""
     assert sys.platform != "win32"
     while 0 not in select.select([0, signals], [], [])[0]:
         # With `pass_through` the whole group has received SIGTERM, and the command may shut down by itself.
-        if os.read(signals, 1)[0] != signal.SIGTERM or not is_through:
+        if os.read(signals, 1)[0] != signal.SIGTERM or not pass_through:
             break
     os.killpg(0, signal.SIGKILL)
 
 
-def _exit_at_end_of(pipe: int) -> None:
+def _exit_on_eof(pipe: int) -> None:
     os.read(pipe, 1)
     os._exit(KILLED + signal.SIGTERM)
 
 
-def _guard(words: list[str]) -> int:
+def _guard(argv: list[str]) -> int:
     """Run the command to its end, or until the pipe closes. Returns the exit status."""
-    is_through = words[0] == THROUGH
+    pass_through = argv[0] == PASS_THROUGH
     # Start watching the pipe before the command starts, so that the command is always guarded.
     if sys.platform == "win32":
         from gossip.platforms import pipes, windows
 
-        windows.end_descendants_with_us()
-        threading.Thread(target=_exit_at_end_of, args=(pipes.take_standard_input(),), daemon=True).start()
+        windows.kill_descendants_on_exit()
+        threading.Thread(target=_exit_on_eof, args=(pipes.take_standard_input(),), daemon=True).start()
     else:
-        threading.Thread(target=_end_group_in_time, args=(_signals_as_bytes(), is_through), daemon=True).start()
-    command = words[1:] if is_through else words
+        threading.Thread(target=_kill_group_on_eof_or_signal, args=(_signal_pipe(), pass_through), daemon=True).start()
+    command = argv[1:] if pass_through else argv
     try:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=None if is_through else subprocess.PIPE)
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=None if pass_through else subprocess.PIPE)
     except OSError as error:
         print(f"cannot be run ({error.strerror})", file=sys.stderr)
         return NOT_FOUND

@@ -26,10 +26,10 @@ def since_system_input() -> float | None:
     if sys.platform != "darwin":
         return None
     try:
-        listed = subprocess.run(IOREG, stdin=subprocess.DEVNULL, capture_output=True, timeout=1, check=False).stdout
+        output = subprocess.run(IOREG, stdin=subprocess.DEVNULL, capture_output=True, timeout=1, check=False).stdout
     except (OSError, subprocess.SubprocessError):
         return None
-    return min((int(ns) / 1e9 for ns in re.findall(rb'"HIDIdleTime" = (\d+)', listed)), default=None)
+    return min((int(ns) / 1e9 for ns in re.findall(rb'"HIDIdleTime" = (\d+)', output)), default=None)
 
 
 def is_marked_metered() -> bool | None:

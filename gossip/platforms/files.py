@@ -22,7 +22,7 @@ NOWHERE = Path("\\|nowhere" if sys.platform == "win32" else "/dev/null/nowhere")
 RETRY_PAUSES_S = (0.001, 0.004, 0.015, 0.03, 0.05, 0.1, 0.1, 0.2, 0.5, 1.0)
 PATH_MAX = 247  # characters of a folder's path that Windows accepts by default; a file's may have 12 more
 _DEVICE = re.compile(r"^(con|prn|aux|nul|com[0-9]|lpt[0-9])(?=\.|$)", re.IGNORECASE)
-_seeking = threading.Lock()
+_seek_lock = threading.Lock()
 
 
 def open_descriptor(path: Path, flags: int, mode: int = 0o666) -> int:
@@ -49,7 +49,7 @@ def open_descriptor(path: Path, flags: int, mode: int = 0o666) -> int:
 def read_at(fd: int, size: int, offset: int) -> bytes:
     """Read `size` bytes at `offset`, like `os.pread`. Thread-safe, but moves the file position on Windows."""
     if sys.platform == "win32":
-        with _seeking:
+        with _seek_lock:
             os.lseek(fd, offset, os.SEEK_SET)
             return os.read(fd, size)
     return os.pread(fd, size, offset)
@@ -93,9 +93,9 @@ def long_path(path: Path, *, always: bool = False) -> Path:
         always: Convert a short path too, because the paths below it may be long.
     """
     if sys.platform == "win32":
-        whole = os.path.normpath(path.absolute())
-        if (always or len(whole) > PATH_MAX) and not whole.startswith(("\\\\?\\", "\\\\.\\")):
-            return Path("\\\\?\\UNC" + whole[1:] if whole.startswith("\\\\") else "\\\\?\\" + whole)
+        absolute = os.path.normpath(path.absolute())
+        if (always or len(absolute) > PATH_MAX) and not absolute.startswith(("\\\\?\\", "\\\\.\\")):
+            return Path("\\\\?\\UNC" + absolute[1:] if absolute.startswith("\\\\") else "\\\\?\\" + absolute)
     return path
 
 

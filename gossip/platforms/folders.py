@@ -37,10 +37,10 @@ def user_state() -> Path:
     return _folder(os.environ.get("XDG_STATE_HOME"), ".local/state", "state")
 
 
-def _folder(chosen: str | None, in_home: str, on_windows: str) -> Path:
-    if sys.platform == "win32" and not chosen:
-        return Path(os.environ.get("LOCALAPPDATA") or "~/AppData/Local", "gossip", on_windows).expanduser()
-    return Path(chosen or f"~/{in_home}", "gossip").expanduser()
+def _folder(override: str | None, posix_subfolder: str, windows_subfolder: str) -> Path:
+    if sys.platform == "win32" and not override:
+        return Path(os.environ.get("LOCALAPPDATA") or "~/AppData/Local", "gossip", windows_subfolder).expanduser()
+    return Path(override or f"~/{posix_subfolder}", "gossip").expanduser()
 
 
 def user_runtime() -> Path:
@@ -58,9 +58,9 @@ def user_temporary(name: str) -> Path:
 
 def is_own_temporary(path: Path) -> bool:
     """Return whether a temporary folder belongs to this user, is private, and is no symlink. Raises OSError."""
-    found = path.lstat()
-    is_ours = sys.platform == "win32" or (found.st_uid == _user_id() and not found.st_mode & 0o077)
-    return stat.S_ISDIR(found.st_mode) and is_ours
+    info = path.lstat()
+    is_ours = sys.platform == "win32" or (info.st_uid == _user_id() and not info.st_mode & 0o077)
+    return stat.S_ISDIR(info.st_mode) and is_ours
 
 
 def _user_id() -> int:

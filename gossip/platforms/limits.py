@@ -86,9 +86,9 @@ def granted_memory(root: Path = ROOT) -> int:
     """Return the total memory of this machine or container in bytes, whether it is free or not."""
     import psutil
 
-    limits = [_text(folder / _MEMORY_FILES[version][0]).strip() for folder, version in _groups(root, "memory")]
-    whole = psutil.virtual_memory().total
-    return min([whole, *(int(limit) for limit in limits if limit.isdigit())])
+    limits = [_read_text(folder / _MEMORY_FILES[version][0]).strip() for folder, version in _groups(root, "memory")]
+    total = psutil.virtual_memory().total
+    return min([total, *(int(limit) for limit in limits if limit.isdigit())])
 
 
 class Cores:
@@ -110,23 +110,23 @@ class Cores:
         """
         self._wanted = wanted
         self._process_name = process_name
-        self._counted = contextlib.ExitStack()
+        self._registration = contextlib.ExitStack()
         self._threads = 1
-        self._count_at = 0.0
+        self._next_count_at = 0.0
 
     def __enter__(self) -> Cores:
         if sys.platform == "win32":
             if event := next(filter(None, map(windows.create_event, _event_names(self._process_name))), None):
-                self._counted.callback(windows.close, event)
+                self._registration.callback(windows.close, event)
         else:
             with contextlib.suppress(OSError):
-                self._counted.callback(_OWN_NAME.write_text, _OWN_NAME.read_text().rstrip("\n"))
+                self._registration.callback(_OWN_NAME.write_text, _OWN_NAME.read_text().rstrip("\n"))
                 _OWN_NAME.write_text(self._process_name)
         return self
 
     def __exit__(self, *_: object) -> None:
         with contextlib.suppress(OSError):
-            self._counted.close()
+            self._registration.close()
 
     def most(self) -> int:
         """Return the largest value that `threads` can return."""
@@ -136,19 +136,19 @@ class Cores:
         """Return the threads to use now, at least 1. Nodes are counted anew every few seconds."""
         if self._wanted != "auto":
             return self._wanted
-        if time.perf_counter() >= self._count_at:
-            self._count_at = time.perf_counter() + COUNT_EVERY_S
-            self._threads = max(1, available_cores() // max(1, _count(self._process_name)))
+        if time.perf_counter() >= self._next_count_at:
+            self._next_count_at = time.perf_counter() + COUNT_EVERY_S
+            self._threads = max(1, available_cores() // max(1, _count_processes(self._process_name)))
         return self._threads
 
 
-def _count(name: str) -> int:
+def _count_processes(name: str) -> int:
     """Return how many living processes have this name."""
     if sys.platform == "win32":
         return sum(map(windows.has_event, _event_names(name)))
     if not _OWN_NAME.exists():
         return 1 + _other_node_commands()
-    return sum(_is_alive(path.parent) for path in Path("/proc").glob("[0-9]*/comm") if _text(path) == f"{name}\n")
+    return sum(_is_alive(path.parent) for path in Path("/proc").glob("[0-9]*/comm") if _read_text(path) == f"{name}\n")
 
 
 def _event_names(name: str) -> list[str]:
@@ -160,25 +160,25 @@ def _other_node_commands() -> int:
 
     count = 0
     for process in psutil.process_iter(["cmdline"]):
-        words = [PurePosixPath(word).name for word in process.info["cmdline"] or ()]
-        is_python = bool(words) and words[0].lower().startswith("python")  # not a shell or `time` around it
-        if is_python and ("gossip", "node") in itertools.pairwise(words) and process.pid != os.getpid():
+        argv = [PurePosixPath(word).name for word in process.info["cmdline"] or ()]
+        is_python = bool(argv) and argv[0].lower().startswith("python")  # not a shell or `time` around it
+        if is_python and ("gossip", "node") in itertools.pairwise(argv) and process.pid != os.getpid():
             count += 1
     return count
 
 
 def _is_alive(process: Path) -> bool:
     """Return whether the process with this /proc folder is running. A zombie counts as ended."""
-    return _text(process / "stat").rpartition(") ")[2][:1] not in ("", "Z", "X")
+    return _read_text(process / "stat").rpartition(") ")[2][:1] not in ("", "Z", "X")
 
 
 def _quotas(root: Path) -> Iterator[float]:
     """Yield the CPU time that each group grants, in cores."""
     for folder, version in _groups(root, "cpu"):
         if version == 2:
-            quota, period = (*_text(folder / "cpu.max").split(), "max", "")[:2]
+            quota, period = (*_read_text(folder / "cpu.max").split(), "max", "")[:2]
         else:
-            quota, period = (_text(folder / f"cpu.cfs_{name}_us").strip() for name in ("quota", "period"))
+            quota, period = (_read_text(folder / f"cpu.cfs_{name}_us").strip() for name in ("quota", "period"))
         if quota.isdigit() and period.isdigit() and int(period):  # else "max", -1, or no such file
             yield int(quota) / int(period)
 
@@ -187,33 +187,37 @@ def _free_in_groups(root: Path) -> Iterator[int]:
     """Yield the free bytes of each control group with a limit. The file cache counts as free: it can be reclaimed."""
     for folder, version in _groups(root, "memory"):
         limit_file, usage_file, cache_key = _MEMORY_FILES[version]
-        limit, usage = (_text(folder / name).strip() for name in (limit_file, usage_file))
+        limit, usage = (_read_text(folder / name).strip() for name in (limit_file, usage_file))
         if limit.isdigit():
-            counters = _text(folder / "memory.stat").split()
+            counters = _read_text(folder / "memory.stat").split()
             cache = dict(zip(counters[::2], counters[1::2], strict=False)).get(cache_key, "0")
             yield max(0, int(limit) - max(0, int(usage or 0) - int(cache)))
 
 
 def _groups(root: Path, controller: str) -> Iterator[Group]:
     """Yield this process's control group and its visible ancestors, if the system has control groups."""
-    own: dict[str, PurePosixPath] = {}  # by controller; "" for version 2
-    for line in _text(root / "proc/self/cgroup").splitlines():
+    cgroup_paths: dict[str, PurePosixPath] = {}  # by controller; "" for version 2
+    for line in _read_text(root / "proc/self/cgroup").splitlines():
         _, names, path = line.split(":", 2)
-        own |= dict.fromkeys(names.split(","), PurePosixPath(path))
-    for line in _text(root / "proc/self/mountinfo").splitlines():  # man proc_pid_mountinfo
-        mount, _, system = line.partition(" - ")
-        top, place = mount.split()[3:5]
-        kind, _, options = system.split(" ", 2)
+        cgroup_paths |= dict.fromkeys(names.split(","), PurePosixPath(path))
+    for line in _read_text(root / "proc/self/mountinfo").splitlines():  # man proc_pid_mountinfo
+        mount, _, filesystem = line.partition(" - ")
+        mount_root, mount_point = mount.split()[3:5]
+        kind, _, options = filesystem.split(" ", 2)
         name = {"cgroup": controller, "cgroup2": ""}.get(kind)
-        if name not in own or (name and name not in options.split(",")):
+        if name not in cgroup_paths or (name and name not in options.split(",")):
             continue
         # A path outside the mounted part is a path of the host, which is not visible here.
-        below = own[name].relative_to(top) if own[name].is_relative_to(top) else PurePosixPath()
-        for group in (below, *below.parents):
-            yield root / place.lstrip("/") / group, 1 if name else 2
+        relative = (
+            cgroup_paths[name].relative_to(mount_root)
+            if cgroup_paths[name].is_relative_to(mount_root)
+            else PurePosixPath()
+        )
+        for group in (relative, *relative.parents):
+            yield root / mount_point.lstrip("/") / group, 1 if name else 2
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text(errors="replace")
     except OSError:  # no such limit, or the process has ended meanwhile

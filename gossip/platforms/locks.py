@@ -41,11 +41,11 @@ class Lock:
             OSError: If locking fails for another reason.
         """
         self._fd = fd
-        self._name: socket.socket | None = None
+        self._fallback_socket: socket.socket | None = None
         try:
             if not lock_file(fd, wait=wait) and sys.platform == "linux":
-                self._name = _socket()
-                _bind_name(self._name, fd)
+                self._fallback_socket = _socket()
+                _bind_name(self._fallback_socket, fd)
         except OSError:
             self.release()
             raise
@@ -53,11 +53,11 @@ class Lock:
 
     def descriptor(self) -> int:
         """Return the descriptor that holds the lock, or -1 after `release`."""
-        return self._fd if self._name is None else self._name.fileno()
+        return self._fd if self._fallback_socket is None else self._fallback_socket.fileno()
 
     def release(self) -> None:
-        if self._name is not None:
-            self._name.close()
+        if self._fallback_socket is not None:
+            self._fallback_socket.close()
         fd, self._fd = self._fd, -1
         os.close(fd)
 
@@ -70,7 +70,7 @@ def is_locked(fd: int) -> bool:
     except BlockingIOError:
         return True
     with _socket() as client:
-        return client.connect_ex(_name_of(fd)) == 0  # else ECONNREFUSED: no process has bound that name
+        return client.connect_ex(_socket_name(fd)) == 0  # else ECONNREFUSED: no process has bound that name
 
 
 def open_folder_lock(folder: Path) -> int:
@@ -121,9 +121,9 @@ def has_record_locks(folder: Path) -> bool:
     return True
 
 
-def _bind_name(name: socket.socket, fd: int) -> None:
+def _bind_name(sock: socket.socket, fd: int) -> None:
     try:
-        name.bind(_name_of(fd))
+        sock.bind(_socket_name(fd))
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise BlockingIOError(errno.EWOULDBLOCK, "another process holds the lock") from error
@@ -135,6 +135,6 @@ def _socket() -> socket.socket:
     return socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 
 
-def _name_of(fd: int) -> str:
+def _socket_name(fd: int) -> str:
     file = os.fstat(fd)
     return f"\0gossip-lock-{file.st_dev}-{file.st_ino}"

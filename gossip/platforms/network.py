@@ -33,7 +33,7 @@ _SOCKET_ERRORS = {
     errno.ETIMEDOUT: "Connection timed out",
 }
 _UP_WITH_GATEWAY = 0x3  # RTF_UP | RTF_GATEWAY
-_RECEIVED_AT = 128  # offset of tcpi_bytes_received, 8 bytes, in Linux's struct tcp_info
+_BYTES_RECEIVED_OFFSET = 128  # offset of tcpi_bytes_received, 8 bytes, in Linux's struct tcp_info
 
 
 def unix_socket() -> socket.socket:
@@ -43,24 +43,24 @@ def unix_socket() -> socket.socket:
     return socket.socket(socket.AF_UNIX)
 
 
-def share_port(unbound: socket.socket) -> None:
+def share_port(sock: socket.socket) -> None:
     """Let a socket bind a port that other sockets of ours use."""
-    unbound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if sys.platform != "win32":
         with contextlib.suppress(OSError):  # BSD and macOS need it
-            unbound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
 
-def end_zmq_connection(connected: socket.socket) -> None:
+def end_zmq_connection(sock: socket.socket) -> None:
     """End a connection that libzmq owns. Raises OSError.
 
     On Windows, libzmq 4.3.5 aborts the process when it uses a socket that was shut down (WSAESHUTDOWN, tcp.cpp). So
     there we announce a frame of impossible size, and the other end's libzmq closes. Other software may not.
     """
     if sys.platform == "win32":
-        connected.send(b"\xff" * 9)
+        sock.send(b"\xff" * 9)
     else:
-        connected.shutdown(socket.SHUT_RDWR)
+        sock.shutdown(socket.SHUT_RDWR)
 
 
 def socket_error_text(number: int) -> str:
@@ -70,12 +70,12 @@ def socket_error_text(number: int) -> str:
     return errno.errorcode.get(number, "Unknown error") if number >= 10_000 else os.strerror(number)
 
 
-def bytes_received(connected: socket.socket) -> int:
+def bytes_received(sock: socket.socket) -> int:
     """Return the bytes that the kernel has received over a TCP connection; 0 except on Linux. Raises OSError."""
     if sys.platform != "linux":
         return 0
-    info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RECEIVED_AT + 8)
-    return int.from_bytes(info[_RECEIVED_AT:], sys.byteorder)
+    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED_OFFSET + 8)
+    return int.from_bytes(info[_BYTES_RECEIVED_OFFSET:], sys.byteorder)
 
 
 def ipv6_flags() -> dict[ipaddress.IPv4Address | ipaddress.IPv6Address, int]:
@@ -111,5 +111,5 @@ def gateway_in_linux_table(table: str) -> str:
 
 def gateway_in_bsd_route(output: str) -> str:
     """Return the gateway in the output of `route -n get default`, or ""."""
-    found = re.search(r"^\s*gateway: (\d+(?:\.\d+){3})$", output, re.MULTILINE)
-    return found[1] if found else ""
+    match = re.search(r"^\s*gateway: (\d+(?:\.\d+){3})$", output, re.MULTILINE)
+    return match[1] if match else ""

@@ -23,7 +23,7 @@ if sys.platform == "win32":
 
     class PipeReader:
         def __init__(self, fd: int) -> None:
-            self._socket, _ = _copying(_into_socket, fd)
+            self._socket, _ = _start_copy_thread(_into_socket, fd)
 
         def fileno(self) -> int:
             return self._socket.fileno()
@@ -36,7 +36,7 @@ if sys.platform == "win32":
 
     class PipeWriter:
         def __init__(self, fd: int) -> None:
-            self._socket, self._thread = _copying(_into_pipe, fd)
+            self._socket, self._thread = _start_copy_thread(_into_pipe, fd)
             self._socket.setblocking(False)
 
         def write(self, data: bytes | bytearray) -> int:
@@ -48,18 +48,20 @@ if sys.platform == "win32":
                 self._socket.sendall(rest)
             self._thread.join()
 
-    def _copying(copy: Callable[[int, socket.socket], None], fd: int) -> tuple[socket.socket, threading.Thread]:
-        ours, theirs = socket.socketpair()
+    def _start_copy_thread(
+        copy: Callable[[int, socket.socket], None], fd: int
+    ) -> tuple[socket.socket, threading.Thread]:
+        caller_end, thread_end = socket.socketpair()
         pipe = os.dup(fd)  # closing a descriptor waits for the thread that uses it
 
         def run() -> None:
-            with theirs, contextlib.suppress(OSError):
-                copy(pipe, theirs)
+            with thread_end, contextlib.suppress(OSError):
+                copy(pipe, thread_end)
             os.close(pipe)
 
         thread = threading.Thread(target=run, name="pipe", daemon=True)
         thread.start()
-        return ours, thread
+        return caller_end, thread
 
     def _into_socket(pipe: int, end: socket.socket) -> None:
         while data := os.read(pipe, READ_BYTES):
@@ -118,9 +120,9 @@ def take_standard_input() -> int:
 
     On Windows, loading a library inspects standard input, and hangs while another thread reads from it.
     """
-    taken = os.dup(0)
+    fd = os.dup(0)
     redirect_to_null(0)
-    return taken
+    return fd
 
 
 @functools.cache

@@ -27,17 +27,17 @@ def set_lowest_priority(process: psutil.Process) -> None:
     only within a session (sched(7), "The autogroup feature"), so the session gets the lowest priority too.
     """
     if sys.platform == "win32":
-        steps = [lambda: process.nice(psutil.IDLE_PRIORITY_CLASS), lambda: process.ionice(psutil.IOPRIO_VERYLOW)]
+        setters = [lambda: process.nice(psutil.IDLE_PRIORITY_CLASS), lambda: process.ionice(psutil.IOPRIO_VERYLOW)]
     else:
-        steps = [
+        setters = [
             lambda: process.nice(LOWEST),
             lambda: _nice_session(process.pid, LOWEST),
             lambda: process.ionice(psutil.IOPRIO_CLASS_IDLE),
             lambda: os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0)),
         ]
-    for take in steps:
+    for setter in setters:
         with contextlib.suppress(psutil.Error, OSError, AttributeError):  # not on this system, or it has ended
-            take()
+            setter()
 
 
 def lower_own_priority() -> None:
@@ -71,23 +71,23 @@ class CpuThrottle:
 
     def __init__(self, process: psutil.Process, cores: float) -> None:
         self._process = process
-        self._part = cores / math.ceil(cores)
+        self._duty_cycle = cores / math.ceil(cores)
         self._is_suspended = False
 
     def poll(self, now: float) -> float:
         """Suspend or resume the process, and return the seconds until the next call. `now` is monotonic time."""
-        if self._part == 1.0:
+        if self._duty_cycle == 1.0:
             return math.inf
-        into = now % 1.0
-        self._hold(into >= self._part)
-        return max(SLICE_MIN_S, (1.0 if self._is_suspended else self._part) - into)
+        phase_s = now % 1.0
+        self._set_suspended(phase_s >= self._duty_cycle)
+        return max(SLICE_MIN_S, (1.0 if self._is_suspended else self._duty_cycle) - phase_s)
 
     def end(self) -> None:
         """Stop throttling, so that the process can save and leave."""
-        self._part = 1.0
-        self._hold(False)
+        self._duty_cycle = 1.0
+        self._set_suspended(False)
 
-    def _hold(self, is_suspended: bool) -> None:
+    def _set_suspended(self, is_suspended: bool) -> None:
         if is_suspended != self._is_suspended:
             self._is_suspended = is_suspended
             with contextlib.suppress(psutil.Error):  # it has ended

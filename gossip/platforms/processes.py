@@ -22,7 +22,9 @@ else:
     import pwd
 
 
-def spawn(words: Sequence[str], own: Literal["", "group", "session"] = "", **options: Any) -> subprocess.Popen[bytes]:
+def spawn(
+    argv: Sequence[str], isolation: Literal["", "group", "session"] = "", **options: Any
+) -> subprocess.Popen[bytes]:
     """Start a process, optionally in a new process group or session.
 
     Args:
@@ -41,16 +43,16 @@ def spawn(words: Sequence[str], own: Literal["", "group", "session"] = "", **opt
         # A virtual environment's python.exe only starts the real one, which has another process id. So start the real
         # one, as multiprocessing does (bpo-35797).
         base_python = getattr(sys, "_base_executable", sys.executable)
-        if words[0] == sys.executable and base_python != sys.executable:
-            words = [base_python, *words[1:]]
+        if argv[0] == sys.executable and base_python != sys.executable:
+            argv = [base_python, *argv[1:]]
             options["env"] = {**(options.get("env") or os.environ), "__PYVENV_LAUNCHER__": sys.executable}
         flags = subprocess.CREATE_NO_WINDOW
-        if own == "session":
+        if isolation == "session":
             with contextlib.suppress(PermissionError):  # our job object may forbid it
-                return subprocess.Popen(words, creationflags=flags | subprocess.CREATE_BREAKAWAY_FROM_JOB, **options)
-        return subprocess.Popen(words, creationflags=flags, **options)
+                return subprocess.Popen(argv, creationflags=flags | subprocess.CREATE_BREAKAWAY_FROM_JOB, **options)
+        return subprocess.Popen(argv, creationflags=flags, **options)
     return subprocess.Popen(
-        words, process_group=0 if own == "group" else None, start_new_session=own == "session", **options
+        argv, process_group=0 if isolation == "group" else None, start_new_session=isolation == "session", **options
     )
 
 
@@ -88,14 +90,14 @@ def kill_process(pid: int) -> None:
         except OSError:
             with contextlib.suppress(psutil.Error):  # access is also denied while a process is ending
                 psutil.Process(pid).wait(1)
-            if born_at(pid):
+            if process_start_time(pid):
                 raise
     else:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
 
 
-def born_at(pid: int) -> str:
+def process_start_time(pid: int) -> str:
     """Return a process's start time in a system-specific format, or "" if it has ended or is a zombie."""
     if sys.platform == "win32":
         with contextlib.suppress(psutil.Error):
@@ -109,9 +111,9 @@ def born_at(pid: int) -> str:
             return ""
     try:
         command = ["ps", "-o", "stat=,lstart=", "-p", str(pid)]
-        fixed = {**os.environ, "TZ": "UTC0", "LC_ALL": "C"}  # else the date changes with the time zone and language
-        done = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False, env=fixed)
-        words = done.stdout.split()
+        env = {**os.environ, "TZ": "UTC0", "LC_ALL": "C"}  # else the date changes with the time zone and language
+        result = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False, env=env)
+        words = result.stdout.split()
     except (OSError, subprocess.SubprocessError):
         return ""
     return "" if not words or words[0].startswith("Z") else " ".join(words[1:])
@@ -125,7 +127,7 @@ def boot_id() -> str:
         return ""
 
 
-def own_account() -> Any:
+def current_account() -> Any:
     """Return this user's entry in the password database. Raises KeyError if there is none, as on Windows."""
     if sys.platform == "win32":
         raise KeyError("Windows has no password database")

@@ -51,20 +51,20 @@ def as_typed(arguments: list[str]) -> list[str]:
     PowerShell 5 completes a folder as '.\my photos\', and passes it in double quotes. The backslash escapes the closing
     one, so the folder arrives joined to the arguments after it. This separates them, unless they have quotes too.
     """
-    found = re.fullmatch(r'([^"]+)"( [^"]*)?', arguments[-1]) if IS_WINDOWS and arguments else None
-    if found and Path(found[1]).is_dir():
-        return [*arguments[:-1], found[1], *(found[2] or "").split()]
+    match = re.fullmatch(r'([^"]+)"( [^"]*)?', arguments[-1]) if IS_WINDOWS and arguments else None
+    if match and Path(match[1]).is_dir():
+        return [*arguments[:-1], match[1], *(match[2] or "").split()]
     return arguments
 
 
 def install_extra(extra: str) -> str:
     """Return the command that installs an optional extra. Installations by uv and pipx have no pip on the PATH."""
-    wanted = quote(f"gossip-sgd[{extra}]")
+    requirement = quote(f"gossip-sgd[{extra}]")
     if Path(sys.prefix, "uv-receipt.toml").exists():
-        return f"uv pip install --python {quote(sys.prefix)} {wanted}"
+        return f"uv pip install --python {quote(sys.prefix)} {requirement}"
     if Path(sys.prefix, "pipx_metadata.json").exists():
-        return f"pipx runpip gossip-sgd install {wanted}"
-    return f"pip install {wanted}"
+        return f"pipx runpip gossip-sgd install {requirement}"
+    return f"pip install {requirement}"
 
 
 def set_variable(name: str, value: str) -> str:

@@ -24,12 +24,12 @@ def on_signals(handler: Callable[[int, Any], object], *numbers: int) -> Iterator
     """Install `handler` for the given signals while the context lasts. Only the main thread may call this."""
     if signal.SIGTERM in numbers:
         _receive_stop_requests()
-    before = {number: signal.signal(number, handler) for number in numbers}
+    previous_handlers = {number: signal.signal(number, handler) for number in numbers}
     try:
         yield
     finally:
-        for number, earlier in before.items():
-            signal.signal(number, earlier)
+        for number, previous_handler in previous_handlers.items():
+            signal.signal(number, previous_handler)
 
 
 @contextlib.contextmanager

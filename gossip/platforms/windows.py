@@ -89,11 +89,11 @@ def is_owner_only(path: Path) -> bool:
     descriptor = ctypes.create_string_buffer(2**17)  # an access list has at most 64 kB
     arguments = (DACL_SECURITY_INFORMATION, descriptor, sizeof(descriptor), byref(DWORD()))
     _checked(_security.GetFileSecurityW(str(path), *arguments), path)
-    admitted = _admitted(descriptor)
-    return bool(admitted) and admitted <= {*_admitted(_owner_only()), "SY", "BA", "OW"}
+    accounts = _allowed_accounts(descriptor)
+    return bool(accounts) and accounts <= {*_allowed_accounts(_owner_only()), "SY", "BA", "OW"}
 
 
-def _admitted(descriptor: Any) -> set[str]:
+def _allowed_accounts(descriptor: Any) -> set[str]:
     """Return the accounts in a security descriptor's "allow" entries, as SDDL writes them."""
     convert = _security.ConvertSecurityDescriptorToStringSecurityDescriptorW
     with _system_string() as text:
@@ -172,7 +172,7 @@ def on_console_events(handler: Callable[[int], bool]) -> None:
     _kernel.SetConsoleCtrlHandler(_callbacks[-1], True)
 
 
-def end_descendants_with_us() -> None:
+def kill_descendants_on_exit() -> None:
     """Join a job object, so that all descendants started from now on are killed when this process exits."""
     job = HANDLE(_checked(_kernel.CreateJobObjectW(None, None)))
     limits = (DWORD * 36)()  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION of 64-bit Windows
@@ -194,8 +194,8 @@ def next_hop(target: str) -> str:
 def is_metered() -> bool | None:
     """Return whether the connection is metered, or None if unknown, as before Windows 10 version 2004."""
     hint = (DWORD * 3)()  # NL_NETWORK_CONNECTIVITY_HINT, whose second field is the cost
-    ask = getattr(_library("iphlpapi"), "GetNetworkConnectivityHint", None)
-    return None if ask is None or ask(hint) else {1: False, 2: True, 3: True}.get(hint[1])
+    get_hint = getattr(_library("iphlpapi"), "GetNetworkConnectivityHint", None)
+    return None if get_hint is None or get_hint(hint) else {1: False, 2: True, 3: True}.get(hint[1])
 
 
 def seconds_since_input() -> float | None:

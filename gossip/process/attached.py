@@ -16,7 +16,7 @@ from typing import cast
 
 from gossip.platforms.pipes import PipeReader
 from gossip.platforms.processes import spawn
-from gossip.process.processes import with_threads
+from gossip.process.processes import env_with_thread_limit
 
 
 class AttachedProcesses:
@@ -28,7 +28,7 @@ class AttachedProcesses:
         self._unread: dict[str, bytes] = {}
 
     def start(
-        self, name: str, words: Sequence[str], errors: Path, threads: int, *, own_session: bool = False
+        self, name: str, argv: Sequence[str], errors: Path, threads: int, *, own_session: bool = False
     ) -> subprocess.Popen[bytes]:
         """Start a child process and return it.
 
@@ -44,12 +44,12 @@ class AttachedProcesses:
         """
         with errors.open("wb") as file:
             process = spawn(
-                words,
+                argv,
                 "session" if own_session else "group",
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=file,
-                env=with_threads(threads),
+                env=env_with_thread_limit(threads),
             )
         assert process.stdout is not None
         self._selector.register(PipeReader(process.stdout.fileno()), selectors.EVENT_READ, name)

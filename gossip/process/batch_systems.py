@@ -18,10 +18,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip.platforms.processes import own_account
+from gossip.platforms.processes import current_account
 from gossip.process.errors import MachineError
 
-ANSWER_WITHIN_S = 50.0  # allows for a busy controller; the deploying machine gives up after a minute of silence
+BATCH_COMMAND_TIMEOUT_S = 50.0  # allows for a busy controller; the deploying machine gives up after a minute of silence
 IDS_MAX = 100  # jobs named on one command line
 
 
@@ -57,28 +57,30 @@ class System(NamedTuple):
     is_running: re.Pattern[str]  # matches the output of `state` while the job runs
 
 
-def jobs_of(system: str, name: str) -> dict[int, BatchJob]:
+def list_batch_jobs(system: str, name: str) -> dict[int, BatchJob]:
     """Return the jobs with this name, by node number. If two share a number, the running one is returned."""
-    found = sorted(SYSTEMS[system].jobs(name), key=lambda job: not job.is_waiting)
-    return {job.number: job for job in found}
+    jobs = sorted(SYSTEMS[system].jobs(name), key=lambda job: not job.is_waiting)
+    return {job.number: job for job in jobs}
 
 
-def address_of(system: str, host: str) -> str:
+def compute_node_address(system: str, host: str) -> str:
     """Return the network address of a compute node. Slurm may have an address besides the host name."""
     if system == "slurm":
-        told = ask("slurm", ["scontrol", "--oneliner", "show", "node", host], is_strict=False)
-        if found := re.search(r"\bNodeAddr=(\S+)", told):
-            return found[1]
+        output = ask("slurm", ["scontrol", "--oneliner", "show", "node", host], is_strict=False)
+        if match := re.search(r"\bNodeAddr=(\S+)", output):
+            return match[1]
     return host
 
 
-def tell(system: str, words: Sequence[str], jobs: Sequence[BatchJob]) -> None:
+def run_for_jobs(system: str, argv: Sequence[str], jobs: Sequence[BatchJob]) -> None:
     """Call one of the system's commands for these jobs. Some may have ended meanwhile: that is no error."""
     for start in range(0, len(jobs), IDS_MAX):
-        ask(system, [*words, *(job.id for job in jobs[start : start + IDS_MAX])], is_strict=False)
+        ask(system, [*argv, *(job.id for job in jobs[start : start + IDS_MAX])], is_strict=False)
 
 
-def ask(system: str, words: Sequence[str], given: str = "", folder: Path | None = None, is_strict: bool = True) -> str:
+def ask(
+    system: str, argv: Sequence[str], stdin_text: str = "", folder: Path | None = None, is_strict: bool = True
+) -> str:
     """Run a command of the batch system and return its standard output.
 
     Args:
@@ -91,24 +93,24 @@ def ask(system: str, words: Sequence[str], given: str = "", folder: Path | None 
     Raises:
         MachineError: If the command is missing, times out or fails.
     """
-    command = [*command_of(system, words[0]), *words[1:]]
+    command = [*resolve_batch_command(system, argv[0]), *argv[1:]]
     try:
         result = subprocess.run(
             command,
-            input=given,
+            input=stdin_text,
             capture_output=True,
             cwd=folder,
             text=True,
             errors="replace",
-            timeout=ANSWER_WITHIN_S,
+            timeout=BATCH_COMMAND_TIMEOUT_S,
             check=False,
         )
     except subprocess.TimeoutExpired as error:
         raise MachineError(
-            "queue is down", f"{words[0]} there gave no answer in {ANSWER_WITHIN_S:.0f} s; try again"
+            "queue is down", f"{argv[0]} there gave no answer in {BATCH_COMMAND_TIMEOUT_S:.0f} s; try again"
         ) from error
     if result.returncode and is_strict:
-        raise batch_error(system, words[0], result.stderr or result.stdout)
+        raise batch_error(system, argv[0], result.stderr or result.stdout)
     return result.stdout
 
 
@@ -116,17 +118,17 @@ def batch_error(system: str, command: str, text: str) -> MachineError:
     """Turn the error output `text` of a failed command into a MachineError with advice."""
     lines = [line.strip() for line in text.splitlines() if line.strip()] or ["it gave no reason"]
     for pattern, code, advice in SYSTEMS[system].errors:
-        if said := next((line for line in lines if re.search(pattern, line, re.I)), ""):
-            return MachineError(code, f"{_plain(said)}; {advice}")
-    return MachineError("queue", f"{command} there failed: {_plain(lines[-1])}")
+        if error_line := next((line for line in lines if re.search(pattern, line, re.I)), ""):
+            return MachineError(code, f"{_strip_error_prefix(error_line)}; {advice}")
+    return MachineError("queue", f"{command} there failed: {_strip_error_prefix(lines[-1])}")
 
 
-def _plain(line: str) -> str:
+def _strip_error_prefix(line: str) -> str:
     """Remove boilerplate such as "sbatch: error: " from the start of an error line."""
     return re.sub(r"^(\w+: )?(error: )?((Batch )?job submission failed: )?", "", line)
 
 
-def command_of(system: str, name: str) -> list[str]:
+def resolve_batch_command(system: str, name: str) -> list[str]:
     """Return the arguments that run the command `name`, through the user's login shell if it is not on the PATH.
 
     Raises:
@@ -134,13 +136,13 @@ def command_of(system: str, name: str) -> list[str]:
     """
     if shutil.which(name):
         return [name]
-    shell = own_account().pw_shell or "/bin/sh"
+    shell = current_account().pw_shell or "/bin/sh"
     if shell.rpartition("/")[2] in ("sh", "bash", "dash", "ksh", "zsh"):
         call = [shell, "-lc", '"$@"', shell]
-        seen = subprocess.run(
+        lookup = subprocess.run(
             [*call, "command", "-v", name], stdin=subprocess.DEVNULL, capture_output=True, check=False
         )
-        if seen.returncode == 0:
+        if lookup.returncode == 0:
             return [*call, name]
     title = SYSTEMS[system].title
     raise MachineError(
@@ -160,14 +162,14 @@ def without_lost_ones(variables: Mapping[str, str], is_elsewhere: bool = False) 
         variables: The command's environment variables.
         is_elsewhere: The command gets a batch job of its own, so the variables are always removed.
     """
-    found = dict(variables)
+    environment = dict(variables)
     for name, system in SYSTEMS.items():
-        if system.own_id in found and (is_elsewhere or not _is_ours(name, found[system.own_id])):
-            found = {name: value for name, value in found.items() if not system.variables.match(name)}
-    return found
+        if system.own_id in environment and (is_elsewhere or not _is_enclosing_job(name, environment[system.own_id])):
+            environment = {name: value for name, value in environment.items() if not system.variables.match(name)}
+    return environment
 
 
-def _is_ours(name: str, job: str) -> bool:
+def _is_enclosing_job(name: str, job: str) -> bool:
     """Return whether this process was started within that job, which still runs."""
     system = SYSTEMS[name]
     if os.environ.get(system.own_id) != job:
@@ -195,16 +197,16 @@ SLURM_REASONS = {
 
 
 def _slurm_jobs(name: str) -> list[BatchJob]:
-    words = ["squeue", "--noheader", "--array", f"--user={os.getuid()}", f"--name={name}", "--format=%i|%K|%t|%S|%N|%r"]
-    found = []
-    for line in ask("slurm", words).splitlines():
+    argv = ["squeue", "--noheader", "--array", f"--user={os.getuid()}", f"--name={name}", "--format=%i|%K|%t|%S|%N|%r"]
+    jobs = []
+    for line in ask("slurm", argv).splitlines():
         fields = [part.strip() for part in line.split("|", 5)]
         job, number, state, began, host, reason = fields + [""] * (6 - len(fields))
         if number.isdigit():
             is_waiting = state == "PD"
-            why = SLURM_REASONS.get(reason, reason) if is_waiting else ""
-            found.append(BatchJob(job, int(number), is_waiting, why, began, host))
-    return found
+            explanation = SLURM_REASONS.get(reason, reason) if is_waiting else ""
+            jobs.append(BatchJob(job, int(number), is_waiting, explanation, began, host))
+    return jobs
 
 
 SLURM_ERRORS = (
@@ -226,40 +228,40 @@ SLURM_ERRORS = (
 
 
 def _pbs_jobs(name: str) -> list[BatchJob]:
-    ids = ask("pbs", ["qselect", "-u", own_account().pw_name]).split()
-    found = []
+    ids = ask("pbs", ["qselect", "-u", current_account().pw_name]).split()
+    jobs = []
     for start in range(0, len(ids), IDS_MAX):  # -t: the jobs of an array one by one
-        found += pbs_jobs_in(ask("pbs", ["qstat", "-t", "-f", *ids[start : start + IDS_MAX]], is_strict=False), name)
-    return found
+        jobs += parse_pbs_jobs(ask("pbs", ["qstat", "-t", "-f", *ids[start : start + IDS_MAX]], is_strict=False), name)
+    return jobs
 
 
-def pbs_jobs_in(text: str, name: str) -> list[BatchJob]:
+def parse_pbs_jobs(text: str, name: str) -> list[BatchJob]:
     """Parse the jobs with this name from the output of `qstat -f`, whose continuation lines begin with a tab."""
     return [job for entry in re.split(r"^Job Id:", text, flags=re.M)[1:] for job in _pbs_job(entry, name)]
 
 
 def _pbs_job(entry: str, name: str) -> Iterator[BatchJob]:
     """Yield the job, if it has this name, waits or runs, and is the job of one node."""
-    first, _, rest = entry.replace("\n\t", "").partition("\n")
+    job_id, _, rest = entry.replace("\n\t", "").partition("\n")
     fields = dict(re.findall(r"^\s+([\w.]+) = (.*)$", rest, re.M))
     state = fields.get("job_state", "")
-    has_begun = fields.get("stime") or fields.get("start_time", "")
-    number = re.search(r"\[(\d+)\]", first) or re.search(r"\bGOSSIP_NODE=(\d+)", fields.get("Variable_List", ""))
+    start_time = fields.get("stime") or fields.get("start_time", "")
+    number = re.search(r"\[(\d+)\]", job_id) or re.search(r"\bGOSSIP_NODE=(\d+)", fields.get("Variable_List", ""))
     if not number or not fields.get("Job_Name", "").startswith(name) or state not in tuple("QHWTRSUE"):
         return
     is_waiting = state in tuple("QHWT")
     yield BatchJob(
-        first.strip(),
+        job_id.strip(),
         int(number[1]),
         is_waiting,
         fields.get("comment", "") if is_waiting else "",
-        _sortable(has_begun),
+        _iso_date(start_time),
         re.split(r"[/:+]", fields.get("exec_host", ""))[0],
         _seconds(fields.get("Resource_List.walltime", "")),
     )
 
 
-def _sortable(date: str) -> str:
+def _iso_date(date: str) -> str:
     """Convert a PBS date such as "Thu Feb 22 14:27:48 2018" to "2018-02-22T14:27:48"."""
     try:
         return time.strftime("%Y-%m-%dT%H:%M:%S", time.strptime(date))

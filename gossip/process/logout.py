@@ -13,99 +13,105 @@ import re
 import sys
 from pathlib import Path
 
-from gossip.platforms.processes import own_account
+from gossip.platforms.processes import current_account
 from gossip.process.errors import MachineError
-from gossip.process.processes import output_of, run_checked
+from gossip.process.processes import output_or_empty, run_checked
 
 SETTINGS = ("KillUserProcesses", "KillOnlyUsers", "KillExcludeUsers")
-OUTLIVING = ("systemd-run", "--user", "--scope", "--quiet", "--collect", "--")
-OWN_GROUPS = Path("/proc/self/cgroup")
+USER_SCOPE_PREFIX = ("systemd-run", "--user", "--scope", "--quiet", "--collect", "--")
+CGROUP_FILE = Path("/proc/self/cgroup")
 
 
-def is_in_a_login(groups: str) -> bool:
+def is_in_login_session(cgroups: str) -> bool:
     """Return whether a process belongs to a login session, given the contents of its /proc/PID/cgroup."""
-    return re.search(r"/session-[^/\n]+\.scope(/|$)", groups, re.MULTILINE) is not None
+    return re.search(r"/session-[^/\n]+\.scope(/|$)", cgroups, re.MULTILINE) is not None
 
 
-def user_unit(groups: str) -> str:
+def user_unit(cgroups: str) -> str:
     """Return the systemd user unit of a process, or "" if it has none, given the contents of its /proc/PID/cgroup."""
-    found = re.search(r"/user@\d+\.service/(?:[^/\n]+\.slice/)*([^/\n]+\.(?:scope|service))", groups)
-    return found[1] if found else ""
+    match = re.search(r"/user@\d+\.service/(?:[^/\n]+\.slice/)*([^/\n]+\.(?:scope|service))", cgroups)
+    return match[1] if match else ""
 
 
-def are_ended_at_logout(settings: str, user: str) -> bool:
+def logout_kills_processes(settings: str, user: str) -> bool:
     """Return whether logind kills a user's processes at logout, given the output of a bare `loginctl show-session`."""
-    known = dict(line.split("=", 1) for line in settings.splitlines() if "=" in line)
-    kills, only, spared = (known.get(name, "") for name in SETTINGS)
-    return kills == "yes" and user not in (spared or "root").split() and (not only or user in only.split())
+    properties = dict(line.split("=", 1) for line in settings.splitlines() if "=" in line)
+    kills, only_users, excluded_users = (properties.get(name, "") for name in SETTINGS)
+    return (
+        kills == "yes"
+        and user not in (excluded_users or "root").split()
+        and (not only_users or user in only_users.split())
+    )
 
 
-def words_to_outlive_the_login() -> list:
+def survive_logout_prefix() -> list:
     """Return the arguments to put before a command so that it survives logout. Most hosts need none.
 
     Raises:
         MachineError: If this host does not let the user's processes survive.
     """
-    groups, user = _groups_and_user()
-    asked = [word for name in SETTINGS for word in ("--property", name)]
-    if not is_in_a_login(groups) or not are_ended_at_logout(output_of("loginctl", "show-session", *asked), user):
+    cgroups, user = _groups_and_user()
+    property_args = [word for name in SETTINGS for word in ("--property", name)]
+    if not is_in_login_session(cgroups) or not logout_kills_processes(
+        output_or_empty("loginctl", "show-session", *property_args), user
+    ):
         return []
-    ends = f"when {user} logs out, it ends everything that {user} has started (KillUserProcesses=yes in logind.conf)"
+    problem = f"when {user} logs out, it ends everything that {user} has started (KillUserProcesses=yes in logind.conf)"
     try:
-        if "Linger=yes" not in output_of("loginctl", "show-user", user, "--property", "Linger").splitlines():
+        if "Linger=yes" not in output_or_empty("loginctl", "show-user", user, "--property", "Linger").splitlines():
             run_checked("loginctl", "enable-linger", user)
     except OSError as error:
         advice = f"an administrator can change that: sudo loginctl enable-linger {user}"
-        raise MachineError("logout", f"{ends}, and {user} may not change that ({error}); {advice}") from error
+        raise MachineError("logout", f"{problem}, and {user} may not change that ({error}); {advice}") from error
     try:
-        run_checked(*OUTLIVING, "true")
+        run_checked(*USER_SCOPE_PREFIX, "true")
     except OSError as error:
         advice = f"an administrator can change that: KillExcludeUsers=root {user} in logind.conf"
-        raise MachineError("logout", f"{ends}, and has no systemd-run --user ({error}); {advice}") from error
-    return list(OUTLIVING)
+        raise MachineError("logout", f"{problem}, and has no systemd-run --user ({error}); {advice}") from error
+    return list(USER_SCOPE_PREFIX)
 
 
-def outliving(what: str) -> list:
+def outliving(description: str) -> list:
     """Return the arguments to put before a command so that it survives logout, or warn that it will not.
 
     Args:
         description: Names the process in the warning, such as "this node".
     """
-    groups, user = _groups_and_user()
-    if unit := user_unit(groups):
-        return _outliving_the_desktop(what, unit, user)
+    cgroups, user = _groups_and_user()
+    if unit := user_unit(cgroups):
+        return _desktop_prefix(description, unit, user)
     try:
-        return words_to_outlive_the_login()
+        return survive_logout_prefix()
     except MachineError as error:
-        _warn(what, str(error))
+        _warn(description, str(error))
         return []
 
 
-def _outliving_the_desktop(what: str, unit: str, user: str) -> list:
+def _desktop_prefix(description: str, unit: str, user: str) -> list:
     """Return the prefix that moves a command out of the desktop's systemd unit.
 
     Lingering is left to the user: it would also keep all other services of a personal machine running.
     """
-    words = []
+    prefix = []
     if not re.fullmatch(r"run-.*\.scope|gossip-.*\.service", unit):  # these do not end with the desktop
         try:
-            run_checked(*OUTLIVING, "true")
+            run_checked(*USER_SCOPE_PREFIX, "true")
         except OSError as error:
-            _warn(what, f"it belongs to {unit}, and systemd-run --user fails ({error})")
+            _warn(description, f"it belongs to {unit}, and systemd-run --user fails ({error})")
             return []
-        words = list(OUTLIVING)
-    if "Linger=no" in output_of("loginctl", "show-user", user, "--property", "Linger").splitlines():
-        _warn(what, "systemd ends a desktop's programs then; to keep it running: loginctl enable-linger")
-    return words
+        prefix = list(USER_SCOPE_PREFIX)
+    if "Linger=no" in output_or_empty("loginctl", "show-user", user, "--property", "Linger").splitlines():
+        _warn(description, "systemd ends a desktop's programs then; to keep it running: loginctl enable-linger")
+    return prefix
 
 
-def _warn(what: str, why: str) -> None:
-    print(f"gossip: {what} will not go on when you log out of this machine: {why}", file=sys.stderr)
+def _warn(description: str, reason: str) -> None:
+    print(f"gossip: {description} will not go on when you log out of this machine: {reason}", file=sys.stderr)
 
 
 def _groups_and_user() -> tuple:
     """Return our control groups and our user's name; both "" without Linux, or for a user without a name."""
     try:
-        return OWN_GROUPS.read_text(), own_account().pw_name
+        return CGROUP_FILE.read_text(), current_account().pw_name
     except (OSError, KeyError):
         return "", ""

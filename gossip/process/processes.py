@@ -15,16 +15,16 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import IO, Any
 
-from gossip.platforms.processes import ask_to_stop, boot_id, born_at, kill_process, spawn
+from gossip.platforms.processes import ask_to_stop, boot_id, kill_process, process_start_time, spawn
 
 POLL_EVERY_S = 0.1  # how often `wait_until` checks its condition
-ASK_WITHIN_S = 30.0  # default timeout of `run_checked`
+SHORT_COMMAND_TIMEOUT_S = 30.0  # default timeout of `run_checked`
 LOG_TAIL_BYTES = 16_384  # read from the end of a log, for its last lines
 THREAD_LIMITS = ("NUMBA_NUM_THREADS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
 
 def start_in_background(
-    words: Sequence[str], *, given: bytes = b"", output: IO[bytes] | int = subprocess.DEVNULL, **options: Any
+    argv: Sequence[str], *, stdin_data: bytes = b"", output: IO[bytes] | int = subprocess.DEVNULL, **options: Any
 ) -> subprocess.Popen[bytes]:
     """Start a command in a new session, and return its process.
 
@@ -37,15 +37,15 @@ def start_in_background(
     Raises:
         OSError: If the command cannot be started.
     """
-    process = spawn(words, "session", stdin=subprocess.PIPE, stdout=output, stderr=output, **options)
+    process = spawn(argv, "session", stdin=subprocess.PIPE, stdout=output, stderr=output, **options)
     assert process.stdin is not None
     with contextlib.suppress(OSError), process.stdin:  # OSError: it has ended already
-        process.stdin.write(given)
+        process.stdin.write(stdin_data)
     process.stdin = None
     return process
 
 
-def with_threads(count: int) -> dict[str, str]:
+def env_with_thread_limit(count: int) -> dict[str, str]:
     """Return a copy of the environment that limits numerical libraries to `count` threads."""
     return {**os.environ, **dict.fromkeys(THREAD_LIMITS, str(count))}
 
@@ -59,21 +59,21 @@ def mark_of(pid: int) -> str:
     It does not depend on the wall clock. Clocks are adjusted, often just after a reboot, and a running process would
     then appear to have ended.
     """
-    born = born_at(pid)
-    return f"{boot_id()} {born}" if born else ""
+    start_time = process_start_time(pid)
+    return f"{boot_id()} {start_time}" if start_time else ""
 
 
-def is_alive(pid: int, mark: str) -> bool:
+def is_alive(pid: int, identity: str) -> bool:
     """Return whether `pid` is still the process for which `mark_of` returned `identity`."""
-    return pid > 0 and mark != "" and mark_of(pid) == mark
+    return pid > 0 and identity != "" and mark_of(pid) == identity
 
 
-def record_of(pid: int) -> dict[str, Any]:
-    """Return a process's id, start time ("born") and boot id as JSON data for `pid_in`."""
-    return {"pid": pid, "born": born_at(pid), "boot": boot_id()}
+def process_record(pid: int) -> dict[str, Any]:
+    """Return a process's id, start time ("born") and boot id as JSON data for `pid_from_record`."""
+    return {"pid": pid, "born": process_start_time(pid), "boot": boot_id()}
 
 
-def pid_in(record: dict[str, Any]) -> int:
+def pid_from_record(record: dict[str, Any]) -> int:
     """Return the id of the recorded process, or 0 if it has ended. Earlier versions did not record the boot."""
     pid = record.get("pid", 0)
     return pid if pid and is_alive(pid, f"{record.get('boot', boot_id())} {record['born']}") else 0
@@ -83,7 +83,7 @@ def pid_in(record: dict[str, Any]) -> int:
 
 
 def wait_until(
-    holds: Callable[[], bool], within_s: float = math.inf, on_poll: Callable[[], None] = lambda: None
+    condition: Callable[[], bool], within_s: float = math.inf, on_poll: Callable[[], None] = lambda: None
 ) -> bool:
     """Poll until a condition holds. Polling is needed because the condition depends on other processes.
 
@@ -96,7 +96,7 @@ def wait_until(
         Whether the condition held before the timeout.
     """
     deadline = time.perf_counter() + within_s
-    while not holds():
+    while not condition():
         if time.perf_counter() > deadline:
             return False
         time.sleep(POLL_EVERY_S)
@@ -106,7 +106,7 @@ def wait_until(
 
 def end_processes(
     pids: Sequence[int],
-    patience_s: float,
+    timeout_s: float,
     *,
     kills: bool = True,
     on_signal: Callable[[], None] = lambda: None,
@@ -127,43 +127,43 @@ def end_processes(
     Raises:
         PermissionError: If a process belongs to another user.
     """
-    marks = {pid: mark_of(pid) for pid in pids}
+    identities = {pid: mark_of(pid) for pid in pids}
 
     def running() -> list[int]:
-        return [pid for pid, mark in marks.items() if is_alive(pid, mark)]
+        return [pid for pid, identity in identities.items() if is_alive(pid, identity)]
 
     for pid in running():
         ask_to_stop(pid)
     on_signal()
-    wait_until(lambda: not running(), patience_s, on_poll)
-    left = running()
+    wait_until(lambda: not running(), timeout_s, on_poll)
+    survivors = running()
     if kills:
-        for pid in left:
+        for pid in survivors:
             kill_process(pid)
         wait_until(lambda: not running(), math.inf, on_poll)
-    return left
+    return survivors
 
 
 # -- Reading their output -----------------------------------------------------------------------------
 
 
-def run_checked(*words: str, within_s: float = ASK_WITHIN_S) -> str:
+def run_checked(*argv: str, within_s: float = SHORT_COMMAND_TIMEOUT_S) -> str:
     """Run a short command, and return its output. Raises OSError with the last line of its errors."""
     try:
-        done = subprocess.run(
-            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=within_s, check=False
+        result = subprocess.run(
+            argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=within_s, check=False
         )
     except subprocess.TimeoutExpired as error:
-        raise OSError(f"{words[0]} does not answer") from error
-    if done.returncode:
-        raise OSError((done.stderr.strip().splitlines() or [f"exit status {done.returncode}"])[-1])
-    return done.stdout
+        raise OSError(f"{argv[0]} does not answer") from error
+    if result.returncode:
+        raise OSError((result.stderr.strip().splitlines() or [f"exit status {result.returncode}"])[-1])
+    return result.stdout
 
 
-def output_of(*words: str, within_s: float = ASK_WITHIN_S) -> str:
+def output_or_empty(*argv: str, within_s: float = SHORT_COMMAND_TIMEOUT_S) -> str:
     """Return the output of a short command, or "" if it fails or is not installed."""
     try:
-        return run_checked(*words, within_s=within_s)
+        return run_checked(*argv, within_s=within_s)
     except OSError:
         return ""
 
@@ -178,5 +178,5 @@ def last_lines(log: Path, begin: int = 0) -> list[str]:
 
 def error_in(lines: Sequence[str]) -> str:
     """Return the last "gossip: ..." error message among these lines, or "" if there is none."""
-    own = [line.removeprefix("gossip: ") for line in lines if line.startswith("gossip: ")]
-    return own[-1] if own else ""
+    errors = [line.removeprefix("gossip: ") for line in lines if line.startswith("gossip: ")]
+    return errors[-1] if errors else ""

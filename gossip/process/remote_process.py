@@ -32,7 +32,7 @@ CONNECTED_S = 15.0  # if ssh fails sooner than this, it never connected
 # The supervisor script. Its arguments are the heartbeat to expect on standard input (ALIVE, or "" for none), the
 # working directory (or ""), and the command. It is one line without single quotes, so that every login shell accepts it
 # as one argument. It has fallbacks for a shell without `read -t` and for a system without setsid.
-_RUN = (
+_SUPERVISOR_SCRIPT = (
     'word=$1; [ -z "$2" ] || cd "$2" || exit; shift 2; export PYTHONUNBUFFERED=1; exec 3<&0 </dev/null; '
     'trap "asked=1" TERM; '
     'if command -v setsid >/dev/null; then setsid "$@" 3<&- & else set -m; "$@" 3<&- & set +m; fi; job=$!; '
@@ -48,12 +48,12 @@ _RUN = (
     'kill -s KILL -- "-$job"; [ -z "$listens" ] || kill $listens; exit $status'
 )
 # Prefer bash, because Debian's sh cannot read with a timeout.
-_CHOOSE = 'command -v bash >/dev/null && exec bash -c "$@"; exec sh -c "$@"'
+_CHOOSE_SHELL = 'command -v bash >/dev/null && exec bash -c "$@"; exec sh -c "$@"'
 
 
 def words_above(command: Sequence[str]) -> list[str]:
     """Wrap a command in the supervisor shell, without heartbeats and in the current folder."""
-    return ["sh", "-c", _CHOOSE, "sh", _RUN, "gossip", "", "", *command]
+    return ["sh", "-c", _CHOOSE_SHELL, "sh", _SUPERVISOR_SCRIPT, "gossip", "", "", *command]
 
 
 def line_above(folder: str, command: str) -> str:
@@ -64,7 +64,7 @@ def line_above(folder: str, command: str) -> str:
         command: The command line, already quoted.
     """
     folder = folder or "''"
-    return f"exec sh -c '{_CHOOSE}' sh '{_RUN}' gossip {ALIVE} {folder} {command}"
+    return f"exec sh -c '{_CHOOSE_SHELL}' sh '{_SUPERVISOR_SCRIPT}' gossip {ALIVE} {folder} {command}"
 
 
 # -- The local wrapper around ssh -----------------------------------------------------------------------
@@ -75,28 +75,28 @@ def words_around(ssh: Sequence[str]) -> list[str]:
     return [sys.executable, "-I", "-S", __file__, *ssh]
 
 
-def main(words: Sequence[str]) -> int:
+def main(argv: Sequence[str]) -> int:
     """Run ssh to its end. Returns its exit status."""
-    is_asked = threading.Event()
+    stop_requested = threading.Event()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # ssh inherits this, so it survives to report the exit status
-    process = subprocess.Popen(words, stdin=subprocess.PIPE)
-    signal.signal(signal.SIGTERM, lambda *_: is_asked.set())
+    process = subprocess.Popen(argv, stdin=subprocess.PIPE)
+    signal.signal(signal.SIGTERM, lambda *_: stop_requested.set())
     assert process.stdin is not None
-    threading.Thread(target=_talk, args=(process.stdin, is_asked), daemon=True).start()
-    began = time.perf_counter()
+    threading.Thread(target=_send_heartbeats, args=(process.stdin, stop_requested), daemon=True).start()
+    started_at = time.perf_counter()
     status = process.wait()
-    if status == LOST and time.perf_counter() > began + CONNECTED_S:
+    if status == LOST and time.perf_counter() > started_at + CONNECTED_S:
         time.sleep(GONE_S)  # callers rely on the remote command having ended when this returns
     return status
 
 
-def _talk(host: IO[bytes], is_asked: threading.Event) -> None:
+def _send_heartbeats(ssh_stdin: IO[bytes], stop_requested: threading.Event) -> None:
     with contextlib.suppress(OSError):  # ssh has ended
-        while not is_asked.wait(ALIVE_EVERY_S):
-            host.write(f"{ALIVE}\n".encode())
-            host.flush()
-        host.write(b"end\n")
-        host.flush()
+        while not stop_requested.wait(ALIVE_EVERY_S):
+            ssh_stdin.write(f"{ALIVE}\n".encode())
+            ssh_stdin.flush()
+        ssh_stdin.write(b"end\n")
+        ssh_stdin.flush()
 
 
 if __name__ == "__main__":

@@ -14,21 +14,21 @@ import logging
 import sys
 from pathlib import Path
 
-from fake_cloud import Programs
+from fake_cloud import CommandServer
 
 AWS_PORT, MOTO_PORT = 5001, 5000
 
 
-def note(spool: Path, words: list[str], output: str) -> None:
-    if "run-instances" in words:
-        script = next(word for word in words if word.startswith("file://")).removeprefix("file://")
+def record_instance_change(spool: Path, argv: list[str], output: str) -> None:
+    if "run-instances" in argv:
+        script = next(argument for argument in argv if argument.startswith("file://")).removeprefix("file://")
         (machine,) = json.loads(output)["Instances"]
-        ordered = {"address": machine["PublicIpAddress"], "script": Path(script).read_text()}
-        (spool / machine["InstanceId"]).write_text(json.dumps(ordered))
-    if "terminate-instances" in words:
-        for word in words:
-            if word.startswith("i-"):
-                (spool / f"{word}.ended").touch()
+        launch = {"address": machine["PublicIpAddress"], "script": Path(script).read_text()}
+        (spool / machine["InstanceId"]).write_text(json.dumps(launch))
+    if "terminate-instances" in argv:
+        for argument in argv:
+            if argument.startswith("i-"):
+                (spool / f"{argument}.ended").touch()
 
 
 def main(spool: Path) -> None:
@@ -37,23 +37,23 @@ def main(spool: Path) -> None:
 
     loader = create_clidriver().session.get_component("data_loader")
 
-    def aws(caller: int, name: str, words: list[str], allows_partial: bool) -> tuple[str, str, int]:
+    def aws(caller: int, name: str, argv: list[str], allows_partial: bool) -> tuple[str, str, int]:
         driver = create_clidriver()
         output = io.StringIO()
         errors = io.StringIO()
         driver.session.register_component("data_loader", loader)
         with contextlib.redirect_stdout(output), contextlib.redirect_stderr(errors):
             try:
-                status = driver.main(words)
+                status = driver.main(argv)
             except SystemExit:  # invalid arguments
                 status = 2
         if status == 0:
-            note(spool, words, output.getvalue())
+            record_instance_change(spool, argv, output.getvalue())
         return output.getvalue(), errors.getvalue(), status
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)  # its lines would end up among the errors of aws
     ThreadedMotoServer("127.0.0.1", MOTO_PORT, verbose=False).start()
-    with Programs(aws, AWS_PORT) as server:
+    with CommandServer(aws, AWS_PORT) as server:
         print("ready", flush=True)
         server.serve_forever()
 

@@ -56,12 +56,12 @@ class Cluster:
         self.nodes: list[subprocess.Popen[bytes]] = []
         self._private = private
 
-    def ask(self, *words: str, given: str = "", folder: Path | None = None) -> str:
+    def ask(self, *argv: str, stdin_text: str = "", folder: Path | None = None) -> str:
         """Run a Slurm command on the login node, in `folder`, and return its output and errors."""
         result = subprocess.run(
-            [*self.login.prefix, *words],
+            [*self.login.prefix, *argv],
             env=os.environ | {"SLURM_CONF": str(self.configuration)},
-            input=given,
+            input=stdin_text,
             cwd=folder,
             capture_output=True,
             text=True,
@@ -69,7 +69,7 @@ class Cluster:
         )
         return result.stdout + result.stderr
 
-    def own_folders(self) -> list[Path]:
+    def private_folders(self) -> list[Path]:
         """Return the private folders of the compute nodes, as seen from here."""
         return [Path(f"/proc/{node.pid}/root{self._private}") for node in self.nodes]
 
@@ -109,23 +109,34 @@ def slurm(
     cluster.configuration.write_text("".join(lines))
     daemons: list[subprocess.Popen[bytes]] = []
 
-    def start(machine: Machine, *words: str) -> subprocess.Popen[bytes]:
+    def start(machine: Machine, *argv: str) -> subprocess.Popen[bytes]:
         with (folder / "daemons.log").open("ab") as log:
-            inside = ("nsenter", f"--net=/run/netns/{machine.name}")  # `ip netns exec` would hide the control groups
+            nsenter = ("nsenter", f"--net=/run/netns/{machine.name}")  # `ip netns exec` would hide the control groups
             environment = os.environ | {"PATH": SBIN}
-            daemons.append(subprocess.Popen([*inside, *words], stdout=log, stderr=log, env=environment))
+            daemons.append(subprocess.Popen([*nsenter, *argv], stdout=log, stderr=log, env=environment))
         return daemons[-1]
 
     try:
-        places = [f"--{name}-file={folder}/munge.{name}" for name in ("pid", "log", "seed")]
-        start(login, "munged", "--foreground", "--force", f"--key-file={key}", f"--socket={folder}/munge.sock", *places)
+        file_options = [f"--{name}-file={folder}/munge.{name}" for name in ("pid", "log", "seed")]
+        start(
+            login,
+            "munged",
+            "--foreground",
+            "--force",
+            f"--key-file={key}",
+            f"--socket={folder}/munge.sock",
+            *file_options,
+        )
         wait_until((folder / "munge.sock").exists, 10.0, "munged listens")
         start(login, "slurmctld", "-D", "-f", str(cluster.configuration))
         for number, machine in enumerate(nodes, 1):
             slurmd = ("slurmd", "-D", "-N", f"c{number}", "-f", str(cluster.configuration))
-            cluster.nodes.append(start(machine, *(_with_own(private) if private else ()), *slurmd))
-        idle = lambda: cluster.ask("sinfo", "--noheader", "--partition=cpu", "--format=%T %D").split()  # noqa: E731
-        wait_until(lambda: idle() == ["idle", str(len(nodes))], 30.0, "all compute nodes are idle")
+            cluster.nodes.append(start(machine, *(_private_folder_prefix(private) if private else ()), *slurmd))
+
+        def node_states() -> list[str]:
+            return cluster.ask("sinfo", "--noheader", "--partition=cpu", "--format=%T %D").split()
+
+        wait_until(lambda: node_states() == ["idle", str(len(nodes))], 30.0, "all compute nodes are idle")
         yield cluster
     finally:
         for daemon in reversed(daemons):
@@ -134,6 +145,6 @@ def slurm(
             daemon.wait()
 
 
-def _with_own(folder: Path) -> tuple[str, ...]:
+def _private_folder_prefix(folder: Path) -> tuple[str, ...]:
     """Return a command prefix that mounts an empty, private file system on `folder`."""
     return ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs tmpfs "$0" && exec "$@"', str(folder))

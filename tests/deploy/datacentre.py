@@ -47,42 +47,42 @@ class Datacentre:
     def watch(self) -> None:
         """Follow the spool files of aws_server.py. An instance never boots if no spare machine is left."""
         while not self._is_over.wait(0.05):
-            for note in sorted(self._folder.glob("spool/i-*")):
-                name = note.name.removesuffix(".ended")
-                if note.suffix == ".ended":
+            for spool_file in sorted(self._folder.glob("spool/i-*")):
+                name = spool_file.name.removesuffix(".ended")
+                if spool_file.suffix == ".ended":
                     if name in self.machines:
-                        self._pull_the_plug(name)
-                elif self._free and name not in self.machines and not note.with_name(f"{name}.ended").exists():
+                        self._terminate(name)
+                elif self._free and name not in self.machines and not spool_file.with_name(f"{name}.ended").exists():
                     with contextlib.suppress(ValueError):  # half written
-                        self._boot(name, json.loads(note.read_text()))
+                        self._boot(name, json.loads(spool_file.read_text()))
 
-    def _boot(self, name: str, note: dict[str, str]) -> None:
+    def _boot(self, name: str, launch: dict[str, str]) -> None:
         machine = self._free.pop(0)
         home = self._folder / name / "home"
         home.mkdir(parents=True)
-        ip("-n", machine.name, "addr", "add", f"{note['address']}/32", "dev", machine.name)
-        texts = re.findall(r"<<'END_OF_FILE'\n(.*?)\nEND_OF_FILE", note["script"], re.DOTALL)
-        host_key = next(text for text in texts if "OPENSSH PRIVATE KEY" in text)
+        ip("-n", machine.name, "addr", "add", f"{launch['address']}/32", "dev", machine.name)
+        embedded_files = re.findall(r"<<'END_OF_FILE'\n(.*?)\nEND_OF_FILE", launch["script"], re.DOTALL)
+        host_key = next(text for text in embedded_files if "OPENSSH PRIVATE KEY" in text)
         authorized = home.parent / "authorized_keys"
-        authorized.write_text(texts[-1] + "\n")
+        authorized.write_text(embedded_files[-1] + "\n")
         preinstall(home, "aws-eu-central-1-0")
         self.machines[name] = LabMachine(machine, home.parent, authorized, host_key + "\n", self._lab.variables)
 
-    def _pull_the_plug(self, name: str) -> None:
+    def _terminate(self, name: str) -> None:
         """Kill the instance's processes without warning."""
         machine = self.machines.pop(name).machine
         kill_all(machine)
 
-    def listed(self) -> int:
+    def instance_count(self) -> int:
         """Return the number of billable instances that the cloud lists."""
         states = "Name=instance-state-name,Values=pending,running,stopping,stopped"
-        words = ["ec2", "describe-instances", "--region", "eu-central-1", "--output", "json", "--filters", states]
-        return sum(len(group["Instances"]) for group in json.loads(self.aws(*words))["Reservations"])
+        args = ["ec2", "describe-instances", "--region", "eu-central-1", "--output", "json", "--filters", states]
+        return sum(len(group["Instances"]) for group in json.loads(self.aws(*args))["Reservations"])
 
-    def aws(self, *words: str) -> str:
+    def aws(self, *args: str) -> str:
         """Run the real aws program and return its output."""
         environment = os.environ | self._lab.environment
-        command = [*self._lab.user.prefix, str(self._folder / "bin" / "aws"), *words]
+        command = [*self._lab.user.prefix, str(self._folder / "bin" / "aws"), *args]
         return subprocess.run(command, check=True, capture_output=True, text=True, env=environment).stdout
 
     def close(self) -> None:

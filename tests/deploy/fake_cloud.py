@@ -28,7 +28,7 @@ printf '%s\0' $PPID "$CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR" {name} "$@" END >&3
 for field in output errors status; do IFS= read -r -d '' $field <&3; done
 printf %s "$output"; printf %s "$errors" >&2; exit "${{status:-1}}"
 """
-EMPTY: dict[str, Any] = {
+INITIAL_STATE: dict[str, Any] = {
     "machines": {},
     "others": [],  # resources other than machines: firewall rules and groups
     "commands": [],
@@ -45,7 +45,7 @@ class RefusedError(Exception):
     """Makes the fake program print this message and fail."""
 
 
-class Programs(socketserver.TCPServer):
+class CommandServer(socketserver.TCPServer):
     """Answers the commands that PROGRAM passes on, one at a time and with `lock` held."""
 
     request_queue_size = 64
@@ -57,20 +57,20 @@ class Programs(socketserver.TCPServer):
         self.lock = threading.Lock()
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        asked = b""
-        while not asked.endswith(b"\0END\0") and (more := request.recv(1 << 16)):
-            asked += more
-        caller, allows_partial, name, *words = asked.decode().split("\0")[:-2]
+        received = b""
+        while not received.endswith(b"\0END\0") and (data := request.recv(1 << 16)):
+            received += data
+        caller, allows_partial, name, *args = received.decode().split("\0")[:-2]
         with self.lock:
-            fields = self._run(int(caller), name, words, allows_partial != "false")
+            fields = self._run(int(caller), name, args, allows_partial != "false")
         request.sendall("".join(f"{field}\0" for field in fields).encode())
 
 
-class Clouds(Programs):
+class Clouds(CommandServer):
     """The server behind the three fake programs. Hold `lock` to read or change `state`."""
 
     def __init__(self) -> None:
-        self.state = copy.deepcopy(EMPTY)
+        self.state = copy.deepcopy(INITIAL_STATE)
         super().__init__(functools.partial(call, self.state))
 
 
@@ -92,84 +92,97 @@ def clouds(programs: Path) -> Iterator[Clouds]:
             server.shutdown()
 
 
-def after(words: list[str], option: str) -> str:
+def option_value(args: list[str], option: str) -> str:
     """Return the value of an option, written --option VALUE or --option=VALUE."""
-    for word, following in zip(words, [*words[1:], ""], strict=True):
-        if word == option:
+    for arg, following in zip(args, [*args[1:], ""], strict=True):
+        if arg == option:
             return following
-        if word.startswith(f"{option}="):
-            return word.partition("=")[2]
+        if arg.startswith(f"{option}="):
+            return arg.partition("=")[2]
     return ""
 
 
-def ordered(name: str, words: list[str]) -> tuple[str, dict[str, Any]]:
+def parse_create_command(name: str, args: list[str]) -> tuple[str, dict[str, Any]]:
     """Return the name and record of the machine that a command creates. "ends" means that it has a shutdown time."""
-    line = " ".join(words)
+    line = " ".join(args)
     if name == "az":
-        label, ends = after(words, "--tags").removeprefix("gossip="), False  # until vm auto-shutdown
-        title = after(words, "--name")
-        place = after(words, "--location")
+        label, has_shutdown = option_value(args, "--tags").removeprefix("gossip="), False  # until vm auto-shutdown
+        machine_name = option_value(args, "--name")
+        place = option_value(args, "--location")
     elif name == "aws":
-        found = re.search(r"Key=gossip,Value=([a-z0-9-]+).*Key=Name,Value=([a-z0-9-]+)", line)
-        assert found is not None
-        boot = Path(after(words, "--user-data").removeprefix("file://")).read_text()
-        ends = "gossip-end.timer" in boot and after(words, "--instance-initiated-shutdown-behavior") == "terminate"
-        label = found[1]
-        title = found[2]
-        place = after(words, "--region")
+        match = re.search(r"Key=gossip,Value=([a-z0-9-]+).*Key=Name,Value=([a-z0-9-]+)", line)
+        assert match is not None
+        boot = Path(option_value(args, "--user-data").removeprefix("file://")).read_text()
+        has_shutdown = (
+            "gossip-end.timer" in boot and option_value(args, "--instance-initiated-shutdown-behavior") == "terminate"
+        )
+        label = match[1]
+        machine_name = match[2]
+        place = option_value(args, "--region")
     else:
-        label = after(words, "--labels").removeprefix("gossip=")
-        title = words[3]
-        place = after(words, "--zone")
-        ends = bool(after(words, "--max-run-duration")) and after(words, "--instance-termination-action") == "DELETE"
-    return title, {"cloud": name, "label": label, "place": place, "spot": "spot" in line.lower(), "ends": ends}
+        label = option_value(args, "--labels").removeprefix("gossip=")
+        machine_name = args[3]
+        place = option_value(args, "--zone")
+        has_shutdown = (
+            bool(option_value(args, "--max-run-duration"))
+            and option_value(args, "--instance-termination-action") == "DELETE"
+        )
+    return machine_name, {
+        "cloud": name,
+        "label": label,
+        "place": place,
+        "spot": "spot" in line.lower(),
+        "ends": has_shutdown,
+    }
 
 
-def answer(name: str, words: list[str], state: dict[str, Any]) -> str:
+def execute(name: str, args: list[str], state: dict[str, Any]) -> str:
     """Carry out one command, and return what its program would print. Raises RefusedError."""
     machines = state["machines"]
-    others = state["others"]
-    line = " ".join(words)
+    resources = state["others"]
+    line = " ".join(args)
     account = state["accounts"].get(name, "ours")
-    mine = {key: one for key, one in machines.items() if one["cloud"] == name and account == "ours"}
-    if name == "aws" and not after(words, "--region"):
+    visible = {key: entry for key, entry in machines.items() if entry["cloud"] == name and account == "ours"}
+    if name == "aws" and not option_value(args, "--region"):
         raise RefusedError('You must specify a region. You can also configure your region by running "aws configure".')
     if re.match("config get-value core/project|sts get-caller-identity|account show", line):
         return json.dumps(account)
     if re.match("compute instances create|ec2 run-instances|vm create", line):
-        title, machine = ordered(name, words)
-        if title in machines and name != "aws":
-            raise RefusedError(f"ERROR: The resource 'projects/p/zones/z/instances/{title}' already exists")
-        machines[title] = machine
+        machine_name, machine = parse_create_command(name, args)
+        if machine_name in machines and name != "aws":
+            raise RefusedError(f"ERROR: The resource 'projects/p/zones/z/instances/{machine_name}' already exists")
+        machines[machine_name] = machine
     elif line.startswith("vm auto-shutdown"):
-        if after(words, "--name") not in machines:
+        if option_value(args, "--name") not in machines:
             raise RefusedError("ERROR: (ResourceNotFound) The machine was not found.")
-        machines[after(words, "--name")]["ends"] = True
+        machines[option_value(args, "--name")]["ends"] = True
     elif re.match("compute instances list|ec2 describe-instances|vm list", line):
-        if name == "az" and not (account == "ours" and [one for one in others if one.startswith("az group")]):
+        if name == "az" and not (account == "ours" and [entry for entry in resources if entry.startswith("az group")]):
             raise RefusedError("ERROR: (ResourceGroupNotFound) Resource group could not be found.")
-        place = after(words, "--region") or after(words, "--zones")
-        return json.dumps(listing(name, {key: one for key, one in mine.items() if place in ("", one["place"])}))
+        place = option_value(args, "--region") or option_value(args, "--zones")
+        return json.dumps(
+            listing(name, {key: entry for key, entry in visible.items() if place in ("", entry["place"])})
+        )
     elif re.match("compute instances delete|ec2 terminate-instances|vm delete", line):
-        for title in mine:
-            if title in words:
-                del machines[title]
+        for machine_name in visible:
+            if machine_name in args:
+                del machines[machine_name]
     elif " create" in line and not re.match("network nsg rule", line):
-        thing = f"{name} {words[0]} {after(words, '--group-name') or after(words, '--name') or words[3]}"
-        if thing in others and name != "az":
+        resource = f"{name} {args[0]} {option_value(args, '--group-name') or option_value(args, '--name') or args[3]}"
+        if resource in resources and name != "az":
             raise RefusedError(
                 {"aws": "(InvalidGroup.Duplicate): already there"}.get(
-                    name, f"ERROR: The resource '{thing}' already exists"
+                    name, f"ERROR: The resource '{resource}' already exists"
                 )
             )
-        state["others"] = sorted({*others, thing})
+        state["others"] = sorted({*resources, resource})
     elif " delete" in line:
-        if name == "aws" and mine:
+        if name == "aws" and visible:
             raise RefusedError("(DependencyViolation): resource has a dependent object")
         state["others"] = (
-            [one for one in others if not one.startswith(name)]
+            [entry for entry in resources if not entry.startswith(name)]
             if name == "az"
-            else [one for one in others if not (one.startswith(name) and one.split()[-1] in words)]
+            else [entry for entry in resources if not (entry.startswith(name) and entry.split()[-1] in args)]
         )
     return ""
 
@@ -179,56 +192,56 @@ def listing(name: str, machines: dict[str, Any]) -> Any:
     if name == "gcloud":
         return [
             {
-                "name": title,
-                "zone": f"https://www.googleapis.com/compute/v1/projects/p/zones/{one['place']}",
-                "status": "TERMINATED" if one.get("is_off") else "RUNNING",
+                "name": machine_name,
+                "zone": f"https://www.googleapis.com/compute/v1/projects/p/zones/{entry['place']}",
+                "status": "TERMINATED" if entry.get("is_off") else "RUNNING",
                 "networkInterfaces": [{"accessConfigs": [{"natIP": "203.0.113.7"}]}],
             }
-            for title, one in machines.items()
+            for machine_name, entry in machines.items()
         ]
     if name == "aws":
         instances = [
             {
-                "InstanceId": title,
-                "State": {"Name": "stopped" if one.get("is_off") else "running"},
-                "Placement": {"AvailabilityZone": f"{one['place']}b"},
+                "InstanceId": machine_name,
+                "State": {"Name": "stopped" if entry.get("is_off") else "running"},
+                "Placement": {"AvailabilityZone": f"{entry['place']}b"},
                 "PublicIpAddress": "203.0.113.8",
-                "Tags": [{"Key": "Name", "Value": title}],
+                "Tags": [{"Key": "Name", "Value": machine_name}],
             }
-            for title, one in machines.items()
+            for machine_name, entry in machines.items()
         ]
         return {"Reservations": [{"Instances": instances}]}
     return [
         {
-            "name": title,
-            "id": title,
-            "location": one["place"],
-            "powerState": "VM deallocated" if one.get("is_off") else "VM running",
+            "name": machine_name,
+            "id": machine_name,
+            "location": entry["place"],
+            "powerState": "VM deallocated" if entry.get("is_off") else "VM running",
             "provisioningState": "Succeeded",
             "publicIps": "203.0.113.9",
-            "timeCreated": one.get("made") or datetime.now(UTC).isoformat(),
+            "timeCreated": entry.get("made") or datetime.now(UTC).isoformat(),
         }
-        for title, one in machines.items()
+        for machine_name, entry in machines.items()
     ]
 
 
-def kill(caller: int, and_its_shell: bool) -> None:
+def kill(caller: int, kill_shell: bool) -> None:
     """Kill the gossip process that ran the fake program, directly or through a shell."""
-    _, name, _, above, *_ = Path(f"/proc/{caller}/stat").read_text().split()
+    _, name, _, parent_pid, *_ = Path(f"/proc/{caller}/stat").read_text().split()
     is_shell = name == "(sh)"
-    os.kill(int(above) if is_shell else caller, signal.SIGKILL)
-    if is_shell and and_its_shell:
+    os.kill(int(parent_pid) if is_shell else caller, signal.SIGKILL)
+    if is_shell and kill_shell:
         os.kill(caller, signal.SIGKILL)
 
 
-def call(state: dict[str, Any], caller: int, name: str, words: list[str], allows_partial: bool) -> tuple[str, str, int]:
+def call(state: dict[str, Any], caller: int, name: str, args: list[str], allows_partial: bool) -> tuple[str, str, int]:
     """Run one command with the injected faults, and return (output, errors, exit status)."""
-    line = " ".join([name, *words])
-    state["commands"].append([name, *words])
-    at = state["kill_at"]
-    is_last = line.startswith(at) if isinstance(at, str) else len(state["commands"]) == abs(at)
+    line = " ".join([name, *args])
+    state["commands"].append([name, *args])
+    kill_at = state["kill_at"]
+    is_kill_point = line.startswith(kill_at) if isinstance(kill_at, str) else len(state["commands"]) == abs(kill_at)
     try:
-        if is_last and isinstance(at, int) and at < 0:  # before the cloud has done anything
+        if is_kill_point and isinstance(kill_at, int) and kill_at < 0:  # before the cloud has done anything
             return "", "", 0
         for pattern, text in state["refusals"]:
             if re.search(pattern, line):
@@ -241,11 +254,11 @@ def call(state: dict[str, Any], caller: int, name: str, words: list[str], allows
             # gcloud succeeds with a partial listing, unless it is configured to fail.
             if allows_partial:
                 return "[]", f"WARNING: Some requests did not succeed.\n - {state['unseen']}\n", 0
-            why = f"ERROR: (gcloud.compute.instances.list) Some requests did not succeed:\n - {state['unseen']}\n"
-            return "[]", why, 1
-        return answer(name, words, state), "", 0
+            message = f"ERROR: (gcloud.compute.instances.list) Some requests did not succeed:\n - {state['unseen']}\n"
+            return "[]", message, 1
+        return execute(name, args, state), "", 0
     except RefusedError as error:
         return "", f"{error}\n", 1
     finally:
-        if is_last:
+        if is_kill_point:
             kill(caller, state["kill_all"])

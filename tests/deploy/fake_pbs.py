@@ -49,77 +49,77 @@ def qsub(options: list[tuple[str, str]]) -> None:
     script = sys.stdin.read()
     lines = [line.removeprefix("#PBS ").split(" ", 1) for line in script.splitlines() if line.startswith("#PBS ")]
     options += getopt.getopt([word for line in lines for word in line], OPTIONS["qsub"])[0]
-    given = dict(options)
-    if given.get("-q") == "nowhere":
+    values = dict(options)
+    if values.get("-q") == "nowhere":
         sys.exit("qsub: Unknown queue MSG=cannot locate queue")
     number = len(list(FOLDER.glob("*.job"))) + 1
     job = {"id": f"{number}.pbs", "options": options, "began": time.asctime(), "pid": 0}
-    file(number, "SC").write_text(script)
-    file(number, "SC").chmod(0o700)
+    job_file(number, "SC").write_text(script)
+    job_file(number, "SC").chmod(0o700)
     if not (FOLDER / "full").exists():
-        environment = dict(part.split("=", 1) for part in given["-v"].split(","))
+        environment = dict(part.split("=", 1) for part in values["-v"].split(","))
         environment |= {"PBS_O_WORKDIR": str(Path.cwd()), "PBS_JOBID": job["id"]}
-        with (Path.cwd() / given["-o"]).open("wb") as output:
+        with (Path.cwd() / values["-o"]).open("wb") as output:
             process = subprocess.Popen(
-                [FOLDER / MOM, str(number), given["-S"]],
+                [FOLDER / MOM, str(number), values["-S"]],
                 env=os.environ | environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
             )
         job["pid"] = process.pid
-    file(number, "job").write_text(json.dumps(job))
+    job_file(number, "job").write_text(json.dumps(job))
     print(job["id"])
 
 
-def file(number: int | str, kind: str) -> Path:
+def job_file(number: int | str, kind: str) -> Path:
     return FOLDER / f"{number}.{kind}"
 
 
 def run_job(number: str, shell: str) -> None:
     """Run a job's script, and kill its remaining processes at the end."""
-    top = subprocess.Popen([shell], stdin=subprocess.PIPE, start_new_session=True)
-    file(number, "session").write_text(f"{top.pid}\n")
-    assert top.stdin is not None
-    top.stdin.write(f"{file(number, 'SC')}\n".encode())
-    top.stdin.close()
+    job_shell = subprocess.Popen([shell], stdin=subprocess.PIPE, start_new_session=True)
+    job_file(number, "session").write_text(f"{job_shell.pid}\n")
+    assert job_shell.stdin is not None
+    job_shell.stdin.write(f"{job_file(number, 'SC')}\n".encode())
+    job_shell.stdin.close()
     kill_at = math.inf
-    while top.poll() is None or (kill_at < math.inf and members(top.pid)):
-        if kill_at == math.inf and file(number, "deleted").exists():
+    while job_shell.poll() is None or (kill_at < math.inf and session_pids(job_shell.pid)):
+        if kill_at == math.inf and job_file(number, "deleted").exists():
             kill_at = time.perf_counter() + KILL_DELAY_S
         if time.perf_counter() > kill_at:
             break
         time.sleep(POLL_EVERY_S)
-    send(number, signal.SIGKILL)
+    signal_job(number, signal.SIGKILL)
 
 
-def members(session: int) -> list[int]:
+def session_pids(session: int) -> list[int]:
     """Return the processes of a session."""
-    found = []
+    pids = []
     for path in Path("/proc").glob("[0-9]*/stat"):
         try:
             state, _, _, number = path.read_text().rpartition(")")[2].split()[:4]
         except OSError:
             continue
         if int(number) == session and state != "Z":
-            found.append(int(path.parent.name))
-    return found
+            pids.append(int(path.parent.name))
+    return pids
 
 
-def send(number: str, what: int) -> None:
+def signal_job(number: str, signum: int) -> None:
     """Send a signal to all processes of a job."""
-    session = file(number, "session")
+    session = job_file(number, "session")
     while not session.exists() or not session.read_text().endswith("\n"):
         time.sleep(POLL_EVERY_S)
-    for pid in members(int(session.read_text())):
+    for pid in session_pids(int(session.read_text())):
         with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, what)
+            os.kill(pid, signum)
 
 
 def jobs() -> dict[str, dict[str, Any]]:
     """Return the pending and running jobs by id."""
-    found = [json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.job"))]
-    return {job["id"]: job for job in found if not job.get("is_gone") and (not job["pid"] or is_alive(job["pid"]))}
+    records = [json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.job"))]
+    return {job["id"]: job for job in records if not job.get("is_gone") and (not job["pid"] or is_alive(job["pid"]))}
 
 
 def is_alive(pid: int) -> bool:
@@ -130,22 +130,22 @@ def is_alive(pid: int) -> bool:
 
 
 def show(job: dict[str, Any]) -> None:
-    given = dict(job["options"])
-    print(f"Job Id: {job['id']}\n    Job_Name = {given['-N']}\n    job_state = {'R' if job['pid'] else 'Q'}")
+    values = dict(job["options"])
+    print(f"Job Id: {job['id']}\n    Job_Name = {values['-N']}\n    job_state = {'R' if job['pid'] else 'Q'}")
     if job["pid"]:
         print(f"    exec_host = localhost/0\n    start_time = {job['began']}")
     else:
         print("    comment = Not Running: No available resources on nodes")
-    print(f"    Variable_List = PBS_O_QUEUE=batch,\n\t{given['-v']}\n")
+    print(f"    Variable_List = PBS_O_QUEUE=batch,\n\t{values['-v']}\n")
 
 
-def main(name: str, words: list[str]) -> None:
+def main(name: str, args: list[str]) -> None:
     with (FOLDER / "calls").open("a") as calls:
-        calls.write(json.dumps([name, *words]) + "\n")
+        calls.write(json.dumps([name, *args]) + "\n")
     if name == MOM:
-        run_job(*words)
+        run_job(*args)
         return
-    options, ids = getopt.getopt(words, OPTIONS[name])
+    options, ids = getopt.getopt(args, OPTIONS[name])
     if name == "qsub":
         qsub(options)
     elif name == "qselect":
@@ -154,7 +154,7 @@ def main(name: str, words: list[str]) -> None:
         if name == "qstat":
             show(job)
         elif name == "qsig":
-            send(job["id"].partition(".")[0], getattr(signal, dict(options)["-s"]))
+            signal_job(job["id"].partition(".")[0], getattr(signal, dict(options)["-s"]))
         elif name == "qdel":
             delete(job)
 
@@ -162,10 +162,10 @@ def main(name: str, words: list[str]) -> None:
 def delete(job: dict[str, Any]) -> None:
     number = job["id"].partition(".")[0]
     if not job["pid"]:
-        file(number, "job").write_text(json.dumps(job | {"is_gone": True}))
+        job_file(number, "job").write_text(json.dumps(job | {"is_gone": True}))
         return
-    file(number, "deleted").touch()
-    send(number, signal.SIGTERM)
+    job_file(number, "deleted").touch()
+    signal_job(number, signal.SIGTERM)
 
 
 if __name__ == "__main__":

@@ -44,10 +44,10 @@ def skip_without_tools() -> None:
         pytest.skip(f"needs {' and '.join(missing)}: apt-get install {' '.join(missing)}")
 
 
-def call(*words: str | Path, **more: Any) -> str:
+def call(*args: str | Path, **options: Any) -> str:
     """Run a command and return its output. Its errors are shown when a test fails."""
-    result = subprocess.run([*map(str, words)], stdout=subprocess.PIPE, text=True, check=False, **more)
-    assert result.returncode == 0, f"{words[0]} {words[1]}: exit status {result.returncode}"
+    result = subprocess.run([*map(str, args)], stdout=subprocess.PIPE, text=True, check=False, **options)
+    assert result.returncode == 0, f"{args[0]} {args[1]}: exit status {result.returncode}"
     return result.stdout.strip()
 
 
@@ -58,8 +58,8 @@ class Store:
         self.folder = folder
         self._buildah = ("buildah", "--root", folder / "images", "--runroot", folder / "run", "--storage-driver", "vfs")
 
-    def buildah(self, *words: str | Path) -> str:
-        return call(*self._buildah, *words)
+    def buildah(self, *args: str | Path) -> str:
+        return call(*self._buildah, *args)
 
     def make_base(self) -> str:
         """Build a small Debian image with Python.
@@ -78,15 +78,15 @@ class Store:
     def build(self, base: str) -> Image:
         """Build the image as `podman build` would, with this machine's pip index."""
         pip = self.folder / "pip.conf"
-        given = [line for line in call("pip", "config", "list").splitlines() if ".index-url=" in line]
-        index = given[0].partition("=")[2].strip("'") if given else ""
+        index_lines = [line for line in call("pip", "config", "list").splitlines() if ".index-url=" in line]
+        index = index_lines[0].partition("=")[2].strip("'") if index_lines else ""
         pip.write_text(f"[global]\ncert = {CERTIFICATES}\n" + (f"index-url = {index}\n" if index else ""))
         mounts = [f"--volume={CERTIFICATES}:{CERTIFICATES}:ro", f"--volume={pip}:/etc/pip.conf:ro"]
-        words = ("--isolation=chroot", f"--build-arg=BASE={base}", *mounts, "--file", CHECKOUT / "deploy/Containerfile")
-        self.buildah("build", "--quiet", *words, "--tag", "gossip", CHECKOUT)
+        args = ("--isolation=chroot", f"--build-arg=BASE={base}", *mounts, "--file", CHECKOUT / "deploy/Containerfile")
+        self.buildah("build", "--quiet", *args, "--tag", "gossip", CHECKOUT)
         container = self.buildah("from", "gossip")
-        found = json.loads(self.buildah("inspect", container))["OCIv1"]["config"]
-        return Image(Path(self.buildah("mount", container)), found)
+        config = json.loads(self.buildah("inspect", container))["OCIv1"]["config"]
+        return Image(Path(self.buildah("mount", container)), config)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,10 +103,10 @@ class Image:
         os.chown(volume, owner.st_uid, owner.st_gid)
         return volume
 
-    def start(self, volume: Path, *words: str) -> Container:
+    def start(self, volume: Path, *args: str) -> Container:
         """Start a container with these arguments, or with the image's default command."""
         variables = ["env", "--ignore-environment", f"--chdir={self.config['WorkingDir']}", *self.config["Env"]]
-        program = [*self.config["Entrypoint"], *(words or self.config["Cmd"])]
+        program = [*self.config["Entrypoint"], *(args or self.config["Cmd"])]
         namespaces = [f"--{kind}" for kind in ("mount", "pid", "net", "ipc", "uts")]
         enter = ["sh", "-ec", ENTER, "enter", self.root, volume, self.config["User"]]
         command = ["unshare", *namespaces, "--fork", "--kill-child", *enter, *variables, *program]
@@ -129,7 +129,7 @@ class Container:
         assert self.process.stdout is not None
         return self.process.stdout.readline().rstrip("\n")
 
-    def wait(self, within_s: float) -> tuple[int, str]:
+    def wait(self, timeout_s: float) -> tuple[int, str]:
         """Wait for the container to exit, and return its exit status and output."""
-        printed, _ = self.process.communicate(timeout=within_s)
-        return self.process.returncode, printed
+        output, _ = self.process.communicate(timeout=timeout_s)
+        return self.process.returncode, output

@@ -52,11 +52,11 @@ def _stamp() -> str:
 
 def preinstall(home: Path, label: str, name: str = NAME) -> None:
     """Fake an installation of gossip that uses this Python, since a real one takes seconds."""
-    there = Home(str(home / ".gossip" / name / label))
-    there.python.parent.mkdir(parents=True)
-    there.python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
-    there.python.chmod(0o755)
-    there.stamp.write_text(_stamp())
+    deployment = Home(str(home / ".gossip" / name / label))
+    deployment.python.parent.mkdir(parents=True)
+    deployment.python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
+    deployment.python.chmod(0o755)
+    deployment.stamp.write_text(_stamp())
 
 
 class LabMachine:
@@ -113,7 +113,7 @@ class LabMachine:
             lines = log.read_text().splitlines(keepends=True)
             log.write_text("".join(line for line in lines if not line.startswith("gossip node --join ")))
 
-    def pid_of(self, node: str) -> int:
+    def node_pid(self, node: str) -> int:
         (file,) = self.home.glob(f".gossip/*/*/nodes/{node}/process.json")
         return json.loads(file.read_text())["pid"]
 
@@ -127,26 +127,28 @@ class LabMachine:
         paths = self.home.glob(f".gossip/*/*/nodes/{node}/run/events.jsonl")
         return [event for path in paths for event in read_events(path) if event["event"] == name]
 
-    def reported(self, node: str) -> dict[str, Any]:
+    def last_status(self, node: str) -> dict[str, Any]:
         """Return the last status event of a node's current process, or {}. Far cheaper than `gossip deploy status`."""
         starts = self.events(node, "started")
         reports = self.events(node, "status")
         return reports[-1] if starts and reports and reports[-1]["t"] >= starts[-1]["t"] else {}
 
 
-def wait_for_members(**host_of: LabMachine) -> None:
+def wait_for_members(**hosts_by_node: LabMachine) -> None:
     """Wait until each of these nodes is training, in a swarm of exactly this many members."""
 
-    def have_met() -> bool:
-        reports = [host.reported(node) for node, host in host_of.items()]
-        return all((one.get("phase"), one.get("members")) == ("training", len(host_of)) for one in reports)
+    def is_one_swarm() -> bool:
+        reports = [host.last_status(node) for node, host in hosts_by_node.items()]
+        return all(
+            (report.get("phase"), report.get("members")) == ("training", len(hosts_by_node)) for report in reports
+        )
 
-    poll(have_met, f"{', '.join(host_of)} are one swarm")
+    poll(is_one_swarm, f"{', '.join(hosts_by_node)} are one swarm")
 
 
-def poll(is_true: Callable[[], Any], what: str) -> Any:
+def poll(is_true: Callable[[], Any], description: str) -> Any:
     """Wait for a condition that is expensive to check, because it reads whole logs or starts a process."""
-    return wait_until(lambda: is_true() or time.sleep(0.2), 90.0, what)
+    return wait_until(lambda: is_true() or time.sleep(0.2), 90.0, description)
 
 
 class Laboratory:
@@ -174,19 +176,19 @@ class Laboratory:
         path.write_text("\n".join(lines) + "\n")
         return path
 
-    def behind(self, jump: LabMachine, host: LabMachine) -> str:
+    def jump_host_option(self, jump: LabMachine, host: LabMachine) -> str:
         """Return an ssh option that connects every host name to `host`, through the jump host."""
         inner = shlex.join(["ssh", *(word for option in self._ssh for word in ("-o", option))])
         return f"ProxyCommand={inner} -o StrictHostKeyChecking=accept-new -W {host.ip}:22 {jump.ip}"
 
-    def up_words(self, spec: Path, hostfile: Path, *more_options: str) -> list[str]:
+    def up_args(self, spec: Path, hostfile: Path, *more_options: str) -> list[str]:
         options = [word for option in (*self._ssh, *more_options) for word in ("--ssh-option", option)]
         return ["up", str(spec), "--hosts", str(hostfile), *OFFLINE, *options]
 
-    def start(self, *words: str) -> subprocess.Popen[str]:
+    def start(self, *args: str) -> subprocess.Popen[str]:
         """Start deploy/swarm.py on the user's machine, in a new session."""
         return subprocess.Popen(
-            [*self.user.prefix, sys.executable, str(CHECKOUT / "deploy" / "swarm.py"), *words],
+            [*self.user.prefix, sys.executable, str(CHECKOUT / "deploy" / "swarm.py"), *args],
             cwd=self.folder,
             text=True,
             stdin=subprocess.DEVNULL,
@@ -199,17 +201,16 @@ class Laboratory:
             start_new_session=True,
         )
 
-    def swarm(self, *words: str, status: int = 0) -> str:
+    def swarm(self, *args: str, status: int = 0) -> str:
         """Run deploy/swarm.py, assert its exit status, and return its output."""
-        began = time.perf_counter()
-        process = self.start(*words)
+        started_at = time.perf_counter()
+        process = self.start(*args)
         try:
             output, _ = process.communicate(timeout=patient(240))
         finally:
             process.kill()
-        print(
-            f"$ swarm.py {' '.join(words[:2])} -> {process.returncode}, {time.perf_counter() - began:.1f} s\n{output}"
-        )
+        elapsed_s = time.perf_counter() - started_at
+        print(f"$ swarm.py {' '.join(args[:2])} -> {process.returncode}, {elapsed_s:.1f} s\n{output}")
         assert process.returncode == status, output
         return output
 
@@ -227,7 +228,7 @@ def make_key(path: Path) -> Path:
 
 @contextlib.contextmanager
 def laboratory(
-    folder: Path, count: int, strangers: tuple[int, ...] = (), small_disks: tuple[int, ...] = (), spare: int = 0
+    folder: Path, count: int, without_key: tuple[int, ...] = (), small_disks: tuple[int, ...] = (), spare: int = 0
 ) -> Iterator[Laboratory]:
     """Run a laboratory while the context lasts. Skips the test if sshd is not installed.
 
@@ -256,8 +257,10 @@ def laboratory(
             home.mkdir(parents=True)
             if number in small_disks:
                 stack.enter_context(_small_disk(home))
-            known = other_key if number in strangers else key
-            lab.hosts.append(LabMachine(machine, home.parent, known.with_suffix(".pub"), variables=lab.variables))
+            authorized_key = other_key if number in without_key else key
+            lab.hosts.append(
+                LabMachine(machine, home.parent, authorized_key.with_suffix(".pub"), variables=lab.variables)
+            )
         for host in lab.hosts:
             host.wait_for_sshd()
         lab.spare = unused

@@ -20,19 +20,19 @@ PROGRAMS = {"az": "azure-cli from PyPI", "gcloud": "google-cloud-sdk from conda-
 MACHINE = "/subscriptions/0/resourceGroups/g/providers/Microsoft.Compute/virtualMachines/m"
 
 
-def orders(cloud: Cloud) -> list[str]:
+def distinct_commands(cloud: Cloud) -> list[str]:
     """Return one command of each form, leaving out those that differ only in their values."""
     limits = [cloud.limit, cloud.undo] if cloud.limit else []
-    every = (*cloud.open, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.close)
-    return list({(*order.split()[:3], *re.findall(r"--[a-z-]+", order)): order for order in every}.values())
+    commands = (*cloud.open, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.close)
+    return list({(*command.split()[:3], *re.findall(r"--[a-z-]+", command)): command for command in commands}.values())
 
 
 @pytest.mark.parametrize(
     ("cloud", "command"),
-    [(cloud, order) for cloud in (azure.AZURE, gcp.GCP) for order in orders(cloud)],
+    [(cloud, command) for cloud in (azure.AZURE, gcp.GCP) for command in distinct_commands(cloud)],
     ids=lambda value: " ".join(value.split()[:4]) if isinstance(value, str) else value.program,
 )
-def test_its_program_understands(cloud: Cloud, order: str, tmp_path: Path) -> None:
+def test_cloud_program_accepts_the_command_syntax(cloud: Cloud, command: str, tmp_path: Path) -> None:
     """The programs check their arguments before the login, so a login error means that the arguments are valid."""
     program = shutil.which(cloud.program)
     if program is None:
@@ -51,13 +51,13 @@ def test_its_program_understands(cloud: Cloud, order: str, tmp_path: Path) -> No
         "CLOUDSDK_CONFIG": str(tmp_path / "gcloud"), "CLOUDSDK_CORE_DISABLE_USAGE_REPORTING": "1",
         "CLOUDSDK_CORE_PROJECT": "some-project", "CLOUDSDK_CORE_CHECK_GCE_METADATA": "false",
     }  # fmt: skip
-    line = ["unshare", "--net", program, *words(cloud, order, values, [MACHINE])[1:]]
-    done = subprocess.run(line, capture_output=True, text=True, check=False, env=os.environ | settings)
-    assert "az login" in done.stderr or "gcloud auth login" in done.stderr, done.stderr
+    argv = ["unshare", "--net", program, *words(cloud, command, values, [MACHINE])[1:]]
+    result = subprocess.run(argv, capture_output=True, text=True, check=False, env=os.environ | settings)
+    assert "az login" in result.stderr or "gcloud auth login" in result.stderr, result.stderr
 
 
 # Serves a mock Compute API on loopback, lists its machines through the real gcloud, and prints the result.
-ASKED = """
+LIST_MACHINES_SCRIPT = """
 import json, os, subprocess, sys, threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -102,7 +102,7 @@ except HostError as error:
         (503, "The zone is unavailable", "The zone is unavailable"),
     ],
 )
-def test_gcloud_says_so_where_it_cannot_see_all(status: int, message: str, expected: str, tmp_path: Path) -> None:
+def test_incomplete_gcloud_listing_is_an_error(status: int, message: str, expected: str, tmp_path: Path) -> None:
     """By default gcloud would print an empty list and succeed."""
     if shutil.which("gcloud") is None:
         pytest.skip(f"needs gcloud: {PROGRAMS['gcloud']}")
@@ -111,6 +111,6 @@ def test_gcloud_says_so_where_it_cannot_see_all(status: int, message: str, expec
         "CLOUDSDK_CONFIG": str(tmp_path), "CLOUDSDK_CORE_PROJECT": "p", "CLOUDSDK_AUTH_DISABLE_CREDENTIALS": "true",
         "CLOUDSDK_CORE_DISABLE_USAGE_REPORTING": "true", "CLOUDSDK_CORE_CHECK_GCE_METADATA": "false",
     }  # fmt: skip
-    line = ["unshare", "--net", sys.executable, "-c", ASKED, str(status), json.dumps(answer)]
-    done = subprocess.run(line, capture_output=True, text=True, check=False, env=os.environ | settings)
-    assert expected in done.stdout, done.stdout + done.stderr
+    argv = ["unshare", "--net", sys.executable, "-c", LIST_MACHINES_SCRIPT, str(status), json.dumps(answer)]
+    result = subprocess.run(argv, capture_output=True, text=True, check=False, env=os.environ | settings)
+    assert expected in result.stdout, result.stdout + result.stderr

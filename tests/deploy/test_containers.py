@@ -36,12 +36,12 @@ SKYPILOT = yaml.safe_load((DEPLOY / "skypilot.yaml").read_text())
 
 
 @pytest.mark.parametrize("manifest", [SERVICE, STATEFUL_SET], ids=lambda manifest: manifest["kind"])
-def test_kubernetes_knows_every_field(manifest: dict[str, Any]) -> None:
+def test_kubernetes_manifest_has_no_unknown_fields(manifest: dict[str, Any]) -> None:
     """An unknown field is silently dropped by the cluster."""
     kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
-def test_compose_reads_its_file() -> None:
+def test_compose_file_is_valid() -> None:
     """`docker-compose config` needs no container engine."""
     if shutil.which("docker-compose") is None:
         pytest.skip("needs docker-compose")
@@ -66,7 +66,7 @@ def test_shellcheck_finds_nothing(name: str) -> None:
     assert result.returncode == 0, result.stdout
 
 
-def test_all_that_the_image_is_built_from_is_there() -> None:
+def test_containerfile_sources_exist() -> None:
     """Every path that the Containerfile copies must exist in the checkout."""
     copied = re.findall(r"^COPY (?!--from)(.*) \S+$", (DEPLOY / "Containerfile").read_text(), re.MULTILINE)
     names = " ".join(copied).split()
@@ -77,13 +77,13 @@ def test_all_that_the_image_is_built_from_is_there() -> None:
 # -- Do the nodes find each other? ----------------------------------------------------------------------
 
 
-def options_of(words: list[str]) -> dict[str, Any]:
+def parse_node_options(args: list[str]) -> dict[str, Any]:
     """Parse the arguments of `gossip node`, failing on an unknown option."""
-    assert words[0] == "node"
-    return cli.commands["node"].make_context("gossip node", words[1:]).params
+    assert args[0] == "node"
+    return cli.commands["node"].make_context("gossip node", args[1:]).params
 
 
-def played(script: str, folder: Path, shell: str, **variables: str) -> dict[str, Any]:
+def node_options_from_script(script: str, folder: Path, shell: str, **variables: str) -> dict[str, Any]:
     """Run a script with a fake `gossip` that prints its arguments, and return the node's options."""
     program = folder / ".venv" / "bin" / "gossip"
     program.parent.mkdir(parents=True, exist_ok=True)
@@ -91,10 +91,10 @@ def played(script: str, folder: Path, shell: str, **variables: str) -> dict[str,
     program.chmod(0o755)
     env = {"PATH": f"{program.parent}:{os.environ['PATH']}", "HOME": str(folder)} | variables
     result = subprocess.run([shell, "-c", script], cwd=folder, env=env, capture_output=True, text=True, check=True)
-    return options_of(result.stdout.splitlines())
+    return parse_node_options(result.stdout.splitlines())
 
 
-def begins_and_joins(first: dict[str, Any], other: dict[str, Any]) -> None:
+def assert_founds_and_joins(first: dict[str, Any], other: dict[str, Any]) -> None:
     """Assert that `first` founds a swarm with a shipped experiment, and `other` joins it with the same secret."""
     assert load(first["spec"]).name == "mnist-mlp" and not first["ticket"]
     assert other["spec"] is None and other["ticket"]
@@ -103,8 +103,8 @@ def begins_and_joins(first: dict[str, Any], other: dict[str, Any]) -> None:
 
 def test_compose_nodes_join_at_the_first_service() -> None:
     services = COMPOSE["services"]
-    first, other = (options_of(services[name]["command"].split()) for name in ("first", "node"))
-    begins_and_joins(first, other)
+    first, other = (parse_node_options(services[name]["command"].split()) for name in ("first", "node"))
+    assert_founds_and_joins(first, other)
     assert other["ticket"] == first["advertise"] == "first:7700"
     assert load(first["spec"]).node.listen.endswith(":7700")
     assert services["first"]["volumes"] == services["node"]["volumes"], "the secret is in the volume"
@@ -112,21 +112,26 @@ def test_compose_nodes_join_at_the_first_service() -> None:
 
 def test_pods_join_at_the_first_pods_name(tmp_path: Path) -> None:
     """A pod's address changes, but its name under a headless service, POD.SERVICE, does not."""
-    first, other = (played(POD["args"][0], tmp_path, "sh", POD=f"gossip-{number}") for number in (0, 11))
-    begins_and_joins(first, other)
+    first, other = (
+        node_options_from_script(POD["args"][0], tmp_path, "sh", POD=f"gossip-{number}") for number in (0, 11)
+    )
+    assert_founds_and_joins(first, other)
     service = SERVICE["metadata"]["name"]
     assert STATEFUL_SET["spec"]["serviceName"] == service and SERVICE["spec"]["clusterIP"] == "None"
     assert other["ticket"] == first["advertise"] == f"{STATEFUL_SET['metadata']['name']}-0.{service}:7700"
     assert other["advertise"] == f"gossip-11.{service}:7700"
 
 
-def test_rented_machines_join_at_the_first_one(tmp_path: Path) -> None:
+def test_skypilot_nodes_join_the_first_machine(tmp_path: Path) -> None:
     """SkyPilot gives each machine its rank and all addresses. The secret must stay out of process listings."""
-    given = {"SKYPILOT_NODE_IPS": "192.0.2.1\n192.0.2.2\n192.0.2.3", "GOSSIP_SECRET": "0123456789abcdef" * 4}
-    first, other = (played(SKYPILOT["run"], tmp_path, "bash", SKYPILOT_NODE_RANK=rank, **given) for rank in "02")
-    begins_and_joins(first, other)
+    variables = {"SKYPILOT_NODE_IPS": "192.0.2.1\n192.0.2.2\n192.0.2.3", "GOSSIP_SECRET": "0123456789abcdef" * 4}
+    first, other = (
+        node_options_from_script(SKYPILOT["run"], tmp_path, "bash", SKYPILOT_NODE_RANK=rank, **variables)
+        for rank in "02"
+    )
+    assert_founds_and_joins(first, other)
     assert other["ticket"] == "192.0.2.1:7700" and load(first["spec"]).node.listen.endswith(":7700")
-    assert first["secret_file"].read_text() == given["GOSSIP_SECRET"]
+    assert first["secret_file"].read_text() == variables["GOSSIP_SECRET"]
     assert is_private(first["secret_file"])
 
 
@@ -153,8 +158,8 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Image]:
 def test_the_image_runs_the_demo(image: Image, tmp_path: Path) -> None:
     """Built from this checkout, and run with nothing but a volume: no root, no network, no file written elsewhere."""
     volume = image.new_volume(tmp_path)
-    status, printed = image.start(volume).wait(900.0)
-    print(printed)
+    status, output = image.start(volume).wait(900.0)
+    print(output)
     assert status == 0
     assert json.loads((volume / "runs/demo/run.json").read_text())["result"]["accuracy_min"] > 0.9
     assert not list((volume / "kernels").rglob("*.nbc")), "kernels were compiled again"
@@ -163,36 +168,38 @@ def test_the_image_runs_the_demo(image: Image, tmp_path: Path) -> None:
 @pytest.mark.xdist_group("image")
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-def test_a_container_that_is_stopped_goes_on_as_who_it_was(image: Image, tmp_path: Path) -> None:
+def test_stopped_container_resumes_with_the_same_key(image: Image, tmp_path: Path) -> None:
     """Engines send SIGTERM to process 1 and grant ten seconds. Then the same command is run with the same volume."""
     volume = image.new_volume(tmp_path)
     (volume / "test.toml").write_text(spec_text())
     run = volume / "runs" / "test"
 
-    def live_a_while() -> str:
+    def train_and_stop() -> str:
         """Start a node, stop it after some steps, and return its output."""
-        began = time.time()
+        started_at = time.time()
 
         def is_training() -> bool:
             events = read_events(run / "events.jsonl") if (run / "events.jsonl").exists() else ()
-            return any(event["t"] > began and event["event"] == "status" and event["step"] > 50 for event in events)
+            return any(
+                event["t"] > started_at and event["event"] == "status" and event["step"] > 50 for event in events
+            )
 
         container = image.start(volume, "node", "test.toml", "--secret", "secret", "--stay")
         wait_until(is_training, 120.0, "the node trains")
         container.stop()
-        status, printed = container.wait(60.0)
-        assert status == 0, printed
-        return printed
+        status, output = container.wait(60.0)
+        assert status == 0, output
+        return output
 
-    live_a_while()
+    train_and_stop()
     key = (run / "node.key").read_text()
-    assert "resuming runs/test at step" in live_a_while()
+    assert "resuming runs/test at step" in train_and_stop()
     assert (run / "node.key").read_text() == key
 
 
 @pytest.mark.xdist_group("image")
 @pytest.mark.soak
-def test_a_container_that_has_not_begun_ends_when_told(image: Image, tmp_path: Path) -> None:
+def test_container_waiting_to_join_exits_on_sigterm(image: Image, tmp_path: Path) -> None:
     """Process 1 ignores signals that it has no handler for, so the engine would time out and kill it."""
     volume = image.new_volume(tmp_path)
     (volume / "secret").write_text("0123456789abcdef" * 4)

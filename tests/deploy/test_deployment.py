@@ -26,16 +26,16 @@ DOCS = Path(__file__).parents[2] / "docs"
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
 
 
-def test_the_owner_of_a_swarm_is_who_deploys_it(tmp_path: Path) -> None:
+def test_deployment_creates_a_private_owner_key(tmp_path: Path) -> None:
     """The key is created once, only the user can read it, and the hosts get only its public half."""
     state = StateFolder(tmp_path, "lab")
     with state.alone():
-        owned = state.owned(EXPERIMENT)
-        assert state.owned(EXPERIMENT) == owned
-        state.keep_experiment(owned)
+        experiment = state.owned(EXPERIMENT)
+        assert state.owned(EXPERIMENT) == experiment
+        state.write_experiment_files(experiment)
     assert is_private(state.owner_key)
     assert load(state.spec).owner == load_owner_key(state.owner_key).public
-    assert load(state.spec).hash == owned.hash
+    assert load(state.spec).hash == experiment.hash
     secret = state.owner_key.read_text().split()[-1]
     assert not [name for name, text in state.experiment_files().items() if secret in text]
 
@@ -47,7 +47,7 @@ def test_an_experiment_that_names_its_owner_keeps_that_owner(tmp_path: Path) -> 
     assert not state.owner_key.exists()
 
 
-def test_a_folder_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locking_succeeds_on_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """NFS without a lock server must not block commands, either locally or on a host."""
     fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
 
@@ -59,20 +59,20 @@ def test_a_folder_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         pass
 
 
-def test_a_model_to_begin_with_is_not_sent_to_hosts(tmp_path: Path) -> None:
+def test_experiment_with_initial_model_is_refused(tmp_path: Path) -> None:
     """Only the file's path would reach the hosts, so the first node could not start."""
     model = msgspec.structs.replace(EXPERIMENT.model, init="trained.safetensors", init_sha256="0" * 64)
     with pytest.raises(SpecError, match="is not sent to hosts; begin the swarm here"):
-        StateFolder(tmp_path, "lab").keep_experiment(msgspec.structs.replace(EXPERIMENT, model=model))
+        StateFolder(tmp_path, "lab").write_experiment_files(msgspec.structs.replace(EXPERIMENT, model=model))
 
 
-def test_a_deployment_that_never_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_explain_an_unknown_deployment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """They name the existing deployments, say what to do, and create no files."""
     monkeypatch.setenv("GOSSIP_DEPLOY_STATE", str(tmp_path))
-    for line in (["down"], ["add", "lab5"], ["status"], ["measure"]):
+    for command in (["down"], ["add", "lab5"], ["status"], ["measure"]):
         for name, expected in (([], "no deployment in"), (["--name", "lba"], "no deployment lba in")):
-            said = CliRunner().invoke(deploy, [*line, *name])
-            assert said.exit_code == 1 and expected in said.output and "begin" in said.output, said.output
+            result = CliRunner().invoke(deploy, [*command, *name])
+            assert result.exit_code == 1 and expected in result.output and "begin" in result.output, result.output
     assert not list(tmp_path.iterdir())
 
     for name in ("lab", "other"):
@@ -83,7 +83,7 @@ def test_a_deployment_that_never_was(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize(("page", "block"), [("deploy", 1), ("clusters", 1), ("clusters", 2)])
-def test_the_manuals_hostfiles_are_good(page: str, block: int, tmp_path: Path) -> None:
+def test_hostfiles_in_the_manual_are_valid(page: str, block: int, tmp_path: Path) -> None:
     """Users copy these examples verbatim."""
     text = (DOCS / f"{page}.md").read_text(encoding="utf-8").split("```text\n")[block].partition("```")[0]
     state = StateFolder(tmp_path, "lab")
@@ -97,7 +97,7 @@ def test_a_host_that_never_answered_can_be_forgotten(tmp_path: Path) -> None:
     deployment = Deployment(name="lab", spec_hash="", options=Options(), hosts=[], nodes=[])
     for host in parse_hostfile("lab1\nlbb2\nlab3 slots=2", "hosts"):
         deployment.plan(host, 4)
-    deployment.has_reached(["lab1", "lab3"])
+    deployment.mark_reached(["lab1", "lab3"])
     state = StateFolder(tmp_path, "lab")
     state.save(deployment)
     deployment = state.load()
@@ -108,8 +108,8 @@ def test_a_host_that_never_answered_can_be_forgotten(tmp_path: Path) -> None:
     deployment.forget_unreached(but=["lab1", "lab2", "lab3"])
     for host in parse_hostfile("lab1\nlab2\nlab3 slots=2", "hosts"):
         deployment.plan(host, 4)
-    placed = {node.name: (node.host, node.slot, node.shard) for node in deployment.nodes}
-    assert placed == {"n0": ("lab1", 0, 0), "n1": ("lab2", 0, 1), "n2": ("lab3", 0, 2), "n3": ("lab3", 1, 3)}
+    placement = {node.name: (node.host, node.slot, node.shard) for node in deployment.nodes}
+    assert placement == {"n0": ("lab1", 0, 0), "n1": ("lab2", 0, 1), "n2": ("lab3", 0, 2), "n3": ("lab3", 1, 3)}
     assert deployment.unreached == ["lab2"]
 
 
@@ -118,15 +118,15 @@ def test_the_slots_of_a_host_that_never_answered_may_be_corrected() -> None:
     deployment = Deployment(name="lab", spec_hash="", options=Options(), hosts=[], nodes=[])
     for host in parse_hostfile("lab1 slots=2\nlab2 slots=2", "hosts"):
         deployment.plan(host, 4)
-    deployment.has_reached(["lab1"])
-    fewer = parse_hostfile("lab1\nlab2", "hosts")
-    deployment.plan(fewer[1], 4)
+    deployment.mark_reached(["lab1"])
+    reduced_hosts = parse_hostfile("lab1\nlab2", "hosts")
+    deployment.plan(reduced_hosts[1], 4)
     assert [node.host for node in deployment.nodes] == ["lab1", "lab1", "lab2"]
     with pytest.raises(SpecError, match="2 nodes are deployed there"):
-        deployment.plan(fewer[0], 4)
+        deployment.plan(reduced_hosts[0], 4)
 
 
-def test_a_model_from_before_its_node_went_on_is_known(tmp_path: Path) -> None:
+def test_restart_after_saving_the_model_is_detected(tmp_path: Path) -> None:
     """After `down` and another `up`, `collect` fetches the outdated model that was saved at `down`."""
     for names, expected in ((["started", "finished"], False), (["started", "finished", "started"], True), ([], False)):
         lines = (json.dumps({"t": 1.0, "node": "n0", "event": name}) + "\n" for name in names)

@@ -14,11 +14,11 @@ from gossip.net.findings import BAD, OK, WARN, Finding
 
 
 def finding(name: str, folder: Path) -> Finding:
-    return next(found for found in doctor.check_machine(None, folder) if found.name == name)
+    return next(result for result in doctor.check_machine(None, folder) if result.name == name)
 
 
 @pytest.mark.posix("control groups")
-def test_a_container_has_the_cores_and_the_memory_it_was_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_the_limits_of_a_container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Load on the machine's other cores is irrelevant, and the advice is a higher memory limit, not more swap."""
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
     monkeypatch.setattr("gossip.deploy.doctor.load_average", lambda: 20.0)
@@ -30,7 +30,7 @@ def test_a_container_has_the_cores_and_the_memory_it_was_given(tmp_path: Path, m
     assert memory.verdict == BAD and memory.found.startswith("0.1 GB free") and "--memory" in memory.fix
 
 
-def test_a_temporary_folder_for_kernels_is_no_good_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_warns_about_a_temporary_kernel_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / f"{TEMPORARY_NAME}-0-0"))
-    found = finding("kernel cache", tmp_path)
-    assert found.verdict == WARN and "NUMBA_CACHE_DIR" in found.fix
+    result = finding("kernel cache", tmp_path)
+    assert result.verdict == WARN and "NUMBA_CACHE_DIR" in result.fix

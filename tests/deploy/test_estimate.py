@@ -8,24 +8,24 @@ import msgspec
 import pytest
 
 from gossip.deploy.planning import estimate
-from gossip.deploy.planning.estimate import advice, lines, plan, size, threads_of
+from gossip.deploy.planning.estimate import advice, lines, plan, size, trainer_threads
 from gossip.spec import load
 
 FOLDER = Path(__file__).parents[2] / "deploy" / "experiments"
 
 
-def test_the_printed_formula_is_the_forecast() -> None:
-    found = plan(load(FOLDER / "two-machines.toml"), nodes=2, seconds=0.3)
-    traffic = found["traffic"]
-    memory = found["memory"]
-    end = found["time"]
-    shown = traffic["exchange_bytes"] * traffic["exchanges_per_s"] + traffic["membership"] + traffic["heartbeat"]
-    assert traffic["up_per_hour"] == pytest.approx(3600 * shown)
-    assert memory["working"] + memory["checkpoint"] == pytest.approx(28 * found["parameters"], rel=0.02)
-    assert end["seconds"] == pytest.approx(end["samples"] / (2 * end["samples_per_s"]))
-    text = lines(found)
+def test_printed_formulas_match_the_estimate() -> None:
+    result = plan(load(FOLDER / "two-machines.toml"), nodes=2, seconds=0.3)
+    traffic = result["traffic"]
+    memory = result["memory"]
+    timing = result["time"]
+    bytes_per_s = traffic["exchange_bytes"] * traffic["exchanges_per_s"] + traffic["membership"] + traffic["heartbeat"]
+    assert traffic["up_per_hour"] == pytest.approx(3600 * bytes_per_s)
+    assert memory["working"] + memory["checkpoint"] == pytest.approx(28 * result["parameters"], rel=0.02)
+    assert timing["seconds"] == pytest.approx(timing["samples"] / (2 * timing["samples_per_s"]))
+    text = lines(result)
     assert max(map(len, text)) <= 80
-    assert f"{found['parameters']:,} parameters" in text[0]
+    assert f"{result['parameters']:,} parameters" in text[0]
 
 
 def test_traffic_falls_on_iid_data() -> None:
@@ -36,13 +36,13 @@ def test_traffic_falls_on_iid_data() -> None:
     assert not non_iid["pace"]["slows_down"] and not any("much less" in line for line in lines(non_iid))
 
 
-def test_a_cap_bounds_traffic_and_distance_thins_exchanges() -> None:
+def test_upload_cap_and_latency_limit_traffic() -> None:
     """At most four exchanges are in flight, so a round trip of one second allows four per second."""
     experiment = load(FOLDER / "two-machines.toml")
     capped = plan(experiment.on_this_machine(upload="20 kB/s"), nodes=8, seconds=0.2)["traffic"]
     assert capped["up_per_s"] == pytest.approx(20_000)
-    far = plan(experiment, nodes=8, seconds=0.2, round_trip_s=1.0)["traffic"]
-    assert far["exchanges_per_s"] <= 4.0
+    high_latency = plan(experiment, nodes=8, seconds=0.2, round_trip_s=1.0)["traffic"]
+    assert high_latency["exchanges_per_s"] <= 4.0
 
 
 def test_one_node_alone_sends_nothing() -> None:
@@ -54,9 +54,9 @@ def test_nodes_that_share_a_machine_share_its_cores(monkeypatch: pytest.MonkeyPa
     """Without --slots each node has one core. A thread count in the experiment file overrides the equal share."""
     monkeypatch.setattr(estimate, "available_cores", lambda: 8)
     experiment = load(FOLDER / "two-machines.toml")
-    assert [threads_of(experiment, slots) for slots in (0, 1, 3, 16)] == [1, 8, 2, 1]
+    assert [trainer_threads(experiment, slots) for slots in (0, 1, 3, 16)] == [1, 8, 2, 1]
     pinned = msgspec.structs.replace(experiment, node=msgspec.structs.replace(experiment.node, threads=3))
-    assert threads_of(pinned, 4) == 3
+    assert trainer_threads(pinned, 4) == 3
 
 
 def test_a_common_sample_is_advised_where_it_helps() -> None:
@@ -67,5 +67,5 @@ def test_a_common_sample_is_advised_where_it_helps() -> None:
         assert not advice(load("mnist-mlp", changes))
 
 
-def test_sizes_for_people() -> None:
+def test_size_formats_bytes_with_units() -> None:
     assert [size(count) for count in (12, 1_500, 2.5e6, 3e9)] == ["12 B", "1.5 kB", "2.5 MB", "3.0 GB"]

@@ -51,49 +51,49 @@ def metadata() -> Iterator[str]:
     thread.join()
 
 
-def node_in(folder: Path) -> subprocess.Popen[bytes]:
+def start_fake_node(folder: Path) -> subprocess.Popen[bytes]:
     """Start a process in `folder` that the watchdog takes for a node, and that exits on SIGTERM."""
     folder.mkdir(exist_ok=True)
-    line = [sys.executable, "-I", "-S", "-c", "import time; time.sleep(600)", "gossip", "node", "x"]
-    process = subprocess.Popen(line, cwd=folder)
+    argv = [sys.executable, "-I", "-S", "-c", "import time; time.sleep(600)", "gossip", "node", "x"]
+    process = subprocess.Popen(argv, cwd=folder)
     # The kernel shows its command line only a moment after Popen has returned.
-    shown = Path(f"/proc/{process.pid}/cmdline")
-    wait_until(lambda: shown.read_bytes().endswith(b"\0node\0x\0"), 20.0, "it has its command line")
+    cmdline = Path(f"/proc/{process.pid}/cmdline")
+    wait_until(lambda: cmdline.read_bytes().endswith(b"\0node\0x\0"), 20.0, "it has its command line")
     return process
 
 
-def watched(settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Thread, list[str]]:
+def start_watchdog(settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Thread, list[str]]:
     monkeypatch.setattr(watchdog, "POLL_EVERY_S", 0.05)
-    ended: list[str] = []
-    power_off: Callable[[], None] = lambda: ended.append("off")  # noqa: E731
+    power_offs: list[str] = []
+    power_off: Callable[[], None] = lambda: power_offs.append("off")  # noqa: E731
     thread = threading.Thread(target=watchdog.watch, args=(settings, power_off), daemon=True)
     thread.start()
-    return thread, ended
+    return thread, power_offs
 
 
 @pytest.mark.parametrize("announcement", ['{"action": "terminate"}', "TRUE", '{"EventType": "Preempt"}'])
-def test_nodes_leave_in_order_when_their_machine_is_taken_away(
-    words_of_cloud: str, metadata: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_watchdog_stops_nodes_on_a_preemption_notice(
+    announcement: str, metadata: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The notices are those of Amazon, Google and Azure. Nodes in other folders keep running."""
-    node = node_in(tmp_path / "ours")
-    other = node_in(tmp_path / "theirs")
+    node = start_fake_node(tmp_path / "ours")
+    other = start_fake_node(tmp_path / "theirs")
     notice = asdict(Notice(metadata, "terminate|TRUE|Preempt"))
     settings = {"folder": str(tmp_path / "ours"), "ends_at": time.time() + 1e6, "idle_s": 0.2, "powers_off": True}
     try:
-        thread, ended = watched(settings | {"notice": notice}, monkeypatch)
+        thread, power_offs = start_watchdog(settings | {"notice": notice}, monkeypatch)
         assert node.poll() is None
-        Metadata.announced = words_of_cloud.encode()
+        Metadata.announced = announcement.encode()
         assert node.wait(20) != 0
         thread.join(20)  # once idle, the watchdog powers the machine off
-        assert ended == ["off"] and other.poll() is None
+        assert power_offs == ["off"] and other.poll() is None
     finally:
         for process in (node, other):
             process.kill()
             process.wait()
 
 
-def test_the_cloud_is_asked_without_a_proxy(metadata: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metadata_request_bypasses_the_proxy(metadata: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A proxy cannot reach this machine's metadata, and the notice would be missed in silence."""
     Metadata.announced = b"TRUE"
     monkeypatch.setattr("urllib.request._opener", None)  # urlopen reads the environment only once
@@ -101,19 +101,21 @@ def test_the_cloud_is_asked_without_a_proxy(metadata: str, monkeypatch: pytest.M
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{closed.getsockname()[1]}")
         monkeypatch.setenv("no_proxy", "")
-        assert watchdog.is_taken_away(asdict(Notice(metadata, "TRUE")))
+        assert watchdog.is_preempted(asdict(Notice(metadata, "TRUE")))
 
 
-def test_a_machine_ends_when_its_hours_are_over(metadata: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchdog_powers_off_when_the_rental_expires(
+    metadata: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It acts a minute early, so that the nodes can save."""
-    node = node_in(tmp_path / "ours")
+    node = start_fake_node(tmp_path / "ours")
     settings = {"folder": str(tmp_path), "ends_at": time.time() + 59, "idle_s": 0, "powers_off": True}
-    thread, ended = watched(settings | {"notice": asdict(Notice(metadata, "."))}, monkeypatch)
+    thread, power_offs = start_watchdog(settings | {"notice": asdict(Notice(metadata, "."))}, monkeypatch)
     thread.join(20)
-    assert ended == ["off"] and node.wait(1) != 0
+    assert power_offs == ["off"] and node.wait(1) != 0
 
 
-def test_a_machine_that_may_not_power_off_yet_asks_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_power_off_retries_until_systemd_accepts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the machine would be billed until somebody noticed."""
     systemctl = tmp_path / "systemctl"
     systemctl.write_text(f'#!/bin/sh\necho "$1" >> {tmp_path}/asked\n[ $(wc -l < {tmp_path}/asked) -gt 2 ]\n')
@@ -124,7 +126,7 @@ def test_a_machine_that_may_not_power_off_yet_asks_again(tmp_path: Path, monkeyp
     assert (tmp_path / "asked").read_text().split() == ["poweroff"] * 3
 
 
-def test_the_first_start_is_a_sound_script(tmp_path: Path) -> None:
+def test_boot_script_is_valid_and_authorizes_the_key_last(tmp_path: Path) -> None:
     """A successful login must imply that the machine is ready."""
     for name, cloud in CLOUDS.items():
         text = boot_script(cloud, 1e9, "PRIVATE HOST KEY", "ssh-ed25519 AAAA me")
@@ -137,7 +139,7 @@ def test_the_first_start_is_a_sound_script(tmp_path: Path) -> None:
         assert text.index("ssh-ed25519 AAAA me") > text.index("apt-get") > text.index("PRIVATE HOST KEY")
 
 
-def test_what_powers_off_at_its_end_needs_no_python_for_it() -> None:
+def test_power_off_timer_needs_no_python() -> None:
     """An image may lack Python, or the watchdog may fail, so a systemd timer also powers the machine off."""
     ends_at = 1_900_000_000.0
     assert "OnCalendar=2030-03-17 17:46:40 UTC\n" in boot_script(CLOUDS["aws"], ends_at, "", "")
@@ -146,17 +148,17 @@ def test_what_powers_off_at_its_end_needs_no_python_for_it() -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs a POSIX system with systemd-analyze")
-def test_systemd_understands_its_units(tmp_path: Path) -> None:
+def test_boot_script_units_pass_systemd_verify(tmp_path: Path) -> None:
     script = boot_script(CLOUDS["aws"], 1.9e9, "", "")
     units = re.findall(r"cat > /etc/systemd/system/(\S+) <<'END_OF_FILE'\n(.*?)END_OF_FILE", script, re.DOTALL)
     assert len(units) == 3
     for name, text in units:
         (tmp_path / name).write_text(text)
-    line = ["systemd-analyze", "verify", "--man=no", *(str(tmp_path / name) for name, _ in units)]
-    verified = subprocess.run(line, capture_output=True, text=True, check=False)
-    if "Failed to initialize manager" in verified.stderr:
-        pytest.skip(verified.stderr)
-    assert (verified.returncode, verified.stderr) == (0, "")
+    argv = ["systemd-analyze", "verify", "--man=no", *(str(tmp_path / name) for name, _ in units)]
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    if "Failed to initialize manager" in result.stderr:
+        pytest.skip(result.stderr)
+    assert (result.returncode, result.stderr) == (0, "")
 
 
 APT = """#!/bin/sh
@@ -169,7 +171,7 @@ esac
 """
 
 
-def test_a_new_machine_may_still_be_reading_its_lists_of_packages(tmp_path: Path) -> None:
+def test_boot_script_retries_while_apt_lists_are_locked(tmp_path: Path) -> None:
     """Debian updates its package lists at first boot, and a concurrent update fails regardless of its options."""
     programs = {"apt-get": APT, "python3": "#!/bin/sh\ntest -e installed\n", "sleep": "#!/bin/sh\n"}
     for name, text in programs.items():

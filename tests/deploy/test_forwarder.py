@@ -12,8 +12,14 @@ from pathlib import Path
 import pytest
 
 from gossip.deploy.ssh.remote import forwarder
-from gossip.deploy.ssh.remote.forwarder import FORWARDER_FILE, ProxyClient, password_of, start_forwarder, stop_forwarder
-from gossip.process.processes import born_at
+from gossip.deploy.ssh.remote.forwarder import (
+    FORWARDER_FILE,
+    ProxyClient,
+    proxy_password,
+    start_forwarder,
+    stop_forwarder,
+)
+from gossip.process.processes import process_start_time
 
 SECRET = "5a" * 32
 
@@ -27,10 +33,10 @@ def port(tmp_path: Path) -> Iterator[int]:
     assert json.loads((tmp_path / FORWARDER_FILE).read_text()) == record
     yield record["port"]
     stop_forwarder(tmp_path)
-    assert not born_at(record["pid"]) and not (tmp_path / FORWARDER_FILE).exists()
+    assert not process_start_time(record["pid"]) and not (tmp_path / FORWARDER_FILE).exists()
 
 
-def ask(port: int, *frames: bytes) -> list[bytes]:
+def send_frames(port: int, *frames: bytes) -> list[bytes]:
     """Send each frame to the proxy, and return its replies. A reply is b"" once it has closed the connection."""
     with socket.create_connection(("127.0.0.1", port), 10) as connection:
         answers = []
@@ -40,28 +46,31 @@ def ask(port: int, *frames: bytes) -> list[bytes]:
         return answers
 
 
-def test_nobody_uses_it_without_the_jobs_password(port: int) -> None:
+def test_proxy_requires_the_password(port: int) -> None:
     """Everybody on a login node can see its port."""
-    assert ask(port, b"\x05\x01\x00") == [b"\x05\xff"]
-    assert ask(port, b"\x05\x01\x02", b"\x01\x06gossip\x05wrong") == [b"\x05\x02", b"\x01\x01"]
+    assert send_frames(port, b"\x05\x01\x00") == [b"\x05\xff"]
+    assert send_frames(port, b"\x05\x01\x02", b"\x01\x06gossip\x05wrong") == [b"\x05\x02", b"\x01\x01"]
 
 
 @pytest.mark.parametrize(("kind", "host"), [(1, "127.0.0.1"), (4, "::ffff:127.0.0.1")])
-def test_what_listens_on_the_login_node_alone_stays_its_own(port: int, kind: int, host: str) -> None:
-    password = password_of(SECRET).encode()
+def test_proxy_denies_loopback_destinations(port: int, kind: int, host: str) -> None:
+    password = proxy_password(SECRET).encode()
     log_in = b"\x01\x06gossip" + bytes([len(password)]) + password
     request = bytes([5, 1, 0, kind]) + ip_address(host).packed + port.to_bytes(2)
-    *_, answer = ask(port, b"\x05\x01\x02", log_in, request)
+    *_, answer = send_frames(port, b"\x05\x01\x02", log_in, request)
     assert answer[:2] == bytes([5, forwarder.DENIED])
 
 
-def test_a_node_outlives_the_proxy(port: int, tmp_path: Path) -> None:
+def test_client_survives_a_refusing_or_missing_proxy(port: int, tmp_path: Path) -> None:
     """Only the connection ends. This matters because the login node may be restarted at any time."""
-    own = f"127.0.0.1:{port}"
-    with socket.socket() as gone:
-        gone.bind(("127.0.0.1", 0))  # and does not listen
-        for detours in (ProxyClient("127.0.0.1", port, password_of(SECRET)), ProxyClient(*gone.getsockname(), "")):
-            host, _, number = detours.lead(own).partition(":")
-            assert detours.lead(own) == f"{host}:{number}"
-            with socket.create_connection((host, int(number)), 10) as connection:
+    target = f"127.0.0.1:{port}"
+    with socket.socket() as dead_proxy:
+        dead_proxy.bind(("127.0.0.1", 0))  # and does not listen
+        for client in (
+            ProxyClient("127.0.0.1", port, proxy_password(SECRET)),
+            ProxyClient(*dead_proxy.getsockname(), ""),
+        ):
+            host, _, local_port = client.forward_port(target).partition(":")
+            assert client.forward_port(target) == f"{host}:{local_port}"
+            with socket.create_connection((host, int(local_port)), 10) as connection:
                 assert connection.recv(64) == b""

@@ -15,7 +15,7 @@ from gossip.deploy.ssh.hostfile import Host, parse_hostfile, read_hostfile
 from gossip.errors import SpecError
 
 
-def test_a_usual_hostfile() -> None:
+def test_parse_typical_hostfile() -> None:
     """Covers comments, users, both port syntaxes, several nodes on a machine, and public addresses."""
     hosts = parse_hostfile(
         """
@@ -59,13 +59,13 @@ def test_a_usual_hostfile() -> None:
         ("lab2 python=$HOME/a,b/python,slots=2", Host(target="lab2", python="$HOME/a,b/python", slots=2)),
     ],
 )
-def test_lines_as_people_paste_them(line: str, host: Host) -> None:
+def test_parse_accepts_pasted_variants(line: str, host: Host) -> None:
     """Lines copied from an ssh command, a spreadsheet or a web page are accepted if they are unambiguous."""
     assert parse_hostfile(line, "hosts") == [host]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
-def test_a_hostfile_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
+def test_read_hostfile_accepts_common_encodings(tmp_path: Path, encoding: str) -> None:
     """A legacy code page is harmless, since only comments contain non-ASCII text."""
     path = tmp_path / "hosts"
     path.write_bytes("# Büro\r\nlab1\r\nlab2\tslots=2  # für Ada\r\n".encode(encoding))
@@ -98,7 +98,7 @@ def test_a_hostfile_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
         ("lab0", "lab0 is on line 1 already"),
     ],
 )
-def test_a_wrong_line_is_named(line: str, expected: str) -> None:
+def test_invalid_line_error_names_file_and_line(line: str, expected: str) -> None:
     """The one-line message also says what was given and what was expected."""
     with pytest.raises(SpecError) as raised:
         parse_hostfile(f"lab0\n\n{line}\n", "my-hosts")
@@ -106,7 +106,7 @@ def test_a_wrong_line_is_named(line: str, expected: str) -> None:
     assert expected in str(raised.value) and "\n" not in str(raised.value)
 
 
-def test_no_host_at_all() -> None:
+def test_empty_hostfile_is_refused() -> None:
     with pytest.raises(SpecError, match="holds 0 hosts, expected 1 to 256"):
         parse_hostfile("# nobody yet\n", "hosts")
 
@@ -127,23 +127,23 @@ def test_nothing_in_a_hostfile_becomes_an_option_or_a_command(text: str) -> None
 
 
 @pytest.mark.parametrize("option", ["-v", "", "ProxyCommand", "=x", "Name="])
-def test_an_ssh_option_that_is_none(option: str) -> None:
+def test_malformed_ssh_option_is_refused(option: str) -> None:
     with pytest.raises(SpecError, match="expected Name=value"):
         Ssh([option])
 
 
 @pytest.mark.posix("ssh control sockets")
-def test_our_options_come_after_the_users() -> None:
+def test_user_ssh_options_precede_the_defaults() -> None:
     """If an option is given twice, ssh uses the first value."""
-    words = Ssh(["StrictHostKeyChecking=yes"]).words(Host(target="lab1", port=2222))
-    options = [option for flag, option in itertools.pairwise(words) if flag == "-o"]
+    argv = Ssh(["StrictHostKeyChecking=yes"]).words(Host(target="lab1", port=2222))
+    options = [option for flag, option in itertools.pairwise(argv) if flag == "-o"]
     assert options[0] == "StrictHostKeyChecking=yes"
     assert options.index("StrictHostKeyChecking=yes") < options.index("StrictHostKeyChecking=accept-new")
     assert "BatchMode=yes" in options
-    assert words[-4:] == ["-p", "2222", "--", "lab1"]
+    assert argv[-4:] == ["-p", "2222", "--", "lab1"]
 
 
-def test_a_line_takes_no_longer_than_it_is_long() -> None:
+def test_parsing_long_whitespace_takes_linear_time() -> None:
     """Generated files may pad their columns. Quadratic matching takes 15 s for 60,000 spaces."""
     gap = " " * 60_000
     (host,) = parse_hostfile(f"lab1{gap}slots{gap}={gap}2,{gap}port=22", "hosts")
@@ -151,7 +151,7 @@ def test_a_line_takes_no_longer_than_it_is_long() -> None:
 
 
 @pytest.mark.posix("sparse files")
-def test_a_file_of_another_kind_is_not_read_to_its_end(tmp_path: Path) -> None:
+def test_oversized_hostfile_is_refused_without_reading_it(tmp_path: Path) -> None:
     """A sparse file stands in for a disk image that was passed by mistake."""
     with (tmp_path / "disk.img").open("wb") as file:
         file.truncate(1 << 40)

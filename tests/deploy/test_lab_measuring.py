@@ -17,14 +17,14 @@ from processes import is_running, patient, wait_until
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def measured(lab: Laboratory, *words: str, status: int = 0) -> tuple[str, dict[str, Any]]:
+def run_measure(lab: Laboratory, *args: str, status: int = 0) -> tuple[str, dict[str, Any]]:
     """Run `measure --json`, and return its output and the parsed report."""
-    said = lab.swarm("measure", "--json", *words, status=status)
-    return said, json.loads(next(line for line in said.splitlines() if line.startswith("{")))
+    output = lab.swarm("measure", "--json", *args, status=status)
+    return output, json.loads(next(line for line in output.splitlines() if line.startswith("{")))
 
 
-def by_ends(found: dict[str, Any]) -> dict[tuple[str, str], dict[str, Any]]:
-    return {(link["from"], link["to"]): link for link in found["links"]}
+def links_by_hosts(report: dict[str, Any]) -> dict[tuple[str, str], dict[str, Any]]:
+    return {(link["from"], link["to"]): link for link in report["links"]}
 
 
 def open_ports(host: LabMachine) -> set[int]:
@@ -39,27 +39,29 @@ def test_a_slow_link_and_a_closed_port_are_found(tmp_path: Path) -> None:
     """
     spec = write_spec(tmp_path, 2)
     with laboratory(tmp_path, 2) as lab:
-        slow, closed = lab.hosts
+        slow, firewalled = lab.hosts
         for host in lab.hosts:
             host.preinstall()
         slow.machine.slow_down("10mbit", burst="20kb")
-        firewall(closed.machine, "tcp dport 7000-9000 drop")
-        lab.swarm(*lab.up_words(spec, lab.hostfile(f"{slow.ip} price=0.5", closed.ip)))
+        firewall(firewalled.machine, "tcp dport 7000-9000 drop")
+        lab.swarm(*lab.up_args(spec, lab.hostfile(f"{slow.ip} price=0.5", firewalled.ip)))
 
-        said, found = measured(lab, "--megabytes", "1")
-        assert "sends up to 1 MB from each host" in said
-        assert re.search(r"gossip plan \S+spec\.toml --measured \S+measured\.json", said)
-        links = by_ends(found)
-        assert links[slow.ip, closed.ip]["error"] == "no answer" and links[closed.ip, slow.ip]["round_trip_s"] > 0
+        output, report = run_measure(lab, "--megabytes", "1")
+        assert "sends up to 1 MB from each host" in output
+        assert re.search(r"gossip plan \S+spec\.toml --measured \S+measured\.json", output)
+        links = links_by_hosts(report)
+        assert (
+            links[slow.ip, firewalled.ip]["error"] == "no answer" and links[firewalled.ip, slow.ip]["round_trip_s"] > 0
+        )
         # The firewalled host opened this connection. The bounds are loose, because the node's exchanges use part of the
         # bandwidth, and a receiver that waited for a core finds a backlog. Without the limit it is thousands of mbit/s.
-        assert 0 < 8e-6 * links[slow.ip, closed.ip]["bytes_per_s"] < 30
-        assert all(host["steps_per_s"] > 10 and len(host["training"]) == 1 for host in found["hosts"])
-        first = found["hosts"][0]
+        assert 0 < 8e-6 * links[slow.ip, firewalled.ip]["bytes_per_s"] < 30
+        assert all(host["steps_per_s"] > 10 and len(host["training"]) == 1 for host in report["hosts"])
+        first = report["hosts"][0]
         assert first["steps_per_money"] == pytest.approx(3600 * first["steps_per_s"] / 0.5)
         wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "the measurement port is closed")
 
-        open_up(closed.machine)
+        open_up(firewalled.machine)
         interrupted = lab.start("measure")
         assert interrupted.stdout is not None
         while "timing its steps" not in (line := interrupted.stdout.readline()):
@@ -68,4 +70,4 @@ def test_a_slow_link_and_a_closed_port_are_found(tmp_path: Path) -> None:
         assert "interrupted" in interrupted.communicate(timeout=patient(30))[0]
         assert interrupted.returncode == 130
         wait_until(lambda: open_ports(slow) == {22, 7700}, 10.0, "nobody listens for a measurement that was given up")
-        assert is_running(slow.pid_of("n0")) and is_running(closed.pid_of("n1"))  # both nodes keep training
+        assert is_running(slow.node_pid("n0")) and is_running(firewalled.node_pid("n1"))  # both nodes keep training

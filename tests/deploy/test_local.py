@@ -24,7 +24,7 @@ from gossip.spec import load
 from gossip.ui.console import SwarmConsole
 
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
-READY = {"t": 1.0, "node": "", "event": "ticket", "ticket": "TICKET"}
+TICKET_EVENT = {"t": 1.0, "node": "", "event": "ticket", "ticket": "TICKET"}
 TRAINING = {"t": 2.0, "node": "n0", "event": "training", "progress": 0.0}
 FINISHED = {"t": 3.0, "node": "n0", "event": "finished", "outcome": "finished", "why": "", "steps": 5, "accuracy": 0.5}
 
@@ -46,34 +46,34 @@ MakeLauncher = Callable[..., Launcher]
 @pytest.fixture
 def make_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeLauncher]:
     """A factory for launchers whose nodes are fakes, one for each script."""
-    made: list[Launcher] = []
+    launchers: list[Launcher] = []
 
     def make(*scripts: str) -> Launcher:
         stand_ins = iter(scripts)
 
-        def popen(command: list[str], own: Any, **options: Any) -> subprocess.Popen[bytes]:
-            return spawn([sys.executable, "-c", next(stand_ins)], own, **options)
+        def popen(command: list[str], isolation: Any, **options: Any) -> subprocess.Popen[bytes]:
+            return spawn([sys.executable, "-c", next(stand_ins)], isolation, **options)
 
         monkeypatch.setattr("gossip.process.attached.spawn", popen)
         console = SwarmConsole("test", Console(file=io.StringIO()))
-        made.append(Launcher(EXPERIMENT, nodes=len(scripts), run_dir=tmp_path / "run", console=console))
-        return made[-1]
+        launchers.append(Launcher(EXPERIMENT, nodes=len(scripts), run_dir=tmp_path / "run", console=console))
+        return launchers[-1]
 
     yield make
-    for launcher in made:
+    for launcher in launchers:
         launcher.end_all()
 
 
-def play(launcher: Launcher) -> dict[str, str]:
+def run_to_end(launcher: Launcher) -> dict[str, str]:
     launcher.start()
     launcher.watch()
     return {name: child.end for name, child in launcher.children.items()}
 
 
-def test_nodes_that_finish(make_launcher: MakeLauncher) -> None:
+def test_launcher_collects_finished_nodes(make_launcher: MakeLauncher) -> None:
     """The first node's ticket starts the second; both are survivors; events are merged into one log."""
-    launcher = make_launcher(script(READY, TRAINING, FINISHED), script(FINISHED | {"node": "n1"}))
-    assert play(launcher) == {"n0": "finished", "n1": "finished"}
+    launcher = make_launcher(script(TICKET_EVENT, TRAINING, FINISHED), script(FINISHED | {"node": "n1"}))
+    assert run_to_end(launcher) == {"n0": "finished", "n1": "finished"}
     assert [child.name for child in launcher.survivors()] == ["n0", "n1"]
     assert launcher.children["n0"].joined_at == 2.0
     names = [event["event"] for event in read_events(launcher.run_folder.events)]
@@ -86,50 +86,54 @@ def test_a_large_swarm_starts_a_few_nodes_at_a_time(
     """If forty start at once, all ask the first node for its model, and only five are ready after two minutes."""
     monkeypatch.setattr(local, "STARTING_MIN", 2)
     monkeypatch.setattr(local, "STARTING_PER_CORE", 0)
-    launcher = make_launcher(script(READY, waits=True), *[script(waits=True)] * 3, script(status=1), script(waits=True))
+    launcher = make_launcher(
+        script(TICKET_EVENT, waits=True), *[script(waits=True)] * 3, script(status=1), script(waits=True)
+    )
     starting: list[int] = []
     add_node = launcher.add_node
 
-    def counted() -> str:
+    def counting_add_node() -> str:
         starting.append(sum(not child.is_ready and not child.end for child in launcher.children.values()))
         return add_node()
 
-    monkeypatch.setattr(launcher, "add_node", counted)
+    monkeypatch.setattr(launcher, "add_node", counting_add_node)
     launcher.start()
     assert len(starting) == 6 and max(starting) < 2
     assert [child.is_ready for child in launcher.children.values()] == [True] * 4 + [False, True]
 
 
-def test_everybody_is_told_once_all_are_ready(make_launcher: MakeLauncher) -> None:
+def test_launcher_notifies_nodes_once_all_are_ready(make_launcher: MakeLauncher) -> None:
     """The second node reads a ticket first. A node that fails at start does not block the others."""
 
     def ready(*events: dict[str, Any], lines: int) -> str:
-        heard = f"assert [input() for _ in range({lines})][-1] == 'all are ready';"
+        check_input = f"assert [input() for _ in range({lines})][-1] == 'all are ready';"
         return script(*events, {"t": 1.5, "node": "", "event": "ready"}).replace(
-            "sys.exit(0)", heard + script(FINISHED)
+            "sys.exit(0)", check_input + script(FINISHED)
         )
 
-    launcher = make_launcher(ready(READY, lines=1), ready(lines=2), script(status=1, stderr="gossip: no luck\n"))
-    assert play(launcher) == {"n0": "finished", "n1": "finished", "n2": "failed"}
+    launcher = make_launcher(ready(TICKET_EVENT, lines=1), ready(lines=2), script(status=1, stderr="gossip: no luck\n"))
+    assert run_to_end(launcher) == {"n0": "finished", "n1": "finished", "n2": "failed"}
 
 
-def test_a_first_node_that_cannot_start_is_quoted(make_launcher: MakeLauncher) -> None:
+def test_start_raises_the_first_nodes_error(make_launcher: MakeLauncher) -> None:
     launcher = make_launcher(script(status=1, stderr="gossip: the port is taken\n"))
     with pytest.raises(GossipError, match="could not start: gossip: the port is taken"):
         launcher.start()
 
 
-def test_a_node_that_dies_is_missed_with_its_last_error(make_launcher: MakeLauncher) -> None:
-    launcher = make_launcher(script(TRAINING, FINISHED, READY), script(status=1, stderr="noise\ngossip: out of luck\n"))
-    assert play(launcher) == {"n0": "finished", "n1": "failed"}
+def test_crashed_node_is_reported_with_its_last_error(make_launcher: MakeLauncher) -> None:
+    launcher = make_launcher(
+        script(TRAINING, FINISHED, TICKET_EVENT), script(status=1, stderr="noise\ngossip: out of luck\n")
+    )
+    assert run_to_end(launcher) == {"n0": "finished", "n1": "failed"}
     assert launcher.children["n1"].why.startswith("gossip: out of luck (the run was over by then")
     assert [child.name for child in launcher.survivors()] == ["n0"]
     failed = [event for event in read_events(launcher.run_folder.events) if event["event"] == "failed"]
     assert [event["why"] for event in failed] == [launcher.children["n1"].why]
 
 
-def test_a_node_that_is_killed_was_not_a_failure(make_launcher: MakeLauncher) -> None:
-    launcher = make_launcher(script(READY, TRAINING, waits=True), script(FINISHED))
+def test_killed_node_does_not_count_as_failed(make_launcher: MakeLauncher) -> None:
+    launcher = make_launcher(script(TICKET_EVENT, TRAINING, waits=True), script(FINISHED))
     launcher.start()
     launcher.kill("n0")
     launcher.watch()
@@ -137,49 +141,49 @@ def test_a_node_that_is_killed_was_not_a_failure(make_launcher: MakeLauncher) ->
     assert launcher.children["n0"].process.returncode == (1 if IS_WINDOWS else -signal.SIGKILL)
 
 
-def test_what_is_no_event_is_passed_over(make_launcher: MakeLauncher) -> None:
+def test_launcher_ignores_output_that_is_not_an_event(make_launcher: MakeLauncher) -> None:
     """Covers invalid UTF-8, a stray print and malformed JSON events."""
     noise = "import sys; sys.stdout.buffer.write(b'\\xff\\xfe\\nhello\\n{\"event\":1}\\n'); sys.stdout.flush();"
-    launcher = make_launcher(noise + script(READY, TRAINING, FINISHED))
-    assert play(launcher) == {"n0": "finished"}
+    launcher = make_launcher(noise + script(TICKET_EVENT, TRAINING, FINISHED))
+    assert run_to_end(launcher) == {"n0": "finished"}
 
 
-def test_nobody_outlives_the_launcher(make_launcher: MakeLauncher) -> None:
+def test_end_all_stops_every_node(make_launcher: MakeLauncher) -> None:
     """The end of standard input is the signal to leave."""
-    launcher = make_launcher(script(READY, TRAINING, waits=True), script(TRAINING, waits=True))
+    launcher = make_launcher(script(TICKET_EVENT, TRAINING, waits=True), script(TRAINING, waits=True))
     launcher.start()
     launcher.end_all()
     assert all(child.process.returncode == 0 for child in launcher.children.values())
 
 
-def test_a_schedule_is_played_at_its_time_and_once(make_launcher: MakeLauncher) -> None:
-    played: list[str] = []
+def test_scheduled_action_runs_once_when_its_condition_holds(make_launcher: MakeLauncher) -> None:
+    actions: list[str] = []
     half = {"t": 2.5, "node": "n0", "event": "training", "progress": 0.5}
-    launcher = make_launcher(script(READY, half, FINISHED))
+    launcher = make_launcher(script(TICKET_EVENT, half, FINISHED))
     launcher.schedule = [
-        (lambda: launcher.progress >= 0.3, lambda: played.append("early")),
-        (lambda: launcher.progress >= 0.9, lambda: played.append("late")),
+        (lambda: launcher.progress >= 0.3, lambda: actions.append("early")),
+        (lambda: launcher.progress >= 0.9, lambda: actions.append("late")),
     ]
-    play(launcher)
-    assert played == ["early"]
+    run_to_end(launcher)
+    assert actions == ["early"]
 
 
-def test_a_number_that_is_none_is_written_so_that_everybody_can_read_it(make_launcher: MakeLauncher) -> None:
-    launcher = make_launcher(script(READY, TRAINING, FINISHED | {"loss": float("nan")}))
-    assert play(launcher) == {"n0": "finished"}
+def test_nan_is_logged_as_json_null(make_launcher: MakeLauncher) -> None:
+    launcher = make_launcher(script(TICKET_EVENT, TRAINING, FINISHED | {"loss": float("nan")}))
+    assert run_to_end(launcher) == {"n0": "finished"}
     assert '"loss":null' in launcher.run_folder.events.read_text()
 
 
 @pytest.mark.parametrize(("progress", "end"), [(0.0, "finished"), (2.0, "left")])
 def test_a_latecomer_trains_only_if_it_is_admitted(make_launcher: MakeLauncher, progress: float, end: str) -> None:
     """A late node that is never admitted neither blocks the launcher nor counts as failed."""
-    first = script(READY, {"t": 1.5, "node": "", "event": "ready"}).replace("sys.exit(0)", "input();") + script(
+    first = script(TICKET_EVENT, {"t": 1.5, "node": "", "event": "ready"}).replace("sys.exit(0)", "input();") + script(
         FINISHED
     )
     launcher = make_launcher(first, "assert input() == 'TICKET';" + script(FINISHED))
     launcher.nodes = 1
     launcher.latecomers = 1
     launcher.schedule = [(lambda: launcher.progress >= progress, launcher.admit)]
-    play(launcher)
+    run_to_end(launcher)
     launcher.end_all()
     assert launcher.children["n1"].end == end

@@ -20,7 +20,9 @@ from gossip.process import logout
 from gossip.process.errors import MachineError
 
 LOGIN = "9:name=systemd:/\n0::/user.slice/user-1000.slice/session-3.scope\n"
-KILLS = "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"  # systemd 252's own default, as it prints it
+KILLING_SETTINGS = (
+    "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"  # systemd 252's own default, as it prints it
+)
 
 
 @pytest.mark.parametrize(
@@ -33,29 +35,29 @@ KILLS = "KillOnlyUsers=\nKillExcludeUsers=\nKillUserProcesses=yes\n"  # systemd 
         ("0::/\n", False),
     ],
 )
-def test_only_what_a_login_has_started_ends_with_it(groups: str, expected: bool) -> None:
+def test_login_session_is_detected_from_cgroups(groups: str, expected: bool) -> None:
     """A logout does not affect processes in a service, a container or a scope of their own."""
-    assert logout.is_in_a_login(groups) is expected
+    assert logout.is_in_login_session(groups) is expected
 
 
 @pytest.mark.parametrize(
     ("settings", "user", "expected"),
     [
-        (KILLS, "ada", True),
-        (KILLS, "root", False),
-        (KILLS.replace("=yes", "=no"), "ada", False),
-        (KILLS.replace("KillExcludeUsers=", "KillExcludeUsers=root ada"), "ada", False),
-        (KILLS.replace("KillOnlyUsers=", "KillOnlyUsers=bob eve"), "ada", False),
-        (KILLS.replace("KillOnlyUsers=", "KillOnlyUsers=bob eve"), "eve", True),
+        (KILLING_SETTINGS, "ada", True),
+        (KILLING_SETTINGS, "root", False),
+        (KILLING_SETTINGS.replace("=yes", "=no"), "ada", False),
+        (KILLING_SETTINGS.replace("KillExcludeUsers=", "KillExcludeUsers=root ada"), "ada", False),
+        (KILLING_SETTINGS.replace("KillOnlyUsers=", "KillOnlyUsers=bob eve"), "ada", False),
+        (KILLING_SETTINGS.replace("KillOnlyUsers=", "KillOnlyUsers=bob eve"), "eve", True),
         ("", "ada", False),  # no loginctl, or no logind that answers
     ],
 )
-def test_whose_processes_end_at_the_logout(settings: str, user: str, expected: bool) -> None:
+def test_logind_settings_decide_whose_processes_are_killed(settings: str, user: str, expected: bool) -> None:
     """The cases follow logind.conf(5)."""
-    assert logout.are_ended_at_logout(settings, user) is expected
+    assert logout.logout_kills_processes(settings, user) is expected
 
 
-def test_a_node_in_the_background_starts_all_the_same(
+def test_node_starts_with_a_warning_if_it_cannot_survive_logout(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A user who stays logged in is not affected, so this is not an error."""
@@ -63,7 +65,7 @@ def test_a_node_in_the_background_starts_all_the_same(
     def refuse() -> list[str]:
         raise MachineError("logout", "it ends all; sudo loginctl enable-linger ada")
 
-    monkeypatch.setattr(logout, "words_to_outlive_the_login", refuse)
+    monkeypatch.setattr(logout, "survive_logout_prefix", refuse)
     assert logout.outliving("this node") == []
     assert "not go on when you log out of this machine: it ends all; sudo loginctl" in capsys.readouterr().err
 
@@ -77,7 +79,7 @@ def test_a_node_in_the_background_starts_all_the_same(
         ("app.slice/gossip-queue.service", "yes", False, False),
     ],
 )
-def test_a_desktop_ends_its_programs_at_the_logout(
+def test_desktop_process_gets_its_own_scope(
     unit: str,
     linger: str,
     gets_a_scope: bool,
@@ -92,8 +94,8 @@ def test_a_desktop_ends_its_programs_at_the_logout(
         (tmp_path / name).chmod(0o755)
     (tmp_path / "cgroup").write_text(f"0::/user.slice/user-1000.slice/user@1000.service/{unit}\n")
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(logout, "OWN_GROUPS", tmp_path / "cgroup")
-    assert logout.outliving("this node") == (list(logout.OUTLIVING) if gets_a_scope else [])
+    monkeypatch.setattr(logout, "CGROUP_FILE", tmp_path / "cgroup")
+    assert logout.outliving("this node") == (list(logout.USER_SCOPE_PREFIX) if gets_a_scope else [])
     assert ("loginctl enable-linger" in capsys.readouterr().err) == is_warned
 
 
@@ -101,7 +103,7 @@ def test_a_desktop_ends_its_programs_at_the_logout(
 
 PACKAGES = "systemd,dbus-user-session,libpam-systemd,polkitd,openssh-server,python3"
 # No apt, no manuals, and no waiting for the disk.
-LEAN = (
+MINIMAL_INSTALL_OPTIONS = (
     "--variant=essential",
     "--dpkgopt=force-unsafe-io",
     *(f"--dpkgopt=path-exclude=/usr/share/{folder}/*" for folder in ("doc", "info", "locale", "man")),
@@ -120,7 +122,7 @@ exec chroot . /lib/systemd/systemd
 NODE = '#!/bin/sh\ncat > /dev/null\necho "gossip node --join TICKET"\nexec sleep 600\n'
 
 
-class Box:
+class SystemdContainer:
     """A Debian container in which logind kills a login's processes at logout. The user ada can log in."""
 
     def __init__(self, folder: Path, root: Path, boot: subprocess.Popen[bytes]) -> None:
@@ -137,16 +139,16 @@ class Box:
         wait_until(lambda: children.read_text().split() != [], 10.0, "its first process is there")
         return int(children.read_text().split()[0])
 
-    def run(self, *words: str) -> str:
-        line = ["nsenter", f"--target={self.systemd()}", "--all", "--root", "--wd", *words]
-        return subprocess.run(line, capture_output=True, text=True, check=False).stdout
+    def run(self, *args: str) -> str:
+        argv = ["nsenter", f"--target={self.systemd()}", "--all", "--root", "--wd", *args]
+        return subprocess.run(argv, capture_output=True, text=True, check=False).stdout
 
-    def call(self, action: str, **more: Any) -> dict[str, Any]:
+    def call(self, action: str, **fields: Any) -> dict[str, Any]:
         """Run one remote action as `gossip deploy` does, and wait until ada has logged out."""
         ssh = Ssh(command=str(self._ssh))
         lab = Host(target="lab1")
         try:
-            request = {"action": action, "root": "~/.gossip/test/lab1", **more}
+            request = {"action": action, "root": "~/.gossip/test/lab1", **fields}
             return ssh.call(lab, "python3", request, on_piece=lambda message, read: None)
         finally:
             ssh.hang_up([lab])
@@ -155,7 +157,7 @@ class Box:
 
 
 @pytest.fixture
-def box(tmp_path: Path) -> Iterator[Box]:
+def container(tmp_path: Path) -> Iterator[SystemdContainer]:
     """Boot the container. Skips the test if namespaces or Debian's packages are unavailable."""
     for program in ("mmdebstrap", "unshare", "nsenter", "ssh", "ip"):
         if shutil.which(program) is None:
@@ -167,32 +169,32 @@ def box(tmp_path: Path) -> Iterator[Box]:
     group = groups / f"gossip-test-{os.getpid()}"
     # This machine has the signing keys for its own release.
     release = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    made = ["mmdebstrap", "--quiet", *LEAN, f"--include={PACKAGES}", release, str(root)]
-    done = subprocess.run(made, capture_output=True, text=True, check=False)
-    if done.returncode:
-        pytest.skip(f"cannot install Debian: {done.stderr.splitlines()[-1]}")
+    bootstrap = ["mmdebstrap", "--quiet", *MINIMAL_INSTALL_OPTIONS, f"--include={PACKAGES}", release, str(root)]
+    result = subprocess.run(bootstrap, capture_output=True, text=True, check=False)
+    if result.returncode:
+        pytest.skip(f"cannot install Debian: {result.stderr.splitlines()[-1]}")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)
     prepare(root, (tmp_path / "key.pub").read_text())
     group.mkdir()
     enter = f"echo $$ > {group}/cgroup.procs; exec unshare --mount --uts --ipc --net --pid --cgroup --fork --kill-child"
     with (tmp_path / "boot.log").open("wb") as log:
-        line = ["sh", "-c", f'{enter} sh -c "$0" boot "$1"', BOOT, str(root)]
-        boot = subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
+        argv = ["sh", "-c", f'{enter} sh -c "$0" boot "$1"', BOOT, str(root)]
+        boot = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
     try:
-        there = Box(tmp_path, root, boot)
-        wait_until(lambda: there.run("systemctl", "is-active", "ssh").strip() == "active", 60.0, "its sshd runs")
-        yield there
+        machine = SystemdContainer(tmp_path, root, boot)
+        wait_until(lambda: machine.run("systemctl", "is-active", "ssh").strip() == "active", 60.0, "its sshd runs")
+        yield machine
     finally:
         boot.kill()
         boot.wait()
-        wait_until(lambda: is_removed(group), 30.0, "its control groups are empty")
+        wait_until(lambda: try_remove_cgroup(group), 30.0, "its control groups are empty")
 
 
 def is_unified(path: Path) -> bool:
     return (path / "cgroup.procs").exists() and (path / "cgroup.subtree_control").exists()
 
 
-def is_removed(group: Path) -> bool:
+def try_remove_cgroup(group: Path) -> bool:
     for path in sorted([group, *group.rglob("*/")], reverse=True):
         with contextlib.suppress(OSError):
             path.rmdir()
@@ -217,15 +219,15 @@ def prepare(root: Path, key: str) -> None:
 @pytest.mark.root
 @pytest.mark.slow
 @pytest.mark.timeout(1_800)  # most of it for installing Debian
-def test_a_node_goes_on_after_the_logout(box: Box) -> None:
+def test_node_survives_logout(container: SystemdContainer) -> None:
     """If the user may not enable lingering, the error names the command for an administrator."""
     nodes = {"n0": {"port": 7700, "shard": 0, "advertise": ""}}
     start = {"nodes": nodes, "ticket": "T", "ready_within_s": 30.0, "files": {}, "data_dir": ""}
-    (node,) = box.call("start", **start)["nodes"]
-    assert node["pid"] and box.call("status")["nodes"][0]["pid"] == node["pid"]
-    assert box.call("stop", goodbye_s=10.0, purge=False)["stopped"] == ["n0"]
+    (node,) = container.call("start", **start)["nodes"]
+    assert node["pid"] and container.call("status")["nodes"][0]["pid"] == node["pid"]
+    assert container.call("stop", goodbye_s=10.0, purge=False)["stopped"] == ["n0"]
 
-    box.run("loginctl", "disable-linger", "ada")
-    box.run("systemctl", "mask", "--runtime", "--now", "polkit")
+    container.run("loginctl", "disable-linger", "ada")
+    container.run("systemctl", "mask", "--runtime", "--now", "polkit")
     with pytest.raises(HostError, match=r"KillUserProcesses=yes.* sudo loginctl enable-linger ada$"):
-        box.call("start", **start)
+        container.call("start", **start)

@@ -27,7 +27,7 @@ exec sh -c "$3"
 """
 
 
-def installed(home: Path, host: str, steps_per_s: float) -> None:
+def install_fake_gossip(home: Path, host: str, steps_per_s: float) -> None:
     """Install a fake gossip whose `plan` reports this speed, and which gives 127.0.0.1 as the host's address."""
     costs = {"step_s": 0.5 / steps_per_s, "slowdown": 2.0, "exchange_s": 0.001, "on_trainer_s": 0.0005}
     costs |= {"offer_bytes": 9e3, "answer_bytes": 6e3, "blocks": 0.25, "with_momentum": False}
@@ -72,27 +72,27 @@ def measure(home: Path, *lines: str) -> tuple[Result, dict[str, Any]]:
 
 
 @pytest.mark.slow
-def test_three_hosts_one_slow_and_one_off(home: Path) -> None:
+def test_measure_reports_slow_and_unreachable_hosts(home: Path) -> None:
     """The unreachable host does not block the others, and the report is saved."""
-    installed(home, "new", 1_000.0)
-    installed(home, "old", 150.0)
-    installed(home, "also-new", 900.0)
-    result, found = measure(
+    install_fake_gossip(home, "new", 1_000.0)
+    install_fake_gossip(home, "old", 150.0)
+    install_fake_gossip(home, "also-new", 900.0)
+    result, report = measure(
         home, "new listen=21000 slots=2 price=0.5", "old listen=21100", "also-new listen=21200", "off"
     )
     assert result.exit_code == 1 and "off  failed: cannot be reached" in result.output, result
-    speeds = {host["host"]: round(host["steps_per_s"]) for host in found["hosts"]}
+    speeds = {host["host"]: round(host["steps_per_s"]) for host in report["hosts"]}
     assert speeds == {"new": 2_000, "old": 150, "also-new": 900, "off": 0}  # two nodes on the first
-    assert found["hosts"][0]["steps_per_money"] == pytest.approx(3600 * 2_000 / 0.5)
-    assert len(found["links"]) == 6  # both directions between the three reachable hosts
-    assert all(link["round_trip_s"] > 0 and link["bytes_per_s"] > 0 for link in found["links"])
-    assert found["verdict"][0].startswith("old is slow: 150 steps/s a node, where 900 are usual")
-    assert json.loads((home / "state" / "digits" / "measured.json").read_text()) == found
+    assert report["hosts"][0]["steps_per_money"] == pytest.approx(3600 * 2_000 / 0.5)
+    assert len(report["links"]) == 6  # both directions between the three reachable hosts
+    assert all(link["round_trip_s"] > 0 and link["bytes_per_s"] > 0 for link in report["links"])
+    assert report["verdict"][0].startswith("old is slow: 150 steps/s a node, where 900 are usual")
+    assert json.loads((home / "state" / "digits" / "measured.json").read_text()) == report
 
 
-def test_hosts_that_have_no_gossip_yet(home: Path) -> None:
+def test_measure_fails_if_gossip_is_not_installed(home: Path) -> None:
     """Each host gets a line of advice, and no empty measured.json is written."""
-    result, found = measure(home, "lab1", "lab2")
-    assert result.exit_code == 1 and not found
+    result, report = measure(home, "lab1", "lab2")
+    assert result.exit_code == 1 and not report
     assert result.output.count("gossip is not installed there yet; up does that") == 2
     assert not (home / "state" / "digits" / "measured.json").exists()

@@ -28,22 +28,22 @@ def listening(size: int = SIZE) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def far_away(address: str, there_s: float) -> Iterator[str]:
+def delayed_relay(address: str, delay_s: float) -> Iterator[str]:
     """Yield the address of a relay to `address` that delays data by `delay_s` in each direction."""
     host, _, port = address.rpartition(":")
     is_over = threading.Event()
 
-    def carry(source: socket.socket, goal: socket.socket) -> None:
+    def forward(source: socket.socket, destination: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            while (data := source.recv(1 << 16)) and not is_over.wait(there_s):
-                goal.sendall(data)
-            goal.shutdown(socket.SHUT_WR)
+            while (data := source.recv(1 << 16)) and not is_over.wait(delay_s):
+                destination.sendall(data)
+            destination.shutdown(socket.SHUT_WR)
 
     def accept() -> None:
-        near, _ = relay.accept()
-        far = socket.create_connection((host, int(port)))
-        for ends in ((near, far), (far, near)):
-            threading.Thread(target=carry, args=ends, daemon=True).start()
+        client, _ = relay.accept()
+        server = socket.create_connection((host, int(port)))
+        for ends in ((client, server), (server, client)):
+            threading.Thread(target=forward, args=ends, daemon=True).start()
 
     with socket.create_server(("127.0.0.1", 0)) as relay:
         threading.Thread(target=accept, daemon=True).start()
@@ -55,7 +55,7 @@ def dial(*addresses: str, token: str = TOKEN, node: tuple[str, ...] = ()) -> dic
     return probe.round_trip_to({"addresses": list(addresses), "node_addresses": list(node)}, token.encode())
 
 
-def link(address: str, token: str = TOKEN, size: int = SIZE) -> dict:
+def measure_bandwidth(address: str, token: str = TOKEN, size: int = SIZE) -> dict:
     return probe.measure_line(probe.Home("unused"), {"address": address, "token": token, "bytes": size, "seconds": 3.0})
 
 
@@ -64,32 +64,32 @@ def link(address: str, token: str = TOKEN, size: int = SIZE) -> dict:
 
 def test_two_hosts_measure_their_link() -> None:
     """With 20 ms of delay each way, the round trip is at least 40 ms."""
-    with listening() as address, far_away(address, 0.02) as remote:
-        found = dial(remote)
-        assert found["address"] == remote and 0.04 <= found["round_trip_s"]
-        measured = link(address)
-    assert measured["error"] == "" and min(measured["sent_per_s"], measured["received_per_s"]) > 0
+    with listening() as address, delayed_relay(address, 0.02) as remote:
+        result = dial(remote)
+        assert result["address"] == remote and 0.04 <= result["round_trip_s"]
+        bandwidth = measure_bandwidth(address)
+    assert bandwidth["error"] == "" and min(bandwidth["sent_per_s"], bandwidth["received_per_s"]) > 0
 
 
-def test_who_does_not_know_the_token_gets_nothing() -> None:
+def test_listener_rejects_a_wrong_token() -> None:
     """Such a client gets only the challenge, and hosts with the right token are still served."""
     with listening() as address:
         refused = dial(address, token="guessed")
         assert refused["error"] and refused["round_trip_s"] is None
-        stranger = link(address, token="guessed")
-        assert stranger["error"] and stranger["sent_per_s"] is stranger["received_per_s"] is None
+        unauthorized = measure_bandwidth(address, token="guessed")
+        assert unauthorized["error"] and unauthorized["sent_per_s"] is unauthorized["received_per_s"] is None
         host, _, port = address.rpartition(":")
-        with socket.create_connection((host, int(port))) as talker:
-            talker.sendall(b"GET / HTTP/1.1\r\nHost: somebody's browser, who found an open port\r\n\r\n")
+        with socket.create_connection((host, int(port))) as http_client:
+            http_client.sendall(b"GET / HTTP/1.1\r\nHost: somebody's browser, who found an open port\r\n\r\n")
             received = b""
             with contextlib.suppress(ConnectionResetError):
-                while data := talker.recv(4096):
+                while data := http_client.recv(4096):
                     received += data
         assert len(received) == probe.CHALLENGE_BYTES
         assert dial(address)["error"] == ""
 
 
-def test_no_more_is_sent_than_was_said() -> None:
+def test_listener_sends_at_most_the_configured_bytes() -> None:
     """Users of metered connections rely on this limit, however much the client would read."""
     with listening(size=300_000) as address:
         connection = probe._connect(address, TOKEN.encode(), probe.GIVE)
@@ -102,16 +102,16 @@ def test_no_more_is_sent_than_was_said() -> None:
     assert received == 300_000
 
 
-def test_a_host_whose_ports_are_all_used_by_its_nodes() -> None:
+def test_listener_uses_another_port_if_nodes_occupy_all() -> None:
     """If a firewall blocks that port, the round trip is measured at a node's port instead."""
-    with socket.create_server(("127.0.0.1", 0)) as node, socket.socket() as deaf:
-        deaf.bind(("127.0.0.1", 0))  # and does not listen
+    with socket.create_server(("127.0.0.1", 0)) as node, socket.socket() as closed_socket:
+        closed_socket.bind(("127.0.0.1", 0))  # and does not listen
         port = node.getsockname()[1]
         with probe.listener_at(port, 1) as listener:
             assert listener.getsockname()[1] != port
-        closed = f"127.0.0.1:{deaf.getsockname()[1]}"
-        found = dial(closed, node=(f"127.0.0.1:{port}",))
-        assert found["round_trip_s"] is not None and found["address"] == ""  # no listener for a bandwidth test
+        closed = f"127.0.0.1:{closed_socket.getsockname()[1]}"
+        result = dial(closed, node=(f"127.0.0.1:{port}",))
+        assert result["round_trip_s"] is not None and result["address"] == ""  # no listener for a bandwidth test
         assert dial(closed) == {"address": "", "round_trip_s": None, "error": "refused"}
 
 
@@ -119,22 +119,22 @@ def test_a_host_whose_ports_are_all_used_by_its_nodes() -> None:
 
 
 @pytest.mark.parametrize("count", [2, 3, 7, 12])
-def test_few_hosts_all_meet_once(count: int) -> None:
+def test_rounds_contain_every_pair_once(count: int) -> None:
     """No host may be in two pairs of a round, because they would share its bandwidth."""
-    tournament = rounds(count)
-    for pairs in tournament:
-        players = [host for pair in pairs for host in pair]
-        assert len(players) == len(set(players)) >= count - 1
-    met = [frozenset(pair) for pairs in tournament for pair in pairs]
-    assert len(met) == len(set(met)) == count * (count - 1) // 2
+    schedule = rounds(count)
+    for pairs in schedule:
+        paired_hosts = [host for pair in pairs for host in pair]
+        assert len(paired_hosts) == len(set(paired_hosts)) >= count - 1
+    all_pairs = [frozenset(pair) for pairs in schedule for pair in pairs]
+    assert len(all_pairs) == len(set(all_pairs)) == count * (count - 1) // 2
 
 
-def test_forty_hosts_meet_eleven_others_each() -> None:
+def test_rounds_sample_eleven_partners_among_forty_hosts() -> None:
     """Sampling from the 780 pairs keeps the time and each host's traffic the same as with twelve hosts."""
-    tournament = rounds(40)
-    met = {frozenset(pair) for pairs in tournament for pair in pairs}
-    assert len(tournament) == ROUNDS_MAX and len(met) == 220
-    assert all(sum(host in pair for pair in met) == 11 for host in range(40))
+    schedule = rounds(40)
+    all_pairs = {frozenset(pair) for pairs in schedule for pair in pairs}
+    assert len(schedule) == ROUNDS_MAX and len(all_pairs) == 220
+    assert all(sum(host in pair for pair in all_pairs) == 11 for host in range(40))
     assert traffic(40, 4.0).startswith(
         "sends up to 44 MB from each host and as much to it, 1,760 MB in all, between 220 of 780"
     )
@@ -142,7 +142,7 @@ def test_forty_hosts_meet_eleven_others_each() -> None:
     assert rounds(1) == []
 
 
-def test_no_part_of_the_program_on_a_host_hides_a_name_of_another() -> None:
+def test_remote_program_has_no_duplicate_names() -> None:
     """Its modules are joined into one source text, in which a later definition would shadow an earlier one."""
     names: list[str] = []
     for statement in ast.parse(program()).body:

@@ -15,7 +15,7 @@ from processes import is_running
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def test_a_lab_machine_a_cluster_and_a_rented_machine(tmp_path: Path) -> None:
+def test_swarm_spans_an_ssh_host_a_cluster_and_a_cloud(tmp_path: Path) -> None:
     """The compute node reaches only its login node. The rented machine is preempted and replaced.
 
     Then `down` deletes it, `up` resumes all nodes, the run ends with one model, and no cloud resource remains.
@@ -24,20 +24,20 @@ def test_a_lab_machine_a_cluster_and_a_rented_machine(tmp_path: Path) -> None:
         (lab_machine, login), compute = lab.hosts, lab.spare.pop()
         lab_machine.preinstall()
         preinstall(login.home, f"slurm_{login.ip}")
-        near = f"{{ {login.ip}, {compute.ip}, 127.0.0.1 }}"
-        firewall(compute, f"ip saddr != {near} drop", f"ip daddr != {near} drop")
+        allowed_addresses = f"{{ {login.ip}, {compute.ip}, 127.0.0.1 }}"
+        firewall(compute, f"ip saddr != {allowed_addresses} drop", f"ip daddr != {allowed_addresses} drop")
         with datacentre(lab) as cloud, slurm(tmp_path / "slurm", login.machine, [compute]) as cluster:
             login.home.joinpath(".bashrc").write_text(f"export SLURM_CONF={cluster.configuration}\n")
             rental = "aws:eu-central-1 type=c7a.large spot hours=2 price=0.04"
             hosts = lab.hostfile(lab_machine.ip, f"slurm:{login.ip} hours=1", rental)
-            up = [*lab.up_words(write_spec(tmp_path, 3), hosts), "--yes"]
+            up = [*lab.up_args(write_spec(tmp_path, 3), hosts), "--yes"]
 
             def wait_for_all() -> dict[str, int]:
                 """Wait until all three nodes train together, and return their steps."""
                 (rented,) = cloud.machines.values()
-                host_of = {"n0": lab_machine, "n1": login, "n2": rented}
-                wait_for_members(**host_of)
-                return {node: host.reported(node)["step"] for node, host in host_of.items()}
+                hosts_by_node = {"n0": lab_machine, "n1": login, "n2": rented}
+                wait_for_members(**hosts_by_node)
+                return {node: host.last_status(node)["step"] for node, host in hosts_by_node.items()}
 
             assert "0.08 at most" in lab.swarm(*up)
             wait_for_all()
@@ -51,26 +51,30 @@ def test_a_lab_machine_a_cluster_and_a_rented_machine(tmp_path: Path) -> None:
             wait_for_all()
 
             lab.swarm("down")
-            assert cloud.listed() == 0
+            assert cloud.instance_count() == 0
             assert cluster.jobs() == [] and not is_running(forwarder) and not record.exists()
-            left = lab.nodes()
-            assert {node["state"] for node in left.values()} == {"left"}  # the rented one too
+            stopped_nodes = lab.nodes()
+            assert {node["state"] for node in stopped_nodes.values()} == {"left"}  # the rented one too
             assert "of 3 models" in lab.swarm("collect", str(tmp_path / "got"))
             assert not [path for path in (tmp_path / "got").rglob("*") if path.name in ("node.key", "swarm.json")]
 
             lab.swarm(*up)
-            assert all(step >= left[node]["step"] for node, step in wait_for_all().items())
+            assert all(step >= stopped_nodes[node]["step"] for node, step in wait_for_all().items())
             (rented,) = cloud.machines.values()
             assert rented.events("n2", "restored")
             lab.swarm("stop")
 
             def results() -> list[float] | None:
-                host_of = {"n0": lab_machine, "n1": login, "n2": rented}
-                ends = [host.events(node, "finished")[-1] for node, host in host_of.items()]
-                return [end["accuracy"] for end in ends] if {end["outcome"] for end in ends} == {"finished"} else None
+                hosts_by_node = {"n0": lab_machine, "n1": login, "n2": rented}
+                finish_events = [host.events(node, "finished")[-1] for node, host in hosts_by_node.items()]
+                return (
+                    [event["accuracy"] for event in finish_events]
+                    if {event["outcome"] for event in finish_events} == {"finished"}
+                    else None
+                )
 
             accuracies = poll(results, "the run is over")
             assert min(accuracies) > 0.9 and max(accuracies) - min(accuracies) < 0.01, accuracies
             lab.swarm("down", "--purge")
-            assert cloud.listed() == 0
+            assert cloud.instance_count() == 0
             assert "gossip-digits" not in cloud.aws("ec2", "describe-security-groups", "--region", "eu-central-1")

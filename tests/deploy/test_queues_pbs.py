@@ -49,16 +49,16 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> QueueHome:
     fake_pbs.install(tmp_path / "bin")
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
     queue = {"system": "pbs", "cpus": 2, "hours": 1.0, "options": {"queue": "flux"}}
-    found = QueueHome(str(tmp_path / "home"), queue)
-    found.python.parent.mkdir(parents=True)
-    found.python.write_text(NODE.format(python=sys.executable))
-    found.python.chmod(0o700)
-    return found
+    queue_home = QueueHome(str(tmp_path / "home"), queue)
+    queue_home.python.parent.mkdir(parents=True)
+    queue_home.python.write_text(NODE.format(python=sys.executable))
+    queue_home.python.chmod(0o700)
+    return queue_home
 
 
 def request(*nodes: str) -> dict[str, Any]:
-    wanted = {node: {"port": 7700, "shard": 0, "advertise": ""} for node in nodes}
-    return {"nodes": wanted, "files": {"spec.toml": ""}, "data_dir": "", "ticket": ""}
+    configs = {node: {"port": 7700, "shard": 0, "advertise": ""} for node in nodes}
+    return {"nodes": configs, "files": {"spec.toml": ""}, "data_dir": "", "ticket": ""}
 
 
 def states(answer: dict[str, Any]) -> dict[str, str]:
@@ -71,7 +71,7 @@ def calls(home: QueueHome, name: str) -> list[list[str]]:
 
 
 @pytest.mark.slow
-def test_jobs_of_pbs_from_up_to_down(home: QueueHome) -> None:
+def test_pbs_jobs_are_submitted_once_and_all_stopped(home: QueueHome) -> None:
     """Two jobs run and one is pending. Stopping lets the running ones save, and deletes the pending one."""
     start_jobs(home, request("n0", "n1"))
     (home.path.parent / "bin" / "full").touch()
@@ -86,12 +86,12 @@ def test_jobs_of_pbs_from_up_to_down(home: QueueHome) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_says_goodbye_and_saves(home: QueueHome) -> None:
+def test_real_node_saves_when_its_job_is_stopped(home: QueueHome) -> None:
     """The signal must not end the job's shell, or PBS would kill the node before it has saved."""
     home.python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
-    asked = request("n0")
-    asked["files"]["spec.toml"] = spec_text(node_checkpoint_every_s=3600)
-    start_jobs(home, asked)
+    start_request = request("n0")
+    start_request["files"]["spec.toml"] = spec_text(node_checkpoint_every_s=3600)
+    start_jobs(home, start_request)
     log = home.nodes / "n0" / "run" / "events.jsonl"
 
     def has_made_a_step() -> bool:
@@ -100,8 +100,8 @@ def test_a_node_says_goodbye_and_saves(home: QueueHome) -> None:
 
     wait_until(has_made_a_step, 120.0, "it trains")
     assert stop_jobs(home, {"goodbye_s": 60.0, "purge": False}) == {"stopped": ["n0"], "killed": []}
-    last = [event for event in read_events(log) if event["event"] == "finished"]
-    assert [event["outcome"] for event in last] == ["left"]
+    finish_events = [event for event in read_events(log) if event["event"] == "finished"]
+    assert [event["outcome"] for event in finish_events] == ["left"]
     assert list((home.nodes / "n0" / "run" / "checkpoints").iterdir())
 
 
@@ -113,7 +113,7 @@ def test_a_node_that_does_not_leave_is_killed(home: QueueHome) -> None:
     assert home.jobs() == {}
 
 
-def test_a_queue_that_is_not_there(home: QueueHome) -> None:
+def test_unknown_pbs_queue_is_explained(home: QueueHome) -> None:
     """Nothing is submitted, and the error says what to write into the hostfile."""
     home.queue["options"]["queue"] = "nowhere"
     with pytest.raises(MachineError, match=r"Unknown queue .*say which with queue="):
@@ -125,11 +125,13 @@ def test_a_queue_that_is_not_there(home: QueueHome) -> None:
 def job(home: QueueHome) -> Iterator[QueuedNode]:
     """A QueuedNode whose job is about to reach its time limit."""
     start_jobs(home, request("n0", "n1"))
-    told = json.loads(home.swarm_file.read_text())
-    told["queue"]["hours"] = 0.0001
-    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM)}
-    yield QueuedNode(msgspec.convert(told, QueuedSwarm, strict=False), 1)
-    for number, handler in before.items():
+    config = json.loads(home.swarm_file.read_text())
+    config["queue"]["hours"] = 0.0001
+    previous_handlers = {
+        number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM)
+    }
+    yield QueuedNode(msgspec.convert(config, QueuedSwarm, strict=False), 1)
+    for number, handler in previous_handlers.items():
         signal.signal(number, handler)
     stop_jobs(home, {"goodbye_s": 20.0, "purge": True})
 
@@ -143,7 +145,10 @@ def test_a_job_ends_itself_in_time_and_submits_the_next(
         time.sleep(20.0)
     monkeypatch.chdir(home.path)
     (home.path.parent / "bin" / "full").touch()
-    job._queue_again()
+    job._requeue()
     assert job._is_out_of_time and len(calls(home, "qsub")) == 3
-    last = json.loads((home.path.parent / "bin" / "3.job").read_text())
-    assert dict(last["options"])["-v"] == "GOSSIP_NODE=1" and dict(last["options"])["-o"] == "nodes/n1/job.log"
+    resubmitted = json.loads((home.path.parent / "bin" / "3.job").read_text())
+    assert (
+        dict(resubmitted["options"])["-v"] == "GOSSIP_NODE=1"
+        and dict(resubmitted["options"])["-o"] == "nodes/n1/job.log"
+    )

@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.timeout(900)]
 SEED = 7
 
 
-def test_a_swarm_of_jobs(tmp_path: Path) -> None:
+def test_slurm_deployment_lifecycle(tmp_path: Path) -> None:
     """Covers invalid options, a repeated `up`, preemption, the time limit, and cleanup after killed commands."""
     with laboratory(tmp_path, 1, spare=2) as lab:
         (login,) = lab.hosts
@@ -32,16 +32,16 @@ def test_a_swarm_of_jobs(tmp_path: Path) -> None:
         with slurm(tmp_path / "slurm", login.machine, lab.spare, "MaxTime=120") as cluster:
             login.home.joinpath(".bashrc").write_text(f"export SLURM_CONF={cluster.configuration}\n")
             try:
-                play(lab, login, cluster, write_spec(tmp_path, 2))
+                run_lifecycle(lab, login, cluster, write_spec(tmp_path, 2))
             except BaseException:
                 for log in login.home.glob(".gossip/*/*/nodes/*/**/*.log"):
                     print(f"--- {log.relative_to(login.home)}\n{log.read_text(errors='replace')[-2000:]}")
                 raise
 
 
-def play(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> None:
-    def up(words: str) -> list[str]:
-        return lab.up_words(spec, lab.hostfile(f"slurm:{login.ip} count=2 {words}"))
+def run_lifecycle(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> None:
+    def up(args: str) -> list[str]:
+        return lab.up_args(spec, lab.hostfile(f"slurm:{login.ip} count=2 {args}"))
 
     assert "say which with partition=" in lab.swarm(*up("partition=gpu"), status=1)
     assert "lower hours=" in lab.swarm(*up("hours=99"), status=1)
@@ -58,7 +58,7 @@ def play(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> No
     poll(lambda: all(login.checkpoint_step(node) for node in nodes), "each has a checkpoint")
     (machine,) = set(cluster.jobs("%N"))
     urgent = ("--partition=urgent", f"--nodelist={machine}", "--cpus-per-task=4", "--output=/dev/null")
-    cluster.ask("sbatch", *urgent, given="#!/bin/sh\nexec sleep 600\n")
+    cluster.ask("sbatch", *urgent, stdin_text="#!/bin/sh\nexec sleep 600\n")
     poll(lambda: all(login.events(node, "restored") for node in nodes), "both go on")
     wait_for_members(**nodes)
     assert cluster.jobs("%N").count(machine) == 1
@@ -66,13 +66,13 @@ def play(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> No
 
     # One job's time is nearly over: its node leaves, saves, and is back in the queue.
     (job,) = [job for job in cluster.jobs("%i") if job.endswith("_1")]
-    ends = len(login.events("n1", "finished"))
-    spent = re.search(r"RunTime=00:(\d+):", cluster.ask("scontrol", "--oneliner", "show", "job", job))
-    assert spent is not None
-    cluster.ask("scontrol", "update", f"JobId={job}", f"TimeLimit={int(spent[1]) + 2}")
+    earlier_finishes = len(login.events("n1", "finished"))
+    run_time = re.search(r"RunTime=00:(\d+):", cluster.ask("scontrol", "--oneliner", "show", "job", job))
+    assert run_time is not None
+    cluster.ask("scontrol", "update", f"JobId={job}", f"TimeLimit={int(run_time[1]) + 2}")
     poll(lambda: "PENDING" in cluster.jobs(), "n1 is back in the queue")
     cluster.ask("scontrol", "update", f"JobId={job}", "StartTime=now+1hour")
-    assert [event["outcome"] for event in login.events("n1", "finished")[ends:]] == ["left"]
+    assert [event["outcome"] for event in login.events("n1", "finished")[earlier_finishes:]] == ["left"]
     assert lab.nodes()["n1"]["state"] == "queued"
 
     cluster.ask("scancel", "--partition=urgent")
@@ -81,11 +81,11 @@ def play(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> No
     assert {node["state"] for node in lab.nodes().values()} == {"left"}
 
     # If `up` and `down` are killed at random moments, a later `down` still cleans up everything.
-    chance = random.Random(SEED)
-    for words in (up("hours=1"), ["down"]):
-        interrupted = lab.start(*words)
+    rng = random.Random(SEED)
+    for args in (up("hours=1"), ["down"]):
+        interrupted = lab.start(*args)
         with contextlib.suppress(subprocess.TimeoutExpired):
-            interrupted.communicate(timeout=patient(chance.uniform(0.5, 2.0)))
+            interrupted.communicate(timeout=patient(rng.uniform(0.5, 2.0)))
         with contextlib.suppress(ProcessLookupError):
             os.killpg(interrupted.pid, signal.SIGKILL)
         interrupted.communicate()
@@ -94,13 +94,13 @@ def play(lab: Laboratory, login: LabMachine, cluster: Cluster, spec: Path) -> No
     assert not (login.home / ".gossip").exists()
 
 
-def test_a_script_by_hand_without_a_shared_folder(tmp_path: Path) -> None:
+def test_manually_submitted_jobs_form_a_swarm_without_a_shared_folder(tmp_path: Path) -> None:
     """Each compute node has its own disk, so the jobs find each other through the queue.
 
     They read a backbone's features from the user's cache, although their own cache is elsewhere.
     """
-    own = tmp_path / "own"
-    own.mkdir()
+    private = tmp_path / "own"
+    private.mkdir()
     command = [
         *GOSSIP,
         "deploy",
@@ -111,15 +111,21 @@ def test_a_script_by_hand_without_a_shared_folder(tmp_path: Path) -> None:
         "cpus=4",
         f"python={sys.executable}",
     ]
-    users = os.environ | {"GOSSIP_CACHE": str(tmp_path / "user" / "cache")}
-    script = subprocess.run(command, env=users, capture_output=True, text=True, check=True).stdout
-    with machines(3) as (login, *nodes), slurm(tmp_path / "slurm", login, nodes, private=own) as cluster:
-        cluster.ask("env", f"PYTHONPATH={SITE}", f"GOSSIP_CACHE={own}/cache", "sbatch", given=script, folder=own)
+    user_env = os.environ | {"GOSSIP_CACHE": str(tmp_path / "user" / "cache")}
+    script = subprocess.run(command, env=user_env, capture_output=True, text=True, check=True).stdout
+    with machines(3) as (login, *nodes), slurm(tmp_path / "slurm", login, nodes, private=private) as cluster:
+        cluster.ask(
+            "env", f"PYTHONPATH={SITE}", f"GOSSIP_CACHE={private}/cache", "sbatch", stdin_text=script, folder=private
+        )
 
         def members() -> list[int]:
-            logs = [log for folder in cluster.own_folders() for log in folder.glob("runs/*/nodes/*/run/events.jsonl")]
-            last = [[event["members"] for event in read_events(log) if event["event"] == "status"] for log in logs]
-            return [counts[-1] for counts in last if counts]
+            logs = [
+                log for folder in cluster.private_folders() for log in folder.glob("runs/*/nodes/*/run/events.jsonl")
+            ]
+            member_counts = [
+                [event["members"] for event in read_events(log) if event["event"] == "status"] for log in logs
+            ]
+            return [counts[-1] for counts in member_counts if counts]
 
         poll(lambda: members() == [2, 2], "both nodes are in one swarm")
         cluster.ask("scancel", "--user=0")

@@ -23,10 +23,10 @@ from gossip.deploy.ssh.connection import HostError, Ssh
 from gossip.deploy.ssh.hostfile import Host
 from gossip.net.tickets import parse_ticket
 from gossip.observe import write_atomically
-from gossip.process.processes import born_at
+from gossip.process.processes import process_start_time
 from gossip.runs.swarmfile import SwarmFile, write_swarm_file
 
-HERE = """while [ "$1" != "--" ]; do shift; done
+RUN_LOCALLY = """while [ "$1" != "--" ]; do shift; done
 echo 'Welcome! @gossip is not a marker here'
 exec sh -c "$3"
 """
@@ -40,7 +40,7 @@ def connect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Connect:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("USERPROFILE", str(tmp_path))
 
-    def connect(script: str = HERE) -> Ssh:
+    def connect(script: str = RUN_LOCALLY) -> Ssh:
         command = tmp_path / "ssh"
         command.write_text(f"#!/bin/sh\n{script}")
         command.chmod(0o700)
@@ -49,15 +49,15 @@ def connect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Connect:
     return connect
 
 
-def call(ssh: Ssh, action: str, python: str = sys.executable, **more: Any) -> dict[str, Any]:
-    on_piece = more.pop("on_piece", lambda message, read: None)
-    return ssh.call(LAB, python, {"action": action, "root": "~/.gossip/test/lab1", **more}, on_piece=on_piece)
+def call(ssh: Ssh, action: str, python: str = sys.executable, **fields: Any) -> dict[str, Any]:
+    on_piece = fields.pop("on_piece", lambda message, read: None)
+    return ssh.call(LAB, python, {"action": action, "root": "~/.gossip/test/lab1", **fields}, on_piece=on_piece)
 
 
-def test_a_host_that_has_nothing_yet(connect: Connect, tmp_path: Path) -> None:
+def test_probe_of_a_fresh_host_is_empty(connect: Connect, tmp_path: Path) -> None:
     """A probe leaves no trace."""
-    found = call(connect(), "probe")
-    assert found["stamp"] == {} and found["wheels"] == {} and found["nodes"] == []
+    inventory = call(connect(), "probe")
+    assert inventory["stamp"] == {} and inventory["wheels"] == {} and inventory["nodes"] == []
     assert not (tmp_path / ".gossip").exists()
 
 
@@ -95,14 +95,16 @@ def test_a_host_that_has_nothing_yet(connect: Connect, tmp_path: Path) -> None:
         ("Segmentation fault", 139, "failed", "Segmentation fault"),
     ],
 )  # fmt: skip
-def test_every_refusal_has_a_name(connect: Connect, says: str, status: int, code: str, expected: str) -> None:
+def test_ssh_failure_gets_a_code_and_advice(
+    connect: Connect, stderr: str, status: int, code: str, expected: str
+) -> None:
     """Each OpenSSH error becomes one line that says what to do."""
     with pytest.raises(HostError) as raised:
-        call(connect(f"cat >&2 <<'END'\n{says}\nEND\nexit {status}\n"), "probe")
+        call(connect(f"cat >&2 <<'END'\n{stderr}\nEND\nexit {status}\n"), "probe")
     assert raised.value.code == code and expected in str(raised.value) and "\n" not in str(raised.value)
 
 
-def test_a_host_key_can_be_taken_by_hand(connect: Connect) -> None:
+def test_host_key_advice_omits_strict_checking(connect: Connect) -> None:
     """With the user's StrictHostKeyChecking=yes, the suggested command would refuse the key too."""
     ssh = connect("echo 'Host key verification failed.' >&2; exit 255")
     ssh = Ssh(["StrictHostKeyChecking=yes", "User=ada"], ssh.words(LAB)[0])
@@ -111,7 +113,7 @@ def test_a_host_key_can_be_taken_by_hand(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash", "fish", "tcsh", "zsh"])
-def test_a_login_that_starts_another_shell(connect: Connect, tmp_path: Path, shell: str) -> None:
+def test_login_that_starts_another_shell_is_detected(connect: Connect, tmp_path: Path, shell: str) -> None:
     """`exec fish` in .bashrc: that shell reads what was meant for Python, and runs none of it."""
     if shutil.which(shell) is None:
         pytest.skip(f"needs {shell}")
@@ -130,7 +132,7 @@ def test_advice_names_the_port(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("refusals", [2, 99])
-def test_a_busy_sshd_is_asked_again(
+def test_call_retries_a_busy_sshd(
     connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refusals: int
 ) -> None:
     """sshd refuses connections while ten others log in. If all retries fail, the error names that limit."""
@@ -143,7 +145,7 @@ if [ $(wc -l < {tmp_path}/asked) -le {refusals} ]; then
     exit 255
 fi
 """
-    ssh = connect(busy + HERE)
+    ssh = connect(busy + RUN_LOCALLY)
     if refusals == 2:
         assert call(ssh, "probe")["nodes"] == []
     else:
@@ -153,12 +155,12 @@ fi
 
 
 @pytest.mark.slow
-def test_only_so_many_log_in_at_once(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_logins_are_limited(connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All logins may go through one jump host, whose sshd accepts only ten at once."""
     monkeypatch.setattr(ssh_module, "CONNECTING_MAX", 2)
     monkeypatch.setattr(ssh_module, "LOGIN_SLOT_WITHIN_S", 60.0)  # on a busy machine a login takes seconds
     log = tmp_path / "logins"
-    ssh = connect(f"echo 1 >> {log}; {sys.executable} -c ''; echo -1 >> {log}\n{HERE}")
+    ssh = connect(f"echo 1 >> {log}; {sys.executable} -c ''; echo -1 >> {log}\n{RUN_LOCALLY}")
     with ThreadPoolExecutor(5) as pool:
         answers = list(pool.map(lambda _: call(ssh, "probe"), range(5)))
     assert all(answer["nodes"] == [] for answer in answers)
@@ -166,14 +168,14 @@ def test_only_so_many_log_in_at_once(connect: Connect, tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash", "fish", "tcsh", "zsh"])
-def test_a_python_in_the_home_there(connect: Connect, tmp_path: Path, shell: str) -> None:
+def test_python_path_expands_only_the_home_folder(connect: Connect, tmp_path: Path, shell: str) -> None:
     """No login shell may interpret any other part of the path."""
     if shutil.which(shell) is None:
         pytest.skip(f"needs {shell}")
     folder = tmp_path / "ada's $(touch harm) env"
     folder.mkdir()
     (folder / "python").symlink_to(sys.executable)
-    ssh = connect(HERE.replace("exec sh", f"exec {shell}"))
+    ssh = connect(RUN_LOCALLY.replace("exec sh", f"exec {shell}"))
     for home in ("~", "$HOME"):
         assert call(ssh, "probe", python=f"{home}/{folder.name}/python")["nodes"] == []
     with pytest.raises(HostError, match=r"no no-such-python there .*no-such-python"):
@@ -207,7 +209,7 @@ def test_a_command_with_spaces_and_quotes_stays_one_word(connect: Connect, tmp_p
     assert not list(tmp_path.rglob("harm"))
 
 
-def run_of(tmp_path: Path, node: str, events: bytes) -> Path:
+def make_run_folder(tmp_path: Path, node: str, events: bytes) -> Path:
     run = tmp_path / ".gossip" / "test" / "lab1" / "nodes" / node / "run"
     write_atomically(run / "events.jsonl", events)
     write_atomically(run / "model.safetensors", b"weights" * 1000)
@@ -220,17 +222,17 @@ def run_of(tmp_path: Path, node: str, events: bytes) -> Path:
 
 def collect(ssh: Ssh, folder: Path, checkpoints: bool = False) -> Collection:
     collection = Collection(folder, ["n0", "n1"], lambda text: None, checkpoints)
-    call(ssh, "collect", have=collection.have(), checkpoints=checkpoints, on_piece=collection.on_piece)
+    call(ssh, "collect", have=collection.local_files(), checkpoints=checkpoints, on_piece=collection.on_piece)
     return collection
 
 
-def says(event: str, t: float, **fields: Any) -> bytes:
+def event_line(event: str, t: float, **fields: Any) -> bytes:
     return json.dumps({"event": event, "node": "n0", "t": t, **fields}).encode() + b"\n"
 
 
-def lives(run: Path, **fields: Any) -> None:
+def write_process_record(run: Path, **fields: Any) -> None:
     """Record the test's own process as the node's, so that the node appears to be running."""
-    record = {"pid": os.getpid(), "born": born_at(os.getpid()), "began": 0.0, "log_bytes": 0, **fields}
+    record = {"pid": os.getpid(), "born": process_start_time(os.getpid()), "began": 0.0, "log_bytes": 0, **fields}
     (run.parent / "process.json").write_text(json.dumps(record))
 
 
@@ -239,7 +241,7 @@ def test_collecting_again_fetches_what_is_new(connect: Connect, tmp_path: Path) 
     """Only appended events are sent, an interrupted copy resumes, and keys and logs stay on the host."""
     ssh = connect()
     folder = tmp_path / "got"
-    run = run_of(tmp_path, "n0", b'{"event": "a"}\n' * 100)
+    run = make_run_folder(tmp_path, "n0", b'{"event": "a"}\n' * 100)
     assert collect(ssh, folder).files == 2
     assert collect(ssh, folder).files == 0
     with (run / "events.jsonl").open("ab") as file:
@@ -255,11 +257,11 @@ def test_collecting_again_fetches_what_is_new(connect: Connect, tmp_path: Path) 
     assert {path.name for path in folder.rglob("*") if path.is_file()} == {"events.jsonl", "model.safetensors"}
 
 
-def test_events_that_began_a_new_file_meanwhile(connect: Connect, tmp_path: Path) -> None:
+def test_collect_handles_a_rotated_event_log(connect: Connect, tmp_path: Path) -> None:
     """The old log arrives again under its new name, and is not mixed with the new log."""
     ssh = connect()
     folder = tmp_path / "got"
-    run = run_of(tmp_path, "n0", b"first\n" * 100)
+    run = make_run_folder(tmp_path, "n0", b"first\n" * 100)
     collect(ssh, folder)
     (run / "events.jsonl").replace(run / "events.1.jsonl")
     (run / "events.jsonl").write_bytes(b"second\n")
@@ -268,34 +270,34 @@ def test_events_that_began_a_new_file_meanwhile(connect: Connect, tmp_path: Path
     assert (folder / "n0" / "events.1.jsonl").read_bytes() == b"first\n" * 100
 
 
-def test_checkpoints_come_when_asked_for(connect: Connect, tmp_path: Path) -> None:
+def test_collect_fetches_checkpoints_on_request(connect: Connect, tmp_path: Path) -> None:
     """Only the newest checkpoint is fetched, and only once."""
     ssh = connect()
     folder = tmp_path / "got"
-    run = run_of(tmp_path, "n0", b"{}\n")
+    run = make_run_folder(tmp_path, "n0", b"{}\n")
     collect(ssh, folder)
     assert not (folder / "n0" / "checkpoints").exists()
     assert collect(ssh, folder, checkpoints=True).files == 1
     assert collect(ssh, folder, checkpoints=True).files == 0
-    (got,) = (folder / "n0" / "checkpoints").iterdir()
-    assert got.read_bytes() == (run / "checkpoints" / "checkpoint-1000.safetensors").read_bytes()
+    (checkpoint,) = (folder / "n0" / "checkpoints").iterdir()
+    assert checkpoint.read_bytes() == (run / "checkpoints" / "checkpoint-1000.safetensors").read_bytes()
 
 
 @pytest.mark.parametrize(
     "name", ["../evil", "n0/../../evil", "n0/.bashrc", "n9/run.json", "/etc/run.json", "n0/swarm.json", "n0/owner.key",
      "n0/checkpoints/../run.json", "n0/checkpoints/node.key", "n0/checkpoints/checkpoint-1.safetensors/x"],
 )  # fmt: skip
-def test_a_host_does_not_choose_where_we_write(tmp_path: Path, name: str) -> None:
+def test_collect_rejects_unexpected_file_names(tmp_path: Path, name: str) -> None:
     collection = Collection(tmp_path / "got", ["n0"], lambda text: None, checkpoints=True)
     with pytest.raises(HostError, match="nobody asked for"):
         collection.on_piece({"file": name, "offset": 0, "bytes": 4, "sha256": ""}, lambda size: b"evil")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_process_that_only_has_the_number_of_ours_is_left_alone(connect: Connect, tmp_path: Path) -> None:
+def test_process_with_a_reused_pid_is_ignored(connect: Connect, tmp_path: Path) -> None:
     """After a reboot any process may have the node's id. It is neither reported nor stopped."""
-    run = run_of(tmp_path, "n0", b"")
-    lives(run, pid=1, born="another time")
+    run = make_run_folder(tmp_path, "n0", b"")
+    write_process_record(run, pid=1, born="another time")
     (node,) = call(connect(), "status")["nodes"]
     assert node["state"] == "died" and node["pid"] == 0
     assert call(connect(), "stop", goodbye_s=0.0, purge=False) == {"stopped": [], "killed": []}
@@ -303,20 +305,23 @@ def test_a_process_that_only_has_the_number_of_ours_is_left_alone(connect: Conne
 
 def test_the_last_status_may_be_in_the_older_file(connect: Connect, tmp_path: Path) -> None:
     """Just after rotation, events.jsonl holds only a copy of the `started` event."""
-    run = run_of(tmp_path, "n0", says("started", 1.0, key="aa"))
+    run = make_run_folder(tmp_path, "n0", event_line("started", 1.0, key="aa"))
     (run / "events.1.jsonl").write_bytes(
-        says("started", 1.0, key="aa") + says("status", 2.0, step=70, accuracy=0.5, phase="training", members=3)
+        event_line("started", 1.0, key="aa")
+        + event_line("status", 2.0, step=70, accuracy=0.5, phase="training", members=3)
     )
-    lives(run)
+    write_process_record(run)
     (node,) = call(connect(), "status")["nodes"]
     assert (node["state"], node["step"], node["accuracy"], node["members"]) == ("training", 70, 0.5, 3)
 
 
-def test_what_an_earlier_life_said_is_not_said_of_this_one(connect: Connect, tmp_path: Path) -> None:
+def test_status_ignores_the_outcome_of_an_earlier_process(connect: Connect, tmp_path: Path) -> None:
     """The node left, and then failed to restart. The status shows that failure, with the last step reached."""
-    run = run_of(tmp_path, "n0", says("status", 1.0, step=40) + says("finished", 2.0, outcome="left", steps=50))
+    run = make_run_folder(
+        tmp_path, "n0", event_line("status", 1.0, step=40) + event_line("finished", 2.0, outcome="left", steps=50)
+    )
     (run / "run.json").write_text('{"result": {"outcome": "left"}}')
-    lives(run, pid=1, born="another time", began=3.0, log_bytes=6)
+    write_process_record(run, pid=1, born="another time", began=3.0, log_bytes=6)
     (run.parent / "start.log").write_text("gossip: tcp://0.0.0.0:7700: cannot listen\n")
     (node,) = call(connect(), "status")["nodes"]
     assert (node["state"], node["step"], node["why"]) == ("died", 50, "tcp://0.0.0.0:7700: cannot listen")
@@ -325,39 +330,39 @@ def test_what_an_earlier_life_said_is_not_said_of_this_one(connect: Connect, tmp
     assert call(connect(), "status")["nodes"][0]["state"] == "finished"
 
 
-def test_the_log_moves_into_the_run_folder(connect: Connect, tmp_path: Path) -> None:
+def test_status_reports_only_the_ticket_of_the_current_process(connect: Connect, tmp_path: Path) -> None:
     """A ticket that an earlier process wrote to the same log is ignored."""
-    run = run_of(tmp_path, "n0", b"")
-    before = "gossip node --join OLD\n"
+    run = make_run_folder(tmp_path, "n0", b"")
+    old_output = "gossip node --join OLD\n"
     (run.parent / "start.log").write_text("")
-    (run / "node.log").write_text(before)
-    lives(run, log_bytes=len(before))
+    (run / "node.log").write_text(old_output)
+    write_process_record(run, log_bytes=len(old_output))
     assert call(connect(), "status")["nodes"][0]["ticket"] == ""
-    (run / "node.log").write_text(before + "gossip node --join NEW\n")
+    (run / "node.log").write_text(old_output + "gossip node --join NEW\n")
     assert call(connect(), "status")["nodes"][0]["ticket"] == "NEW"
     (run / "node.log").write_text("anew\n")  # the log was full
     assert call(connect(), "status")["nodes"][0]["ticket"] == ""
 
 
-def test_a_node_that_died_goes_on_in_its_own_run_folder(connect: Connect, tmp_path: Path) -> None:
+def test_start_resumes_a_dead_node_in_its_run_folder(connect: Connect, tmp_path: Path) -> None:
     """No folder is renamed, and the ticket goes through standard input, so that no process listing shows it."""
-    run = run_of(tmp_path, "n0", b"")
+    run = make_run_folder(tmp_path, "n0", b"")
     python = tmp_path / ".gossip/test/lab1/env/bin/python"
     python.parent.mkdir(parents=True)
     python.write_text('#!/bin/sh\necho "$@"\ncat\n')
     python.chmod(0o700)
-    wanted = {"n0": {"port": 7700, "shard": 0, "advertise": ""}}
-    call(connect(), "start", nodes=wanted, ticket="SECRET", ready_within_s=20.0, files={"spec.toml": ""}, data_dir="")
-    words, ticket = (run.parent / "start.log").read_text().splitlines()
-    place = "--listen tcp://0.0.0.0:7700 --shard 0"
-    assert words == f"-P -m gossip node spec.toml {place} --run-dir {run} --name n0 --detached -1 --join -"
+    configs = {"n0": {"port": 7700, "shard": 0, "advertise": ""}}
+    call(connect(), "start", nodes=configs, ticket="SECRET", ready_within_s=20.0, files={"spec.toml": ""}, data_dir="")
+    arguments, ticket = (run.parent / "start.log").read_text().splitlines()
+    node_options = "--listen tcp://0.0.0.0:7700 --shard 0"
+    assert arguments == f"-P -m gossip node spec.toml {node_options} --run-dir {run} --name n0 --detached -1 --join -"
     assert ticket == "SECRET"
     assert {path.name for path in run.parent.iterdir()} == {"run", "start.log", "process.json"}
 
 
-def test_a_living_nodes_folder_gives_a_new_ticket(connect: Connect, tmp_path: Path) -> None:
+def test_ticket_action_needs_a_running_node(connect: Connect, tmp_path: Path) -> None:
     """The ticket printed at start is valid for one day, but hosts may be added later."""
-    run = run_of(tmp_path, "n0", b"")
+    run = make_run_folder(tmp_path, "n0", b"")
     swarm = SwarmFile(
         swarm_id="00" * 8, swarm_key="11" * 32, spec_hash="22" * 8, key="33" * 32, address="192.0.2.7:7700"
     )
@@ -368,12 +373,12 @@ def test_a_living_nodes_folder_gives_a_new_ticket(connect: Connect, tmp_path: Pa
     python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     python.chmod(0o700)
     assert call(connect(), "ticket", valid="1 day") == {"ticket": ""}  # no node is running yet
-    lives(run)
+    write_process_record(run)
     ticket = parse_ticket(call(connect(), "ticket", valid="1 day")["ticket"])
     assert ticket.seeds == (("192.0.2.7:7700", b"\x33" * 32),)
 
 
-def test_a_damaged_copy_is_not_used(connect: Connect, tmp_path: Path) -> None:
+def test_install_rejects_a_corrupt_wheel(connect: Connect, tmp_path: Path) -> None:
     """The hash is checked before pip sees the file."""
     wheel = tmp_path / "some.whl"
     wheel.write_bytes(b"as sent")
@@ -385,12 +390,21 @@ def test_a_damaged_copy_is_not_used(connect: Connect, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("lines", "expected"), [(0, []), (2, ["b", "c"]), (9, ["a", "b", "c"])])
-def test_the_last_lines_of_a_log(connect: Connect, tmp_path: Path, lines: int, expected: list[str]) -> None:
+def test_logs_returns_the_requested_number_of_lines(
+    connect: Connect, tmp_path: Path, lines: int, expected: list[str]
+) -> None:
     """`logs -n 0 -f` asks for new lines only."""
     write_atomically(tmp_path / ".gossip/test/lab1/nodes/n0/start.log", b"a\nb\nc\n")
-    shown = []
-    call(connect(), "logs", nodes=[], lines=lines, follow=False, on_piece=lambda one, read: shown.append(one["line"]))
-    assert shown == expected
+    received = []
+    call(
+        connect(),
+        "logs",
+        nodes=[],
+        lines=lines,
+        follow=False,
+        on_piece=lambda message, read: received.append(message["line"]),
+    )
+    assert received == expected
 
 
 @pytest.mark.slow
@@ -398,7 +412,7 @@ def test_the_last_lines_of_a_log(connect: Connect, tmp_path: Path, lines: int, e
     ("printed", "code"),
     [("", "no answer"), ('@gossip {"file": "n0/run.json", "offset": 0, "bytes": 9, "sha256": ""}', "cut off")],
 )
-def test_a_host_that_hangs(
+def test_call_to_a_hanging_host_times_out(
     connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, printed: str, code: str
 ) -> None:
     """The host hangs before its first message, or in the middle of a file."""

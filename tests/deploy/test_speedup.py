@@ -10,7 +10,7 @@ import pytest
 from gossip.commands.plan import plan as command
 from gossip.deploy.planning.estimate import lines, plan, size
 from gossip.deploy.planning.measured import Measured
-from gossip.deploy.planning.speedup import speedup_lines, speedup_of, speedups
+from gossip.deploy.planning.speedup import estimate_speedup, speedup_lines, speedups
 from gossip.spec import load
 
 SCALED = load("mnist-lenet")
@@ -29,55 +29,55 @@ LENET = Measured(
 )
 
 
-def test_more_nodes_are_sooner_and_need_more_samples_until_another_one_does_not_pay() -> None:
-    found = speedups(SCALED, LENET, 8, 0.001, math.inf)
-    assert found is not None
-    times, samples = ([each[key] for each in found["by_nodes"]] for key in ("times", "samples"))
+def test_speedup_and_samples_grow_with_diminishing_returns() -> None:
+    result = speedups(SCALED, LENET, 8, 0.001, math.inf)
+    assert result is not None
+    times, samples = ([entry[key] for entry in result["by_nodes"]] for key in ("times", "samples"))
     assert times == sorted(times) and 1.5 < times[0] < 2 and times[-1] < 8
     assert samples == sorted(samples) and samples[0] > SCALED.train.samples
-    assert 4 < found["nodes_that_pay"] < 16
-    assert any(f"samples = {found['samples']:_}" in line for line in speedup_lines(found, "1 MB"))
+    assert 4 < result["nodes_that_pay"] < 16
+    assert any(f"samples = {result['samples']:_}" in line for line in speedup_lines(result, "1 MB"))
 
 
 def test_a_slow_connection_or_no_scaling_gains_less() -> None:
-    fast = speedup_of(SCALED, LENET, 8, 0.001, math.inf)
-    slow = speedup_of(SCALED, LENET, 8, 0.001, 20_000)
-    plain = speedup_of(load("mnist-lenet", {"train.scaling": "none"}), LENET, 8, 0.001, math.inf)
-    assert 1 < plain.times < slow.times < 0.8 * fast.times
-    assert speedup_of(SCALED, LENET, 8, 0.08, math.inf).times < 0.8 * fast.times
+    fast = estimate_speedup(SCALED, LENET, 8, 0.001, math.inf)
+    slow = estimate_speedup(SCALED, LENET, 8, 0.001, 20_000)
+    unscaled = estimate_speedup(load("mnist-lenet", {"train.scaling": "none"}), LENET, 8, 0.001, math.inf)
+    assert 1 < unscaled.times < slow.times < 0.8 * fast.times
+    assert estimate_speedup(SCALED, LENET, 8, 0.08, math.inf).times < 0.8 * fast.times
     assert slow.bytes_sent / slow.seconds == pytest.approx(20_000, rel=0.15)
 
 
-def test_nothing_is_promised_without_exchanges_or_for_a_very_short_run() -> None:
+def test_no_speedup_without_exchanges_or_for_a_short_run() -> None:
     short = load("mnist-lenet", {"train.samples": 1_000})
-    for found in (speedups(SCALED, LENET, 8, 0.001, 125), speedups(short, LENET, 8, 0.001, math.inf)):
-        assert found is not None and found["times"] <= 1
-        assert speedup_lines(found, "1 MB")[0].startswith("speed-up none")
+    for result in (speedups(SCALED, LENET, 8, 0.001, 125), speedups(short, LENET, 8, 0.001, math.inf)):
+        assert result is not None and result["times"] <= 1
+        assert speedup_lines(result, "1 MB")[0].startswith("speed-up none")
 
 
 @pytest.mark.parametrize("text", ["40", "40ms", "40 ms"])
-def test_a_round_trip_may_have_its_unit(text: str) -> None:
+def test_round_trip_option_accepts_a_unit(text: str) -> None:
     assert command.make_context("plan", ["mnist-lenet", "--round-trip", text]).params["round_trip_ms"] == 40
 
 
 def test_models_that_stay_close_by_themselves_need_fewer_bytes() -> None:
-    close = msgspec.structs.replace(LENET, distance=0.002)
+    close_models = msgspec.structs.replace(LENET, distance=0.002)
     assert (
-        speedup_of(SCALED, close, 8, 0.001, math.inf).bytes_sent
-        < speedup_of(SCALED, LENET, 8, 0.001, math.inf).bytes_sent / 4
+        estimate_speedup(SCALED, close_models, 8, 0.001, math.inf).bytes_sent
+        < estimate_speedup(SCALED, LENET, 8, 0.001, math.inf).bytes_sent / 4
     )
 
 
-def test_nothing_is_promised_for_non_iid_shards() -> None:
+def test_no_speedup_estimate_for_non_iid_shards() -> None:
     assert speedups(load("mnist-mlp"), LENET, 8, 0.001, math.inf) is None
 
 
-def test_a_plan_prints_it_from_its_own_measurements() -> None:
+def test_plan_prints_the_speedup_from_its_measurements() -> None:
     experiment = load("two-machines", {"data.partition": "iid", "train.scaling": "members", "train.samples": 10**8})
-    found = plan(experiment, nodes=8, round_trip_s=0.0, seconds=0.3)
-    text = lines(found)
-    assert found["measured"]["distance"] > 0 and max(map(len, text)) <= 80
-    assert set(speedup_lines(found["speedup"], size(found["speedup"]["bytes_sent"]))) < set(text)
+    result = plan(experiment, nodes=8, round_trip_s=0.0, seconds=0.3)
+    text = lines(result)
+    assert result["measured"]["distance"] > 0 and max(map(len, text)) <= 80
+    assert set(speedup_lines(result["speedup"], size(result["speedup"]["bytes_sent"]))) < set(text)
 
 
 def test_no_speedup_is_promised_with_a_backbone() -> None:

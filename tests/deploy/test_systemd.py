@@ -28,7 +28,7 @@ def _namespaces_allowed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr("gossip.deploy.systemd.SYSCTLS", tmp_path / "no sysctls")
 
 
-def begun(folder: Path) -> RunFolder:
+def make_started_run(folder: Path) -> RunFolder:
     run = RunFolder.create(EXPERIMENT, folder)
     write_swarm_file(run.path, SwarmFile(swarm_id="00" * 8, swarm_key=SECRET, spec_hash="00" * 8, key="01" * 32))
     return run
@@ -36,31 +36,31 @@ def begun(folder: Path) -> RunFolder:
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs a POSIX system with systemd-analyze")
 @pytest.mark.parametrize("name", ["run", 'a folder, "50%" of it $HOME'])
-def test_systemd_understands_it(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unit_passes_systemd_verify(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """All directives are valid, and paths are quoted correctly whatever the folder is called."""
     monkeypatch.setenv("GOSSIP_DATA", str(tmp_path / "data of mine"))
-    run = begun(tmp_path / name)
+    run = make_started_run(tmp_path / name)
     path = tmp_path / unit_name(run)
     path.write_text(unit_text(run))
-    verified = subprocess.run(
+    verification = subprocess.run(
         ["systemd-analyze", "verify", "--user", "--man=no", str(path)],
         capture_output=True,
         text=True,
         check=False,
         env=os.environ | {"XDG_RUNTIME_DIR": str(tmp_path)},
     )
-    if "Failed to initialize manager" in verified.stderr:
-        pytest.skip(verified.stderr)
-    assert (verified.returncode, verified.stderr) == (0, "")
-    scored = subprocess.run(
+    if "Failed to initialize manager" in verification.stderr:
+        pytest.skip(verification.stderr)
+    assert (verification.returncode, verification.stderr) == (0, "")
+    security_report = subprocess.run(
         ["systemd-analyze", "security", "--offline=true", str(path)], capture_output=True, text=True, check=False
     )
-    if found := re.search(r"exposure level for .*: ([0-9.]+)", scored.stdout):
-        assert float(found[1]) < 6, "an unrestricted service scores 9.6"
+    if match := re.search(r"exposure level for .*: ([0-9.]+)", security_report.stdout):
+        assert float(match[1]) < 6, "an unrestricted service scores 9.6"
 
 
-def test_it_resumes_from_the_folder_and_holds_no_secret(tmp_path: Path) -> None:
-    run = begun(tmp_path / "run")
+def test_unit_resumes_from_the_folder_and_holds_no_secret(tmp_path: Path) -> None:
+    run = make_started_run(tmp_path / "run")
     text = unit_text(run)
     assert f"-m gossip node --run-dir {run.path}\n" in text
     assert SECRET not in text
@@ -71,23 +71,23 @@ def test_it_resumes_from_the_folder_and_holds_no_secret(tmp_path: Path) -> None:
     assert 800 < int(megabytes) < 2_000
 
 
-def test_it_finds_weights_as_the_shell_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    kept = {"HF_HOME": str(tmp_path), "HF_ENDPOINT": "https://mirror.invalid:8443/hub", "HF_HUB_OFFLINE": "1"}
-    for name, value in (kept | {"HF_TOKEN": SECRET}).items():
+def test_unit_inherits_hugging_face_settings_without_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    variables = {"HF_HOME": str(tmp_path), "HF_ENDPOINT": "https://mirror.invalid:8443/hub", "HF_HUB_OFFLINE": "1"}
+    for name, value in (variables | {"HF_TOKEN": SECRET}).items():
         monkeypatch.setenv(name, value.replace("//", f"//me:{SECRET}@"))
-    text = unit_text(begun(tmp_path / "run"))
-    assert all(f"Environment={name}={value}\n" in text for name, value in kept.items()) and SECRET not in text
+    text = unit_text(make_started_run(tmp_path / "run"))
+    assert all(f"Environment={name}={value}\n" in text for name, value in variables.items()) and SECRET not in text
 
 
 @pytest.mark.parametrize("release", ["6.6.87.2-microsoft-standard-WSL2", "6.8.0-generic"])
-def test_only_wsl_is_said_to_stop_units(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wsl_warning_appears_only_on_wsl(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("platform.release", lambda: release)
     assert any("WSL" in line for line in install_warnings()) == ("WSL" in release)
 
 
-def test_it_may_write_where_the_backups_go(tmp_path: Path) -> None:
+def test_unit_can_write_to_the_backup_folder(tmp_path: Path) -> None:
     """ProtectSystem=strict makes other paths read-only, so every backup would fail while training continued."""
-    run = begun(tmp_path / "run")
+    run = make_started_run(tmp_path / "run")
     text = (run.path / "spec.toml").read_text()
     (run.path / "spec.toml").write_text(text.replace("[node]", '[node]\nbackup = "/mnt/safe place"'))
     assert '"-/mnt/safe place"' in unit_text(run)
@@ -95,37 +95,37 @@ def test_it_may_write_where_the_backups_go(tmp_path: Path) -> None:
     assert "rclone" not in unit_text(run)
 
 
-def test_it_may_write_where_kernels_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unit_can_write_to_the_kernel_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each start compiles for half a minute, or fails."""
-    run = begun(tmp_path / "run")
+    run = make_started_run(tmp_path / "run")
     monkeypatch.delenv("NUMBA_CACHE_DIR", raising=False)
-    assert f"-{find_folder()}" in writable(unit_text(run))
+    assert f"-{find_folder()}" in writable_paths(unit_text(run))
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "kernels"))
-    assert f"-{tmp_path / 'kernels'}" in writable(unit_text(run))
+    assert f"-{tmp_path / 'kernels'}" in writable_paths(unit_text(run))
     assert f"Environment=NUMBA_CACHE_DIR={tmp_path / 'kernels'}\n" in unit_text(run)
 
 
-def test_a_temporary_folder_for_kernels_is_not_written_into_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unit_avoids_a_temporary_kernel_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a reboot another user could make a folder of that name, and its contents would be executed."""
     temporary = tmp_path / f"{TEMPORARY_NAME}-0-0"
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(temporary))
-    run = begun(tmp_path / "run")
+    run = make_started_run(tmp_path / "run")
     assert f"Environment=NUMBA_CACHE_DIR={run.path / 'kernels'}\n" in unit_text(run)
     assert str(temporary) not in unit_text(run)
 
 
-def writable(text: str) -> list[str]:
+def writable_paths(text: str) -> list[str]:
     (line,) = re.findall("^ReadWritePaths=(.*)", text, re.MULTILINE)
     return line.split()
 
 
-def test_a_folder_in_which_nobody_began_is_refused(tmp_path: Path) -> None:
+def test_unit_is_refused_for_a_run_that_never_started(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="no node has run there yet"):
         unit_text(RunFolder.create(EXPERIMENT, tmp_path / "run"))
 
 
-def test_installed_it_lies_where_the_users_systemd_looks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = begun(tmp_path / "my run")
+def test_install_writes_to_the_user_unit_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = make_started_run(tmp_path / "my run")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     result = CliRunner().invoke(cli, ["unit", str(run.path), "--install"])
     assert result.exit_code == 0, result.output

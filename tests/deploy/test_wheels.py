@@ -13,7 +13,7 @@ from gossip.deploy.ssh.wheels import fingerprint, make_wheel
 
 
 @pytest.mark.slow
-def test_pip_installs_it_and_it_is_whole(tmp_path: Path) -> None:
+def test_wheel_installs_with_pip_and_is_complete(tmp_path: Path) -> None:
     """It holds the sources, recipes, experiments and the command. Older wheels in the folder are deleted."""
     (tmp_path / "gossip_sgd-0.0.1-py3-none-any.whl").touch()
     wheel = make_wheel(tmp_path)
@@ -21,10 +21,10 @@ def test_pip_installs_it_and_it_is_whole(tmp_path: Path) -> None:
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-deps", "--no-index"]
     subprocess.run([*pip, "--no-compile", "--target", tmp_path / "there", wheel], check=True)
     code = "import gossip, sys; from gossip.spec import load; print(gossip.__file__, load('mnist-mlp').recipe.name)"
-    found = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path / "there", capture_output=True, text=True, check=True
     )
-    assert found.stdout.split() == [str(tmp_path / "there" / "gossip" / "__init__.py"), "mnist"]
+    assert result.stdout.split() == [str(tmp_path / "there" / "gossip" / "__init__.py"), "mnist"]
     assert (tmp_path / "there" / "bin" / "gossip").is_file()
 
 

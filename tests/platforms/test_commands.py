@@ -31,19 +31,19 @@ def test_quoting_for_windows(word: str, quoted: str, monkeypatch: pytest.MonkeyP
     assert shell.quote(word) == quoted
 
 
-def test_this_systems_shell_reads_a_command_as_it_was_meant() -> None:
+def test_join_round_trips_through_the_system_shell() -> None:
     words = ["my photos (2024)", "cats & dogs", "l'été", "a,b", "5%", "gossip-sgd[board]", r"runs\demo"]
     command = shell.join([sys.executable, "-c", "import sys; print(ascii(sys.argv[1:]))", *words])
     assert subprocess.check_output(command, shell=True, text=True).strip() == ascii(words)
 
 
-def test_backslashes_stay_in_a_windows_command(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_keeps_backslashes_on_windows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shell, "IS_WINDOWS", True)
     assert shell.split(r'xcopy {file} "\\nas\my runs" D:\#1') == ["xcopy", "{file}", r"\\nas\my runs", r"D:\#1"]
 
 
 @pytest.mark.parametrize(("mark", "tool"), [("uv-receipt.toml", "uv"), ("pipx_metadata.json", "pipx"), ("x", "pip")])
-def test_extras_are_installed_as_gossip_was(
+def test_install_extra_uses_the_tool_that_installed_gossip(
     mark: str, tool: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / mark).touch()
@@ -55,13 +55,13 @@ def test_extras_are_installed_as_gossip_was(
 @pytest.mark.parametrize("command", ["deploy", "queue", "unit"])
 def test_a_command_that_needs_linux_names_an_alternative(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.commands.sections.IS_WINDOWS", True)
-    needs, instead = str(CliRunner().invoke(cli, [command]).exception).split("; ")
-    assert "needs Linux" in needs and "gossip " in instead
+    requirement, alternative = str(CliRunner().invoke(cli, [command]).exception).split("; ")
+    assert "needs Linux" in requirement and "gossip " in alternative
     assert CliRunner().invoke(cli, [command, "--help"]).exit_code == 0
 
 
 @on_windows
-def test_a_pipe_gets_every_letter() -> None:
+def test_piped_output_is_utf8() -> None:
     code = "from gossip.ui import streams; streams.prepare(); print('rosé 猫')"
     assert subprocess.check_output([sys.executable, "-c", code]).strip() == "rosé 猫".encode()
 
@@ -85,12 +85,12 @@ def test_a_volunteer_starts_at_login_until_it_is_removed(tmp_path: Path, monkeyp
     with winreg.OpenKey(winreg.HKEY_CURRENT_USER, desktop.RUN_KEY) as key:
         program, *words = shell.split(winreg.QueryValueEx(key, "gossip volunteer")[0])
     assert Path(program).is_file() and words == ["-P", "-m", "gossip", "volunteer"]
-    said = [CliRunner().invoke(cli, ["volunteer", "--remove"]).output.split()[0] for _ in range(2)]
+    first_words = [CliRunner().invoke(cli, ["volunteer", "--remove"]).output.split()[0] for _ in range(2)]
     winreg.DeleteKey(winreg.HKEY_CURRENT_USER, desktop.RUN_KEY)
-    assert said == ["removed", "nothing"]
+    assert first_words == ["removed", "nothing"]
 
 
-def test_a_folder_that_powershell_has_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_as_typed_repairs_powershell_folder_completion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shell, "IS_WINDOWS", True)
     assert shell.as_typed(["train", f'{tmp_path}" --nodes 2']) == ["train", str(tmp_path), "--nodes", "2"]
     assert shell.as_typed(["--label", '12" disc']) == ["--label", '12" disc']

@@ -44,7 +44,7 @@ def test_replacing_waits_for_a_reader(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 @on_windows
-def test_a_file_that_stays_open_is_kept_and_the_cause_is_named(tmp_path: Path) -> None:
+def test_replacing_an_open_file_fails_and_keeps_its_contents(tmp_path: Path) -> None:
     path = tmp_path / "classes.csv"
     write_atomically(path, b"old")
     with path.open("rb"), pytest.raises(PermissionError, match="open in another program"):
@@ -65,7 +65,7 @@ def test_no_event_is_lost_while_a_reader_blocks_rotation(tmp_path: Path, held: s
     assert "".join(parts).split() == list("012345")
 
 
-def test_a_key_is_its_owners_alone(tmp_path: Path) -> None:
+def test_key_file_is_private(tmp_path: Path) -> None:
     create_secret(tmp_path / "node.key", "head", bytes(32))
     assert files.is_private(tmp_path / "node.key")
     assert not files.is_private(Path(os.environ["WINDIR"], "win.ini") if IS_WINDOWS else Path("/etc/passwd"))
@@ -83,7 +83,7 @@ def test_a_copied_key_becomes_private(tmp_path: Path) -> None:
     ("name", "portable"),
     [("aux", "aux_"), ("CON.v2", "CON_.v2"), ("com1", "com1_"), ("v1.", "v1._"), ("conifers", "conifers")],
 )
-def test_reserved_names(name: str, portable: str, tmp_path: Path) -> None:
+def test_portable_name_escapes_reserved_names(name: str, portable: str, tmp_path: Path) -> None:
     (tmp_path / files.portable_name(name)).mkdir()
     assert [path.name for path in tmp_path.iterdir()] == [portable]
 
@@ -95,7 +95,7 @@ def test_a_long_path_is_written(tmp_path: Path) -> None:
 
 
 @on_windows
-def test_forms_of_paths() -> None:
+def test_windows_long_paths_and_path_errors() -> None:
     assert str(files.long_path(Path("D:/a/../b"), always=True)) == r"\\?\D:\b"
     assert str(files.long_path(Path(r"\\nas\photos\cats"), always=True)) == r"\\?\UNC\nas\photos\cats"
     assert cause(OSError(22, "Invalid", r"C:\runs\what?")) == "Windows does not allow the name what?"
@@ -103,12 +103,12 @@ def test_forms_of_paths() -> None:
     assert "260 characters" in cause(OSError(2, "Missing", "C:\\" + "a" * 260))
 
 
-def test_nothing_can_be_made_nowhere() -> None:
+def test_placeholder_folder_cannot_be_created() -> None:
     with pytest.raises(OSError):
         files.NOWHERE.mkdir(parents=True)
 
 
-def test_folders_are_where_users_have_their_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_folders_follow_platform_conventions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {
         "HOME": tmp_path,
         "LOCALAPPDATA": tmp_path,

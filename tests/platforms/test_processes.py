@@ -18,10 +18,10 @@ import gossip
 from gossip.platforms import IS_WINDOWS
 from gossip.platforms.child_guard import ChildGuard
 from gossip.platforms.pipes import PipeReader, PipeWriter, pass_to_child
-from gossip.platforms.processes import born_at, spawn, terminate
+from gossip.platforms.processes import process_start_time, spawn, terminate
 from gossip.process.processes import end_processes, wait_until
 
-SAVES = """
+SAVE_ON_SIGTERM_SCRIPT = """
 import os, signal, sys, time
 from gossip.platforms.signals import on_signals
 received = []
@@ -44,7 +44,7 @@ def running(code: str, **options: object) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def test_a_process_that_is_asked_to_stop_can_save() -> None:
-    with running(SAVES.format("")) as process:
+    with running(SAVE_ON_SIGTERM_SCRIPT.format("")) as process:
         process.stdout.readline()
         terminate(process)
         assert process.stdout.read().strip() == b"saved" and process.wait() == 0
@@ -55,15 +55,15 @@ def test_a_process_that_is_asked_to_stop_can_save() -> None:
 def test_a_console_event_leaves_time_to_save(event: int) -> None:
     """Windows delivers these by starting a thread at CtrlRoutine."""
     send = f"import ctypes; k = ctypes.windll.kernel32; k.CreateThread(None, 0, k.CtrlRoutine, {event}, 0, None)"
-    with running(SAVES.format(send)) as process:
+    with running(SAVE_ON_SIGTERM_SCRIPT.format(send)) as process:
         assert process.stdout.read().split() == [b"ready", b"saved"]
 
 
 def test_a_process_that_does_not_stop_is_killed() -> None:
-    with running(SAVES.format("time.sleep(600)")) as process:
+    with running(SAVE_ON_SIGTERM_SCRIPT.format("time.sleep(600)")) as process:
         process.stdout.readline()
         assert end_processes([process.pid], 0.2) == [process.pid]
-        assert not born_at(process.pid)
+        assert not process_start_time(process.pid)
 
 
 def test_a_process_without_a_handler_ends_at_once() -> None:
@@ -72,7 +72,7 @@ def test_a_process_without_a_handler_ends_at_once() -> None:
         assert end_processes([process.pid], 300) == []
 
 
-def test_in_a_virtual_environment_the_child_is_python_itself(tmp_path: Path) -> None:
+def test_spawn_bypasses_the_venv_launcher(tmp_path: Path) -> None:
     """uv and pipx install into a virtual environment, whose python.exe on Windows only launches another process."""
     venv.create(tmp_path, symlinks=not IS_WINDOWS)
     child = "import os, sys; print(os.getpid(), sys.prefix)"
@@ -92,9 +92,9 @@ def test_a_guarded_command_and_its_children_end_with_the_guard() -> None:
         code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}], stdout=1)"
         process = guard.start([sys.executable, "-c", code], keeps_output=True)
         pid = int(process.stdout.readline())
-        assert born_at(pid)
+        assert process_start_time(pid)
     process.communicate()
-    assert wait_until(lambda: not born_at(pid), 300)
+    assert wait_until(lambda: not process_start_time(pid), 300)
 
 
 def test_a_child_inherits_a_pipe() -> None:

@@ -21,9 +21,9 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.xdist_group("wine"),
     pytest.mark.timeout(1800),  # with the installation, and compiling the kernels
-    pytest.mark.skipif(not wine.is_possible(), reason=f"needs Wine on x86-64 Linux: {', '.join(wine.PROGRAMS)}"),
+    pytest.mark.skipif(not wine.is_wine_available(), reason=f"needs Wine on x86-64 Linux: {', '.join(wine.PROGRAMS)}"),
 ]
-PATIENCE_S = 150.0
+TIMEOUT_S = 150.0
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,7 @@ def windows(tmp_path_factory: pytest.TempPathFactory) -> Iterator[wine.WindowsPy
         shutil.rmtree(python.folder, ignore_errors=True)
 
 
-def start(windows: wine.WindowsPython, *words: str) -> subprocess.Popen[bytes]:
+def start(windows: wine.WindowsPython, *args: str) -> subprocess.Popen[bytes]:
     """Start Python with these arguments, in C:\\. Its output becomes the test's.
 
     Python under Wine needs pipes. Nothing waits for their end, since Wine's own processes may inherit them.
@@ -46,7 +46,7 @@ def start(windows: wine.WindowsPython, *words: str) -> subprocess.Popen[bytes]:
     environment = os.environ | windows.environment | ONE_THREAD
     pipe = subprocess.PIPE
     process = subprocess.Popen(
-        [*windows.command, *words],
+        [*windows.command, *args],
         cwd=windows.drive_c,
         env=environment,
         stdin=pipe,
@@ -63,30 +63,30 @@ def start(windows: wine.WindowsPython, *words: str) -> subprocess.Popen[bytes]:
     return process
 
 
-def run(windows: wine.WindowsPython, *words: str) -> None:
-    assert start(windows, *words).wait() == 0, words
+def run(windows: wine.WindowsPython, *args: str) -> None:
+    assert start(windows, *args).wait() == 0, args
 
 
-def test_the_platform_layer(windows: wine.WindowsPython) -> None:
-    words = (r"G:\tests\platforms", r"--ignore=G:\tests\platforms\test_wine.py", "-p", "no:cacheprovider")
-    run(windows, "-m", "pytest", *words)
+def test_platform_tests_pass_under_wine(windows: wine.WindowsPython) -> None:
+    args = (r"G:\tests\platforms", r"--ignore=G:\tests\platforms\test_wine.py", "-p", "no:cacheprovider")
+    run(windows, "-m", "pytest", *args)
 
 
-def test_windows_joins_linux_is_killed_resumes_and_moves(windows: wine.WindowsPython) -> None:
+def test_windows_node_joins_linux_and_resumes_after_kill(windows: wine.WindowsPython) -> None:
     """Each node has its own images. The Windows model must learn a class that only the Linux node has."""
     home = windows.drive_c
     draw(home / "first", {"red": 40, "green": 40})
     draw(home / "Mes photos d'été", {"green": 40, "blue": 40}, seed=2)
     run(windows, "-m", "gossip", "warmup")
-    local = ("--listen", "127.0.0.1:0", "--run-dir")
+    local_options = ("--listen", "127.0.0.1:0", "--run-dir")
     with contextlib.ExitStack() as stack:
 
-        def on_linux(*words: str, name: str) -> GossipProcess:
-            process = GossipProcess(*words, cwd=home, name=name, prefix=PACED, GOSSIP_CACHE=str(home / "cache"))
+        def on_linux(*args: str, name: str) -> GossipProcess:
+            process = GossipProcess(*args, cwd=home, name=name, prefix=PACED, GOSSIP_CACHE=str(home / "cache"))
             return stack.enter_context(contextlib.closing(process))
 
-        founder = on_linux("node", "first", "--classes", "blue", "--time", "5 h", *local, "linux", name="linux")
-        ticket = founder.wait_for_text("gossip node --join ", PATIENCE_S)
+        founder = on_linux("node", "first", "--classes", "blue", "--time", "5 h", *local_options, "linux", name="linux")
+        ticket = founder.wait_for_text("gossip node --join ", TIMEOUT_S)
         folder = home / "côté Windows"
         tail = EventTail(home / "côté Windows")
 
@@ -95,10 +95,10 @@ def test_windows_joins_linux_is_killed_resumes_and_moves(windows: wine.WindowsPy
                 tail.read()
                 return next((event for event in tail.events if event["event"] == name and when(event)), None)
 
-            return wait_until(poll, PATIENCE_S, f"{name} on Windows")
+            return wait_until(poll, TIMEOUT_S, f"{name} on Windows")
 
-        def on_windows(*words: str) -> None:
-            paced = (r"G:\tests\system\paced.py", "python", "-m", "gossip", "node", *words, *local, folder.name)
+        def on_windows(*args: str) -> None:
+            paced = (r"G:\tests\system\paced.py", "python", "-m", "gossip", "node", *args, *local_options, folder.name)
             stack.callback(start(windows, *paced).kill)
 
         on_windows("--join", ticket, "Mes photos d'été")
@@ -110,9 +110,9 @@ def test_windows_joins_linux_is_killed_resumes_and_moves(windows: wine.WindowsPy
 
         on_windows()
         assert wait_for("restored")["step"] > 0
-        trained = wait_for("status", lambda event: event["members"] == 2 and event["phase"] == "training")["step"]
-        wait_for("status", lambda event: event["step"] > trained + 100)
+        resumed_step = wait_for("status", lambda event: event["members"] == 2 and event["phase"] == "training")["step"]
+        wait_for("status", lambda event: event["step"] > resumed_step + 100)
         run(windows, "-m", "gossip", "stop", folder.name, "--patience", "300")
         assert wait_for("finished")["why"] == "stopped by SIGTERM"
-        seen = on_linux("predict", folder.name, "first/red/IMG_0.png", "--json", name="predict")
-        assert seen.result(PATIENCE_S)["class"] == "red"
+        prediction = on_linux("predict", folder.name, "first/red/IMG_0.png", "--json", name="predict")
+        assert prediction.result(TIMEOUT_S)["class"] == "red"

@@ -23,7 +23,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("wine", "wineserver", "micromamba", "objcopy", "ld")
 
 
-def is_possible() -> bool:
+def is_wine_available() -> bool:
     return platform.machine() == "x86_64" and sys.platform == "linux" and all(map(shutil.which, PROGRAMS))
 
 
@@ -60,8 +60,16 @@ class WindowsPython:
             self._add_random_bytes(Path(temporary))
         shutil.rmtree(python / "lib", ignore_errors=True)  # Linux's layout, which would hide Lib
         wheels = ("--platform=win_amd64", "--python-version=3.11", "--only-binary=:all:", "--no-compile")
-        wanted = ("-r", CHECKOUT / "requirements.txt", "colorama", "tzdata", *packages)  # pip reads markers as on Linux
-        self._run(sys.executable, "-m", "pip", "install", "-q", *wheels, "-t", python / "Lib/site-packages", *wanted)
+        requirements = (
+            "-r",
+            CHECKOUT / "requirements.txt",
+            "colorama",
+            "tzdata",
+            *packages,
+        )  # pip reads markers as on Linux
+        self._run(
+            sys.executable, "-m", "pip", "install", "-q", *wheels, "-t", python / "Lib/site-packages", *requirements
+        )
 
     def start(self) -> None:
         """Keep Wine's services running until `stop`. Started by a command, they would hold its output open."""
@@ -84,16 +92,18 @@ class WindowsPython:
             self._run("objcopy", "-I", "binary", "-O", "pe-x86-64", "-B", "i386:x86-64", exports, filler)
             self._run("ld", "-m", "i386pep", "--shared", "--entry=0", "-o", library, exports, filler)
 
-    def _run(self, *words: str | Path) -> None:
-        ours = {name: value for name, value in self.environment.items() if not name.startswith("PYTHON")}
-        subprocess.run(words, env=os.environ | ours, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True)
+    def _run(self, *argv: str | Path) -> None:
+        wine_variables = {name: value for name, value in self.environment.items() if not name.startswith("PYTHON")}
+        subprocess.run(
+            argv, env=os.environ | wine_variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True
+        )
 
 
-def kept() -> WindowsPython:
+def cached_windows_python() -> WindowsPython:
     """Return the installation in .venv/wine, with the test tools. Build it if it is missing."""
     python = WindowsPython(CHECKOUT / ".venv/wine")
     if not (python.folder / "complete").exists():
-        if not is_possible():
+        if not is_wine_available():
             sys.exit(f"this needs x86-64 Linux with {', '.join(PROGRAMS)}")
         print(f"building Python for Windows in {python.folder} ...", file=sys.stderr)
         shutil.rmtree(python.folder, ignore_errors=True)
@@ -104,5 +114,5 @@ def kept() -> WindowsPython:
 
 
 if __name__ == "__main__":
-    python = kept()
+    python = cached_windows_python()
     sys.exit(subprocess.call([*python.command, *sys.argv[1:]], env=os.environ | python.environment))

@@ -23,10 +23,10 @@ def tools(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     folder = tmp_path / "bin"
     folder.mkdir()
     for name in ("sh", "sleep", "touch", *TOOLS[request.param]):
-        found = shutil.which(name)
-        if found is None:
+        path = shutil.which(name)
+        if path is None:
             pytest.skip(f"needs {name}")
-        (folder / name).symlink_to(found)
+        (folder / name).symlink_to(path)
     return folder
 
 
@@ -38,12 +38,12 @@ def start(tools: Path, command: str, silence_s: int = SILENCE_S) -> subprocess.P
     return subprocess.Popen(["/bin/sh", "-c", line], env={"PATH": str(tools)}, text=True, **pipes)
 
 
-def test_it_ends_as_it_likes(tools: Path) -> None:
+def test_supervisor_forwards_output_and_status_and_kills_leftovers(tools: Path) -> None:
     """The command exits by itself, and leaves a background process behind."""
     process = start(tools, "sleep 600 & echo $! in $PWD; echo 'it''s' >&2; exit 7")
     assert process.stdin is not None and process.stdout is not None
-    pid, _, place = process.stdout.readline().split()
-    assert place == str(tools.parent) and process.stdout.read() == "its\n"
+    pid, _, cwd = process.stdout.readline().split()
+    assert cwd == str(tools.parent) and process.stdout.read() == "its\n"
     assert process.wait(20) == 7
     wait_until(lambda: not is_running(int(pid)), 10.0, "nothing is left")
 
@@ -52,15 +52,15 @@ def test_it_ends_as_it_likes(tools: Path) -> None:
 @pytest.mark.parametrize(
     ("tools", "how"), [("Linux", "silence"), ("no bash", "message"), ("macOS", "hang-up")], indirect=["tools"]
 )
-def test_it_is_told_to_end(tools: Path, how: str) -> None:
+def test_supervisor_stops_the_command_gracefully(tools: Path, trigger: str) -> None:
     """The trigger is an `end` message, or a closed or silent connection. The command's child has time to save."""
-    saves = "trap 'sleep 0.3; touch saved; exit' TERM; echo $$; while true; do sleep 0.1; done"
-    process = start(tools, f"sh -c {shlex.quote(saves)}; echo over", 2 if how == "silence" else 600)
+    save_on_sigterm = "trap 'sleep 0.3; touch saved; exit' TERM; echo $$; while true; do sleep 0.1; done"
+    process = start(tools, f"sh -c {shlex.quote(save_on_sigterm)}; echo over", 2 if trigger == "silence" else 600)
     assert process.stdin is not None and process.stdout is not None
     pid = int(process.stdout.readline())
-    if how == "hang-up":
+    if trigger == "hang-up":
         process.stdin.close()
-    elif how == "message":
+    elif trigger == "message":
         process.stdin.write("alive\nend\n")
         process.stdin.flush()
     assert process.wait(60) != 0

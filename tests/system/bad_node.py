@@ -12,17 +12,17 @@ from gossip.sim.bad_members import ATTACKS, SPOILED_DATA
 from gossip.training.trainer import Trainer
 
 
-def bad(attack: str) -> tuple[str, ...]:
+def attacker_prefix(attack: str) -> tuple[str, ...]:
     """Return the command prefix that makes a node attack. `attack` is any key of ATTACKS except "flood"."""
     return sys.executable, __file__, attack
 
 
 if __name__ == "__main__":
     attack = sys.argv[1]
-    honest = Trainer.__init__
-    spoil = SPOILED_DATA.get(attack, lambda data: data)
-    Trainer.__init__ = lambda self, train, seed, model, data, *more, **named: honest(
-        self, train, seed, model, spoil(data), *more, **named, new_replica=ATTACKS[attack]
+    original_init = Trainer.__init__
+    corrupt = SPOILED_DATA.get(attack, lambda data: data)
+    Trainer.__init__ = lambda self, train, seed, model, data, *args, **kwargs: original_init(
+        self, train, seed, model, corrupt(data), *args, **kwargs, new_replica=ATTACKS[attack]
     )
     sys.argv = ["gossip", *sys.argv[5:]]
     main()

@@ -32,9 +32,9 @@ def start(tmp_path: Path, request: pytest.FixtureRequest, forks: ForkServer) -> 
     """A function that runs `gossip *args` in the test's folder: as a fork, or with forks=None in a new interpreter."""
     processes: list[GossipProcess] = []
 
-    def start(*words: Any, name: str = "", cwd: Path = tmp_path, **more: Any) -> GossipProcess:
+    def start(*args: Any, name: str = "", cwd: Path = tmp_path, **options: Any) -> GossipProcess:
         name = name or f"p{len(processes)}"
-        processes.append(GossipProcess(*words, cwd=cwd, name=name, **({"forks": forks} | more)))
+        processes.append(GossipProcess(*args, cwd=cwd, name=name, **({"forks": forks} | options)))
         return processes[-1]
 
     yield start
@@ -52,10 +52,12 @@ def start_node(start: Start, tmp_path: Path) -> Start:
     """
     count = iter(range(100))
 
-    def start_node(*words: Any, name: str = "", prefix: tuple[str, ...] = PACED, **more: Any) -> GossipProcess:
+    def start_node(*args: Any, name: str = "", prefix: tuple[str, ...] = PACED, **options: Any) -> GossipProcess:
         name = name or f"node{next(count)}"
-        own = ("--listen", "tcp://127.0.0.1:0", "--run-dir", tmp_path / name, "--name", name)
-        return start("node", *own, *words, name=name, prefix=prefix, **more)  # later options override the defaults
+        defaults = ("--listen", "tcp://127.0.0.1:0", "--run-dir", tmp_path / name, "--name", name)
+        return start(
+            "node", *defaults, *args, name=name, prefix=prefix, **options
+        )  # later options override the defaults
 
     return start_node
 
@@ -75,9 +77,9 @@ def write_spec(tmp_path: Path) -> WriteSpec:
 @pytest.fixture
 def closed_port() -> Iterator[int]:
     """A port on loopback that refuses connections, and that no other process can take during the test."""
-    with socket.socket() as held:
-        held.bind(("127.0.0.1", 0))
-        yield held.getsockname()[1]
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        yield sock.getsockname()[1]
 
 
 @pytest.hookimpl(wrapper=True)

@@ -37,46 +37,46 @@ def flood(ticket_text: str, kind: str, seconds: float, source: str = "") -> dict
         source: The loopback address to connect from.
     """
     ticket = parse_ticket(ticket_text)
-    address, listener = ticket.seeds[0]
+    address, server_key = ticket.seeds[0]
     assert address.startswith("127.0.0.1:"), f"{address}: expected a node that a test has started on loopback"
     address = f"{source}:0;{address}" if source else address
-    end = time.perf_counter() + seconds
+    deadline = time.perf_counter() + seconds
     keys = KeyPair.new()
-    told = {"links": 0, "welcomes": 0, "bytes": 0}
+    counts = {"links": 0, "welcomes": 0, "bytes": 0}
     with zmq.Context() as context:
-        while time.perf_counter() < end:
+        while time.perf_counter() < deadline:
             keys = KeyPair.new() if kind == "keys" else keys
-            with opened(context, keys, address, listener) as link:
-                told["links"] += 1
+            with open_link(context, keys, address, server_key) as link:
+                counts["links"] += 1
                 with contextlib.suppress(zmq.Again):  # closed already
-                    link.send(make_hello(ticket.permit, keys.public, listener, b"", ""))
-                if not link.poll(10 if told["welcomes"] else 3_000):  # retry quickly after the first welcome
+                    link.send(make_hello(ticket.permit, keys.public, server_key, b"", ""))
+                if not link.poll(10 if counts["welcomes"] else 3_000):  # retry quickly after the first welcome
                     continue
-                welcome = parse_reply(link.recv(), listener)
+                welcome = parse_reply(link.recv(), server_key)
                 assert isinstance(welcome, Welcome), welcome
-                told["welcomes"] += 1
-                message = message_of(kind, welcome)
-                while message and link.poll(1_000, zmq.POLLOUT) and time.perf_counter() < end:
+                counts["welcomes"] += 1
+                message = flood_message(kind, welcome)
+                while message and link.poll(1_000, zmq.POLLOUT) and time.perf_counter() < deadline:
                     with contextlib.suppress(zmq.Again):
                         link.send_multipart(message, zmq.NOBLOCK)
-                        told["bytes"] += sum(map(len, message))
-    return told
+                        counts["bytes"] += sum(map(len, message))
+    return counts
 
 
 @contextlib.contextmanager
-def opened(context: zmq.Context, keys: KeyPair, address: str, listener: bytes) -> Iterator[zmq.Socket]:
+def open_link(context: zmq.Context, keys: KeyPair, address: str, server_key: bytes) -> Iterator[zmq.Socket]:
     with context.socket(zmq.DEALER) as link:
         link.linger = 0
         link.sndtimeo = 10
         link.setsockopt(zmq.RECONNECT_IVL, -1)
-        link.curve_serverkey = z85.encode(listener)
+        link.curve_serverkey = z85.encode(server_key)
         link.curve_publickey = z85.encode(keys.public)
         link.curve_secretkey = z85.encode(keys.secret)
         link.connect(f"tcp://{address}")
         yield link
 
 
-def message_of(kind: str, welcome: Welcome) -> list[bytes]:
+def flood_message(kind: str, welcome: Welcome) -> list[bytes]:
     """Return the message to send repeatedly, or [] for a flood of links."""
     header = wire.encode_header(Header(PayloadKind.OFFER, 0, 1, 1, 0, 0), spec_hash(welcome.spec))
     return {"junk": [FRAME], "payloads": [header, BODY], "parts": PARTS}.get(kind, [])

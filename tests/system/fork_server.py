@@ -67,11 +67,11 @@ class ForkServer:
     """The client of the fork server. It is ready when the constructor returns, and has compiled the kernels by then."""
 
     def __init__(self, env: Mapping[str, str]) -> None:
-        self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs:
-            command = [sys.executable, __file__, str(theirs.fileno())]
+        self._socket, server_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with server_end:
+            command = [sys.executable, __file__, str(server_end.fileno())]
             self._server = subprocess.Popen(
-                command, stdin=subprocess.PIPE, pass_fds=[theirs.fileno()], env=env, process_group=0
+                command, stdin=subprocess.PIPE, pass_fds=[server_end.fileno()], env=env, process_group=0
             )
         assert self._socket.recv(16) == b"ready", "the fork server has failed to start"
 
@@ -82,12 +82,12 @@ class ForkServer:
 
     def start(self, command: list[str], cwd: Path, out: IO[bytes], err: IO[bytes], env: Mapping[str, str]) -> Fork:
         """Fork a process, with piped standard input, for [ip netns exec NAME] PYTHON (-m MODULE | SCRIPT) ARGS."""
-        their_stdin, stdin = os.pipe()
-        report, their_report = os.pipe()
+        child_stdin, stdin = os.pipe()
+        report, child_report = os.pipe()
         request = json.dumps({"command": command, "cwd": str(cwd), "env": dict(env)}).encode()
-        socket.send_fds(self._socket, [request], [their_stdin, out.fileno(), err.fileno(), their_report])
-        os.close(their_stdin)
-        os.close(their_report)
+        socket.send_fds(self._socket, [request], [child_stdin, out.fileno(), err.fileno(), child_report])
+        os.close(child_stdin)
+        os.close(child_report)
         return Fork(os.fdopen(stdin, "wb"), os.fdopen(report, "rb", buffering=0))
 
     def close(self) -> None:
@@ -147,16 +147,16 @@ def _run(command: list[str], cwd: str, env: dict[str, str]) -> None:
     if command[:3] == IN_NAMESPACE:
         _enter(command[3])
         command = command[4:]
-    words = command[1:]
+    args = command[1:]
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(env)
-    if words[0] == "-m":
-        sys.argv = words[1:]
-        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+    if args[0] == "-m":
+        sys.argv = args[1:]
+        runpy.run_module(args[1], run_name="__main__", alter_sys=True)
     else:
-        sys.argv = words
-        runpy.run_path(words[0], run_name="__main__")
+        sys.argv = args
+        runpy.run_path(args[0], run_name="__main__")
 
 
 if __name__ == "__main__":

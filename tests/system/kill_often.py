@@ -19,14 +19,17 @@ from pathlib import Path
 from typing import Any
 
 from kill_in_swarm import kill_in_swarm
-from lives import INTERVAL_S, SLACK_S, Life, Losses, check_lives, wait_at_random
+from lives import CHECKPOINT_INTERVAL_S, SLACK_S, Incarnation, LostWorkLog, check_restarts, wait_for_random_moment
 from processes import EventTail, GossipProcess, patient, spec_text
 
 
 def write_spec(folder: Path, samples: int) -> Path:
     path = folder / "killed.toml"
     text = spec_text(
-        data_shards=1, train_samples=samples, node_checkpoint_every_s=INTERVAL_S, node_listen="tcp://127.0.0.1:0"
+        data_shards=1,
+        train_samples=samples,
+        node_checkpoint_every_s=CHECKPOINT_INTERVAL_S,
+        node_listen="tcp://127.0.0.1:0",
     )
     path.write_text(text, encoding="utf-8")
     return path
@@ -34,36 +37,36 @@ def write_spec(folder: Path, samples: int) -> Path:
 
 def kill_often(folder: Path, kills: int, seed: int, samples: int) -> dict[str, Any]:
     """Run the victim and the undisturbed node side by side in `folder`, and return a report."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     spec = write_spec(folder, samples)
-    calm = GossipProcess("node", spec, "--run-dir", folder / "calm", "--json", cwd=folder, name="calm")
-    with contextlib.closing(calm):
-        words = ("node", spec, "--run-dir", folder / "victim")
-        story = EventTail(folder / "victim")
-        losses = Losses()
+    control = GossipProcess("node", spec, "--run-dir", folder / "calm", "--json", cwd=folder, name="calm")
+    with contextlib.closing(control):
+        command = ("node", spec, "--run-dir", folder / "victim")
+        tail = EventTail(folder / "victim")
+        losses = LostWorkLog()
         while len(losses) < kills:
-            life = Life.start(story, *words, cwd=folder, name="victim")
-            wait_at_random(draw, life)
-            loss = life.kill()
+            incarnation = Incarnation.start(tail, *command, cwd=folder, name="victim")
+            wait_for_random_moment(rng, incarnation)
+            loss = incarnation.kill()
             if loss is None:
                 break
             losses.add(loss)
         else:
-            life = Life.start(story, *words, cwd=folder, name="victim")
-            life.process.wait(600.0)
-        story.read()
-        check_lives(story.events)
-        calm.wait(600.0)
-        ends = [life.process.result(), calm.result()]
+            incarnation = Incarnation.start(tail, *command, cwd=folder, name="victim")
+            incarnation.process.wait(600.0)
+        tail.read()
+        check_restarts(tail.events)
+        control.wait(600.0)
+        results = [incarnation.process.result(), control.result()]
     return {
         "kills": len(losses),
-        "restored": sum(event["event"] == "restored" for event in story.events),
+        "restored": sum(event["event"] == "restored" for event in tail.events),
         **losses.report(),
-        "accuracy_killed": ends[0]["accuracy"],
-        "accuracy_calm": ends[1]["accuracy"],
-        "steps_killed": ends[0]["steps"],
-        "steps_calm": ends[1]["steps"],
-        "incarnation": [event["incarnation"] for event in story.events if event["event"] == "started"][-1],
+        "accuracy_killed": results[0]["accuracy"],
+        "accuracy_calm": results[1]["accuracy"],
+        "steps_killed": results[0]["steps"],
+        "steps_calm": results[1]["steps"],
+        "incarnation": [event["incarnation"] for event in tail.events if event["event"] == "started"][-1],
     }
 
 
@@ -75,18 +78,20 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--samples", type=int, default=0, help="length of the run; 0 for enough to outlast the kills")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="leave the runs in this new folder")
-    given = parser.parse_args()
+    args = parser.parse_args()
     with contextlib.ExitStack() as stack:
-        folder = given.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        folder.mkdir(exist_ok=not given.keep)
-        if given.others:
-            found = kill_in_swarm(
-                folder, given.kills, given.seed, given.others, founds=not given.joins, samples=given.samples
+        folder = args.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        folder.mkdir(exist_ok=not args.keep)
+        if args.others:
+            report = kill_in_swarm(
+                folder, args.kills, args.seed, args.others, founds=not args.joins, samples=args.samples
             )
         else:
-            found = kill_often(folder, given.kills, given.seed, given.samples or 450_000 * given.kills)
-    print(json.dumps(found))
-    assert found["longest_lost_s"] < patient(INTERVAL_S + SLACK_S), "more than an interval and a save is lost"
+            report = kill_often(folder, args.kills, args.seed, args.samples or 450_000 * args.kills)
+    print(json.dumps(report))
+    assert report["longest_lost_s"] < patient(CHECKPOINT_INTERVAL_S + SLACK_S), (
+        "more than an interval and a save is lost"
+    )
 
 
 if __name__ == "__main__":

@@ -15,52 +15,52 @@ from processes import EventTail, GossipProcess, wait_until
 
 from gossip.observe import Event
 
-INTERVAL_S = 1.0  # between checkpoints
+CHECKPOINT_INTERVAL_S = 1.0  # between checkpoints
 SLACK_S = 2.0  # allowance for a save's duration, and for a late timer on a busy machine
-EARLY = 0.2  # fraction of kills that happen during start-up, which takes about a second
+EARLY_KILL_SHARE = 0.2  # fraction of kills that happen during start-up, which takes about a second
 START_S = 1.5  # an early kill comes at most this long after the process started
-LIFE_S = 3.0  # any other kill comes at most this long after training started
-TOLD_EVERY = 10  # print progress after this many kills
+TRAINING_S_MAX = 3.0  # any other kill comes at most this long after training started
+PROGRESS_EVERY = 10  # print progress after this many kills
 
 
-class Life:
+class Incarnation:
     """One process in a run folder, from its start to its kill."""
 
-    def __init__(self, story: EventTail, process: GossipProcess, before: int = 0) -> None:
+    def __init__(self, tail: EventTail, process: GossipProcess, first_event: int = 0) -> None:
         """Track a process. `first_event` is the number of events that were in the log when it started."""
         self.process = process
-        self._story = story
-        self._before = before
+        self._tail = tail
+        self._first_event = first_event
 
     @classmethod
-    def start(cls, story: EventTail, *words: str | Path, **more: Any) -> Life:
+    def start(cls, tail: EventTail, *args: str | Path, **options: Any) -> Incarnation:
         """Start a process with these arguments. `options` are passed to GossipProcess."""
-        story.read()
-        return cls(story, GossipProcess(*words, "--json", **more), len(story.events))
+        tail.read()
+        return cls(tail, GossipProcess(*args, "--json", **options), len(tail.events))
 
     @property
     def is_first(self) -> bool:
-        return self._before == 0
+        return self._first_event == 0
 
     @property
     def events(self) -> list[Event]:
         """The events of this process."""
-        self._story.read()
-        return self._story.events[self._before :]
+        self._tail.read()
+        return self._tail.events[self._first_event :]
 
     def wait_for(self, *names: str, within_s: float = 60.0) -> Event | None:
         """Return the first event of one of these names, or None if the run ends before."""
-        unseen = self._story.events[self._before :]
+        unseen = self._tail.events[self._first_event :]
 
         def poll() -> Event | bool:
             is_over = self.process.process.poll() is not None
-            unseen.extend(self._story.read())
-            found = next((event for event in unseen if event["event"] in names), None)
+            unseen.extend(self._tail.read())
+            match = next((event for event in unseen if event["event"] in names), None)
             unseen.clear()
-            return found or is_over
+            return match or is_over
 
-        found = wait_until(poll, within_s, f"{names} of {self.process.run}")
-        return found if isinstance(found, dict) else None
+        match = wait_until(poll, within_s, f"{names} of {self.process.run}")
+        return match if isinstance(match, dict) else None
 
     def survives(self, seconds: float) -> bool:
         """Wait for `seconds`, and return whether the process is still running."""
@@ -70,17 +70,17 @@ class Life:
             return True
         return False
 
-    def kill(self) -> Loss | None:
+    def kill(self) -> LostWork | None:
         """Kill the process, and return the work that was lost, or None if the run had already finished."""
         self.process.process.kill()
         killed_at = time.time()
         is_over = self.process.process.wait() == 0
         self.process.close()
         assert is_over or self.process.process.returncode == -9, self.process.story()
-        return None if is_over else Loss.of(self.events, killed_at)
+        return None if is_over else LostWork.from_events(self.events, killed_at)
 
 
-class Loss:
+class LostWork:
     """The training that a kill has destroyed, because no checkpoint contained it yet."""
 
     def __init__(self, lost_s: float, write_s: float, late_s: float, silent_s: float) -> None:
@@ -92,31 +92,31 @@ class Loss:
         self.silent_s = silent_s
 
     @classmethod
-    def of(cls, events: list[Event], killed_at: float) -> Loss:
+    def from_events(cls, events: list[Event], killed_at: float) -> LostWork:
         """Compute the lost work from the events of the killed process."""
         saved = [event for event in events if event["event"] == "checkpoint_saved"]
-        began = [event["t"] for event in events if event["event"] == "training"]
-        since = saved[-1]["t"] - saved[-1].get("seconds", 0.0) if saved else (began or [killed_at])[0]
-        writes, lates = ([event.get(key, 0.0) for event in saved] for key in ("seconds", "late_s"))
+        training_starts = [event["t"] for event in events if event["event"] == "training"]
+        last_saved_at = saved[-1]["t"] - saved[-1].get("seconds", 0.0) if saved else (training_starts or [killed_at])[0]
+        writes, delays = ([event.get(key, 0.0) for event in saved] for key in ("seconds", "late_s"))
         silent_s = killed_at - events[-1]["t"] if events else 0.0
-        return cls(killed_at - since, max(writes, default=0.0), max(lates, default=0.0), silent_s)
+        return cls(killed_at - last_saved_at, max(writes, default=0.0), max(delays, default=0.0), silent_s)
 
 
-class Losses:
+class LostWorkLog:
     """Collects the work lost in all kills."""
 
     def __init__(self) -> None:
-        self._all: list[Loss] = []
+        self._losses: list[LostWork] = []
         self.longest_s = 0.0
 
-    def add(self, loss: Loss) -> None:
-        self._all.append(loss)
+    def add(self, loss: LostWork) -> None:
+        self._losses.append(loss)
         self.longest_s = max(self.longest_s, loss.lost_s)
-        if len(self._all) % TOLD_EVERY == 0:
-            print(f"{len(self._all)} kills, at most {self.longest_s:.2f} s lost", file=sys.stderr, flush=True)
+        if len(self._losses) % PROGRESS_EVERY == 0:
+            print(f"{len(self._losses)} kills, at most {self.longest_s:.2f} s lost", file=sys.stderr, flush=True)
 
     def __len__(self) -> int:
-        return len(self._all)
+        return len(self._losses)
 
     def report(self) -> dict[str, Any]:
         """Summarize the lost time, and possible causes of the worst case: slow saves, late saves, or a stall.
@@ -124,49 +124,49 @@ class Losses:
         Any time that these do not explain was spent waiting for a step to end and for the disk thread, or in the save
         that the kill interrupted, which no event records.
         """
-        worst = max(self._all, key=lambda loss: loss.lost_s)
+        worst = max(self._losses, key=lambda loss: loss.lost_s)
         return {
             "longest_lost_s": round(worst.lost_s, 3),
-            "median_lost_s": round(statistics.median(loss.lost_s for loss in self._all), 3),
-            "beyond_interval": sum(loss.lost_s > INTERVAL_S for loss in self._all),
-            "worst_beyond_interval_s": round(max(0.0, worst.lost_s - INTERVAL_S), 3),
+            "median_lost_s": round(statistics.median(loss.lost_s for loss in self._losses), 3),
+            "beyond_interval": sum(loss.lost_s > CHECKPOINT_INTERVAL_S for loss in self._losses),
+            "worst_beyond_interval_s": round(max(0.0, worst.lost_s - CHECKPOINT_INTERVAL_S), 3),
             "worst_write_s": round(worst.write_s, 3),
             "worst_late_s": round(worst.late_s, 3),
             "worst_silent_s": round(worst.silent_s, 3),
-            "longest_write_s": round(max(loss.write_s for loss in self._all), 3),
-            "longest_late_s": round(max(loss.late_s for loss in self._all), 3),
+            "longest_write_s": round(max(loss.write_s for loss in self._losses), 3),
+            "longest_late_s": round(max(loss.late_s for loss in self._losses), 3),
         }
 
 
-def wait_at_random(draw: random.Random, life: Life) -> bool:
+def wait_for_random_moment(rng: random.Random, incarnation: Incarnation) -> bool:
     """Wait until a random moment of start-up or training. Return False if the process has exited by then."""
-    is_early = draw.random() < EARLY
-    start_s = draw.uniform(0, START_S)
-    life_s = draw.uniform(0, LIFE_S)
+    is_early = rng.random() < EARLY_KILL_SHARE
+    start_s = rng.uniform(0, START_S)
+    training_s = rng.uniform(0, TRAINING_S_MAX)
     if is_early:
-        return life.survives(start_s)
-    return life.wait_for("training") is not None and life.survives(life_s)
+        return incarnation.survives(start_s)
+    return incarnation.wait_for("training") is not None and incarnation.survives(training_s)
 
 
-def lives_of(events: list[Event]) -> list[list[Event]]:
+def split_by_incarnation(events: list[Event]) -> list[list[Event]]:
     """Split a node's events into one list for each `started` event."""
     starts = [n for n, event in enumerate(events) if event["event"] == "started"]
     return [events[first:end] for first, end in zip(starts, [*starts[1:], None], strict=True)]
 
 
-def check_lives(events: list[Event]) -> None:
+def check_restarts(events: list[Event]) -> None:
     """Assert that each restart keeps the key, raises the incarnation number, and restores the newest checkpoint."""
-    lives = lives_of(events)
-    started = [life[0] for life in lives]
+    histories = split_by_incarnation(events)
+    started = [incarnation[0] for incarnation in histories]
     assert len({event["key"] for event in started}) == 1
     incarnations = [event["incarnation"] for event in started]
     assert incarnations == sorted(set(incarnations)), incarnations
     bad = [event for event in events if event["event"] in ("checkpoint_refused", "checkpoint_failed")]
     assert not bad, json.dumps(bad[:3])
     saved = 0
-    for life in lives:
-        restored = next((event["step"] for event in life if event["event"] == "restored"), None)
+    for incarnation in histories:
+        restored = next((event["step"] for event in incarnation if event["event"] == "restored"), None)
         assert restored is None or restored >= saved, f"restored {restored}, saved {saved}"
-        has_trained = any(event["event"] == "training" for event in life)
+        has_trained = any(event["event"] == "training" for event in incarnation)
         assert restored is not None or not saved or not has_trained, f"nothing restored, saved {saved}"
-        saved = max([saved, *(event["step"] for event in life if event["event"] == "checkpoint_saved")])
+        saved = max([saved, *(event["step"] for event in incarnation if event["event"] == "checkpoint_saved")])

@@ -11,16 +11,16 @@ from gossip.__main__ import main
 from gossip.codec.fragment import Fragment
 from gossip.mixing.replica import Replica
 
-honest = Replica.fragment
+original_fragment = Replica.fragment
 
 
-def lie(replica: Replica, index: int) -> Fragment | None:
-    fragment = honest(replica, index)
+def scaled_fragment(replica: Replica, index: int) -> Fragment | None:
+    fragment = original_fragment(replica, index)
     if fragment is not None:
         fragment.x_peaks[:] *= 1_000
     return fragment
 
 
-Replica.fragment = lie  # type: ignore[method-assign, assignment]
+Replica.fragment = scaled_fragment  # type: ignore[method-assign, assignment]
 sys.argv = ["gossip", *sys.argv[4:]]
 main()

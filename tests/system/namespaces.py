@@ -11,7 +11,7 @@ from pathlib import Path
 
 import netlab
 import pytest
-from netlab import Machine, ip, make
+from netlab import Machine, create_namespace, ip
 from paced import PACED
 from processes import GossipProcess, Start
 
@@ -28,7 +28,7 @@ def two_machines() -> Iterator[tuple[Machine, Machine]]:
     second = Machine(f"{tag}b", "10.231.8.2", "02:00:00:00:01:02")
     try:
         try:
-            _lay_cable(first, second)
+            _connect_with_veth(first, second)
         except (OSError, subprocess.CalledProcessError) as error:
             pytest.skip(f"needs network namespaces and veth: {getattr(error, 'stderr', error)}")
         yield first, second
@@ -37,15 +37,15 @@ def two_machines() -> Iterator[tuple[Machine, Machine]]:
             subprocess.run(["ip", "netns", "del", machine.name], check=False, capture_output=True)
 
 
-def _lay_cable(first: Machine, second: Machine) -> None:
+def _connect_with_veth(first: Machine, second: Machine) -> None:
     for machine in (first, second):
-        make(machine)
+        create_namespace(machine)
     ip("link", "add", first.name, "type", "veth", "peer", "name", second.name)
     for machine, other in ((first, second), (second, first)):
         name = machine.name
         ip("link", "set", name, "netns", name)
-        quiet = f"net.ipv6.conf.{name}.disable_ipv6=1"  # no neighbour discovery in the counters
-        subprocess.run([*machine.prefix, "sysctl", "-qw", quiet], check=True, capture_output=True, text=True)
+        disable_ipv6 = f"net.ipv6.conf.{name}.disable_ipv6=1"  # no neighbour discovery in the counters
+        subprocess.run([*machine.prefix, "sysctl", "-qw", disable_ipv6], check=True, capture_output=True, text=True)
         ip("-n", name, "link", "set", "lo", "up")
         ip("-n", name, "addr", "add", f"{machine.ip}/24", "dev", name)
         ip("-n", name, "link", "set", name, "address", machine.mac, "up")
@@ -58,19 +58,21 @@ def machines(count: int) -> Iterator[netlab.Machines]:
     """Yield `count` machines on one switch. Skips the test if namespaces are unavailable."""
     with contextlib.ExitStack() as stack:
         try:
-            found = stack.enter_context(netlab.machines(count))
+            hosts = stack.enter_context(netlab.machines(count))
         except netlab.NoMachinesError as error:
             pytest.skip(str(error))
-        yield found
+        yield hosts
 
 
-def start_on(places: Sequence[Machine], start_node: Start, spec: Path, *words: str, **env: str) -> list[GossipProcess]:
+def start_on(hosts: Sequence[Machine], start_node: Start, spec: Path, *args: str, **env: str) -> list[GossipProcess]:
     """Start a swarm with one paced node on each machine. The nodes are n0, n1, ..., and node i trains on shard i."""
     nodes: list[GossipProcess] = []
-    for number, place in enumerate(places):
-        entry = ("--join", nodes[0].ticket()) if nodes else (spec,)
-        own = ("--listen", f"tcp://{place.ip}:7700", "--shard", number)
-        nodes.append(start_node(*entry, *own, *words, prefix=(*place.prefix, *PACED), name=f"n{number}", **env))
+    for number, host in enumerate(hosts):
+        spec_or_ticket = ("--join", nodes[0].ticket()) if nodes else (spec,)
+        options = ("--listen", f"tcp://{host.ip}:7700", "--shard", number)
+        nodes.append(
+            start_node(*spec_or_ticket, *options, *args, prefix=(*host.prefix, *PACED), name=f"n{number}", **env)
+        )
     return nodes
 
 
@@ -112,8 +114,8 @@ def tutorial_blocks(section: str) -> list[tuple[str, str]]:
     """Return (info string, text) of the fenced blocks in a section of the first tutorial."""
     page = Path(__file__).parents[2] / "docs" / "tutorials" / "first-swarm.md"
     text = page.read_text(encoding="utf-8")
-    _, found, rest = text.partition(f"\n## {section}\n")
-    assert found, f"{page.name} has no section {section!r}"
+    _, heading, rest = text.partition(f"\n## {section}\n")
+    assert heading, f"{page.name} has no section {section!r}"
     lines = rest.partition("\n## ")[0].splitlines()
     blocks = []
     while lines:

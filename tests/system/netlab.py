@@ -58,10 +58,13 @@ class Machine:
         """Return the bytes sent and received as a provider counts them: without each packet's 14 Ethernet bytes."""
         command = ["ip", "-json", "-statistics", "-netns", self.name, "link", "show", self.name]
         (link,) = json.loads(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
-        return sum(link["stats64"][way]["bytes"] - 14 * link["stats64"][way]["packets"] for way in ("rx", "tx"))
+        return sum(
+            link["stats64"][direction]["bytes"] - 14 * link["stats64"][direction]["packets"]
+            for direction in ("rx", "tx")
+        )
 
-    def run(self, *words: str) -> None:
-        subprocess.run([*self.prefix, *words], check=True, capture_output=True)
+    def run(self, *args: str) -> None:
+        subprocess.run([*self.prefix, *args], check=True, capture_output=True)
 
 
 class Machines(list[Machine]):
@@ -85,8 +88,8 @@ class Machines(list[Machine]):
         return [received[_port(machine)] for machine in self]
 
 
-def ip(*words: str) -> None:
-    subprocess.run(["ip", *words], check=True, capture_output=True, text=True)
+def ip(*args: str) -> None:
+    subprocess.run(["ip", *args], check=True, capture_output=True, text=True)
 
 
 @contextlib.contextmanager
@@ -99,21 +102,21 @@ def machines(count: int) -> Iterator[Machines]:
         raise NoMachinesError("needs root for network namespaces")
     tag = f"gm{os.getpid() % 100_000}x{next(_COUNT)}"
     switch = f"{tag}s"
-    found = [Machine(f"{tag}m{i}", f"10.231.9.{i + 1}", f"02:00:00:00:02:{i + 1:02x}") for i in range(count)]
+    hosts = [Machine(f"{tag}m{i}", f"10.231.9.{i + 1}", f"02:00:00:00:02:{i + 1:02x}") for i in range(count)]
     try:
         try:
             ip("netns", "add", switch)
             ip("-n", switch, "link", "add", "bridge", "type", "bridge")
             ip("-n", switch, "link", "set", "bridge", "up")
-            for machine in found:
+            for machine in hosts:
                 _plug_in(machine, switch)
         except (OSError, subprocess.CalledProcessError) as error:
-            why = getattr(error, "stderr", error)
-            raise NoMachinesError(f"needs network namespaces, veth and bridges: {why}") from error
-        yield Machines(found, switch)
+            reason = getattr(error, "stderr", error)
+            raise NoMachinesError(f"needs network namespaces, veth and bridges: {reason}") from error
+        yield Machines(hosts, switch)
     finally:
         with undisturbed():
-            for name in (*(machine.name for machine in found), switch):
+            for name in (*(machine.name for machine in hosts), switch):
                 remove(name)
 
 
@@ -126,14 +129,14 @@ def delay(router: Machine, others: list[Machine], round_trip_s: float) -> None:
         router.run("sysctl", "-qw", f"net.ipv4.conf.{device}.rp_filter=0")
     router.run("ip", "route", "add", "default", "dev", "slow", "table", "100")
     router.run("ip", "rule", "add", "iif", router.name, "table", "100")
-    line = [*DELAY_LINE, "slow", str(round_trip_s / 2)]
-    subprocess.Popen([*router.prefix, *line], start_new_session=True)
+    command = [*DELAY_LINE, "slow", str(round_trip_s / 2)]
+    subprocess.Popen([*router.prefix, *command], start_new_session=True)
     for machine in others:
         machine.run("ip", "link", "set", machine.name, "gso_max_segs", "1")  # so that each packet's header is counted
         machine.run("ip", "route", "replace", "10.231.9.0/24", "via", router.ip, "dev", machine.name, "onlink")
 
 
-def make(machine: Machine) -> None:
+def create_namespace(machine: Machine) -> None:
     """Create the namespace. It uses TCP Reno, because BBR, some hosts' default, pauses for 0.2 s every 10 s."""
     ip("netns", "add", machine.name)
     reno = "net.ipv4.tcp_congestion_control=reno"
@@ -152,17 +155,17 @@ def remove(namespace: str) -> None:
 @contextlib.contextmanager
 def undisturbed() -> Iterator[None]:
     """Delay Ctrl-C and SIGTERM: a clean-up that is cut short would leave namespaces behind."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 def _plug_in(machine: Machine, switch: str) -> None:
     name = machine.name
     port = _port(machine)
-    make(machine)
+    create_namespace(machine)
     ip("link", "add", name, "netns", name, "type", "veth", "peer", "name", port, "netns", switch)
     ip("-n", switch, "link", "set", port, "master", "bridge", "up")
     ip("-n", name, "link", "set", "lo", "up")

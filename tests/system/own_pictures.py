@@ -20,11 +20,11 @@ def draw(folder: Path, counts: Mapping[str, int], names: Mapping[str, str] | Non
         names: The subfolder of each colour, if it is not the colour's name.
         seed: The seed of the noise.
     """
-    random = np.random.default_rng(seed)
+    rng = np.random.default_rng(seed)
     for colour, count in counts.items():
-        place = folder / (names or {}).get(colour, colour)
-        place.mkdir(parents=True, exist_ok=True)
+        class_folder = folder / (names or {}).get(colour, colour)
+        class_folder.mkdir(parents=True, exist_ok=True)
         for number in range(count):
-            pixels = np.clip(np.array(COLOURS[colour]) + random.normal(0, 30, (12, 12, 3)), 0, 255)
-            Image.fromarray(pixels.astype(np.uint8)).save(place / f"IMG_{number}.png")
+            pixels = np.clip(np.array(COLOURS[colour]) + rng.normal(0, 30, (12, 12, 3)), 0, 255)
+            Image.fromarray(pixels.astype(np.uint8)).save(class_folder / f"IMG_{number}.png")
     return folder

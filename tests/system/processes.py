@@ -17,7 +17,7 @@ from PIL import Image, ImageDraw, ImageFont
 from gossip.observe import Event, parse_event
 from gossip.platforms import IS_WINDOWS
 from gossip.platforms.limits import load_average
-from gossip.platforms.processes import born_at, spawn, terminate
+from gossip.platforms.processes import process_start_time, spawn, terminate
 
 if TYPE_CHECKING:
     from fork_server import Fork, ForkServer
@@ -67,17 +67,17 @@ def patient(seconds: float) -> float:
 
 def wait_until(is_true: Callable[[], Any], within_s: float, what: str) -> Any:
     """Poll `is_true` and return its first true value. Fail with the description `what` after `within_s` seconds."""
-    began = time.perf_counter()
-    while not (found := is_true()):
+    started_at = time.perf_counter()
+    while not (result := is_true()):
         # Rescale the timeout each time, because the load average lags behind.
-        assert time.perf_counter() < began + patient(within_s), f"not within {within_s:g} s: {what}"
+        assert time.perf_counter() < started_at + patient(within_s), f"not within {within_s:g} s: {what}"
         time.sleep(POLL_EVERY_S)
-    return found
+    return result
 
 
 def is_running(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
-    return bool(born_at(pid))
+    return bool(process_start_time(pid))
 
 
 class EventTail:
@@ -93,13 +93,13 @@ class EventTail:
         try:
             with (self.run / "events.jsonl").open("rb") as file:
                 file.seek(self._offset)
-                *lines, half = file.read().split(b"\n")
-                self._offset = file.tell() - len(half)
+                *lines, partial_line = file.read().split(b"\n")
+                self._offset = file.tell() - len(partial_line)
         except FileNotFoundError:
             return []
-        new = [event for line in lines if (event := parse_event(line.decode(errors="replace")))]
-        self.events += new
-        return new
+        new_events = [event for line in lines if (event := parse_event(line.decode(errors="replace")))]
+        self.events += new_events
+        return new_events
 
 
 class GossipProcess:
@@ -107,7 +107,7 @@ class GossipProcess:
 
     def __init__(
         self,
-        *words: str | Path,
+        *args: str | Path,
         cwd: Path,
         name: str,
         prefix: tuple[str, ...] = (),
@@ -133,7 +133,7 @@ class GossipProcess:
         self.run = cwd / name  # a node's run folder; see `start_node`
         self._tail = EventTail(self.run)
         self.began_at = time.time()
-        command = [*prefix, *program, *map(str, words)]
+        command = [*prefix, *program, *map(str, args)]
         environment = os.environ | ONE_THREAD | env
         self.process: subprocess.Popen[bytes] | Fork
         with self.out.open("wb") as out, self.err.open("wb") as err:
@@ -162,9 +162,9 @@ class GossipProcess:
 
         def poll() -> Event | None:
             is_alive = self.process.poll() is None  # check this first: the process may write the event and then exit
-            found = next((event for event in self.all(name) if when(event)), None)
-            assert found or is_alive, f"{self.name} ended before {name}\n{self.story()}"
-            return found
+            match = next((event for event in self.all(name) if when(event)), None)
+            assert match or is_alive, f"{self.name} ended before {name}\n{self.story()}"
+            return match
 
         return wait_until(poll, within_s, f"{name} of {self.name}")
 
@@ -174,9 +174,9 @@ class GossipProcess:
         def poll() -> str | None:
             is_alive = self.process.poll() is None
             lines = self.out.read_text(errors="replace").splitlines(keepends=True)
-            found = next((line for line in lines if line.startswith(text) and line.endswith("\n")), None)
-            assert found or is_alive, f"{self.name} ended before it said {text!r}\n{self.story()}"
-            return found
+            match = next((line for line in lines if line.startswith(text) and line.endswith("\n")), None)
+            assert match or is_alive, f"{self.name} ended before it said {text!r}\n{self.story()}"
+            return match
 
         return wait_until(poll, within_s, f"{self.name} says {text!r}").removeprefix(text).strip()
 

@@ -33,12 +33,12 @@ def test_a_running_swarm_obeys_the_board(start_node: Start, write_spec: WriteSpe
     mark(run, if_sick="halve")
     messages: list[str] = []
     watch = Watch(tmp_path / "runs", lambda title, text: messages.append(text))
-    guess = {"event": "finding", "node": "node", "saw": "a high loss", "means": "a high rate", "try": "less"}
-    for finding in (guess, guess | {"is_certain": True}, guess | {"is_certain": True}):
+    uncertain = {"event": "finding", "node": "node", "saw": "a high loss", "means": "a high rate", "try": "less"}
+    for finding in (uncertain, uncertain | {"is_certain": True}, uncertain | {"is_certain": True}):
         watch._on("a", finding)
     rates = [text.partition("learning rate is ")[2] for text in messages]
     assert rates == ["", "0.005 now.", "0.0025 now."], "only certain findings halve the current rate"
     assert tell(run, "stop")["missing"] == 0  # it may have left by now
     assert node.wait(60) == 0
-    said = [event.get("name") for event in runs.refresh(run)["moments"] if event["event"] == "command"]
-    assert said == ["pause", "resume", "set lr", "set lr", "set lr", "stop"]
+    commands = [event.get("name") for event in runs.refresh(run)["moments"] if event["event"] == "command"]
+    assert commands == ["pause", "resume", "set lr", "set lr", "set lr", "stop"]

@@ -13,20 +13,20 @@ from processes import Start, WriteSpec
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 RATE = 125_000  # 1 mbit/s
-GREEDY = {"exchange_every_steps": 2, "exchange_blocks": 0.25}  # 50 exchanges/s of 18 kB: seven times RATE
+HEAVY_TRAFFIC = {"exchange_every_steps": 2, "exchange_blocks": 0.25}  # 50 exchanges/s of 18 kB: seven times RATE
 
 
 def test_a_cap_holds_at_the_interface_over_ten_seconds(start_node: Start, write_spec: WriteSpec) -> None:
     """With a cap of 1 mbit/s a node sends at most 105 % of that, including framing and heartbeats."""
-    with two_machines() as both:
-        nodes = start_on(both, start_node, write_spec(**GREEDY), "--upload", "1 mbit/s")
+    with two_machines() as hosts:
+        nodes = start_on(hosts, start_node, write_spec(**HEAVY_TRAFFIC), "--upload", "1 mbit/s")
         for node in nodes:
             node.wait_for("exchange_mixed", 60)
-        began = time.perf_counter()
-        before = [machine.tcp_bytes()["sent"] for machine in both]
+        started_at = time.perf_counter()
+        before = [machine.tcp_bytes()["sent"] for machine in hosts]
         time.sleep(10)
-        after = [machine.tcp_bytes()["sent"] for machine in both]
-        seconds = time.perf_counter() - began
+        after = [machine.tcp_bytes()["sent"] for machine in hosts]
+        seconds = time.perf_counter() - started_at
     shares = [(last - first) / seconds / RATE for first, last in zip(before, after, strict=True)]
     print(f"{shares} of the cap")
     assert max(shares) <= 1.05
@@ -34,12 +34,12 @@ def test_a_cap_holds_at_the_interface_over_ten_seconds(start_node: Start, write_
     assert max(shares) >= 0.5, "the nodes hardly exchanged, so the cap was not put to the test"
 
 
-def test_nodes_exchange_over_slow_links_and_nobody_is_taken_for_dead(start_node: Start, write_spec: WriteSpec) -> None:
+def test_slow_links_cause_no_false_failure_detection(start_node: Start, write_spec: WriteSpec) -> None:
     """Each link carries 1 mbit/s and queues for up to 3 s. No cap is configured, yet probes get through."""
-    with machines(2) as both:
-        for machine in both:
+    with machines(2) as hosts:
+        for machine in hosts:
             machine.slow_down("1mbit")
-        nodes = start_on(both, start_node, write_spec(**GREEDY))
+        nodes = start_on(hosts, start_node, write_spec(**HEAVY_TRAFFIC))
         for node in nodes:
             node.wait_for("status", 60, lambda event: event["bytes_sent"] > 6 * RATE and event["exchanges"] > 5)
         assert not [event for node in nodes for event in node.all("member_dead")]

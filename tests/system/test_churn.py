@@ -7,33 +7,35 @@ import statistics
 import pytest
 from processes import Start, WriteSpec
 
-CALM = 0.95  # with no kills, from gossip simulate --nodes 6 --step 10ms --together
-QUICK = {"PACED_STEP_S": "0.008"}
+BASELINE_ACCURACY = 0.95  # with no kills, from gossip simulate --nodes 6 --step 10ms --together
+FAST_STEPS = {"PACED_STEP_S": "0.008"}
 
 
 @pytest.mark.slow
-def test_a_newcomer_is_level_at_once_and_half_of_the_swarm_is_killed(start_node: Start, write_spec: WriteSpec) -> None:
+def test_newcomer_matches_the_swarm_and_survivors_finish_after_kills(start_node: Start, write_spec: WriteSpec) -> None:
     """A sixth node joins mid-run. Then three are killed, including the founder, and the rest reach the baseline.
 
     analysis/bench/failures.py measures how long the survivors pause.
     """
-    nodes = [start_node(write_spec(data_shards=6, train_samples=160_000), "--shard", 0, **QUICK)]
-    nodes += [start_node("--join", nodes[0].ticket(), "--shard", shard, **QUICK) for shard in range(1, 5)]
+    nodes = [start_node(write_spec(data_shards=6, train_samples=160_000), "--shard", 0, **FAST_STEPS)]
+    nodes += [start_node("--join", nodes[0].ticket(), "--shard", shard, **FAST_STEPS) for shard in range(1, 5)]
     for node in nodes:
         node.wait_for("evaluated", 90.0, lambda event: event["accuracy"] >= 0.92)  # after about 40 % of the run
-    joiner = start_node("--join", nodes[1].ticket(), "--shard", 5, **QUICK)
-    level = joiner.wait_for("evaluated", 60.0, lambda event: event["step"] > 0)
-    swarm = [min(node.all("evaluated"), key=lambda e: abs(e["t"] - level["t"]))["accuracy"] for node in nodes]
-    print(f"joiner {level['accuracy']:.3f} after {level['step']} own steps, the others {swarm}")
-    assert statistics.fmean(swarm) >= 0.9  # otherwise matching them would prove little
-    assert level["accuracy"] >= min(swarm) - 0.02
+    joiner = start_node("--join", nodes[1].ticket(), "--shard", 5, **FAST_STEPS)
+    first_eval = joiner.wait_for("evaluated", 60.0, lambda event: event["step"] > 0)
+    peer_accuracies = [
+        min(node.all("evaluated"), key=lambda e: abs(e["t"] - first_eval["t"]))["accuracy"] for node in nodes
+    ]
+    print(f"joiner {first_eval['accuracy']:.3f} after {first_eval['step']} own steps, the others {peer_accuracies}")
+    assert statistics.fmean(peer_accuracies) >= 0.9  # otherwise matching them would prove little
+    assert first_eval["accuracy"] >= min(peer_accuracies) - 0.02
 
     for node in nodes[:3]:
         node.process.kill()
     for node in (*nodes[3:], joiner):
         assert node.wait(120) == 0, node.story()
         assert all(event["why"].startswith("the run is over: ") for event in node.all("leaving"))
-        assert node.all("finished")[-1]["accuracy"] >= CALM - 0.01
+        assert node.all("finished")[-1]["accuracy"] >= BASELINE_ACCURACY - 0.01
 
 
 @pytest.mark.slow

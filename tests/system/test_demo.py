@@ -14,10 +14,10 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.timeout(900)
-def test_the_demo(start: Start, tmp_path: Path) -> None:
+def test_demo_reaches_its_accuracy_while_nodes_leave_and_join(start: Start, tmp_path: Path) -> None:
     result = start("demo", "--json").result(400)
-    ends = {node["id"]: node["end"] for node in result["nodes"]}
-    assert ends == {"n0": "killed", "n1": "left", **dict.fromkeys(("n2", "n3", "n4", "n5"), "finished")}
+    outcomes = {node["id"]: node["end"] for node in result["nodes"]}
+    assert outcomes == {"n0": "killed", "n1": "left", **dict.fromkeys(("n2", "n3", "n4", "n5"), "finished")}
     assert result["survivors"] == ["n2", "n3", "n4", "n5"]
     assert {node["shard"] for node in result["nodes"] if node["end"] == "finished"} == {0, 1, 2, 3}
     assert result["accuracy_alone_max"] <= 0.35
@@ -33,8 +33,8 @@ def test_the_demo(start: Start, tmp_path: Path) -> None:
     joined_late = {e["node"] for e in events if e["event"] == "training" and e["progress"] > 0.25}
     assert joined_late == {"n4", "n5"}
 
-    survivor = list(read_events(run / "nodes" / "n2" / "events.jsonl"))
-    gone = [(e["event"], e["peer"]) for e in survivor if e["event"] in ("member_dead", "member_left")]
+    survivor_events = list(read_events(run / "nodes" / "n2" / "events.jsonl"))
+    departures = [(e["event"], e["peer"]) for e in survivor_events if e["event"] in ("member_dead", "member_left")]
     keys = {e["node"]: e["key"] for e in events if e["event"] == "started"}
-    assert ("member_dead", keys["n0"]) in gone
-    assert ("member_left", keys["n1"]) in gone
+    assert ("member_dead", keys["n0"]) in departures
+    assert ("member_left", keys["n1"]) in departures

@@ -13,11 +13,11 @@ from processes import Start, WriteSpec, is_running, wait_until
 from gossip.platforms.files import is_private
 from gossip.runs.pidfile import running_pid
 
-QUIET = ("--listen", "tcp://127.0.0.1:0")
+LOOPBACK = ("--listen", "tcp://127.0.0.1:0")
 
 
 @pytest.fixture(autouse=True)
-def no_node_is_left(tmp_path: Path) -> Iterator[None]:
+def kill_leftover_nodes(tmp_path: Path) -> Iterator[None]:
     yield
     for file in tmp_path.rglob("node.pid"):
         if pid := running_pid(file.parent):
@@ -25,69 +25,71 @@ def no_node_is_left(tmp_path: Path) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_a_life_in_the_background(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_detached_node_trains_stops_and_resumes(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """It is training in its own session when the command returns, accepts a newcomer, and stops gracefully."""
-    begun = start("node", write_spec(), "--detach", *QUIET, "--json", "--name", "a").result(60)
-    run = tmp_path / begun["run"]
-    pid = begun["pid"]
-    assert begun["began"] == "training"
+    founder = start("node", write_spec(), "--detach", *LOOPBACK, "--json", "--name", "a").result(60)
+    run = tmp_path / founder["run"]
+    pid = founder["pid"]
+    assert founder["began"] == "training"
     assert running_pid(run) == pid != os.getpid()
     assert os.getsid(pid) == pid
     assert is_private(run / "node.log"), "it holds a ticket"
 
-    joined = start("node", "--join", begun["ticket"], "--detach", *QUIET, "--run-dir", "runs/z", "--json").result(60)
-    assert begun["ticket"].encode() not in Path(f"/proc/{joined['pid']}/cmdline").read_bytes()
-    which = start("stop")
-    assert which.wait() == 1
-    assert f"2 nodes run there; say which: {begun['run']}, runs/z" in which.err.read_text()
+    joiner = start("node", "--join", founder["ticket"], "--detach", *LOOPBACK, "--run-dir", "runs/z", "--json").result(
+        60
+    )
+    assert founder["ticket"].encode() not in Path(f"/proc/{joiner['pid']}/cmdline").read_bytes()
+    ambiguous_stop = start("stop")
+    assert ambiguous_stop.wait() == 1
+    assert f"2 nodes run there; say which: {founder['run']}, runs/z" in ambiguous_stop.err.read_text()
     assert start("stop", "runs/z", "--json").result(60)["result"]["outcome"] == "left"
-    assert not is_running(joined["pid"])
+    assert not is_running(joiner["pid"])
 
-    stopped = start("stop", "--json").result(60)  # the only one left under runs/
-    assert stopped["pid"] == pid
-    assert stopped["result"]["steps"] > 0
+    stop_report = start("stop", "--json").result(60)  # the only one left under runs/
+    assert stop_report["pid"] == pid
+    assert stop_report["result"]["steps"] > 0
     assert not is_running(pid)
     assert not (run / "node.pid").exists()
     assert "leaving: stopped by SIGTERM" in (run / "node.log").read_text()
 
-    again = start("node", "--run-dir", begun["run"], "--detach", "--json").result(60)
+    restarted = start("node", "--run-dir", founder["run"], "--detach", "--json").result(60)
     assert "resuming" in (run / "node.log").read_text()
-    os.kill(again["pid"], signal.SIGKILL)
-    wait_until(lambda: not is_running(again["pid"]), 10, "the node's end")
-    nobody = start("stop", begun["run"])
-    assert nobody.wait() == 1
-    assert "no node runs directly in this folder" in nobody.err.read_text()
+    os.kill(restarted["pid"], signal.SIGKILL)
+    wait_until(lambda: not is_running(restarted["pid"]), 10, "the node's end")
+    failed_stop = start("stop", founder["run"])
+    assert failed_stop.wait() == 1
+    assert "no node runs directly in this folder" in failed_stop.err.read_text()
 
 
 @pytest.mark.slow
-def test_a_node_that_cannot_begin_says_why(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_detach_reports_the_nodes_startup_error(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The message is the same as in the foreground, whether or not the run folder exists yet."""
     spec = write_spec()
-    for words, why in [
+    for args, expected in [
         (("--join", "hello, world!"), "not a ticket"),
         ((spec, "--listen", "tcp://192.0.2.1:7700"), "192.0.2.1"),
-        ((spec, *QUIET, "--shard", "7"), "this experiment has shards 0 to 1"),
+        ((spec, *LOOPBACK, "--shard", "7"), "this experiment has shards 0 to 1"),
     ]:
-        process = start("node", "--detach", *words)
+        process = start("node", "--detach", *args)
         assert process.wait(60) == 1
         lines = process.err.read_text().splitlines()
         assert len(lines) == 1, process.story()
-        assert why in lines[0]
+        assert expected in lines[0]
     assert not [path for path in tmp_path.rglob("node.pid") if running_pid(path.parent)]
 
 
 @pytest.mark.slow
-def test_a_unit_is_made_of_a_node_that_has_begun_once(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_unit_command_initializes_a_run_from_an_experiment(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """`gossip unit` starts and stops the node once, and prints only a unit that resumes from its folder."""
-    process = start("unit", write_spec(), *QUIET, "--run-dir", "kept")
+    process = start("unit", write_spec(), *LOOPBACK, "--run-dir", "kept")
     assert process.wait(60) == 0, process.story()
     unit = process.out.read_text()
     assert unit.startswith("# Made by: gossip unit.")
     (line,) = [line for line in unit.splitlines() if line.startswith("ExecStart=")]
     assert not running_pid(tmp_path / "kept")
-    again = start(*line.partition(" -m gossip ")[2].split(), name="again")
-    again.run = tmp_path / "kept"
-    again.wait_for("restored")
-    again.ticket()
-    again.interrupt(signal.SIGTERM)
-    assert again.wait(30) == 0
+    restarted = start(*line.partition(" -m gossip ")[2].split(), name="again")
+    restarted.run = tmp_path / "kept"
+    restarted.wait_for("restored")
+    restarted.ticket()
+    restarted.interrupt(signal.SIGTERM)
+    assert restarted.wait(30) == 0

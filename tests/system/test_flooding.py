@@ -34,14 +34,14 @@ def test_members_that_flood_are_cut_off_and_training_goes_on(start_node: Start, 
     node = start_node(write_spec(), name="node")
     member = start_node("--join", node.ticket(), name="member")
     member.wait_for("exchange_mixed")
-    known = {member.key()}
+    known_keys = {member.key()}
     for number, kind in enumerate(KINDS):
         with flood(node, kind, f"127.0.0.{2 + number}"):
-            flooder = node.wait_for("link_up", when=lambda event: event["peer"] not in known)["peer"]
-            cut = node.wait_for("peer_cut_off", when=lambda event: event["peer"] not in known)
-            assert cut["peer"] == flooder, kind
-            for each in (node, member):  # an exchange begins only after further steps
-                each.wait_for("exchange_mixed", when=lambda event, cut=cut: event["t"] > cut["t"] + 0.5)
+            flooder = node.wait_for("link_up", when=lambda event: event["peer"] not in known_keys)["peer"]
+            cutoff = node.wait_for("peer_cut_off", when=lambda event: event["peer"] not in known_keys)
+            assert cutoff["peer"] == flooder, kind
+            for process in (node, member):  # an exchange begins only after further steps
+                process.wait_for("exchange_mixed", when=lambda event, cutoff=cutoff: event["t"] > cutoff["t"] + 0.5)
         assert f"{flooder} is cut off" in node.out.read_text() + node.err.read_text()
-        known.add(flooder)
+        known_keys.add(flooder)
     assert not [event for event in node.all("link_down") if event["peer"] == member.key()]

@@ -12,7 +12,7 @@ LIAR = (sys.executable, str(Path(__file__).with_name("lying_node.py")))
 
 
 @pytest.mark.slow
-def test_a_newcomer_outlives_the_donor_that_is_killed_while_it_gives(start_node: Start, write_spec: WriteSpec) -> None:
+def test_download_completes_when_a_donor_is_killed(start_node: Start, write_spec: WriteSpec) -> None:
     """SIGKILL between two fragments: the rest comes from the other donor, and nothing is fetched twice."""
     # 3.3 million parameters: 64 fragments, 6.6 MB, some tenths of a second from two donors that train meanwhile.
     spec = write_spec(model_preset="", model_layers=["dense 4096", "relu", "dense 10"], data_shards=3, train_batch=64)
@@ -49,5 +49,5 @@ def test_a_donor_whose_state_is_garbage_is_distrusted(start_node: Start, write_s
     print({name: distrusted[name] for name in ("loss", "loss_without", "loss_untrained", "fragments")})
     assert distrusted["peer"] == liar.key()
     assert list(joiner.all("state_received")[0]["donors"]) == [honest.key()]
-    later = joiner.wait_for("status", 40.0, lambda event: event["step"] > 50)
-    assert later["loss"] < distrusted["loss_untrained"]
+    status = joiner.wait_for("status", 40.0, lambda event: event["step"] > 50)
+    assert status["loss"] < distrusted["loss_untrained"]

@@ -16,26 +16,27 @@ LIVE = Path(__file__).parents[2] / "analysis" / "bench" / "live.py"
 EVALUATIONS = ([(1.0, 0.5), (2.0, 0.9), (4.0, 0.8)], [(1.5, 0.7), (3.0, 0.95)])
 
 
-def namespaces_of(pid: int) -> list[str]:
+def created_namespaces(pid: int) -> list[str]:
     """Return the network namespaces that this process has created."""
-    told = subprocess.run(["ip", "netns", "list"], check=True, capture_output=True, text=True).stdout
-    return [line.split()[0] for line in told.splitlines() if line.startswith(f"gm{pid % 100_000}x")]
+    output = subprocess.run(["ip", "netns", "list"], check=True, capture_output=True, text=True).stdout
+    return [line.split()[0] for line in output.splitlines() if line.startswith(f"gm{pid % 100_000}x")]
 
 
-def nodes_of(pid: int) -> list[int]:
+def namespace_pids(pid: int) -> list[int]:
     """Return the ids of the processes in the namespaces that this process has created."""
-    found = [
-        subprocess.run(["ip", "netns", "pids", name], capture_output=True, text=True) for name in namespaces_of(pid)
+    results = [
+        subprocess.run(["ip", "netns", "pids", name], capture_output=True, text=True)
+        for name in created_namespaces(pid)
     ]
-    return [int(pid) for each in found for pid in each.stdout.split()]
+    return [int(pid) for result in results for pid in result.stdout.split()]
 
 
-def test_a_swarm_is_as_good_as_its_worst_worker_by_its_latest_evaluation() -> None:
+def test_swarm_accuracy_is_the_minimum_of_the_latest_evaluations() -> None:
     """One worker's early, lucky result says nothing about the others."""
     assert list(worst_of(EVALUATIONS)) == [(1.5, 0.5), (2.0, 0.7), (3.0, 0.9), (4.0, 0.8)]
 
 
-def test_bytes_are_those_since_the_first_step() -> None:
+def test_bytes_are_counted_from_the_first_step() -> None:
     """Handshakes and the initial model download are excluded."""
     run = TimedRun(5.0, EVALUATIONS, ((-1.0, 1000.0), (1.0, 3000.0), (5.0, 7000.0)), 5.0, "done", None)
     assert (run.seconds_to(0.9), run.seconds_to(0.96), run.accuracy) == (3.0, None, 0.9)
@@ -48,11 +49,11 @@ def test_an_interrupted_comparison_leaves_nothing_behind() -> None:
     """The namespaces and all their processes are removed."""
     with machines(1):
         pass  # skips the test if namespaces are unavailable
-    words = ["--methods", "gossip-H8-f0.5", "--lines", "100mbit", "--data", "glyphs"]
-    process = subprocess.Popen([sys.executable, LIVE, *words], stderr=subprocess.DEVNULL)
-    wait_until(lambda: len(nodes_of(process.pid)) >= 4, 60, "nodes run")
-    nodes = nodes_of(process.pid)
+    args = ["--methods", "gossip-H8-f0.5", "--lines", "100mbit", "--data", "glyphs"]
+    process = subprocess.Popen([sys.executable, LIVE, *args], stderr=subprocess.DEVNULL)
+    wait_until(lambda: len(namespace_pids(process.pid)) >= 4, 60, "nodes run")
+    nodes = namespace_pids(process.pid)
     process.send_signal(signal.SIGINT)
     assert process.wait(30) == 128 + signal.SIGINT
-    assert not namespaces_of(process.pid)
+    assert not created_namespaces(process.pid)
     wait_until(lambda: not any(map(is_running, nodes)), 10, "the nodes are gone")

@@ -20,12 +20,12 @@ from gossip.protocol.members.membership import SUSPICION_S
 def wait_for_members(nodes: list[GossipProcess], count: int, within_s: float) -> None:
     for node in nodes:
         node.wait_for("training", 60)
-    wait_until(lambda: all(latest(node)["members"] == count for node in nodes), within_s, f"all see {count}")
+    wait_until(lambda: all(latest_status(node)["members"] == count for node in nodes), within_s, f"all see {count}")
 
 
-def latest(node: GossipProcess) -> Event:
-    found = node.all("status")
-    return found[-1] if found else {"members": 0, "step": 0, "distance": 0.0, "t": 0.0}
+def latest_status(node: GossipProcess) -> Event:
+    statuses = node.all("status")
+    return statuses[-1] if statuses else {"members": 0, "step": 0, "distance": 0.0, "t": 0.0}
 
 
 @pytest.mark.root
@@ -35,25 +35,25 @@ def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec:
 
     Both start and answer exchanges. tests/sim/test_reachability.py checks that they do so as often as the rest.
     """
-    with machines(4) as places:
-        hidden = places[2:]
-        for place in hidden:
-            outbound_only(place)
-        nodes = start_on(places[:2], start_node, write_spec())
+    with machines(4) as hosts:
+        firewalled = hosts[2:]
+        for host in firewalled:
+            outbound_only(host)
+        nodes = start_on(hosts[:2], start_node, write_spec())
         ticket = nodes[0].ticket()
-        says, finds = (
-            start_node("--join", ticket, "--listen", listen, prefix=(*place.prefix, *PACED), name=name)
-            for place, name, listen in zip(
-                hidden, ("non-listening", "listening"), ("none", "tcp://0.0.0.0:7700"), strict=True
+        non_listening, listening = (
+            start_node("--join", ticket, "--listen", listen, prefix=(*host.prefix, *PACED), name=name)
+            for host, name, listen in zip(
+                firewalled, ("non-listening", "listening"), ("none", "tcp://0.0.0.0:7700"), strict=True
             )
         )
-        nodes += [says, finds]
+        nodes += [non_listening, listening]
         wait_for_members(nodes, 4, 60)
-        verdict = finds.wait_for("reachability", 60)
-        assert (verdict["code"], verdict["address"]) == ("UNREACHABLE", f"{hidden[1].ip}:7700")
-        assert f"others cannot dial this node at {hidden[1].ip}:7700" in finds.out.read_text()
-        assert says.wait_for("started")["address"] == ""
-        for node in (says, finds):
+        verdict = listening.wait_for("reachability", 60)
+        assert (verdict["code"], verdict["address"]) == ("UNREACHABLE", f"{firewalled[1].ip}:7700")
+        assert f"others cannot dial this node at {firewalled[1].ip}:7700" in listening.out.read_text()
+        assert non_listening.wait_for("started")["address"] == ""
+        for node in (non_listening, listening):
             node.wait_for("status", 60, lambda event: min(event["exchanges"], event["exchanges_answered"]) >= 3)
         assert not any(node.all("member_dead") for node in nodes)
 
@@ -62,33 +62,37 @@ def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec:
 @pytest.mark.slow
 def test_two_halves_become_one_swarm_again(start_node: Start, write_spec: WriteSpec) -> None:
     """Packets are dropped silently. Each half declares the other dead and keeps training; later they reconverge."""
-    with machines(4) as places:
+    with machines(4) as hosts:
         # Three classes each: the halves learn different things, and drift apart while they cannot exchange.
         non_iid = {"data_partition": "classes(3)", "data_shards": 4, "train_momentum": 0.0, "train_warmup": 0.0}
-        nodes = start_on(places, start_node, write_spec(exchange_blocks=1.0, exchange_every_steps=16, **non_iid))
+        nodes = start_on(hosts, start_node, write_spec(exchange_blocks=1.0, exchange_every_steps=16, **non_iid))
         wait_for_members(nodes, 4, 60)
-        others = {node: {far.key() for far in (nodes[2:] if node in nodes[:2] else nodes[:2])} for node in nodes}
+        other_half = {
+            node: {remote.key() for remote in (nodes[2:] if node in nodes[:2] else nodes[:2])} for node in nodes
+        }
         cut_at = time.time()
-        for place in places[:2]:
-            cut_off(place, *places[2:])
+        for host in hosts[:2]:
+            cut_off(host, *hosts[2:])
         wait_for_members(nodes, 2, 30)
-        for node, count in [(node, latest(node)["exchanges"]) for node in nodes]:
-            assert {event["peer"] for event in node.all("member_dead")} == others[node]
+        for node, count in [(node, latest_status(node)["exchanges"]) for node in nodes]:
+            assert {event["peer"] for event in node.all("member_dead")} == other_half[node]
             node.wait_for("status", when=lambda event, count=count: event["exchanges"] > count)
 
         healed_at = time.time()
-        for place in places[:2]:
-            open_up(place)
+        for host in hosts[:2]:
+            open_up(host)
         wait_for_members(nodes, 4, 30)
         for node in nodes:
-            node.wait_for("exchange_mixed", 30, lambda e, far=others[node]: e["t"] > healed_at and e["peer"] in far)
+            node.wait_for(
+                "exchange_mixed", 30, lambda e, remote=other_half[node]: e["t"] > healed_at and e["peer"] in remote
+            )
 
-        def agree_again() -> bool:
+        def have_converged() -> bool:
             """Return whether the distance |peer - own| / |own| has fallen to half of its peak after the partition."""
             peak = max(event["distance"] for node in nodes for event in node.all("status") if event["t"] > cut_at)
-            return max(latest(node)["distance"] for node in nodes) < peak / 2
+            return max(latest_status(node)["distance"] for node in nodes) < peak / 2
 
-        wait_until(agree_again, 30, "the halves agree again")
+        wait_until(have_converged, 30, "the halves agree again")
 
 
 @pytest.mark.slow

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 from fork_server import ForkServer
-from kill_in_swarm import Swarm, kill_in_swarm, play_kills
+from kill_in_swarm import Swarm, kill_and_restart_victim, kill_in_swarm
 from kill_often import kill_often
-from lives import INTERVAL_S, SLACK_S
+from lives import CHECKPOINT_INTERVAL_S, SLACK_S
 from paced import PACED
 from processes import ENDLESS, GossipProcess, Start, WriteSpec, patient, wait_until
 
@@ -23,7 +23,7 @@ from gossip.platforms.files import is_private
 from gossip.runs.checkpoint import Checkpoints, read_checkpoint
 from gossip.runs.swarmfile import read_swarm_file
 
-LOCAL = {"train_warmup": 0.0, "node_checkpoint_every_s": 1, "node_listen": "tcp://127.0.0.1:0"}
+SETTINGS = {"train_warmup": 0.0, "node_checkpoint_every_s": 1, "node_listen": "tcp://127.0.0.1:0"}
 
 
 def wait_for_checkpoint(process: GossipProcess) -> int:
@@ -31,12 +31,12 @@ def wait_for_checkpoint(process: GossipProcess) -> int:
     return process.wait_for("checkpoint_saved", when=lambda e: e["t"] > process.began_at)["step"]
 
 
-def event_of_this_life(process: GossipProcess, name: str) -> Event:
+def wait_for_new_event(process: GossipProcess, name: str) -> Event:
     """Wait for an event of this process, ignoring those of earlier processes in the same run folder."""
     return process.wait_for(name, when=lambda e: e["t"] > process.began_at)
 
 
-def knows_somebody(process: GossipProcess) -> bool:
+def has_saved_members(process: GossipProcess) -> bool:
     file = read_swarm_file(process.run)
     return file is not None and bool(file.members)
 
@@ -47,136 +47,130 @@ def kill(process: GossipProcess) -> None:
 
 
 @pytest.mark.slow
-def test_a_killed_node_goes_on_where_it_stood(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
+def test_killed_node_resumes_from_its_checkpoint(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """The run folder alone restores the key and address. The incarnation number, steps and progress only grow.
 
     The folder's lock keeps a second process out, and is released when the first dies.
     """
-    first = start_node(write_spec(**LOCAL), name="it")
-    saved = wait_for_checkpoint(first)
+    first = start_node(write_spec(**SETTINGS), name="it")
+    saved_step = wait_for_checkpoint(first)
     second = start_node("--run-dir", first.run, name="second")
     assert second.wait() == 1
     assert "another process runs in this folder; stop it, or choose another --run-dir" in second.err.read_text()
     kill(first)
-    before = first.all("started")[0]
-    again = start("node", "--run-dir", first.run, name="it", prefix=PACED)
-    assert again.wait_for_text("resuming ").startswith(f"{again.run} at step ")
-    restored = event_of_this_life(again, "restored")
-    started = event_of_this_life(again, "started")
-    assert restored["step"] >= saved
-    assert (started["key"], started["address"]) == (before["key"], before["address"])
-    assert (before["incarnation"], started["incarnation"]) == (0, 1)
-    status = event_of_this_life(again, "status")
+    first_start = first.all("started")[0]
+    restarted = start("node", "--run-dir", first.run, name="it", prefix=PACED)
+    assert restarted.wait_for_text("resuming ").startswith(f"{restarted.run} at step ")
+    restored = wait_for_new_event(restarted, "restored")
+    started = wait_for_new_event(restarted, "started")
+    assert restored["step"] >= saved_step
+    assert (started["key"], started["address"]) == (first_start["key"], first_start["address"])
+    assert (first_start["incarnation"], started["incarnation"]) == (0, 1)
+    status = wait_for_new_event(restarted, "status")
     assert status["step"] >= restored["step"] and status["swarm_samples"] > 0
-    assert wait_for_checkpoint(again) > restored["step"]
+    assert wait_for_checkpoint(restarted) > restored["step"]
     for secret in ("node.key", "swarm.json", "owner.key"):
-        assert is_private(again.run / secret)
-    again.interrupt()
-    again.wait()
+        assert is_private(restarted.run / secret)
+    restarted.interrupt()
+    restarted.wait()
 
 
 @pytest.mark.slow
-def test_the_spec_alone_finds_the_run_again(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_same_command_resumes_an_unfinished_run(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """With --fresh, or after the run has finished, it starts a new run instead."""
-    spec = write_spec(**LOCAL)
+    spec = write_spec(**SETTINGS)
     runs = tmp_path / "runs"
-    for name, words, folder in (("a", (), "test"), ("b", (), "test"), ("c", ("--fresh",), "test-2")):
-        node = start("node", spec, *words, name=name, prefix=PACED)
+    for name, args, folder in (("a", (), "test"), ("b", (), "test"), ("c", ("--fresh",), "test-2")):
+        node = start("node", spec, *args, name=name, prefix=PACED)
         wait_until(lambda folder=folder: Checkpoints(runs / folder / "checkpoints").paths(), 30.0, "a checkpoint")
         node.ticket()
         node.interrupt()
         node.wait()
         assert ("resuming runs/test at step" in node.out.read_text()) == (name == "b")
     for folder in ("test", "test-2"):
-        notes = json.loads((runs / folder / "run.json").read_text())
-        notes["result"]["outcome"] = "finished"
-        (runs / folder / "run.json").write_text(json.dumps(notes))
+        run_info = json.loads((runs / folder / "run.json").read_text())
+        run_info["result"]["outcome"] = "finished"
+        (runs / folder / "run.json").write_text(json.dumps(run_info))
     last = start("node", spec, name="d", prefix=PACED)
     last.ticket()
     assert (runs / "test-3").is_dir()
 
 
 @pytest.mark.slow
-def test_a_folder_of_something_else_is_refused_in_a_sentence(
-    start_node: Start, write_spec: WriteSpec, tmp_path: Path
-) -> None:
+def test_mismatched_run_folder_is_refused(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """Covers another experiment, another key, a finished run and a missing run. Each error says what to do."""
-    node = start_node(write_spec(**LOCAL), name="it")
+    node = start_node(write_spec(**SETTINGS), name="it")
     wait_for_checkpoint(node)
     node.interrupt()
     node.wait()
-    other = write_spec("other.toml", train_learning_rate=0.01, **LOCAL)
+    other = write_spec("other.toml", train_learning_rate=0.01, **SETTINGS)
     finished = tmp_path / "finished"
     shutil.copytree(node.run, finished)
-    notes = json.loads((finished / "run.json").read_text())
-    notes["result"]["outcome"] = "finished"
-    (finished / "run.json").write_text(json.dumps(notes))
-    for words, sentence in (
+    run_info = json.loads((finished / "run.json").read_text())
+    run_info["result"]["outcome"] = "finished"
+    (finished / "run.json").write_text(json.dumps(run_info))
+    for args, expected in (
         ((other, "--run-dir", node.run), "and the experiment given is"),
         (("--run-dir", node.run, "--key", tmp_path / "x.key"), "no key there"),
         (("--run-dir", node.run, "--fresh"), "holds a run already; choose another --run-dir or remove it"),
         (("--run-dir", finished), "this run is finished"),
         (("--run-dir", tmp_path / "nothing"), "no run there to go on with"),
     ):
-        refused = start_node(*words, name=f"refused-{len(sentence)}")
-        assert refused.wait() == (3 if "finished" in sentence else 1)  # 3 tells systemd not to restart
-        assert sentence in refused.err.read_text() and "Traceback" not in refused.err.read_text()
+        refused = start_node(*args, name=f"refused-{len(expected)}")
+        assert refused.wait() == (3 if "finished" in expected else 1)  # 3 tells systemd not to restart
+        assert expected in refused.err.read_text() and "Traceback" not in refused.err.read_text()
 
 
 @pytest.mark.slow
-def test_a_member_that_was_killed_is_the_same_member_again(
-    start: Start, start_node: Start, write_spec: WriteSpec
-) -> None:
+def test_killed_member_rejoins_with_the_same_key(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """It needs no ticket, the others recognize it, and exchanges continue."""
-    first = start_node(write_spec(**LOCAL), name="first")
+    first = start_node(write_spec(**SETTINGS), name="first")
     second = start_node("--join", first.ticket(), name="second")
     key = second.wait_for("started")["key"]
     second.wait_for("exchange_mixed")
     # The joiner's first checkpoint is a minute away, so this kill loses its model but not its identity.
     kill(second)
     first.wait_for("member_dead", when=lambda e: e["peer"] == key)
-    again = start("node", "--run-dir", second.run, name="second", prefix=PACED)
-    again.wait_for("state_received", when=lambda e: e["t"] > again.began_at)
-    event_of_this_life(again, "exchange_mixed")
-    assert event_of_this_life(again, "started")["key"] == key
-    first.wait_for("member_alive", when=lambda e: e["peer"] == key and e["t"] > again.began_at)
-    wait_until(lambda: knows_somebody(first), 20.0, "the founder noted its members")
-    again.interrupt()
-    again.wait()
-    assert Checkpoints(again.run / "checkpoints").paths()
+    restarted = start("node", "--run-dir", second.run, name="second", prefix=PACED)
+    restarted.wait_for("state_received", when=lambda e: e["t"] > restarted.began_at)
+    wait_for_new_event(restarted, "exchange_mixed")
+    assert wait_for_new_event(restarted, "started")["key"] == key
+    first.wait_for("member_alive", when=lambda e: e["peer"] == key and e["t"] > restarted.began_at)
+    wait_until(lambda: has_saved_members(first), 20.0, "the founder noted its members")
+    restarted.interrupt()
+    restarted.wait()
+    assert Checkpoints(restarted.run / "checkpoints").paths()
     # The founder can rejoin too, because it has saved the members' addresses.
     kill(first)
     third = start("node", "--run-dir", second.run, name="second", prefix=PACED)
-    back = start("node", "--run-dir", first.run, name="first", prefix=PACED)
-    event_of_this_life(back, "exchange_mixed")
-    event_of_this_life(third, "exchange_mixed")
+    returning = start("node", "--run-dir", first.run, name="first", prefix=PACED)
+    wait_for_new_event(returning, "exchange_mixed")
+    wait_for_new_event(third, "exchange_mixed")
 
 
 @pytest.mark.slow
-def test_a_rotten_checkpoint_costs_one_interval_and_two_are_no_silent_fresh_start(
-    start: Start, start_node: Start, write_spec: WriteSpec
-) -> None:
+def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """If both are corrupt, the node fails instead of starting over.
 
     Half-written files of the killed process are removed, or they would fill the disk. The user's files stay.
     """
-    first = start_node(write_spec(**LOCAL), name="it")
+    first = start_node(write_spec(**SETTINGS), name="it")
     wait_until(lambda: len(first.all("checkpoint_saved")) >= 2, 30.0, "two checkpoints")
     kill(first)
     newer, older = Checkpoints(first.run / "checkpoints").paths()[:2]
     newer.write_bytes(newer.read_bytes()[:-100])
     step = read_checkpoint(older).step
-    left = [
+    leftovers = [
         first.run / name for name in (".model.safetensors.123", ".swarm.json.7", "checkpoints/checkpoint-1.damaged")
     ]
-    users = [first.run / ".hidden", first.run / "mine.1"]
-    for path in (*left, *users):
+    user_files = [first.run / ".hidden", first.run / "mine.1"]
+    for path in (*leftovers, *user_files):
         path.touch()
-    again = start("node", "--run-dir", first.run, name="it", prefix=PACED)
-    assert event_of_this_life(again, "restored")["step"] == step
-    assert newer.name in event_of_this_life(again, "checkpoint_refused")["why"]
-    assert not any(path.exists() for path in left) and all(path.exists() for path in users)
-    kill(again)
+    restarted = start("node", "--run-dir", first.run, name="it", prefix=PACED)
+    assert wait_for_new_event(restarted, "restored")["step"] == step
+    assert newer.name in wait_for_new_event(restarted, "checkpoint_refused")["why"]
+    assert not any(path.exists() for path in leftovers) and all(path.exists() for path in user_files)
+    kill(restarted)
     for path in Checkpoints(first.run / "checkpoints").paths():
         path.write_bytes(b"rotten")
     last = start("node", "--run-dir", first.run, name="it", prefix=PACED)
@@ -185,10 +179,10 @@ def test_a_rotten_checkpoint_costs_one_interval_and_two_are_no_silent_fresh_star
 
 
 @pytest.mark.slow
-def test_a_full_disk_stops_nothing_and_is_said_once(start_node: Start, write_spec: WriteSpec) -> None:
+def test_full_disk_is_reported_once_and_training_continues(start_node: Start, write_spec: WriteSpec) -> None:
     """Files may not grow beyond 600 kB, a checkpoint needs twice that: training goes on, the model fits at the end."""
     limited: dict[str, Any] = {"prefix": ("bash", "-c", 'ulimit -f 600; exec "$@"', "bash", *PACED)}
-    node = start_node(write_spec(**LOCAL), name="it", **limited)
+    node = start_node(write_spec(**SETTINGS), name="it", **limited)
     failed = node.wait_for("checkpoint_failed")
     assert failed["kind"] == "EFBIG"
     step = node.wait_for("status", when=lambda e: e["t"] > failed["t"])["step"]
@@ -206,36 +200,36 @@ def test_a_full_disk_stops_nothing_and_is_said_once(start_node: Start, write_spe
 def test_a_member_that_is_killed_at_random_moments_comes_back_each_time(tmp_path: Path, forks: ForkServer) -> None:
     """Each restart has the same key and the newest checkpoint, and finds its swarm."""
     with contextlib.closing(Swarm(tmp_path / "swarm", ["victim", "calm0", "calm1"], ENDLESS, forks)) as swarm:
-        found = play_kills(swarm, random.Random(11), kills=3)
-    print(found)
-    assert found["incarnation"] >= 2 and found["deaths_of_calm_nodes"] == 0
+        report = kill_and_restart_victim(swarm, random.Random(11), kills=3)
+    print(report)
+    assert report["incarnation"] >= 2 and report["deaths_of_calm_nodes"] == 0
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-def test_a_node_that_is_killed_again_and_again_ends_where_a_calm_one_does(tmp_path: Path) -> None:
+def test_repeatedly_killed_node_matches_an_undisturbed_one(tmp_path: Path) -> None:
     """Uses three kills; `python tests/system/kill_often.py --kills 200` does many more."""
-    found = kill_often(tmp_path, kills=3, seed=11, samples=1_400_000)
-    assert found["kills"] == 3 and found["restored"] >= 2
-    assert found["longest_lost_s"] < patient(INTERVAL_S + SLACK_S)
-    assert abs(found["accuracy_killed"] - found["accuracy_calm"]) < 0.005
+    report = kill_often(tmp_path, kills=3, seed=11, samples=1_400_000)
+    assert report["kills"] == 3 and report["restored"] >= 2
+    assert report["longest_lost_s"] < patient(CHECKPOINT_INTERVAL_S + SLACK_S)
+    assert abs(report["accuracy_killed"] - report["accuracy_calm"]) < 0.005
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("founds", [True, False], ids=["founder", "joiner"])
-def test_a_member_that_is_killed_again_and_again_ends_where_its_swarm_does(tmp_path: Path, founds: bool) -> None:
+def test_repeatedly_killed_member_matches_an_undisturbed_swarm(tmp_path: Path, founds: bool) -> None:
     """Uses three kills in a swarm of three; `kill_often.py --kills 30 --others 2` does more, in longer runs."""
-    found = kill_in_swarm(tmp_path, kills=3, seed=11, others=2, founds=founds)
-    assert found["longest_lost_s"] < patient(INTERVAL_S + SLACK_S)
-    calm = found["accuracy_calm"].values()
-    for name, accuracy in found["accuracy_killed"].items():
-        assert abs(accuracy - sum(calm) / len(calm)) < 0.005, (name, found)
+    report = kill_in_swarm(tmp_path, kills=3, seed=11, others=2, founds=founds)
+    assert report["longest_lost_s"] < patient(CHECKPOINT_INTERVAL_S + SLACK_S)
+    control_accuracies = report["accuracy_calm"].values()
+    for name, accuracy in report["accuracy_killed"].items():
+        assert abs(accuracy - sum(control_accuracies) / len(control_accuracies)) < 0.005, (name, report)
 
 
 @pytest.mark.slow
-def test_a_run_is_copied_outside_the_swarm(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
+def test_backup_can_be_evaluated_and_holds_no_key(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """Backups start with the first checkpoint."""
-    spec = write_spec(node_backup="copies", **LOCAL)
+    spec = write_spec(node_backup="copies", **SETTINGS)
     node = start_node(spec, name="it")
     node.wait_for("backup_made")
     node.wait_for("status", when=lambda e: e["step"] > 150)
@@ -243,14 +237,14 @@ def test_a_run_is_copied_outside_the_swarm(start: Start, start_node: Start, writ
     assert node.wait() == 0
     (copy,) = (node.cwd / "copies").iterdir()
     assert copy.name.startswith("it-it-")
-    found = start("eval", copy, "--json", name="eval").result()
-    assert found["accuracy"] == json.loads((copy / "run.json").read_text())["result"]["accuracy"] > 0.5
+    report = start("eval", copy, "--json", name="eval").result()
+    assert report["accuracy"] == json.loads((copy / "run.json").read_text())["result"]["accuracy"] > 0.5
     assert sorted(path.name for path in copy.iterdir()) == ["checkpoints", "model.safetensors", "run.json", "spec.toml"]
 
 
 @pytest.mark.slow
-def test_a_backup_that_fails_is_said_once_and_stops_nothing(start_node: Start, write_spec: WriteSpec) -> None:
-    node = start_node(write_spec(node_backup="no-such-command {file}", **LOCAL), name="it")
+def test_failed_backup_is_reported_once_and_training_continues(start_node: Start, write_spec: WriteSpec) -> None:
+    node = start_node(write_spec(node_backup="no-such-command {file}", **SETTINGS), name="it")
     failed = node.wait_for("backup_failed")
     assert "no-such-command: cannot be run" in failed["why"]
     node.wait_for("checkpoint_saved", when=lambda e: e["t"] > failed["t"])
@@ -261,11 +255,11 @@ def test_a_backup_that_fails_is_said_once_and_stops_nothing(start_node: Start, w
 
 
 @pytest.mark.slow
-def test_a_disk_that_does_not_take_the_model_fails_the_run_with_a_result(
-    start_node: Start, write_spec: WriteSpec
-) -> None:
+def test_unwritable_model_fails_the_run_cleanly(start_node: Start, write_spec: WriteSpec) -> None:
     """The node logs a `finished` event with the reason, and prints no traceback."""
-    node = start_node(write_spec(**LOCAL), name="it", prefix=("bash", "-c", 'ulimit -f 300; exec "$@"', "bash", *PACED))
+    node = start_node(
+        write_spec(**SETTINGS), name="it", prefix=("bash", "-c", 'ulimit -f 300; exec "$@"', "bash", *PACED)
+    )
     node.wait_for("checkpoint_failed")
     node.interrupt()
     assert node.wait() == 1
@@ -274,68 +268,64 @@ def test_a_disk_that_does_not_take_the_model_fails_the_run_with_a_result(
     assert "Traceback" not in node.err.read_text()
 
 
-def latest(process: GossipProcess) -> Event:
-    event_of_this_life(process, "status")
+def latest_status(process: GossipProcess) -> Event:
+    wait_for_new_event(process, "status")
     return process.all("status")[-1]
 
 
-def wait_until_ahead(process: GossipProcess, share: float, within_s: float = 60.0) -> None:
+def wait_for_progress(process: GossipProcess, share: float, within_s: float = 60.0) -> None:
     """Wait until the run has advanced by the fraction `share`."""
-    goal = latest(process)["progress"] + share
+    goal = latest_status(process)["progress"] + share
     process.wait_for("status", within_s, when=lambda e: e["progress"] > goal)
 
 
-def check_far_behind(back: GossipProcess) -> None:
+def assert_caught_up(returning: GossipProcess) -> None:
     """Assert that a restarted node has kept its identity and downloaded the swarm's model."""
-    restored = event_of_this_life(back, "restored")
-    lives = back.all("started")
-    assert lives[0]["key"] == lives[1]["key"] and lives[1]["incarnation"] == lives[0]["incarnation"] + 1
-    behind = event_of_this_life(back, "far_behind")
-    received = event_of_this_life(back, "state_received")
-    training = back.wait_for("training", when=lambda e: e["t"] >= received["t"])
-    assert behind["step"] >= restored["step"] > 0 and training["progress"] >= behind["progress"] - 0.001
-    status = back.wait_for("status", when=lambda e: e["t"] > training["t"])
+    restored = wait_for_new_event(returning, "restored")
+    starts = returning.all("started")
+    assert starts[0]["key"] == starts[1]["key"] and starts[1]["incarnation"] == starts[0]["incarnation"] + 1
+    behind_event = wait_for_new_event(returning, "far_behind")
+    received = wait_for_new_event(returning, "state_received")
+    training = returning.wait_for("training", when=lambda e: e["t"] >= received["t"])
+    assert behind_event["step"] >= restored["step"] > 0 and training["progress"] >= behind_event["progress"] - 0.001
+    status = returning.wait_for("status", when=lambda e: e["t"] > training["t"])
     assert status["samples"] >= restored["samples"] and status["swarm_samples"] > restored["samples"]
 
 
 @pytest.mark.slow
-def test_who_was_away_for_long_comes_back_with_the_swarms_model(
-    start: Start, start_node: Start, write_spec: WriteSpec
-) -> None:
+def test_node_far_behind_downloads_the_swarms_model(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """Its stale model is not mixed in, and all nodes end with the same accuracy."""
-    first = start_node(write_spec(train_time="100 s", **LOCAL), name="first")
+    first = start_node(write_spec(train_time="100 s", **SETTINGS), name="first")
     others = [start_node("--join", first.ticket(), "--json", name=name) for name in ("second", "third")]
     for node in others:
         node.wait_for("exchange_mixed")
-    wait_until(lambda: knows_somebody(first), 20.0, "the founder noted its members")
+    wait_until(lambda: has_saved_members(first), 20.0, "the founder noted its members")
     wait_for_checkpoint(first)
     kill(first)
-    wait_until_ahead(others[0], 0.04)
-    back = start("node", "--run-dir", first.run, "--json", name="first", prefix=PACED)
-    check_far_behind(back)
+    wait_for_progress(others[0], 0.04)
+    returning = start("node", "--run-dir", first.run, "--json", name="first", prefix=PACED)
+    assert_caught_up(returning)
     assert start("stop", "--run", first.run, "--json").result()["missing"] == []
-    results = [node.result(90.0) for node in (back, *others)]
+    results = [node.result(90.0) for node in (returning, *others)]
     assert [result["outcome"] for result in results] == 3 * ["finished"]
     accuracies = [result["accuracy"] for result in results]
     assert max(accuracies) - min(accuracies) < 0.005 and min(accuracies) > 0.5
 
 
 @pytest.mark.slow
-def test_a_swarm_that_answers_late_is_followed_all_the_same(
-    start: Start, start_node: Start, write_spec: WriteSpec
-) -> None:
+def test_node_catches_up_with_a_swarm_that_answers_late(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """The only peer is suspended during the restart. The node trains alone until it learns that it is far behind."""
-    first = start_node(write_spec(train_time="100 s", **LOCAL), name="first")
+    first = start_node(write_spec(train_time="100 s", **SETTINGS), name="first")
     second = start_node("--join", first.ticket(), name="second")
     second.wait_for("exchange_mixed")
-    wait_until(lambda: knows_somebody(first), 20.0, "the founder noted its members")
+    wait_until(lambda: has_saved_members(first), 20.0, "the founder noted its members")
     wait_for_checkpoint(first)
     kill(first)
-    wait_until_ahead(second, 0.05)
+    wait_for_progress(second, 0.05)
     second.interrupt(signal.SIGSTOP)
-    back = start("node", "--run-dir", first.run, name="first", prefix=PACED)
-    alone = event_of_this_life(back, "training")
+    returning = start("node", "--run-dir", first.run, name="first", prefix=PACED)
+    training_event = wait_for_new_event(returning, "training")
     second.interrupt(signal.SIGCONT)
-    check_far_behind(back)
-    assert event_of_this_life(back, "far_behind")["t"] > alone["t"]
-    event_of_this_life(back, "exchange_mixed")
+    assert_caught_up(returning)
+    assert wait_for_new_event(returning, "far_behind")["t"] > training_event["t"]
+    wait_for_new_event(returning, "exchange_mixed")

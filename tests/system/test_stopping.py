@@ -22,7 +22,7 @@ from gossip.observe import read_events
 from gossip.platforms import IS_WINDOWS
 
 # The hanging operations in these tests take minutes. analysis/bench/failures.py measures actual exit times.
-GONE_WITHIN_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 
 
 def check_saved(run: Path) -> None:
@@ -30,13 +30,13 @@ def check_saved(run: Path) -> None:
     assert json.loads((run / "run.json").read_text())["result"]["steps"] > 0
 
 
-def status_after(process: GossipProcess, number: int) -> int:
-    """Send a signal, and return the exit status. The process must exit within `GONE_WITHIN_S`."""
+def signal_and_wait(process: GossipProcess, number: int) -> int:
+    """Send a signal, and return the exit status. The process must exit within `EXIT_TIMEOUT_S`."""
     process.interrupt(number)
-    return process.wait(GONE_WITHIN_S)
+    return process.wait(EXIT_TIMEOUT_S)
 
 
-def nodes_of(launcher: GossipProcess, count: int) -> list[int]:
+def wait_for_node_pids(launcher: GossipProcess, count: int) -> list[int]:
     """Wait until `count` of the launcher's nodes have exchanged, and return their process ids.
 
     The `training` event is not enough: a node that is stopped before its first step has nothing to save.
@@ -44,15 +44,15 @@ def nodes_of(launcher: GossipProcess, count: int) -> list[int]:
 
     def training() -> list[int] | None:
         logs = sorted((launcher.cwd / "runs").glob("*/nodes/*/events.jsonl"))
-        stories = [{event["event"]: event for event in read_events(log)} for log in logs]
-        pids = [story["started"]["pid"] for story in stories if "exchange_mixed" in story]
+        events_by_node = [{event["event"]: event for event in read_events(log)} for log in logs]
+        pids = [events["started"]["pid"] for events in events_by_node if "exchange_mixed" in events]
         assert launcher.process.poll() is None, launcher.story()
         return pids if len(pids) == count else None
 
     return wait_until(training, 30.0, f"{count} nodes train\n{launcher.story()}")
 
 
-def never_compiled(folder: Path) -> str:
+def uncompiled_copy(folder: Path) -> str:
     """Copy the package without its compiled kernels, and return the folder for PYTHONPATH."""
     source = Path(gossip.__file__).parent
     copy = folder / "cold"
@@ -61,32 +61,32 @@ def never_compiled(folder: Path) -> str:
     return str(copy)
 
 
-def test_a_training_node_says_goodbye_and_saves(start_node: Start, write_spec: WriteSpec) -> None:
+def test_signal_makes_a_training_node_leave_and_save(start_node: Start, write_spec: WriteSpec) -> None:
     """It exits with status 0, writes its model, and notifies its peers at once."""
     first = start_node(write_spec(), "--json", name="first")
     second = start_node("--join", first.ticket(), "--json", name="second")
     second.wait_for("exchange_mixed")
-    assert status_after(second, signal.SIGINT) == 0
+    assert signal_and_wait(second, signal.SIGINT) == 0
     first.wait_for("member_left")
     assert not first.all("member_dead")
-    assert status_after(first, signal.SIGTERM) == 0
+    assert signal_and_wait(first, signal.SIGTERM) == 0
     for node, name in ((first, "SIGTERM"), (second, "SIGTERM" if IS_WINDOWS else "SIGINT")):
         assert node.json()["why"] == f"stopped by {name}"
         check_saved(node.run)
 
 
 @pytest.mark.slow
-def test_a_node_that_has_nothing_to_lose_ends_where_it_stands(
+def test_starting_node_exits_immediately(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """Ctrl-C while kernels compile or Numba is imported causes no traceback and no delay."""
-    compiling = start_node(write_spec(), name="compiling", prefix=(), PYTHONPATH=never_compiled(tmp_path))
+    compiling = start_node(write_spec(), name="compiling", prefix=(), PYTHONPATH=uncompiled_copy(tmp_path))
     compiling.wait_for("started")
     importing = start_node(write_spec(), name="importing", prefix=(), forks=None)
     maps = Path(f"/proc/{importing.process.pid}/maps")
     wait_until(lambda: "llvmlite" in maps.read_text(), 10.0, "the compiler is being imported")
     for process in (compiling, importing):
-        assert status_after(process, signal.SIGINT) == -signal.SIGINT
+        assert signal_and_wait(process, signal.SIGINT) == -signal.SIGINT
         assert "Traceback" not in process.err.read_text()
         assert not (process.run / "model.safetensors").exists()
 
@@ -94,12 +94,12 @@ def test_a_node_that_has_nothing_to_lose_ends_where_it_stands(
 @pytest.mark.slow
 def test_a_joining_node_ends_at_once(start_node: Start) -> None:
     """It does not wait for the timeout of a member that does not answer."""
-    with socket.create_server(("127.0.0.1", 0)) as deaf:
-        deaf.settimeout(patient(10.0))
-        seed = (f"127.0.0.1:{deaf.getsockname()[1]}", KeyPair.new().public)
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        silent_server.settimeout(patient(10.0))
+        seed = (f"127.0.0.1:{silent_server.getsockname()[1]}", KeyPair.new().public)
         joiner = start_node("--join", mint(b"k" * 32, [seed], 600.0, now=time.time()).text())
-        deaf.accept()
-        assert status_after(joiner, signal.SIGTERM) == -signal.SIGTERM
+        silent_server.accept()
+        assert signal_and_wait(joiner, signal.SIGTERM) == -signal.SIGTERM
     assert "Traceback" not in joiner.err.read_text()
 
 
@@ -107,13 +107,13 @@ def test_a_joining_node_ends_at_once(start_node: Start) -> None:
 def test_a_step_that_takes_minutes_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec) -> None:
     """The node does not wait for the current step."""
     node = start_node(write_spec(), name="slow", PACED_STEP_S="300")
-    began = node.wait_for("training")["t"]
-    node.wait_for("status", when=lambda event: event["t"] > began + 0.5)
-    assert status_after(node, signal.SIGINT) == 0
+    started_at = node.wait_for("training")["t"]
+    node.wait_for("status", when=lambda event: event["t"] > started_at + 0.5)
+    assert signal_and_wait(node, signal.SIGINT) == 0
 
 
 @pytest.mark.slow
-def test_a_settling_node_leaves_in_order(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
+def test_node_leaves_gracefully_during_final_averaging(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """Ctrl-C ends its wait for a suspended member."""
     first = start_node(write_spec(exchange_every_steps=4), name="first")
     second = start_node("--join", first.ticket(), name="second")
@@ -121,19 +121,19 @@ def test_a_settling_node_leaves_in_order(start: Start, start_node: Start, write_
     os.kill(first.process.pid, signal.SIGSTOP)
     start("stop", "--run", second.ticket(), "--owner-key", first.run / "owner.key")
     second.wait_for("settling", 30.0)
-    assert status_after(second, signal.SIGINT) == 0
+    assert signal_and_wait(second, signal.SIGINT) == 0
     check_saved(second.run)
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_a_swarm_in_order(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_ctrl_c_stops_a_swarm_gracefully(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """All nodes save, their results are combined, and no process is left.
 
     [node] applies to every node, so each makes a backup. No command line shows a ticket. Without a terminal,
     progress is printed as plain lines.
     """
     launcher = start("train", write_spec(node_backup="copies", node_checkpoint_every_s=1), "--nodes", 2, "--json")
-    pids = nodes_of(launcher, 2)
+    pids = wait_for_node_pids(launcher, 2)
     lines = [Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0") for pid in pids]
     assert [line[line.index(b"--join") + 1] for line in lines if b"--join" in line] == [b"-"]
     wait_until(lambda: len(list((tmp_path / "copies").glob("*/run.json"))) == 2, 30.0, "two copies")
@@ -160,51 +160,49 @@ def hanging_backup(pipe: Path) -> dict[str, Any]:
 def test_a_backup_that_hangs_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The node saves its own files, waits a few seconds, and prints one warning."""
     node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
-    with (tmp_path / "pipe").open() as held:
-        held.readline()
+    with (tmp_path / "pipe").open() as fifo:
+        fifo.readline()
         node.interrupt()
-        assert node.wait(GONE_WITHIN_S) == 0
-        held.read()  # end of file means that all the backup's processes are gone
+        assert node.wait(EXIT_TIMEOUT_S) == 0
+        fifo.read()  # end of file means that all the backup's processes are gone
     check_saved(node.run)
     assert node.out.read_text().count("the last backup was not finished") == 1
     assert "no backup could be made" not in node.out.read_text()
 
 
 @pytest.mark.slow
-def test_ctrl_c_twice_leaves_no_backup_behind(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_ctrl_c_twice_kills_the_backup(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The second Ctrl-C arrives during the final backup."""
     node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
-    with (tmp_path / "pipe").open() as held:
-        held.readline()
+    with (tmp_path / "pipe").open() as fifo:
+        fifo.readline()
         node.interrupt()
         node.wait_for("finished")
         node.interrupt()
-        assert node.wait(GONE_WITHIN_S) == 130
-        held.read()
+        assert node.wait(EXIT_TIMEOUT_S) == 130
+        fifo.read()
 
 
 @pytest.mark.slow
 def test_no_backup_outlives_a_node_that_was_killed(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The backup's guard process notices by itself that the node has died."""
     node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
-    with (tmp_path / "pipe").open() as held:
-        held.readline()
+    with (tmp_path / "pipe").open() as fifo:
+        fifo.readline()
         node.interrupt(signal.SIGKILL)
-        held.read()
+        fifo.read()
 
 
 @pytest.mark.slow
-def test_a_run_that_is_over_can_be_told_not_to_wait_for_its_backup(
-    start_node: Start, write_spec: WriteSpec, tmp_path: Path
-) -> None:
+def test_ctrl_c_skips_the_backup_of_a_finished_run(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """Otherwise the node would wait up to ten minutes for it."""
     node = start_node(write_spec(train_samples=1_000, **hanging_backup(tmp_path / "pipe")), name="it")
-    with (tmp_path / "pipe").open() as held:
-        held.readline()
+    with (tmp_path / "pipe").open() as fifo:
+        fifo.readline()
         assert node.wait_for("finished")["outcome"] == "finished"
         node.interrupt()
-        assert node.wait(GONE_WITHIN_S) == 0
-        held.read()
+        assert node.wait(EXIT_TIMEOUT_S) == 0
+        fifo.read()
     assert node.out.read_text().count("the last backup was not finished") == 1
 
 
@@ -212,38 +210,34 @@ def test_a_run_that_is_over_can_be_told_not_to_wait_for_its_backup(
 def test_ctrl_c_twice_ends_a_swarm_and_its_backups(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """This holds whether the nodes exit in time or are killed."""
     launcher = start("train", write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), "--nodes", 2)
-    with (tmp_path / "pipe").open() as held:
-        pids = nodes_of(launcher, 2)
-        held.readline()
+    with (tmp_path / "pipe").open() as fifo:
+        pids = wait_for_node_pids(launcher, 2)
+        fifo.readline()
         launcher.interrupt()
         launcher.wait_for_text("stopping")
         launcher.interrupt()
-        assert launcher.wait(GONE_WITHIN_S) in (0, 130)
-        held.read()
+        assert launcher.wait(EXIT_TIMEOUT_S) in (0, 130)
+        fifo.read()
     assert not any(map(is_running, pids))
     assert "Traceback" not in launcher.err.read_text()
 
 
 @pytest.mark.slow
-def test_a_launcher_that_still_prepares_ends_where_it_stands(
-    start: Start, write_spec: WriteSpec, tmp_path: Path
-) -> None:
-    launcher = start("train", write_spec(), "--nodes", 2, PYTHONPATH=never_compiled(tmp_path))
+def test_launcher_exits_immediately_while_compiling(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+    launcher = start("train", write_spec(), "--nodes", 2, PYTHONPATH=uncompiled_copy(tmp_path))
     launcher.wait_for_text("data ready")
-    assert status_after(launcher, signal.SIGTERM) == -signal.SIGTERM
+    assert signal_and_wait(launcher, signal.SIGTERM) == -signal.SIGTERM
     assert "Traceback" not in launcher.err.read_text()
 
 
 @pytest.mark.slow
-def test_a_launcher_that_measures_shards_alone_ends_where_it_stands(
-    start: Start, write_spec: WriteSpec, tmp_path: Path
-) -> None:
+def test_launcher_exits_immediately_during_the_baseline(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The models are saved by then, and no worker outlives the launcher."""
     launcher = start("train", write_spec(train_samples=40_000), "--nodes", 2, "--alone-steps", 10**6)
     run = tmp_path / "runs" / "test"
     wait_until(lambda: (run / "model.safetensors").exists(), 30.0, "the nodes have ended")
     if launcher.process.poll() is None:
-        assert status_after(launcher, signal.SIGINT) in (-signal.SIGINT, 0)
+        assert signal_and_wait(launcher, signal.SIGINT) in (-signal.SIGINT, 0)
     assert "Traceback" not in launcher.err.read_text()
 
 
@@ -251,8 +245,8 @@ def test_a_launcher_that_measures_shards_alone_ends_where_it_stands(
 def test_nodes_do_not_outlive_a_launcher_that_was_killed(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The nodes notice that their standard input has closed, and save before they exit."""
     launcher = start("train", write_spec(), "--nodes", 2)
-    pids = nodes_of(launcher, 2)
+    pids = wait_for_node_pids(launcher, 2)
     launcher.process.kill()
-    wait_until(lambda: not any(map(is_running, pids)), GONE_WITHIN_S, "the nodes are gone")
+    wait_until(lambda: not any(map(is_running, pids)), EXIT_TIMEOUT_S, "the nodes are gone")
     for name in ("n0", "n1"):
         check_saved(tmp_path / "runs" / "test" / "nodes" / name)

@@ -25,7 +25,7 @@ def send_raw(port: int, data: bytes) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_under_garbage_trains_on(start_node: Start, write_spec: WriteSpec) -> None:
+def test_node_keeps_training_while_receiving_garbage(start_node: Start, write_spec: WriteSpec) -> None:
     node = start_node(write_spec(), name="node")
     node.wait_for("status", when=lambda event: event["step"] > 0)
     port = int(node.wait_for("started")["address"].rsplit(":", 1)[1])
@@ -33,13 +33,13 @@ def test_a_node_under_garbage_trains_on(start_node: Start, write_spec: WriteSpec
     messages = [HTTP, GREETING, GREETING + LYING_FRAME, b"\xff" * 64, b"", *(rng.randbytes(n) for n in (1, 64, 4096))]
     for message in messages:
         send_raw(port, message)
-    with zmq.Context() as context, context.socket(zmq.DEALER) as plain:  # no CURVE at all
-        plain.linger = 0
-        plain.connect(f"tcp://127.0.0.1:{port}")
-        plain.send(b"let me in")
-        assert not plain.poll(500)
+    with zmq.Context() as context, context.socket(zmq.DEALER) as unencrypted:  # no CURVE at all
+        unencrypted.linger = 0
+        unencrypted.connect(f"tcp://127.0.0.1:{port}")
+        unencrypted.send(b"let me in")
+        assert not unencrypted.poll(500)
     # Silent connections must not block members.
-    held_open = [socket.create_connection(("127.0.0.1", port)) for _ in range(50)]
+    idle_connections = [socket.create_connection(("127.0.0.1", port)) for _ in range(50)]
 
     before = node.all("status")[-1]
     after = node.wait_for("status", when=lambda event: event["t"] > before["t"] + 1.5)
@@ -48,5 +48,5 @@ def test_a_node_under_garbage_trains_on(start_node: Start, write_spec: WriteSpec
     member = start_node("--join", node.ticket(), name="member")
     member.wait_for("exchange_mixed")
     assert {event["members"] for event in node.all("status")} <= {1, 2}
-    for link in held_open:
+    for link in idle_connections:
         link.close()

@@ -20,40 +20,40 @@ COLUMNS = 80
 ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
-def screen_of(words: list[str], cwd: Path, until: str = "") -> tuple[str, int]:
+def run_on_terminal(args: list[str], cwd: Path, until: str = "") -> tuple[str, int]:
     """Run a command on an 80-column terminal, and return its output and exit status. Send Ctrl-C after `until`."""
     termios = pytest.importorskip("termios", reason="needs POSIX")
     pty = pytest.importorskip("pty", reason="needs POSIX")
     fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
-    ours, theirs = pty.openpty()
-    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, COLUMNS, 0, 0))
+    parent_fd, child_fd = pty.openpty()
+    fcntl.ioctl(child_fd, termios.TIOCSWINSZ, struct.pack("HHHH", 24, COLUMNS, 0, 0))
     env = os.environ | ONE_THREAD | {"TERM": "xterm"}
     env.pop("COLUMNS", None)
     process = subprocess.Popen(
-        [*GOSSIP, *words], cwd=cwd, stdin=theirs, stdout=theirs, stderr=theirs, env=env, process_group=0
+        [*GOSSIP, *args], cwd=cwd, stdin=child_fd, stdout=child_fd, stderr=child_fd, env=env, process_group=0
     )
-    os.close(theirs)
-    os.set_blocking(ours, False)
+    os.close(child_fd)
+    os.set_blocking(parent_fd, False)
     text = bytearray()
 
     def has_ended() -> bool:
         nonlocal until
         with contextlib.suppress(OSError):  # nothing there yet, or the other end is closed
-            text.extend(os.read(ours, 65_536))
+            text.extend(os.read(parent_fd, 65_536))
         if until and until.encode() in text:
             until = ""
             process.send_signal(signal.SIGINT)
         return process.poll() is not None
 
     try:
-        wait_until(has_ended, 60.0, f"{words} ends; {text.decode()[-2000:]}")
+        wait_until(has_ended, 60.0, f"{args} ends; {text.decode()[-2000:]}")
         with contextlib.suppress(OSError):
-            while more := os.read(ours, 65_536):
-                text.extend(more)
+            while data := os.read(parent_fd, 65_536):
+                text.extend(data)
     finally:
         process.kill()
         process.wait()
-        os.close(ours)
+        os.close(parent_fd)
     return text.decode(), process.returncode
 
 
@@ -70,22 +70,22 @@ def rows(screen: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_a_swarm_on_a_terminal_is_a_table_that_fits(write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_swarm_table_fits_the_terminal(write_spec: WriteSpec, tmp_path: Path) -> None:
     spec = write_spec(train_samples=150_000)
-    screen, status = screen_of(["train", str(spec), "--nodes", "2", "--alone-steps", "50", "--json"], tmp_path)
+    screen, status = run_on_terminal(["train", str(spec), "--nodes", "2", "--alone-steps", "50", "--json"], tmp_path)
     assert status == 0, screen
     assert "\x1b[?25l" in screen, "the table was never drawn"
     assert screen.rindex("\x1b[?25h") > screen.rindex("\x1b[?25l"), "the cursor stayed hidden"
     table = rows(screen)
     assert any(line.startswith("n0") and "training" in line for line in table), screen
-    *shown, last = [line for line in table if line.strip()]
+    *table_lines, last = [line for line in table if line.strip()]
     assert json.loads(last)["nodes"]
-    assert [line for line in shown if len(line) > COLUMNS] == []
+    assert [line for line in table_lines if len(line) > COLUMNS] == []
     assert "…" not in screen, "a column was cut short"
 
 
 @pytest.mark.slow
-def test_a_closed_terminal_lets_its_node_leave_in_order(write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_node_leaves_gracefully_when_its_terminal_closes(write_spec: WriteSpec, tmp_path: Path) -> None:
     """Users often just close the window. Peers must still be notified, and the model saved."""
     pty = pytest.importorskip("pty", reason="needs POSIX")
     spec = str(write_spec())
@@ -107,37 +107,39 @@ def test_a_closed_terminal_lets_its_node_leave_in_order(write_spec: WriteSpec, t
 
 
 @pytest.mark.slow
-def test_a_node_stopped_on_a_terminal_gives_the_cursor_back(write_spec: WriteSpec, tmp_path: Path) -> None:
-    screen, status = screen_of(["node", str(write_spec()), "--listen", "tcp://127.0.0.1:0"], tmp_path, until="training")
+def test_stopped_node_restores_the_cursor(write_spec: WriteSpec, tmp_path: Path) -> None:
+    screen, status = run_on_terminal(
+        ["node", str(write_spec()), "--listen", "tcp://127.0.0.1:0"], tmp_path, until="training"
+    )
     assert status == 0, screen
     assert screen.rindex("\x1b[?25h") > screen.rindex("\x1b[?25l")
     assert "leaving: stopped by SIGINT" in screen
 
 
 @pytest.mark.slow
-def test_a_node_whose_reader_left_still_saves_its_model(write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_node_saves_its_model_after_stdout_closes(write_spec: WriteSpec, tmp_path: Path) -> None:
     """In `gossip node ... | tee log`, Ctrl-C ends tee at once, but the node still prints while it leaves.
 
     The run folder's name also cannot be encoded in the node's ASCII output.
     """
     run = tmp_path / "läuft ☃"
-    words = ["node", str(write_spec()), "--listen", "tcp://127.0.0.1:0", "--run-dir", str(run)]
+    args = ["node", str(write_spec()), "--listen", "tcp://127.0.0.1:0", "--run-dir", str(run)]
     env = os.environ | ONE_THREAD | {"PYTHONIOENCODING": "ascii"}
     node = subprocess.Popen(
-        [*GOSSIP, *words], cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=env, process_group=0
+        [*GOSSIP, *args], cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=env, process_group=0
     )
     assert node.stdout is not None
     try:
         wait_until(lambda: node.poll() is not None or has_made_a_step(run), 60, "a step")
         node.stdout.close()
         node.send_signal(signal.SIGINT)
-        said = node.communicate(timeout=60)[1].decode()
+        stderr = node.communicate(timeout=60)[1].decode()
     finally:
         node.kill()
         node.wait()
-    assert (node.returncode, said) == (0, "")
+    assert (node.returncode, stderr) == (0, "")
     assert (run / "model.safetensors").exists()
     for command in ("status", "eval"):
-        looked = subprocess.run([*GOSSIP, command, str(run)], env=env, capture_output=True, timeout=60, check=False)
-        assert (looked.returncode, looked.stderr) == (0, b""), command
-        assert b"\\xe4uft" in looked.stdout or command == "eval"
+        result = subprocess.run([*GOSSIP, command, str(run)], env=env, capture_output=True, timeout=60, check=False)
+        assert (result.returncode, result.stderr) == (0, b""), command
+        assert b"\\xe4uft" in result.stdout or command == "eval"

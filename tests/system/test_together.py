@@ -13,7 +13,7 @@ from tests.privacy.patients import write_patients
 pytestmark = pytest.mark.slow
 
 
-def test_three_folders_one_model(start_node: Start, start: Start, tmp_path: Path) -> None:
+def test_members_with_different_classes_learn_one_model(start_node: Start, start: Start, tmp_path: Path) -> None:
     """Class names are spelled differently, and one member has no class subfolders. The model learns all four."""
     env = {"GOSSIP_CACHE": str(tmp_path / "cache")}
     draw(tmp_path / "one", {"red": 40, "green": 40})
@@ -23,36 +23,41 @@ def test_three_folders_one_model(start_node: Start, start: Start, tmp_path: Path
     (draw(tmp_path / "three", {"grey": 40}, seed=3) / "grey").rename(tmp_path / "greys")
     founder = start_node("one", "--classes", "blue,grey", "--time", "120 s", "--json", name="first", **env)
     founder.wait_for_text("training begins as soon as somebody joins")
-    joined = [
+    joiners = [
         start_node("--join", founder.ticket(), folder, "--share", "5%", "--json", name=folder, **env)
         for folder in ("two", "greys")
     ]
-    joined[1].wait_for("state_received", 60.0)
+    joiners[1].wait_for("state_received", 60.0)
     helper = start_node("--join", founder.ticket(), "--json", name="helper", **env)  # trains on what these two share
-    for node in (founder, *joined, helper):
+    for node in (founder, *joiners, helper):
         node.wait_for("status", 60.0, lambda event: event["step"] > 100 and event["members"] == 4)
     swarm = start("status", founder.run, "--json").result()["swarm"]
     assert (swarm["accuracy_of"], swarm["absent_classes"]) == ("own_copies", [])
     assert start("stop", "--run", founder.run, "--json").result()["missing"] == []
-    results = [node.result(60.0) for node in (founder, *joined, helper)]
-    assert "left out, since the swarm does not have their class: 5 (brown)" in joined[0].out.read_text()
+    results = [node.result(60.0) for node in (founder, *joiners, helper)]
+    assert "left out, since the swarm does not have their class: 5 (brown)" in joiners[0].out.read_text()
     for result in results:
         assert result["outcome"] == "finished"
         assert {*result["by_class"]} == {"red", "green", "blue", "grey"}
         assert (result["accuracy_of"], result["untested"]) == ("common_model", {})
         assert result["accuracy"] == results[0]["accuracy"] > 0.85
-    kept = tmp_path / "again"
-    seen = start("predict", tmp_path / "greys", draw(kept, {"red": 1}) / "red" / "IMG_0.png", "--json", **env)
-    assert seen.result(30.0)["class"] == "red", "this member never had a red image"
+    new_images = tmp_path / "again"
+    prediction = start(
+        "predict", tmp_path / "greys", draw(new_images, {"red": 1}) / "red" / "IMG_0.png", "--json", **env
+    )
+    assert prediction.result(30.0)["class"] == "red", "this member never had a red image"
 
 
-def test_tables_with_other_columns(start_node: Start, tmp_path: Path) -> None:
+def test_members_with_different_table_layouts_train_together(start_node: Start, tmp_path: Path) -> None:
     """The second table has another column order, another separator, and an extra column."""
     env = {"GOSSIP_CACHE": str(tmp_path / "cache")}
     offset = {"ill": 20, "well": 0}
     rows = [(f"{number % 7}.5", f"{10 + number % 5}", ("ill", "well")[number % 2]) for number in range(80)]
-    first = [f"{a},{int(b) + offset[label]},{label}" for a, b, label in rows]
-    second = [f"{label};{number};{int(b) + offset[label]},0;{a}" for number, (a, b, label) in enumerate(rows)]
+    first = [f"{age},{int(pressure) + offset[label]},{label}" for age, pressure, label in rows]
+    second = [
+        f"{label};{number};{int(pressure) + offset[label]},0;{age}"
+        for number, (age, pressure, label) in enumerate(rows)
+    ]
     (tmp_path / "one.csv").write_text("\n".join(["age,pressure,state", *first]))
     (tmp_path / "two.csv").write_text("\n".join(["State;shoe size;Pressure;Age", *second]))
     founder = start_node("one.csv", "--label", "state", "--time", "4 s", "--json", name="first", **env)
@@ -64,16 +69,16 @@ def test_tables_with_other_columns(start_node: Start, tmp_path: Path) -> None:
 def test_a_private_member_trains_with_another(start_node: Start, start: Start, tmp_path: Path) -> None:
     """The private member evaluates on its real rows, which it never shares. No assertion depends on the noise."""
     env = {"GOSSIP_CACHE": str(tmp_path / "cache"), "XDG_STATE_HOME": str(tmp_path / "state")}
-    one, two = (write_patients(str(tmp_path / f"{n}.csv"), seed=n) for n in (1, 2))
-    founder = start_node(one, "--time", "10 min", "--json", name="first", **env)
-    member = start_node("--join", founder.ticket(), two, "--epsilon", "8", "--json", name="second", **env)
+    first_table, second_table = (write_patients(str(tmp_path / f"{n}.csv"), seed=n) for n in (1, 2))
+    founder = start_node(first_table, "--time", "10 min", "--json", name="first", **env)
+    member = start_node("--join", founder.ticket(), second_table, "--epsilon", "8", "--json", name="second", **env)
     for node in (founder, member):
         node.wait_for("status", 100.0, lambda event: event["step"] > 100 and event["members"] == 2)
     start("stop", "--run", founder.run, "--json").result(60.0)
-    plain, private = (node.result(60.0) for node in (founder, member))
-    assert (private["epsilon"], private["delta"], "epsilon" in plain) == (8, 1e-6, False)
+    founder_result, private_result = (node.result(60.0) for node in (founder, member))
+    assert (private_result["epsilon"], private_result["delta"], "epsilon" in founder_result) == (8, 1e-6, False)
     assert "with epsilon 8 and delta 1e-06" in " ".join(member.out.read_text().split())
-    assert plain["looked_at"] < 160, "a fifth of its own rows"
-    tested = start("eval", member.run, "--json", **env).result(60.0)
-    assert tested["accuracy"] == pytest.approx(private["own_accuracy"])
-    assert tested["samples"] < 160
+    assert founder_result["looked_at"] < 160, "a fifth of its own rows"
+    evaluation = start("eval", member.run, "--json", **env).result(60.0)
+    assert evaluation["accuracy"] == pytest.approx(private_result["own_accuracy"])
+    assert evaluation["samples"] < 160

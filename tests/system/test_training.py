@@ -45,14 +45,14 @@ def mnist() -> str:
     return folder
 
 
-def check_shape(result: dict[str, Any]) -> None:
+def check_result(result: dict[str, Any]) -> None:
     """Assert that a result has all documented keys, and that its totals are consistent."""
     assert result.keys() >= RESULT_KEYS
     for node in result["nodes"]:
         assert node.keys() >= NODE_KEYS
     assert result["samples"] == sum(node["samples"] for node in result["nodes"])
     assert {"exchange", "membership", "state"} <= result["bytes_by_kind"].keys()
-    total = sum(ways["sent"] for ways in result["bytes_by_kind"].values())
+    total = sum(counts["sent"] for counts in result["bytes_by_kind"].values())
     assert total == sum(node["bytes_sent"] for node in result["nodes"])
     for gain in result["lz4_gain_by_kind"].values():
         assert gain["stored"] <= gain["raw"]
@@ -77,7 +77,7 @@ def test_a_swarm_outlives_its_first_node_and_still_lets_others_in(start_node: St
 
 
 @pytest.mark.slow
-def test_a_run_of_a_second_has_everybody_in_it_and_ends_near_its_samples(
+def test_short_run_includes_all_nodes_and_ends_near_its_sample_budget(
     start: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """The first node must wait for the others, or a one-second run would be over before the last one joins."""
@@ -85,13 +85,13 @@ def test_a_run_of_a_second_has_everybody_in_it_and_ends_near_its_samples(
     assert [node["end"] for node in result["nodes"]] == ["finished"] * 4
     assert all(node["steps"] for node in result["nodes"])
     assert 200_000 <= result["samples"] <= 240_000
-    check_shape(result)
+    check_result(result)
 
-    evaluated = start("eval", "test", "--json").result()
-    assert evaluated["accuracy"] == result["accuracy_of_mean_model"]
-    assert sum(map(sum, evaluated["confusion"])) == evaluated["samples"]
-    one = start("eval", tmp_path / "runs/test/nodes/n2", "--json").result()
-    assert one["accuracy"] == result["nodes"][2]["accuracy"]
+    evaluation = start("eval", "test", "--json").result()
+    assert evaluation["accuracy"] == result["accuracy_of_mean_model"]
+    assert sum(map(sum, evaluation["confusion"])) == evaluation["samples"]
+    node_evaluation = start("eval", tmp_path / "runs/test/nodes/n2", "--json").result()
+    assert node_evaluation["accuracy"] == result["nodes"][2]["accuracy"]
 
 
 @pytest.mark.slow
@@ -101,21 +101,21 @@ def test_a_run_of_ten_steps_says_once_that_it_was_too_short(start: Start, write_
     assert run.out.read_text().count("the run ended after only") == 1, run.story()
 
 
-def test_a_single_node_prints_its_result_as_json_and_its_model_evaluates_to_it_and_reads_an_image(
+def test_single_node_result_matches_eval_and_predict_works(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """A swarm of one node trains and reports like any other."""
     node = start_node(write_spec(train_samples=100_000), "--json", prefix=(), forks=None)
     result = node.result(30)
     assert result["why"].startswith("the run is over: ")
-    evaluated = start("eval", node.run, "--json").result()
-    assert evaluated["accuracy"] == result["accuracy"]
-    assert sum(map(sum, evaluated["confusion"])) == evaluated["samples"]
+    evaluation = start("eval", node.run, "--json").result()
+    assert evaluation["accuracy"] == result["accuracy"]
+    assert sum(map(sum, evaluation["confusion"])) == evaluation["samples"]
 
     draw_digit("4").save(tmp_path / "digit.png")
-    seen = start("predict", node.run, "digit.png", "--json").result()
-    assert seen["class"] == "4"
-    assert sum(seen["probabilities"].values()) == pytest.approx(1.0, abs=1e-3)
+    prediction = start("predict", node.run, "digit.png", "--json").result()
+    assert prediction["class"] == "4"
+    assert sum(prediction["probabilities"].values()) == pytest.approx(1.0, abs=1e-3)
 
 
 @pytest.mark.slow
@@ -132,13 +132,15 @@ def test_four_nodes_learn_all_digits_of_mnist_from_three_each(start: Start, mnis
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("experiment", "accuracy_min"), [("mnist-mlp", 0.96), ("mnist-lenet", 0.987)])
-def test_mnist_as_promised(start: Start, mnist: str, experiment: str, accuracy_least: float) -> None:
+def test_shipped_mnist_experiments_reach_their_documented_accuracy(
+    start: Start, mnist: str, experiment: str, accuracy_min: float
+) -> None:
     """Both experiments run at their full length."""
     command = start("train", EXPERIMENTS / f"{experiment}.toml", "--nodes", 4, "--json", GOSSIP_DATA=mnist)
     result = command.result(115)
-    check_shape(result)
+    check_result(result)
     accuracies = [node["accuracy"] for node in result["nodes"]]
     print(experiment, json.dumps({k: result[k] for k in ("accuracy_mean", "accuracy_alone_max", "seconds")}))
-    assert min(accuracies) >= accuracy_least, accuracies
+    assert min(accuracies) >= accuracy_min, accuracies
     if experiment == "mnist-mlp":
         assert result["accuracy_alone_max"] <= 0.35

@@ -9,22 +9,26 @@ from typing import Any
 from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
 
 
-def machines(listed: Any) -> Iterator[RentedMachine]:
+def machines(listing: Any) -> Iterator[RentedMachine]:
     """Yield the machines in the JSON output of `aws ec2 describe-instances`."""
-    for one in (one for group in listed["Reservations"] for one in group["Instances"]):
-        name = next((tag["Value"] for tag in one.get("Tags", ()) if tag["Key"] == "Name"), one["InstanceId"])
-        runs = one["State"]["Name"] in ("pending", "running")
-        place = one["Placement"]["AvailabilityZone"][:-1]
-        yield RentedMachine(name, one["InstanceId"], place, one.get("PublicIpAddress") or "", runs)
+    for instance in (instance for group in listing["Reservations"] for instance in group["Instances"]):
+        name = next((tag["Value"] for tag in instance.get("Tags", ()) if tag["Key"] == "Name"), instance["InstanceId"])
+        is_running = instance["State"]["Name"] in ("pending", "running")
+        region = instance["Placement"]["AvailabilityZone"][:-1]
+        yield RentedMachine(name, instance["InstanceId"], region, instance.get("PublicIpAddress") or "", is_running)
 
 
-def price_in(answer: Any) -> float:
+def price_in(response: Any) -> float:
     """Return the on-demand price in US dollars per hour. A spot machine costs no more without a higher bid."""
-    terms = json.loads(answer["PriceList"][0])["terms"]["OnDemand"].values()
-    return max(float(one["pricePerUnit"]["USD"]) for term in terms for one in term["priceDimensions"].values())
+    terms = json.loads(response["PriceList"][0])["terms"]["OnDemand"].values()
+    return max(
+        float(dimension["pricePerUnit"]["USD"]) for term in terms for dimension in term["priceDimensions"].values()
+    )
 
 
-OPEN = "ec2 authorize-security-group-ingress --region {place} --group-name {swarm} --protocol tcp --cidr 0.0.0.0/0 "
+OPEN_PORT = (
+    "ec2 authorize-security-group-ingress --region {place} --group-name {swarm} --protocol tcp --cidr 0.0.0.0/0 "
+)
 AWS = Cloud(
     title="Amazon EC2", program="aws", install="docs.aws.amazon.com/cli",
     place="region", places=r"[a-z]{2}(-[a-z]+)+-[0-9]+", example="eu-central-1", example_type="c7a.xlarge",
@@ -33,7 +37,7 @@ AWS = Cloud(
     image="resolve:ssm:/aws/service/debian/release/12/latest/amd64",
     arm_image="resolve:ssm:/aws/service/debian/release/12/latest/arm64", arm_types=r"(a1|[a-z]+[0-9]+g[a-z]*)\.",
     open=("ec2 create-security-group --region {place} --group-name {swarm} --description gossip",
-          OPEN + "--port 22", OPEN + "--port {ports}"),
+          OPEN_PORT + "--port 22", OPEN_PORT + "--port {ports}"),
     create="ec2 run-instances --region {place} --instance-type {type} --image-id {image} --security-groups {swarm} "
     "--user-data file://{boot} --instance-initiated-shutdown-behavior terminate "
     "--tag-specifications ResourceType=instance,Tags=[{{Key=gossip,Value={swarm}}},{{Key=Name,Value={name}}}]",

@@ -14,14 +14,16 @@ from typing import Any
 from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
 
 
-def machines(listed: Any) -> Iterator[RentedMachine]:
+def machines(listing: Any) -> Iterator[RentedMachine]:
     """Yield the machines in the JSON output of `az vm list`."""
-    for one in listed:
-        runs = one.get("powerState") in ("VM running", "VM starting", None) and one["provisioningState"] != "Deleting"
-        address = (one.get("publicIps") or "").partition(",")[0]
-        made = one.get("timeCreated")  # missing in old versions of az
-        made_at = datetime.fromisoformat(made).timestamp() if made else None
-        yield RentedMachine(one["name"], one["id"], one["location"], address, runs, made_at)
+    for vm in listing:
+        is_running = (
+            vm.get("powerState") in ("VM running", "VM starting", None) and vm["provisioningState"] != "Deleting"
+        )
+        address = (vm.get("publicIps") or "").partition(",")[0]
+        time_created = vm.get("timeCreated")  # missing in old versions of az
+        created_at = datetime.fromisoformat(time_created).timestamp() if time_created else None
+        yield RentedMachine(vm["name"], vm["id"], vm["location"], address, is_running, created_at)
 
 
 RULE = "network nsg rule create --resource-group {swarm} --nsg-name {place} --protocol Tcp "

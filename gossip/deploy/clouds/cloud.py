@@ -88,7 +88,7 @@ class Cloud:
 
 def words(cloud: Cloud, command: str, values: Mapping[str, str], ids: Sequence[str] = ()) -> list[str]:
     """Fill in a command template with `values` and the machine `ids`, and return the program and its arguments."""
-    filled = [cloud.program]
+    argv = [cloud.program]
     for word in shlex.split(command):
-        filled += ids if word == "{ids}" else [word.format_map(values)]
-    return filled
+        argv += ids if word == "{ids}" else [word.format_map(values)]
+    return argv

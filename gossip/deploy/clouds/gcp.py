@@ -12,14 +12,22 @@ from typing import Any
 from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
 
 
-def machines(listed: Any) -> Iterator[RentedMachine]:
+def machines(listing: Any) -> Iterator[RentedMachine]:
     """Yield the machines in the JSON output of `gcloud compute instances list`."""
-    for one in listed:
-        ways = [way for card in one.get("networkInterfaces", ()) for way in card.get("accessConfigs", ())]
-        address = next((way["natIP"] for way in ways if way.get("natIP")), "")
-        place = one["zone"].rpartition("/")[2]
+    for instance in listing:
+        configs = [
+            config
+            for interface in instance.get("networkInterfaces", ())
+            for config in interface.get("accessConfigs", ())
+        ]
+        address = next((config["natIP"] for config in configs if config.get("natIP")), "")
+        zone = instance["zone"].rpartition("/")[2]
         yield RentedMachine(
-            one["name"], one["name"], place, address, one["status"] in ("PROVISIONING", "STAGING", "RUNNING")
+            instance["name"],
+            instance["name"],
+            zone,
+            address,
+            instance["status"] in ("PROVISIONING", "STAGING", "RUNNING"),
         )
 
 

@@ -33,9 +33,11 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
         recipe = experiment.recipe_trained_on
         if (prepared := features.work.finished()) is None:
             photos = recipe.train_samples + recipe.test_samples
-            to_do = {"backbone": recipe.backbone, "photos": photos, "seconds": features.seconds()}
-            stand_in = Dataset(*_random(recipe, recipe.train_samples), *_random(recipe, recipe.test_samples))
-            return experiment.on_features(recipe, ""), stand_in, to_do
+            pending = {"backbone": recipe.backbone, "photos": photos, "seconds": features.seconds()}
+            stand_in = Dataset(
+                *_random_features(recipe, recipe.train_samples), *_random_features(recipe, recipe.test_samples)
+            )
+            return experiment.on_features(recipe, ""), stand_in, pending
         experiment = features.experiment_on(prepared)
     folder = experiment.node.data_dir
     if experiment.recipe.is_own and folder:  # a member's photos or table, as its node reads them
@@ -43,9 +45,9 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
     return experiment, load_dataset(experiment.recipe, folder), {}
 
 
-def feature_lines(found: dict[str, Any]) -> list[str]:
+def feature_lines(estimate: dict[str, Any]) -> list[str]:
     """Format the part of a plan about computing features. Return [] if none need computing."""
-    if not (features := found.get("features")):
+    if not (features := estimate.get("features")):
         return []
     return [
         f"features {duration(max(1, features['seconds']))} on this machine, once, before the run:",
@@ -53,7 +55,7 @@ def feature_lines(found: dict[str, Any]) -> list[str]:
     ]
 
 
-def _random(recipe: Recipe, count: int) -> tuple[NDArray[np.float32], NDArray[np.uint16]]:
+def _random_features(recipe: Recipe, count: int) -> tuple[NDArray[np.float32], NDArray[np.uint16]]:
     """Return unit-norm features float32[count, 1, F, 1], clustered by class, and labels uint16[count]."""
     rng = np.random.default_rng(0)
     classes = len(recipe.classes)

@@ -17,8 +17,8 @@ import psutil
 
 from gossip.data.store import Dataset
 from gossip.deploy.planning.before_features import data_to_measure_on, feature_lines
-from gossip.deploy.planning.measured import BUSY, Measured
-from gossip.deploy.planning.pace import EVALUATION_SHARE, pace_of, share_wanted, traffic_of
+from gossip.deploy.planning.measured import BUSY_SLOWDOWN, Measured
+from gossip.deploy.planning.pace import EVALUATION_SHARE, predict_pace, predict_traffic, share_wanted
 from gossip.deploy.planning.speedup import speedup_lines, speedups
 from gossip.errors import SpecError
 from gossip.models.model import Model
@@ -68,36 +68,36 @@ def plan(
         GossipError: If the data cannot be loaded, or training diverges.
     """
     warm_up()
-    bare = psutil.Process().memory_info().rss
+    baseline_bytes = psutil.Process().memory_info().rss
     experiment, dataset, features = data_to_measure_on(experiment)
-    threads = threads_of(experiment, slots)
+    threads = trainer_threads(experiment, slots)
     model = model_of(experiment, threads)
-    trainers = [_trainer(experiment, model, dataset, number) for number in range(2)]
-    cap = experiment.node.upload_bytes_per_s
-    found = _measure(trainers, experiment, seconds / 2, experiment.exchange.blocks_first, 8, False)
-    pace = pace_of(experiment, found, round_trip_s, cap)
-    found = _measure(trainers, experiment, seconds / 2, pace.blocks, pace.every_steps, pace.with_momentum)
-    pace = pace_of(experiment, found, round_trip_s, cap, share_wanted(found, ceiling(nodes)))
-    arrays = sum(array.nbytes for array in trainers[0].state_in_place().arrays.values())
-    working = arrays + trainers[0].gradient.nbytes
-    data = dataset.nbytes
-    traffic = traffic_of(found, pace, nodes, cap, round_trip_s)
+    trainers = [_trainer(experiment, model, dataset, index) for index in range(2)]
+    upload_cap = experiment.node.upload_bytes_per_s
+    costs = _measure(trainers, experiment, seconds / 2, experiment.exchange.blocks_first, 8, False)
+    pace = predict_pace(experiment, costs, round_trip_s, upload_cap)
+    costs = _measure(trainers, experiment, seconds / 2, pace.blocks, pace.every_steps, pace.with_momentum)
+    pace = predict_pace(experiment, costs, round_trip_s, upload_cap, share_wanted(costs, ceiling(nodes)))
+    state_bytes = sum(array.nbytes for array in trainers[0].state_in_place().arrays.values())
+    working_bytes = state_bytes + trainers[0].gradient.nbytes
+    data_bytes = dataset.nbytes
+    traffic = predict_traffic(costs, pace, nodes, upload_cap, round_trip_s)
     memory = {
-        "bare": bare + int(NODE_BYTES),
-        "data": data,
-        "working": working,
-        "checkpoint": arrays,
-        "exchanges": int(OPEN_MAX * 2 * (found.offer_bytes + found.answer_bytes)),
+        "bare": baseline_bytes + int(NODE_BYTES),
+        "data": data_bytes,
+        "working": working_bytes,
+        "checkpoint": state_bytes,
+        "exchanges": int(OPEN_MAX * 2 * (costs.offer_bytes + costs.answer_bytes)),
     }
     model_bytes = 4 * model.dim
     disk = {
         "data": 0 if experiment.recipe.is_chunked else sum(file.bytes for file in experiment.recipe.files),
-        "checkpoints": (KEPT + 1) * arrays,
+        "checkpoints": (KEPT + 1) * state_bytes,
         "model": model_bytes,
         "events_per_day": int(86_400 * EVENT_BYTES * min(3 * EVENTS_PER_S_MAX, 3 * traffic["exchanges_per_s"] + 2)),
         "events_max": (OLDER_KEPT + 1) * FILE_BYTES_MAX,
     }
-    disk["data"] = disk["data"] or data  # chunks take as much space on disk as in memory
+    disk["data"] = disk["data"] or data_bytes  # chunks take as much space on disk as in memory
     # Nodes exchange less on IID data, once loss and learning rate fall: rule/rule.py.
     slows_down = experiment.exchange.every_steps == "auto" and experiment.partition.kind == "iid"
     disk["total"] = disk["data"] + disk["checkpoints"] + disk["model"] + disk["events_max"]
@@ -108,13 +108,14 @@ def plan(
         "cores": available_cores(),
         "threads": threads,
         "load": round(load_average(), 2),
-        "measured": msgspec.to_builtins(found),
+        "measured": msgspec.to_builtins(costs),
         "pace": {"every_steps": pace.every_steps, "blocks": pace.blocks, "why": pace.why, "slows_down": slows_down},
-        "memory": memory | {"total": sum(memory.values()), "per_parameter": round((working + arrays) / model.dim, 1)},
+        "memory": memory
+        | {"total": sum(memory.values()), "per_parameter": round((working_bytes + state_bytes) / model.dim, 1)},
         "disk": disk,
         "traffic": traffic,
-        "time": time_of(experiment, samples_per_s(experiment, traffic), nodes),
-        "speedup": speedups(experiment, found, nodes, round_trip_s, cap),
+        "time": estimate_duration(experiment, samples_per_s(experiment, traffic), nodes),
+        "speedup": speedups(experiment, costs, nodes, round_trip_s, upload_cap),
         "advice": advice(experiment),
     } | ({"features": features} if features else {})
 
@@ -129,7 +130,7 @@ def advice(experiment: Experiment) -> list[str]:
     ]
 
 
-def threads_of(experiment: Experiment, slots: int) -> int:
+def trainer_threads(experiment: Experiment, slots: int) -> int:
     """Return a trainer's thread count when `slots` nodes share this machine. With `slots=0` each has one core."""
     if not slots:
         return 1
@@ -137,82 +138,93 @@ def threads_of(experiment: Experiment, slots: int) -> int:
     return max(1, available_cores() // slots) if wanted == "auto" else wanted
 
 
-def _trainer(experiment: Experiment, model: Model, dataset: Dataset, number: int) -> Trainer:
+def _trainer(experiment: Experiment, model: Model, dataset: Dataset, index: int) -> Trainer:
     shards = experiment.data.shards
-    indices = experiment.indices_of(number % shards, dataset.train_labels)
-    return Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=number)
+    indices = experiment.indices_of(index % shards, dataset.train_labels)
+    return Trainer(experiment.train, experiment.seed, model, dataset, indices, order_seed=index)
 
 
 # -- Measuring ------------------------------------------------------------------------------------------
 
 
 def _measure(
-    trainers: list[Trainer], experiment: Experiment, seconds: float, blocks: float, every: int, with_momentum: bool
+    trainers: list[Trainer],
+    experiment: Experiment,
+    seconds: float,
+    blocks: float,
+    every_steps: int,
+    with_momentum: bool,
 ) -> Measured:
     """Let both trainers step and exchange in turns, as two nodes would, for `seconds` in all."""
-    clocks = {"wall": 0.0, "step": 0.0, "exchange": 0.0, "trainer": 0.0}
+    timers = {"wall": 0.0, "step": 0.0, "exchange": 0.0, "trainer": 0.0}
     offers: list[int] = []
     answers: list[int] = []
-    own, peer = trainers
+    initiator, partner = trainers
     steps = 0
-    number = sum(trainer.replica.counts.offers for trainer in trainers)
+    index = sum(trainer.replica.counts.offers for trainer in trainers)
     longest_s = seconds / len(trainers) / (WARM_UP_EXCHANGES + 1)
-    began = time.perf_counter()
-    while time.perf_counter() < began + seconds or len(offers) <= WARM_UP_EXCHANGES:
+    started_at = time.perf_counter()
+    while time.perf_counter() < started_at + seconds or len(offers) <= WARM_UP_EXCHANGES:
         for trainer in trainers:
             trainer.progress = 0.2  # after the learning rate's warm-up, as for most of a run
-            at = time.perf_counter()
-            cpu_at = thread_time()
-            for _ in range(every):
+            phase_start = time.perf_counter()
+            cpu_start = thread_time()
+            for _ in range(every_steps):
                 trainer.step()
                 steps += 1
-                if time.perf_counter() > at + longest_s:  # slow steps must leave time for enough exchanges
+                if time.perf_counter() > phase_start + longest_s:  # slow steps must leave time for enough exchanges
                     break
-            clocks["wall"] += time.perf_counter() - at
-            clocks["step"] += thread_time() - cpu_at
+            timers["wall"] += time.perf_counter() - phase_start
+            timers["step"] += thread_time() - cpu_start
             if not trainer.store.is_finite():
                 raise SpecError(
                     f"{experiment.name}: it diverged after {trainer.steps} steps; lower train.learning_rate"
                 )
-        number += 1
-        sizes = _exchange(own, peer, number, blocks, with_momentum, experiment.exchange.bits, clocks)
+        index += 1
+        sizes = _exchange(initiator, partner, index, blocks, with_momentum, experiment.exchange.bits, timers)
         offers.append(sizes[0])
         answers.append(sizes[1])
-        own, peer = peer, own
+        initiator, partner = partner, initiator
     return Measured(
-        step_s=max(clocks["step"] / steps, experiment.train.step_s_min),
-        slowdown=clocks["wall"] / clocks["step"],
-        exchange_s=clocks["exchange"] / len(offers),
-        on_trainer_s=clocks["trainer"] / len(offers),
+        step_s=max(timers["step"] / steps, experiment.train.step_s_min),
+        slowdown=timers["wall"] / timers["step"],
+        exchange_s=timers["exchange"] / len(offers),
+        on_trainer_s=timers["trainer"] / len(offers),
         offer_bytes=float(np.mean(offers[WARM_UP_EXCHANGES:])),
         answer_bytes=float(np.mean(answers[WARM_UP_EXCHANGES:])),
         blocks=blocks,
         with_momentum=with_momentum,
         steps=steps,
         exchanges=len(offers),
-        distance=own.replica.counts.relative_distance * math.sqrt(blocks * len(offers) * len(trainers) / steps),
+        distance=initiator.replica.counts.relative_distance * math.sqrt(blocks * len(offers) * len(trainers) / steps),
     )
 
 
 def _exchange(
-    own: Trainer, peer: Trainer, number: int, blocks: float, with_momentum: bool, bits: int, clocks: dict[str, float]
+    initiator: Trainer,
+    partner: Trainer,
+    index: int,
+    blocks: float,
+    with_momentum: bool,
+    bits: int,
+    timers: dict[str, float],
 ) -> tuple[int, int]:
     """Run one exchange, encoding and decoding both messages. Return the wire sizes of the offer and the answer."""
-    began = at = thread_time()
-    request = own.replica.offer(number, blocks, with_moments=with_momentum, bits=bits, with_projections=False)
-    picked_s = thread_time() - at
+    started_at = phase_start = thread_time()
+    request = initiator.replica.offer(index, blocks, with_moments=with_momentum, bits=bits, with_projections=False)
+    picked_s = thread_time() - phase_start
     assert request is not None, "x is finite and nothing is in flight"
-    offer = own.replica.encode_offer(request).body
-    asked = peer.replica.decode_offer(offer)
-    at = thread_time()
-    reply, _ = peer.replica.respond(asked)
-    mixed_s = thread_time() - at
-    answer = peer.replica.encode_answer(reply).body
-    taken = own.replica.decode_answer(number, answer)
-    at = thread_time()
-    own.replica.apply(number, taken)
-    clocks["trainer"] += picked_s + mixed_s + thread_time() - at
-    clocks["exchange"] += thread_time() - began
+    offer = initiator.replica.encode_offer(request).body
+    decoded_offer = partner.replica.decode_offer(offer)
+    phase_start = thread_time()
+    reply, _ = partner.replica.respond(decoded_offer)
+    mixed_s = thread_time() - phase_start
+    answer = partner.replica.encode_answer(reply).body
+    decoded_answer = initiator.replica.decode_answer(index, answer)
+    phase_start = thread_time()
+    initiator.replica.apply(index, decoded_answer)
+    timers["trainer"] += picked_s + mixed_s + thread_time() - phase_start
+    timers["exchange"] += thread_time() - started_at
     return message_bytes((HEADER, offer)), message_bytes((HEADER, answer))
 
 
@@ -220,68 +232,69 @@ def _exchange(
 
 
 def samples_per_s(experiment: Experiment, traffic: dict[str, float]) -> float:
-    """Return a node's training throughput, given its estimate from `traffic_of`."""
+    """Return a node's training throughput, given its estimate from `predict_traffic`."""
     return (1 - EVALUATION_SHARE) * experiment.train.batch_first / traffic["step_s"]
 
 
-def time_of(experiment: Experiment, rate: float, nodes: int) -> dict[str, Any]:
+def estimate_duration(experiment: Experiment, rate: float, nodes: int) -> dict[str, Any]:
     """Estimate how long the run takes and which limit ends it. `rate` is a node's mean samples per second."""
     by_samples_s = experiment.train.samples / (nodes * rate)
-    ends = {"train.samples": by_samples_s, "train.time": experiment.train.time_s}
+    limits_s = {"train.samples": by_samples_s, "train.time": experiment.train.time_s}
     return {
         "samples_per_s": rate,
         "batch": experiment.train.batch_first,
         "samples": experiment.train.samples,
-        "seconds": min(ends.values()),
-        "ended_by": min(ends, key=lambda name: ends[name]),
+        "seconds": min(limits_s.values()),
+        "ended_by": min(limits_s, key=lambda name: limits_s[name]),
     }
 
 
 # -- Formatting -----------------------------------------------------------------------------------------
 
 
-def lines(found: dict[str, Any]) -> list[str]:
+def lines(estimate: dict[str, Any]) -> list[str]:
     """Return the estimate with its formulas, as lines of at most 80 columns."""
-    traffic, end, measured = (found[n] for n in ("traffic", "time", "measured"))
-    pace = found["pace"]
-    nodes = found["nodes"]
+    traffic, timing, measured = (estimate[n] for n in ("traffic", "time", "measured"))
+    pace = estimate["pace"]
+    nodes = estimate["nodes"]
     step_ms = 1e3 * traffic["step_s"]
-    every = pace["every_steps"]
-    batch = end["batch"]
-    speedup = found["speedup"]
+    every_steps = pace["every_steps"]
+    batch = timing["batch"]
+    speedup = estimate["speedup"]
     return [
-        f"{found['name']}: {found['parameters']:,} parameters; {nodes} node{'s' if nodes > 1 else ''} like this machine",
-        f"measured in {measured['steps']:,} steps and {measured['exchanges']:,} exchanges; load {found['load']:g} "
-        f"on {found['cores']} cores",
+        f"{estimate['name']}: {estimate['parameters']:,} parameters; "
+        f"{nodes} node{'s' if nodes > 1 else ''} like this machine",
+        f"measured in {measured['steps']:,} steps and {measured['exchanges']:,} exchanges; load {estimate['load']:g} "
+        f"on {estimate['cores']} cores",
         "",
-        *feature_lines(found),
-        f"time     {duration(end['seconds'])}, ended by {end['ended_by']}",
-        f"         {end['samples']:,} samples / ({nodes} x {end['samples_per_s']:,.0f} samples/s);",
+        *feature_lines(estimate),
+        f"time     {duration(timing['seconds'])}, ended by {timing['ended_by']}",
+        f"         {timing['samples']:,} samples / ({nodes} x {timing['samples_per_s']:,.0f} samples/s);",
         f"         batch {batch} in {1e3 * measured['step_s']:.2f} ms + "
-        f"{1e3 * measured['on_trainer_s']:.2f} ms exchange / {every} steps",
+        f"{1e3 * measured['on_trainer_s']:.2f} ms exchange / {every_steps} steps",
         f"traffic  {size(traffic['up_per_hour'])}/h up and as much down, each node "
         f"({8e-3 * traffic['up_per_s']:,.0f} kbit/s)",
         f"         {traffic['exchange_bytes']:,.0f} B (offer + answer) x "
         f"{traffic['exchanges_per_s']:.1f}/s + {traffic['membership']:,.0f} B/s membership",
         f"         + {traffic['heartbeat']:,.0f} B/s heartbeats on {traffic['links']} links; "
-        f"an exchange every {every} steps",
+        f"an exchange every {every_steps} steps",
         f"         of {step_ms:.2f} ms offers {pace['blocks']:.0%} of the model"
         + ("; later in the run much less" if pace["slows_down"] else ""),
         *(speedup_lines(speedup, size(speedup["bytes_sent"])) if speedup and nodes > 1 else []),
-        *lines_of_space(found),
-        *_busy(measured),
-        *(["", *found["advice"]] if found["advice"] else []),
+        *memory_and_disk_lines(estimate),
+        *_busy_warning(measured),
+        *(["", *estimate["advice"]] if estimate["advice"] else []),
     ]
 
 
-def lines_of_space(found: dict[str, Any]) -> list[str]:
+def memory_and_disk_lines(estimate: dict[str, Any]) -> list[str]:
     """Format the estimates of memory and disk space, which are the same on every machine."""
-    memory = found["memory"]
-    disk = found["disk"]
+    memory = estimate["memory"]
+    disk = estimate["disk"]
     return [
         f"memory   {size(memory['total'])} a node",
         f"         {size(memory['bare'])} Python and kernels + {size(memory['data'])} data + "
-        f"{memory['per_parameter']:g} B x {found['parameters']:,}",
+        f"{memory['per_parameter']:g} B x {estimate['parameters']:,}",
         f"         (x, gradient, optimizer, ref: {size(memory['working'])}; checkpoint copy: "
         f"{size(memory['checkpoint'])})",
         f"         + {size(memory['exchanges'])} exchanges under way",
@@ -292,9 +305,9 @@ def lines_of_space(found: dict[str, Any]) -> list[str]:
     ]
 
 
-def _busy(measured: dict[str, Any]) -> list[str]:
+def _busy_warning(measured: dict[str, Any]) -> list[str]:
     """Return a warning if other programs slowed the measured steps down."""
-    if measured["slowdown"] < BUSY:
+    if measured["slowdown"] < BUSY_SLOWDOWN:
         return []
     times = f"{measured['slowdown']:.1f} times"
     return [

@@ -14,19 +14,19 @@ import msgspec
 from gossip.deploy.planning.before_features import feature_lines
 from gossip.deploy.planning.estimate import (
     ROUND_TRIP_S,
-    lines_of_space,
+    estimate_duration,
+    memory_and_disk_lines,
     samples_per_s,
     size,
-    time_of,
 )
 from gossip.deploy.planning.measured import HostFigures, MeasuredSwarm
-from gossip.deploy.planning.pace import pace_of, traffic_of
+from gossip.deploy.planning.pace import predict_pace, predict_traffic
 from gossip.errors import SpecError
 from gossip.spec import Experiment
 from gossip.spec.units import duration
 
 
-def on_machines(found: dict[str, Any], experiment: Experiment, swarm: MeasuredSwarm, source: Path) -> dict[str, Any]:
+def on_machines(estimate: dict[str, Any], experiment: Experiment, swarm: MeasuredSwarm, source: Path) -> dict[str, Any]:
     """Replace the time and traffic of an estimate with those of the measured machines.
 
     Args:
@@ -41,32 +41,32 @@ def on_machines(found: dict[str, Any], experiment: Experiment, swarm: MeasuredSw
     Raises:
         SpecError: If the machines were measured with another model size or batch size.
     """
-    timed = (swarm.parameters, swarm.batch)
-    wanted = (found["parameters"], found["time"]["batch"])
-    if timed != wanted:
+    measured_sizes = (swarm.parameters, swarm.batch)
+    expected_sizes = (estimate["parameters"], estimate["time"]["batch"])
+    if measured_sizes != expected_sizes:
         raise SpecError(
-            f"{source}: measured with {timed[0]:,} parameters and batches of {timed[1]}, but "
-            f"{experiment.name} has {wanted[0]:,} and {wanted[1]}; deploy {experiment.name}, and "
+            f"{source}: measured with {measured_sizes[0]:,} parameters and batches of {measured_sizes[1]}, but "
+            f"{experiment.name} has {expected_sizes[0]:,} and {expected_sizes[1]}; deploy {experiment.name}, and "
             "measure again"
         )
     cap = experiment.node.upload_bytes_per_s
     machines = []
     traffics = []
     for host in swarm.timed:
-        traffic, machine = _machine(host, experiment, swarm, cap)
+        traffic, machine = _estimate_host(host, experiment, swarm, cap)
         machines.append(machine)
         traffics += [traffic] * host.slots
     rate = statistics.mean(samples_per_s(experiment, traffic) for traffic in traffics)
-    return found | {
+    return estimate | {
         "nodes": swarm.nodes,
         "machines": machines,
         "speedup": None,  # known for equal machines only
         "traffic": {name: statistics.mean(traffic[name] for traffic in traffics) for name in traffics[0]},
-        "time": time_of(experiment, rate, swarm.nodes),
+        "time": estimate_duration(experiment, rate, swarm.nodes),
     }
 
 
-def _machine(
+def _estimate_host(
     host: HostFigures, experiment: Experiment, swarm: MeasuredSwarm, cap: float
 ) -> tuple[dict[str, float], dict[str, Any]]:
     """Return the traffic of one node on this host, and the host's entry in the estimate."""
@@ -74,8 +74,8 @@ def _machine(
     costs = msgspec.structs.replace(host.costs, step_s=host.slots / host.steps_per_s)
     round_trip_s = statistics.median(swarm.round_trips_s(host.host) or [ROUND_TRIP_S])
     cap = min([cap, *(rates[host.host] / host.slots for rates in swarm.bandwidths() if host.host in rates)])
-    pace = pace_of(experiment, costs, round_trip_s, cap)
-    traffic = traffic_of(costs, pace, swarm.nodes, cap, round_trip_s)
+    pace = predict_pace(experiment, costs, round_trip_s, cap)
+    traffic = predict_traffic(costs, pace, swarm.nodes, cap, round_trip_s)
     return traffic, {
         "host": host.host,
         "slots": host.slots,
@@ -87,23 +87,23 @@ def _machine(
     }
 
 
-def lines_with_machines(found: dict[str, Any]) -> list[str]:
+def lines_with_machines(estimate: dict[str, Any]) -> list[str]:
     """Format an estimate for measured machines as lines of text."""
-    end = found["time"]
-    machines = found["machines"]
+    timing = estimate["time"]
+    machines = estimate["machines"]
     width = max(len(machine["host"]) for machine in machines)
-    all_per_s = found["nodes"] * end["samples_per_s"]
+    total_samples_per_s = estimate["nodes"] * timing["samples_per_s"]
     return [
-        f"{found['name']}: {found['parameters']:,} parameters; {found['nodes']} nodes on measured machines",
+        f"{estimate['name']}: {estimate['parameters']:,} parameters; {estimate['nodes']} nodes on measured machines",
         "",
-        *feature_lines(found),
-        f"time     {duration(end['seconds'])}, ended by {end['ended_by']}",
-        f"         {end['samples']:,} samples / {all_per_s:,.0f} samples/s, which are",
+        *feature_lines(estimate),
+        f"time     {duration(timing['seconds'])}, ended by {timing['ended_by']}",
+        f"         {timing['samples']:,} samples / {total_samples_per_s:,.0f} samples/s, which are",
         *(
             f"         {machine['host']:<{width}}  {machine['slots']} x {machine['samples_per_s']:,.0f}, "
             f"an exchange every {machine['every_steps']} steps, {8e-3 * machine['up_per_s']:,.0f} kbit/s"
             for machine in machines
         ),
-        f"traffic  {size(found['traffic']['up_per_hour'])}/h up and as much down, each node on average",
-        *lines_of_space(found),
+        f"traffic  {size(estimate['traffic']['up_per_hour'])}/h up and as much down, each node on average",
+        *memory_and_disk_lines(estimate),
     ]

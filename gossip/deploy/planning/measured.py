@@ -10,7 +10,7 @@ import msgspec
 from gossip.errors import SpecError
 
 VERSION = 1
-BUSY = 1.25  # a machine is reported as busy if its slowdown is at least this
+BUSY_SLOWDOWN = 1.25  # a machine is reported as busy if its slowdown is at least this
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
@@ -102,15 +102,15 @@ class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
 def read_measured(path: Path) -> MeasuredSwarm:
     """Read and validate measured.json. Raises SpecError if it is unreadable, outdated, or has no timed host."""
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=MeasuredSwarm)
+        swarm = msgspec.json.decode(path.read_bytes(), type=MeasuredSwarm)
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror}); gossip deploy measure writes it") from error
     except msgspec.DecodeError as error:
         raise SpecError(f"{path}: {error}; expected a file that gossip deploy measure has written") from error
-    if found.version != VERSION:
-        raise SpecError(f"{path}: version {found.version}, expected {VERSION}; measure again")
-    if not found.timed:
+    if swarm.version != VERSION:
+        raise SpecError(f"{path}: version {swarm.version}, expected {VERSION}; measure again")
+    if not swarm.timed:
         raise SpecError(
             f"{path}: no host's training steps were timed; fix the errors that this file lists, and measure again"
         )
-    return found
+    return swarm

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from rich.console import Console, Group, RenderableType
 from rich.measure import Measurement
 
-from gossip.deploy.planning.measured import BUSY, HostFigures, LinkFigures, MeasuredSwarm
+from gossip.deploy.planning.measured import BUSY_SLOWDOWN, HostFigures, LinkFigures, MeasuredSwarm
 from gossip.deploy.planning.verdict import mbits
 from gossip.ui.console import Text, counted, printable, table_that_fits
 
 MATRIX_MAX = 20  # a matrix of more hosts fits on no terminal
-FIRST_TO_GO = ("threads\neach", "nodes", "price\n/h", "mbit/s\ndown", "mbit/s\nup")
+OPTIONAL_COLUMNS = ("threads\neach", "nodes", "price\n/h", "mbit/s\ndown", "mbit/s\nup")
 
 
 def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
@@ -25,8 +25,10 @@ def measured_table(swarm: MeasuredSwarm, console: Console) -> Group:
     rows = [_row(host, up.get(host.host), down.get(host.host)) for host in swarm.hosts]
     has_price = any(host.price_per_hour for host in swarm.hosts)
     columns = [name for name in rows[0] if has_price or name not in ("price\n/h", "steps\nfor 1.00")]
-    kept = [[row[name] for name in columns] for row in rows]
-    parts: list[RenderableType] = [table_that_fits(swarm.name, columns, kept, FIRST_TO_GO, console, console.width)]
+    cells = [[row[name] for name in columns] for row in rows]
+    parts: list[RenderableType] = [
+        table_that_fits(swarm.name, columns, cells, OPTIONAL_COLUMNS, console, console.width)
+    ]
     parts += [Text(f"  {printable(f'{host.host}: {host.error}')}", style="red") for host in swarm.hosts if host.error]
     parts += [Text(f"  {printable(note)}", style="yellow") for note in _notes(swarm)]
     if swarm.links:
@@ -39,7 +41,7 @@ def _notes(swarm: MeasuredSwarm) -> Iterator[str]:
     if training := [host.host for host in swarm.timed if host.training]:
         yield f"nodes trained meanwhile on {', '.join(training)}"
     busy = {host.host: host.costs.slowdown for host in swarm.timed if host.costs and not host.training}
-    if slowed := [f"{name} ({slowdown:.1f} times)" for name, slowdown in busy.items() if slowdown >= BUSY]:
+    if slowed := [f"{name} ({slowdown:.1f} times)" for name, slowdown in busy.items() if slowdown >= BUSY_SLOWDOWN]:
         yield f"busy with something else, so that steps take longer: {', '.join(slowed)}"
 
 
@@ -71,11 +73,11 @@ def _matrix(swarm: MeasuredSwarm, console: Console) -> list[RenderableType]:
     """
     if len(swarm.hosts) > MATRIX_MAX:
         return []
-    found = {(link.sender, link.receiver): link for link in swarm.links}
+    links = {(link.sender, link.receiver): link for link in swarm.links}
     names = [host.host for host in swarm.hosts]
     columns = ["host", *(f"to {number}" for number in range(1, len(names) + 1))]
     rows = [
-        [f"{number} {name}", *("" if name == other else _cell(found.get((name, other))) for other in names)]
+        [f"{number} {name}", *("" if name == other else _cell(links.get((name, other))) for other in names)]
         for number, name in enumerate(names, 1)
     ]
     table = table_that_fits("mbit/s, round trip in ms", columns, rows, (), console, console.width)
@@ -96,19 +98,19 @@ def _ms(seconds: float) -> str:
 
 def _summary(links: list[LinkFigures]) -> list[str]:
     """Describe the median and the worst link, and how many cannot be dialled."""
-    named = {f"{link.sender} to {link.receiver}": link for link in links}
-    dialled = {name: link.round_trip_s for name, link in named.items() if link.round_trip_s is not None}
-    rates = {name: link.bytes_per_s for name, link in named.items() if link.bytes_per_s is not None}
-    found = []
-    if dialled:
-        median = statistics.median(dialled.values())
-        worst = max(reversed(dialled), key=lambda name: dialled[name])
-        found.append(f"round trip  median {_ms(median)} ms, worst {_ms(dialled[worst])}: {worst}")
+    links_by_name = {f"{link.sender} to {link.receiver}": link for link in links}
+    round_trips = {name: link.round_trip_s for name, link in links_by_name.items() if link.round_trip_s is not None}
+    rates = {name: link.bytes_per_s for name, link in links_by_name.items() if link.bytes_per_s is not None}
+    lines = []
+    if round_trips:
+        median = statistics.median(round_trips.values())
+        worst = max(reversed(round_trips), key=lambda name: round_trips[name])
+        lines.append(f"round trip  median {_ms(median)} ms, worst {_ms(round_trips[worst])}: {worst}")
     if rates:
         median = statistics.median(rates.values())
         worst = min(rates, key=lambda name: rates[name])
         share = f"measured for {counted(len(rates), 'way')} of {len(links):,}"
-        found.append(f"mbit/s      median {mbits(median)}, worst {mbits(rates[worst])}: {worst}; {share}")
-    if len(dialled) < len(links):
-        found.append(f"closed      {len(links) - len(dialled):,} of {len(links):,} connections cannot be opened")
-    return found
+        lines.append(f"mbit/s      median {mbits(median)}, worst {mbits(rates[worst])}: {worst}; {share}")
+    if len(round_trips) < len(links):
+        lines.append(f"closed      {len(links) - len(round_trips):,} of {len(links):,} connections cannot be opened")
+    return lines

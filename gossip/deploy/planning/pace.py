@@ -19,18 +19,18 @@ PROBE_BYTES, UPDATE_BYTES = 45, 105  # size of a ping or its answer, and of each
 EVALUATION_SHARE = 0.02  # share of a node's time that goes into evaluation on held-out samples
 
 
-def share_wanted(found: Measured, rate: float) -> float:
+def share_wanted(costs: Measured, rate: float) -> float:
     """Return the fraction of the model to offer per step to keep models close, as `RateScale` computes it.
 
     Args:
         costs: The measured costs and model distance.
         rate: The learning rate, as a multiple of a single node's peak rate.
     """
-    return (rate * found.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2  # peers' offers cover the other half
+    return (rate * costs.distance / DEFAULTS.scaling.distance_aim) ** 2 / 2  # peers' offers cover the other half
 
 
-def pace_of(
-    experiment: Experiment, found: Measured, round_trip_s: float, cap: float, wanted: float = math.inf
+def predict_pace(
+    experiment: Experiment, costs: Measured, round_trip_s: float, cap: float, target_share: float = math.inf
 ) -> Decision:
     """Predict how often a node exchanges, and what fraction of the model it offers.
 
@@ -41,15 +41,15 @@ def pace_of(
         cap: The upload limit in bytes per second.
         target_share: The result of `share_wanted`. Used only with `train.scaling = "members"`.
     """
-    whole = (1 + DEFAULTS.pace.fixed_share) / (found.blocks + DEFAULTS.pace.fixed_share)
-    momentum_cost = MOMENTUM_COST if found.with_momentum else 1.0
+    full_model_factor = (1 + DEFAULTS.pace.fixed_share) / (costs.blocks + DEFAULTS.pace.fixed_share)
+    momentum_cost = MOMENTUM_COST if costs.with_momentum else 1.0
     is_scaled = experiment.train.scaling == "members"
-    figures = Measurements(
-        step_s=found.step_s,
-        step_cpu_s=found.step_s,
-        exchange_cpu_s=found.exchange_s / 2 * whole / momentum_cost,
-        round_trip_s=_latency_s(found, round_trip_s),
-        whole_bytes=(found.offer_bytes + found.answer_bytes) / found.blocks / momentum_cost,
+    measurements = Measurements(
+        step_s=costs.step_s,
+        step_cpu_s=costs.step_s,
+        exchange_cpu_s=costs.exchange_s / 2 * full_model_factor / momentum_cost,
+        round_trip_s=_latency_s(costs, round_trip_s),
+        whole_bytes=(costs.offer_bytes + costs.answer_bytes) / costs.blocks / momentum_cost,
         cap_bytes_per_s=cap,
         momentum_steps_max=momentum_steps_max(
             experiment.exchange.momentum, experiment.train.shared_momentum, is_scaled
@@ -59,21 +59,21 @@ def pace_of(
     scaling = DEFAULTS.scaling
     if is_scaled:
         config = scaling.pace(config)
-        figures = replace(figures, share_wanted=wanted, cpu_share=config.cpu_share)
+        measurements = replace(measurements, share_wanted=target_share, cpu_share=config.cpu_share)
     every = experiment.exchange.every_steps
     blocks = experiment.exchange.blocks
-    return decide(figures, None if every == "auto" else every, None if blocks == "auto" else blocks, config)
+    return decide(measurements, None if every == "auto" else every, None if blocks == "auto" else blocks, config)
 
 
-def _latency_s(found: Measured, round_trip_s: float) -> float:
+def _latency_s(costs: Measured, round_trip_s: float) -> float:
     """Return the time from an offer to its answer.
 
     That is the round trip, both sides' CPU time, and on each side the rest of its current step, half a step on average.
     """
-    return round_trip_s + found.exchange_s + found.step_s
+    return round_trip_s + costs.exchange_s + costs.step_s
 
 
-def traffic_of(found: Measured, pace: Decision, nodes: int, cap: float, round_trip_s: float) -> dict[str, float]:
+def predict_traffic(costs: Measured, pace: Decision, nodes: int, cap: float, round_trip_s: float) -> dict[str, float]:
     """Predict one node's traffic in bytes per second.
 
     A node starts as many exchanges as it answers, so upload and download are equal. It starts one every
@@ -81,15 +81,15 @@ def traffic_of(found: Measured, pace: Decision, nodes: int, cap: float, round_tr
     slot for a whole number of such periods.
     """
     links = min(LINKS, nodes - 1)
-    latency_s = _latency_s(found, round_trip_s)
-    step_s = found.step_s
+    latency_s = _latency_s(costs, round_trip_s)
+    step_s = costs.step_s
     if nodes > 1:
-        step_s += found.on_trainer_s / pace.every_steps
+        step_s += costs.on_trainer_s / pace.every_steps
     period_s = pace.every_steps * step_s
     periods = max(1.0, math.ceil(latency_s / period_s) / pace.slots)
     rate = 1 / (periods * period_s) if nodes > 1 else 0.0
-    scale = pace.blocks / found.blocks
-    exchange = rate * scale * (found.offer_bytes + found.answer_bytes)
+    scale = pace.blocks / costs.blocks
+    exchange = rate * scale * (costs.offer_bytes + costs.answer_bytes)
     membership = 2 / PROBE_INTERVAL_S * (PROBE_BYTES + UPDATE_BYTES * min(UPDATES_MAX, nodes)) if nodes > 1 else 0.0
     heartbeat = links * HEARTBEAT_BYTES / HEARTBEAT_INTERVAL_S
     if exchange + membership + heartbeat > cap:
@@ -100,7 +100,7 @@ def traffic_of(found: Measured, pace: Decision, nodes: int, cap: float, round_tr
         "step_s": step_s,
         "latency_s": latency_s,
         "exchanges_per_s": rate,
-        "exchange_bytes": scale * (found.offer_bytes + found.answer_bytes),
+        "exchange_bytes": scale * (costs.offer_bytes + costs.answer_bytes),
         "exchange": exchange,
         "membership": membership,
         "heartbeat": heartbeat,

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from gossip.deploy.planning.measured import Measured
-from gossip.deploy.planning.pace import EVALUATION_SHARE, pace_of, share_wanted, traffic_of
+from gossip.deploy.planning.pace import EVALUATION_SHARE, predict_pace, predict_traffic, share_wanted
 from gossip.protocol.exchanging.config import DEFAULTS, ScalingConfig
 from gossip.protocol.exchanging.rate_scale import ceiling, scale_at
 from gossip.spec import Experiment
@@ -29,7 +29,7 @@ GAIN_UNSCALED, GAIN_POWER, SHARE_MAX, STALE_STEPS = 1.5, 0.5, 0.9, 2.0
 EXCHANGE_OVERHEAD_S = 0.0035
 ENDING_S = 1.0  # duration of the final averaging
 POINTS = 10  # number of points at which the learning-rate schedule is sampled
-PAYS_FROM = 0.1  # another machine is worthwhile if it adds this much to the speed-up
+MARGINAL_GAIN_MIN = 0.1  # another machine is worthwhile if it adds this much to the speed-up
 NODES_MAX = 64  # the largest swarm that is considered
 
 
@@ -54,21 +54,24 @@ class Speedup:
     rate_scale: float
 
 
-def speedup_of(experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float) -> Speedup:
+def estimate_speedup(experiment: Experiment, costs: Measured, nodes: int, round_trip_s: float, cap: float) -> Speedup:
     """Estimate the speed-up over one node that needs `train.samples`. `cap` is the upload limit in bytes per second."""
     train = experiment.train
     alone_steps = train.samples / train.batch_first
-    alone_s = alone_steps * found.step_s / (1 - EVALUATION_SHARE)
+    alone_s = alone_steps * costs.step_s / (1 - EVALUATION_SHARE)
     if nodes == 1:
         return Speedup(1, 1.0, alone_s, train.samples, 0, 1.0)
     rates = [learning_rate_at((point + 0.5) / POINTS, 1.0, train.warmup) for point in range(POINTS)]
     # During warm-up, nodes exchange as often as the peak learning rate requires.
-    paced_for = [1.0 if point + 0.5 < train.warmup * POINTS else rate for point, rate in enumerate(rates)]
-    points = [_point(experiment, found, nodes, round_trip_s, cap, *both) for both in zip(rates, paced_for, strict=True)]
+    pacing_rate = [1.0 if point + 0.5 < train.warmup * POINTS else rate for point, rate in enumerate(rates)]
+    points = [
+        _at_schedule_point(experiment, costs, nodes, round_trip_s, cap, *pair)
+        for pair in zip(rates, pacing_rate, strict=True)
+    ]
     scales, steps_s, step_bytes, step_shares = zip(*points, strict=True)
     scale = statistics.fmean(scales, rates)
-    useful = 1 + (scale - 1) / (1 + (round_trip_s / found.step_s / STALE_STEPS) ** 2)
-    gain = min(SHARE_MAX * nodes, GAIN_UNSCALED * useful**GAIN_POWER)
+    effective_scale = 1 + (scale - 1) / (1 + (round_trip_s / costs.step_s / STALE_STEPS) ** 2)
+    gain = min(SHARE_MAX * nodes, GAIN_UNSCALED * effective_scale**GAIN_POWER)
     mixings = alone_steps * statistics.fmean(step_shares)  # full-model averagings; without any, nodes gain nothing
     steps = alone_steps / (1 + (gain - 1) * mixings / (mixings + math.log2(nodes)))
     seconds = steps * statistics.fmean(steps_s) / (1 - EVALUATION_SHARE) + ENDING_S
@@ -76,22 +79,28 @@ def speedup_of(experiment: Experiment, found: Measured, nodes: int, round_trip_s
     return Speedup(nodes, alone_s / seconds, seconds, samples, round(steps * statistics.fmean(step_bytes)), scale)
 
 
-def _point(
-    experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float, rate: float, paced_for: float
+def _at_schedule_point(
+    experiment: Experiment,
+    costs: Measured,
+    nodes: int,
+    round_trip_s: float,
+    cap: float,
+    rate: float,
+    pacing_rate: float,
 ) -> tuple[float, float, float, float]:
     """Return the learning-rate factor, and one step's seconds, bytes and averaged fraction of the model.
 
     `rate` is the learning rate at this point of the schedule, and `pacing_rate` is the one that sets the frequency of
     exchanges. Both are fractions of the peak rate.
     """
-    pace = pace_of(experiment, found, round_trip_s, cap, share_wanted(found, paced_for * ceiling(nodes)))
-    traffic = traffic_of(found, pace, nodes, cap, round_trip_s)
+    pace = predict_pace(experiment, costs, round_trip_s, cap, share_wanted(costs, pacing_rate * ceiling(nodes)))
+    traffic = predict_traffic(costs, pace, nodes, cap, round_trip_s)
     per_s = min(traffic["exchanges_per_s"], 1 / traffic["latency_s"] / pace.blocks)  # no block is in flight twice
     exchanges = per_s * traffic["step_s"]  # exchanges that a node starts per step; it answers as many
-    unscaled = rate * found.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
+    unscaled_distance = rate * costs.distance / math.sqrt(2 * exchanges * pace.blocks) if exchanges else math.inf
     config = DEFAULTS.scaling.for_model(experiment.has_batch_norm)
-    scale = _scale(unscaled, nodes, config) if experiment.train.scaling == "members" else 1.0
-    step_s = found.step_s + exchanges * (found.exchange_s + EXCHANGE_OVERHEAD_S)
+    scale = _scale(unscaled_distance, nodes, config) if experiment.train.scaling == "members" else 1.0
+    step_s = costs.step_s + exchanges * (costs.exchange_s + EXCHANGE_OVERHEAD_S)
     sent = exchanges * traffic["exchange_bytes"] + (traffic["membership"] + traffic["heartbeat"]) * step_s
     return scale, step_s, sent, 2 * exchanges * pace.blocks
 
@@ -110,47 +119,50 @@ def _scale(distance: float, nodes: int, config: ScalingConfig) -> float:
 
 
 def speedups(
-    experiment: Experiment, found: Measured, nodes: int, round_trip_s: float, cap: float
+    experiment: Experiment, costs: Measured, nodes: int, round_trip_s: float, cap: float
 ) -> dict[str, Any] | None:
     """Estimate the speed-up for `nodes` and for some other swarm sizes.
 
     Returns:
-        JSON data, in which "nodes_that_pay" is the size beyond which another node adds less than `PAYS_FROM`. None for
-        non-IID shards, whose accuracy no single node reaches. Also None with a backbone: one node fits the head sooner
-        than a swarm, whose steps are slowed down for the exchanges.
+        JSON data, in which "nodes_that_pay" is the size beyond which another node adds less than `MARGINAL_GAIN_MIN`.
+        None for non-IID shards, whose accuracy no single node reaches. Also None with a backbone: one node fits the
+        head sooner than a swarm, whose steps are slowed down for the exchanges.
     """
     if experiment.partition.kind != "iid" or experiment.model.backbone:
         return None
 
-    def of(count: int) -> Speedup:
-        return speedup_of(experiment, found, count, round_trip_s, cap)
+    def speedup_with(count: int) -> Speedup:
+        return estimate_speedup(experiment, costs, count, round_trip_s, cap)
 
-    paying = next((n for n in range(1, NODES_MAX) if of(n + 1).times - of(n).times < PAYS_FROM), NODES_MAX)
-    return asdict(of(nodes)) | {
-        "seconds_alone": of(1).seconds,
+    worthwhile_nodes = next(
+        (n for n in range(1, NODES_MAX) if speedup_with(n + 1).times - speedup_with(n).times < MARGINAL_GAIN_MIN),
+        NODES_MAX,
+    )
+    return asdict(speedup_with(nodes)) | {
+        "seconds_alone": speedup_with(1).seconds,
         "is_scaled": experiment.train.scaling == "members",
-        "nodes_that_pay": paying,
-        "by_nodes": [asdict(of(count)) for count in (2, 4, 8, 16)],
+        "nodes_that_pay": worthwhile_nodes,
+        "by_nodes": [asdict(speedup_with(count)) for count in (2, 4, 8, 16)],
     }
 
 
-def speedup_lines(found: dict[str, Any], sent: str) -> list[str]:
+def speedup_lines(speedup: dict[str, Any], sent_text: str) -> list[str]:
     """Format the result of `speedups` as lines of text. `sent_text` is its "bytes_sent", already formatted."""
-    if found["times"] <= 1.0:
+    if speedup["times"] <= 1.0:
         return [
-            f"speed-up none: one node takes {duration(found['seconds_alone'])}, and these are no sooner.",
+            f"speed-up none: one node takes {duration(speedup['seconds_alone'])}, and these are no sooner.",
             "         The run is too short, or exchanges are too slow for its steps.",
         ]
-    paying = found["nodes_that_pay"]
-    others = ", ".join(f"{e['nodes']}: {e['times']:.1f}" for e in found["by_nodes"])
-    together = duration(found["seconds"])
-    alone = duration(found["seconds_alone"])
-    limit = f"beyond {paying} nodes, one more" if paying > 1 else "a second node"
+    worthwhile_nodes = speedup["nodes_that_pay"]
+    by_nodes = ", ".join(f"{e['nodes']}: {e['times']:.1f}" for e in speedup["by_nodes"])
+    swarm_duration = duration(speedup["seconds"])
+    single_duration = duration(speedup["seconds_alone"])
+    limit = f"beyond {worthwhile_nodes} nodes, one more" if worthwhile_nodes > 1 else "a second node"
     return [
-        f"speed-up {found['times']:.1f} times: {together} instead of {alone}",
+        f"speed-up {speedup['times']:.1f} times: {swarm_duration} instead of {single_duration}",
         "         to the accuracy that one node reaches with the experiment's samples,",
-        f"         with samples = {found['samples']:_}; each node sends {sent}",
-        f"         by nodes, {others}",
-        f"         {limit} adds less than {PAYS_FROM:g} to it",
-        *([] if found["is_scaled"] else ['         it is higher with scaling = "members" under [train]']),
+        f"         with samples = {speedup['samples']:_}; each node sends {sent_text}",
+        f"         by nodes, {by_nodes}",
+        f"         {limit} adds less than {MARGINAL_GAIN_MIN:g} to it",
+        *([] if speedup["is_scaled"] else ['         it is higher with scaling = "members" under [train]']),
     ]

@@ -14,22 +14,26 @@ SHOWN_MAX = 3  # the most unconnected pairs that are listed by name
 
 
 @dataclass(frozen=True, slots=True)
-class _Way:
+class _Bandwidth:
     """The measured and required bandwidth of a host's connection, or of the path between two hosts."""
 
     name: str
     verb: str
-    carries: float  # bytes per second, as measured
-    wanted: float  # bytes per second, as the experiment would use
+    measured: float  # bytes per second, as measured
+    required: float  # bytes per second, as the experiment would use
 
     @property
     def share(self) -> float:
-        return self.carries / max(self.wanted, 1e-9)
+        return self.measured / max(self.required, 1e-9)
 
 
 def verdict(swarm: MeasuredSwarm) -> list[str]:
     """Return one sentence about the machines, one about their links, and one more where some cannot connect."""
-    return [sentence for sentence in (_of_machines(swarm), _of_links(swarm), _of_closed_pairs(swarm)) if sentence]
+    return [
+        sentence
+        for sentence in (_machine_verdict(swarm), _bandwidth_verdict(swarm), _connectivity_verdict(swarm))
+        if sentence
+    ]
 
 
 def mbits(bytes_per_s: float) -> str:
@@ -40,77 +44,79 @@ def mbits(bytes_per_s: float) -> str:
     return f"{rate:.1f}" if rate < 100 else f"{rate:,.0f}"
 
 
-def _of_machines(swarm: MeasuredSwarm) -> str:
+def _machine_verdict(swarm: MeasuredSwarm) -> str:
     speed = {host.host: host.steps_per_s / host.slots for host in swarm.timed}
     if len(speed) < 2:
         return ""
-    found = []
-    usual = statistics.median_high(speed.values())
+    findings = []
+    median_speed = statistics.median_high(speed.values())
     slowest = min(speed, key=lambda name: speed[name])
-    if speed[slowest] < SLOW * usual:
+    if speed[slowest] < SLOW * median_speed:
         share = next(host.steps_per_s for host in swarm.timed if host.host == slowest)
         share /= sum(host.steps_per_s for host in swarm.timed)
-        found.append(
-            f"{slowest} is slow: {speed[slowest]:,.0f} steps/s a node, where {usual:,.0f} are usual; "
+        findings.append(
+            f"{slowest} is slow: {speed[slowest]:,.0f} steps/s a node, where {median_speed:,.0f} are usual; "
             f"it adds {share:.0%} of all steps"
         )
-    bought = {host.host: host.steps_per_money for host in swarm.timed if host.steps_per_money}
-    if len(bought) > 1:
-        cheapest, costliest = (choose(bought, key=lambda name: bought[name]) for choose in (max, min))
-        times = bought[cheapest] / bought[costliest]
+    steps_per_money = {host.host: host.steps_per_money for host in swarm.timed if host.steps_per_money}
+    if len(steps_per_money) > 1:
+        cheapest, costliest = (choose(steps_per_money, key=lambda name: steps_per_money[name]) for choose in (max, min))
+        times = steps_per_money[cheapest] / steps_per_money[costliest]
         if times > EXPENSIVE:
-            found.append(f"{costliest} is expensive: a step there costs {times:.1f} times what it costs on {cheapest}")
-    if found:
-        return "; ".join(found) + "."
+            findings.append(
+                f"{costliest} is expensive: a step there costs {times:.1f} times what it costs on {cheapest}"
+            )
+    if findings:
+        return "; ".join(findings) + "."
     return f"No host is slow or expensive: {min(speed.values()):,.0f} to {max(speed.values()):,.0f} steps/s a node."
 
 
-def _of_links(swarm: MeasuredSwarm) -> str:
-    links = list(_links(swarm))
-    ways = list(_ways(swarm))
-    if not ways:
+def _bandwidth_verdict(swarm: MeasuredSwarm) -> str:
+    links = list(_host_bandwidths(swarm))
+    paths = list(_path_bandwidths(swarm))
+    if not paths:
         return ""
-    short_links = [link for link in links if link.share < 1]  # a slow link slows every path over it
-    shortest = min(short_links or ways, key=lambda way: way.share)
-    figures = f"{shortest.name} {shortest.verb} {mbits(shortest.carries)} mbit/s"
-    if shortest.share < 1:
+    slow_links = [link for link in links if link.share < 1]  # a slow link slows every path over it
+    bottleneck = min(slow_links or paths, key=lambda path: path.share)
+    figures = f"{bottleneck.name} {bottleneck.verb} {mbits(bottleneck.measured)} mbit/s"
+    if bottleneck.share < 1:
         return (
-            f"The bottleneck: {figures}, where this experiment would use {mbits(shortest.wanted)}; "
+            f"The bottleneck: {figures}, where this experiment would use {mbits(bottleneck.required)}; "
             "its nodes exchange less often."
         )
-    return f"No connection is too slow: {figures}, and this experiment uses {mbits(shortest.wanted)} of them."
+    return f"No connection is too slow: {figures}, and this experiment uses {mbits(bottleneck.required)} of them."
 
 
-def _links(swarm: MeasuredSwarm) -> Iterator[_Way]:
+def _host_bandwidths(swarm: MeasuredSwarm) -> Iterator[_Bandwidth]:
     """Yield each host's upload and download bandwidth, with what all its nodes need.
 
     Yields nothing for two hosts, because it takes a third to tell whose connection is slow.
     """
     if len(swarm.bandwidths()[0]) < 3:
         return
-    for carried, verb in zip(swarm.bandwidths(), ("sends", "receives"), strict=True):
+    for rates, verb in zip(swarm.bandwidths(), ("sends", "receives"), strict=True):
         for host in swarm.timed:
-            if host.host in carried:
-                yield _Way(host.host, verb, carried[host.host], host.slots * host.wanted_bytes_per_s)
+            if host.host in rates:
+                yield _Bandwidth(host.host, verb, rates[host.host], host.slots * host.wanted_bytes_per_s)
 
 
-def _ways(swarm: MeasuredSwarm) -> Iterator[_Way]:
+def _path_bandwidths(swarm: MeasuredSwarm) -> Iterator[_Bandwidth]:
     """Yield the bandwidth of each host-to-host path, assuming that a node exchanges equally with all peers."""
     hosts = {host.host: host for host in swarm.timed}
     for link in swarm.links:
         if link.bytes_per_s is not None and link.sender in hosts and link.receiver in hosts:
             sender = hosts[link.sender]
             receiver = hosts[link.receiver]
-            part = sender.slots * receiver.slots / max(1, swarm.nodes - 1)
+            traffic_share = sender.slots * receiver.slots / max(1, swarm.nodes - 1)
             name = f"{link.sender} to {link.receiver}"
-            yield _Way(name, "carries", link.bytes_per_s, part * sender.wanted_bytes_per_s)
+            yield _Bandwidth(name, "carries", link.bytes_per_s, traffic_share * sender.wanted_bytes_per_s)
 
 
-def _of_closed_pairs(swarm: MeasuredSwarm) -> str:
+def _connectivity_verdict(swarm: MeasuredSwarm) -> str:
     is_open = {(link.sender, link.receiver): link.round_trip_s is not None for link in swarm.links}
-    closed = [way for way in is_open if way[0] < way[1] and not (is_open[way] or is_open.get(way[::-1], False))]
+    closed = [path for path in is_open if path[0] < path[1] and not (is_open[path] or is_open.get(path[::-1], False))]
     if not closed:
         return ""
-    names = ", ".join(" and ".join(way) for way in closed[:SHOWN_MAX])
+    names = ", ".join(" and ".join(path) for path in closed[:SHOWN_MAX])
     more = f" and {len(closed) - SHOWN_MAX} more pairs" if len(closed) > SHOWN_MAX else ""
     return f"Neither can dial the other, so they exchange only if introduced: {names}{more}."

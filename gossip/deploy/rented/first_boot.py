@@ -67,7 +67,7 @@ chown -R {user}: /home/{user}/.ssh
 """
 
 # For clouds that delete a powered-off machine. This timer needs no Python, unlike the watchdog, and survives reboots.
-END = """\
+POWER_OFF_TIMER = """\
 cat > /etc/systemd/system/gossip-end.service <<'END_OF_FILE'
 [Service]
 Type=oneshot
@@ -100,9 +100,9 @@ def boot_script(cloud: Cloud, ends_at: float, host_key: str, public_key: str) ->
         "powers_off": cloud.powers_off,
         "notice": asdict(cloud.notice),
     }
-    at = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(ends_at))
+    shutdown_time = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(ends_at))
     return SCRIPT.format(
-        end=END.format(time=at) if cloud.powers_off else "",
+        end=POWER_OFF_TIMER.format(time=shutdown_time) if cloud.powers_off else "",
         watchdog=WATCHDOG.read_text(encoding="utf-8").strip(),
         settings=json.dumps(settings),
         host_key=host_key.strip(),

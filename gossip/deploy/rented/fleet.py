@@ -18,7 +18,7 @@ import msgspec
 from gossip.deploy.clouds import CLOUDS, RentedMachine
 from gossip.deploy.rented.first_boot import USER
 from gossip.deploy.rented.program import Accounts, machines_at, run
-from gossip.deploy.rented.shutdown_timer import Ends, time_of_day
+from gossip.deploy.rented.shutdown_timer import ShutdownTimers, time_of_day
 from gossip.deploy.ssh.deployment import Deployment, StateFolder
 from gossip.deploy.ssh.failures import HostError
 from gossip.deploy.ssh.hostfile import Host
@@ -26,12 +26,12 @@ from gossip.deploy.ssh.rental import Rental
 from gossip.errors import GossipError
 from gossip.process.processes import run_checked
 
-AT_ONCE_MAX = 8  # cloud commands that run in parallel
+PARALLEL_COMMANDS_MAX = 8  # cloud commands that run in parallel
 POLL_EVERY_S = 3.0
 QUIET_S = 30.0  # the listing must stay empty this long, so that an order still in progress can show up
-END_WITHIN_S = 900.0
-ASK_AGAIN_S = 60.0  # deletion is retried if a machine still exists after this long
-FOR_THE_USER = ("login", "no program", "no rights", "other account")  # codes of errors that waiting does not fix
+DELETE_TIMEOUT_S = 900.0
+DELETE_RETRY_S = 60.0  # deletion is retried if a machine still exists after this long
+PERMANENT_ERRORS = ("login", "no program", "no rights", "other account")  # codes of errors that waiting does not fix
 
 Place = tuple[str, str]  # (a key of CLOUDS, a zone or region)
 
@@ -42,14 +42,14 @@ class Fleet:
     def __init__(self, state: StateFolder, deployment: Deployment) -> None:
         self.state = state
         self.deployment = deployment
-        plain = re.sub(r"[^a-z0-9]+", "-", deployment.name.lower()).strip("-")
-        self.swarm = f"gossip-{plain}-{deployment.spec_hash[:8]}"  # unique: the hash covers the owner's key
+        slug = re.sub(r"[^a-z0-9]+", "-", deployment.name.lower()).strip("-")
+        self.swarm = f"gossip-{slug}-{deployment.spec_hash[:8]}"  # unique: the hash covers the owner's key
         self.key = state.path / "ssh_key"
         self.host_key = state.path / "host_key"
         self.accounts = Accounts(state.path)
-        self.ends = Ends(state.path)
-        self._endless: set[str] = set()  # machines whose shutdown could not be scheduled
-        self._off: list[RentedMachine] = []
+        self.shutdown_timers = ShutdownTimers(state.path)
+        self._without_shutdown: set[str] = set()  # machines whose shutdown could not be scheduled
+        self._stopped_machines: list[RentedMachine] = []
 
     def hosts(self) -> list[Host]:
         return [host for host in self.deployment.hosts if host.rental]
@@ -58,7 +58,7 @@ class Fleet:
         """Return the machine's name at its cloud, which ends with the name of its first node."""
         return f"{self.swarm}-{self.deployment.nodes_on(host)[0].name}"
 
-    def values_at(self, place: str) -> dict[str, str]:
+    def template_values(self, place: str) -> dict[str, str]:
         return {"swarm": self.swarm, "place": place}
 
     # -- Listing machines ----------------------------------------------------------------------------
@@ -72,54 +72,56 @@ class Fleet:
         Returns:
             An error for each unavailable machine, by host label.
         """
-        listed, silent = self._listed(self.deployment.rented_at)
+        machines, listing_errors = self._list_machines(self.deployment.rented_at)
         if sets_shutdown:
-            self._limit(listed)
+            self._schedule_shutdowns(machines)
         # If two machines share a name, the running one wins.
-        by_name = {machine.name: machine for machine in sorted(listed, key=lambda one: one.runs)}
-        self._off = [machine for machine in listed if not machine.runs]
+        by_name = {machine.name: machine for machine in sorted(machines, key=lambda machine: machine.runs)}
+        self._stopped_machines = [machine for machine in machines if not machine.runs]
         absent: dict[str, HostError] = {}
         for position, host in enumerate(self.deployment.hosts):
             if host.rental is None:
                 continue
             machine = by_name.get(self.name_of(host))
-            if error := silent.get(place_of(host)):
+            if error := listing_errors.get(place_of(host)):
                 if not host.ssh_options:  # else its last address is good enough
                     absent[host.label] = error
             elif machine is None or not machine.runs or not machine.address:
-                why = "is not rented now"
+                reason = "is not rented now"
                 if place_of(host) in self.deployment.rented_at:
-                    why = "no longer exists: the cloud took it back, or its hours are over"
-                absent[host.label] = HostError("gone", f"{why}; up rents one")
+                    reason = "no longer exists: the cloud took it back, or its hours are over"
+                absent[host.label] = HostError("gone", f"{reason}; up rents one")
                 self.deployment.hosts[position] = msgspec.structs.replace(host, ssh_options=())
             else:
-                self.deployment.hosts[position] = self._reached(host, machine)
+                self.deployment.hosts[position] = self._with_ssh_options(host, machine)
         return absent
 
-    def _limit(self, listed: Iterable[RentedMachine]) -> None:
+    def _schedule_shutdowns(self, machines: Iterable[RentedMachine]) -> None:
         """Schedule a shutdown for each machine that is not known to have one, and warn if that fails."""
-        hours = {self.name_of(host): rental_of(host).hours for host in self.hosts()}
+        hours = {self.name_of(host): host_rental(host).hours for host in self.hosts()}
         clouds = {place: CLOUDS[name] for name, place in self.deployment.rented_at if CLOUDS[name].limit}
 
-        def order(machine: RentedMachine) -> None:
+        def schedule(machine: RentedMachine) -> None:
             now = time.time()
             # A machine that belongs to none of our hosts gets 0 hours.
-            over_at = (machine.made_at or now) + hours.get(machine.name, 0.0) * 3600
-            values = self.values_at(machine.place) | {"name": machine.name, "end": time_of_day(over_at, now)}
+            expires_at = (machine.made_at or now) + hours.get(machine.name, 0.0) * 3600
+            values = self.template_values(machine.place) | {"name": machine.name, "end": time_of_day(expires_at, now)}
             try:
-                self.ends.order(clouds[machine.place], values)
+                self.shutdown_timers.schedule(clouds[machine.place], values)
             except HostError as error:
-                self._endless.add(machine.name)
+                self._without_shutdown.add(machine.name)
                 problem = f"{machine.name} has no shutdown time, and none can be set: {error}"
                 print(f"gossip: {problem}; it is billed until you run down", file=sys.stderr)
 
-        due = [one for one in listed if one.place in clouds and not self.ends.has(one.name)]
-        with ThreadPoolExecutor(AT_ONCE_MAX) as pool:
-            list(pool.map(order, [one for one in due if one.name not in self._endless]))
+        due = [
+            machine for machine in machines if machine.place in clouds and not self.shutdown_timers.has(machine.name)
+        ]
+        with ThreadPoolExecutor(PARALLEL_COMMANDS_MAX) as pool:
+            list(pool.map(schedule, [machine for machine in due if machine.name not in self._without_shutdown]))
 
     def switched_off(self, host: Host) -> list[str]:
         """Return the ids of stopped machines that must be deleted before this host can be rented again."""
-        return [machine.id for machine in self._off if machine.name == self.name_of(host)]
+        return [machine.id for machine in self._stopped_machines if machine.name == self.name_of(host)]
 
     def closed_to_us(self) -> dict[str, HostError]:
         """Return an error, by host label, for each host in a new zone or region whose machines cannot be listed.
@@ -127,42 +129,44 @@ class Fleet:
         Nothing may be rented there, because `down` could not confirm that it was deleted.
         """
         places = {host.label: place_of(host) for host in self.hosts()}
-        _, silent = self._listed([place for place in {*places.values()} if place not in self.deployment.rented_at])
-        return {label: silent[place] for label, place in places.items() if place in silent}
+        _, listing_errors = self._list_machines(
+            [place for place in {*places.values()} if place not in self.deployment.rented_at]
+        )
+        return {label: listing_errors[place] for label, place in places.items() if place in listing_errors}
 
-    def _listed(self, places: Sequence[Place]) -> tuple[list[RentedMachine], dict[Place, HostError]]:
+    def _list_machines(self, places: Sequence[Place]) -> tuple[list[RentedMachine], dict[Place, HostError]]:
         """Return the machines at these places, and an error for each place that could not be queried."""
 
-        def ask(place: Place) -> list[RentedMachine] | HostError:
+        def list_place(place: Place) -> list[RentedMachine] | HostError:
             try:
-                found = machines_at(CLOUDS[place[0]], self.values_at(place[1]))
-                if not found:
+                instances = machines_at(CLOUDS[place[0]], self.template_values(place[1]))
+                if not instances:
                     self.accounts.check(*place)
-                return found
+                return instances
             except HostError as error:
                 return error
 
-        with ThreadPoolExecutor(AT_ONCE_MAX) as pool:
-            answers = dict(zip(places, pool.map(ask, places), strict=True))
-        silent = {place: answer for place, answer in answers.items() if isinstance(answer, HostError)}
-        found = [machine for answer in answers.values() if not isinstance(answer, HostError) for machine in answer]
-        return list({(machine.id, machine.place): machine for machine in found}.values()), silent
+        with ThreadPoolExecutor(PARALLEL_COMMANDS_MAX) as pool:
+            answers = dict(zip(places, pool.map(list_place, places), strict=True))
+        listing_errors = {place: answer for place, answer in answers.items() if isinstance(answer, HostError)}
+        instances = [machine for answer in answers.values() if not isinstance(answer, HostError) for machine in answer]
+        return list({(machine.id, machine.place): machine for machine in instances}.values()), listing_errors
 
-    def _reached(self, host: Host, machine: RentedMachine) -> Host:
+    def _with_ssh_options(self, host: Host, machine: RentedMachine) -> Host:
         """Return the host with the ssh options for its machine. It keeps its name, which error messages show."""
-        known = self.state.path / "known_hosts"
+        known_hosts = self.state.path / "known_hosts"
         options = (
             f"HostName={machine.address}",
             f"User={USER}",
             f"IdentityFile={_quoted(self.key)}",
             "IdentitiesOnly=yes",
-            f"UserKnownHostsFile={_quoted(known)}",
+            f"UserKnownHostsFile={_quoted(known_hosts)}",
             "GlobalKnownHostsFile=/dev/null",
             "StrictHostKeyChecking=yes",
             "HostKeyAlgorithms=ssh-ed25519",
         )
-        public = "" if rental_of(host).closed else machine.address
-        return msgspec.structs.replace(host, ssh_options=options, advertise=public)
+        public_address = "" if host_rental(host).closed else machine.address
+        return msgspec.structs.replace(host, ssh_options=options, advertise=public_address)
 
     def make_keys(self) -> None:
         """Create the ssh login key and the host key that all machines share. Raises GossipError."""
@@ -177,7 +181,7 @@ class Fleet:
 
     # -- Deleting machines ---------------------------------------------------------------------------
 
-    def end_all(self, say: Callable[[str], None]) -> None:
+    def end_all(self, report: Callable[[str], None]) -> None:
         """Delete all machines and their shared resources, and wait until none has been listed for QUIET_S.
 
         Args:
@@ -186,30 +190,34 @@ class Fleet:
         Raises:
             GossipError: If the deletion cannot be confirmed.
         """
-        asked_at = dict[tuple[str, str], float]()
-        until = time.perf_counter() + END_WITHIN_S
+        deleted_at = dict[tuple[str, str], float]()
+        deadline = time.perf_counter() + DELETE_TIMEOUT_S
         quiet_since = 0.0
         while self.deployment.rented_at:
-            listed, errors = self._listed(self.deployment.rented_at)
+            machines, errors = self._list_machines(self.deployment.rented_at)
             now = time.perf_counter()
-            due = [one for one in listed if now - asked_at.get((one.id, one.place), -ASK_AGAIN_S) >= ASK_AGAIN_S]
-            asked_at |= {(one.id, one.place): now for one in due}
+            due = [
+                machine
+                for machine in machines
+                if now - deleted_at.get((machine.id, machine.place), -DELETE_RETRY_S) >= DELETE_RETRY_S
+            ]
+            deleted_at |= {(machine.id, machine.place): now for machine in due}
             if due:
-                say(f"deleting {', '.join(sorted(one.name for one in due))}")
+                report(f"deleting {', '.join(sorted(machine.name for machine in due))}")
             errors |= self._delete(due)
-            if not listed and not errors:
-                errors = self._close()
-            is_quiet = not listed and not errors
+            if not machines and not errors:
+                errors = self._delete_shared_resources()
+            is_quiet = not machines and not errors
             quiet_since = (quiet_since or now) if is_quiet else 0.0
             if is_quiet and now - quiet_since >= QUIET_S:
                 self.deployment.rented_at = []
                 self.accounts.forget()
                 break
-            if now > until or any(error.code in FOR_THE_USER for error in errors.values()):
-                left = ", ".join(sorted(one.name for one in listed)) or "perhaps nothing"
-                why = "; ".join(sorted({str(error) for error in errors.values()})) or "they are still being deleted"
+            if now > deadline or any(error.code in PERMANENT_ERRORS for error in errors.values()):
+                remaining = ", ".join(sorted(machine.name for machine in machines)) or "perhaps nothing"
+                reason = "; ".join(sorted({str(error) for error in errors.values()})) or "they are still being deleted"
                 raise GossipError(
-                    f"cannot confirm that all rented machines are deleted; still there: {left} ({why}); run "
+                    f"cannot confirm that all rented machines are deleted; still there: {remaining} ({reason}); run "
                     "down again, or check your cloud's console"
                 )
             time.sleep(POLL_EVERY_S)
@@ -218,21 +226,21 @@ class Fleet:
         errors = {}
         for name, place in self.deployment.rented_at:
             cloud = CLOUDS[name]
-            if ids := [one.id for one in machines if one.place == place]:
+            if ids := [machine.id for machine in machines if machine.place == place]:
                 try:
-                    run(cloud, cloud.delete, self.values_at(place), ids, fine=cloud.gone)
+                    run(cloud, cloud.delete, self.template_values(place), ids, ignored_error=cloud.gone)
                 except HostError as error:
                     errors[name, place] = error
         return errors
 
-    def _close(self) -> dict[Place, HostError]:
+    def _delete_shared_resources(self) -> dict[Place, HostError]:
         """Delete the firewall rules and groups that were created before the first machine."""
         errors = {}
         for name, place in self.deployment.rented_at:
             cloud = CLOUDS[name]
             try:
                 for command in cloud.close:
-                    run(cloud, command, self.values_at(place), fine=cloud.gone)
+                    run(cloud, command, self.template_values(place), ignored_error=cloud.gone)
             except HostError as error:
                 errors[name, place] = error
         return errors
@@ -243,7 +251,7 @@ def _quoted(path: Path) -> str:
     return '"' + str(path.absolute()).replace("%", "%%") + '"'
 
 
-def rental_of(host: Host) -> Rental:
+def host_rental(host: Host) -> Rental:
     """Return `host.rental`, which must not be None."""
     assert host.rental is not None
     return host.rental
@@ -251,4 +259,4 @@ def rental_of(host: Host) -> Rental:
 
 def place_of(host: Host) -> Place:
     """Return a rented host's cloud, and its zone or region."""
-    return rental_of(host).cloud, rental_of(host).place
+    return host_rental(host).cloud, host_rental(host).place

@@ -17,7 +17,7 @@ from rich.table import Table
 
 from gossip.deploy.clouds import CLOUDS, words
 from gossip.deploy.rented.first_boot import boot_script
-from gossip.deploy.rented.fleet import AT_ONCE_MAX, POLL_EVERY_S, Fleet, place_of, rental_of
+from gossip.deploy.rented.fleet import PARALLEL_COMMANDS_MAX, POLL_EVERY_S, Fleet, host_rental, place_of
 from gossip.deploy.rented.program import run
 from gossip.deploy.rented.shutdown_timer import time_of_day
 from gossip.deploy.ssh.calls import Calls
@@ -35,7 +35,7 @@ class Order:
 
     def __init__(self, fleet: Fleet, host: Host) -> None:
         self.fleet = fleet
-        self.rental = rental_of(host)
+        self.rental = host_rental(host)
         rental = self.rental
         name = fleet.name_of(host)
         now = time.time()
@@ -43,10 +43,10 @@ class Order:
         self.ends_at = now + rental.hours * 3600
         self.switched_off = fleet.switched_off(host)
         # These run before the first machine of a zone or region. Nodes without an open port only connect outwards.
-        self.openings = [command for command in cloud.open if not (rental.closed and "{ports}" in command)]
+        self.firewall_commands = [command for command in cloud.open if not (rental.closed and "{ports}" in command)]
         self.create = f"{cloud.create} {cloud.spot}" if rental.spot else cloud.create
         image = rental.image or (cloud.arm_image if re.match(cloud.arm_types, rental.type) else cloud.image)
-        self.values = fleet.values_at(rental.place) | {
+        self.values = fleet.template_values(rental.place) | {
             "name": name,
             "type": rental.type,
             "ports": PORTS,
@@ -61,8 +61,15 @@ class Order:
 
     def lines(self) -> list[str]:
         """Return the exact commands of `open_firewall` and `submit`, as a person would type them."""
-        commands = (self.cloud.delete if self.switched_off else "", *self.openings, self.create, self.cloud.limit)
-        return [shlex.join(words(self.cloud, each, self.values, self.switched_off)) for each in commands if each]
+        commands = (
+            self.cloud.delete if self.switched_off else "",
+            *self.firewall_commands,
+            self.create,
+            self.cloud.limit,
+        )
+        return [
+            shlex.join(words(self.cloud, command, self.values, self.switched_off)) for command in commands if command
+        ]
 
     def price(self) -> float:
         """Return the hourly price, or 0 if the cloud's program does not report it."""
@@ -73,9 +80,9 @@ class Order:
 
     def open_firewall(self) -> None:
         """Create the firewall rules of this zone or region. Raises HostError."""
-        self.fleet.accounts.note(self.rental.cloud, self.rental.place)
-        for command in self.openings:
-            run(self.cloud, command, self.values, fine=self.cloud.exists)
+        self.fleet.accounts.remember(self.rental.cloud, self.rental.place)
+        for command in self.firewall_commands:
+            run(self.cloud, command, self.values, ignored_error=self.cloud.exists)
 
     def submit(self) -> None:
         """Create the machine and schedule its shutdown. Raises HostError."""
@@ -83,14 +90,20 @@ class Order:
         cloud = self.cloud
         values = self.values
         if self.switched_off:
-            run(cloud, cloud.delete, values, self.switched_off, fine=cloud.gone)
+            run(cloud, cloud.delete, values, self.switched_off, ignored_error=cloud.gone)
         host_key = fleet.host_key.read_text(encoding="utf-8")
         public_key = fleet.key.with_suffix(".pub").read_text(encoding="utf-8")
         boot = Path(values["boot"])
         write_atomically(boot, boot_script(cloud, self.ends_at, host_key, public_key).encode(), mode=0o600)
-        fleet.ends.forget(values["name"])
+        fleet.shutdown_timers.forget(values["name"])
         try:
-            run(cloud, self.create, values, fine=cloud.exists, on_success=fleet.ends.ordering(cloud, values))
+            run(
+                cloud,
+                self.create,
+                values,
+                ignored_error=cloud.exists,
+                on_success=fleet.shutdown_timers.schedule_command(cloud, values),
+            )
         except HostError as error:
             if cloud.undo:
                 raise HostError(error.code, f"{error}; {self._undo()}") from error
@@ -101,7 +114,7 @@ class Order:
     def _undo(self) -> str:
         """Delete the machine that a failed order may have left without a shutdown time. Return a status message."""
         try:
-            run(self.cloud, self.cloud.undo, self.values, fine=self.cloud.gone)
+            run(self.cloud, self.cloud.undo, self.values, ignored_error=self.cloud.gone)
         except HostError as error:
             return f"the machine may be running anyway, without a shutdown time: run down ({error})"
         return "anything it had already created was deleted"
@@ -116,36 +129,38 @@ def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
     """Print what is about to be rented, and what it costs at most: by the hostfile's prices, else by the cloud's."""
     kinds: dict[tuple[object, ...], list[Host]] = {}
     for host in hosts:
-        rental = rental_of(host)
+        rental = host_rental(host)
         kinds.setdefault((place_of(host), rental.type, rental.hours, rental.spot, host.price), []).append(host)
-    with ThreadPoolExecutor(AT_ONCE_MAX) as pool:
-        prices = list(pool.map(lambda alike: alike[0].price or Order(fleet, alike[0]).price(), kinds.values()))
+    with ThreadPoolExecutor(PARALLEL_COMMANDS_MAX) as pool:
+        prices = list(pool.map(lambda group: group[0].price or Order(fleet, group[0]).price(), kinds.values()))
     table = Table(box=None, pad_edge=False, header_style="dim")
     for name in ("machines", "where", "kind", "hours", "an hour", "at most"):
         table.add_column(name, justify="left" if name in ("where", "kind") else "right", no_wrap=True)
     total = 0.0
-    unknown = set()
-    for alike, price in zip(kinds.values(), prices, strict=True):
-        rental = rental_of(alike[0])
-        most = len(alike) * price * rental.hours
-        total += most
+    unpriced_types = set()
+    for group, price in zip(kinds.values(), prices, strict=True):
+        rental = host_rental(group[0])
+        max_cost = len(group) * price * rental.hours
+        total += max_cost
         if not price:
-            unknown.add(rental.type)
+            unpriced_types.add(rental.type)
         kind = rental.type + (" spot" if rental.spot else "")
-        costs = (f"{price:.3f}", f"{most:.2f}") if price else ("?", "?")
-        table.add_row(str(len(alike)), f"{rental.cloud}:{rental.place}", kind, f"{rental.hours:g}", *costs)
+        costs = (f"{price:.3f}", f"{max_cost:.2f}") if price else ("?", "?")
+        table.add_row(str(len(group)), f"{rental.cloud}:{rental.place}", kind, f"{rental.hours:g}", *costs)
     console.print(table)
-    console.print(f"{counted(len(hosts), 'machine')} to rent; {_price_line(total, ', '.join(sorted(unknown)))}")
-    for cloud in dict.fromkeys(rental_of(host).cloud for host in hosts):
+    console.print(f"{counted(len(hosts), 'machine')} to rent; {_price_line(total, ', '.join(sorted(unpriced_types)))}")
+    for cloud in dict.fromkeys(host_rental(host).cloud for host in hosts):
         console.print(f"{CLOUDS[cloud].title}, if you never run down: {CLOUDS[cloud].end}")
 
 
-def _price_line(most: float, unknown: str) -> str:
+def _price_line(max_cost: float, unpriced_types: str) -> str:
     """Describe the maximum total cost, and name the machine types whose price is unknown."""
-    if not unknown:
-        return f"{most:.2f} at most, without disks and traffic"
-    more = f"{most:.2f} at most for the others; " if most else ""
-    return f"{more}the price of {unknown} is not known here: price=0.05 in its line says what an hour costs"
+    if not unpriced_types:
+        return f"{max_cost:.2f} at most, without disks and traffic"
+    known_part = f"{max_cost:.2f} at most for the others; " if max_cost else ""
+    return (
+        f"{known_part}the price of {unpriced_types} is not known here: price=0.05 in its line says what an hour costs"
+    )
 
 
 def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
@@ -159,39 +174,39 @@ def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
     """
     fleet.make_keys()
     # One host sets up the firewall of each zone or region. Prefer a host that needs the nodes' ports open.
-    openers = {place_of(host): host for host in sorted(hosts, key=lambda host: not rental_of(host).closed)}
-    fleet.deployment.rented_at = list({*fleet.deployment.rented_at, *openers})
+    firewall_hosts = {place_of(host): host for host in sorted(hosts, key=lambda host: not host_rental(host).closed)}
+    fleet.deployment.rented_at = list({*fleet.deployment.rented_at, *firewall_hosts})
     fleet.state.save(fleet.deployment)  # before the first order, so that `down` checks there whatever happens
-    on_hosts = partial(calls.on_hosts, at_once=AT_ONCE_MAX)
-    with calls.showing(hosts) as table:
-        opened = on_hosts(list(openers.values()), lambda host: Order(fleet, host).open_firewall())
+    on_hosts = partial(calls.on_hosts, at_once=PARALLEL_COMMANDS_MAX)
+    with calls.show_progress(hosts) as table:
+        firewall_outcome = on_hosts(list(firewall_hosts.values()), lambda host: Order(fleet, host).open_firewall())
 
         def submit(host: Host) -> None:
-            if error := opened.failures.get(openers[place_of(host)].label):
+            if error := firewall_outcome.failures.get(firewall_hosts[place_of(host)].label):
                 raise error
-            table.news(host.label, f"renting one {rental_of(host).type}")
+            table.set_progress(host.label, f"renting one {host_rental(host).type}")
             Order(fleet, host).submit()
-            table.news(host.label, "is starting")
+            table.set_progress(host.label, "is starting")
 
-        ordered = on_hosts(hosts, submit)
-        return ordered.failures | _wait_for_ssh(fleet, list(ordered.answers), calls)
+        order_outcome = on_hosts(hosts, submit)
+        return order_outcome.failures | _wait_for_ssh(fleet, list(order_outcome.answers), calls)
 
 
 def _wait_for_ssh(fleet: Fleet, labels: list[str], calls: Calls) -> dict[str, HostError]:
     """Wait until the machines have an address and their first start is over. Returns the errors of the others."""
-    until = time.perf_counter() + BOOT_S
+    deadline = time.perf_counter() + BOOT_S
     failures = {}
     while labels:
         absent = fleet.refresh()
-        seen = calls.ask([fleet.deployment.host(label) for label in labels if label not in absent], "status")
-        for label in seen.answers:
+        status = calls.ask([fleet.deployment.host(label) for label in labels if label not in absent], "status")
+        for label in status.answers:
             calls.table.done(label, "is there")
             labels.remove(label)
-        if not labels or time.perf_counter() > until:
+        if not labels or time.perf_counter() > deadline:
             break
         time.sleep(POLL_EVERY_S)
     for label in labels:
-        error = absent.get(label) or seen.failures[label]
+        error = absent.get(label) or status.failures[label]
         failures[label] = HostError("not ready", f"did not start within {BOOT_S / 60:.0f} min: {error}")
         calls.table.failed(label, str(failures[label]))
     return failures

@@ -15,10 +15,10 @@ from pathlib import Path
 from gossip.deploy.clouds import Cloud, words
 from gossip.deploy.rented.program import run
 
-DAILY_AHEAD_S = 1_800.0  # minimum lead time: a time of day that has just passed would take effect a day late
+SHUTDOWN_LEAD_S = 1_800.0  # minimum lead time: a time of day that has just passed would take effect a day late
 
 
-class Ends:
+class ShutdownTimers:
     """Records which machines have a shutdown time, with one empty file each so that commands can run concurrently."""
 
     def __init__(self, folder: Path) -> None:
@@ -32,21 +32,22 @@ class Ends:
         self._folder.mkdir(exist_ok=True)
         (self._folder / name).unlink(missing_ok=True)
 
-    def order(self, cloud: Cloud, values: Mapping[str, str]) -> None:
+    def schedule(self, cloud: Cloud, values: Mapping[str, str]) -> None:
         """Schedule the shutdown of the machine `values["name"]` for the time `values["end"]`. Raises HostError."""
         run(cloud, cloud.limit, values)
         self._folder.mkdir(exist_ok=True)
         (self._folder / values["name"]).touch()
 
-    def ordering(self, cloud: Cloud, values: Mapping[str, str]) -> str:
+    def schedule_command(self, cloud: Cloud, values: Mapping[str, str]) -> str:
         """Return a shell command that tries three times to schedule the shutdown, or "" if the cloud needs none."""
         if not cloud.limit:
             return ""
-        limit = words(cloud, cloud.limit, values)
-        note = ["touch", str(self._folder / values["name"])]
-        return f"for _ in 1 2 3; do {shlex.join(limit)} && {shlex.join(note)} && exit; sleep 1; done; exit 1"
+        schedule_argv = words(cloud, cloud.limit, values)
+        marker_argv = ["touch", str(self._folder / values["name"])]
+        attempt = f"{shlex.join(schedule_argv)} && {shlex.join(marker_argv)}"
+        return f"for _ in 1 2 3; do {attempt} && exit; sleep 1; done; exit 1"
 
 
-def time_of_day(over_at: float, now: float) -> str:
+def time_of_day(expires_at: float, now: float) -> str:
     """Return the UTC shutdown time, as HHMM, of a rental that ends at `expires_at`. Arguments are Unix seconds."""
-    return time.strftime("%H%M", time.gmtime(max(over_at, now + DAILY_AHEAD_S)))
+    return time.strftime("%H%M", time.gmtime(max(expires_at, now + SHUTDOWN_LEAD_S)))

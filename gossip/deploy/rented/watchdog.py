@@ -25,43 +25,43 @@ from collections.abc import Callable
 from pathlib import Path
 
 POLL_EVERY_S = 5.0
-GOODBYE_S = 15.0  # time for nodes to save; Google and Azure give 30 s of notice
+STOP_TIMEOUT_S = 15.0  # time for nodes to save; Google and Azure give 30 s of notice
 EARLY_S = 60.0  # nodes are stopped this long before the rental expires
 
 
 def nodes(folder: str) -> list[int]:
     """Return the process ids of the nodes that work below this folder."""
-    found = []
+    pids = []
     for path in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             is_node = b"\0gossip\0node\0" in (path / "cmdline").read_bytes()
             if is_node and (path / "cwd").readlink().is_relative_to(folder):
-                found.append(int(path.name))
-    return found
+                pids.append(int(path.name))
+    return pids
 
 
-def say_goodbye(folder: str) -> None:
-    """Ask all nodes to write a checkpoint and leave the swarm, and wait at most `GOODBYE_S` for them."""
+def stop_nodes(folder: str) -> None:
+    """Ask all nodes to write a checkpoint and leave the swarm, and wait at most `STOP_TIMEOUT_S` for them."""
     for pid in nodes(folder):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
-    until = time.perf_counter() + GOODBYE_S
-    while nodes(folder) and time.perf_counter() < until:
+    deadline = time.perf_counter() + STOP_TIMEOUT_S
+    while nodes(folder) and time.perf_counter() < deadline:
         time.sleep(0.2)
 
 
-def is_taken_away(notice: dict) -> bool:
+def is_preempted(notice: dict) -> bool:
     """Return whether the cloud has announced the preemption of this machine."""
     headers = dict([notice["header"]]) if notice["header"][0] else {}
-    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # a proxy would ask about its own machine
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # a proxy would ask about its own machine
     try:
         if notice["token_url"]:
             lifetime = {"X-aws-ec2-metadata-token-ttl-seconds": "60"}
-            asked = urllib.request.Request(notice["token_url"], method="PUT", headers=lifetime)
-            with direct.open(asked, timeout=2) as answer:
-                headers["X-aws-ec2-metadata-token"] = answer.read().decode()
-        with direct.open(urllib.request.Request(notice["url"], headers=headers), timeout=2) as answer:
-            return re.search(notice["pattern"], answer.read().decode(errors="replace")) is not None
+            request = urllib.request.Request(notice["token_url"], method="PUT", headers=lifetime)
+            with opener.open(request, timeout=2) as response:
+                headers["X-aws-ec2-metadata-token"] = response.read().decode()
+        with opener.open(urllib.request.Request(notice["url"], headers=headers), timeout=2) as response:
+            return re.search(notice["pattern"], response.read().decode(errors="replace")) is not None
     except (OSError, ValueError):  # 404 means that nothing is announced
         return False
 
@@ -73,11 +73,11 @@ def watch(settings: dict, power_off: Callable[[], object]) -> None:
         running = nodes(settings["folder"])
         if running:
             busy_at = time.perf_counter()
-        is_over = time.time() > settings["ends_at"] - EARLY_S
-        if running and (is_over or is_taken_away(settings["notice"])):
-            say_goodbye(settings["folder"])
+        is_expired = time.time() > settings["ends_at"] - EARLY_S
+        if running and (is_expired or is_preempted(settings["notice"])):
+            stop_nodes(settings["folder"])
         is_idle = 0 < settings["idle_s"] < time.perf_counter() - busy_at
-        if settings["powers_off"] and (is_over or is_idle):
+        if settings["powers_off"] and (is_expired or is_idle):
             power_off()
             return
         time.sleep(POLL_EVERY_S)

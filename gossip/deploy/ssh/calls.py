@@ -19,8 +19,8 @@ from gossip.errors import GossipError
 from gossip.observe import Event
 from gossip.ui.console import counted
 
-AT_ONCE_MAX = 32  # hosts worked on at the same time
-READING = ("status", "logs", "collect")  # actions that change nothing
+PARALLEL_HOSTS_MAX = 32  # hosts worked on at the same time
+READ_ONLY_ACTIONS = ("status", "logs", "collect")  # actions that change nothing
 
 
 @dataclass(slots=True)
@@ -61,7 +61,7 @@ class Calls:
         self.console = Console(highlight=False)
         self.table = HostTable(self.console, ())
 
-    def showing(self, hosts: Sequence[Host]) -> HostTable:
+    def show_progress(self, hosts: Sequence[Host]) -> HostTable:
         """Return a context in which the progress of these hosts is shown."""
         self.table = HostTable(self.console, hosts)
         return self.table
@@ -81,15 +81,15 @@ class Calls:
             HostError: If the host cannot be reached, or the action fails.
         """
         root = self.deployment.root_on(host)
-        is_here = host.label in self.absent
-        if is_here:
-            kept = self.state.kept / host.label
-            if action not in READING or not kept.is_dir():
+        is_local = host.label in self.absent
+        if is_local:
+            local_copy = self.state.kept / host.label
+            if action not in READ_ONLY_ACTIONS or not local_copy.is_dir():
                 raise self.absent[host.label]
-            root = str(kept.absolute())
+            root = str(local_copy.absolute())
         request = {"action": action, "root": root, "queue": msgspec.to_builtins(host.queue), **fields}
-        options.setdefault("on_news", partial(self.table.news, host.label))
-        return self.ssh.call(host, host.python or self.deployment.options.python, request, is_here=is_here, **options)
+        options.setdefault("on_progress", partial(self.table.set_progress, host.label))
+        return self.ssh.call(host, host.python or self.deployment.options.python, request, is_local=is_local, **options)
 
     def send(self, host: Host, action: str, uploads: Sequence[Upload], **fields: Any) -> None:
         """Run an action on one host, and upload files for it. Raises HostError."""
@@ -97,11 +97,16 @@ class Calls:
 
     def ask(self, hosts: Sequence[Host], action: str, **fields: Any) -> Outcome:
         """Send the same request to all these hosts, without showing progress."""
-        call = partial(self.call, action=action, fields=fields, on_news=lambda text: None)
+        call = partial(self.call, action=action, fields=fields, on_progress=lambda text: None)
         return self.on_hosts(hosts, call, is_shown=False)
 
     def on_hosts(
-        self, hosts: Sequence[Host], work: Callable[[Host], Any], *, is_shown: bool = True, at_once: int = AT_ONCE_MAX
+        self,
+        hosts: Sequence[Host],
+        work: Callable[[Host], Any],
+        *,
+        is_shown: bool = True,
+        at_once: int = PARALLEL_HOSTS_MAX,
     ) -> Outcome:
         """Call work(host) for all hosts in parallel, and gather answers and HostErrors.
 
@@ -109,17 +114,17 @@ class Calls:
         """
         self._check_cancelled()
         outcome = Outcome()
-        waiting = {}
+        pending = {}
         with ThreadPoolExecutor(at_once) as pool:
             try:
                 for host in hosts:
                     if is_shown:
-                        self.table.news(host.label, "")
-                    waiting[pool.submit(work, host)] = host.label
-                while waiting:
-                    done, _ = wait(waiting, timeout=0.2, return_when=FIRST_COMPLETED)
+                        self.table.set_progress(host.label, "")
+                    pending[pool.submit(work, host)] = host.label
+                while pending:
+                    done, _ = wait(pending, timeout=0.2, return_when=FIRST_COMPLETED)
                     for future in done:
-                        label = waiting.pop(future)
+                        label = pending.pop(future)
                         try:
                             outcome.answers[label] = future.result()
                         except HostError as error:
@@ -148,6 +153,6 @@ class Calls:
         """
         if failed := [(self.deployment.host(label).target, error) for label, error in outcome.failures.items()]:
             reasons = "".join(f"\n  {name}: {error}" for name, error in failed)
-            words = reasons if with_reasons else ": " + ", ".join(name for name, _ in failed)
+            details = reasons if with_reasons else ": " + ", ".join(name for name, _ in failed)
             hosts = counted(len(self.deployment.hosts), "host")
-            raise GossipError(f"{len(failed)} of {hosts} could not be {done}{words}{advice}")
+            raise GossipError(f"{len(failed)} of {hosts} could not be {done}{details}{advice}")

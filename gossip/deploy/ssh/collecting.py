@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from gossip.deploy.ssh.calls import Calls
-from gossip.deploy.ssh.connection import HostError, News, Read, Upload
+from gossip.deploy.ssh.connection import HostError, ProgressCallback, Read, Upload
 from gossip.deploy.ssh.hostfile import Host
-from gossip.deploy.ssh.remote.fetching import KEPT, KEYS
-from gossip.deploy.ssh.remote.files import blocks, file_hash, size_of
+from gossip.deploy.ssh.remote.fetching import RESULT_FILES, RESUME_FILES
+from gossip.deploy.ssh.remote.files import file_hash, file_size, read_buffers
 from gossip.deploy.ssh.remote.folders import CHECKPOINT
 from gossip.errors import GossipError, writing_to
 from gossip.observe import read_events
@@ -28,22 +28,22 @@ class Collection:
 
     folder: Path
     nodes: list[str]
-    on_news: News
+    on_progress: ProgressCallback
     checkpoints: bool = False
     keys: bool = False  # also fetch the nodes' keys, and write to DIR/NODE/run/, so that they can resume
     bytes: int = 0  # received so far
     files: int = 0
 
-    def have(self) -> dict[str, tuple[int, str]]:
+    def local_files(self) -> dict[str, tuple[int, str]]:
         """Return {path: (size, SHA-256)} for the files already downloaded, including partial ones."""
-        found = {}
+        files = {}
         for node in self.nodes:
             run = self._run(node)
             for path in sorted([*run.glob("*"), *run.glob("checkpoints/*")]):
                 name = path.relative_to(run).as_posix().removesuffix(".part")
                 if self._is_wanted(name) and path.is_file():  # NAME.part is newer than NAME; it sorts later, and wins
-                    found[f"{node}/{name}"] = (size_of(path), file_hash(path))
-        return found
+                    files[f"{node}/{name}"] = (file_size(path), file_hash(path))
+        return files
 
     def on_piece(self, message: dict[str, Any], read: Read) -> None:
         """Receive a file, or the rest of a partly downloaded one.
@@ -69,13 +69,13 @@ class Collection:
         path.parent.mkdir(parents=True, exist_ok=True)
         part = path.with_name(path.name + ".part")
         source = part if part.exists() else path
-        begun = source.read_bytes()[: message["offset"]] if message["offset"] else b""
+        prefix = source.read_bytes()[: message["offset"]] if message["offset"] else b""
         with part.open("wb") as file, contextlib.suppress(TimeoutError):
-            file.write(begun)
-            for data in blocks(read, message["bytes"]):
+            file.write(prefix)
+            for data in read_buffers(read, message["bytes"]):
                 self.bytes += file.write(data)
-                self.on_news(f"fetching, {self.bytes / 1e6:.1f} MB")
-        if size_of(part) < len(begun) + message["bytes"]:
+                self.on_progress(f"fetching, {self.bytes / 1e6:.1f} MB")
+        if file_size(part) < len(prefix) + message["bytes"]:
             raise HostError("cut off", f"{message['file']} was cut off; run collect again to continue from there")
         if file_hash(part) != message["sha256"]:
             part.unlink()
@@ -89,14 +89,14 @@ class Collection:
     def _is_wanted(self, name: str) -> bool:
         folder, _, file = name.partition("/")
         is_checkpoint = folder == "checkpoints" and CHECKPOINT.fullmatch(file) is not None
-        return name in KEPT or (self.keys and name in KEYS) or (self.checkpoints and is_checkpoint)
+        return name in RESULT_FILES or (self.keys and name in RESUME_FILES) or (self.checkpoints and is_checkpoint)
 
 
 def fetch(calls: Calls, host: Host, folder: Path, checkpoints: bool, keys: bool = False) -> Collection:
     """Fetch what is new in a host's run folders. Raises HostError."""
     nodes = [node.name for node in calls.deployment.nodes_on(host)]
-    collection = Collection(folder, nodes, partial(calls.table.news, host.label), checkpoints, keys)
-    request = {"have": collection.have(), "checkpoints": checkpoints, "keys": keys}
+    collection = Collection(folder, nodes, partial(calls.table.set_progress, host.label), checkpoints, keys)
+    request = {"have": collection.local_files(), "checkpoints": checkpoints, "keys": keys}
     calls.call(host, "collect", request, on_piece=collection.on_piece)
     return collection
 
@@ -104,10 +104,10 @@ def fetch(calls: Calls, host: Host, folder: Path, checkpoints: bool, keys: bool 
 def has_gone_on(run: Path) -> bool:
     """Return whether a fetched run's node started again after it had written its model."""
     with contextlib.suppress(GossipError):
-        lives = [
+        lifecycle_events = [
             event["event"] for event in read_events(run / "events.jsonl") if event["event"] in ("started", "finished")
         ]
-        return lives[-1:] == ["started"]
+        return lifecycle_events[-1:] == ["started"]
     return False
 
 
@@ -124,7 +124,7 @@ def result_of(run: Path) -> dict[str, Any]:
 # -- Local copies of a rented machine's runs, from which its replacement resumes --------------------------------
 
 
-def keep(calls: Calls, host: Host) -> None:
+def back_up_runs(calls: Calls, host: Host) -> None:
     """Fetch all that the host's nodes need to resume elsewhere, keys too, into the state folder. Raises HostError."""
     folder = calls.state.kept / host.label / "nodes"
     fetch(calls, host, folder, checkpoints=True, keys=True)
@@ -134,7 +134,7 @@ def keep(calls: Calls, host: Host) -> None:
 
 
 def restore(calls: Calls, host: Host) -> bool:
-    """Send what `keep` has fetched to the host. Returns whether there was anything. Raises HostError."""
+    """Send what `back_up_runs` has fetched to the host. Returns whether there was anything. Raises HostError."""
     folder = calls.state.kept / host.label
     uploads = [Upload.of(path, folder) for path in sorted(folder.glob("nodes/**/*")) if path.is_file()]
     if uploads:

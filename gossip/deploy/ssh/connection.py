@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from gossip.deploy.ssh.failures import SHELL_STATUS, HostError, TurnedAwayError, failure_of
+from gossip.deploy.ssh.failures import SHELL_STATUS, ClosedBeforeLoginError, HostError, explain_ssh_failure
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.remote import program
 from gossip.deploy.ssh.remote.files import COPY_BYTES, file_hash
@@ -73,7 +73,7 @@ DEFAULTS = (
 )
 
 # For a connection that is kept open, ssh hides the errors of its jump host, such as a changed key or a refused login.
-NOT_KEPT = ("ControlMaster=no", "ControlPersist=no")
+NO_CONNECTION_REUSE = ("ControlMaster=no", "ControlPersist=no")
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,9 +96,9 @@ class Upload:
         return [self.name, self.path.stat().st_size, self.sha256]
 
 
-News = Callable[[str], None]  # takes a line of progress
+ProgressCallback = Callable[[str], None]  # takes a line of progress
 Read = Callable[[int], bytes]  # reads up to n bytes from the host; raises TimeoutError
-Piece = Callable[[dict[str, Any], Read], None]  # handles a data message, and reads its payload
+DataCallback = Callable[[dict[str, Any], Read], None]  # handles a data message, and reads its payload
 
 
 class Ssh:
@@ -119,15 +119,15 @@ class Ssh:
         self._program = program()
 
     def words(self, host: Host, is_kept: bool = True) -> list[str]:
-        """Return the ssh arguments up to the host name. With `keep_open`, later calls reuse the connection."""
-        words = [self._command, "-T"]
-        for option in (*host.ssh_options, *self._options, *(() if is_kept else NOT_KEPT), *DEFAULTS):
-            words += ["-o", option]
+        """Return the ssh arguments up to the host name. With `is_kept`, later calls reuse the connection."""
+        argv = [self._command, "-T"]
+        for option in (*host.ssh_options, *self._options, *(() if is_kept else NO_CONNECTION_REUSE), *DEFAULTS):
+            argv += ["-o", option]
         if self._sockets:
-            words += ["-o", f"ControlPath={self._sockets}/%C"]
+            argv += ["-o", f"ControlPath={self._sockets}/%C"]
         if host.port:
-            words += ["-p", str(host.port)]
-        return [*words, "--", host.target]
+            argv += ["-p", str(host.port)]
+        return [*argv, "--", host.target]
 
     def call(
         self,
@@ -136,9 +136,9 @@ class Ssh:
         request: dict[str, Any],
         *,
         uploads: Sequence[Upload] = (),
-        on_news: News = lambda text: None,
-        on_piece: Piece = lambda message, read: None,
-        is_here: bool = False,
+        on_progress: ProgressCallback = lambda text: None,
+        on_piece: DataCallback = lambda message, read: None,
+        is_local: bool = False,
     ) -> dict[str, Any]:
         """Send a request to a host and return the program's answer.
 
@@ -157,14 +157,14 @@ class Ssh:
         Raises:
             HostError: If the host cannot be reached, or the action fails.
         """
-        attempt = partial(self._call_once, host, python, request, uploads, on_news, on_piece)
-        if is_here:
+        attempt = partial(self._call_once, host, python, request, uploads, on_progress, on_piece)
+        if is_local:
             return attempt([sys.executable, "-c", BOOTSTRAP])
         remote = f"{shell_word(python)} -c {shlex.quote(BOOTSTRAP)}"
         for number, pause_s in enumerate(PAUSES_S):
-            with contextlib.suppress(TurnedAwayError):
+            with contextlib.suppress(ClosedBeforeLoginError):
                 return attempt([*self.words(host, is_kept=number % 2 == 0), remote])
-            on_news("an sshd turned us away: trying again")
+            on_progress("an sshd turned us away: trying again")
             self._is_closed.wait(pause_s * random.uniform(0.5, 1.5))  # random, or all would try again at the same time
         return attempt([*self.words(host, is_kept=False), remote])
 
@@ -174,8 +174,8 @@ class Ssh:
         python: str,
         request: dict[str, Any],
         uploads: Sequence[Upload],
-        on_news: News,
-        on_piece: Piece,
+        on_progress: ProgressCallback,
+        on_piece: DataCallback,
         command: Sequence[str],
     ) -> dict[str, Any]:
         source = self._program
@@ -183,7 +183,7 @@ class Ssh:
         with (
             self._login_slot() as login_slot,
             tempfile.TemporaryFile() as error_output,  # the ssh process of a kept connection would hold a pipe open
-            self._started(command, error_output) as (process, stdin, stdout),
+            self._ssh_process(command, error_output) as (process, stdin, stdout),
         ):
             stays_open = request.get("follow", False)  # closing standard input tells the host's program to stop
             with contextlib.suppress(ConnectionError):  # the exit status tells more about the cause
@@ -191,20 +191,20 @@ class Ssh:
             if not uploads and not stays_open:
                 stdin.close()  # a shell that runs instead of Python may wait for the end (fish)
             is_ready = False
-            printed = deque[str](maxlen=1)
-            for message in _messages(stdout, printed):
+            other_output = deque[str](maxlen=1)
+            for message in _messages(stdout, other_output):
                 if "ready" in message:
                     is_ready = True
                     login_slot.close()
                     if uploads:
                         with stdin, contextlib.suppress(ConnectionError):
-                            _send(stdin, uploads, on_news)
+                            _send(stdin, uploads, on_progress)
                 elif "answer" in message:
                     return message["answer"]
                 elif "error" in message:
                     raise HostError(message["error"], message["text"])
                 elif "news" in message:
-                    on_news(message["news"])
+                    on_progress(message["news"])
                 elif "alive" not in message:
                     on_piece(message, stdout.read)
             status = process.wait(ANSWER_TIMEOUT_S)
@@ -213,8 +213,8 @@ class Ssh:
         if self._is_closed.is_set():
             raise HostError("interrupted", "interrupted")
         if status != 255 and not text.strip():  # a shell that refuses logins may say so on standard output
-            text = "".join(printed)
-        failure = failure_of(host, python, status, text, (*host.ssh_options, *self._options))
+            text = "".join(other_output)
+        failure = explain_ssh_failure(host, python, status, text, (*host.ssh_options, *self._options))
         if is_ready and failure.code == "unreachable":
             raise HostError("unreachable", "the connection was lost; run the same command again")
         raise failure
@@ -229,9 +229,9 @@ class Ssh:
     def hang_up(self, hosts: Sequence[Host]) -> None:
         """Close the connections that were kept open to these hosts."""
         for host in hosts:
-            words = self.words(host)
+            argv = self.words(host)
             with contextlib.suppress(OSError, subprocess.SubprocessError):
-                subprocess.run([*words[:-2], "-O", "exit", *words[-2:]], capture_output=True, timeout=5, check=False)
+                subprocess.run([*argv[:-2], "-O", "exit", *argv[-2:]], capture_output=True, timeout=5, check=False)
 
     def _login_slot(self) -> contextlib.ExitStack:
         """Acquire one of the slots that limit concurrent logins. Closing the returned stack releases it."""
@@ -241,23 +241,23 @@ class Ssh:
         return slot
 
     @contextlib.contextmanager
-    def _started(
+    def _ssh_process(
         self, command: Sequence[str], error_output: IO[bytes]
     ) -> Iterator[tuple[subprocess.Popen[bytes], socket.socket, IO[bytes]]]:
         """Yields the process, its standard input and its output. These are sockets, because pipes have no timeout."""
-        stdin, its_stdin = socket.socketpair()
-        stdout, its_stdout = socket.socketpair()
+        stdin, child_stdin = socket.socketpair()
+        stdout, child_stdout = socket.socketpair()
         stdin.settimeout(ANSWER_TIMEOUT_S)
         stdout.settimeout(ANSWER_TIMEOUT_S)
         with stdin, stdout, stdout.makefile("rb") as output:
-            with self._lock, its_stdin, its_stdout:
+            with self._lock, child_stdin, child_stdout:
                 if self._is_closed.is_set():
                     raise HostError("interrupted", "interrupted")
                 try:
                     process = subprocess.Popen(
                         command,
-                        stdin=its_stdin.fileno(),
-                        stdout=its_stdout.fileno(),
+                        stdin=child_stdin.fileno(),
+                        stdout=child_stdout.fileno(),
                         stderr=error_output,
                         env=os.environ | {"LC_ALL": "C", "SSH_ASKPASS_REQUIRE": "never"},
                         start_new_session=True,  # without a terminal ssh asks nothing, and Ctrl-C does not reach it
@@ -287,7 +287,7 @@ class Ssh:
                 process.wait()
 
 
-def _send(stdin: socket.socket, uploads: Sequence[Upload], on_news: News) -> None:
+def _send(stdin: socket.socket, uploads: Sequence[Upload], on_progress: ProgressCallback) -> None:
     total = sum(upload.path.stat().st_size for upload in uploads)
     sent = 0
     for upload in uploads:
@@ -295,17 +295,17 @@ def _send(stdin: socket.socket, uploads: Sequence[Upload], on_news: News) -> Non
             while data := file.read(COPY_BYTES):
                 stdin.sendall(data)
                 sent += len(data)
-                on_news(f"copying, {sent / 1e6:.1f} of {total / 1e6:.1f} MB")
+                on_progress(f"copying, {sent / 1e6:.1f} of {total / 1e6:.1f} MB")
 
 
-def _messages(stream: IO[bytes], printed: deque[str]) -> Iterator[dict[str, Any]]:
-    """Yield the messages of the host's program. Other output there, such as a login's greeting, goes to `printed`."""
+def _messages(stream: IO[bytes], other_output: deque[str]) -> Iterator[dict[str, Any]]:
+    """Yield the messages of the host's program. Other output, such as a login's greeting, goes to `other_output`."""
     while line := stream.readline(1 << 20):
         if line.startswith(MARK.encode()):
             with contextlib.suppress(ValueError):
                 yield json.loads(line[len(MARK) :])
         elif line.strip():
-            printed.append(line.decode(errors="replace"))
+            other_output.append(line.decode(errors="replace"))
 
 
 def shell_word(command: str) -> str:
@@ -329,8 +329,8 @@ def _socket_folder(options: Sequence[str]) -> str:
     try:
         for path in (folder.parent, folder):
             path.mkdir(mode=0o700, exist_ok=True)
-            found = path.lstat()
-            if found.st_uid != os.getuid() or found.st_mode & 0o077 or path.is_symlink():
+            info = path.lstat()
+            if info.st_uid != os.getuid() or info.st_mode & 0o077 or path.is_symlink():
                 return ""  # it belongs to another user, or others can open it
     except OSError:
         return ""

@@ -17,7 +17,7 @@ import msgspec
 
 from gossip import spec
 from gossip.data.chunks import MANIFEST
-from gossip.deploy.ssh.features import keep_features
+from gossip.deploy.ssh.features import copy_features
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import SpecError, writing_to
 from gossip.identity.owner import OwnerKey, load_owner_key
@@ -92,32 +92,33 @@ class Deployment(msgspec.Struct, kw_only=True):
         if host.label in self.unreached:  # nothing is installed there yet, so a mistyped line may be corrected
             self.forget_unreached(but=set(self.unreached) - {host.label})
         is_known = any(other.label == host.label for other in self.hosts)
-        have = len(self.nodes_on(host))
-        if host.slots < have:
+        node_count = len(self.nodes_on(host))
+        if host.slots < node_count:
             raise SpecError(
-                f"{host.target}: {have} nodes are deployed there, slots={host.slots} would be fewer; down --purge first"
+                f"{host.target}: {node_count} nodes are deployed there, slots={host.slots} would be fewer; "
+                "down --purge first"
             )
-        if len(self.nodes) + host.slots - have > NODES_MAX:
+        if len(self.nodes) + host.slots - node_count > NODES_MAX:
             raise SpecError(f"more than {NODES_MAX} nodes in one deployment; use fewer slots")
         self.hosts = [host if other.label == host.label else other for other in self.hosts]
         if not is_known:
             self.hosts.append(host)
             self.unreached.append(host.label)
-        taken = {node.name for node in self.nodes}
-        free = (number for number in range(NODES_MAX) if f"n{number}" not in taken)
-        for slot, number in zip(range(have, host.slots), free, strict=False):
+        used_names = {node.name for node in self.nodes}
+        free_numbers = (number for number in range(NODES_MAX) if f"n{number}" not in used_names)
+        for slot, number in zip(range(node_count, host.slots), free_numbers, strict=False):
             self.nodes.append(PlannedNode(name=f"n{number}", host=host.label, slot=slot, shard=number % shards))
 
-    def has_reached(self, labels: Collection[str]) -> None:
+    def mark_reached(self, labels: Collection[str]) -> None:
         """Note that these hosts have answered."""
         self.unreached = [label for label in self.unreached if label not in labels]
 
     def forget_unreached(self, but: Collection[str] = ()) -> None:
         """Remove the hosts that have never answered, which may be typos, and their nodes. Keep `except_for`."""
-        gone = [label for label in self.unreached if label not in but]
-        self.hosts = [host for host in self.hosts if host.label not in gone]
-        self.nodes = [node for node in self.nodes if node.host not in gone]
-        self.unreached = [label for label in self.unreached if label not in gone]
+        removed = [label for label in self.unreached if label not in but]
+        self.hosts = [host for host in self.hosts if host.label not in removed]
+        self.nodes = [node for node in self.nodes if node.host not in removed]
+        self.unreached = [label for label in self.unreached if label not in removed]
 
 
 class StateFolder:
@@ -143,8 +144,8 @@ class StateFolder:
             state = cls(base, name)
             if state.path.is_dir():  # `up` makes it first of all
                 return state
-            known = f"known here: {names}" if names else "begin it with up"
-            raise SpecError(f"no deployment {name} in {base}; {known}")
+            hint = f"known here: {names}" if names else "begin it with up"
+            raise SpecError(f"no deployment {name} in {base}; {hint}")
         if not names:
             raise SpecError(f"no deployment in {base}; begin one with up")
         if "," in names:
@@ -189,7 +190,7 @@ class StateFolder:
         """Plan this experiment on these hosts, in addition to those already planned, and save. Raises SpecError."""
         experiment = self.owned(experiment)
         deployment = self.planned(experiment, options, hosts)
-        self.keep_experiment(experiment)
+        self.write_experiment_files(experiment)
         self.save(deployment)
 
     def planned(self, experiment: Experiment, options: Options, hosts: Sequence[Host]) -> Deployment:
@@ -219,7 +220,7 @@ class StateFolder:
             )
         return deployment
 
-    def keep_experiment(self, experiment: Experiment) -> None:
+    def write_experiment_files(self, experiment: Experiment) -> None:
         """Write the files that are sent to the hosts: spec.toml, recipe.toml, and a backbone's features.
 
         Raises SpecError for an experiment with model.init, because that file is not sent.
@@ -232,7 +233,7 @@ class StateFolder:
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
         for name, text in files_of(experiment).items():
             (self.path / name).write_text(text, encoding="utf-8")
-        keep_features(experiment, self.features)
+        copy_features(experiment, self.features)
 
     def experiment_files(self) -> dict[str, str]:
         return {path.name: path.read_text(encoding="utf-8") for path in (self.spec, self.path / "recipe.toml")}
@@ -244,13 +245,13 @@ class StateFolder:
         return host.data or deployment.options.data_dir
 
     @contextlib.contextmanager
-    def alone(self, patience_s: float = 0.0) -> Iterator[None]:
+    def alone(self, timeout_s: float = 0.0) -> Iterator[None]:
         """Lock the deployment against other commands. Raises SpecError if it is still locked after the timeout."""
-        until = time.perf_counter() + patience_s
+        deadline = time.perf_counter() + timeout_s
         with writing_to(self.path, "set GOSSIP_DEPLOY_STATE to another folder"):
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             while (lock := _lock(self.path)) is None:
-                if time.perf_counter() >= until:
+                if time.perf_counter() >= deadline:
                     raise SpecError(f"another command is at work on {self.name}; let it end, then try again")
                 time.sleep(0.1)
         try:

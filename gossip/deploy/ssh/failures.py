@@ -47,7 +47,7 @@ _CLOSED = re.compile(
     r"banner exchange: Connection to .*(closed|reset|Broken pipe)"
 )
 _BEHIND_A_JUMP_HOST = re.compile(r"(ssh|kex)_exchange_identification: |.* UNKNOWN port ")
-_NOT_ASKED = ("batchmode", "stricthostkeychecking")  # left out of commands suggested to the user
+_NON_INTERACTIVE_OPTIONS = ("batchmode", "stricthostkeychecking")  # left out of commands suggested to the user
 
 
 class HostError(GossipError):
@@ -58,11 +58,11 @@ class HostError(GossipError):
         self.code = code
 
 
-class TurnedAwayError(HostError):
+class ClosedBeforeLoginError(HostError):
     """An sshd, the host's or a jump host's, closed the connection before the login. Nothing was done on the host."""
 
 
-def failure_of(host: Host, python: str, status: int, text: str, options: Sequence[str]) -> HostError:
+def explain_ssh_failure(host: Host, python: str, status: int, text: str, options: Sequence[str]) -> HostError:
     """Return the error that explains a failed ssh call.
 
     Args:
@@ -73,7 +73,7 @@ def failure_of(host: Host, python: str, status: int, text: str, options: Sequenc
         options: The user's `ssh -o` options. They are repeated in the commands that the error suggests.
     """
     lines = [line.strip() for line in text.splitlines() if line.strip()]
-    words = lines[-1] if lines else f"exit status {status}"
+    last_line = lines[-1] if lines else f"exit status {status}"
     if status == 255:
         return _connection_failure(host, lines, options)
     # fish parses its whole input before it runs any of it, so it never gets to the line with SHELL_STATUS.
@@ -87,27 +87,27 @@ def failure_of(host: Host, python: str, status: int, text: str, options: Sequenc
         )
     # A login script may complain about missing commands, too. Only lines that name our Python count.
     name = re.escape(python.rpartition("/")[2])
-    telling = [line for line in lines if re.search(rf"{name}(?![\w.-])", line)]
+    relevant_lines = [line for line in lines if re.search(rf"{name}(?![\w.-])", line)]
     missing = [
-        line for line in telling if re.search("not found|unknown command|permission denied", line, re.IGNORECASE)
+        line for line in relevant_lines if re.search("not found|unknown command|permission denied", line, re.IGNORECASE)
     ]
     if status in (126, 127) or missing:
         advice = "install Python 3.11 or newer, or name it with --python"
         if python.startswith(f"{Path.home()}/"):  # the shell on this machine has expanded a ~
             advice += "; for a path in the home there: --python '~/...', in quotes"
-        return HostError("no python", f"no {python} there ({(missing or telling or [words])[0]}); {advice}")
-    return HostError("failed", f"{python} ended there without an answer: {words}")
+        return HostError("no python", f"no {python} there ({(missing or relevant_lines or [last_line])[0]}); {advice}")
+    return HostError("failed", f"{python} ended there without an answer: {last_line}")
 
 
 def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) -> HostError:
     """Explain a failure of ssh itself (exit status 255) from the lines of its error output."""
-    telling = [line for line in lines if not _CLOSED.match(line)]
-    for pattern, code, meaning in _FAILURES:
-        if found := next((line for line in reversed(telling) if re.search(pattern, line)), None):
+    relevant_lines = [line for line in lines if not _CLOSED.match(line)]
+    for pattern, code, explanation in _FAILURES:
+        if error_line := next((line for line in reversed(relevant_lines) if re.search(pattern, line)), None):
             is_jump_host = any(map(_BEHIND_A_JUMP_HOST.match, lines))  # the failure is the jump host's
-            return HostError(code, meaning.format(words=found, **_advice(host, lines, options, is_jump_host)))
-    if len(telling) < len(lines):
-        return TurnedAwayError(
+            return HostError(code, explanation.format(words=error_line, **_advice(host, lines, options, is_jump_host)))
+    if len(relevant_lines) < len(lines):
+        return ClosedBeforeLoginError(
             "unreachable",
             f"its sshd or a jump host's closes the connection before a login ({lines[-1]}): it has too many at "
             "once (MaxStartups in its sshd_config), or does not let this machine in",
@@ -117,8 +117,10 @@ def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) ->
 
 def _advice(host: Host, lines: list[str], options: Sequence[str], is_jump_host: bool) -> dict[str, str]:
     """Return the values of the placeholders in _FAILURES: which machine failed, and which commands to suggest."""
-    asked = [option for option in options if re.split("[= ]", option)[0].lower() not in _NOT_ASKED]
-    target = [word for option in asked for word in ("-o", option)]
+    shown_options = [
+        option for option in options if re.split("[= ]", option)[0].lower() not in _NON_INTERACTIVE_OPTIONS
+    ]
+    target = [word for option in shown_options for word in ("-o", option)]
     target += [*(["-p", str(host.port)] if host.port else []), host.target]
     text = "\n".join(lines)
     # The name that ssh uses in known_hosts: HOST, [HOST]:PORT, or an alias from the ssh config.
@@ -130,11 +132,11 @@ def _advice(host: Host, lines: list[str], options: Sequence[str], is_jump_host: 
         known_as = f"[{host.name}]:{host.port}"
     else:
         known_as = host.name
-    forget = ["ssh-keygen", "-R", known_as, *(["-f", file[1]] if file else [])]
+    remove_key = ["ssh-keygen", "-R", known_as, *(["-f", file[1]] if file else [])]
     return {
         "it": "the jump host" if is_jump_host else "it",
         "its": "the jump host's" if is_jump_host else "its",
         "by_hand": shlex.join(["ssh", "-o", "StrictHostKeyChecking=ask", *target]),
         "copy_key": "ssh-copy-id JUMP-HOST" if is_jump_host else shlex.join(["ssh-copy-id", *target]),
-        "forget_key": shlex.join(forget),
+        "forget_key": shlex.join(remove_key),
     }

@@ -18,36 +18,40 @@ from gossip.spec import Experiment
 def features_here(experiment: Experiment) -> Path | None:
     """Return the local folder with the experiment's features, or None if it has none or they are incomplete."""
     recipe = experiment.recipe
-    found = find_here(recipe, recipe.files[0], experiment.node.data_dir) if recipe.backbone and recipe.files else None
-    if found is None or found[1].name != MANIFEST:
+    manifest = (
+        find_here(recipe, recipe.files[0], experiment.node.data_dir) if recipe.backbone and recipe.files else None
+    )
+    if manifest is None or manifest[1].name != MANIFEST:
         return None
-    folder = found[1].parent
-    chunks = chunk_files(recipe, parse_manifest(*found))
+    folder = manifest[1].parent
+    chunks = chunk_files(recipe, parse_manifest(*manifest))
     return folder if all((folder / chunk.name).is_file() for chunk in chunks) else None
 
 
-def keep_features(experiment: Experiment, kept: Path) -> None:
+def copy_features(experiment: Experiment, features_dir: Path) -> None:
     """Copy the features into a deployment's folder, so that hosts can be added after the cache was emptied.
 
     Raises OSError.
     """
-    if not (kept / MANIFEST).is_file() and (folder := features_here(experiment)):
-        shutil.copytree(folder / "chunks", kept / "chunks", dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*"))
-        shutil.copyfile(folder / MANIFEST, kept / f".{MANIFEST}")
-        (kept / f".{MANIFEST}").rename(kept / MANIFEST)
+    if not (features_dir / MANIFEST).is_file() and (folder := features_here(experiment)):
+        shutil.copytree(
+            folder / "chunks", features_dir / "chunks", dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*")
+        )
+        shutil.copyfile(folder / MANIFEST, features_dir / f".{MANIFEST}")
+        (features_dir / f".{MANIFEST}").rename(features_dir / MANIFEST)
 
 
-def features_to_send(kept: Path, there: list[str]) -> list[Upload]:
+def features_to_send(features_dir: Path, host_checksums: list[str]) -> list[Upload]:
     """Return the feature files to upload to a host, or [] if there are none or it already has them.
 
     Args:
         features_dir: The deployment's copy of the features.
         host_checksums: The checksum of the host's manifest, or [] if it has none.
     """
-    if not (kept / MANIFEST).is_file():
+    if not (features_dir / MANIFEST).is_file():
         return []
-    manifest = Upload.of(kept / MANIFEST, kept.parent)
-    if manifest.sha256 in there:
+    manifest = Upload.of(features_dir / MANIFEST, features_dir.parent)
+    if manifest.sha256 in host_checksums:
         return []
-    chunks = [Upload.of(path, kept.parent) for path in sorted((kept / "chunks").iterdir())]
+    chunks = [Upload.of(path, features_dir.parent) for path in sorted((features_dir / "chunks").iterdir())]
     return [*chunks, manifest]  # the manifest goes last, and marks the upload as complete

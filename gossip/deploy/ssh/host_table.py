@@ -24,7 +24,7 @@ class HostTable:
         self._console = console
         self._names = {host.label: host.target for host in hosts}
         self._rows = dict.fromkeys(self._names, ("waiting", ""))
-        self._said: dict[str, str] = {}  # the last plain line printed for each host
+        self._last_lines: dict[str, str] = {}  # the last plain line printed for each host
         self._spinner = Spinner("line", style="cyan")
         self._lock = threading.Lock()
         self._live = Live(self, console=console, refresh_per_second=8) if console.is_terminal else None
@@ -38,7 +38,7 @@ class HostTable:
         if self._live is not None:
             self._live.stop()
 
-    def news(self, host: str, text: str) -> None:
+    def set_progress(self, host: str, text: str) -> None:
         """Show what the host is doing now. "" stands for "connecting", which only a terminal shows."""
         self._set(host, "at work", text)
 
@@ -55,8 +55,8 @@ class HostTable:
             self._rows[host] = (state, printable(text) or "connecting")
             # The part after the comma counts megabytes. A plain line leaves it out, so that it is printed only once.
             line = text.partition(", ")[0] if state == "at work" else f"{state}: {text}"
-            if self._live is None and line not in (self._said.get(host), ""):
-                self._said[host] = line
+            if self._live is None and line not in (self._last_lines.get(host), ""):
+                self._last_lines[host] = line
                 self._console.out(f"{self._names[host]}  {printable(line)}", highlight=False)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:

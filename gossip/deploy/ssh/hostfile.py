@@ -23,7 +23,17 @@ from typing import Any
 import msgspec
 
 from gossip.deploy.clouds import CLOUDS
-from gossip.deploy.ssh.rental import FLAGS, OWN_WORDS, QUEUES, Queue, Rental, read_queue, read_rental, split, whole
+from gossip.deploy.ssh.rental import (
+    FLAGS,
+    PROVIDER_OPTIONS,
+    QUEUES,
+    Queue,
+    Rental,
+    parse_positive_int,
+    read_queue,
+    read_rental,
+    split_options,
+)
 from gossip.errors import SpecError
 from gossip.spec.addresses import is_address
 from gossip.util.text import TEXT_BYTES_MAX, decode
@@ -52,9 +62,9 @@ _KEYS = ("slots", "port", "listen", "advertise", "data", "python", "price")
 # gcp:europe-west4-a is a place to rent at; gcp:22 is a host of that name, and its port.
 _RENTED = re.compile(rf"({'|'.join([*CLOUDS, *QUEUES])}):(?![0-9]+$)(.+)", re.IGNORECASE)
 # Typographic hyphens and quotation marks, which word processors and web pages use instead of the plain ones.
-_PLAIN = str.maketrans(dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-") | dict.fromkeys("“”„‘’", '"'))
-_BETWEEN = re.compile(
-    rf"[,;](?=\s|$|(?:{'|'.join([*_KEYS, *OWN_WORDS])})\s*=)", re.IGNORECASE
+_TO_ASCII = str.maketrans(dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-") | dict.fromkeys("“”„‘’", '"'))
+_SEPARATOR = re.compile(
+    rf"[,;](?=\s|$|(?:{'|'.join([*_KEYS, *PROVIDER_OPTIONS])})\s*=)", re.IGNORECASE
 )  # other commas may be part of a path
 
 
@@ -119,34 +129,34 @@ def read_hostfile(path: Path) -> list[Host]:
 def parse_hostfile(text: str, source: str) -> list[Host]:
     """Parse a hostfile's text and return its hosts in order. Raises SpecError with `source` and the line number."""
     hosts: list[Host] = []
-    line_of: dict[str, int] = {}
+    line_numbers: dict[str, int] = {}
     for number, line in enumerate(text.split("\n"), 1):
         content = line.partition("#")[0]
-        if not words_of(content):
+        if not split_host_line(content):
             continue
         for host in parse_line([content], f"{source}:{number}", hosts):
             machine = host.label.lower()  # the case of a host name does not matter
-            if machine in line_of:
-                more = "count" if host.queue else "slots"
+            if machine in line_numbers:
+                option_name = "count" if host.queue else "slots"
                 raise SpecError(
-                    f"{source}:{number}: {host.target} is on line {line_of[machine]} already; "
-                    f"for more nodes there: {more}=N"
+                    f"{source}:{number}: {host.target} is on line {line_numbers[machine]} already; "
+                    f"for more nodes there: {option_name}=N"
                 )
-            line_of[machine] = number
+            line_numbers[machine] = number
             hosts.append(host)
     if not 1 <= len(hosts) <= HOSTS_MAX:
         raise SpecError(f"{source}: holds {len(hosts)} hosts, expected 1 to {HOSTS_MAX}; a line is {EXPECTED}")
     return hosts
 
 
-def words_of(line: str) -> list[str]:
+def split_host_line(line: str) -> list[str]:
     """Split a line into HOST and KEY=VALUE words, whatever separates them, and remove invisible characters."""
-    seen = "".join(character for character in line.translate(_PLAIN) if unicodedata.category(character) != "Cf")
-    spaced = " ".join(seen.split())  # collapse spaces, so that the patterns below take linear time
-    return re.sub(" ?= ?", "=", " ".join(_BETWEEN.sub(" ", spaced).split())).split()
+    visible = "".join(character for character in line.translate(_TO_ASCII) if unicodedata.category(character) != "Cf")
+    spaced = " ".join(visible.split())  # collapse spaces, so that the patterns below take linear time
+    return re.sub(" ?= ?", "=", " ".join(_SEPARATOR.sub(" ", spaced).split())).split()
 
 
-def parse_line(words: list[str], where: str, known: Sequence[Host] = ()) -> list[Host]:
+def parse_line(words: list[str], location: str, known_hosts: Sequence[Host] = ()) -> list[Host]:
     """Parse one hostfile line into one host, or into as many as it asks to rent.
 
     Args:
@@ -157,64 +167,67 @@ def parse_line(words: list[str], where: str, known: Sequence[Host] = ()) -> list
     Raises:
         SpecError: If the line is invalid.
     """
-    first, *others = words_of(" ".join(words)) or [""]
+    first, *others = split_host_line(" ".join(words)) or [""]
     match = _RENTED.fullmatch(first)
     if match is None:
-        return [parse_host(words, where)]
+        return [parse_host(words, location)]
     kind = match[1].lower()
     place = match[2]
-    own, usual = split(kind, others, where)
-    count = whole("count", own.pop("count", "1"), HOSTS_MAX, where)
+    provider_options, host_options = split_options(kind, others, location)
+    count = parse_positive_int("count", provider_options.pop("count", "1"), HOSTS_MAX, location)
     if kind in QUEUES:
-        host = parse_host([place, f"slots={min(count, SLOTS_MAX)}", *usual], where)
-        return [msgspec.structs.replace(host, slots=count, queue=read_queue(kind, own, where))]
-    rental = read_rental(kind, place, own, where)
+        host = parse_host([place, f"slots={min(count, SLOTS_MAX)}", *host_options], location)
+        return [msgspec.structs.replace(host, slots=count, queue=read_queue(kind, provider_options, location))]
+    rental = read_rental(kind, place, provider_options, location)
     name = f"{kind}-{rental.place}"
-    taken = sum(host.rental is not None and host.target.startswith(f"{name}-") for host in known)
-    host = parse_host([name, *usual], where)
-    return [msgspec.structs.replace(host, target=f"{name}-{taken + number}", rental=rental) for number in range(count)]
+    existing_count = sum(host.rental is not None and host.target.startswith(f"{name}-") for host in known_hosts)
+    host = parse_host([name, *host_options], location)
+    return [
+        msgspec.structs.replace(host, target=f"{name}-{existing_count + number}", rental=rental)
+        for number in range(count)
+    ]
 
 
-def parse_host(words: list[str], where: str) -> Host:
-    """Return the host that a line's words describe. Raises SpecError, which begins with `where`."""
-    target, *options = words_of(" ".join(words)) or [""]
-    fields = _target(target, where)
+def parse_host(words: list[str], location: str) -> Host:
+    """Return the host that a line's words describe. Raises SpecError, which begins with `location`."""
+    target, *options = split_host_line(" ".join(words)) or [""]
+    fields = _parse_target(target, location)
     for word in options:
         key, equals, value = word.partition("=")
         key = key.lower()
         if not equals or key not in _KEYS:
-            whose = f" goes with {PLACES} only" if key in (*OWN_WORDS, *FLAGS) else ""
-            raise SpecError(f"{where}: {word!r}{whose}: expected {EXPECTED}")
+            hint = f" goes with {PLACES} only" if key in (*PROVIDER_OPTIONS, *FLAGS) else ""
+            raise SpecError(f"{location}: {word!r}{hint}: expected {EXPECTED}")
         if key in fields:
-            raise SpecError(f"{where}: {key} is given twice; keep one")
-        fields[key] = _value(key, re.sub(r"""^(["'])(.*)\1$""", r"\2", value), where)
+            raise SpecError(f"{location}: {key} is given twice; keep one")
+        fields[key] = _parse_value(key, re.sub(r"""^(["'])(.*)\1$""", r"\2", value), location)
     host = Host(**fields)
     if host.listen + host.slots - 1 > 65_535:
         raise SpecError(
-            f"{where}: {host.slots} nodes from port {host.listen} on end above 65535; choose a lower listen="
+            f"{location}: {host.slots} nodes from port {host.listen} on end above 65535; choose a lower listen="
         )
     last = host.advertised_address(host.slots - 1)
     if last and not is_address(last):
-        raise SpecError(f"{where}: advertise={host.advertise}: expected HOST or HOST:PORT")
+        raise SpecError(f"{location}: advertise={host.advertise}: expected HOST or HOST:PORT")
     return host
 
 
-def _target(word: str, where: str) -> dict[str, Any]:
+def _parse_target(word: str, location: str) -> dict[str, Any]:
     """Return the fields target and port of `Host` from [ssh://][USER@]HOST[:PORT]. Raises SpecError."""
     text = re.sub(r"^ssh://([^/]*)/?$", r"\1", word, flags=re.IGNORECASE)
     match = _TARGET.fullmatch(text)
     if match is None:
         if re.fullmatch(r"[A-Za-z]+:(?![0-9:/~]).*", text):
-            raise SpecError(f"{where}: {word!r} is not a host; expected HOST or HOST:PORT, or one of {PLACES}")
+            raise SpecError(f"{location}: {word!r} is not a host; expected HOST or HOST:PORT, or one of {PLACES}")
         path = re.fullmatch(r"([^/:]+):?[/~](?!/).*", text)
         advice = f"; leave the path out: {path[1]}" if path and _TARGET.fullmatch(path[1]) else ""
-        raise SpecError(f"{where}: {word!r} is no host{advice}; expected {EXPECTED}")
+        raise SpecError(f"{location}: {word!r} is no host{advice}; expected {EXPECTED}")
     name = match["host"].strip("[]")
     if ":" in name and not _is_ipv6(name):
-        raise SpecError(f"{where}: {word!r} is no host: {name} is no IPv6 address; expected {EXPECTED}")
+        raise SpecError(f"{location}: {word!r} is no host: {name} is no IPv6 address; expected {EXPECTED}")
     fields: dict[str, Any] = {"target": f"{match['user']}@{name}" if match["user"] else name}
     if match["port"]:
-        fields["port"] = whole("port", match["port"], 65_535, where)
+        fields["port"] = parse_positive_int("port", match["port"], 65_535, location)
     return fields
 
 
@@ -225,23 +238,23 @@ def _is_ipv6(text: str) -> bool:
         return False
 
 
-def _value(key: str, value: str, where: str) -> Any:
+def _parse_value(key: str, value: str, location: str) -> Any:
     match key:
         case "slots":
-            return whole(key, value, SLOTS_MAX, where)
+            return parse_positive_int(key, value, SLOTS_MAX, location)
         case "port" | "listen":
-            return whole(key, value, 65_535, where)
+            return parse_positive_int(key, value, 65_535, location)
         case "advertise":
             address = f"[{value}]" if _is_ipv6(value) else value.removesuffix(".")
             if not (is_address(address) or is_address(f"{address}:1")):
-                raise SpecError(f"{where}: advertise={value}: expected HOST or HOST:PORT")
+                raise SpecError(f"{location}: advertise={value}: expected HOST or HOST:PORT")
             return address
         case "price":
             if not re.fullmatch(r"[0-9]{1,4}([.][0-9]{1,6})?", value, re.ASCII):
-                raise SpecError(f"{where}: price={value}: expected the price of an hour, like price=0.12")
+                raise SpecError(f"{location}: price={value}: expected the price of an hour, like price=0.12")
             return float(value)
         case "data" if not _PATH.fullmatch(value) or value.startswith("-"):
-            raise SpecError(f"{where}: data={value}: expected a folder's path without spaces, like ~/scans")
+            raise SpecError(f"{location}: data={value}: expected a folder's path without spaces, like ~/scans")
         case "python" if not _PYTHON.fullmatch(value):
-            raise SpecError(f"{where}: python={value}: expected a command's name or path, like ~/env/bin/python")
+            raise SpecError(f"{location}: python={value}: expected a command's name or path, like ~/env/bin/python")
     return value

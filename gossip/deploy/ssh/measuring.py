@@ -45,12 +45,12 @@ def rounds(count: int, seed: int = 1) -> list[list[tuple[int, int]]]:
     order: list[int | None] = list(range(count))
     random.Random(seed).shuffle(order)
     order += [None] * (count % 2)  # with an odd count, the host paired with None sits the round out
-    found = []
+    schedule = []
     for _ in range(min(ROUNDS_MAX, len(order) - 1) if count > 1 else 0):
         pairs = zip(order[: len(order) // 2], reversed(order), strict=False)
-        found.append([(one, other) for one, other in pairs if one is not None and other is not None])
+        schedule.append([(first, second) for first, second in pairs if first is not None and second is not None])
         order = [order[0], order[-1], *order[1:-1]]
-    return found
+    return schedule
 
 
 def traffic(hosts: int, megabytes: float) -> str:
@@ -91,22 +91,22 @@ class Measuring:
         if not hosts:
             raise GossipError("nothing to measure: all nodes are jobs, on machines that a queue chooses")
         request: dict[str, Any] = {"token": secrets.token_hex(16), "bytes": flow_bytes, "seconds": FLOW_S}
-        with self._calls.showing(self.deployment.hosts) as table, self._listening(hosts, request) as opened:
-            listening = [host for host in hosts if host.label in opened.answers]
-            self._dial_all(listening, opened, request["token"])
-            timed = self._calls.on_hosts(listening, self._time_steps)
+        with self._calls.show_progress(self.deployment.hosts) as table, self._listening(hosts, request) as listeners:
+            listening = [host for host in hosts if host.label in listeners.answers]
+            self._dial_all(listening, listeners, request["token"])
+            timings = self._calls.on_hosts(listening, self._time_steps)
             tournament = rounds(len(listening)) if flow_bytes else []
             for number, pairs in enumerate(tournament, 1):
-                labels = [(listening[one].label, listening[other].label) for one, other in pairs]
+                labels = [(listening[first].label, listening[second].label) for first, second in pairs]
                 self._send_in_pairs(labels, request, f"sending to others, {number} of {len(tournament)}")
-            failures = opened.failures | timed.failures
-            figures = [_figures(host, timed.answers.get(host.label), failures.get(host.label)) for host in hosts]
-            for host, found in zip(hosts, figures, strict=True):
-                if not found.error:
-                    table.done(host.label, f"{found.steps_per_s:,.0f} steps/s")
-        if not timed.answers:
+            failures = listeners.failures | timings.failures
+            figures = [_figures(host, timings.answers.get(host.label), failures.get(host.label)) for host in hosts]
+            for host, host_figures in zip(hosts, figures, strict=True):
+                if not host_figures.error:
+                    table.done(host.label, f"{host_figures.steps_per_s:,.0f} steps/s")
+        if not timings.answers:
             raise GossipError("no host could be measured, see above; put one right and run the same again")
-        plan = next(iter(timed.answers.values()))["plans"][0]
+        plan = next(iter(timings.answers.values()))["plans"][0]
         return MeasuredSwarm(
             name=self.deployment.name,
             measured_at=round(time.time(), 1),
@@ -121,97 +121,108 @@ class Measuring:
     @contextmanager
     def _listening(self, hosts: Sequence[Host], request: dict[str, Any]) -> Iterator[Outcome]:
         """Run a listener on every host while the context lasts. Yield each host's address or error."""
-        places = {host.label: Future[dict[str, Any]]() for host in hosts}
+        endpoints = {host.label: Future[dict[str, Any]]() for host in hosts}
         is_over = threading.Event()
 
         def listen(host: Host) -> None:
-            place = places[host.label]
+            endpoint = endpoints[host.label]
 
             def on_piece(message: dict[str, Any], read: object) -> None:
                 if is_over.is_set():
                     raise _HungUpError
-                if not place.done():
-                    place.set_result(message)
+                if not endpoint.done():
+                    endpoint.set_result(message)
 
-            own: dict[str, Any] = {"listen": host.listen, "slots": host.slots, "follow": True}
+            listen_fields: dict[str, Any] = {"listen": host.listen, "slots": host.slots, "follow": True}
             try:
-                self._calls.call(host, "measure listen", request | own, on_piece=on_piece)
+                self._calls.call(host, "measure listen", request | listen_fields, on_piece=on_piece)
             except Exception as error:
-                if not place.done():
-                    place.set_exception(error)
+                if not endpoint.done():
+                    endpoint.set_exception(error)
 
         with ThreadPoolExecutor(len(hosts)) as pool:
             for host in hosts:
                 pool.submit(listen, host)
             try:
-                yield self._calls.on_hosts(hosts, lambda host: places[host.label].result())
+                yield self._calls.on_hosts(hosts, lambda host: endpoints[host.label].result())
             finally:
                 is_over.set()
 
-    def _addresses(self, host: Host, place: dict[str, Any]) -> dict[str, Any]:
+    def _addresses(self, host: Host, endpoint: dict[str, Any]) -> dict[str, Any]:
         """Return the addresses of a host's listener, and of its first node if nodes occupy all planned ports."""
 
-        def at(port: int) -> list[str]:
-            own = [f"{address}:{port}" for address in place["hosts"]]
-            return [address for address in [host.advertised_address(port - host.listen)] if address] or own
+        def addresses_for(port: int) -> list[str]:
+            local_addresses = [f"{address}:{port}" for address in endpoint["hosts"]]
+            return [address for address in [host.advertised_address(port - host.listen)] if address] or local_addresses
 
-        is_beyond = not 0 <= place["port"] - host.listen < host.slots
+        is_outside_node_ports = not 0 <= endpoint["port"] - host.listen < host.slots
         return {
             "host": host.label,
-            "addresses": [address for address in at(place["port"]) if is_address(address)],
-            "node_addresses": at(host.listen) if is_beyond else [],
+            "addresses": [address for address in addresses_for(endpoint["port"]) if is_address(address)],
+            "node_addresses": addresses_for(host.listen) if is_outside_node_ports else [],
         }
 
     # -- What is measured ----------------------------------------------------------------------------
 
-    def _dial_all(self, hosts: Sequence[Host], opened: Outcome, token: str) -> None:
+    def _dial_all(self, hosts: Sequence[Host], listeners: Outcome, token: str) -> None:
         """Let every host dial every other one, and note the round trips."""
-        peers = [self._addresses(host, opened.answers[host.label]) for host in hosts]
+        peers = [self._addresses(host, listeners.answers[host.label]) for host in hosts]
 
         def dial(host: Host) -> dict[str, Any]:
-            self._calls.table.news(host.label, "dialling the others")
+            self._calls.table.set_progress(host.label, "dialling the others")
             others = [peer for peer in peers if peer["host"] != host.label]
             return self._calls.call(host, "measure round trips", {"token": token, "peers": others})["peers"]
 
         answers = self._calls.on_hosts(hosts, dial).answers
-        for one, other in permutations(hosts, 2):
-            found = answers.get(one.label, {}).get(other.label, NOT_MEASURED)
-            self._reached_at[one.label, other.label] = found["address"]
-            self._links[one.label, other.label] = LinkFigures(
-                sender=name_of(one), receiver=name_of(other), round_trip_s=found["round_trip_s"], error=found["error"]
+        for first, second in permutations(hosts, 2):
+            result = answers.get(first.label, {}).get(second.label, NOT_MEASURED)
+            self._reached_at[first.label, second.label] = result["address"]
+            self._links[first.label, second.label] = LinkFigures(
+                sender=host_display_name(first),
+                receiver=host_display_name(second),
+                round_trip_s=result["round_trip_s"],
+                error=result["error"],
             )
 
     def _time_steps(self, host: Host) -> dict[str, Any]:
-        known = [link.round_trip_s for (sender, _), link in self._links.items() if sender == host.label]
+        round_trips = [link.round_trip_s for (sender, _), link in self._links.items() if sender == host.label]
         request = {
             "slots": host.slots,
             "nodes": len(self.deployment.nodes),
             "seconds": STEPS_S,
-            "round_trip_s": statistics.median([one for one in known if one is not None] or [ROUND_TRIP_S]),
+            "round_trip_s": statistics.median(
+                [seconds for seconds in round_trips if seconds is not None] or [ROUND_TRIP_S]
+            ),
             "files": self._calls.state.experiment_files(),
             "data_dir": self._calls.state.data_dir(self.deployment, host),
         }
         return self._calls.call(host, "measure steps", request)
 
-    def _send_in_pairs(self, pairs: list[tuple[str, str]], request: dict[str, Any], news: str) -> None:
+    def _send_in_pairs(self, pairs: list[tuple[str, str]], request: dict[str, Any], progress_text: str) -> None:
         """Let the hosts of each pair send to each other, and note the rates. Whichever of the two can dial does."""
-        ways = [(one, other) if self._reached_at[one, other] else (other, one) for one, other in pairs]
-        listener_of = dict(way for way in ways if self._reached_at[way])
+        directions = [
+            (first, second) if self._reached_at[first, second] else (second, first) for first, second in pairs
+        ]
+        server_by_client = dict(direction for direction in directions if self._reached_at[direction])
 
         def send(host: Host) -> dict[str, Any]:
-            self._calls.table.news(host.label, news)
-            address = self._reached_at[host.label, listener_of[host.label]]
+            self._calls.table.set_progress(host.label, progress_text)
+            address = self._reached_at[host.label, server_by_client[host.label]]
             return self._calls.call(host, "measure link", request | {"address": address})
 
-        sent = self._calls.on_hosts([self.deployment.host(label) for label in listener_of], send, is_shown=False)
-        for here, there in listener_of.items():
-            found = sent.answers.get(here) or {"error": str(sent.failures[here])}
-            for way, rate in (((here, there), "sent_per_s"), ((there, here), "received_per_s")):
-                error = self._links[way].error or found["error"]
-                self._links[way] = msgspec.structs.replace(self._links[way], bytes_per_s=found.get(rate), error=error)
+        outcome = self._calls.on_hosts(
+            [self.deployment.host(label) for label in server_by_client], send, is_shown=False
+        )
+        for client, server in server_by_client.items():
+            result = outcome.answers.get(client) or {"error": str(outcome.failures[client])}
+            for direction, rate in (((client, server), "sent_per_s"), ((server, client), "received_per_s")):
+                error = self._links[direction].error or result["error"]
+                self._links[direction] = msgspec.structs.replace(
+                    self._links[direction], bytes_per_s=result.get(rate), error=error
+                )
 
 
-def name_of(host: Host) -> str:
+def host_display_name(host: Host) -> str:
     """Return a host's display name. It includes the ssh port, since two hosts may differ only in that."""
     return f"{host.target}:{host.port}" if host.port else host.target
 
@@ -221,7 +232,7 @@ def _figures(host: Host, answer: dict[str, Any] | None, error: HostError | None)
     price = host.price or None
     if answer is None:
         return HostFigures(
-            host=name_of(host), slots=host.slots, error=str(error or "not measured"), price_per_hour=price
+            host=host_display_name(host), slots=host.slots, error=str(error or "not measured"), price_per_hour=price
         )
     plans = answer["plans"]
     training = answer["training"]
@@ -231,7 +242,7 @@ def _figures(host: Host, answer: dict[str, Any] | None, error: HostError | None)
     rates = [1 / (cost.step_s * (1.0 if training else cost.slowdown)) for cost in costs]
     steps_per_s = host.slots * statistics.mean(rates)
     return HostFigures(
-        host=name_of(host),
+        host=host_display_name(host),
         slots=host.slots,
         training=training,
         threads=plans[0]["threads"],

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip.deploy.ssh.calls import Calls, Outcome
-from gossip.deploy.ssh.collecting import fetch, keep, restore
+from gossip.deploy.ssh.collecting import back_up_runs, fetch, restore
 from gossip.deploy.ssh.connection import HostError, Upload
 from gossip.deploy.ssh.deployment import PlannedNode
 from gossip.deploy.ssh.features import features_to_send
@@ -23,8 +23,8 @@ from gossip.history import COMPLETED
 from gossip.net.tickets import parse_ticket
 from gossip.ui.console import counted
 
-READY_WITHIN_S = 300.0  # for a node to start: it compiles and loads its data first
-GOODBYE_S = 60.0  # for a node to save, make a last backup and leave; then it is killed
+READY_TIMEOUT_S = 300.0  # for a node to start: it compiles and loads its data first
+STOP_TIMEOUT_S = 60.0  # for a node to save, make a last backup and leave; then it is killed
 TICKET_LEFT_S = 300.0  # a ticket that expires sooner is not used
 
 
@@ -45,46 +45,52 @@ class Operations(Calls):
         Raises:
             GossipError: If no host can proceed.
         """
-        wheel = self._kept_wheel()
+        wheel = self._deployed_wheel()
         dependencies = self._wheelhouse()  # raises its errors before anything is done
-        built = wheel if only and wheel else make_wheel(self.state.path / "built")
-        with self.showing(self.deployment.hosts) as table:
-            there = [host for host in self.deployment.hosts if host.label not in self.absent]
+        new_wheel = wheel if only and wheel else make_wheel(self.state.path / "built")
+        with self.show_progress(self.deployment.hosts) as table:
+            available_hosts = [host for host in self.deployment.hosts if host.label not in self.absent]
             for label, error in self.absent.items():
                 table.failed(label, str(error))
-            seen = self.on_hosts(there, self._probe)
-            seen.failures |= self.absent
-            self.deployment.has_reached(seen.answers)
+            host_status = self.on_hosts(available_hosts, self._probe)
+            host_status.failures |= self.absent
+            self.deployment.mark_reached(host_status.answers)
             self.state.save(self.deployment)
-            wheel = self._choose_wheel(built, is_alive=any(node["pid"] for node in seen.nodes()))
+            wheel = self._choose_wheel(new_wheel, is_alive=any(node["pid"] for node in host_status.nodes()))
             wheels = [Upload.of(path, path.parent) for path in (wheel, *dependencies)]
-            touched = [host for host in there if host.label in seen.answers and (not only or host.label in only)]
-            ready = self.on_hosts(touched, lambda host: self._prepare(host, seen.answers[host.label], wheels))
-            started = self._start(seen, [host for host in touched if host.label in ready.answers])
-            seen.failures |= ready.failures | started.failures
-            states = {node["node"]: node["state"] for node in seen.nodes() + started.nodes()}
-            for host in touched:
-                if host.label not in seen.failures:
+            selected_hosts = [
+                host
+                for host in available_hosts
+                if host.label in host_status.answers and (not only or host.label in only)
+            ]
+            ready = self.on_hosts(
+                selected_hosts, lambda host: self._prepare(host, host_status.answers[host.label], wheels)
+            )
+            started = self._start(host_status, [host for host in selected_hosts if host.label in ready.answers])
+            host_status.failures |= ready.failures | started.failures
+            states = {node["node"]: node["state"] for node in host_status.nodes() + started.nodes()}
+            for host in selected_hosts:
+                if host.label not in host_status.failures:
                     names = [node.name for node in self.deployment.nodes_on(host)]
                     table.done(host.label, ", ".join(f"{name} {states.get(name, 'not started')}" for name in names))
-        return seen
+        return host_status
 
     def _probe(self, host: Host) -> dict[str, Any]:
         """Ask a host what is installed. A replacement for a rented machine first gets the old one's run folders."""
-        found = self.call(host, "probe", {})
-        if host.rental and not found["nodes"] and restore(self, host):
-            found = self.call(host, "probe", {})
-        return found
+        inventory = self.call(host, "probe", {})
+        if host.rental and not inventory["nodes"] and restore(self, host):
+            inventory = self.call(host, "probe", {})
+        return inventory
 
-    def _prepare(self, host: Host, found: dict[str, Any], wheels: list[Upload]) -> None:
+    def _prepare(self, host: Host, inventory: dict[str, Any], wheels: list[Upload]) -> None:
         """Send a host its features and install gossip, unless it has them.
 
         `inventory` is the host's answer to "probe". `wheels` has gossip's own first, then those of the wheelhouse.
         """
         options = self.deployment.options
-        if features := features_to_send(self.state.features, found["features"]):
+        if features := features_to_send(self.state.features, inventory["features"]):
             size = sum(upload.path.stat().st_size for upload in features)
-            self.table.news(host.label, f"sending {size / 1e6:,.1f} MB of features")
+            self.table.set_progress(host.label, f"sending {size / 1e6:,.1f} MB of features")
             self.send(host, "store", features)
         stamp = {
             "wheel": fingerprint(wheels[0].path),
@@ -92,68 +98,72 @@ class Operations(Calls):
             "system_site_packages": options.system_site_packages,
             "python": host.python or options.python,
         }
-        if found["stamp"] == stamp:
-            self.table.news(host.label, "is up to date")
+        if inventory["stamp"] == stamp:
+            self.table.set_progress(host.label, "is up to date")
             return
-        uploads = [upload for upload in wheels if found["wheels"].get(upload.name) != upload.sha256]
+        uploads = [upload for upload in wheels if inventory["wheels"].get(upload.name) != upload.sha256]
         names = [upload.name for upload in wheels]
         self.send(host, "install", uploads, wheels=names, stamp=stamp, offline=bool(options.wheelhouse))
 
-    def _kept_wheel(self) -> Path | None:
+    def _deployed_wheel(self) -> Path | None:
         """Return the wheel that the hosts have; None before the first one."""
         return next(iter(sorted(self.state.wheels.glob("*.whl"))), None)
 
-    def _choose_wheel(self, built: Path, is_alive: bool) -> Path:
+    def _choose_wheel(self, new_wheel: Path, is_alive: bool) -> Path:
         """Return the wheel to install: the new one, or the deployed one while nodes are still running."""
-        kept = self._kept_wheel()
-        if kept is None or (not is_alive and kept != built):
-            if kept is not None:
-                kept.unlink()
+        deployed_wheel = self._deployed_wheel()
+        if deployed_wheel is None or (not is_alive and deployed_wheel != new_wheel):
+            if deployed_wheel is not None:
+                deployed_wheel.unlink()
             self.state.wheels.mkdir(exist_ok=True)
-            return built.rename(self.state.wheels / built.name)
-        if fingerprint(kept) != fingerprint(built):
+            return new_wheel.rename(self.state.wheels / new_wheel.name)
+        if fingerprint(deployed_wheel) != fingerprint(new_wheel):
             self.console.print(
                 "the swarm keeps running an earlier version of gossip; to deploy this one: down, then up"
             )
-        return kept
+        return deployed_wheel
 
     def _wheelhouse(self) -> list[Path]:
         """Return the wheels of the dependencies; [] without --wheelhouse.
 
         Raises SpecError if that folder has none.
         """
-        house = self.deployment.options.wheelhouse
-        return [path for path in wheels_in(Path(house)) if not path.name.startswith("gossip_sgd-")] if house else []
+        wheelhouse = self.deployment.options.wheelhouse
+        return (
+            [path for path in wheels_in(Path(wheelhouse)) if not path.name.startswith("gossip_sgd-")]
+            if wheelhouse
+            else []
+        )
 
-    def _start(self, seen: Outcome, hosts: list[Host]) -> Outcome:
+    def _start(self, host_status: Outcome, hosts: list[Host]) -> Outcome:
         """Start the nodes planned on these hosts, except those that run or have finished.
 
         Nodes with a saved state start first, because they can resume without others. Where there is no state and no
         swarm yet, one node founds the swarm. Then all others start and join.
         """
-        live = [node for node in seen.nodes() if node["pid"]]
-        completed = [node for node in seen.nodes() if node["state"] in COMPLETED]
-        if completed and not live:
+        running = [node for node in host_status.nodes() if node["pid"]]
+        completed = [node for node in host_status.nodes() if node["state"] in COMPLETED]
+        if completed and not running:
             self.console.print("the run is over: nothing to start (collect fetches the models)")
             return Outcome()
-        skipped = {node["node"] for node in live + completed}
-        wanted = [node for host in hosts for node in self.deployment.nodes_on(host) if node.name not in skipped]
-        if not wanted:
+        skipped = {node["node"] for node in running + completed}
+        to_start = [node for host in hosts for node in self.deployment.nodes_on(host) if node.name not in skipped]
+        if not to_start:
             return Outcome()
-        saved_step = {node["node"]: node["step"] for node in seen.nodes() if node["has_state"]}
-        resuming = [node for node in wanted if node.name in saved_step]
-        joining = [node for node in wanted if node.name not in saved_step]
+        saved_step = {node["node"]: node["step"] for node in host_status.nodes() if node["has_state"]}
+        resuming = [node for node in to_start if node.name in saved_step]
+        joining = [node for node in to_start if node.name not in saved_step]
         queues = {host.label for host in hosts if host.queue}
-        ticket = self._fresh_ticket(seen) or _best_ticket(live)
+        ticket = self._fresh_ticket(host_status) or _best_ticket(running)
         outcome = Outcome()
         if resuming:
-            if not live and any(self.deployment.host(node.host).rental for node in wanted):
+            if not running and any(self.deployment.host(node.host).rental for node in to_start):
                 # Machines rented anew have new addresses, so their nodes need a ticket to find each other.
                 resuming.remove(self._start_first(sorted(resuming, key=lambda node: -saved_step[node.name]), outcome))
                 ticket = _best_ticket(outcome.nodes())
             outcome.add(self._start_all(resuming, ticket))
-        elif not live:
-            ticket = self._stored_ticket(seen)
+        elif not running:
+            ticket = self._stored_ticket(host_status)
             founders = [node for node in joining if node.host not in queues]  # jobs may wait for hours
             if founders and not ticket:
                 joining.remove(self._start_first(founders, outcome))
@@ -169,18 +179,18 @@ class Operations(Calls):
         self.state.save(self.deployment)
         return outcome
 
-    def _stored_ticket(self, seen: Outcome) -> str:
+    def _stored_ticket(self, host_status: Outcome) -> str:
         """Return the saved ticket if the swarm may still run on unreachable hosts, otherwise "".
 
         Raises:
             GossipError: If that ticket is needed but has expired.
         """
-        lost = seen.failures.keys() - set(self.deployment.unreached) - self.absent.keys()
-        if not (self.deployment.has_begun and lost):
+        unreachable = host_status.failures.keys() - set(self.deployment.unreached) - self.absent.keys()
+        if not (self.deployment.has_begun and unreachable):
             return ""
         if _seconds_left(self.deployment.ticket) > 0:
             return self.deployment.ticket
-        names = ", ".join(sorted(self.deployment.host(label).name for label in lost))
+        names = ", ".join(sorted(self.deployment.host(label).name for label in unreachable))
         raise GossipError(
             f"the swarm may still run on hosts that cannot be reached ({names}); bring those back, or "
             "start over: down --purge"
@@ -208,16 +218,18 @@ class Operations(Calls):
 
     def _start_on(self, host: Host, nodes: list[PlannedNode], ticket: str) -> dict[str, Any]:
         """Start those of the nodes that belong on this host. Raises HostError if one did not become ready."""
-        places = {node.name: host.place_of(node.slot, node.shard) for node in nodes if node.host == host.label}
+        node_configs = {node.name: host.place_of(node.slot, node.shard) for node in nodes if node.host == host.label}
         request = {
-            "nodes": places,
+            "nodes": node_configs,
             "ticket": "" if self.deployment.is_one_cluster else ticket,
-            "ready_within_s": READY_WITHIN_S,
+            "ready_within_s": READY_TIMEOUT_S,
             "files": self.state.experiment_files(),
             "data_dir": self.state.data_dir(self.deployment, host),
         }
-        names = ", ".join(places)
-        answer = self.call(host, "start", request, on_news=lambda text: self.table.news(host.label, f"{names}: {text}"))
+        names = ", ".join(node_configs)
+        answer = self.call(
+            host, "start", request, on_progress=lambda text: self.table.set_progress(host.label, f"{names}: {text}")
+        )
         faults = [
             f"{node['node']}: {node['why'] or ('is not ready yet' if node['pid'] else 'ended without a message')}"
             for node in answer["nodes"]
@@ -229,17 +241,19 @@ class Operations(Calls):
 
     def ticket(self) -> str:
         """Return a ticket for the running swarm. Raises GossipError."""
-        seen = self.status()
-        ticket = self._fresh_ticket(seen) or _best_ticket(seen.nodes())  # a fresh one names more members
+        host_status = self.status()
+        ticket = self._fresh_ticket(host_status) or _best_ticket(host_status.nodes())  # a fresh one names more members
         if not ticket:
             raise GossipError(f"{self.deployment.name}: no running node can be reached; see status")
         return ticket
 
-    def _fresh_ticket(self, seen: Outcome) -> str:
+    def _fresh_ticket(self, host_status: Outcome) -> str:
         """Return a new ticket from a running node, or "" if none runs. Tickets printed at start last only a day."""
-        alive = [label for label, answer in seen.answers.items() if any(node["pid"] for node in answer["nodes"])]
-        made = self.ask([self.deployment.host(label) for label in alive], "ticket", valid=self.deployment.tickets_valid)
-        return _best_ticket(list(made.answers.values()))
+        alive = [label for label, answer in host_status.answers.items() if any(node["pid"] for node in answer["nodes"])]
+        tickets = self.ask(
+            [self.deployment.host(label) for label in alive], "ticket", valid=self.deployment.tickets_valid
+        )
+        return _best_ticket(list(tickets.answers.values()))
 
     # -- While it runs -------------------------------------------------------------------------------
 
@@ -249,11 +263,11 @@ class Operations(Calls):
 
     def collect(self, folder: Path, checkpoints: bool) -> Outcome:
         """Fetch the nodes' run folders without their keys, and optionally each node's newest checkpoint."""
-        with self.showing(self.deployment.hosts) as table:
+        with self.show_progress(self.deployment.hosts) as table:
             outcome = self.on_hosts(self.deployment.hosts, lambda host: fetch(self, host, folder, checkpoints))
             for label, fetched in outcome.answers.items():
-                what = f"{counted(fetched.files, 'file')}, {fetched.bytes / 1e6:.1f} MB fetched"
-                table.done(label, what if fetched.files else "nothing new")
+                summary = f"{counted(fetched.files, 'file')}, {fetched.bytes / 1e6:.1f} MB fetched"
+                table.done(label, summary if fetched.files else "nothing new")
         return outcome
 
     # -- down ----------------------------------------------------------------------------------------
@@ -265,26 +279,28 @@ class Operations(Calls):
         """
 
         def work(host: Host) -> dict[str, Any]:
-            answer = self.call(host, "stop", {"goodbye_s": GOODBYE_S, "purge": purge and not host.rental})
+            answer = self.call(host, "stop", {"goodbye_s": STOP_TIMEOUT_S, "purge": purge and not host.rental})
             if host.rental and not purge:
-                keep(self, host)
+                back_up_runs(self, host)
             return answer
 
-        with self.showing(self.deployment.hosts) as table:
+        with self.show_progress(self.deployment.hosts) as table:
             # If a cloud could not be queried, its machine may still exist, so try to save its runs.
             gone = {label for label, error in self.absent.items() if error.code == "gone"}
-            nothing_there = {*self.deployment.unreached, *gone}
-            hosts = [host for host in self.deployment.hosts if host.label not in nothing_there]
+            skipped_labels = {*self.deployment.unreached, *gone}
+            hosts = [host for host in self.deployment.hosts if host.label not in skipped_labels]
             outcome = self.on_hosts(hosts, work)
             for label, answer in outcome.answers.items():
-                goodbyes = [name for name in answer["stopped"] if name not in answer["killed"]]
-                parts = [f"{', '.join(goodbyes)} said goodbye"] if goodbyes else []
-                parts += [f"{', '.join(answer['killed'])} killed after {GOODBYE_S:.0f} s"] if answer["killed"] else []
+                stopped = [name for name in answer["stopped"] if name not in answer["killed"]]
+                parts = [f"{', '.join(stopped)} said goodbye"] if stopped else []
+                parts += (
+                    [f"{', '.join(answer['killed'])} killed after {STOP_TIMEOUT_S:.0f} s"] if answer["killed"] else []
+                )
                 parts += ["removed"] if purge else []
                 table.done(label, "; ".join(parts) or "nothing ran")
-            for label in nothing_there:
-                why = "is not there" if label in gone else "was never reached: nothing runs there"
-                table.done(label, why)
+            for label in skipped_labels:
+                reason = "is not there" if label in gone else "was never reached: nothing runs there"
+                table.done(label, reason)
         self.ssh.hang_up([self.deployment.host(label) for label in outcome.answers])
         if not outcome.failures:
             self.deployment.ticket = ""

@@ -16,12 +16,12 @@ QUEUES = {
     "slurm": ("partition", "cpus", "mem", "account", "qos", "constraint"),
     "pbs": ("queue", "ppn", "cpus", "mem", "account"),
 }
-CLOUD_WORDS = ("type", "hours", "image")
-OWN_WORDS = {"count", *CLOUD_WORDS}.union(*QUEUES.values())  # options only for clouds and queues
+CLOUD_OPTIONS = ("type", "hours", "image")
+PROVIDER_OPTIONS = {"count", *CLOUD_OPTIONS}.union(*QUEUES.values())  # options only for clouds and queues
 FLAGS = ("spot", "closed")
 # The general host options that cloud and queue lines also accept.
-USUAL_OF_CLOUDS = ("slots", "python", "price")
-USUAL_OF_QUEUES = ("port", "listen", "advertise", "python", "price")
+CLOUD_HOST_OPTIONS = ("slots", "python", "price")
+QUEUE_HOST_OPTIONS = ("port", "listen", "advertise", "python", "price")
 
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/+@&|-]{0,120}", re.ASCII)
 
@@ -47,14 +47,14 @@ class Queue(msgspec.Struct, frozen=True, kw_only=True):
     options: dict[str, str] = {}  # partition, account ..., by their names in the hostfile
 
 
-def words_for(kind: str) -> list[str]:
+def allowed_options(kind: str) -> list[str]:
     """Return the options, as "NAME=" or a flag, that a line for this cloud or batch system accepts."""
     if kind in QUEUES:
-        return [f"{name}=" for name in ("count", "hours", *QUEUES[kind], *USUAL_OF_QUEUES)]
-    return [*(f"{name}=" for name in ("count", *CLOUD_WORDS)), *FLAGS, *(f"{name}=" for name in USUAL_OF_CLOUDS)]
+        return [f"{name}=" for name in ("count", "hours", *QUEUES[kind], *QUEUE_HOST_OPTIONS)]
+    return [*(f"{name}=" for name in ("count", *CLOUD_OPTIONS)), *FLAGS, *(f"{name}=" for name in CLOUD_HOST_OPTIONS)]
 
 
-def split(kind: str, words: Sequence[str], where: str) -> tuple[dict[str, str], list[str]]:
+def split_options(kind: str, words: Sequence[str], location: str) -> tuple[dict[str, str], list[str]]:
     """Separate the options of a cloud or queue line from the general host options.
 
     Returns:
@@ -63,69 +63,75 @@ def split(kind: str, words: Sequence[str], where: str) -> tuple[dict[str, str], 
     Raises:
         SpecError: If an option is unknown or repeated.
     """
-    own: dict[str, str] = {}
-    others = []
+    provider_options: dict[str, str] = {}
+    host_options = []
     for word in words:
         name, equals, value = word.partition("=")
         name = name.lower()
-        if name + equals not in words_for(kind):
+        if name + equals not in allowed_options(kind):
             is_place = kind in CLOUDS and not equals
             advice = f"; a {CLOUDS[kind].place} is one word, like {CLOUDS[kind].example}" if is_place else ""
-            raise SpecError(f"{where}: {word!r}: a line with {kind}: takes {' '.join(words_for(kind))}{advice}")
-        if name not in OWN_WORDS and name not in FLAGS:
-            others.append(word)
-        elif name in own:
-            raise SpecError(f"{where}: {name} is given twice; keep one")
+            raise SpecError(
+                f"{location}: {word!r}: a line with {kind}: takes {' '.join(allowed_options(kind))}{advice}"
+            )
+        if name not in PROVIDER_OPTIONS and name not in FLAGS:
+            host_options.append(word)
+        elif name in provider_options:
+            raise SpecError(f"{location}: {name} is given twice; keep one")
         else:
-            own[name] = value.strip("\"'") if equals else "yes"
-    return own, others
+            provider_options[name] = value.strip("\"'") if equals else "yes"
+    return provider_options, host_options
 
 
-def read_rental(cloud: str, place: str, own: Mapping[str, str], where: str) -> Rental:
+def read_rental(cloud: str, place: str, provider_options: Mapping[str, str], location: str) -> Rental:
     """Build a `Rental` from the options of a cloud line. Raises SpecError if one is missing or invalid."""
     if not re.fullmatch(CLOUDS[cloud].places, place.lower(), re.ASCII):
-        raise SpecError(f"{where}: {cloud}:{place}: expected a {CLOUDS[cloud].place}, like {CLOUDS[cloud].example}")
-    for name, why in (
+        raise SpecError(f"{location}: {cloud}:{place}: expected a {CLOUDS[cloud].place}, like {CLOUDS[cloud].example}")
+    for name, hint in (
         ("type", f"which machine, like type={CLOUDS[cloud].example_type}"),
         ("hours", "after how many hours each machine ends itself, like hours=6"),
     ):
-        if name not in own:
-            raise SpecError(f"{where}: {cloud}:{place} has no {name}=: say {why}")
+        if name not in provider_options:
+            raise SpecError(f"{location}: {cloud}:{place} has no {name}=: say {hint}")
     return Rental(
         cloud=cloud,
         place=place.lower(),
-        type=_word("type", own["type"], where),
-        hours=_hours(own["hours"], CLOUDS[cloud].hours_max, where),
-        spot="spot" in own,
-        closed="closed" in own,
-        image=_word("image", own["image"], where) if own.get("image") else "",
+        type=_word("type", provider_options["type"], location),
+        hours=_hours(provider_options["hours"], CLOUDS[cloud].hours_max, location),
+        spot="spot" in provider_options,
+        closed="closed" in provider_options,
+        image=_word("image", provider_options["image"], location) if provider_options.get("image") else "",
     )
 
 
-def read_queue(system: str, own: Mapping[str, str], where: str) -> Queue:
+def read_queue(system: str, provider_options: Mapping[str, str], location: str) -> Queue:
     """Build a `Queue` from the options of a Slurm or PBS line. Raises SpecError if one is invalid."""
-    if "cpus" in own and "ppn" in own:
-        raise SpecError(f"{where}: cpus= and ppn= say the same; keep one")
-    options = {name: _word(name, value, where) for name, value in own.items() if name not in ("hours", "cpus", "ppn")}
-    cpus = own.get("cpus") or own.get("ppn") or "1"
-    hours = _hours(own["hours"], HOURS_MAX, where) if "hours" in own else 0.0
-    return Queue(system=system, cpus=whole("cpus", cpus, 1_024, where), hours=hours, options=options)
+    if "cpus" in provider_options and "ppn" in provider_options:
+        raise SpecError(f"{location}: cpus= and ppn= say the same; keep one")
+    options = {
+        name: _word(name, value, location)
+        for name, value in provider_options.items()
+        if name not in ("hours", "cpus", "ppn")
+    }
+    cpus = provider_options.get("cpus") or provider_options.get("ppn") or "1"
+    hours = _hours(provider_options["hours"], HOURS_MAX, location) if "hours" in provider_options else 0.0
+    return Queue(system=system, cpus=parse_positive_int("cpus", cpus, 1_024, location), hours=hours, options=options)
 
 
-def _word(name: str, value: str, where: str) -> str:
+def _word(name: str, value: str, location: str) -> str:
     if not _WORD.fullmatch(value):
-        raise SpecError(f"{where}: {name}={value}: expected one word of letters, digits and . _ : / -")
+        raise SpecError(f"{location}: {name}={value}: expected one word of letters, digits and . _ : / -")
     return value
 
 
-def _hours(text: str, most: float, where: str) -> float:
-    if not re.fullmatch(r"[0-9]{1,6}([.][0-9]{1,6})?", text) or not 0 < float(text) <= most:
-        raise SpecError(f"{where}: hours={text}: expected a number above 0, at most {most:g}")
+def _hours(text: str, maximum: float, location: str) -> float:
+    if not re.fullmatch(r"[0-9]{1,6}([.][0-9]{1,6})?", text) or not 0 < float(text) <= maximum:
+        raise SpecError(f"{location}: hours={text}: expected a number above 0, at most {maximum:g}")
     return float(text)
 
 
-def whole(name: str, text: str, most: int, where: str) -> int:
+def parse_positive_int(name: str, text: str, maximum: int, location: str) -> int:
     """Parse the value of the option `name` as an integer from 1 to `maximum`. Raises SpecError."""
-    if not re.fullmatch(r"[0-9]{1,6}", text) or not 1 <= int(text) <= most:
-        raise SpecError(f"{where}: {name}={text}: expected a whole number from 1 to {most}")
+    if not re.fullmatch(r"[0-9]{1,6}", text) or not 1 <= int(text) <= maximum:
+        raise SpecError(f"{location}: {name}={text}: expected a whole number from 1 to {maximum}")
     return int(text)

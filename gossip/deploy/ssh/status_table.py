@@ -12,19 +12,19 @@ from gossip.observe import Event
 from gossip.ui.console import COLOURS, Text, counted, printable, rate, table_that_fits
 
 COLUMNS = ("host", "node", "state", "step", "accu-\nracy", "mem-\nbers", "samples\n/s", "last\nseen")
-FIRST_TO_GO = ("last\nseen", "samples\n/s", "step", "mem-\nbers")  # left out first on a narrow terminal
-WRONG = ("died", "failed")  # states of nodes that should still run; `up` starts them again
-UNSAID = "no error message: killed, or its machine went down; up restarts it"
+OPTIONAL_COLUMNS = ("last\nseen", "samples\n/s", "step", "mem-\nbers")  # left out first on a narrow terminal
+FAILED_STATES = ("died", "failed")  # states of nodes that should still run; `up` starts them again
+NO_ERROR_MESSAGE = "no error message: killed, or its machine went down; up restarts it"
 
 
 def status_table(operations: Operations, outcome: Outcome, console: Console) -> Group:
     """Return a table of all nodes, the swarm's progress, and the errors of nodes that should still run."""
     rows: list[list[Any]] = []
     for host in operations.deployment.hosts:
-        for node in _nodes_of(operations, outcome, host):
+        for node in _node_states(operations, outcome, host):
             state = node["state"]
             accuracy = node.get("accuracy")
-            seen = node.get("seen_s_ago")
+            seen_s_ago = node.get("seen_s_ago")
             rows.append(
                 [
                     host.name,
@@ -34,20 +34,24 @@ def status_table(operations: Operations, outcome: Outcome, console: Console) -> 
                     "-" if accuracy is None else f"{accuracy:.1%}",
                     str(node.get("members") or "-"),
                     rate(node.get("samples_per_s") or 0.0),
-                    "-" if seen is None else _ago(seen),
+                    "-" if seen_s_ago is None else _ago(seen_s_ago),
                 ]
             )
     nodes = outcome.nodes()
     progress = max((node["progress"] or 0.0 for node in nodes), default=0.0)
     running = sum(bool(node["pid"]) for node in nodes)
     line = f"{running} of {counted(len(operations.deployment.nodes), 'node')} running, {progress:.0%} of the samples"
-    ended = [f"{node['node']} {node['state']}: {node['why'] or UNSAID}" for node in nodes if node["state"] in WRONG]
+    failures = [
+        f"{node['node']} {node['state']}: {node['why'] or NO_ERROR_MESSAGE}"
+        for node in nodes
+        if node["state"] in FAILED_STATES
+    ]
     waiting = [f"{node['node']} waits: {node['why']}" for node in nodes if node["state"] == "queued"]
-    table = table_that_fits(operations.deployment.name, COLUMNS, rows, FIRST_TO_GO, console, console.width)
+    table = table_that_fits(operations.deployment.name, COLUMNS, rows, OPTIONAL_COLUMNS, console, console.width)
     remarks = dict.fromkeys(f"accuracy: {node['accuracy_note']}" for node in nodes if node.get("accuracy_note"))
     notes = [
         *(Text(f"  {printable(text)}") for text in (*remarks, *waiting)),
-        *(Text(f"  {printable(text)}", "red") for text in ended),
+        *(Text(f"  {printable(text)}", "red") for text in failures),
     ]
     return Group(table, Text(line), *notes)
 
@@ -59,22 +63,22 @@ def status_json(operations: Operations, outcome: Outcome) -> dict[str, Any]:
         error = outcome.failures.get(host.label)
         nodes = [
             {key: value for key, value in node.items() if key != "ticket"}
-            for node in _nodes_of(operations, outcome, host)
+            for node in _node_states(operations, outcome, host)
         ]
         hosts.append({"host": host.target, "error": str(error) if error else None, "nodes": nodes})
     return {"name": operations.deployment.name, "hosts": hosts}
 
 
-def _nodes_of(operations: Operations, outcome: Outcome, host: Host) -> list[Event]:
+def _node_states(operations: Operations, outcome: Outcome, host: Host) -> list[Event]:
     """Return the state of every node planned on a host.
 
     Where the host did not answer, the state is its error's code.
     """
     error = outcome.failures.get(host.label)
-    found = {node["node"]: node for node in outcome.answers.get(host.label, {"nodes": []})["nodes"]}
+    reports = {node["node"]: node for node in outcome.answers.get(host.label, {"nodes": []})["nodes"]}
     unknown = {"state": error.code if error else "not started"}
     return [
-        {"node": node.name, "shard": node.shard} | found.get(node.name, unknown)
+        {"node": node.name, "shard": node.shard} | reports.get(node.name, unknown)
         for node in operations.deployment.nodes_on(host)
     ]
 

@@ -14,10 +14,10 @@ from gossip.util.shipped import PACKAGE, experiment_folder, recipe_folder
 
 DISTRIBUTION = "gossip-sgd"
 TAGS = "Wheel-Version: 1.0\nGenerator: gossip deploy\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
-LONG_AGO = (1980, 1, 1, 0, 0, 0)  # fixed timestamp, so that the same sources give the same wheel
+ZIP_EPOCH = (1980, 1, 1, 0, 0, 0)  # fixed timestamp, so that the same sources give the same wheel
 
 
-def make_wheel(goal: Path) -> Path:
+def make_wheel(output_dir: Path) -> Path:
     """Build gossip's wheel in `output_dir`, delete other wheels there, and return its path.
 
     Raises GossipError if gossip is not installed, and OSError if the wheel cannot be written.
@@ -26,24 +26,30 @@ def make_wheel(goal: Path) -> Path:
     (packaging.python.org). Pure Python needs no build step, and nothing is downloaded.
     """
     try:
-        installed = importlib.metadata.distribution(DISTRIBUTION)
+        distribution = importlib.metadata.distribution(DISTRIBUTION)
     except importlib.metadata.PackageNotFoundError as error:
         raise GossipError(
             f"{PACKAGE} is not installed, so what it depends on is not known; pip install it, then try again"
         ) from error
-    goal.mkdir(parents=True, exist_ok=True)
-    for old in goal.glob("*.whl"):
+    output_dir.mkdir(parents=True, exist_ok=True)
+    for old in output_dir.glob("*.whl"):
         old.unlink()
-    name = f"{DISTRIBUTION.replace('-', '_')}-{installed.version}"
-    notes = f"{name}.dist-info"
+    name = f"{DISTRIBUTION.replace('-', '_')}-{distribution.version}"
+    dist_info = f"{name}.dist-info"
     record = []
-    path = goal / f"{name}-py3-none-any.whl"
+    path = output_dir / f"{name}-py3-none-any.whl"
     with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED) as archive:
-        for inside, content in [*_package(), *_notes(installed, notes), (f"{notes}/WHEEL", TAGS.encode())]:
-            archive.writestr(zipfile.ZipInfo(inside, LONG_AGO), content, zipfile.ZIP_DEFLATED)
+        for archive_path, content in [
+            *_package_files(),
+            *_metadata_files(distribution, dist_info),
+            (f"{dist_info}/WHEEL", TAGS.encode()),
+        ]:
+            archive.writestr(zipfile.ZipInfo(archive_path, ZIP_EPOCH), content, zipfile.ZIP_DEFLATED)
             digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()
-            record.append(f"{inside},sha256={digest},{len(content)}\n")
-        archive.writestr(zipfile.ZipInfo(f"{notes}/RECORD", LONG_AGO), "".join([*record, f"{notes}/RECORD,,\n"]))
+            record.append(f"{archive_path},sha256={digest},{len(content)}\n")
+        archive.writestr(
+            zipfile.ZipInfo(f"{dist_info}/RECORD", ZIP_EPOCH), "".join([*record, f"{dist_info}/RECORD,,\n"])
+        )
     return path
 
 
@@ -62,13 +68,13 @@ def fingerprint(wheel: Path) -> str:
 
 def wheels_in(folder: Path) -> list[Path]:
     """Return the wheels in a folder. Raises SpecError if there are none."""
-    found = sorted(folder.glob("*.whl")) if folder.is_dir() else []
-    if not found:
+    wheels = sorted(folder.glob("*.whl")) if folder.is_dir() else []
+    if not wheels:
         raise SpecError(f"{folder}: no wheels there; make them with: pip download -r requirements.txt -d {folder}")
-    return found
+    return wheels
 
 
-def _package() -> Iterator[tuple[str, bytes]]:
+def _package_files() -> Iterator[tuple[str, bytes]]:
     """Yield (path in the wheel, content) of the sources, and of the shipped recipes and experiments."""
     for path in sorted([*PACKAGE.rglob("*.py"), PACKAGE / "py.typed"]):
         yield f"gossip/{path.relative_to(PACKAGE).as_posix()}", path.read_bytes()
@@ -77,10 +83,10 @@ def _package() -> Iterator[tuple[str, bytes]]:
             yield f"gossip/{name}/{path.name}", path.read_bytes()
 
 
-def _notes(installed: importlib.metadata.Distribution, goal: str) -> Iterator[tuple[str, bytes]]:
+def _metadata_files(distribution: importlib.metadata.Distribution, dist_info: str) -> Iterator[tuple[str, bytes]]:
     """Yield (path in the wheel, content) of the metadata that pip reads: version, dependencies, commands, licences."""
-    licences = [f"licenses/{name}" for name in installed.metadata.get_all("License-File") or ()]
-    for name, *others in (("METADATA", "PKG-INFO"), ("entry_points.txt",), *((each,) for each in licences)):
+    licences = [f"licenses/{name}" for name in distribution.metadata.get_all("License-File") or ()]
+    for name, *fallbacks in (("METADATA", "PKG-INFO"), ("entry_points.txt",), *((licence,) for licence in licences)):
         # A checkout has PKG-INFO instead of METADATA.
-        if text := next(filter(None, map(installed.read_text, (name, *others))), None):
-            yield f"{goal}/{name}", text.encode()
+        if text := next(filter(None, map(distribution.read_text, (name, *fallbacks))), None):
+            yield f"{dist_info}/{name}", text.encode()

@@ -14,11 +14,11 @@ def slow_down_steps() -> None:
 
     advance = Trainer.advance
 
-    def after_a_pause(trainer: Trainer) -> object:
+    def slow_advance(trainer: Trainer) -> object:
         time.sleep(STEP_S)
         return advance(trainer)
 
-    Trainer.advance = after_a_pause
+    Trainer.advance = slow_advance
 
 
 def shorten_waits() -> None:

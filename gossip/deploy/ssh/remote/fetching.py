@@ -9,13 +9,13 @@ from collections import deque
 from pathlib import Path
 from typing import IO
 
-from gossip.deploy.ssh.remote.files import blocks, hash_of, size_of
+from gossip.deploy.ssh.remote.files import file_size, prefix_hash, read_buffers
 from gossip.deploy.ssh.remote.folders import CHECKPOINT, Home
-from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, say
+from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, send_reply
 from gossip.process.errors import MachineError
 
 # Files of a run folder that are sent. Its keys, swarm.json, and node.log, which holds tickets, never leave the host.
-KEPT = (
+RESULT_FILES = (
     "run.json",
     "model.safetensors",
     "events.jsonl",
@@ -26,7 +26,7 @@ KEPT = (
     "accuracy.svg",
 )
 # Further files that a node needs to resume elsewhere with the same identity. They go only to the owner's state folder.
-KEYS = ("node.key", "swarm.json", "owner.key", "init.safetensors")
+RESUME_FILES = ("node.key", "swarm.json", "owner.key", "init.safetensors")
 
 
 def logs(home: Home, request: dict) -> dict:
@@ -36,14 +36,14 @@ def logs(home: Home, request: dict) -> dict:
     for node in nodes:
         data = node.log.read_bytes() if node.log.exists() else b""
         for line in deque(data.decode(errors="replace").splitlines(), maxlen=request["lines"]):
-            say(node=node.name, line=line)
+            send_reply(node=node.name, line=line)
         position[node.name] = data.rfind(b"\n") + 1
-    beat = Heartbeat()
+    heartbeat = Heartbeat()
     while request["follow"] and not has_hung_up():
-        beat()
+        heartbeat()
         for node in nodes:
             log = node.log
-            if size_of(log) < position[node.name]:
+            if file_size(log) < position[node.name]:
                 position[node.name] = 0  # the log was full, and a new one has begun
             try:
                 with log.open("rb") as file:
@@ -51,22 +51,22 @@ def logs(home: Home, request: dict) -> dict:
                     data = file.read(1 << 20)
             except FileNotFoundError:
                 continue
-            whole = data[: data.rfind(b"\n") + 1]
-            position[node.name] += len(whole)
-            for line in whole.decode(errors="replace").splitlines():
-                say(node=node.name, line=line)
+            complete_lines = data[: data.rfind(b"\n") + 1]
+            position[node.name] += len(complete_lines)
+            for line in complete_lines.decode(errors="replace").splitlines():
+                send_reply(node=node.name, line=line)
     return {}
 
 
 def collect(home: Home, request: dict) -> dict:
-    """Send the files that the other end lacks. Its request says what it has, in `have`: path -> [bytes, sha256].
+    """Send the files that the other end lacks. Its request says what it has, in `client_copy`: path -> [bytes, sha256].
 
     Where a file still begins with those bytes, only the rest is sent. That is the case for event logs, which only grow,
     and for copies that were interrupted.
     """
     for node in home.all_nodes():
-        names = [*KEPT, *([newest_checkpoint(node.run)] if request["checkpoints"] else [])]
-        names += KEYS if request.get("keys") else ()
+        names = [*RESULT_FILES, *([newest_checkpoint(node.run)] if request["checkpoints"] else [])]
+        names += RESUME_FILES if request.get("keys") else ()
         for name in names:
             relative = f"{node.name}/{name}"
             with contextlib.suppress(FileNotFoundError), (node.run / name).open("rb") as file:
@@ -80,15 +80,15 @@ def newest_checkpoint(run: Path) -> str:
     return f"checkpoints/checkpoint-{max(steps, default=0)}.safetensors"
 
 
-def _send_file(file: IO[bytes], relative: str, have: list) -> None:
+def _send_file(file: IO[bytes], relative: str, client_copy: list) -> None:
     size = os.fstat(file.fileno()).st_size  # it may grow while we read
-    had_bytes, had_sha256 = have
-    offset = had_bytes if 0 < had_bytes <= size and hash_of(file, had_bytes) == had_sha256 else 0
+    client_bytes, client_sha256 = client_copy
+    offset = client_bytes if 0 < client_bytes <= size and prefix_hash(file, client_bytes) == client_sha256 else 0
     if offset == size and size:
         return
-    say(file=relative, offset=offset, bytes=size - offset, sha256=hash_of(file, size))
+    send_reply(file=relative, offset=offset, bytes=size - offset, sha256=prefix_hash(file, size))
     file.seek(offset)
-    sys.stdout.buffer.writelines(blocks(file.read, size - offset))
+    sys.stdout.buffer.writelines(read_buffers(file.read, size - offset))
     sys.stdout.buffer.flush()
     if file.tell() < size:
         raise MachineError("changed", f"{file.name} became shorter while it was read; run the command again")

@@ -12,25 +12,25 @@ from typing import IO
 COPY_BYTES = 1 << 18
 
 
-def blocks(read: Callable[[int], bytes], size: int) -> Iterator[bytes]:
+def read_buffers(read: Callable[[int], bytes], size: int) -> Iterator[bytes]:
     """Yield the next `size` bytes of a stream in buffers of at most COPY_BYTES. Stop early at end of file."""
     while size and (data := read(min(size, COPY_BYTES))):
         yield data
         size -= len(data)
 
 
-def hash_of(file: IO[bytes], size: int) -> str:
+def prefix_hash(file: IO[bytes], size: int) -> str:
     """Return the SHA-256 of the first `size` bytes."""
     digest = hashlib.sha256()
     file.seek(0)
-    for data in blocks(file.read, size):
+    for data in read_buffers(file.read, size):
         digest.update(data)
     return digest.hexdigest()
 
 
 def file_hash(path: Path) -> str:
     with path.open("rb") as file:
-        return hash_of(file, path.stat().st_size)
+        return prefix_hash(file, path.stat().st_size)
 
 
 def write(path: Path, data: bytes) -> None:
@@ -43,12 +43,12 @@ def write(path: Path, data: bytes) -> None:
 def read_json(path: Path) -> dict:
     """Return a file's JSON object, or {} if the file is missing, or holds none."""
     with contextlib.suppress(OSError, ValueError):
-        found = json.loads(path.read_text())
-        return found if isinstance(found, dict) else {}
+        value = json.loads(path.read_text())
+        return value if isinstance(value, dict) else {}
     return {}
 
 
-def size_of(path: Path) -> int:
+def file_size(path: Path) -> int:
     """Return a file's size in bytes, or 0 if it is missing."""
     return path.stat().st_size if path.exists() else 0
 
@@ -58,6 +58,6 @@ def modified_at(path: Path) -> int:
     return path.stat().st_mtime_ns if path.exists() else 0
 
 
-def in_home(path: str) -> str:
+def resolve_in_home(path: str) -> str:
     """Resolve a path relative to the home folder. An empty string is returned unchanged."""
     return path and str(Path.home() / Path(path).expanduser())

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from gossip.deploy.ssh.remote.files import modified_at, read_json, size_of
-from gossip.deploy.ssh.remote.replies import Heartbeat, say
+from gossip.deploy.ssh.remote.files import file_size, modified_at, read_json
+from gossip.deploy.ssh.remote.replies import Heartbeat, send_reply
 from gossip.history import NodeHistory, RunHistory, accuracy_note
 from gossip.platforms.locks import lock_file
 from gossip.process.errors import MachineError
-from gossip.process.processes import error_in, last_lines, pid_in, wait_until
+from gossip.process.processes import error_in, last_lines, pid_from_record, wait_until
 
 JOIN_LINE = "gossip node --join "
 TAIL_BYTES = 65_536  # read from the end of a node's events, from two files if need be; contains the last status
@@ -52,14 +52,14 @@ class Home:
         """
         self.path.mkdir(parents=True, exist_ok=True)
         with open(self.path / "lock", "w") as lock:  # noqa: PTH123
-            if not _is_locked_by_us(lock):
-                say(news="waiting for an earlier attempt that still runs there")
-                if not wait_until(lambda: _is_locked_by_us(lock), EARLIER_ATTEMPT_S, Heartbeat()):
+            if not _try_lock(lock):
+                send_reply(news="waiting for an earlier attempt that still runs there")
+                if not wait_until(lambda: _try_lock(lock), EARLIER_ATTEMPT_S, Heartbeat()):
                     raise MachineError("busy", "an earlier installation still runs there after 15 minutes")
             yield
 
 
-def _is_locked_by_us(file: IO[str]) -> bool:
+def _try_lock(file: IO[str]) -> bool:
     """Try to take the lock. Return False if another process holds it, and True if locks are unsupported.
 
     Some NFS servers have no locks (ENOLCK).
@@ -85,27 +85,27 @@ class NodeFolder:
         self.start_log = path / "start.log"
         self.run_log = self.run / "node.log"
 
-    def _process(self) -> dict:
+    def _process_record(self) -> dict:
         return read_json(self.process_file)
 
     def pid(self) -> int:
         """Return the node's process id, or 0 if it has ended, even if the id has been reused."""
-        return pid_in(self._process())
+        return pid_from_record(self._process_record())
 
     @property
     def log(self) -> Path:
         """The file that the node prints to: start.log, and node.log once it has its run folder."""
         return max((self.run_log, self.start_log), key=modified_at)
 
-    def _begin_of_log(self) -> int:
+    def _log_start_offset(self) -> int:
         """Return the position in the log where the output of the present process begins."""
-        begun_at = self._process().get("log_bytes", 0) if self.log == self.run_log else 0
-        return begun_at if begun_at <= size_of(self.log) else 0  # the log was full, and a new one has begun
+        offset = self._process_record().get("log_bytes", 0) if self.log == self.run_log else 0
+        return offset if offset <= file_size(self.log) else 0  # the log was full, and a new one has begun
 
     def ticket(self) -> str:
         """Return the ticket that the node printed when it became ready; "" before that, or after log rotation."""
         with contextlib.suppress(OSError), self.log.open(errors="replace") as file:
-            file.seek(self._begin_of_log())
+            file.seek(self._log_start_offset())
             for line in file:
                 if line.startswith(JOIN_LINE) and line.endswith("\n"):
                     return line.split()[-1]
@@ -119,19 +119,19 @@ class NodeFolder:
 
     def error_line(self) -> str:
         """Return the node's error, one line, or "" if it printed none."""
-        lines = last_lines(self.log, self._begin_of_log())
+        lines = last_lines(self.log, self._log_start_offset())
         has_crashed = any(line.startswith("Traceback") for line in lines)
         return error_in(lines) or (lines[-1] if has_crashed else "")
 
     def status(self) -> dict:
         """Return the node's state and last figures, from its process and the end of its events."""
         pid = self.pid()
-        began = self._process().get("began", 0.0)
+        started_at = self._process_record().get("began", 0.0)
         history = RunHistory(self.run / "events.jsonl")
         history.read_end(TAIL_BYTES)
         node = next(iter(history.nodes.values()), NodeHistory(self.name))
-        status = node.status if node.status.get("t", 0.0) >= began else {}  # ignore an earlier process's status
-        result = node.result if node.result and node.result["t"] >= began else {}
+        status = node.status if node.status.get("t", 0.0) >= started_at else {}  # ignore an earlier process's status
+        result = node.result if node.result and node.result["t"] >= started_at else {}
         return {
             "node": self.name,
             "state": self._state(pid, status, result),
@@ -155,4 +155,4 @@ class NodeFolder:
         # Other stored outcomes belong to an earlier process.
         if finished or result.get("outcome") in ("finished", "cut off"):
             return (finished or result).get("outcome", "finished")
-        return "died" if self._process() else "not started"
+        return "died" if self._process_record() else "not started"

@@ -23,23 +23,23 @@ from pathlib import Path
 
 from gossip.deploy.ssh.remote.files import read_json, write
 from gossip.process.errors import MachineError
-from gossip.process.logout import words_to_outlive_the_login
-from gossip.process.processes import end_processes, pid_in, record_of, start_in_background, wait_until
+from gossip.process.logout import survive_logout_prefix
+from gossip.process.processes import end_processes, pid_from_record, process_record, start_in_background, wait_until
 
 FORWARDER_FILE = "forwarder.json"  # holds the proxy's address and process record
 FORWARDER_CODE = "from gossip.deploy.ssh.remote import forwarder; forwarder.run_forwarder()"
-HANDSHAKE_WITHIN_S = 10.0
+HANDSHAKE_TIMEOUT_S = 10.0
 CHECK_FILE_EVERY_S = 10.0  # a cluster may have several login nodes: `down` on another one removes our file
 CONNECTIONS_MAX = 1_024
-LISTENS_WITHIN_S = 10.0
-COPY_AT_ONCE_BYTES = 1 << 16
+PROXY_START_TIMEOUT_S = 10.0
+RELAY_BUFFER_BYTES = 1 << 16
 PORTS_MAX = 256  # forwarded loopback ports; the oldest is closed to make room
-LEADS_WITHIN_S = 10.0
-OPENS_WITHIN_S = 5.0
+PROXY_CONNECT_TIMEOUT_S = 10.0
+PORT_OPEN_TIMEOUT_S = 5.0
 DENIED, OK, UNREACHABLE, NOT_SUPPORTED = 2, 0, 4, 7  # answers of RFC 1928
 
 
-def password_of(secret: str) -> str:
+def proxy_password(secret: str) -> str:
     """Derive the proxy's password from the jobs' hex secret."""
     return hmac.digest(bytes.fromhex(secret), b"proxy", "sha256").hex()
 
@@ -56,24 +56,24 @@ def start_forwarder(folder: Path, python: Path, secret: str) -> None:
         return
     (folder / FORWARDER_FILE).unlink(missing_ok=True)
     try:
-        outliving = words_to_outlive_the_login()
+        prefix = survive_logout_prefix()
     except MachineError:  # not fatal: compute nodes may reach the other members without the proxy
-        outliving = []
-    words = [*outliving, str(python), "-P", "-c", FORWARDER_CODE, str(folder)]
-    process = start_in_background(words, given=password_of(secret).encode())
-    wait_until(lambda: process.poll() is not None or (folder / FORWARDER_FILE).exists(), LISTENS_WITHIN_S)
+        prefix = []
+    argv = [*prefix, str(python), "-P", "-c", FORWARDER_CODE, str(folder)]
+    process = start_in_background(argv, stdin_data=proxy_password(secret).encode())
+    wait_until(lambda: process.poll() is not None or (folder / FORWARDER_FILE).exists(), PROXY_START_TIMEOUT_S)
 
 
 def stop_forwarder(folder: Path) -> None:
     if pid := _forwarder_pid(folder):
-        end_processes([pid], LISTENS_WITHIN_S)
+        end_processes([pid], PROXY_START_TIMEOUT_S)
     (folder / FORWARDER_FILE).unlink(missing_ok=True)
 
 
 def _forwarder_pid(folder: Path) -> int:
     """Return the proxy's process id, or 0 if it has ended or runs on another login node."""
-    known = read_json(folder / FORWARDER_FILE)
-    return pid_in(known) if known.get("host") == socket.gethostname() else 0
+    record = read_json(folder / FORWARDER_FILE)
+    return pid_from_record(record) if record.get("host") == socket.gethostname() else 0
 
 
 class Forwarder:
@@ -87,7 +87,7 @@ class Forwarder:
         """Listen on a free port, record it in FORWARDER_FILE, and serve until that file is removed or replaced."""
         async with await asyncio.start_server(self._on_connection, "0.0.0.0", 0) as server:
             record = {"port": server.sockets[0].getsockname()[1], "host": socket.gethostname(), "hosts": _own_hosts()}
-            record |= record_of(os.getpid())
+            record |= process_record(os.getpid())
             write(folder / FORWARDER_FILE, json.dumps(record).encode())
             while read_json(folder / FORWARDER_FILE) == record:
                 await asyncio.sleep(CHECK_FILE_EVERY_S)
@@ -96,18 +96,18 @@ class Forwarder:
         self._open += 1
         try:
             if self._open <= CONNECTIONS_MAX:
-                async with asyncio.timeout(HANDSHAKE_WITHIN_S):
-                    there = await self._greeted(reader, writer)
-                if there:
-                    ways = copy_stream(reader, there[1]), copy_stream(there[0], writer)
-                    await asyncio.gather(*ways, return_exceptions=True)
+                async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                    upstream = await self._handshake(reader, writer)
+                if upstream:
+                    copies = copy_stream(reader, upstream[1]), copy_stream(upstream[0], writer)
+                    await asyncio.gather(*copies, return_exceptions=True)
         except (OSError, EOFError, TimeoutError, ValueError):
             pass  # a port scan, or a member that has gone
         finally:
             self._open -= 1
             writer.close()
 
-    async def _greeted(
+    async def _handshake(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
         """Authenticate a client and open the connection that it requests. Return None if either fails."""
@@ -119,37 +119,37 @@ class Forwarder:
         _, length = await reader.readexactly(2)
         await reader.readexactly(length)
         password = await reader.readexactly((await reader.readexactly(1))[0])
-        is_known = hmac.compare_digest(password, self._password)
-        writer.write(b"\x01\x00" if is_known else b"\x01\x01")
-        if not is_known:
+        is_authorized = hmac.compare_digest(password, self._password)
+        writer.write(b"\x01\x00" if is_authorized else b"\x01\x01")
+        if not is_authorized:
             return None
         _, command, _, kind = await reader.readexactly(4)
         if kind not in (1, 4) or command != 1:  # nodes look names up themselves, and ask for IP addresses
-            writer.write(_answer(NOT_SUPPORTED))
+            writer.write(_socks_reply(NOT_SUPPORTED))
             return None
         host = ipaddress.ip_address(await reader.readexactly(4 if kind == 1 else 16))
         host = getattr(host, "ipv4_mapped", None) or host  # ::ffff:127.0.0.1 is this machine, too
         port = int.from_bytes(await reader.readexactly(2))
         if host.is_loopback or host.is_unspecified or host.is_link_local:
-            writer.write(_answer(DENIED))  # services bound to this machine's local addresses must stay private
+            writer.write(_socks_reply(DENIED))  # services bound to this machine's local addresses must stay private
             return None
         try:
-            there = await asyncio.open_connection(str(host), port)
+            upstream = await asyncio.open_connection(str(host), port)
         except OSError:
-            writer.write(_answer(UNREACHABLE))
+            writer.write(_socks_reply(UNREACHABLE))
             return None
-        writer.write(_answer(OK))
-        return there
+        writer.write(_socks_reply(OK))
+        return upstream
 
 
-def _answer(code: int) -> bytes:
+def _socks_reply(code: int) -> bytes:
     return bytes([5, code, 0, 1]) + bytes(6)
 
 
 async def copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Pass bytes on until either end closes."""
     try:
-        while data := await reader.read(COPY_AT_ONCE_BYTES):
+        while data := await reader.read(RELAY_BUFFER_BYTES):
             writer.write(data)
             await writer.drain()
     finally:
@@ -184,30 +184,34 @@ class ProxyClient:
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
-    def lead(self, address: str) -> str:
+    def forward_port(self, address: str) -> str:
         """Return a loopback IP:PORT that is forwarded to the remote IP:PORT `address`. Raises OSError."""
-        return asyncio.run_coroutine_threadsafe(self._open(address), self._loop).result(OPENS_WITHIN_S)
+        return asyncio.run_coroutine_threadsafe(self._open(address), self._loop).result(PORT_OPEN_TIMEOUT_S)
 
     async def _open(self, address: str) -> str:
         if address not in self._ports:
             if len(self._ports) >= PORTS_MAX:
                 self._ports.pop(next(iter(self._ports))).close()
-            self._ports[address] = await asyncio.start_server(partial(self._pass_on, address), "127.0.0.1", 0)
+            self._ports[address] = await asyncio.start_server(partial(self._forward, address), "127.0.0.1", 0)
         return f"127.0.0.1:{self._ports[address].sockets[0].getsockname()[1]}"
 
-    async def _pass_on(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # After an error the node sees that its connection has ended, and tries again later.
         with contextlib.suppress(OSError, EOFError), contextlib.ExitStack() as streams:
             streams.callback(writer.close)
-            async with asyncio.timeout(LEADS_WITHIN_S):
-                answers, there = await asyncio.open_connection(*self._proxy)
-                streams.callback(there.close)
-                is_open = await _has_opened(answers, there, self._password, address)
+            async with asyncio.timeout(PROXY_CONNECT_TIMEOUT_S):
+                upstream_reader, upstream = await asyncio.open_connection(*self._proxy)
+                streams.callback(upstream.close)
+                is_open = await _socks_connect(upstream_reader, upstream, self._password, address)
             if is_open:
-                await asyncio.gather(copy_stream(reader, there), copy_stream(answers, writer), return_exceptions=True)
+                await asyncio.gather(
+                    copy_stream(reader, upstream), copy_stream(upstream_reader, writer), return_exceptions=True
+                )
 
 
-async def _has_opened(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, password: str, address: str) -> bool:
+async def _socks_connect(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, password: str, address: str
+) -> bool:
     """Ask a proxy for a connection to IP:PORT. Returns whether it succeeded. Raises OSError, EOFError."""
     ip, _, port = address.rpartition(":")
     host = ipaddress.ip_address(ip.strip("[]"))
@@ -218,4 +222,4 @@ async def _has_opened(reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     if await reader.readexactly(2) != b"\x01\x00":
         return False
     writer.write(b"\x05\x01\x00" + (b"\x01" if host.version == 4 else b"\x04") + host.packed + int(port).to_bytes(2))
-    return (await reader.readexactly(len(_answer(OK))))[1] == OK
+    return (await reader.readexactly(len(_socks_reply(OK))))[1] == OK

@@ -17,22 +17,22 @@ from pathlib import Path
 from gossip.deploy.ssh.remote.files import file_hash, read_json, write
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.receiving import receive
-from gossip.deploy.ssh.remote.replies import HEARTBEAT_S, say
+from gossip.deploy.ssh.remote.replies import HEARTBEAT_S, send_reply
 from gossip.process.errors import MachineError
 
 # Disk space of an environment, by whether it uses the dependencies of the host's Python.
-ROOM_BYTES = {False: 450_000_000, True: 30_000_000}
+ENV_DISK_BYTES = {False: 450_000_000, True: 30_000_000}
 
 
 def probe(home: Home, request: dict) -> dict:
     """Report what is installed, and the nodes. Raises MachineError if this Python cannot make environments."""
     for module in ("venv", "ensurepip"):
         if importlib.util.find_spec(module) is None:
-            short = ".".join(map(str, sys.version_info[:2]))
+            version = ".".join(map(str, sys.version_info[:2]))
             raise MachineError(
                 "no venv",
                 f"its Python ({sys.executable}) has no module {module}; on Debian or Ubuntu: "
-                f"sudo apt-get install python{short}-venv; or name another Python with --python",
+                f"sudo apt-get install python{version}-venv; or name another Python with --python",
             )
     return {
         "stamp": read_json(home.stamp),
@@ -51,37 +51,37 @@ def install(home: Home, request: dict) -> dict:
                 old.unlink()
         if read_json(home.stamp) == request["stamp"]:
             return {}  # an earlier command, whose connection was lost, has done it meanwhile
-        sees_all = request["stamp"]["system_site_packages"]
+        system_packages = request["stamp"]["system_site_packages"]
         home.stamp.unlink(missing_ok=True)
-        needed = 0 if home.python.exists() else ROOM_BYTES[sees_all]
+        needed = 0 if home.python.exists() else ENV_DISK_BYTES[system_packages]
         free = shutil.disk_usage(home.path).free
         if free < needed:
             raise MachineError(
                 "disk full",
                 f"{free // 10**6} MB free at {home.path}, an environment takes {needed // 10**6}; make room",
             )
-        made_for = home.env / "made-for.json"
-        wanted = json.dumps([sys.executable, sys.version, sees_all])
-        if not made_for.exists() or made_for.read_text() != wanted:
-            _make_environment(home, sees_all)
-            made_for.write_text(wanted)
-        _install_wheels(home, home.wheels / request["wheels"][0], sees_all, request["offline"])
+        marker = home.env / "made-for.json"
+        signature = json.dumps([sys.executable, sys.version, system_packages])
+        if not marker.exists() or marker.read_text() != signature:
+            _make_environment(home, system_packages)
+            marker.write_text(signature)
+        _install_wheels(home, home.wheels / request["wheels"][0], system_packages, request["offline"])
         write(home.stamp, json.dumps(request["stamp"]).encode())
     return {}
 
 
-def _make_environment(home: Home, sees_all: bool) -> None:
-    say(news="making a virtual environment")
+def _make_environment(home: Home, system_packages: bool) -> None:
+    send_reply(news="making a virtual environment")
     shutil.rmtree(home.env, ignore_errors=True)
-    options = ["--system-site-packages", "--without-pip"] if sees_all else []  # pip is not needed then
+    options = ["--system-site-packages", "--without-pip"] if system_packages else []  # pip is not needed then
     run([sys.executable, "-m", "venv", *options, str(home.env)], "no venv", "cannot make a virtual environment")
-    if sees_all and sys.prefix != sys.base_prefix:
+    if system_packages and sys.prefix != sys.base_prefix:
         # This Python is in an environment itself. An environment made from it sees only the system's packages, so the
         # packages of this one are added.
-        (_packages_of(home) / "parent.pth").write_text("\n".join(site.getsitepackages()) + "\n")
+        (_site_packages(home) / "parent.pth").write_text("\n".join(site.getsitepackages()) + "\n")
 
 
-def _packages_of(home: Home) -> Path:
+def _site_packages(home: Home) -> Path:
     """Return the environment's site-packages folder."""
     query = "import sysconfig; print(sysconfig.get_path('purelib'))"
     return Path(subprocess.run([home.python, "-c", query], capture_output=True, text=True, check=True).stdout.strip())
@@ -92,32 +92,32 @@ def _unpack(home: Home, wheel: Path) -> None:
 
     pip would take ten seconds, and would skip a changed wheel with the same version number.
     """
-    place = _packages_of(home)
-    for old in (place / "gossip", *place.glob("gossip_sgd-*.dist-info")):
+    site_packages = _site_packages(home)
+    for old in (site_packages / "gossip", *site_packages.glob("gossip_sgd-*.dist-info")):
         shutil.rmtree(old, ignore_errors=True)
     with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(place)
+        archive.extractall(site_packages)
     command = home.env / "bin" / "gossip"
     command.write_text(f'#!/bin/sh\nexec {shlex.quote(str(home.python))} -P -m gossip "$@"\n')
     command.chmod(0o755)
 
 
-def _install_wheels(home: Home, ours: Path, sees_all: bool, is_offline: bool) -> None:
+def _install_wheels(home: Home, gossip_wheel: Path, system_packages: bool, is_offline: bool) -> None:
     pip = [str(home.python), "-m", "pip", "--disable-pip-version-check", "--no-input", "install", "--quiet"]
     pip.append("--no-user")  # a pip.conf may ask for --user, which fails in an environment
     if is_offline:
         pip += ["--no-index", "--find-links", str(home.wheels)]
-    if not sees_all:
-        say(news="installing the dependencies")
+    if not system_packages:
+        send_reply(news="installing the dependencies")
         proxy = "" if is_offline else proxy_note()
-        run([*pip, str(ours)], "install failed", "pip cannot install the dependencies", proxy)
-    say(news="installing gossip")
-    _unpack(home, ours)
+        run([*pip, str(gossip_wheel)], "install failed", "pip cannot install the dependencies", proxy)
+    send_reply(news="installing gossip")
+    _unpack(home, gossip_wheel)
     check = "import gossip.live.node, gossip.training.effect_stages, gossip.cli, rich, click, psutil"
-    advice = "; install it there, or leave --system-site-packages out" if sees_all else ""
+    advice = "; install it there, or leave --system-site-packages out" if system_packages else ""
     run([str(home.python), "-P", "-c", check], "install failed", "gossip does not start there", advice)
     # Compile now, while all hosts work in parallel. Later the other nodes would have to wait for the first.
-    say(news="compiling kernels")
+    send_reply(news="compiling kernels")
     run([str(home.python), "-P", "-m", "gossip", "warmup"], "install failed", "gossip cannot compile there")
 
 
@@ -130,15 +130,15 @@ def proxy_note() -> str:
     return ""
 
 
-def run(words: list, code: str, what: str, advice: str = "") -> str:
+def run(argv: list, code: str, message: str, advice: str = "") -> str:
     """Run a command to its end, with heartbeats meanwhile. Returns its output; raises MachineError with its error."""
-    process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     while True:
         try:
             output = process.communicate(timeout=HEARTBEAT_S)[0]
             break
         except subprocess.TimeoutExpired:
-            say(alive=1)
+            send_reply(alive=1)
     text = output.decode(errors="replace")
     if process.returncode == 0:
         return text
@@ -147,4 +147,4 @@ def run(words: list, code: str, what: str, advice: str = "") -> str:
     lines = [line for line in text.splitlines() if line.strip() and not line.startswith("[notice]")]
     errors = [line for line in lines if line.startswith("ERROR: ")] or lines or ["it gave no reason"]
     error = re.sub(r"://\S*@", "://", errors[-1].removeprefix("ERROR: "))  # pip may quote a proxy with its password
-    raise MachineError(code, f"{what}: {error}{advice}")
+    raise MachineError(code, f"{message}: {error}{advice}")

@@ -16,8 +16,8 @@ from gossip.process.processes import THREAD_LIMITS
 
 LEAVE_S = 120  # a node is told to leave this long before its job's time limit
 LEAVE_SHARE = 0.25  # but no earlier than this fraction of the limit before it
-END = "END-OF-SWARM"  # cannot occur as a line of JSON
-MISSING = (
+HEREDOC_END = "END-OF-SWARM"  # cannot occur as a line of JSON
+MISSING_GOSSIP_LINES = (
     "    echo 'gossip: this Python has no gossip: install it there, or name another Python with python=' >&2",
     "    exit 1",
 )
@@ -36,12 +36,12 @@ def job_script(swarm: dict[str, Any], numbers: Sequence[int], output: str = "", 
     options = _slurm_options(swarm, numbers, output) if is_slurm else _pbs_options(swarm)
     lines = ["#!/bin/bash", *(f"{'#SBATCH' if is_slurm else '#PBS'} {option}" for option in options)]
     if is_by_hand:
-        sign, how = _submission(is_slurm, numbers)
+        job_variable, submit_command = _submission(is_slurm, numbers)
         lines += [
-            f"# Submit it with {how}.",
+            f"# Submit it with {submit_command}.",
             "",
-            f'[ "{sign}" ] || {{',
-            f"    echo 'gossip: only a job can run this; submit it with {how}' >&2",
+            f'[ "{job_variable}" ] || {{',
+            f"    echo 'gossip: only a job can run this; submit it with {submit_command}' >&2",
         ]
         lines += ["    exit 1", "}"]
     elif not is_slurm:
@@ -52,8 +52,10 @@ def job_script(swarm: dict[str, Any], numbers: Sequence[int], output: str = "", 
     lines.append(f"export {' '.join(f'{name}=1' for name in THREAD_LIMITS)}  # gossip has threads of its own")
     python = swarm["python"]
     if is_by_hand:
-        lines += [f"{python} -P -c 'import gossip.deploy.ssh.remote' || {{", *MISSING, "}"]
-    return "\n".join([*lines, f"exec {python} -P -m gossip.deploy.queued_node <<'{END}'", json.dumps(swarm), END, ""])
+        lines += [f"{python} -P -c 'import gossip.deploy.ssh.remote' || {{", *MISSING_GOSSIP_LINES, "}"]
+    return "\n".join(
+        [*lines, f"exec {python} -P -m gossip.deploy.queued_node <<'{HEREDOC_END}'", json.dumps(swarm), HEREDOC_END, ""]
+    )
 
 
 def _submission(is_slurm: bool, numbers: Sequence[int]) -> tuple[str, str]:
@@ -63,8 +65,8 @@ def _submission(is_slurm: bool, numbers: Sequence[int]) -> tuple[str, str]:
     if len(numbers) == 1:  # needs no array
         return "${PBS_JOBID:-}", "qsub FILE"
     tasks = _ranges(numbers)
-    how = f"qsub -J {tasks} FILE (PBS Professional), or qsub -t {tasks} FILE (Torque)"
-    return "${PBS_ARRAY_INDEX:-${PBS_ARRAYID:-}}", how
+    submit_command = f"qsub -J {tasks} FILE (PBS Professional), or qsub -t {tasks} FILE (Torque)"
+    return "${PBS_ARRAY_INDEX:-${PBS_ARRAYID:-}}", submit_command
 
 
 def seconds_before_the_end(hours: float) -> int:

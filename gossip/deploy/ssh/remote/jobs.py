@@ -12,14 +12,14 @@ import secrets
 import time
 from pathlib import Path
 
-from gossip.deploy.ssh.remote.files import in_home, modified_at, read_json, write
+from gossip.deploy.ssh.remote.files import modified_at, read_json, resolve_in_home, write
 from gossip.deploy.ssh.remote.folders import Home, NodeFolder
 from gossip.deploy.ssh.remote.forwarder import start_forwarder, stop_forwarder
 from gossip.deploy.ssh.remote.installing import probe
 from gossip.deploy.ssh.remote.job_script import job_script
 from gossip.deploy.ssh.remote.nodes import purge
-from gossip.deploy.ssh.remote.replies import say
-from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, command_of, jobs_of, tell
+from gossip.deploy.ssh.remote.replies import send_reply
+from gossip.process.batch_systems import SYSTEMS, BatchJob, ask, list_batch_jobs, resolve_batch_command, run_for_jobs
 from gossip.process.errors import MachineError
 from gossip.process.processes import last_lines
 
@@ -41,10 +41,10 @@ class JobFolder(NodeFolder):
         return int(re.split(r"\D", self.job.id)[0]) if self.job and not self.job.is_waiting else 0
 
     def status(self) -> dict:
-        found = super().status()
+        report = super().status()
         if self.job and self.job.is_waiting:
-            found |= {"state": "queued", "why": self.job.reason or "it waits for its turn"}
-        return found
+            report |= {"state": "queued", "why": self.job.reason or "it waits for its turn"}
+        return report
 
     def error_line(self) -> str:
         """Return the node's error, or the job script's error if the node never started."""
@@ -65,56 +65,56 @@ class QueueHome(Home):
     def jobs(self) -> dict[int, BatchJob]:
         """Return the jobs that wait or run now, by their nodes' numbers. Raises MachineError."""
         name = read_json(self.swarm_file).get("name")
-        return jobs_of(self.system, name) if name else {}
+        return list_batch_jobs(self.system, name) if name else {}
 
     def all_nodes(self) -> list[NodeFolder]:
         paths = sorted(self.nodes.iterdir()) if self.nodes.is_dir() else []
         jobs = self.jobs() if paths else {}
-        return [JobFolder(path, jobs.get(number_of(path.name))) for path in paths]
+        return [JobFolder(path, jobs.get(node_number(path.name))) for path in paths]
 
 
-def number_of(node: str) -> int:
+def node_number(node: str) -> int:
     """Return the number in a node's name, such as 3 for "n3"."""
     return int(node[1:])
 
 
 def probe_queue(home: QueueHome, request: dict) -> dict:
     """Check that this host can submit jobs, then run `probe`. Raises MachineError if it is not a login node."""
-    command_of(home.system, SYSTEMS[home.system].submit[0])
+    resolve_batch_command(home.system, SYSTEMS[home.system].submit[0])
     return probe(home, request)
 
 
 def start_jobs(home: QueueHome, request: dict) -> dict:
     """Submit a job for each requested node that has none, and return at once: jobs may be pending for hours."""
-    wanted = {number_of(name): place for name, place in request["nodes"].items()}
+    node_configs = {node_number(name): config for name, config in request["nodes"].items()}
     with home.alone():
-        for number in wanted:
+        for number in node_configs:
             (home.nodes / f"n{number}").mkdir(parents=True, exist_ok=True)
-        swarm = _write_swarm(home, request, wanted)
+        swarm = _write_swarm(home, request, node_configs)
         if swarm["ticket"]:  # the swarm began outside the cluster, where only the login node may reach it
             start_forwarder(home.path, home.python, swarm["secret"])
-        have = home.jobs()
-        missing = [number for number in wanted if number not in have]
+        existing_jobs = home.jobs()
+        missing = [number for number in node_configs if number not in existing_jobs]
         if missing:
-            say(news=f"submitting {len(missing)} to {SYSTEMS[home.system].title}")
+            send_reply(news=f"submitting {len(missing)} to {SYSTEMS[home.system].title}")
             _submit(home, swarm, missing)
     return {"nodes": [node.status() for node in home.all_nodes() if node.name in request["nodes"]]}
 
 
-def _write_swarm(home: QueueHome, request: dict, wanted: dict[int, dict]) -> dict:
+def _write_swarm(home: QueueHome, request: dict, node_configs: dict[int, dict]) -> dict:
     """Write the jobs' configuration to jobs.json and return it. An existing secret is reused."""
-    known = read_json(home.swarm_file)
-    secret = known.get("secret") or secrets.token_hex(32)
+    previous = read_json(home.swarm_file)
+    secret = previous.get("secret") or secrets.token_hex(32)
     swarm = {
-        "name": known.get("name") or f"gossip-{secrets.token_hex(4)}",  # PBS takes 15 letters
+        "name": previous.get("name") or f"gossip-{secrets.token_hex(4)}",  # PBS takes 15 letters
         "queue": home.queue,
         "python": str(home.python),
         "secret": secret,
-        "nodes": known.get("nodes", {}) | {str(number): place for number, place in wanted.items()},
+        "nodes": previous.get("nodes", {}) | {str(number): config for number, config in node_configs.items()},
         "folder": str(home.path),
         "files": request["files"],
-        "data_dir": in_home(request["data_dir"]),
-        "ticket": request["ticket"] or known.get("ticket", ""),
+        "data_dir": resolve_in_home(request["data_dir"]),
+        "ticket": request["ticket"] or previous.get("ticket", ""),
     }
     write(home.swarm_file, json.dumps(swarm).encode())
     return swarm
@@ -122,8 +122,8 @@ def _write_swarm(home: QueueHome, request: dict, wanted: dict[int, dict]) -> dic
 
 def _submit(home: QueueHome, swarm: dict, numbers: list) -> None:
     system = SYSTEMS[home.system]
-    for some in [numbers] if system.takes_arrays else [[number] for number in numbers]:
-        ask(home.system, system.submit, job_script(swarm, some, "nodes/n%a/job.log"), home.path)
+    for submission in [numbers] if system.takes_arrays else [[number] for number in numbers]:
+        ask(home.system, system.submit, job_script(swarm, submission, "nodes/n%a/job.log"), home.path)
 
 
 def stop_jobs(home: QueueHome, request: dict) -> dict:
@@ -133,28 +133,30 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
     """
     with home.alone():  # an interrupted `up` may still be submitting
         system = SYSTEMS[home.system]
-        told: dict[tuple[str, str], int] = {}  # (id, start) -> node number; a restarted job is signalled again
+        signalled: dict[tuple[str, str], int] = {}  # (id, start) -> node number; a restarted job is signalled again
         killed: dict[tuple[str, str], int] = {}
         deadline = time.perf_counter() + request["goodbye_s"]
         pause_s = POLL_FIRST_S
         while jobs := home.jobs():
             waiting = [job for job in jobs.values() if job.is_waiting]
             running = {(job.id, job.began): job for job in jobs.values() if not job.is_waiting}
-            tell(home.system, system.cancel, waiting)
-            new = [job for key, job in running.items() if system.is_leave_repeated or key not in told]
-            tell(home.system, system.leave, new)
-            told.update({key: job.number for key, job in running.items()})
+            run_for_jobs(home.system, system.cancel, waiting)
+            to_signal = [job for key, job in running.items() if system.is_leave_repeated or key not in signalled]
+            run_for_jobs(home.system, system.leave, to_signal)
+            signalled.update({key: job.number for key, job in running.items()})
             if time.perf_counter() > deadline:
-                tell(home.system, system.cancel, [job for key, job in running.items() if key not in killed])
+                run_for_jobs(home.system, system.cancel, [job for key, job in running.items() if key not in killed])
                 killed.update({key: job.number for key, job in running.items()})
             if time.perf_counter() > deadline + END_WITHIN_S:
-                left = ", ".join(job.id for job in jobs.values())
-                raise MachineError("jobs left", f"its queue has not ended these jobs yet: {left}; run the same again")
-            say(alive=1)
+                remaining = ", ".join(job.id for job in jobs.values())
+                raise MachineError(
+                    "jobs left", f"its queue has not ended these jobs yet: {remaining}; run the same again"
+                )
+            send_reply(alive=1)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, POLL_MAX_S)
         stop_forwarder(home.path)
     if request["purge"]:
         purge(home)
-    names = [[f"n{number}" for number in sorted(set(numbers.values()))] for numbers in (told, killed)]
+    names = [[f"n{number}" for number in sorted(set(numbers.values()))] for numbers in (signalled, killed)]
     return {"stopped": names[0], "killed": names[1]}

@@ -16,7 +16,7 @@ from gossip.deploy.ssh.remote.jobs import QueueHome, probe_queue, start_jobs, st
 from gossip.deploy.ssh.remote.measuring import measure_line, measure_listen, measure_round_trips, measure_steps
 from gossip.deploy.ssh.remote.nodes import start, status, stop, ticket
 from gossip.deploy.ssh.remote.receiving import store
-from gossip.deploy.ssh.remote.replies import say
+from gossip.deploy.ssh.remote.replies import send_reply
 from gossip.process.errors import MachineError
 
 ACTIONS = {
@@ -42,22 +42,22 @@ def main() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     os.umask(0o077)  # logs hold tickets
     request = json.loads(sys.stdin.buffer.readline())
-    say(ready=1)  # the other end sends its files after this
+    send_reply(ready=1)  # the other end sends its files after this
     try:
-        say(answer=_act(request))
+        send_reply(answer=_run_action(request))
     except MachineError as error:
-        say(error=error.code, text=str(error))
+        send_reply(error=error.code, text=str(error))
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            say(error="disk full", text=f"its disk is full ({request['root']}); make room there and go on")
+            send_reply(error="disk full", text=f"its disk is full ({request['root']}); make room there and go on")
         else:
-            say(error="failed", text=f"{error.strerror or error}: {error.filename or request['root']}")
+            send_reply(error="failed", text=f"{error.strerror or error}: {error.filename or request['root']}")
     with contextlib.suppress(OSError):
         sys.stdout.close()
     os._exit(0)
 
 
-def _act(request: dict) -> dict:
+def _run_action(request: dict) -> dict:
     """Run the requested action and return its answer. Raises MachineError or OSError."""
     action = request["action"]
     queue = request.get("queue")

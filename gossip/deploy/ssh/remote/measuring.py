@@ -22,10 +22,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from gossip.deploy.ssh.remote.files import blocks, in_home, write
+from gossip.deploy.ssh.remote.files import read_buffers, resolve_in_home, write
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.installing import run
-from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, say
+from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, send_reply
 from gossip.process.errors import MachineError
 from gossip.process.processes import wait_until
 
@@ -56,15 +56,15 @@ def measure_steps(home: Home, request: dict) -> dict:
     with tempfile.TemporaryDirectory(dir=home.path, prefix="measure-") as folder, ThreadPoolExecutor(count) as pool:
         for name, text in request["files"].items():
             write(Path(folder, name), text.encode())
-        words = [str(home.python), "-P", "-m", "gossip", "plan", str(Path(folder, "spec.toml")), "--json"]
-        words += ["--nodes", str(request["nodes"]), "--slots", str(request["slots"])]
-        words += ["--seconds", str(request["seconds"]), "--round-trip", str(1e3 * request["round_trip_s"])]
+        argv = [str(home.python), "-P", "-m", "gossip", "plan", str(Path(folder, "spec.toml")), "--json"]
+        argv += ["--nodes", str(request["nodes"]), "--slots", str(request["slots"])]
+        argv += ["--seconds", str(request["seconds"]), "--round-trip", str(1e3 * request["round_trip_s"])]
         if request["data_dir"]:
-            words += ["--data-dir", in_home(request["data_dir"])]
-        say(news="timing its steps")
-        timing = [pool.submit(run, words, "not timed", "cannot time its steps") for _ in range(count)]
+            argv += ["--data-dir", resolve_in_home(request["data_dir"])]
+        send_reply(news="timing its steps")
+        futures = [pool.submit(run, argv, "not timed", "cannot time its steps") for _ in range(count)]
         try:
-            plans = [_json_in(one.result()) for one in timing]
+            plans = [_last_json_object(future.result()) for future in futures]
         except MachineError as error:
             if "No such option" in str(error):
                 raise MachineError(
@@ -74,7 +74,7 @@ def measure_steps(home: Home, request: dict) -> dict:
     return {"training": training, "plans": plans}
 
 
-def _json_in(output: str) -> dict:
+def _last_json_object(output: str) -> dict:
     """Return the last JSON object that a command printed: warnings may surround it."""
     return json.loads(next(line for line in reversed(output.splitlines()) if line.startswith("{")))
 
@@ -93,17 +93,17 @@ def measure_listen(home: Home, request: dict) -> dict:
     The port is reported twice a second. Each report gives the caller a chance to hang up.
     """
     _require_gossip(home)
-    words = [str(home.python), "-P", "-c", OWN_ADDRESSES]
-    asked = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    argv = [str(home.python), "-P", "-c", OWN_ADDRESSES]
+    address_query = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     with listener_at(request["listen"], request["slots"]) as listener:
         token = request["token"].encode()
         size = request["bytes"]
         seconds = request["seconds"]
         server = threading.Thread(target=serve, args=(listener, token, size, seconds), daemon=True)
         server.start()
-        ends_at = time.perf_counter() + LISTEN_MAX_S
-        while time.perf_counter() < ends_at:
-            say(port=listener.getsockname()[1], hosts=asked.stdout.split())
+        deadline = time.perf_counter() + LISTEN_MAX_S
+        while time.perf_counter() < deadline:
+            send_reply(port=listener.getsockname()[1], hosts=address_query.stdout.split())
             if has_hung_up():
                 break
     return {}
@@ -119,17 +119,17 @@ def listener_at(first: int, slots: int) -> socket.socket:
 
 def serve(listener: socket.socket, token: bytes, size: int, seconds: float) -> None:
     """Serve every client, each in a thread of its own, until the listener is closed."""
-    free = threading.BoundedSemaphore(CLIENTS_MAX)
+    free_slots = threading.BoundedSemaphore(CLIENTS_MAX)
 
     def serve_one(connection: socket.socket) -> None:
         with connection, contextlib.suppress(OSError):
             _serve_client(connection, token, size, seconds)
-        free.release()
+        free_slots.release()
 
     while listener.fileno() >= 0:
         with contextlib.suppress(OSError):
             connection, _ = listener.accept()
-            if free.acquire(blocking=False):
+            if free_slots.acquire(blocking=False):
                 threading.Thread(target=serve_one, args=(connection,), daemon=True).start()
             else:
                 connection.close()
@@ -148,13 +148,13 @@ def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: f
         for _ in range(PINGS):
             connection.sendall(read_exactly(connection, 1))
     elif kind == TAKE:
-        rate, left = count_flow(connection, size, seconds)
+        rate, remaining = measure_receive_rate(connection, size, seconds)
         connection.sendall(struct.pack("!d", rate))
         # A connection that is closed with unread data is reset, and the client might never read the rate.
-        while left > 0 and (got := len(connection.recv(FLOW_BYTES))):
-            left -= got
+        while remaining > 0 and (count := len(connection.recv(FLOW_BYTES))):
+            remaining -= count
     elif kind == GIVE:
-        pour(connection, size, seconds)
+        send_test_bytes(connection, size, seconds)
 
 
 # -- The client --------------------------------------------------------------------------------------
@@ -164,9 +164,9 @@ def measure_round_trips(home: Home, request: dict) -> dict:
     """Measure the round-trip time to every other host, or report why it cannot be reached."""
     token = request["token"].encode()
     with ThreadPoolExecutor(DIALS_AT_ONCE) as pool:
-        asked = {peer["host"]: pool.submit(round_trip_to, peer, token) for peer in request["peers"]}
-        wait_until(lambda: all(one.done() for one in asked.values()), math.inf, Heartbeat())
-    return {"peers": {name: one.result() for name, one in asked.items()}}
+        futures = {peer["host"]: pool.submit(round_trip_to, peer, token) for peer in request["peers"]}
+        wait_until(lambda: all(future.done() for future in futures.values()), math.inf, Heartbeat())
+    return {"peers": {name: future.result() for name, future in futures.items()}}
 
 
 def round_trip_to(peer: dict, token: bytes) -> dict:
@@ -174,19 +174,19 @@ def round_trip_to(peer: dict, token: bytes) -> dict:
 
     If none does, time a TCP connect to its running node instead, which is all that a node allows without a key.
     """
-    why = "it has no address"
+    reason = "it has no address"
     for address in peer["addresses"]:
         try:
             with _connect(address, token, ECHO) as connection:
                 times = [_ping_s(connection) for _ in range(PINGS)]
             return {"address": address, "round_trip_s": statistics.median(times), "error": ""}
         except OSError as error:
-            why = reason_of(error)
+            reason = connection_error_text(error)
     for address in peer["node_addresses"]:
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         with contextlib.suppress(OSError), _dial(address):
-            return {"address": "", "round_trip_s": time.perf_counter() - began, "error": ""}
-    return {"address": "", "round_trip_s": None, "error": why}
+            return {"address": "", "round_trip_s": time.perf_counter() - started_at, "error": ""}
+    return {"address": "", "round_trip_s": None, "error": reason}
 
 
 def measure_line(home: Home, request: dict) -> dict:
@@ -197,14 +197,14 @@ def measure_line(home: Home, request: dict) -> dict:
         with _connect(address, token, TAKE) as connection:
             # What is left in our buffer when the other end has seen enough is dropped.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            told = pour(connection, request["bytes"], request["seconds"])
-        if len(told) != 8:
+            reply = send_test_bytes(connection, request["bytes"], request["seconds"])
+        if len(reply) != 8:
             raise ConnectionResetError("it was cut off")
         with _connect(address, token, GIVE) as connection:
-            received, _ = count_flow(connection, request["bytes"], request["seconds"])
-        return {"sent_per_s": struct.unpack("!d", told)[0], "received_per_s": received, "error": ""}
+            received, _ = measure_receive_rate(connection, request["bytes"], request["seconds"])
+        return {"sent_per_s": struct.unpack("!d", reply)[0], "received_per_s": received, "error": ""}
     except OSError as error:
-        return {"sent_per_s": None, "received_per_s": None, "error": reason_of(error)}
+        return {"sent_per_s": None, "received_per_s": None, "error": connection_error_text(error)}
 
 
 def _connect(address: str, token: bytes, kind: bytes) -> socket.socket:
@@ -226,13 +226,13 @@ def _dial(address: str) -> socket.socket:
 
 
 def _ping_s(connection: socket.socket) -> float:
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     connection.sendall(b".")
     read_exactly(connection, 1)
-    return time.perf_counter() - began
+    return time.perf_counter() - started_at
 
 
-def reason_of(error: OSError) -> str:
+def connection_error_text(error: OSError) -> str:
     """Return why a connection failed, in a few words."""
     if isinstance(error, TimeoutError):
         return "no answer"
@@ -244,47 +244,47 @@ def reason_of(error: OSError) -> str:
 
 def read_exactly(connection: socket.socket, size: int) -> bytes:
     """Return the next `size` bytes. Raises OSError if the connection ends before."""
-    data = b"".join(blocks(connection.recv, size))
+    data = b"".join(read_buffers(connection.recv, size))
     if len(data) < size:
         raise ConnectionResetError("it hung up")
     return data
 
 
-def pour(connection: socket.socket, size: int, seconds: float) -> bytes:
+def send_test_bytes(connection: socket.socket, size: int, seconds: float) -> bytes:
     """Send up to `size` random bytes, which no link can compress, until the other end replies. Returns the reply."""
     connection.setblocking(False)
-    piece = os.urandom(FLOW_BYTES)
-    left = size
-    ends_at = time.perf_counter() + seconds + 2 * SILENCE_S
-    while (left_s := ends_at - time.perf_counter()) > 0:
-        readable, writable, _ = select.select([connection], [connection] if left else [], [], left_s)
+    payload = os.urandom(FLOW_BYTES)
+    remaining = size
+    deadline = time.perf_counter() + seconds + 2 * SILENCE_S
+    while (left_s := deadline - time.perf_counter()) > 0:
+        readable, writable, _ = select.select([connection], [connection] if remaining else [], [], left_s)
         if readable:
             return connection.recv(8)
         if writable:
-            left -= connection.send(piece[:left])
+            remaining -= connection.send(payload[:remaining])
     raise TimeoutError
 
 
-def count_flow(connection: socket.socket, size: int, seconds: float) -> tuple[float, int]:
+def measure_receive_rate(connection: socket.socket, size: int, seconds: float) -> tuple[float, int]:
     """Receive `size` bytes, or for `seconds`. Returns (bytes per second, bytes of `size` that have not come).
 
     Only the second half of the time is measured, because of TCP slow start and links that allow an initial burst.
     """
     connection.settimeout(SILENCE_S)
     buffer = bytearray(4 * FLOW_BYTES)
-    left = size
-    began, arrived = time.perf_counter(), list[tuple[float, int]]()  # when, and how many bytes by then
-    while left > 0 and (not arrived or arrived[-1][0] < arrived[0][0] + seconds):
-        got = connection.recv_into(buffer)
-        if not got:
+    remaining = size
+    started_at, arrivals = time.perf_counter(), list[tuple[float, int]]()  # when, and how many bytes by then
+    while remaining > 0 and (not arrivals or arrivals[-1][0] < arrivals[0][0] + seconds):
+        count = connection.recv_into(buffer)
+        if not count:
             break
-        left -= got
-        arrived.append((time.perf_counter(), size - left))
-    if not arrived:
+        remaining -= count
+        arrivals.append((time.perf_counter(), size - remaining))
+    if not arrivals:
         raise ConnectionResetError("it hung up")
-    (first_at, _), (last_at, total) = arrived[0], arrived[-1]
-    since, before = [arrival for arrival in arrived if arrival[0] <= (first_at + last_at) / 2][-1]
-    if since == last_at:  # all came at once
-        since = began
-        before = 0
-    return (total - before) / max(last_at - since, 1e-6), left
+    (first_at, _), (last_at, total) = arrivals[0], arrivals[-1]
+    window_start, bytes_before = [arrival for arrival in arrivals if arrival[0] <= (first_at + last_at) / 2][-1]
+    if window_start == last_at:  # all came at once
+        window_start = started_at
+        bytes_before = 0
+    return (total - bytes_before) / max(last_at - window_start, 1e-6), remaining

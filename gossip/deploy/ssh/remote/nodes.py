@@ -8,11 +8,17 @@ import shutil
 import subprocess
 import time
 
-from gossip.deploy.ssh.remote.files import in_home, size_of, write
+from gossip.deploy.ssh.remote.files import file_size, resolve_in_home, write
 from gossip.deploy.ssh.remote.folders import JOIN_LINE, Home, NodeFolder
-from gossip.deploy.ssh.remote.replies import Heartbeat, say
-from gossip.process.logout import words_to_outlive_the_login
-from gossip.process.processes import end_processes, record_of, start_in_background, wait_until, with_threads
+from gossip.deploy.ssh.remote.replies import Heartbeat, send_reply
+from gossip.process.logout import survive_logout_prefix
+from gossip.process.processes import (
+    end_processes,
+    env_with_thread_limit,
+    process_record,
+    start_in_background,
+    wait_until,
+)
 
 
 def start(home: Home, request: dict) -> dict:
@@ -24,15 +30,15 @@ def start(home: Home, request: dict) -> dict:
         home.nodes.mkdir(parents=True, exist_ok=True)
         for name, text in request["files"].items():
             write(home.path / name, text.encode())
-        for name, place in request["nodes"].items():
-            _start_node(home, home.node(name), place, in_home(request["data_dir"]), request["ticket"])
+        for name, config in request["nodes"].items():
+            _start_node(home, home.node(name), config, resolve_in_home(request["data_dir"]), request["ticket"])
     waiting = [home.node(name) for name in request["nodes"]]
-    say(news="compiling" if len(waiting) == 1 else f"compiling, {len(waiting)} nodes")
+    send_reply(news="compiling" if len(waiting) == 1 else f"compiling, {len(waiting)} nodes")
     wait_until(lambda: all(node.ticket() or not node.pid() for node in waiting), request["ready_within_s"], Heartbeat())
     return {"nodes": [node.status() for node in waiting]}
 
 
-def _start_node(home: Home, node: NodeFolder, place: dict, data_dir: str, ticket: str) -> None:
+def _start_node(home: Home, node: NodeFolder, config: dict, data_dir: str, ticket: str) -> None:
     """Start a node in the background. Where its folder holds a run, the node resumes it with the same identity.
 
     `gossip node --detach` is not used: it ends a node that has no run folder after a minute, which may be too short to
@@ -41,21 +47,21 @@ def _start_node(home: Home, node: NodeFolder, place: dict, data_dir: str, ticket
     if node.pid():
         return
     node.path.mkdir(parents=True, exist_ok=True)
-    record = {"began": time.time(), "log_bytes": size_of(node.run_log)}
-    words = ["spec.toml", "--listen", f"tcp://0.0.0.0:{place['port']}", "--shard", str(place["shard"])]
-    words += ["--advertise", place["advertise"]] if place["advertise"] else []
-    words += ["--data-dir", data_dir] if data_dir else []
-    words += ["--run-dir", str(node.run), "--name", node.name, "--detached", "-1"]
-    words += ["--join", "-"] if ticket else []
+    record = {"began": time.time(), "log_bytes": file_size(node.run_log)}
+    argv = ["spec.toml", "--listen", f"tcp://0.0.0.0:{config['port']}", "--shard", str(config["shard"])]
+    argv += ["--advertise", config["advertise"]] if config["advertise"] else []
+    argv += ["--data-dir", data_dir] if data_dir else []
+    argv += ["--run-dir", str(node.run), "--name", node.name, "--detached", "-1"]
+    argv += ["--join", "-"] if ticket else []
     with node.start_log.open("w+b") as log:
         process = start_in_background(
-            [*words_to_outlive_the_login(), str(home.python), "-P", "-m", "gossip", "node", *words],
-            given=ticket.encode(),
+            [*survive_logout_prefix(), str(home.python), "-P", "-m", "gossip", "node", *argv],
+            stdin_data=ticket.encode(),
             output=log,
             cwd=home.path,
-            env=with_threads(1) | {"PYTHONUNBUFFERED": "1"},
+            env=env_with_thread_limit(1) | {"PYTHONUNBUFFERED": "1"},
         )
-    write(node.process_file, json.dumps(record | record_of(process.pid)).encode())
+    write(node.process_file, json.dumps(record | process_record(process.pid)).encode())
 
 
 def stop(home: Home, request: dict) -> dict:
@@ -84,8 +90,8 @@ def ticket(home: Home, request: dict) -> dict:
     """Return a new ticket, made from the run folder of a running node, or "" if that is not possible."""
     for node in home.all_nodes():
         if node.pid():
-            words = [str(home.python), "-P", "-m", "gossip", "ticket", str(node.run), "--valid", request["valid"]]
-            made = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-            if made.returncode == 0 and made.stdout.startswith(JOIN_LINE):
-                return {"ticket": made.stdout.split()[-1]}
+            argv = [str(home.python), "-P", "-m", "gossip", "ticket", str(node.run), "--valid", request["valid"]]
+            result = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+            if result.returncode == 0 and result.stdout.startswith(JOIN_LINE):
+                return {"ticket": result.stdout.split()[-1]}
     return {"ticket": ""}

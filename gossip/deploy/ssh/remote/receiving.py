@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from gossip.deploy.ssh.remote.files import blocks, file_hash, size_of
+from gossip.deploy.ssh.remote.files import file_hash, file_size, read_buffers
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.process.errors import MachineError
 
@@ -17,8 +17,8 @@ def receive(folder: Path, files: list) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         part = path.with_name(path.name + ".part")
         with part.open("wb") as file:
-            file.writelines(blocks(sys.stdin.buffer.read, size))
-        if size_of(part) < size:
+            file.writelines(read_buffers(sys.stdin.buffer.read, size))
+        if file_size(part) < size:
             raise MachineError("cut off", f"the copy of {name} was cut off; run the command again")
         if file_hash(part) != sha256:
             raise MachineError("damaged", f"the copy of {name} is not what was sent; run it again")

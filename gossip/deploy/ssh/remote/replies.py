@@ -16,7 +16,7 @@ MARK = "@gossip "
 HEARTBEAT_S = 10.0  # between heartbeats; the other end gives up after a minute without a message
 
 
-def say(**fields: object) -> None:
+def send_reply(**fields: object) -> None:
     """Send a message. A lost connection is ignored: an installation then completes, and the next command finds it."""
     with contextlib.suppress(OSError):
         sys.stdout.write("\n" + MARK + json.dumps(fields) + "\n")
@@ -38,4 +38,4 @@ class Heartbeat:
     def __call__(self) -> None:
         if time.perf_counter() > self._beat_at:
             self._beat_at = time.perf_counter() + HEARTBEAT_S
-            say(alive=1)
+            send_reply(alive=1)
