@@ -30,11 +30,11 @@ printf %s "$output"; printf %s "$errors" >&2; exit "${{status:-1}}"
 """
 INITIAL_STATE: dict[str, Any] = {
     "machines": {},
-    "others": [],  # resources other than machines: firewall rules and groups
+    "resources": [],  # resources other than machines: firewall rules and groups
     "commands": [],
     "refusals": [],  # [pattern of commands, what they fail with]
     "refuse_once": [],  # patterns of commands that fail the first time
-    "unseen": [],  # if set, gcloud lists no machines, and gives this text as the reason
+    "listing_failure": [],  # if set, gcloud lists no machines, and gives this text as the reason
     "accounts": {},  # the current account of each program, if it is not the default
     "kill_at": 0,  # kill gossip after the nth command (before it if negative), or after one with this prefix
     "kill_all": False,  # also kill the shell that creates a machine and schedules its shutdown
@@ -103,7 +103,7 @@ def option_value(args: list[str], option: str) -> str:
 
 
 def parse_create_command(name: str, args: list[str]) -> tuple[str, dict[str, Any]]:
-    """Return the name and record of the machine that a command creates. "ends" means that it has a shutdown time."""
+    """Return the name and record of the machine that a command creates."""
     line = " ".join(args)
     if name == "az":
         label, has_shutdown = option_value(args, "--tags").removeprefix("gossip="), False  # until vm auto-shutdown
@@ -132,14 +132,14 @@ def parse_create_command(name: str, args: list[str]) -> tuple[str, dict[str, Any
         "label": label,
         "place": place,
         "spot": "spot" in line.lower(),
-        "ends": has_shutdown,
+        "has_shutdown": has_shutdown,
     }
 
 
 def execute(name: str, args: list[str], state: dict[str, Any]) -> str:
     """Carry out one command, and return what its program would print. Raises RefusedError."""
     machines = state["machines"]
-    resources = state["others"]
+    resources = state["resources"]
     line = " ".join(args)
     account = state["accounts"].get(name, "ours")
     visible = {key: entry for key, entry in machines.items() if entry["cloud"] == name and account == "ours"}
@@ -155,7 +155,7 @@ def execute(name: str, args: list[str], state: dict[str, Any]) -> str:
     elif line.startswith("vm auto-shutdown"):
         if option_value(args, "--name") not in machines:
             raise RefusedError("ERROR: (ResourceNotFound) The machine was not found.")
-        machines[option_value(args, "--name")]["ends"] = True
+        machines[option_value(args, "--name")]["has_shutdown"] = True
     elif re.match("compute instances list|ec2 describe-instances|vm list", line):
         if name == "az" and not (account == "ours" and [entry for entry in resources if entry.startswith("az group")]):
             raise RefusedError("ERROR: (ResourceGroupNotFound) Resource group could not be found.")
@@ -175,11 +175,11 @@ def execute(name: str, args: list[str], state: dict[str, Any]) -> str:
                     name, f"ERROR: The resource '{resource}' already exists"
                 )
             )
-        state["others"] = sorted({*resources, resource})
+        state["resources"] = sorted({*resources, resource})
     elif " delete" in line:
         if name == "aws" and visible:
             raise RefusedError("(DependencyViolation): resource has a dependent object")
-        state["others"] = (
+        state["resources"] = (
             [entry for entry in resources if not entry.startswith(name)]
             if name == "az"
             else [entry for entry in resources if not (entry.startswith(name) and entry.split()[-1] in args)]
@@ -219,7 +219,7 @@ def listing(name: str, machines: dict[str, Any]) -> Any:
             "powerState": "VM deallocated" if entry.get("is_off") else "VM running",
             "provisioningState": "Succeeded",
             "publicIps": "203.0.113.9",
-            "timeCreated": entry.get("made") or datetime.now(UTC).isoformat(),
+            "timeCreated": entry.get("created_at") or datetime.now(UTC).isoformat(),
         }
         for machine_name, entry in machines.items()
     ]
@@ -250,11 +250,11 @@ def call(state: dict[str, Any], caller: int, name: str, args: list[str], allows_
             if re.search(pattern, line):
                 state["refuse_once"].remove(pattern)
                 raise RefusedError("ERROR: (ServiceUnavailable) later")
-        if state["unseen"] and line.startswith("gcloud compute instances list"):
+        if state["listing_failure"] and line.startswith("gcloud compute instances list"):
             # gcloud succeeds with a partial listing, unless it is configured to fail.
             if allows_partial:
-                return "[]", f"WARNING: Some requests did not succeed.\n - {state['unseen']}\n", 0
-            message = f"ERROR: (gcloud.compute.instances.list) Some requests did not succeed:\n - {state['unseen']}\n"
+                return "[]", f"WARNING: Some requests did not succeed.\n - {state['listing_failure']}\n", 0
+            message = f"ERROR: (gcloud.compute.instances.list) Some requests did not succeed:\n - {state['listing_failure']}\n"
             return "[]", message, 1
         return execute(name, args, state), "", 0
     except RefusedError as error:

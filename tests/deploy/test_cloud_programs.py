@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossip.deploy.clouds import azure, gcp
-from gossip.deploy.clouds.cloud import Cloud, words
+from gossip.deploy.clouds.cloud import Cloud, build_command
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 PROGRAMS = {"az": "azure-cli from PyPI", "gcloud": "google-cloud-sdk from conda-forge"}
@@ -22,8 +22,8 @@ MACHINE = "/subscriptions/0/resourceGroups/g/providers/Microsoft.Compute/virtual
 
 def distinct_commands(cloud: Cloud) -> list[str]:
     """Return one command of each form, leaving out those that differ only in their values."""
-    limits = [cloud.limit, cloud.undo] if cloud.limit else []
-    commands = (*cloud.open, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.close)
+    limits = [cloud.schedule_shutdown, cloud.delete_by_name] if cloud.schedule_shutdown else []
+    commands = (*cloud.setup, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.teardown)
     return list({(*command.split()[:3], *re.findall(r"--[a-z-]+", command)): command for command in commands}.values())
 
 
@@ -41,7 +41,7 @@ def test_cloud_program_accepts_the_command_syntax(cloud: Cloud, command: str, tm
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)
     project, _, image = cloud.image.partition("/")
     values = {
-        "swarm": "gossip-x", "name": "gossip-x-1", "place": cloud.example, "type": cloud.example_type,
+        "swarm": "gossip-x", "name": "gossip-x-1", "place": cloud.example_place, "type": cloud.example_type,
         "image": cloud.image, "image_project": project, "image_name": image,
         "ports": "7700-7763", "end": "2315", "seconds": "3600",
         "public_key": str(tmp_path / "key.pub"), "boot": str(tmp_path / "boot"),
@@ -51,7 +51,7 @@ def test_cloud_program_accepts_the_command_syntax(cloud: Cloud, command: str, tm
         "CLOUDSDK_CONFIG": str(tmp_path / "gcloud"), "CLOUDSDK_CORE_DISABLE_USAGE_REPORTING": "1",
         "CLOUDSDK_CORE_PROJECT": "some-project", "CLOUDSDK_CORE_CHECK_GCE_METADATA": "false",
     }  # fmt: skip
-    argv = ["unshare", "--net", program, *words(cloud, command, values, [MACHINE])[1:]]
+    argv = ["unshare", "--net", program, *build_command(cloud, command, values, [MACHINE])[1:]]
     result = subprocess.run(argv, capture_output=True, text=True, check=False, env=os.environ | settings)
     assert "az login" in result.stderr or "gcloud auth login" in result.stderr, result.stderr
 

@@ -40,7 +40,7 @@ def test_deployment_creates_a_private_owner_key(tmp_path: Path) -> None:
     assert not [name for name, text in state.experiment_files().items() if secret in text]
 
 
-def test_an_experiment_that_names_its_owner_keeps_that_owner(tmp_path: Path) -> None:
+def test_experiment_that_names_its_owner_keeps_that_owner(tmp_path: Path) -> None:
     """The key may be kept elsewhere."""
     state = StateFolder(tmp_path, "lab")
     assert state.owned(EXPERIMENT.owned_by("5a" * 32)).owner == "5a" * 32
@@ -92,7 +92,7 @@ def test_hostfiles_in_the_manual_are_valid(page: str, block: int, tmp_path: Path
     assert state.planned(state.owned(EXPERIMENT), Options(), hosts).hosts == hosts
 
 
-def test_a_host_that_never_answered_can_be_forgotten(tmp_path: Path) -> None:
+def test_unreached_host_can_be_removed_from_the_plan(tmp_path: Path) -> None:
     """Once a mistyped host name is corrected, its node and shard go to the right machine."""
     deployment = Deployment(name="lab", spec_hash="", options=Options(), hosts=[], nodes=[])
     for host in parse_hostfile("lab1\nlbb2\nlab3 slots=2", "hosts"):
@@ -113,7 +113,7 @@ def test_a_host_that_never_answered_can_be_forgotten(tmp_path: Path) -> None:
     assert deployment.unreached == ["lab2"]
 
 
-def test_the_slots_of_a_host_that_never_answered_may_be_corrected() -> None:
+def test_slots_of_a_host_that_never_answered_may_be_corrected() -> None:
     """Nothing is deployed there; a host that has answered keeps its nodes."""
     deployment = Deployment(name="lab", spec_hash="", options=Options(), hosts=[], nodes=[])
     for host in parse_hostfile("lab1 slots=2\nlab2 slots=2", "hosts"):
@@ -134,7 +134,7 @@ def test_restart_after_saving_the_model_is_detected(tmp_path: Path) -> None:
         assert has_gone_on(tmp_path) is expected
 
 
-def test_up_notices_a_second_down(tmp_path: Path) -> None:
+def test_is_going_down_detects_each_down(tmp_path: Path) -> None:
     """When `up` checks the lock file of an earlier `down`, it must not keep it locked."""
     up = StateFolder(tmp_path, "lab")
     down = StateFolder(tmp_path, "lab")

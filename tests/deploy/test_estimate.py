@@ -59,7 +59,7 @@ def test_nodes_that_share_a_machine_share_its_cores(monkeypatch: pytest.MonkeyPa
     assert trainer_threads(pinned, 4) == 3
 
 
-def test_a_common_sample_is_advised_where_it_helps() -> None:
+def test_shared_sample_is_advised_only_for_non_iid_data() -> None:
     """There is no advice for IID data, or if a common sample is already configured."""
     non_iid = {"data.partition": "classes(3)"}
     assert any('share = "1%"' in line for line in advice(load("mnist-mlp", non_iid)))

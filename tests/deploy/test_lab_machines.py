@@ -54,19 +54,23 @@ def test_deployment_lifecycle_on_three_hosts(tmp_path: Path) -> None:
         assert "known to all 3 living members" in lab.swarm("resume")
 
         assert "n2 | " in lab.swarm("logs", third.ip, "-n", "3")
-        assert "no node has saved a model yet" in lab.swarm("collect", str(tmp_path / "got"))
+        assert "no node has saved a model yet" in lab.swarm("collect", str(tmp_path / "collected"))
 
         third.end_sshd()  # its node keeps training
         assert f"{third.ip}  failed: cannot be reached" in lab.swarm("down", status=1)
         assert {name for name, node in lab.nodes(status=1).items() if node["state"] == "left"} == {"n0", "n1"}
-        output = lab.swarm("collect", str(tmp_path / "got"), status=1)
+        output = lab.swarm("collect", str(tmp_path / "collected"), status=1)
         assert float(re.search(r"best     n\d: ([0-9.]+)%, of 2 models", output)[1]) > 50  # type: ignore[index]
-        assert sorted(path.name for path in (tmp_path / "got").iterdir()) == ["n0", "n1", "n2"]
+        assert sorted(path.name for path in (tmp_path / "collected").iterdir()) == ["n0", "n1", "n2"]
         for name in ("n0", "n1", "n2"):  # n2's files come from the earlier collect
-            assert {"events.jsonl", "run.json", "spec.toml"} <= {p.name for p in (tmp_path / "got" / name).iterdir()}
-        collected_bytes = b"".join(path.read_bytes() for path in (tmp_path / "got").rglob("*") if path.is_file())
+            assert {"events.jsonl", "run.json", "spec.toml"} <= {
+                p.name for p in (tmp_path / "collected" / name).iterdir()
+            }
+        collected_bytes = b"".join(path.read_bytes() for path in (tmp_path / "collected").rglob("*") if path.is_file())
         assert b"--join" not in collected_bytes
-        assert not [path for path in (tmp_path / "got").rglob("*") if path.suffix in (".log", ".pid", ".key", ".part")]
+        assert not [
+            path for path in (tmp_path / "collected").rglob("*") if path.suffix in (".log", ".pid", ".key", ".part")
+        ]
 
         lab.swarm("down", "--purge", status=1)
         assert not any((host.home / ".gossip").exists() for host in (first, second))
@@ -136,8 +140,8 @@ def test_each_host_trains_on_its_own_data_folder(tmp_path: Path) -> None:
         poll(lambda: min(first.last_status("n0")["step"], second.last_status("n1")["step"]) > 200, "both have trained")
         lab.swarm("stop")
         poll(lambda: not is_running(second.node_pid("n1")), "the run is over")
-        lab.swarm("collect", str(tmp_path / "got"))
-        result = json.loads((tmp_path / "got" / "n1" / "run.json").read_text())["result"]
+        lab.swarm("collect", str(tmp_path / "collected"))
+        result = json.loads((tmp_path / "collected" / "n1" / "run.json").read_text())["result"]
         assert {*result["by_class"]} == {"red", "green", "blue"}
         assert result["accuracy"] > 0.9
 
@@ -153,6 +157,6 @@ def test_hosts_get_features_and_need_no_weights(tmp_path: Path, monkeypatch: pyt
         host.preinstall("photos")
         lab.swarm(*lab.up_args(tmp_path / "photos.toml", lab.hostfile(host.ip)))
         poll(lambda: host.events("n0", "finished"), "the run is over")
-        assert "n0: 100.00%" in lab.swarm("collect", str(tmp_path / "got"))
+        assert "n0: 100.00%" in lab.swarm("collect", str(tmp_path / "collected"))
         (features,) = host.home.glob(".gossip/photos/*/features")
         assert {path.name for path in features.iterdir()} == {"chunks", "manifest.json"}

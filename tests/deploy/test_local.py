@@ -80,9 +80,7 @@ def test_launcher_collects_finished_nodes(make_launcher: MakeLauncher) -> None:
     assert sorted(names) == ["finished", "finished", "training"]
 
 
-def test_a_large_swarm_starts_a_few_nodes_at_a_time(
-    make_launcher: MakeLauncher, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_large_swarm_starts_a_few_nodes_at_a_time(make_launcher: MakeLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
     """If forty start at once, all ask the first node for its model, and only five are ready after two minutes."""
     monkeypatch.setattr(local, "STARTING_MIN", 2)
     monkeypatch.setattr(local, "STARTING_PER_CORE", 0)
@@ -175,7 +173,7 @@ def test_nan_is_logged_as_json_null(make_launcher: MakeLauncher) -> None:
 
 
 @pytest.mark.parametrize(("progress", "end"), [(0.0, "finished"), (2.0, "left")])
-def test_a_latecomer_trains_only_if_it_is_admitted(make_launcher: MakeLauncher, progress: float, end: str) -> None:
+def test_latecomer_trains_only_if_it_is_admitted(make_launcher: MakeLauncher, progress: float, end: str) -> None:
     """A late node that is never admitted neither blocks the launcher nor counts as failed."""
     first = script(TICKET_EVENT, {"t": 1.5, "node": "", "event": "ready"}).replace("sys.exit(0)", "input();") + script(
         FINISHED

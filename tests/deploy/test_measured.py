@@ -88,7 +88,7 @@ def test_verdict_names_a_slow_host_and_its_share_of_steps() -> None:
     assert machines == "old is slow: 200 steps/s a node, where 1,000 are usual; it adds 9% of all steps."
 
 
-def test_the_fastest_machine_may_be_the_most_expensive() -> None:
+def test_verdict_names_a_fast_but_expensive_host() -> None:
     """Twice the steps at six times the price: a step there costs three times as much."""
     machines, _ = make_swarm(
         FakeHost("small", price=0.1), FakeHost("large", steps_per_s=2_000.0, price=0.6), FakeHost("own")
@@ -127,7 +127,7 @@ def test_verdict_names_two_firewalled_hosts() -> None:
 # -- The table ---------------------------------------------------------------------------------------
 
 
-def test_a_few_hosts_are_shown_with_every_link() -> None:
+def test_table_shows_every_link_of_a_few_hosts() -> None:
     text = render_table(
         make_swarm(FakeHost("lab1", price=0.5), FakeHost("lab2"), FakeHost("home", mbit=9.7, is_closed=True))
     )

@@ -92,7 +92,7 @@ def test_listener_rejects_a_wrong_token() -> None:
 def test_listener_sends_at_most_the_configured_bytes() -> None:
     """Users of metered connections rely on this limit, however much the client would read."""
     with listening(size=300_000) as address:
-        connection = probe._connect(address, TOKEN.encode(), probe.GIVE)
+        connection = probe._connect(address, TOKEN.encode(), probe.DOWNLOAD)
         with connection:
             received = len(probe.read_exactly(connection, 300_000))
             connection.settimeout(0.2)

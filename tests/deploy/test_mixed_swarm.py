@@ -55,8 +55,8 @@ def test_swarm_spans_an_ssh_host_a_cluster_and_a_cloud(tmp_path: Path) -> None:
             assert cluster.jobs() == [] and not is_running(forwarder) and not record.exists()
             stopped_nodes = lab.nodes()
             assert {node["state"] for node in stopped_nodes.values()} == {"left"}  # the rented one too
-            assert "of 3 models" in lab.swarm("collect", str(tmp_path / "got"))
-            assert not [path for path in (tmp_path / "got").rglob("*") if path.name in ("node.key", "swarm.json")]
+            assert "of 3 models" in lab.swarm("collect", str(tmp_path / "collected"))
+            assert not [path for path in (tmp_path / "collected").rglob("*") if path.name in ("node.key", "swarm.json")]
 
             lab.swarm(*up)
             assert all(step >= stopped_nodes[node]["step"] for node, step in wait_for_all().items())

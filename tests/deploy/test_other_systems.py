@@ -15,7 +15,7 @@ from gossip.net.findings import WARN
 from gossip.process import processes
 
 
-def test_the_doctor_says_which_guards_need_linux(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_warns_about_protections_that_need_linux(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.deploy.doctor.TEST_BYTES", 1)
     monkeypatch.setattr("gossip.net.tcp.sys", SimpleNamespace(platform="darwin"))
     *_, last = check_machine(None, tmp_path)
@@ -38,7 +38,7 @@ def test_without_proc_a_process_is_found_again_in_another_time_zone(
     ("proxy", "named"),
     [("http://user:hunter2@proxy.invalid:3128/", "the proxy proxy.invalid:3128"), ("user:hunter2", "a proxy")],
 )
-def test_a_failed_installation_names_the_proxy(proxy: str, named: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_installation_names_the_proxy(proxy: str, named: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """pip's last line only says that no version was found."""
     monkeypatch.setenv("PIP_PROXY", proxy)
     assert proxy_note() == f"; PIP_PROXY there names {named}: check it"

@@ -106,7 +106,7 @@ def test_real_node_saves_when_its_job_is_stopped(home: QueueHome) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_does_not_leave_is_killed(home: QueueHome) -> None:
+def test_node_that_does_not_leave_is_killed(home: QueueHome) -> None:
     home.path.joinpath("ignore_leave").touch()
     start_jobs(home, request("n0"))
     assert stop_jobs(home, {"goodbye_s": 0.2, "purge": False}) == {"stopped": ["n0"], "killed": ["n0"]}
@@ -137,7 +137,7 @@ def job(home: QueueHome) -> Iterator[QueuedNode]:
 
 
 @pytest.mark.slow
-def test_a_job_ends_itself_in_time_and_submits_the_next(
+def test_pbs_job_stops_before_its_limit_and_resubmits_itself(
     home: QueueHome, job: QueuedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PBS sends no warning before the time limit, and does not let users requeue a running job."""

@@ -183,7 +183,7 @@ def test_python_path_expands_only_the_home_folder(connect: Connect, tmp_path: Pa
     assert not list(tmp_path.rglob("harm"))
 
 
-def test_an_old_python_is_named(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_python_is_reported(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     """The bootstrap line checks the version before it compiles code that an old Python cannot parse."""
     monkeypatch.setattr(ssh_module, "BOOTSTRAP", ssh_module.BOOTSTRAP.replace("(3, 11)", "(9, 0)"))
     with pytest.raises(HostError) as raised:
@@ -191,7 +191,7 @@ def test_an_old_python_is_named(connect: Connect, monkeypatch: pytest.MonkeyPatc
     assert raised.value.code == "old python" and "expected 3.11 or newer" in str(raised.value)
 
 
-def test_a_python_without_venv_is_named(connect: Connect, tmp_path: Path) -> None:
+def test_missing_venv_module_is_reported(connect: Connect, tmp_path: Path) -> None:
     """Debian ships venv as a separate package."""
     python = tmp_path / "python"
     hide = "import sys; sys.modules['ensurepip'] = None; exec(sys.argv[1])"
@@ -201,7 +201,7 @@ def test_a_python_without_venv_is_named(connect: Connect, tmp_path: Path) -> Non
         call(connect(), "probe", python=str(python))
 
 
-def test_a_command_with_spaces_and_quotes_stays_one_word(connect: Connect, tmp_path: Path) -> None:
+def test_command_with_spaces_and_quotes_stays_one_word(connect: Connect, tmp_path: Path) -> None:
     """Everything that the remote shell sees is quoted."""
     python = tmp_path / "my 'own' $(touch harm) python"
     python.symlink_to(sys.executable)
@@ -240,7 +240,7 @@ def write_process_record(run: Path, **fields: Any) -> None:
 def test_collecting_again_fetches_what_is_new(connect: Connect, tmp_path: Path) -> None:
     """Only appended events are sent, an interrupted copy resumes, and keys and logs stay on the host."""
     ssh = connect()
-    folder = tmp_path / "got"
+    folder = tmp_path / "collected"
     run = make_run_folder(tmp_path, "n0", b'{"event": "a"}\n' * 100)
     assert collect(ssh, folder).files == 2
     assert collect(ssh, folder).files == 0
@@ -260,7 +260,7 @@ def test_collecting_again_fetches_what_is_new(connect: Connect, tmp_path: Path) 
 def test_collect_handles_a_rotated_event_log(connect: Connect, tmp_path: Path) -> None:
     """The old log arrives again under its new name, and is not mixed with the new log."""
     ssh = connect()
-    folder = tmp_path / "got"
+    folder = tmp_path / "collected"
     run = make_run_folder(tmp_path, "n0", b"first\n" * 100)
     collect(ssh, folder)
     (run / "events.jsonl").replace(run / "events.1.jsonl")
@@ -273,7 +273,7 @@ def test_collect_handles_a_rotated_event_log(connect: Connect, tmp_path: Path) -
 def test_collect_fetches_checkpoints_on_request(connect: Connect, tmp_path: Path) -> None:
     """Only the newest checkpoint is fetched, and only once."""
     ssh = connect()
-    folder = tmp_path / "got"
+    folder = tmp_path / "collected"
     run = make_run_folder(tmp_path, "n0", b"{}\n")
     collect(ssh, folder)
     assert not (folder / "n0" / "checkpoints").exists()
@@ -288,7 +288,7 @@ def test_collect_fetches_checkpoints_on_request(connect: Connect, tmp_path: Path
      "n0/checkpoints/../run.json", "n0/checkpoints/node.key", "n0/checkpoints/checkpoint-1.safetensors/x"],
 )  # fmt: skip
 def test_collect_rejects_unexpected_file_names(tmp_path: Path, name: str) -> None:
-    collection = Collection(tmp_path / "got", ["n0"], lambda text: None, checkpoints=True)
+    collection = Collection(tmp_path / "collected", ["n0"], lambda text: None, checkpoints=True)
     with pytest.raises(HostError, match="nobody asked for"):
         collection.on_piece({"file": name, "offset": 0, "bytes": 4, "sha256": ""}, lambda size: b"evil")
     assert list(tmp_path.iterdir()) == []
@@ -303,7 +303,7 @@ def test_process_with_a_reused_pid_is_ignored(connect: Connect, tmp_path: Path) 
     assert call(connect(), "stop", goodbye_s=0.0, purge=False) == {"stopped": [], "killed": []}
 
 
-def test_the_last_status_may_be_in_the_older_file(connect: Connect, tmp_path: Path) -> None:
+def test_status_is_read_from_the_rotated_event_log(connect: Connect, tmp_path: Path) -> None:
     """Just after rotation, events.jsonl holds only a copy of the `started` event."""
     run = make_run_folder(tmp_path, "n0", event_line("started", 1.0, key="aa"))
     (run / "events.1.jsonl").write_bytes(
@@ -418,5 +418,5 @@ def test_call_to_a_hanging_host_times_out(
     """The host hangs before its first message, or in the middle of a file."""
     monkeypatch.setattr(ssh_module, "ANSWER_TIMEOUT_S", 5.0)  # a busy machine must start a shell within it
     with pytest.raises(HostError) as raised:
-        collect(connect(f"echo '{printed}'; cat >/dev/null; exec sleep 60"), tmp_path / "got")
+        collect(connect(f"echo '{printed}'; cat >/dev/null; exec sleep 60"), tmp_path / "collected")
     assert raised.value.code == code

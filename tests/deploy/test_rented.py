@@ -24,7 +24,7 @@ from processes import wait_until
 
 from gossip.commands.deploy import deploy
 from gossip.deploy.clouds import CLOUDS
-from gossip.deploy.clouds.cloud import words
+from gossip.deploy.clouds.cloud import build_command
 from gossip.deploy.rented import fleet, renting
 from gossip.deploy.rented.program import run
 from gossip.deploy.ssh import wheels
@@ -88,7 +88,7 @@ def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[User]:
     monkeypatch.setattr(fleet, "QUIET_S", 0.0)  # the fake clouds list every order immediately
     monkeypatch.setattr(fleet, "POLL_EVERY_S", 0.05)
     monkeypatch.setattr(renting, "POLL_EVERY_S", 0.05)
-    monkeypatch.setattr(renting, "BOOT_S", 0.0)  # nothing boots here
+    monkeypatch.setattr(renting, "BOOT_TIMEOUT_S", 0.0)  # nothing boots here
     monkeypatch.setattr(wheels, "_package_files", lambda: iter(()))  # nor is anything installed
     with fake_cloud.clouds(tmp_path / "bin") as clouds:
         yield User(tmp_path, clouds)
@@ -147,16 +147,16 @@ def test_cloud_commands_use_only_documented_placeholders(name: str) -> None:
     cloud = CLOUDS[name]
     values = {key: f"{key} --evil" for key in placeholder_names()}
     orders = (
-        *cloud.open,
+        *cloud.setup,
         f"{cloud.create} {cloud.spot}",
-        cloud.limit,
-        cloud.undo,
+        cloud.schedule_shutdown,
+        cloud.delete_by_name,
         cloud.list,
         cloud.delete,
-        *cloud.close,
+        *cloud.teardown,
     )
     for command in orders:
-        line = words(cloud, command, values, ["one", "two"])
+        line = build_command(cloud, command, values, ["one", "two"])
         assert "--evil" not in line and "{" not in "".join(line).replace("[{", "").replace(",{", "")
 
 
@@ -171,7 +171,7 @@ def test_up_is_idempotent_and_down_deletes_everything(user: User) -> None:
     first = user.invoke(*user.up)
     assert "5 machines to rent; the price of" in first.output
     machines = user.state()["machines"]
-    assert all(machine["ends"] for machine in machines.values())
+    assert all(machine["has_shutdown"] for machine in machines.values())
     assert {(machine["cloud"], machine["place"], machine["spot"]) for machine in machines.values()} == {
         ("gcloud", "europe-west4-a", True),
         ("aws", "eu-central-1", True),
@@ -185,10 +185,10 @@ def test_up_is_idempotent_and_down_deletes_everything(user: User) -> None:
 
     down = user.invoke("down")
     assert "nothing rented is left" in down.output and down.exit_code == 0, down.output
-    assert (user.state()["machines"], user.state()["others"]) == ({}, [])
+    assert (user.state()["machines"], user.state()["resources"]) == ({}, [])
 
 
-def test_nothing_is_rented_without_a_yes(user: User) -> None:
+def test_up_rents_nothing_without_confirmation(user: User) -> None:
     """--dry-run rents nothing either, and prints the commands instead."""
     refused = user.invoke(*user.up[:-1])
     assert refused.exit_code != 0 and "--yes" in refused.output
@@ -218,7 +218,7 @@ def test_up_rents_nothing_from_a_cloud_that_cannot_be_listed(user: User) -> None
     assert "4 machines to rent" in result.output and len(user.state()["machines"]) == 4
 
 
-def test_a_dry_run_without_orders_says_why(user: User) -> None:
+def test_dry_run_explains_why_nothing_is_rented(user: User) -> None:
     """Either all machines exist, or a cloud that may have some does not answer."""
     user.invoke(*user.up)
     assert "nothing to rent" in user.invoke(*user.up, "--dry-run").output
@@ -265,7 +265,7 @@ def test_up_deletes_stopped_machines_before_replacing_them(user: User) -> None:
 
 
 @pytest.mark.parametrize("order", ["create", "auto-shutdown"])
-def test_an_order_that_failed_leaves_no_machine(user: User, order: str) -> None:
+def test_order_that_failed_leaves_no_machine(user: User, order: str) -> None:
     """Azure may have created the machine despite the error, and it would have no shutdown time."""
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.set_state(refusals=[(f"^az vm {order}", "ERROR: (ServiceUnavailable) later")])
@@ -283,7 +283,7 @@ def test_failed_auto_shutdown_is_retried(user: User) -> None:
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.set_state(refuse_once=["^az vm auto-shutdown"])
     user.invoke(*user.up)
-    assert [machine["ends"] for machine in user.state()["machines"].values()] == [True]
+    assert [machine["has_shutdown"] for machine in user.state()["machines"].values()] == [True]
 
 
 @pytest.mark.parametrize(("age_h", "end_in_h"), [(2, 4), (20, 0.5)])
@@ -301,7 +301,8 @@ def test_machine_without_a_shutdown_marker_gets_a_shutdown_time(
     now = datetime.now(UTC)
     created_at = (now - timedelta(hours=age_h)).isoformat()
     machines = {
-        name: machine | {"ends": False, "made": created_at} for name, machine in user.state()["machines"].items()
+        name: machine | {"has_shutdown": False, "created_at": created_at}
+        for name, machine in user.state()["machines"].items()
     }
     user.set_state(machines=machines, commands=[])
     state = StateFolder(tmp_path / "state", "mnist-mlp")
@@ -313,7 +314,7 @@ def test_machine_without_a_shutdown_marker_gets_a_shutdown_time(
     user.set_state(refusals=[], commands=[])
     for _ in range(2):
         user.invoke("status")
-    assert all(machine["ends"] for machine in user.state()["machines"].values())
+    assert all(machine["has_shutdown"] for machine in user.state()["machines"].values())
     (order,) = [line for line in user.state()["commands"] if "auto-shutdown" in line]
     expected = now + timedelta(hours=end_in_h)
     assert order[-1] in [(expected + timedelta(minutes=late)).strftime("%H%M") for late in range(3)]
@@ -394,16 +395,16 @@ def test_partial_listing_is_not_taken_as_deletion(user: User, why: str, monkeypa
     monkeypatch.setattr(fleet, "DELETE_TIMEOUT_S", 0.0)
     user.hosts.write_text(HOSTS.splitlines()[0])
     user.invoke(*user.up)
-    user.set_state(unseen=why)
+    user.set_state(listing_failure=why)
     second_up = user.invoke(*user.up).output
     assert "to rent" not in second_up and why in " ".join(second_up.split()), second_up
     down = user.invoke("down", "--purge")
     assert down.exit_code == 1 and "machines are deleted; still there: perhaps nothing (Google Cloud: " in down.output
     assert len(user.state()["machines"]) == 2
     monkeypatch.setattr(fleet, "DELETE_TIMEOUT_S", 60.0)
-    user.set_state(unseen="")
+    user.set_state(listing_failure="")
     assert "nothing rented is left" in user.invoke("down", "--purge").output
-    assert (user.state()["machines"], user.state()["others"]) == ({}, [])
+    assert (user.state()["machines"], user.state()["resources"]) == ({}, [])
 
 
 @pytest.mark.parametrize("name", ["gcloud", "aws", "az"])
@@ -455,7 +456,9 @@ def test_shutdown_is_scheduled_even_if_up_is_killed(user: User) -> None:
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.invoke_and_kill(*user.up, at=BEFORE_SHUTDOWN_IS_SET, kill_shell=False)
     wait_until(
-        lambda: all(machine["ends"] for machine in user.state()["machines"].values()), 60.0, "the shutdown is scheduled"
+        lambda: all(machine["has_shutdown"] for machine in user.state()["machines"].values()),
+        60.0,
+        "the shutdown is scheduled",
     )
     assert len(user.state()["machines"]) == 1
 
@@ -465,9 +468,9 @@ def test_shutdown_is_scheduled_even_if_up_is_killed(user: User) -> None:
 def test_next_command_schedules_the_shutdown_after_a_power_cut(user: User, following: str) -> None:
     user.hosts.write_text(HOSTS.splitlines()[2])
     user.invoke_and_kill(*user.up, at=BEFORE_SHUTDOWN_IS_SET)
-    assert [machine["ends"] for machine in user.state()["machines"].values()] == [False]
+    assert [machine["has_shutdown"] for machine in user.state()["machines"].values()] == [False]
     user.invoke(*(user.up if following == "up" else ["status"]))
-    assert [machine["ends"] for machine in user.state()["machines"].values()] == [True]
+    assert [machine["has_shutdown"] for machine in user.state()["machines"].values()] == [True]
 
 
 @pytest.mark.slow
@@ -482,10 +485,10 @@ def test_every_machine_gets_a_shutdown_after_a_random_kill(user: User, seed: int
         user.invoke(*user.up)
         user.invoke_and_kill("down", at=sign * rng.randint(1, 9))
     user.invoke(*rng.choice((user.up, ["status"])))
-    assert all(machine["ends"] for machine in user.state()["machines"].values())
+    assert all(machine["has_shutdown"] for machine in user.state()["machines"].values())
     down = user.invoke("down")
     assert down.exit_code == 0, down.output
-    assert (user.state()["machines"], user.state()["others"]) == ({}, [])
+    assert (user.state()["machines"], user.state()["resources"]) == ({}, [])
 
 
 @pytest.mark.slow
@@ -501,4 +504,4 @@ def test_down_aborts_a_running_up(user: User, monkeypatch: pytest.MonkeyPatch) -
     wait_until(lambda: len(user.state()["machines"]) == 5, 60.0, "all machines are ordered")
     assert user.invoke("down").exit_code == 0
     assert "down was called meanwhile" in up.communicate(timeout=60)[0]
-    assert (user.state()["machines"], user.state()["others"]) == ({}, [])
+    assert (user.state()["machines"], user.state()["resources"]) == ({}, [])

@@ -39,7 +39,7 @@ def test_speedup_and_samples_grow_with_diminishing_returns() -> None:
     assert any(f"samples = {result['samples']:_}" in line for line in speedup_lines(result, "1 MB"))
 
 
-def test_a_slow_connection_or_no_scaling_gains_less() -> None:
+def test_slow_connection_or_no_scaling_gains_less() -> None:
     fast = estimate_speedup(SCALED, LENET, 8, 0.001, math.inf)
     slow = estimate_speedup(SCALED, LENET, 8, 0.001, 20_000)
     unscaled = estimate_speedup(load("mnist-lenet", {"train.scaling": "none"}), LENET, 8, 0.001, math.inf)
@@ -60,7 +60,7 @@ def test_round_trip_option_accepts_a_unit(text: str) -> None:
     assert command.make_context("plan", ["mnist-lenet", "--round-trip", text]).params["round_trip_ms"] == 40
 
 
-def test_models_that_stay_close_by_themselves_need_fewer_bytes() -> None:
+def test_smaller_model_distance_needs_fewer_bytes() -> None:
     close_models = msgspec.structs.replace(LENET, distance=0.002)
     assert (
         estimate_speedup(SCALED, close_models, 8, 0.001, math.inf).bytes_sent

@@ -28,7 +28,7 @@ def test_wheel_installs_with_pip_and_is_complete(tmp_path: Path) -> None:
     assert (tmp_path / "there" / "bin" / "gossip").is_file()
 
 
-def test_the_same_sources_have_the_same_fingerprint(tmp_path: Path) -> None:
+def test_same_sources_have_the_same_fingerprint(tmp_path: Path) -> None:
     """Otherwise running swarms would be told that they are out of date."""
     first = make_wheel(tmp_path / "first")
     second = fingerprint(make_wheel(tmp_path / "second"))

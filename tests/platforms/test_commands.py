@@ -53,7 +53,7 @@ def test_install_extra_uses_the_tool_that_installed_gossip(
 
 
 @pytest.mark.parametrize("command", ["deploy", "queue", "unit"])
-def test_a_command_that_needs_linux_names_an_alternative(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_that_needs_linux_names_an_alternative(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.commands.sections.IS_WINDOWS", True)
     requirement, alternative = str(CliRunner().invoke(cli, [command]).exception).split("; ")
     assert "needs Linux" in requirement and "gossip " in alternative
@@ -67,7 +67,7 @@ def test_piped_output_is_utf8() -> None:
 
 
 @on_windows
-def test_the_doctor_gives_the_firewall_rule() -> None:
+def test_doctor_gives_the_firewall_rule() -> None:
     from gossip.deploy.doctor import check_firewall
 
     (finding,) = check_firewall("tcp://[::]:7710")
@@ -76,7 +76,7 @@ def test_the_doctor_gives_the_firewall_rule() -> None:
 
 
 @on_windows
-def test_a_volunteer_starts_at_login_until_it_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_volunteer_starts_at_login_until_it_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import winreg
 
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -96,7 +96,7 @@ def test_as_typed_repairs_powershell_folder_completion(tmp_path: Path, monkeypat
     assert shell.as_typed(["--label", '12" disc']) == ["--label", '12" disc']
 
 
-def test_a_startup_app_tries_again_until_it_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_app_tries_again_until_it_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from gossip.apps.volunteer.settings import Settings, forget_settings
     from gossip.commands import volunteer
 

@@ -26,7 +26,7 @@ def test_bytes_are_not_translated_and_an_open_file_can_be_renamed(tmp_path: Path
     os.close(fd)
 
 
-def test_a_locked_file_can_be_read_but_not_locked(tmp_path: Path) -> None:
+def test_locked_file_can_be_read_but_not_locked(tmp_path: Path) -> None:
     with PidFile(tmp_path):
         assert running_pid(tmp_path) == os.getpid()
         with pytest.raises(BlockingIOError):
@@ -72,7 +72,7 @@ def test_key_file_is_private(tmp_path: Path) -> None:
 
 
 @on_windows
-def test_a_copied_key_becomes_private(tmp_path: Path) -> None:
+def test_copied_key_becomes_private(tmp_path: Path) -> None:
     path = tmp_path / "node.key"
     path.write_text("head" + "00" * 32)
     assert read_secret(path, "head", "a key") == bytes(32)
@@ -88,7 +88,7 @@ def test_portable_name_escapes_reserved_names(name: str, portable: str, tmp_path
     assert [path.name for path in tmp_path.iterdir()] == [portable]
 
 
-def test_a_long_path_is_written(tmp_path: Path) -> None:
+def test_long_path_is_written(tmp_path: Path) -> None:
     path = tmp_path / ("é" * 80) / ("b " * 90 + ".csv")
     write_atomically(path, b"far")
     assert files.long_path(path).read_bytes() == b"far"

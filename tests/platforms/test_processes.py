@@ -43,7 +43,7 @@ def running(code: str, **options: object) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def test_a_process_that_is_asked_to_stop_can_save() -> None:
+def test_process_that_is_asked_to_stop_can_save() -> None:
     with running(SAVE_ON_SIGTERM_SCRIPT.format("")) as process:
         process.stdout.readline()
         terminate(process)
@@ -52,21 +52,21 @@ def test_a_process_that_is_asked_to_stop_can_save() -> None:
 
 @pytest.mark.skipif(not IS_WINDOWS, reason="needs Windows or Wine")
 @pytest.mark.parametrize("event", [1, 2], ids=["Ctrl-Break", "closed console"])
-def test_a_console_event_leaves_time_to_save(event: int) -> None:
+def test_console_event_leaves_time_to_save(event: int) -> None:
     """Windows delivers these by starting a thread at CtrlRoutine."""
     send = f"import ctypes; k = ctypes.windll.kernel32; k.CreateThread(None, 0, k.CtrlRoutine, {event}, 0, None)"
     with running(SAVE_ON_SIGTERM_SCRIPT.format(send)) as process:
         assert process.stdout.read().split() == [b"ready", b"saved"]
 
 
-def test_a_process_that_does_not_stop_is_killed() -> None:
+def test_process_that_does_not_stop_is_killed() -> None:
     with running(SAVE_ON_SIGTERM_SCRIPT.format("time.sleep(600)")) as process:
         process.stdout.readline()
         assert end_processes([process.pid], 0.2) == [process.pid]
         assert not process_start_time(process.pid)
 
 
-def test_a_process_without_a_handler_ends_at_once() -> None:
+def test_process_without_a_handler_ends_at_once() -> None:
     with running("import time; print(flush=True); time.sleep(600)") as process:
         process.stdout.readline()
         assert end_processes([process.pid], 300) == []
@@ -86,7 +86,7 @@ def test_spawn_bypasses_the_venv_launcher(tmp_path: Path) -> None:
     assert inner == outer
 
 
-def test_a_guarded_command_and_its_children_end_with_the_guard() -> None:
+def test_guarded_command_and_its_children_end_with_the_guard() -> None:
     child = "import os, time; print(os.getpid(), flush=True); time.sleep(600)"
     with ChildGuard() as guard:
         code = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}], stdout=1)"
@@ -97,7 +97,7 @@ def test_a_guarded_command_and_its_children_end_with_the_guard() -> None:
     assert wait_until(lambda: not process_start_time(pid), 300)
 
 
-def test_a_child_inherits_a_pipe() -> None:
+def test_child_inherits_a_pipe() -> None:
     reader, writer = os.pipe()
     number, options = pass_to_child(writer)
     code = f"import os; from gossip.platforms.pipes import from_parent; os.write(from_parent({number}), b'a\\n')"
@@ -107,7 +107,7 @@ def test_a_child_inherits_a_pipe() -> None:
         assert b"".join(iter(pipe.read, b"")) == b"a\n"
 
 
-def test_a_full_pipe_neither_blocks_nor_loses_bytes() -> None:
+def test_full_pipe_neither_blocks_nor_loses_bytes() -> None:
     reader, writer = os.pipe()
     pipe = PipeWriter(writer)
     written = 0

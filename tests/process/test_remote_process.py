@@ -50,7 +50,7 @@ def test_supervisor_forwards_output_and_status_and_kills_leftovers(tools: Path) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("tools", "how"), [("Linux", "silence"), ("no bash", "message"), ("macOS", "hang-up")], indirect=["tools"]
+    ("tools", "trigger"), [("Linux", "silence"), ("no bash", "message"), ("macOS", "hang-up")], indirect=["tools"]
 )
 def test_supervisor_stops_the_command_gracefully(tools: Path, trigger: str) -> None:
     """The trigger is an `end` message, or a closed or silent connection. The command's child has time to save."""
@@ -67,11 +67,11 @@ def test_supervisor_stops_the_command_gracefully(tools: Path, trigger: str) -> N
     assert (tools.parent / "saved").exists() and not is_running(pid)
 
 
-def test_a_lost_connection_is_reported_only_once_the_host_has_ended_the_command() -> None:
+def test_lost_connection_is_reported_only_once_the_host_has_ended_the_command() -> None:
     """Otherwise the queue could start another job on the host while this one is still running."""
     assert GONE_S > SILENCE_S + GRACE_S
-    code = "from gossip.process import remote_process as it; it.CONNECTED_S, it.GONE_S = 0, 0.3; import time; "
+    code = "from gossip.process import remote_process as rp; rp.CONNECTED_S, rp.GONE_S = 0, 0.3; import time; "
     code += (
-        f"began = time.perf_counter(); print(it.main(['sh', '-c', 'exit {LOST}']), time.perf_counter() - began >= 0.3)"
+        f"began = time.perf_counter(); print(rp.main(['sh', '-c', 'exit {LOST}']), time.perf_counter() - began >= 0.3)"
     )
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [str(LOST), "True"]

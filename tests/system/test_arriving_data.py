@@ -98,7 +98,7 @@ def test_newcomer_downloads_its_data_from_a_member(
     assert not list((tmp_path / "one").rglob("*.bin")), "files in --data-dir must not be copied"
 
 
-def test_a_web_server_sends_one_copy(
+def test_nodes_download_about_one_copy_from_a_web_server(
     start_node: Start, write_spec: WriteSpec, data_dir: Path, server: Server, tmp_path: Path
 ) -> None:
     """Three nodes need all chunks, and share their downloads. They keep learning once the server's files are gone."""

@@ -17,7 +17,7 @@ from gossip.runs.listing import mark
 
 
 @pytest.mark.slow
-def test_a_running_swarm_obeys_the_board(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_board_buttons_control_a_running_swarm(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """Covers pause, resume, setting the learning rate, halving it for an unhealthy run, and stop."""
     run = tmp_path / "runs/a"
     runs = OpenRuns()

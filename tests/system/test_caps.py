@@ -16,7 +16,7 @@ RATE = 125_000  # 1 mbit/s
 HEAVY_TRAFFIC = {"exchange_every_steps": 2, "exchange_blocks": 0.25}  # 50 exchanges/s of 18 kB: seven times RATE
 
 
-def test_a_cap_holds_at_the_interface_over_ten_seconds(start_node: Start, write_spec: WriteSpec) -> None:
+def test_upload_cap_holds_at_the_interface(start_node: Start, write_spec: WriteSpec) -> None:
     """With a cap of 1 mbit/s a node sends at most 105 % of that, including framing and heartbeats."""
     with two_machines() as hosts:
         nodes = start_on(hosts, start_node, write_spec(**HEAVY_TRAFFIC), "--upload", "1 mbit/s")

@@ -39,9 +39,7 @@ def test_newcomer_matches_the_swarm_and_survivors_finish_after_kills(start_node:
 
 
 @pytest.mark.slow
-def test_a_node_whose_loss_is_not_finite_leaves_and_says_why(
-    start: Start, start_node: Start, write_spec: WriteSpec
-) -> None:
+def test_non_finite_loss_stops_the_node_with_an_error(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """It prints a one-line error, exits with status 1, and saves no model of NaNs."""
     spec = write_spec(train_learning_rate=100, train_warmup=0.0, train_momentum=0.99)
     node = start_node(spec)

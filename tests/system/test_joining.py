@@ -33,7 +33,7 @@ def test_download_completes_when_a_donor_is_killed(start_node: Start, write_spec
 
 
 @pytest.mark.slow
-def test_a_donor_whose_state_is_garbage_is_distrusted(start_node: Start, write_spec: WriteSpec) -> None:
+def test_donor_with_corrupt_weights_is_distrusted(start_node: Start, write_spec: WriteSpec) -> None:
     """Weights that are 1,000 times too large would ruin the newcomer, and through it the swarm.
 
     The newcomer detects them by evaluating on held-out samples, before it trains on them or passes them on.

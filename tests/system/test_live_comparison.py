@@ -45,7 +45,7 @@ def test_bytes_are_counted_from_the_first_step() -> None:
 
 @pytest.mark.slow
 @pytest.mark.root
-def test_an_interrupted_comparison_leaves_nothing_behind() -> None:
+def test_interrupted_comparison_leaves_nothing_behind() -> None:
     """The namespaces and all their processes are removed."""
     with machines(1):
         pass  # skips the test if namespaces are unavailable

@@ -102,6 +102,6 @@ def shorter_experiment(folder: Path) -> Path:
     return path
 
 
-def test_the_command_is_installed_beside_the_interpreter() -> None:
+def test_command_is_installed_beside_the_interpreter() -> None:
     """The other tests call it by module; the tutorial calls it by name."""
     assert os.access(Path(sys.executable).parent / "gossip", os.X_OK)

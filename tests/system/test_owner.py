@@ -35,9 +35,7 @@ def paused_step(node: GossipProcess) -> int:
 
 
 @pytest.mark.slow
-def test_the_owner_pauses_resumes_slows_and_stops_a_swarm(
-    start: Start, start_node: Start, write_spec: WriteSpec
-) -> None:
+def test_owner_pauses_resumes_slows_and_stops_a_swarm(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """Each command is confirmed by every node; only the founder's run folder holds the key."""
     nodes = start_swarm(start_node, write_spec())
     first = nodes[0]
@@ -228,7 +226,7 @@ def test_owner_key_and_ticket_suffice_to_send_commands(start: Start, start_node:
 
 
 @pytest.mark.slow
-def test_a_swarm_of_the_launcher_has_one_owner(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_train_creates_one_owner_key(start: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """`gossip train` creates one owner key for all its nodes, and commands need only the run's name."""
     launcher = start("train", write_spec(), "--nodes", 2, "--alone-steps", 0, "--json")
     run = tmp_path / "runs" / "test"

@@ -60,7 +60,7 @@ def test_nodes_that_only_dial_out_take_part_fully(start_node: Start, write_spec:
 
 @pytest.mark.root
 @pytest.mark.slow
-def test_two_halves_become_one_swarm_again(start_node: Start, write_spec: WriteSpec) -> None:
+def test_partitioned_swarm_merges_again(start_node: Start, write_spec: WriteSpec) -> None:
     """Packets are dropped silently. Each half declares the other dead and keeps training; later they reconverge."""
     with machines(4) as hosts:
         # Three classes each: the halves learn different things, and drift apart while they cannot exchange.
@@ -96,7 +96,7 @@ def test_two_halves_become_one_swarm_again(start_node: Start, write_spec: WriteS
 
 
 @pytest.mark.slow
-def test_a_process_that_pauses_is_not_taken_for_dead(start_node: Start, write_spec: WriteSpec) -> None:
+def test_briefly_suspended_node_is_not_declared_dead(start_node: Start, write_spec: WriteSpec) -> None:
     """After waking, it does not declare the others dead either. A temporary suspicion is allowed."""
     first = start_node(write_spec())
     nodes = [first, *(start_node("--join", first.ticket()) for _ in range(2))]

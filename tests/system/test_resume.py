@@ -52,14 +52,14 @@ def test_killed_node_resumes_from_its_checkpoint(start: Start, start_node: Start
 
     The folder's lock keeps a second process out, and is released when the first dies.
     """
-    first = start_node(write_spec(**SETTINGS), name="it")
+    first = start_node(write_spec(**SETTINGS), name="node")
     saved_step = wait_for_checkpoint(first)
     second = start_node("--run-dir", first.run, name="second")
     assert second.wait() == 1
     assert "another process runs in this folder; stop it, or choose another --run-dir" in second.err.read_text()
     kill(first)
     first_start = first.all("started")[0]
-    restarted = start("node", "--run-dir", first.run, name="it", prefix=PACED)
+    restarted = start("node", "--run-dir", first.run, name="node", prefix=PACED)
     assert restarted.wait_for_text("resuming ").startswith(f"{restarted.run} at step ")
     restored = wait_for_new_event(restarted, "restored")
     started = wait_for_new_event(restarted, "started")
@@ -99,7 +99,7 @@ def test_same_command_resumes_an_unfinished_run(start: Start, write_spec: WriteS
 @pytest.mark.slow
 def test_mismatched_run_folder_is_refused(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """Covers another experiment, another key, a finished run and a missing run. Each error says what to do."""
-    node = start_node(write_spec(**SETTINGS), name="it")
+    node = start_node(write_spec(**SETTINGS), name="node")
     wait_for_checkpoint(node)
     node.interrupt()
     node.wait()
@@ -154,7 +154,7 @@ def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node
 
     Half-written files of the killed process are removed, or they would fill the disk. The user's files stay.
     """
-    first = start_node(write_spec(**SETTINGS), name="it")
+    first = start_node(write_spec(**SETTINGS), name="node")
     wait_until(lambda: len(first.all("checkpoint_saved")) >= 2, 30.0, "two checkpoints")
     kill(first)
     newer, older = Checkpoints(first.run / "checkpoints").paths()[:2]
@@ -166,14 +166,14 @@ def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node
     user_files = [first.run / ".hidden", first.run / "mine.1"]
     for path in (*leftovers, *user_files):
         path.touch()
-    restarted = start("node", "--run-dir", first.run, name="it", prefix=PACED)
+    restarted = start("node", "--run-dir", first.run, name="node", prefix=PACED)
     assert wait_for_new_event(restarted, "restored")["step"] == step
     assert newer.name in wait_for_new_event(restarted, "checkpoint_refused")["why"]
     assert not any(path.exists() for path in leftovers) and all(path.exists() for path in user_files)
     kill(restarted)
     for path in Checkpoints(first.run / "checkpoints").paths():
         path.write_bytes(b"rotten")
-    last = start("node", "--run-dir", first.run, name="it", prefix=PACED)
+    last = start("node", "--run-dir", first.run, name="node", prefix=PACED)
     assert last.wait() == 1
     assert "damaged" in last.err.read_text() and "start anew with --fresh" in last.err.read_text()
 
@@ -182,7 +182,7 @@ def test_corrupt_checkpoint_falls_back_to_the_older_one(start: Start, start_node
 def test_full_disk_is_reported_once_and_training_continues(start_node: Start, write_spec: WriteSpec) -> None:
     """Files may not grow beyond 600 kB, a checkpoint needs twice that: training goes on, the model fits at the end."""
     limited: dict[str, Any] = {"prefix": ("bash", "-c", 'ulimit -f 600; exec "$@"', "bash", *PACED)}
-    node = start_node(write_spec(**SETTINGS), name="it", **limited)
+    node = start_node(write_spec(**SETTINGS), name="node", **limited)
     failed = node.wait_for("checkpoint_failed")
     assert failed["kind"] == "EFBIG"
     step = node.wait_for("status", when=lambda e: e["t"] > failed["t"])["step"]
@@ -197,7 +197,7 @@ def test_full_disk_is_reported_once_and_training_continues(start_node: Start, wr
 
 
 @pytest.mark.slow
-def test_a_member_that_is_killed_at_random_moments_comes_back_each_time(tmp_path: Path, forks: ForkServer) -> None:
+def test_member_that_is_killed_at_random_moments_comes_back_each_time(tmp_path: Path, forks: ForkServer) -> None:
     """Each restart has the same key and the newest checkpoint, and finds its swarm."""
     with contextlib.closing(Swarm(tmp_path / "swarm", ["victim", "calm0", "calm1"], ENDLESS, forks)) as swarm:
         report = kill_and_restart_victim(swarm, random.Random(11), kills=3)
@@ -230,13 +230,13 @@ def test_repeatedly_killed_member_matches_an_undisturbed_swarm(tmp_path: Path, f
 def test_backup_can_be_evaluated_and_holds_no_key(start: Start, start_node: Start, write_spec: WriteSpec) -> None:
     """Backups start with the first checkpoint."""
     spec = write_spec(node_backup="copies", **SETTINGS)
-    node = start_node(spec, name="it")
+    node = start_node(spec, name="node")
     node.wait_for("backup_made")
     node.wait_for("status", when=lambda e: e["step"] > 150)
     node.interrupt()
     assert node.wait() == 0
     (copy,) = (node.cwd / "copies").iterdir()
-    assert copy.name.startswith("it-it-")
+    assert copy.name.startswith("node-node-")
     report = start("eval", copy, "--json", name="eval").result()
     assert report["accuracy"] == json.loads((copy / "run.json").read_text())["result"]["accuracy"] > 0.5
     assert sorted(path.name for path in copy.iterdir()) == ["checkpoints", "model.safetensors", "run.json", "spec.toml"]
@@ -244,7 +244,7 @@ def test_backup_can_be_evaluated_and_holds_no_key(start: Start, start_node: Star
 
 @pytest.mark.slow
 def test_failed_backup_is_reported_once_and_training_continues(start_node: Start, write_spec: WriteSpec) -> None:
-    node = start_node(write_spec(node_backup="no-such-command {file}", **SETTINGS), name="it")
+    node = start_node(write_spec(node_backup="no-such-command {file}", **SETTINGS), name="node")
     failed = node.wait_for("backup_failed")
     assert "no-such-command: cannot be run" in failed["why"]
     node.wait_for("checkpoint_saved", when=lambda e: e["t"] > failed["t"])
@@ -258,7 +258,7 @@ def test_failed_backup_is_reported_once_and_training_continues(start_node: Start
 def test_unwritable_model_fails_the_run_cleanly(start_node: Start, write_spec: WriteSpec) -> None:
     """The node logs a `finished` event with the reason, and prints no traceback."""
     node = start_node(
-        write_spec(**SETTINGS), name="it", prefix=("bash", "-c", 'ulimit -f 300; exec "$@"', "bash", *PACED)
+        write_spec(**SETTINGS), name="node", prefix=("bash", "-c", 'ulimit -f 300; exec "$@"', "bash", *PACED)
     )
     node.wait_for("checkpoint_failed")
     node.interrupt()

@@ -15,7 +15,7 @@ FROZEN = ["0.conv.weight", "0.conv.bias", "3.dense.weight", "3.dense.bias"]
 
 
 @pytest.mark.slow
-def test_the_last_layer_is_retrained_and_nothing_else(
+def test_last_layer_is_retrained_and_nothing_else(
     start: Start, start_node: Start, write_spec: WriteSpec, tmp_path: Path
 ) -> None:
     """Nodes with the file keep the frozen layers exactly. The newcomer gets them in 8 bits, and reports that."""

@@ -92,7 +92,7 @@ def test_starting_node_exits_immediately(
 
 
 @pytest.mark.slow
-def test_a_joining_node_ends_at_once(start_node: Start) -> None:
+def test_joining_node_exits_immediately_on_sigterm(start_node: Start) -> None:
     """It does not wait for the timeout of a member that does not answer."""
     with socket.create_server(("127.0.0.1", 0)) as silent_server:
         silent_server.settimeout(patient(10.0))
@@ -104,7 +104,7 @@ def test_a_joining_node_ends_at_once(start_node: Start) -> None:
 
 
 @pytest.mark.slow
-def test_a_step_that_takes_minutes_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec) -> None:
+def test_step_that_takes_minutes_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec) -> None:
     """The node does not wait for the current step."""
     node = start_node(write_spec(), name="slow", PACED_STEP_S="300")
     started_at = node.wait_for("training")["t"]
@@ -157,9 +157,9 @@ def hanging_backup(pipe: Path) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_a_backup_that_hangs_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
+def test_backup_that_hangs_does_not_hold_up_ctrl_c(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The node saves its own files, waits a few seconds, and prints one warning."""
-    node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
+    node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="node")
     with (tmp_path / "pipe").open() as fifo:
         fifo.readline()
         node.interrupt()
@@ -173,7 +173,7 @@ def test_a_backup_that_hangs_does_not_hold_up_ctrl_c(start_node: Start, write_sp
 @pytest.mark.slow
 def test_ctrl_c_twice_kills_the_backup(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The second Ctrl-C arrives during the final backup."""
-    node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
+    node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="node")
     with (tmp_path / "pipe").open() as fifo:
         fifo.readline()
         node.interrupt()
@@ -186,7 +186,7 @@ def test_ctrl_c_twice_kills_the_backup(start_node: Start, write_spec: WriteSpec,
 @pytest.mark.slow
 def test_no_backup_outlives_a_node_that_was_killed(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """The backup's guard process notices by itself that the node has died."""
-    node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="it")
+    node = start_node(write_spec(node_checkpoint_every_s=1, **hanging_backup(tmp_path / "pipe")), name="node")
     with (tmp_path / "pipe").open() as fifo:
         fifo.readline()
         node.interrupt(signal.SIGKILL)
@@ -196,7 +196,7 @@ def test_no_backup_outlives_a_node_that_was_killed(start_node: Start, write_spec
 @pytest.mark.slow
 def test_ctrl_c_skips_the_backup_of_a_finished_run(start_node: Start, write_spec: WriteSpec, tmp_path: Path) -> None:
     """Otherwise the node would wait up to ten minutes for it."""
-    node = start_node(write_spec(train_samples=1_000, **hanging_backup(tmp_path / "pipe")), name="it")
+    node = start_node(write_spec(train_samples=1_000, **hanging_backup(tmp_path / "pipe")), name="node")
     with (tmp_path / "pipe").open() as fifo:
         fifo.readline()
         assert node.wait_for("finished")["outcome"] == "finished"

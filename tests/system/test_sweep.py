@@ -19,7 +19,7 @@ SAMPLES = ("--samples", "30000")
 
 def sweep(start: Start, tmp_path: Path, *args: str, name: str = "sweep", **changes: Any) -> GossipProcess:
     (tmp_path / "small.toml").write_text(spec_text(**changes))
-    return start("sweep", "small.toml", "--folder", "kept", "--json", *args, name=name)
+    return start("sweep", "small.toml", "--folder", "trials", "--json", *args, name=name)
 
 
 def wait_for_report(process: GossipProcess, status: int = 0) -> dict[str, Any]:
@@ -30,7 +30,7 @@ def wait_for_report(process: GossipProcess, status: int = 0) -> dict[str, Any]:
 
 
 def records(tmp_path: Path) -> list[dict[str, Any]]:
-    path = tmp_path / "kept" / "trials.jsonl"
+    path = tmp_path / "trials" / "trials.jsonl"
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
@@ -47,11 +47,11 @@ def test_sweep_finds_the_best_rate_and_lists_a_diverged_trial(start: Start, tmp_
     assert report["best"] == 2 and report["is_whole"] and report["rows"][0]["accuracy"] > 0.9
     assert "not finite after" in report["rows"][2]["why"]
     assert report["training_samples"] == 2160 and report["validation_samples"] == 1200
-    promoted = start("sweep", "promote", "kept", "best.toml", name="promote")
+    promoted = start("sweep", "promote", "trials", "best.toml", name="promote")
     assert promoted.wait(30) == 0, promoted.story()
     best = load(tmp_path / "best.toml")
     assert best.train.learning_rate == 0.05 and best.data.sample == "" and best.train.scaling == "members"
-    second_promotion = start("sweep", "promote", "kept", "best.toml", name="twice")
+    second_promotion = start("sweep", "promote", "trials", "best.toml", name="twice")
     assert second_promotion.wait(30) == 1 and "exists already" in second_promotion.err.read_text()
 
 
@@ -89,7 +89,7 @@ def test_crashed_worker_prints_its_error_last(start: Start) -> None:
 
 
 @pytest.mark.slow
-def test_a_kill_leaves_no_worker_behind(start: Start, tmp_path: Path) -> None:
+def test_killed_sweep_leaves_no_worker(start: Start, tmp_path: Path) -> None:
     """The workers notice by themselves that their parent has died."""
     process = sweep(start, tmp_path, "--grid", RATES, "--jobs", "2", "--samples", str(10**12))
 
@@ -119,7 +119,7 @@ def test_killed_worker_fails_only_its_own_trial(start: Start, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_hopeless_trials_are_given_up_and_the_table_says_why(start: Start, tmp_path: Path) -> None:
+def test_stop_early_ends_poor_trials_and_reports_why(start: Start, tmp_path: Path) -> None:
     rates = "train.learning_rate=0.02,0.03,0.04,0.05,0.06,0.00001"
     report = wait_for_report(sweep(start, tmp_path, "--grid", rates, "--jobs", "1", "--stop-early", *SAMPLES))
     rows = {row["number"]: row for row in report["rows"]}
@@ -129,7 +129,7 @@ def test_hopeless_trials_are_given_up_and_the_table_says_why(start: Start, tmp_p
 
 
 @pytest.mark.slow
-def test_seeds_share_a_row(start: Start, tmp_path: Path) -> None:
+def test_sweep_combines_seeds_into_one_row(start: Start, tmp_path: Path) -> None:
     report = wait_for_report(
         sweep(
             start,

@@ -66,7 +66,7 @@ def test_members_with_different_table_layouts_train_together(start_node: Start, 
     assert all(result["accuracy"] == 1.0 for result in results)
 
 
-def test_a_private_member_trains_with_another(start_node: Start, start: Start, tmp_path: Path) -> None:
+def test_private_member_trains_with_another(start_node: Start, start: Start, tmp_path: Path) -> None:
     """The private member evaluates on its real rows, which it never shares. No assertion depends on the noise."""
     env = {"GOSSIP_CACHE": str(tmp_path / "cache"), "XDG_STATE_HOME": str(tmp_path / "state")}
     first_table, second_table = (write_patients(str(tmp_path / f"{n}.csv"), seed=n) for n in (1, 2))

@@ -59,7 +59,7 @@ def check_result(result: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-def test_a_swarm_outlives_its_first_node_and_still_lets_others_in(start_node: Start, write_spec: WriteSpec) -> None:
+def test_swarm_outlives_its_first_node_and_still_lets_others_in(start_node: Start, write_spec: WriteSpec) -> None:
     """A newcomer joins with the second node's ticket, and learns that the first node is dead."""
     first = start_node(write_spec(), name="first")
     second = start_node("--join", first.ticket(), name="second")
@@ -95,7 +95,7 @@ def test_short_run_includes_all_nodes_and_ends_near_its_sample_budget(
 
 
 @pytest.mark.slow
-def test_a_run_of_ten_steps_says_once_that_it_was_too_short(start: Start, write_spec: WriteSpec) -> None:
+def test_very_short_run_warns_once(start: Start, write_spec: WriteSpec) -> None:
     run = start("train", str(write_spec(train_samples=320)), "--nodes", "2")
     assert run.wait(60.0) == 0
     assert run.out.read_text().count("the run ended after only") == 1, run.story()

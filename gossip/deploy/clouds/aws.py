@@ -9,7 +9,7 @@ from typing import Any
 from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
 
 
-def machines(listing: Any) -> Iterator[RentedMachine]:
+def parse_machines(listing: Any) -> Iterator[RentedMachine]:
     """Yield the machines in the JSON output of `aws ec2 describe-instances`."""
     for instance in (instance for group in listing["Reservations"] for instance in group["Instances"]):
         name = next((tag["Value"] for tag in instance.get("Tags", ()) if tag["Key"] == "Name"), instance["InstanceId"])
@@ -18,7 +18,7 @@ def machines(listing: Any) -> Iterator[RentedMachine]:
         yield RentedMachine(name, instance["InstanceId"], region, instance.get("PublicIpAddress") or "", is_running)
 
 
-def price_in(response: Any) -> float:
+def parse_price(response: Any) -> float:
     """Return the on-demand price in US dollars per hour. A spot machine costs no more without a higher bid."""
     terms = json.loads(response["PriceList"][0])["terms"]["OnDemand"].values()
     return max(
@@ -30,36 +30,60 @@ OPEN_PORT = (
     "ec2 authorize-security-group-ingress --region {place} --group-name {swarm} --protocol tcp --cidr 0.0.0.0/0 "
 )
 AWS = Cloud(
-    title="Amazon EC2", program="aws", install="docs.aws.amazon.com/cli",
-    place="region", places=r"[a-z]{2}(-[a-z]+)+-[0-9]+", example="eu-central-1", example_type="c7a.xlarge",
-    account="sts get-caller-identity --region {place} --query Account --output json",
-    choose="log in to {account}, for example with AWS_PROFILE", spot="--instance-market-options MarketType=spot",
+    title="Amazon EC2",
+    program="aws",
+    install_url="docs.aws.amazon.com/cli",
+    place_term="region",
+    place_pattern=r"[a-z]{2}(-[a-z]+)+-[0-9]+",
+    example_place="eu-central-1",
+    example_type="c7a.xlarge",
+    show_account="sts get-caller-identity --region {place} --query Account --output json",
+    switch_account_hint="log in to {account}, for example with AWS_PROFILE",
+    spot="--instance-market-options MarketType=spot",
     image="resolve:ssm:/aws/service/debian/release/12/latest/amd64",
-    arm_image="resolve:ssm:/aws/service/debian/release/12/latest/arm64", arm_types=r"(a1|[a-z]+[0-9]+g[a-z]*)\.",
-    open=("ec2 create-security-group --region {place} --group-name {swarm} --description gossip",
-          OPEN_PORT + "--port 22", OPEN_PORT + "--port {ports}"),
+    arm_image="resolve:ssm:/aws/service/debian/release/12/latest/arm64",
+    arm_types=r"(a1|[a-z]+[0-9]+g[a-z]*)\.",
+    setup=(
+        "ec2 create-security-group --region {place} --group-name {swarm} --description gossip",
+        OPEN_PORT + "--port 22",
+        OPEN_PORT + "--port {ports}",
+    ),
     create="ec2 run-instances --region {place} --instance-type {type} --image-id {image} --security-groups {swarm} "
     "--user-data file://{boot} --instance-initiated-shutdown-behavior terminate "
     "--tag-specifications ResourceType=instance,Tags=[{{Key=gossip,Value={swarm}}},{{Key=Name,Value={name}}}]",
     list="ec2 describe-instances --region {place} --output json --filters Name=tag:gossip,Values={swarm} "
     "Name=instance-state-name,Values=pending,running,shutting-down,stopping,stopped",
-    machines=machines, delete="ec2 terminate-instances --region {place} --instance-ids {ids}",
-    close=("ec2 delete-security-group --region {place} --group-name {swarm}",),
+    parse_machines=parse_machines,
+    delete="ec2 terminate-instances --region {place} --instance-ids {ids}",
+    teardown=("ec2 delete-security-group --region {place} --group-name {swarm}",),
     price="pricing get-products --region us-east-1 --service-code AmazonEC2 --max-items 1 --output json --filters "
-    + " ".join(f"Type=TERM_MATCH,Field={field}" for field in (
-        "instanceType,Value={type}", "regionCode,Value={place}", "operatingSystem,Value=Linux",
-        "preInstalledSw,Value=NA", "tenancy,Value=Shared", "capacitystatus,Value=Used")),
-    price_in=price_in,
-    exists=r"InvalidGroup\.Duplicate|InvalidPermission\.Duplicate", gone=r"Invalid(Group|InstanceID)\.NotFound",
+    + " ".join(
+        f"Type=TERM_MATCH,Field={field}"
+        for field in (
+            "instanceType,Value={type}",
+            "regionCode,Value={place}",
+            "operatingSystem,Value=Linux",
+            "preInstalledSw,Value=NA",
+            "tenancy,Value=Shared",
+            "capacitystatus,Value=Used",
+        )
+    ),
+    parse_price=parse_price,
+    already_exists_error=r"InvalidGroup\.Duplicate|InvalidPermission\.Duplicate",
+    not_found_error=r"Invalid(Group|InstanceID)\.NotFound",
     errors=(
         (r"Expired|SSO|credentials|AuthFailure", "login", "you are not logged in: aws sso login, or aws configure"),
         (r"InsufficientInstanceCapacity|MaxPriceTooLow", "sold out", "{type} is sold out in {place} now"),
-        (r"LimitExceeded|CountExceeded", "quota", "your quota is used up ({words}); ask for more, or rent less"),
+        (r"LimitExceeded|CountExceeded", "quota", "your quota is used up ({detail}); ask for more, or rent less"),
         (r"InstanceType|Unsupported", "no such type", "{place} has no {type}: aws ec2 describe-instance-types"),
-        (r"UnauthorizedOperation|AccessDenied", "no rights", "your account is not allowed to do that ({words})"),
+        (r"UnauthorizedOperation|AccessDenied", "no rights", "your account is not allowed to do that ({detail})"),
         (r"VPCIdNotSpecified|default VPC", "no network", "it lacks a default network: aws ec2 create-default-vpc"),
     ),
-    notice=Notice("http://169.254.169.254/latest/meta-data/spot/instance-action", ".",
-                  token_url="http://169.254.169.254/latest/api/token"),
-    powers_off=True, end="each ends itself after its hours, or once no node has run there for an hour",
-)  # fmt: skip
+    preemption_notice=Notice(
+        "http://169.254.169.254/latest/meta-data/spot/instance-action",
+        ".",
+        token_url="http://169.254.169.254/latest/api/token",
+    ),
+    powers_off=True,
+    expiry_note="each ends itself after its hours, or once no node has run there for an hour",
+)

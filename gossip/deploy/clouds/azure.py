@@ -14,7 +14,7 @@ from typing import Any
 from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
 
 
-def machines(listing: Any) -> Iterator[RentedMachine]:
+def parse_machines(listing: Any) -> Iterator[RentedMachine]:
     """Yield the machines in the JSON output of `az vm list`."""
     for vm in listing:
         is_running = (
@@ -28,36 +28,49 @@ def machines(listing: Any) -> Iterator[RentedMachine]:
 
 RULE = "network nsg rule create --resource-group {swarm} --nsg-name {place} --protocol Tcp "
 AZURE = Cloud(
-    title="Microsoft Azure", program="az", install="learn.microsoft.com/cli/azure",
-    place="location", places=r"[a-z][a-z0-9]{1,40}", example="westeurope",
-    example_type="Standard_D4as_v5", hours_max=23.0,
-    account="account show --query id --output json", choose="az account set --subscription {account}",
-    image="Debian:debian-12:12-gen2:latest", arm_image="Debian:debian-12:12-arm64:latest",
+    title="Microsoft Azure",
+    program="az",
+    install_url="learn.microsoft.com/cli/azure",
+    place_term="location",
+    place_pattern=r"[a-z][a-z0-9]{1,40}",
+    example_place="westeurope",
+    example_type="Standard_D4as_v5",
+    hours_max=23.0,
+    show_account="account show --query id --output json",
+    switch_account_hint="az account set --subscription {account}",
+    image="Debian:debian-12:12-gen2:latest",
+    arm_image="Debian:debian-12:12-arm64:latest",
     arm_types=r"Standard_[A-Z]+[0-9]+p",
-    open=("group create --name {swarm} --location {place} --tags gossip={swarm}",
-          "network nsg create --resource-group {swarm} --name {place} --location {place}",
-          RULE + "--name ssh --priority 900 --destination-port-ranges 22",
-          RULE + "--name nodes --priority 910 --destination-port-ranges {ports}"),
+    setup=(
+        "group create --name {swarm} --location {place} --tags gossip={swarm}",
+        "network nsg create --resource-group {swarm} --name {place} --location {place}",
+        RULE + "--name ssh --priority 900 --destination-port-ranges 22",
+        RULE + "--name nodes --priority 910 --destination-port-ranges {ports}",
+    ),
     create="vm create --resource-group {swarm} --name {name} --location {place} --size {type} --image {image} "
     "--admin-username azureuser --ssh-key-values {public_key} --custom-data {boot} --nsg {place} "
     "--public-ip-sku Standard --os-disk-delete-option Delete --nic-delete-option Delete --tags gossip={swarm}",
     spot="--priority Spot --eviction-policy Delete --max-price -1",
-    limit="vm auto-shutdown --resource-group {swarm} --name {name} --location {place} --time {end}",
-    undo="vm delete --resource-group {swarm} --name {name} --yes",
+    schedule_shutdown="vm auto-shutdown --resource-group {swarm} --name {name} --location {place} --time {end}",
+    delete_by_name="vm delete --resource-group {swarm} --name {name} --yes",
     list="vm list --resource-group {swarm} --show-details --output json",
-    machines=machines,
+    parse_machines=parse_machines,
     delete="vm delete --ids {ids} --yes",
-    close=("group delete --name {swarm} --yes",),
-    exists=r"already exists|PropertyChangeNotAllowed", gone=r"ResourceGroupNotFound",
+    teardown=("group delete --name {swarm} --yes",),
+    already_exists_error=r"already exists|PropertyChangeNotAllowed",
+    not_found_error=r"ResourceGroupNotFound",
     errors=(
         (r"az login|AADSTS", "login", "you are not logged in: az login"),
         (r"SkuNotAvailable|AllocationFailed", "sold out", "{type} is not available in {place} now"),
-        (r"[Qq]uota", "quota", "your quota is used up ({words}); ask for more, or rent less"),
+        (r"[Qq]uota", "quota", "your quota is used up ({detail}); ask for more, or rent less"),
         (r"vmSize|VM size", "no such type", "{place} has no {type}: az vm list-sizes --location {place}"),
-        (r"AuthorizationFailed", "no rights", "your account is not allowed to do that ({words})"),
+        (r"AuthorizationFailed", "no rights", "your account is not allowed to do that ({detail})"),
     ),
-    notice=Notice("http://169.254.169.254/metadata/scheduledevents?api-version=2020-07-01",
-                  r'"EventType": *"(Preempt|Terminate)"', ("Metadata", "true")),
+    preemption_notice=Notice(
+        "http://169.254.169.254/metadata/scheduledevents?api-version=2020-07-01",
+        r'"EventType": *"(Preempt|Terminate)"',
+        ("Metadata", "true"),
+    ),
     powers_off=False,
-    end="each is switched off after its hours, but its disk and address are billed until you run down",
-)  # fmt: skip
+    expiry_note="each is switched off after its hours, but its disk and address are billed until you run down",
+)

@@ -29,8 +29,9 @@ class RentedMachine:
     id: str  # the identifier that the delete command takes
     place: str  # zone or region
     address: str  # public IP address; "" while the machine has none
-    runs: bool  # False once it is stopped, or being deleted
-    made_at: float | None = None  # creation time in Unix seconds; needed only if the cloud has a `limit` command
+    is_running: bool  # False once it is stopped, or being deleted
+    # Creation time in Unix seconds; needed only if the cloud has a `schedule_shutdown` command.
+    created_at: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,46 +48,48 @@ class Notice:
 class Cloud:
     """The command templates and error patterns of one cloud provider.
 
-    Commands can be repeated safely: errors that match `exists` or `gone` are ignored.
+    Commands can be repeated safely: errors that match `already_exists_error` or `not_found_error` are ignored.
     """
 
     title: str
     program: str  # the provider's command line program, which the user installs and logs in to
-    install: str  # where the program comes from
-    place: str  # the provider's term for PLACE in a hostfile's CLOUD:PLACE, such as "zone" or "region"
-    places: str  # pattern that every place of this cloud matches
-    example: str  # a valid place, for error messages
+    install_url: str  # where the program comes from
+    place_term: str  # the provider's term for PLACE in a hostfile's CLOUD:PLACE, such as "zone" or "region"
+    place_pattern: str  # pattern that every place of this cloud matches
+    example_place: str  # a valid place, for error messages
     example_type: str
-    account: str  # prints, as JSON, in which account or project the program works
-    choose: str  # tells the user how to switch back to {account}
+    show_account: str  # prints, as JSON, in which account or project the program works
+    switch_account_hint: str  # tells the user how to switch back to {account}
     image: str
     arm_image: str
     arm_types: str  # pattern of the types with an ARM processor
     hours_max: float = 720.0
 
     # Set up the firewall of a place; commands with {ports} are skipped if nodes need no open port.
-    open: tuple[str, ...]
+    setup: tuple[str, ...]
     create: str
     spot: str  # appended to `create` for a spot machine
-    limit: str = ""  # sets or changes the shutdown time of an existing machine, if `create` cannot set it
-    undo: str = ""  # deletes {name} if `create` or `limit` has failed; needed only with `limit`
+    schedule_shutdown: str = ""  # sets or changes the shutdown time of an existing machine, if `create` cannot set it
+    # Deletes {name} if `create` or `schedule_shutdown` has failed; needed only with `schedule_shutdown`.
+    delete_by_name: str = ""
     list: str
-    partial: str = r"(?!)"  # pattern of the warning that the output of `list` is incomplete
-    machines: Callable[[Any], Iterable[RentedMachine]]  # reads what `list` prints as JSON
+    partial_listing_warning: str = r"(?!)"  # pattern of the warning that the output of `list` is incomplete
+    parse_machines: Callable[[Any], Iterable[RentedMachine]]  # reads what `list` prints as JSON
     delete: str
-    close: tuple[str, ...]  # undo `open`, once no machine is left at a place
+    teardown: tuple[str, ...]  # undo `setup`, once no machine is left at a place
     price: str = ""  # prints what an hour costs, where the program can tell
-    price_in: Callable[[Any], float] = float  # extracts the hourly price from the JSON output of `price`
+    parse_price: Callable[[Any], float] = float  # extracts the hourly price from the JSON output of `price`
 
-    exists: str  # pattern of the error that something exists already
-    gone: str  # pattern of "not found" for a machine, firewall rule or group; must not match a missing project
-    errors: tuple[tuple[str, str, str], ...]  # (pattern, code, message); {words} is the provider's error text
-    notice: Notice
+    already_exists_error: str  # pattern of the error that something exists already
+    # Pattern of "not found" for a machine, firewall rule or group; must not match a missing project.
+    not_found_error: str
+    errors: tuple[tuple[str, str, str], ...]  # (pattern, code, message); {detail} is the provider's error text
+    preemption_notice: Notice
     powers_off: bool  # whether a machine that powers itself off is deleted, and costs nothing more
-    end: str  # tells the user what happens to a machine that is never deleted with `down`
+    expiry_note: str  # tells the user what happens to a machine that is never deleted with `down`
 
 
-def words(cloud: Cloud, command: str, values: Mapping[str, str], ids: Sequence[str] = ()) -> list[str]:
+def build_command(cloud: Cloud, command: str, values: Mapping[str, str], ids: Sequence[str] = ()) -> list[str]:
     """Fill in a command template with `values` and the machine `ids`, and return the program and its arguments."""
     argv = [cloud.program]
     for word in shlex.split(command):

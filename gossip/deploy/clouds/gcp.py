@@ -12,7 +12,7 @@ from typing import Any
 from gossip.deploy.clouds.cloud import Cloud, Notice, RentedMachine
 
 
-def machines(listing: Any) -> Iterator[RentedMachine]:
+def parse_machines(listing: Any) -> Iterator[RentedMachine]:
     """Yield the machines in the JSON output of `gcloud compute instances list`."""
     for instance in listing:
         configs = [
@@ -32,33 +32,48 @@ def machines(listing: Any) -> Iterator[RentedMachine]:
 
 
 GCP = Cloud(
-    title="Google Cloud", program="gcloud", install="cloud.google.com/sdk",
-    place="zone", places=r"[a-z]+-[a-z]+[0-9]+-[a-z0-9]*[a-z]", example="europe-west4-a",
+    title="Google Cloud",
+    program="gcloud",
+    install_url="cloud.google.com/sdk",
+    place_term="zone",
+    place_pattern=r"[a-z]+-[a-z]+[0-9]+-[a-z0-9]*[a-z]",
+    example_place="europe-west4-a",
     example_type="e2-standard-4",
-    image="debian-cloud/debian-12", arm_image="debian-cloud/debian-12-arm64", arm_types=r"(t2a|c4a|n4a)-",
-    account="config get-value core/project --format=json", choose="gcloud config set project {account}",
-    open=("compute firewall-rules create {swarm}-ssh --allow=tcp:22 --target-tags={swarm} --quiet",
-          "compute firewall-rules create {swarm} --allow=tcp:{ports} --target-tags={swarm} --quiet"),
+    image="debian-cloud/debian-12",
+    arm_image="debian-cloud/debian-12-arm64",
+    arm_types=r"(t2a|c4a|n4a)-",
+    show_account="config get-value core/project --format=json",
+    switch_account_hint="gcloud config set project {account}",
+    setup=(
+        "compute firewall-rules create {swarm}-ssh --allow=tcp:22 --target-tags={swarm} --quiet",
+        "compute firewall-rules create {swarm} --allow=tcp:{ports} --target-tags={swarm} --quiet",
+    ),
     create="compute instances create {name} --zone={place} --machine-type={type} --image-project={image_project} "
     "--image-family={image_name} --labels=gossip={swarm} --tags={swarm} --metadata-from-file=startup-script={boot} "
     "--no-service-account --no-scopes --max-run-duration={seconds}s --instance-termination-action=DELETE --quiet",
     spot="--provisioning-model=SPOT",
     list="compute instances list --zones={place} --filter=labels.gossip={swarm} --format=json --quiet",
-    partial=r"Some requests did not succeed",
-    machines=machines,
+    partial_listing_warning=r"Some requests did not succeed",
+    parse_machines=parse_machines,
     delete="compute instances delete {ids} --zone={place} --delete-disks=all --quiet",
-    close=("compute firewall-rules delete {swarm}-ssh --quiet", "compute firewall-rules delete {swarm} --quiet"),
-    exists=r"already exists", gone=r"/(instances|firewalls)/\S+' was not found",
+    teardown=("compute firewall-rules delete {swarm}-ssh --quiet", "compute firewall-rules delete {swarm} --quiet"),
+    already_exists_error=r"already exists",
+    not_found_error=r"/(instances|firewalls)/\S+' was not found",
     errors=(
         (r"gcloud auth login|Reauthentication|invalid_grant", "login", "you are not logged in: gcloud auth login"),
         (r"RESOURCE_POOL_EXHAUSTED|not have enough resources", "sold out", "{type} is sold out in {place} now"),
-        (r"[Qq]uota", "quota", "your quota is used up ({words}); ask for more, or rent less"),
+        (r"[Qq]uota", "quota", "your quota is used up ({detail}); ask for more, or rent less"),
         (r"[Mm]achine.?[Tt]ype", "no such type", "{place} has no {type}: gcloud compute machine-types list"),
         (r"\[project\]|core/project", "no project", "no project is chosen: gcloud config set project ID"),
-        (r"permission|PERMISSION_DENIED|SERVICE_DISABLED", "no rights",
-         "your account is not allowed to do that ({words})"),
+        (
+            r"permission|PERMISSION_DENIED|SERVICE_DISABLED",
+            "no rights",
+            "your account is not allowed to do that ({detail})",
+        ),
     ),
-    notice=Notice("http://metadata.google.internal/computeMetadata/v1/instance/preempted", "TRUE",
-                  ("Metadata-Flavor", "Google")),
-    powers_off=False, end="each is deleted after its hours",
-)  # fmt: skip
+    preemption_notice=Notice(
+        "http://metadata.google.internal/computeMetadata/v1/instance/preempted", "TRUE", ("Metadata-Flavor", "Google")
+    ),
+    powers_off=False,
+    expiry_note="each is deleted after its hours",
+)

@@ -78,12 +78,12 @@ class MeasuredSwarm(msgspec.Struct, frozen=True, kw_only=True):
         """The number of nodes on the hosts whose steps were timed."""
         return sum(host.slots for host in self.timed)
 
-    def links_of(self, host: str) -> Iterator[LinkFigures]:
+    def host_links(self, host: str) -> Iterator[LinkFigures]:
         """Return the links that begin or end at this host."""
         return (link for link in self.links if host in (link.sender, link.receiver))
 
     def round_trips_s(self, host: str) -> list[float]:
-        return sorted(link.round_trip_s for link in self.links_of(host) if link.round_trip_s is not None)
+        return sorted(link.round_trip_s for link in self.host_links(host) if link.round_trip_s is not None)
 
     def bandwidths(self) -> tuple[dict[str, float], dict[str, float]]:
         """Return each host's upload and download bandwidth: its highest bytes per second to and from any other.

@@ -98,7 +98,7 @@ def boot_script(cloud: Cloud, ends_at: float, host_key: str, public_key: str) ->
         "ends_at": ends_at,
         "idle_s": IDLE_S if cloud.powers_off else 0.0,
         "powers_off": cloud.powers_off,
-        "notice": asdict(cloud.notice),
+        "notice": asdict(cloud.preemption_notice),
     }
     shutdown_time = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(ends_at))
     return SCRIPT.format(

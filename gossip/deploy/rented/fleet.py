@@ -54,7 +54,7 @@ class Fleet:
     def hosts(self) -> list[Host]:
         return [host for host in self.deployment.hosts if host.rental]
 
-    def name_of(self, host: Host) -> str:
+    def machine_name(self, host: Host) -> str:
         """Return the machine's name at its cloud, which ends with the name of its first node."""
         return f"{self.swarm}-{self.deployment.nodes_on(host)[0].name}"
 
@@ -76,19 +76,19 @@ class Fleet:
         if sets_shutdown:
             self._schedule_shutdowns(machines)
         # If two machines share a name, the running one wins.
-        by_name = {machine.name: machine for machine in sorted(machines, key=lambda machine: machine.runs)}
-        self._stopped_machines = [machine for machine in machines if not machine.runs]
+        by_name = {machine.name: machine for machine in sorted(machines, key=lambda machine: machine.is_running)}
+        self._stopped_machines = [machine for machine in machines if not machine.is_running]
         absent: dict[str, HostError] = {}
         for position, host in enumerate(self.deployment.hosts):
             if host.rental is None:
                 continue
-            machine = by_name.get(self.name_of(host))
-            if error := listing_errors.get(place_of(host)):
+            machine = by_name.get(self.machine_name(host))
+            if error := listing_errors.get(host_place(host)):
                 if not host.ssh_options:  # else its last address is good enough
                     absent[host.label] = error
-            elif machine is None or not machine.runs or not machine.address:
+            elif machine is None or not machine.is_running or not machine.address:
                 reason = "is not rented now"
-                if place_of(host) in self.deployment.rented_at:
+                if host_place(host) in self.deployment.rented_at:
                     reason = "no longer exists: the cloud took it back, or its hours are over"
                 absent[host.label] = HostError("gone", f"{reason}; up rents one")
                 self.deployment.hosts[position] = msgspec.structs.replace(host, ssh_options=())
@@ -98,13 +98,13 @@ class Fleet:
 
     def _schedule_shutdowns(self, machines: Iterable[RentedMachine]) -> None:
         """Schedule a shutdown for each machine that is not known to have one, and warn if that fails."""
-        hours = {self.name_of(host): host_rental(host).hours for host in self.hosts()}
-        clouds = {place: CLOUDS[name] for name, place in self.deployment.rented_at if CLOUDS[name].limit}
+        hours = {self.machine_name(host): host_rental(host).hours for host in self.hosts()}
+        clouds = {place: CLOUDS[name] for name, place in self.deployment.rented_at if CLOUDS[name].schedule_shutdown}
 
         def schedule(machine: RentedMachine) -> None:
             now = time.time()
             # A machine that belongs to none of our hosts gets 0 hours.
-            expires_at = (machine.made_at or now) + hours.get(machine.name, 0.0) * 3600
+            expires_at = (machine.created_at or now) + hours.get(machine.name, 0.0) * 3600
             values = self.template_values(machine.place) | {"name": machine.name, "end": time_of_day(expires_at, now)}
             try:
                 self.shutdown_timers.schedule(clouds[machine.place], values)
@@ -121,14 +121,14 @@ class Fleet:
 
     def switched_off(self, host: Host) -> list[str]:
         """Return the ids of stopped machines that must be deleted before this host can be rented again."""
-        return [machine.id for machine in self._stopped_machines if machine.name == self.name_of(host)]
+        return [machine.id for machine in self._stopped_machines if machine.name == self.machine_name(host)]
 
     def closed_to_us(self) -> dict[str, HostError]:
         """Return an error, by host label, for each host in a new zone or region whose machines cannot be listed.
 
         Nothing may be rented there, because `down` could not confirm that it was deleted.
         """
-        places = {host.label: place_of(host) for host in self.hosts()}
+        places = {host.label: host_place(host) for host in self.hosts()}
         _, listing_errors = self._list_machines(
             [place for place in {*places.values()} if place not in self.deployment.rented_at]
         )
@@ -228,7 +228,7 @@ class Fleet:
             cloud = CLOUDS[name]
             if ids := [machine.id for machine in machines if machine.place == place]:
                 try:
-                    run(cloud, cloud.delete, self.template_values(place), ids, ignored_error=cloud.gone)
+                    run(cloud, cloud.delete, self.template_values(place), ids, ignored_error=cloud.not_found_error)
                 except HostError as error:
                     errors[name, place] = error
         return errors
@@ -239,8 +239,8 @@ class Fleet:
         for name, place in self.deployment.rented_at:
             cloud = CLOUDS[name]
             try:
-                for command in cloud.close:
-                    run(cloud, command, self.template_values(place), ignored_error=cloud.gone)
+                for command in cloud.teardown:
+                    run(cloud, command, self.template_values(place), ignored_error=cloud.not_found_error)
             except HostError as error:
                 errors[name, place] = error
         return errors
@@ -257,6 +257,6 @@ def host_rental(host: Host) -> Rental:
     return host.rental
 
 
-def place_of(host: Host) -> Place:
+def host_place(host: Host) -> Place:
     """Return a rented host's cloud, and its zone or region."""
     return host_rental(host).cloud, host_rental(host).place

@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
 
-from gossip.deploy.clouds import CLOUDS, Cloud, RentedMachine, words
+from gossip.deploy.clouds import CLOUDS, Cloud, RentedMachine, build_command
 from gossip.deploy.ssh.failures import HostError
 from gossip.observe import write_atomically
 
@@ -54,7 +54,7 @@ def run(
     Raises:
         HostError: If the command fails.
     """
-    argv = words(cloud, command, values, ids)
+    argv = build_command(cloud, command, values, ids)
     result = _run_to_completion(
         cloud, ["sh", "-c", f"{shlex.join(argv)} && {{ {on_success}; }}"] if on_success else argv
     )
@@ -71,13 +71,13 @@ def run(
 
 def machines_at(cloud: Cloud, values: Mapping[str, str]) -> list[RentedMachine]:
     """Return all machines of a deployment at a place. Raises HostError if the cloud's answer may lack some."""
-    result = _run_to_completion(cloud, words(cloud, cloud.list, values))
-    if result.returncode and re.search(cloud.gone, result.stderr):
+    result = _run_to_completion(cloud, build_command(cloud, cloud.list, values))
+    if result.returncode and re.search(cloud.not_found_error, result.stderr):
         return []
-    if result.returncode or re.search(cloud.partial, result.stderr):
+    if result.returncode or re.search(cloud.partial_listing_warning, result.stderr):
         raise _explain_error(cloud, result.stderr + result.stdout, values)
     try:
-        return list(cloud.machines(json.loads(result.stdout)))
+        return list(cloud.parse_machines(json.loads(result.stdout)))
     except (ValueError, KeyError, TypeError, IndexError, AttributeError) as error:
         raise HostError("refused", f"{cloud.title} lists machines in an unknown form ({error!r})") from error
 
@@ -100,7 +100,8 @@ def _run_to_completion(cloud: Cloud, argv: Sequence[str]) -> subprocess.Complete
             return subprocess.CompletedProcess(argv, result.returncode, output.read(), errors.read())
     except FileNotFoundError:
         raise HostError(
-            "no program", f"{cloud.program} is not installed on this machine; get it from {cloud.install}, and log in"
+            "no program",
+            f"{cloud.program} is not installed on this machine; get it from {cloud.install_url}, and log in",
         ) from None
     except (OSError, subprocess.TimeoutExpired) as error:
         raise HostError("no answer", f"{cloud.program} did not start, or did not finish ({error})") from error
@@ -115,12 +116,15 @@ def _explain_error(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostEr
             detail = match.string
             if len(detail) > ERROR_CHARS_MAX:
                 detail = detail[match.start() :][:ERROR_CHARS_MAX] + "..."
-            return HostError(code, f"{cloud.title}: {sentence.format(words=detail, **values)}")
+            return HostError(code, f"{cloud.title}: {sentence.format(detail=detail, **values)}")
     error_index = next(
-        (index for index, line in enumerate(lines) if re.search(f"error|{cloud.partial}", line, re.I)), -1
+        (index for index, line in enumerate(lines) if re.search(f"error|{cloud.partial_listing_warning}", line, re.I)),
+        -1,
     )
     detail = lines[error_index] if lines else "it gave no reason"
-    if error_index >= 0 and re.search(f":$|{cloud.partial}", detail):  # a heading, and the reason in the next line
+    if error_index >= 0 and re.search(
+        f":$|{cloud.partial_listing_warning}", detail
+    ):  # a heading, and the reason in the next line
         detail = " ".join(lines[error_index : error_index + 2])
     return HostError("refused", f"{cloud.title}: {detail}")
 
@@ -157,7 +161,7 @@ class Accounts:
                 "other account",
                 (
                     f"{cloud.title}: {cloud.program} now uses {current_account or 'no account'}, but the machines were "
-                    f"rented with {original_account}: {cloud.choose.format(account=original_account)}"
+                    f"rented with {original_account}: {cloud.switch_account_hint.format(account=original_account)}"
                 ),
             )
 
@@ -168,4 +172,4 @@ class Accounts:
 
 def _current_account(name: str, place: str) -> str:
     cloud = CLOUDS[name]
-    return str(run(cloud, cloud.account, {"place": place}) or "")
+    return str(run(cloud, cloud.show_account, {"place": place}) or "")

@@ -15,9 +15,9 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from gossip.deploy.clouds import CLOUDS, words
+from gossip.deploy.clouds import CLOUDS, build_command
 from gossip.deploy.rented.first_boot import boot_script
-from gossip.deploy.rented.fleet import PARALLEL_COMMANDS_MAX, POLL_EVERY_S, Fleet, host_rental, place_of
+from gossip.deploy.rented.fleet import PARALLEL_COMMANDS_MAX, POLL_EVERY_S, Fleet, host_place, host_rental
 from gossip.deploy.rented.program import run
 from gossip.deploy.rented.shutdown_timer import time_of_day
 from gossip.deploy.ssh.calls import Calls
@@ -26,7 +26,7 @@ from gossip.deploy.ssh.hostfile import LISTEN_PORT, SLOTS_MAX, Host
 from gossip.observe import write_atomically
 from gossip.ui.console import counted
 
-BOOT_S = 420.0  # until ssh answers: Debian starts within a minute, and may install Python's venv first
+BOOT_TIMEOUT_S = 420.0  # until ssh answers: Debian starts within a minute, and may install Python's venv first
 PORTS = f"{LISTEN_PORT}-{LISTEN_PORT + SLOTS_MAX - 1}"  # where nodes listen
 
 
@@ -37,13 +37,13 @@ class Order:
         self.fleet = fleet
         self.rental = host_rental(host)
         rental = self.rental
-        name = fleet.name_of(host)
+        name = fleet.machine_name(host)
         now = time.time()
         self.cloud = cloud = CLOUDS[rental.cloud]
         self.ends_at = now + rental.hours * 3600
         self.switched_off = fleet.switched_off(host)
         # These run before the first machine of a zone or region. Nodes without an open port only connect outwards.
-        self.firewall_commands = [command for command in cloud.open if not (rental.closed and "{ports}" in command)]
+        self.firewall_commands = [command for command in cloud.setup if not (rental.closed and "{ports}" in command)]
         self.create = f"{cloud.create} {cloud.spot}" if rental.spot else cloud.create
         image = rental.image or (cloud.arm_image if re.match(cloud.arm_types, rental.type) else cloud.image)
         self.values = fleet.template_values(rental.place) | {
@@ -65,16 +65,18 @@ class Order:
             self.cloud.delete if self.switched_off else "",
             *self.firewall_commands,
             self.create,
-            self.cloud.limit,
+            self.cloud.schedule_shutdown,
         )
         return [
-            shlex.join(words(self.cloud, command, self.values, self.switched_off)) for command in commands if command
+            shlex.join(build_command(self.cloud, command, self.values, self.switched_off))
+            for command in commands
+            if command
         ]
 
     def price(self) -> float:
         """Return the hourly price, or 0 if the cloud's program does not report it."""
         try:
-            return self.cloud.price_in(run(self.cloud, self.cloud.price, self.values)) if self.cloud.price else 0.0
+            return self.cloud.parse_price(run(self.cloud, self.cloud.price, self.values)) if self.cloud.price else 0.0
         except (HostError, KeyError, IndexError, TypeError, ValueError):  # the account may not be allowed to see prices
             return 0.0
 
@@ -82,7 +84,7 @@ class Order:
         """Create the firewall rules of this zone or region. Raises HostError."""
         self.fleet.accounts.remember(self.rental.cloud, self.rental.place)
         for command in self.firewall_commands:
-            run(self.cloud, command, self.values, ignored_error=self.cloud.exists)
+            run(self.cloud, command, self.values, ignored_error=self.cloud.already_exists_error)
 
     def submit(self) -> None:
         """Create the machine and schedule its shutdown. Raises HostError."""
@@ -90,7 +92,7 @@ class Order:
         cloud = self.cloud
         values = self.values
         if self.switched_off:
-            run(cloud, cloud.delete, values, self.switched_off, ignored_error=cloud.gone)
+            run(cloud, cloud.delete, values, self.switched_off, ignored_error=cloud.not_found_error)
         host_key = fleet.host_key.read_text(encoding="utf-8")
         public_key = fleet.key.with_suffix(".pub").read_text(encoding="utf-8")
         boot = Path(values["boot"])
@@ -101,11 +103,11 @@ class Order:
                 cloud,
                 self.create,
                 values,
-                ignored_error=cloud.exists,
+                ignored_error=cloud.already_exists_error,
                 on_success=fleet.shutdown_timers.schedule_command(cloud, values),
             )
         except HostError as error:
-            if cloud.undo:
+            if cloud.delete_by_name:
                 raise HostError(error.code, f"{error}; {self._undo()}") from error
             raise
         finally:
@@ -114,7 +116,7 @@ class Order:
     def _undo(self) -> str:
         """Delete the machine that a failed order may have left without a shutdown time. Return a status message."""
         try:
-            run(self.cloud, self.cloud.undo, self.values, ignored_error=self.cloud.gone)
+            run(self.cloud, self.cloud.delete_by_name, self.values, ignored_error=self.cloud.not_found_error)
         except HostError as error:
             return f"the machine may be running anyway, without a shutdown time: run down ({error})"
         return "anything it had already created was deleted"
@@ -130,7 +132,7 @@ def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
     kinds: dict[tuple[object, ...], list[Host]] = {}
     for host in hosts:
         rental = host_rental(host)
-        kinds.setdefault((place_of(host), rental.type, rental.hours, rental.spot, host.price), []).append(host)
+        kinds.setdefault((host_place(host), rental.type, rental.hours, rental.spot, host.price), []).append(host)
     with ThreadPoolExecutor(PARALLEL_COMMANDS_MAX) as pool:
         prices = list(pool.map(lambda group: group[0].price or Order(fleet, group[0]).price(), kinds.values()))
     table = Table(box=None, pad_edge=False, header_style="dim")
@@ -150,7 +152,7 @@ def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
     console.print(table)
     console.print(f"{counted(len(hosts), 'machine')} to rent; {_price_line(total, ', '.join(sorted(unpriced_types)))}")
     for cloud in dict.fromkeys(host_rental(host).cloud for host in hosts):
-        console.print(f"{CLOUDS[cloud].title}, if you never run down: {CLOUDS[cloud].end}")
+        console.print(f"{CLOUDS[cloud].title}, if you never run down: {CLOUDS[cloud].expiry_note}")
 
 
 def _price_line(max_cost: float, unpriced_types: str) -> str:
@@ -174,7 +176,7 @@ def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
     """
     fleet.make_keys()
     # One host sets up the firewall of each zone or region. Prefer a host that needs the nodes' ports open.
-    firewall_hosts = {place_of(host): host for host in sorted(hosts, key=lambda host: not host_rental(host).closed)}
+    firewall_hosts = {host_place(host): host for host in sorted(hosts, key=lambda host: not host_rental(host).closed)}
     fleet.deployment.rented_at = list({*fleet.deployment.rented_at, *firewall_hosts})
     fleet.state.save(fleet.deployment)  # before the first order, so that `down` checks there whatever happens
     on_hosts = partial(calls.on_hosts, at_once=PARALLEL_COMMANDS_MAX)
@@ -182,7 +184,7 @@ def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
         firewall_outcome = on_hosts(list(firewall_hosts.values()), lambda host: Order(fleet, host).open_firewall())
 
         def submit(host: Host) -> None:
-            if error := firewall_outcome.failures.get(firewall_hosts[place_of(host)].label):
+            if error := firewall_outcome.failures.get(firewall_hosts[host_place(host)].label):
                 raise error
             table.set_progress(host.label, f"renting one {host_rental(host).type}")
             Order(fleet, host).submit()
@@ -194,7 +196,7 @@ def rent(fleet: Fleet, hosts: list[Host], calls: Calls) -> dict[str, HostError]:
 
 def _wait_for_ssh(fleet: Fleet, labels: list[str], calls: Calls) -> dict[str, HostError]:
     """Wait until the machines have an address and their first start is over. Returns the errors of the others."""
-    deadline = time.perf_counter() + BOOT_S
+    deadline = time.perf_counter() + BOOT_TIMEOUT_S
     failures = {}
     while labels:
         absent = fleet.refresh()
@@ -207,6 +209,6 @@ def _wait_for_ssh(fleet: Fleet, labels: list[str], calls: Calls) -> dict[str, Ho
         time.sleep(POLL_EVERY_S)
     for label in labels:
         error = absent.get(label) or status.failures[label]
-        failures[label] = HostError("not ready", f"did not start within {BOOT_S / 60:.0f} min: {error}")
+        failures[label] = HostError("not ready", f"did not start within {BOOT_TIMEOUT_S / 60:.0f} min: {error}")
         calls.table.failed(label, str(failures[label]))
     return failures

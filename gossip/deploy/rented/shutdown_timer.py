@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from gossip.deploy.clouds import Cloud, words
+from gossip.deploy.clouds import Cloud, build_command
 from gossip.deploy.rented.program import run
 
 SHUTDOWN_LEAD_S = 1_800.0  # minimum lead time: a time of day that has just passed would take effect a day late
@@ -34,15 +34,15 @@ class ShutdownTimers:
 
     def schedule(self, cloud: Cloud, values: Mapping[str, str]) -> None:
         """Schedule the shutdown of the machine `values["name"]` for the time `values["end"]`. Raises HostError."""
-        run(cloud, cloud.limit, values)
+        run(cloud, cloud.schedule_shutdown, values)
         self._folder.mkdir(exist_ok=True)
         (self._folder / values["name"]).touch()
 
     def schedule_command(self, cloud: Cloud, values: Mapping[str, str]) -> str:
         """Return a shell command that tries three times to schedule the shutdown, or "" if the cloud needs none."""
-        if not cloud.limit:
+        if not cloud.schedule_shutdown:
             return ""
-        schedule_argv = words(cloud, cloud.limit, values)
+        schedule_argv = build_command(cloud, cloud.schedule_shutdown, values)
         marker_argv = ["touch", str(self._folder / values["name"])]
         attempt = f"{shlex.join(schedule_argv)} && {shlex.join(marker_argv)}"
         return f"for _ in 1 2 3; do {attempt} && exit; sleep 1; done; exit 1"

@@ -20,25 +20,25 @@ _FAILURES: tuple[tuple[str, str, str], ...] = (
     (r"No \S+ host key is known|Host key verification failed", "host key",
      "{its} host key is not in known_hosts; connect once by hand: {by_hand}"),
     (r"Permissions \S+ for .* are too open", "key refused",
-     "ssh ignores one of your keys, because other users can read it ({words}); chmod 600 that file"),
+     "ssh ignores one of your keys, because other users can read it ({detail}); chmod 600 that file"),
     (r"signing failed for", "key refused",
-     "your ssh agent did not sign ({words}); unlock it, or touch the security key, by hand: {by_hand}"),
+     "your ssh agent did not sign ({detail}); unlock it, or touch the security key, by hand: {by_hand}"),
     (r"Too many authentication failures", "key refused",
-     "{it} refused the login after too many wrong keys ({words}); name the right one: "
+     "{it} refused the login after too many wrong keys ({detail}); name the right one: "
      "--ssh-option IdentityFile=FILE "
      "--ssh-option IdentitiesOnly=yes"),
     (r"Permission denied", "key refused",
-     "{it} accepts none of your keys ({words}), and gossip cannot log in with a password; {copy_key} installs your key "
+     "{it} accepts none of your keys ({detail}), and gossip cannot log in with a password; {copy_key} installs your key "
      "there, ssh-add unlocks one that has a passphrase"),
-    (r"Could not resolve hostname", "unknown name", "no machine of this name ({words}); check the hostfile"),
+    (r"Could not resolve hostname", "unknown name", "no machine of this name ({detail}); check the hostfile"),
     (r"Connection (refused|timed out)|No route to host|Network is unreachable|Host is down|Operation timed out|"
      r"Connection to .* (timed out|closed)|Connection reset by peer|Broken pipe|not responding", "unreachable",
-     "cannot be reached ({words}); is it on and awake, and does sshd listen there?"),
+     "cannot be reached ({detail}); is it on and awake, and does sshd listen there?"),
     (r"open failed|forwarding failed", "unreachable",
-     "cannot be reached from the jump host ({words}); is it on, and does the jump host forward?"),
-    (r"banner line|invalid format", "unreachable", "something other than sshd listens on this port ({words})"),
+     "cannot be reached from the jump host ({detail}); is it on, and does the jump host forward?"),
+    (r"banner line|invalid format", "unreachable", "something other than sshd listens on this port ({detail})"),
     (r"^(command-line|/.+):? line [0-9]+: |Bad owner or permissions|_expand: ",
-     "ssh option", "ssh does not accept its options ({words})"),
+     "ssh option", "ssh does not accept its options ({detail})"),
 )  # fmt: skip
 # The connection was closed before the login. Where ssh reports nothing else, some sshd had too many connections. Behind
 # a jump host ssh prints such a line after every failure.
@@ -105,7 +105,7 @@ def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) ->
     for pattern, code, explanation in _FAILURES:
         if error_line := next((line for line in reversed(relevant_lines) if re.search(pattern, line)), None):
             is_jump_host = any(map(_BEHIND_A_JUMP_HOST.match, lines))  # the failure is the jump host's
-            return HostError(code, explanation.format(words=error_line, **_advice(host, lines, options, is_jump_host)))
+            return HostError(code, explanation.format(detail=error_line, **_advice(host, lines, options, is_jump_host)))
     if len(relevant_lines) < len(lines):
         return ClosedBeforeLoginError(
             "unreachable",

@@ -42,7 +42,7 @@ SLOTS_MAX = 64
 HOSTS_MAX = 256
 LISTEN_PORT = 7700
 PLACES = " ".join(
-    [*(f"{name}:{cloud.place.upper()}" for name, cloud in CLOUDS.items()), *(f"{name}:HOST" for name in QUEUES)]
+    [*(f"{name}:{cloud.place_term.upper()}" for name, cloud in CLOUDS.items()), *(f"{name}:HOST" for name in QUEUES)]
 )
 EXPECTED = (
     "HOST or USER@HOST, then any of slots=N port=N listen=PORT advertise=HOST[:PORT] data=FOLDER python=COMMAND price=N"

@@ -70,7 +70,7 @@ def split_options(kind: str, words: Sequence[str], location: str) -> tuple[dict[
         name = name.lower()
         if name + equals not in allowed_options(kind):
             is_place = kind in CLOUDS and not equals
-            advice = f"; a {CLOUDS[kind].place} is one word, like {CLOUDS[kind].example}" if is_place else ""
+            advice = f"; a {CLOUDS[kind].place_term} is one word, like {CLOUDS[kind].example_place}" if is_place else ""
             raise SpecError(
                 f"{location}: {word!r}: a line with {kind}: takes {' '.join(allowed_options(kind))}{advice}"
             )
@@ -85,8 +85,10 @@ def split_options(kind: str, words: Sequence[str], location: str) -> tuple[dict[
 
 def read_rental(cloud: str, place: str, provider_options: Mapping[str, str], location: str) -> Rental:
     """Build a `Rental` from the options of a cloud line. Raises SpecError if one is missing or invalid."""
-    if not re.fullmatch(CLOUDS[cloud].places, place.lower(), re.ASCII):
-        raise SpecError(f"{location}: {cloud}:{place}: expected a {CLOUDS[cloud].place}, like {CLOUDS[cloud].example}")
+    if not re.fullmatch(CLOUDS[cloud].place_pattern, place.lower(), re.ASCII):
+        raise SpecError(
+            f"{location}: {cloud}:{place}: expected a {CLOUDS[cloud].place_term}, like {CLOUDS[cloud].example_place}"
+        )
     for name, hint in (
         ("type", f"which machine, like type={CLOUDS[cloud].example_type}"),
         ("hours", "after how many hours each machine ends itself, like hours=6"),

@@ -25,7 +25,7 @@ from gossip.process.processes import last_lines
 
 # Interval for polling the queue. It doubles up to the maximum, because all users share the scheduler.
 POLL_FIRST_S, POLL_MAX_S = 0.25, 4.0
-END_WITHIN_S = 60.0  # timeout for cancelled jobs to disappear; a job on a lost machine may stay longer
+CANCEL_TIMEOUT_S = 60.0  # timeout for cancelled jobs to disappear; a job on a lost machine may stay longer
 
 
 class JobFolder(NodeFolder):
@@ -147,7 +147,7 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
             if time.perf_counter() > deadline:
                 run_for_jobs(home.system, system.cancel, [job for key, job in running.items() if key not in killed])
                 killed.update({key: job.number for key, job in running.items()})
-            if time.perf_counter() > deadline + END_WITHIN_S:
+            if time.perf_counter() > deadline + CANCEL_TIMEOUT_S:
                 remaining = ", ".join(job.id for job in jobs.values())
                 raise MachineError(
                     "jobs left", f"its queue has not ended these jobs yet: {remaining}; run the same again"

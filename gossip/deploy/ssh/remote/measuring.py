@@ -32,12 +32,12 @@ from gossip.process.processes import wait_until
 PORTS_BEYOND = 8  # extra ports to try if running nodes occupy all the planned ones
 LISTEN_MAX_S = 3600.0  # a listener exits after this long, even if the caller stays connected
 CLIENTS_MAX = 64  # connections that a listener serves at the same time
-DIAL_S = 4.0  # timeout for connecting, and for each reply of a listener
+CONNECT_TIMEOUT_S = 4.0  # timeout for connecting, and for each reply of a listener
 SILENCE_S = 6.0  # a measurement is abandoned after this long without data
 DIALS_AT_ONCE = 16
 PINGS = 7
 CHALLENGE_BYTES, PROOF_BYTES, KIND_BYTES = 16, 32, 4
-ECHO, TAKE, GIVE = b"echo", b"take", b"give"  # client requests: a ping, an upload, a download
+ECHO, UPLOAD, DOWNLOAD = b"echo", b"take", b"give"  # client requests: a ping, an upload, a download
 FLOW_BYTES = 1 << 16  # bytes per send call
 
 # Asks the installed gossip which addresses a node here would tell the others. A running swarm keeps its version, so
@@ -136,7 +136,7 @@ def serve(listener: socket.socket, token: bytes, size: int, seconds: float) -> N
 
 
 def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: float) -> None:
-    connection.settimeout(DIAL_S)
+    connection.settimeout(CONNECT_TIMEOUT_S)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     challenge = os.urandom(CHALLENGE_BYTES)
     connection.sendall(challenge)
@@ -147,13 +147,13 @@ def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: f
     if kind == ECHO:
         for _ in range(PINGS):
             connection.sendall(read_exactly(connection, 1))
-    elif kind == TAKE:
+    elif kind == UPLOAD:
         rate, remaining = measure_receive_rate(connection, size, seconds)
         connection.sendall(struct.pack("!d", rate))
         # A connection that is closed with unread data is reset, and the client might never read the rate.
         while remaining > 0 and (count := len(connection.recv(FLOW_BYTES))):
             remaining -= count
-    elif kind == GIVE:
+    elif kind == DOWNLOAD:
         send_test_bytes(connection, size, seconds)
 
 
@@ -194,13 +194,13 @@ def measure_line(home: Home, request: dict) -> dict:
     address = request["address"]
     token = request["token"].encode()
     try:
-        with _connect(address, token, TAKE) as connection:
+        with _connect(address, token, UPLOAD) as connection:
             # What is left in our buffer when the other end has seen enough is dropped.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             reply = send_test_bytes(connection, request["bytes"], request["seconds"])
         if len(reply) != 8:
             raise ConnectionResetError("it was cut off")
-        with _connect(address, token, GIVE) as connection:
+        with _connect(address, token, DOWNLOAD) as connection:
             received, _ = measure_receive_rate(connection, request["bytes"], request["seconds"])
         return {"sent_per_s": struct.unpack("!d", reply)[0], "received_per_s": received, "error": ""}
     except OSError as error:
@@ -222,7 +222,7 @@ def _connect(address: str, token: bytes, kind: bytes) -> socket.socket:
 
 def _dial(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
-    return socket.create_connection((host.strip("[]"), int(port)), DIAL_S)
+    return socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S)
 
 
 def _ping_s(connection: socket.socket) -> float:
