@@ -1,1 +1,1 @@
-"""Ways to start nodes: on this machine, in the background, by systemd, and on hosts that ssh reaches."""
+"""Starts nodes: on this machine, in the background, by systemd, and on ssh hosts."""

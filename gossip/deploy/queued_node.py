@@ -85,7 +85,7 @@ class QueuedNode:
                 return "finished"
         if outcome not in COMPLETED and (self._is_out_of_time or self._is_preempted()):
             self._requeue()
-            return "goes on later"
+            return "requeued"
         return outcome
 
     # -- Founding or joining the swarm ---------------------------------------------------------------
@@ -108,7 +108,7 @@ class QueuedNode:
                 self._remove_stale_run()
                 return self._run_with_ticket(experiment, "")
             elif not (ticket or has_state):
-                print("waits for another job to begin the swarm", flush=True)
+                print("waiting for another job to start the swarm", flush=True)
                 time.sleep(POLL_EVERY_S)
                 is_first_attempt = False
             else:

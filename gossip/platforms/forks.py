@@ -24,7 +24,7 @@ _owners: weakref.WeakSet[Owner] = weakref.WeakSet()
 
 
 def close_in_forks(owner: Owner) -> None:
-    """Have every forked process give up this owner's descriptor. Does not keep the owner alive."""
+    """Make every forked process close this owner's descriptor. Does not keep the owner alive."""
     _owners.add(owner)
 
 

@@ -44,7 +44,7 @@ class System(NamedTuple):
     submit: tuple[str, ...]  # reads a script from standard input, and prints the job's id
     leave: tuple[str, ...]  # sends a signal after which the node has all the time it needs to save
     is_leave_repeated: bool  # resend `leave`: a node that is still starting misses it, and repeats are harmless
-    cancel: tuple[str, ...]  # ends the job, soon also by SIGKILL
+    cancel: tuple[str, ...]  # ends the job, with SIGKILL after a short delay
     requeue: tuple[str, ...]  # lets a running job begin again later; () if only operators may
     takes_arrays: bool  # one submission for many nodes
     jobs: Callable[[str], list[BatchJob]]  # lists the jobs with a given name
@@ -188,10 +188,10 @@ SLURM_REASONS = {
     "Priority": "other jobs are ahead of it",
     "BeginTime": "Slurm makes a requeued job wait for two minutes",
     "JobArrayTaskLimit": "its job array already runs as many jobs as allowed",
-    "PartitionTimeLimit": "it asks for more hours than its partition allows: down, lower hours=, up",
-    "PartitionNodeLimit": "it asks for more than its partition allows: down, lower cpus=, up",
-    "PartitionConfig": "it asks for more than its partition allows: down, lower cpus= or mem=, up",
-    "BadConstraints": "no machine offers what it asks for: down, change constraint=, up",
+    "PartitionTimeLimit": "it asks for more hours than its partition allows: lower hours= and run down, then up",
+    "PartitionNodeLimit": "it asks for more than its partition allows: lower cpus= and run down, then up",
+    "PartitionConfig": "it asks for more than its partition allows: lower cpus= or mem= and run down, then up",
+    "BadConstraints": "no machine offers what it asks for: change constraint= and run down, then up",
     "None": "the scheduler has not considered it yet",
 }
 

@@ -106,7 +106,7 @@ def _desktop_prefix(description: str, unit: str, user: str) -> list:
 
 
 def _warn(description: str, reason: str) -> None:
-    print(f"gossip: {description} will not go on when you log out of this machine: {reason}", file=sys.stderr)
+    print(f"gossip: {description} will not keep running when you log out of this machine: {reason}", file=sys.stderr)
 
 
 def _groups_and_user() -> tuple:

@@ -254,7 +254,10 @@ def call(state: dict[str, Any], caller: int, name: str, args: list[str], allows_
             # gcloud succeeds with a partial listing, unless it is configured to fail.
             if allows_partial:
                 return "[]", f"WARNING: Some requests did not succeed.\n - {state['listing_failure']}\n", 0
-            message = f"ERROR: (gcloud.compute.instances.list) Some requests did not succeed:\n - {state['listing_failure']}\n"
+            message = (
+                "ERROR: (gcloud.compute.instances.list) Some requests did not succeed:\n"
+                f" - {state['listing_failure']}\n"
+            )
             return "[]", message, 1
         return execute(name, args, state), "", 0
     except RefusedError as error:

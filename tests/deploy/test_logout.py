@@ -67,7 +67,7 @@ def test_node_starts_with_a_warning_if_it_cannot_survive_logout(
 
     monkeypatch.setattr(logout, "survive_logout_prefix", refuse)
     assert logout.outliving("this node") == []
-    assert "not go on when you log out of this machine: it ends all; sudo loginctl" in capsys.readouterr().err
+    assert "not keep running when you log out of this machine: it ends all; sudo loginctl" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

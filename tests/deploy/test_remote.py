@@ -289,7 +289,7 @@ def test_collect_fetches_checkpoints_on_request(connect: Connect, tmp_path: Path
 )  # fmt: skip
 def test_collect_rejects_unexpected_file_names(tmp_path: Path, name: str) -> None:
     collection = Collection(tmp_path / "collected", ["n0"], lambda text: None, checkpoints=True)
-    with pytest.raises(HostError, match="nobody asked for"):
+    with pytest.raises(HostError, match="not requested"):
         collection.on_piece({"file": name, "offset": 0, "bytes": 4, "sha256": ""}, lambda size: b"evil")
     assert list(tmp_path.iterdir()) == []
 

@@ -111,7 +111,7 @@ def test_cloud_line_expands_to_numbered_hosts() -> None:
     ("line", "expected"),
     [
         ("aws:eu-central-1 hours=6", "has no type=: say which machine, like type=c7a.xlarge"),
-        ("aws:eu-central-1 type=c7a.xlarge", "has no hours=: say after how many hours each machine ends itself"),
+        ("aws:eu-central-1 type=c7a.xlarge", "has no hours=: say after how many hours each machine shuts down"),
         ("azure:westeurope type=x hours=30", "hours=30: expected a number above 0, at most 23"),
         ("gcp:europe_west type=x hours=3", "expected a zone, like europe-west4-a"),
         ("gcp:europe-west4 type=x hours=3", "expected a zone, like europe-west4-a"),

@@ -59,7 +59,7 @@ class Bystander:
 
 
 class Swarm:
-    """A founder and those who join it, each in a run folder of its own."""
+    """A running swarm of paced nodes, each with its own run folder."""
 
     def __init__(self, folder: Path, names: list[str], samples: int, forks: ForkServer | None = None) -> None:
         """Start the nodes, and wait until all of them are training."""

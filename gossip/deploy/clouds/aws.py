@@ -85,5 +85,5 @@ AWS = Cloud(
         token_url="http://169.254.169.254/latest/api/token",
     ),
     powers_off=True,
-    expiry_note="each ends itself after its hours, or once no node has run there for an hour",
+    expiry_note="each is deleted when its hours= expire, or once no node has run there for an hour",
 )

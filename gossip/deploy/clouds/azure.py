@@ -72,5 +72,5 @@ AZURE = Cloud(
         ("Metadata", "true"),
     ),
     powers_off=False,
-    expiry_note="each is switched off after its hours, but its disk and address are billed until you run down",
+    expiry_note="each is switched off when its hours= expire, but its disk and address are billed until you run `down`",
 )

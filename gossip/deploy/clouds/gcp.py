@@ -75,5 +75,5 @@ GCP = Cloud(
         "http://metadata.google.internal/computeMetadata/v1/instance/preempted", "TRUE", ("Metadata-Flavor", "Google")
     ),
     powers_off=False,
-    expiry_note="each is deleted after its hours",
+    expiry_note="each is deleted when its hours= expire",
 )

@@ -150,7 +150,7 @@ def speedup_lines(speedup: dict[str, Any], sent_text: str) -> list[str]:
     """Format the result of `speedups` as lines of text. `sent_text` is its "bytes_sent", already formatted."""
     if speedup["times"] <= 1.0:
         return [
-            f"speed-up none: one node takes {duration(speedup['seconds_alone'])}, and these are no sooner.",
+            f"speed-up none: one node takes {duration(speedup['seconds_alone'])}, and the swarm is no faster.",
             "         The run is too short, or exchanges are too slow for its steps.",
         ]
     worthwhile_nodes = speedup["nodes_that_pay"]

@@ -20,7 +20,7 @@ class _Bandwidth:
     name: str
     verb: str
     measured: float  # bytes per second, as measured
-    required: float  # bytes per second, as the experiment would use
+    required: float  # bytes per second that the experiment would use
 
     @property
     def share(self) -> float:

@@ -89,7 +89,7 @@ class Fleet:
             elif machine is None or not machine.is_running or not machine.address:
                 reason = "is not rented now"
                 if host_place(host) in self.deployment.rented_at:
-                    reason = "no longer exists: the cloud took it back, or its hours are over"
+                    reason = "no longer exists: it was preempted, or its rental has expired"
                 absent[host.label] = HostError("gone", f"{reason}; up rents one")
                 self.deployment.hosts[position] = msgspec.structs.replace(host, ssh_options=())
             else:
@@ -111,7 +111,7 @@ class Fleet:
             except HostError as error:
                 self._without_shutdown.add(machine.name)
                 problem = f"{machine.name} has no shutdown time, and none can be set: {error}"
-                print(f"gossip: {problem}; it is billed until you run down", file=sys.stderr)
+                print(f"gossip: {problem}; it is billed until you run `down`", file=sys.stderr)
 
         due = [
             machine for machine in machines if machine.place in clouds and not self.shutdown_timers.has(machine.name)

@@ -152,7 +152,7 @@ def announce(fleet: Fleet, hosts: list[Host], console: Console) -> None:
     console.print(table)
     console.print(f"{counted(len(hosts), 'machine')} to rent; {_price_line(total, ', '.join(sorted(unpriced_types)))}")
     for cloud in dict.fromkeys(host_rental(host).cloud for host in hosts):
-        console.print(f"{CLOUDS[cloud].title}, if you never run down: {CLOUDS[cloud].expiry_note}")
+        console.print(f"{CLOUDS[cloud].title}, if you never run `down`: {CLOUDS[cloud].expiry_note}")
 
 
 def _price_line(max_cost: float, unpriced_types: str) -> str:
@@ -161,7 +161,7 @@ def _price_line(max_cost: float, unpriced_types: str) -> str:
         return f"{max_cost:.2f} at most, without disks and traffic"
     known_part = f"{max_cost:.2f} at most for the others; " if max_cost else ""
     return (
-        f"{known_part}the price of {unpriced_types} is not known here: price=0.05 in its line says what an hour costs"
+        f"{known_part}the price of {unpriced_types} is not known here: set it in the hostfile, like price=0.05 per hour"
     )
 
 
@@ -202,7 +202,7 @@ def _wait_for_ssh(fleet: Fleet, labels: list[str], calls: Calls) -> dict[str, Ho
         absent = fleet.refresh()
         status = calls.ask([fleet.deployment.host(label) for label in labels if label not in absent], "status")
         for label in status.answers:
-            calls.table.done(label, "is there")
+            calls.table.done(label, "is ready")
             labels.remove(label)
         if not labels or time.perf_counter() > deadline:
             break

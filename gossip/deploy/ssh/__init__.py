@@ -1,1 +1,1 @@
-"""Runs nodes on hosts that ssh reaches: reads the hostfile, installs, starts and watches nodes, fetches results."""
+"""Runs nodes on ssh hosts: reads the hostfile, installs, starts and watches nodes, fetches results."""

@@ -140,7 +140,7 @@ class Calls:
 
     def _check_cancelled(self) -> None:
         if self._is_cancellable and self.state.is_going_down():
-            raise GossipError(f"{self.deployment.name}: down was called meanwhile, so this ends here")
+            raise GossipError(f"{self.deployment.name}: down was called meanwhile, so this command stops")
 
     def raise_failures(self, outcome: Outcome, done: str, advice: str = "", with_reasons: bool = False) -> None:
         """Raise a GossipError that names the failed hosts, if there are any.

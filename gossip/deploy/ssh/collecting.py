@@ -60,7 +60,7 @@ class Collection:
             return
         node, _, name = message["file"].partition("/")
         if node not in self.nodes or not self._is_wanted(name):  # a host must not choose which files are written here
-            raise HostError("refused", f"it sends {message['file']!r}, which nobody asked for")
+            raise HostError("refused", f"it sends {message['file']!r}, which was not requested")
         path = self._run(node) / name
         with writing_to(path, "make room or choose another folder"):
             self._receive(path, message, read)

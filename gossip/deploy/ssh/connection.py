@@ -164,7 +164,7 @@ class Ssh:
         for number, pause_s in enumerate(PAUSES_S):
             with contextlib.suppress(ClosedBeforeLoginError):
                 return attempt([*self.words(host, is_kept=number % 2 == 0), remote])
-            on_progress("an sshd turned us away: trying again")
+            on_progress("an sshd refused the connection: retrying")
             self._is_closed.wait(pause_s * random.uniform(0.5, 1.5))  # random, or all would try again at the same time
         return attempt([*self.words(host, is_kept=False), remote])
 

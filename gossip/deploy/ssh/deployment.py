@@ -110,7 +110,7 @@ class Deployment(msgspec.Struct, kw_only=True):
             self.nodes.append(PlannedNode(name=f"n{number}", host=host.label, slot=slot, shard=number % shards))
 
     def mark_reached(self, labels: Collection[str]) -> None:
-        """Note that these hosts have answered."""
+        """Record that these hosts have answered."""
         self.unreached = [label for label in self.unreached if label not in labels]
 
     def forget_unreached(self, but: Collection[str] = ()) -> None:
@@ -252,7 +252,7 @@ class StateFolder:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             while (lock := _lock(self.path)) is None:
                 if time.perf_counter() >= deadline:
-                    raise SpecError(f"another command is at work on {self.name}; let it end, then try again")
+                    raise SpecError(f"another command is using {self.name}; wait for it, then try again")
                 time.sleep(0.1)
         try:
             yield
@@ -273,7 +273,7 @@ class StateFolder:
                 lock.release()
 
     def is_going_down(self) -> bool:
-        """Return whether `down` is at work on the deployment."""
+        """Return whether `down` is running for the deployment."""
         try:
             with (self.path / "down" / RunLock.NAME).open("rb") as file:
                 return is_locked(file.fileno())

@@ -28,8 +28,8 @@ _FAILURES: tuple[tuple[str, str, str], ...] = (
      "--ssh-option IdentityFile=FILE "
      "--ssh-option IdentitiesOnly=yes"),
     (r"Permission denied", "key refused",
-     "{it} accepts none of your keys ({detail}), and gossip cannot log in with a password; {copy_key} installs your key "
-     "there, ssh-add unlocks one that has a passphrase"),
+     "{it} accepts none of your keys ({detail}), and gossip cannot log in with a password; {copy_key} installs your "
+     "key there, ssh-add unlocks one that has a passphrase"),
     (r"Could not resolve hostname", "unknown name", "no machine of this name ({detail}); check the hostfile"),
     (r"Connection (refused|timed out)|No route to host|Network is unreachable|Host is down|Operation timed out|"
      r"Connection to .* (timed out|closed)|Connection reset by peer|Broken pipe|not responding", "unreachable",
@@ -51,7 +51,7 @@ _NON_INTERACTIVE_OPTIONS = ("batchmode", "stricthostkeychecking")  # left out of
 
 
 class HostError(GossipError):
-    """One host has failed; the others continue. `code` is a short machine-readable cause."""
+    """An operation has failed on one host. `code` is a short machine-readable cause."""
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(text)

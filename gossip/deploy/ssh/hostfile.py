@@ -221,10 +221,10 @@ def _parse_target(word: str, location: str) -> dict[str, Any]:
             raise SpecError(f"{location}: {word!r} is not a host; expected HOST or HOST:PORT, or one of {PLACES}")
         path = re.fullmatch(r"([^/:]+):?[/~](?!/).*", text)
         advice = f"; leave the path out: {path[1]}" if path and _TARGET.fullmatch(path[1]) else ""
-        raise SpecError(f"{location}: {word!r} is no host{advice}; expected {EXPECTED}")
+        raise SpecError(f"{location}: {word!r} is not a host{advice}; expected {EXPECTED}")
     name = match["host"].strip("[]")
     if ":" in name and not _is_ipv6(name):
-        raise SpecError(f"{location}: {word!r} is no host: {name} is no IPv6 address; expected {EXPECTED}")
+        raise SpecError(f"{location}: {word!r} is not a host: {name} is not an IPv6 address; expected {EXPECTED}")
     fields: dict[str, Any] = {"target": f"{match['user']}@{name}" if match["user"] else name}
     if match["port"]:
         fields["port"] = parse_positive_int("port", match["port"], 65_535, location)

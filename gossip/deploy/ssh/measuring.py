@@ -105,7 +105,7 @@ class Measuring:
                 if not host_figures.error:
                     table.done(host.label, f"{host_figures.steps_per_s:,.0f} steps/s")
         if not timings.answers:
-            raise GossipError("no host could be measured, see above; put one right and run the same again")
+            raise GossipError("no host could be measured, see above; fix one of them and try again")
         plan = next(iter(timings.answers.values()))["plans"][0]
         return MeasuredSwarm(
             name=self.deployment.name,
@@ -165,7 +165,7 @@ class Measuring:
     # -- What is measured ----------------------------------------------------------------------------
 
     def _dial_all(self, hosts: Sequence[Host], listeners: Outcome, token: str) -> None:
-        """Let every host dial every other one, and note the round trips."""
+        """Let every host dial every other one, and record the round trips."""
         peers = [self._addresses(host, listeners.answers[host.label]) for host in hosts]
 
         def dial(host: Host) -> dict[str, Any]:
@@ -199,7 +199,7 @@ class Measuring:
         return self._calls.call(host, "measure steps", request)
 
     def _send_in_pairs(self, pairs: list[tuple[str, str]], request: dict[str, Any], progress_text: str) -> None:
-        """Let the hosts of each pair send to each other, and note the rates. Whichever of the two can dial does."""
+        """Let the hosts of each pair send to each other, and record the rates. Whichever of the two can dial does."""
         directions = [
             (first, second) if self._reached_at[first, second] else (second, first) for first, second in pairs
         ]

@@ -214,7 +214,7 @@ class Operations(Calls):
                 if node.host in outcome.answers:
                     return node
         failed = ", ".join(self.deployment.host(label).target for label in outcome.failures)
-        raise GossipError(f"no first node: none started on {failed}, see above; put one right and run the same again")
+        raise GossipError(f"no first node: none started on {failed}, see above; fix one of them and try again")
 
     def _start_on(self, host: Host, nodes: list[PlannedNode], ticket: str) -> dict[str, Any]:
         """Start those of the nodes that belong on this host. Raises HostError if one did not become ready."""

@@ -91,7 +91,7 @@ def read_rental(cloud: str, place: str, provider_options: Mapping[str, str], loc
         )
     for name, hint in (
         ("type", f"which machine, like type={CLOUDS[cloud].example_type}"),
-        ("hours", "after how many hours each machine ends itself, like hours=6"),
+        ("hours", "after how many hours each machine shuts down, like hours=6"),
     ):
         if name not in provider_options:
             raise SpecError(f"{location}: {cloud}:{place} has no {name}=: say {hint}")
@@ -109,7 +109,7 @@ def read_rental(cloud: str, place: str, provider_options: Mapping[str, str], loc
 def read_queue(system: str, provider_options: Mapping[str, str], location: str) -> Queue:
     """Build a `Queue` from the options of a Slurm or PBS line. Raises SpecError if one is invalid."""
     if "cpus" in provider_options and "ppn" in provider_options:
-        raise SpecError(f"{location}: cpus= and ppn= say the same; keep one")
+        raise SpecError(f"{location}: cpus= and ppn= are synonyms; keep one")
     options = {
         name: _word(name, value, location)
         for name, value in provider_options.items()

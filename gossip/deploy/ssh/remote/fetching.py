@@ -1,4 +1,4 @@
-"""Sends the nodes' logs and run folders to the machine that deploys."""
+"""Sends the nodes' logs and run folders to the deploying machine."""
 
 from __future__ import annotations
 

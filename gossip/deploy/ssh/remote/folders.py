@@ -17,7 +17,7 @@ from gossip.process.errors import MachineError
 from gossip.process.processes import error_in, last_lines, pid_from_record, wait_until
 
 JOIN_LINE = "gossip node --join "
-TAIL_BYTES = 65_536  # read from the end of a node's events, from two files if need be; contains the last status
+TAIL_BYTES = 65_536  # this much of the end of a node's events contains its last status
 EARLIER_ATTEMPT_S = 900.0  # how long to wait for an earlier command that still changes this deployment
 CHECKPOINT = re.compile(r"checkpoint-([0-9]{1,19})\.safetensors")
 

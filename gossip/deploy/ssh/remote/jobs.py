@@ -127,7 +127,7 @@ def _submit(home: QueueHome, swarm: dict, numbers: list) -> None:
 
 
 def stop_jobs(home: QueueHome, request: dict) -> dict:
-    """Cancel the jobs that wait, have the running ones leave, and cancel those that still run after goodbye_s.
+    """Cancel pending jobs, ask running ones to leave, and cancel those too after the grace period "goodbye_s".
 
     Returns when the queue has none left. A job may begin, or put itself back into the queue, while this goes on.
     """
@@ -149,9 +149,7 @@ def stop_jobs(home: QueueHome, request: dict) -> dict:
                 killed.update({key: job.number for key, job in running.items()})
             if time.perf_counter() > deadline + CANCEL_TIMEOUT_S:
                 remaining = ", ".join(job.id for job in jobs.values())
-                raise MachineError(
-                    "jobs left", f"its queue has not ended these jobs yet: {remaining}; run the same again"
-                )
+                raise MachineError("jobs left", f"its queue has not ended these jobs yet: {remaining}; try again")
             send_reply(alive=1)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, POLL_MAX_S)

@@ -49,7 +49,7 @@ def main() -> None:
         send_reply(error=error.code, text=str(error))
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            send_reply(error="disk full", text=f"its disk is full ({request['root']}); make room there and go on")
+            send_reply(error="disk full", text=f"its disk is full ({request['root']}); make room there and try again")
         else:
             send_reply(error="failed", text=f"{error.strerror or error}: {error.filename or request['root']}")
     with contextlib.suppress(OSError):

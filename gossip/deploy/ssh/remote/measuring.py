@@ -68,7 +68,7 @@ def measure_steps(home: Home, request: dict) -> dict:
         except MachineError as error:
             if "No such option" in str(error):
                 raise MachineError(
-                    "old gossip", "its gossip is too old to time steps; down, then up, upgrades it"
+                    "old gossip", "its gossip is too old to time steps; to upgrade it, run down, then up"
                 ) from None
             raise
     return {"training": training, "plans": plans}

@@ -65,7 +65,7 @@ def _start_node(home: Home, node: NodeFolder, config: dict, data_dir: str, ticke
 
 
 def stop(home: Home, request: dict) -> dict:
-    """Stop all nodes: SIGTERM, then SIGKILL after goodbye_s. Unlike `gossip stop` it needs no run folder."""
+    """Stop all nodes: SIGTERM, then SIGKILL after the grace period "goodbye_s". This needs no run folder."""
     names = {pid: node.name for node in home.all_nodes() if (pid := node.pid())}
     killed = end_processes(list(names), request["goodbye_s"], on_poll=Heartbeat())
     if request["purge"]:

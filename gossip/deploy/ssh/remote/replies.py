@@ -1,4 +1,4 @@
-"""Messages to the machine that deploys: progress, heartbeats, and one answer or error.
+"""Messages to the deploying machine: progress, heartbeats, and one answer or error.
 
 Each message is a line that begins with MARK, so that the output of a login script is not mistaken for one.
 """
