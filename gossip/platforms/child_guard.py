@@ -21,36 +21,40 @@ import threading
 from collections.abc import Sequence
 from typing import Any, BinaryIO
 
-# Exit statuses, as shells have them.
+# Exit statuses, by the convention of shells.
 NOT_FOUND = 127
 KILLED = 128  # plus the signal's number
-THROUGH = "--through"  # before the command: whatever it prints goes on as it comes
+PASS_THROUGH = "--through"  # guard option: pass the command's output through instead of capturing it
 
 
 class ChildGuard:
-    """The starting process's end of the pipe. The command may run while it is open."""
+    """Starts commands that are killed when this object is closed, or when this process ends."""
 
     def __init__(self) -> None:
         reader, writer = os.pipe()  # child processes inherit neither end; the guard is given the reading one
         self._reader: BinaryIO = os.fdopen(reader, "rb")
         self._writer: BinaryIO = os.fdopen(writer, "wb")
 
-    def start(self, words: Sequence[str], *, keeps_output: bool = False, **options: Any) -> subprocess.Popen[bytes]:
-        """Run a command. Its standard error can be read from the returned process; its output is discarded.
+    def start(self, argv: Sequence[str], *, keeps_output: bool = False, **options: Any) -> subprocess.Popen[bytes]:
+        """Start a command under a guard process.
 
-        keeps_output: both can be read from `stdout`, in the order in which they were written. options: cwd and env, as
-        Popen has them.
+        Args:
+            argv: The command and its arguments.
+            keeps_output: If true, standard output and error are both read from the returned process's `stdout`, in the
+                order in which they were written. Otherwise output is discarded, and errors are read from `stderr`.
+            **options: `cwd` and `env`, as for Popen.
 
-        The returned process is the guard. Its exit status is the command's, 127 where the command cannot be run,
-        128 + N where signal N ended it. It ends once the command has ended and no process holds the command's standard
-        error any more. After `close` it ends at once.
+        Returns:
+            The guard process. Its exit status is the command's, 127 if the command cannot be run, or 128 + N if signal
+            N ended it. It exits once the command has ended and no process holds the command's standard error any more,
+            or immediately after `close`.
         """
         from gossip.platforms.processes import spawn
 
-        # On POSIX it starts in 10 ms: no site packages, no gossip modules.
+        # On POSIX the guard starts in 10 ms, because it loads neither site packages nor gossip modules.
         guard = ["-P", "-m", __name__] if sys.platform == "win32" else ["-I", "-S", __file__]
         return spawn(
-            [sys.executable, *guard, *([THROUGH] if keeps_output else []), *words],
+            [sys.executable, *guard, *([PASS_THROUGH] if keeps_output else []), *argv],
             "group",
             stdin=self._reader,
             stdout=subprocess.PIPE if keeps_output else subprocess.DEVNULL,
@@ -60,7 +64,7 @@ class ChildGuard:
 
     @staticmethod
     def ask_to_end(process: subprocess.Popen[bytes]) -> None:
-        """Send SIGTERM to a command with `keeps_output`, and to its child processes: they may still save something."""
+        """Send SIGTERM to a command started with `keeps_output`, and to its children, so that they can save."""
         from gossip.platforms.processes import ask_to_stop
 
         with contextlib.suppress(OSError):
@@ -68,7 +72,10 @@ class ChildGuard:
 
     @staticmethod
     def end_rest(process: subprocess.Popen[bytes]) -> None:
-        """Kill what a command has left running. Called at once after it has ended: its group keeps the number."""
+        """Kill the processes that a command has left running.
+
+        Call this right after the command has ended, before its process group id can be reused.
+        """
         if sys.platform != "win32":
             with contextlib.suppress(OSError):
                 os.killpg(process.pid, signal.SIGKILL)
@@ -88,7 +95,7 @@ class ChildGuard:
 # -- The guard ------------------------------------------------------------------------------------
 
 
-def _signals_as_bytes() -> int:
+def _signal_pipe() -> int:
     """Returns a pipe from which the numbers of signals that would end us can be read.
 
     A handler would not do: it waits for the main thread to wake, and a signal may reach another thread.
@@ -102,36 +109,35 @@ def _signals_as_bytes() -> int:
     return reader
 
 
-def _end_group_in_time(signals: int, is_through: bool) -> None:
-    """When the pipe closes, or at a signal: the command must not outlive its guard either."""
+def _kill_group_on_eof_or_signal(signals: int, pass_through: bool) -> None:
+    """Kill the process group when standard input closes, or when a signal would end the guard."""
     assert sys.platform != "win32"
     while 0 not in select.select([0, signals], [], [])[0]:
-        # With `is_through` the whole group has got SIGTERM: the command may end in its own way.
-        if os.read(signals, 1)[0] != signal.SIGTERM or not is_through:
+        # With `pass_through` the whole group has received SIGTERM, and the command may shut down by itself.
+        if os.read(signals, 1)[0] != signal.SIGTERM or not pass_through:
             break
     os.killpg(0, signal.SIGKILL)
 
 
-def _exit_at_end_of(pipe: int) -> None:
+def _exit_on_eof(pipe: int) -> None:
     os.read(pipe, 1)
     os._exit(KILLED + signal.SIGTERM)
 
 
-def _guard(words: list[str]) -> int:
+def _guard(argv: list[str]) -> int:
     """Run the command to its end, or until the pipe closes. Returns the exit status."""
-    is_through = words[0] == THROUGH
-    # Before the command, so that it is always guarded.
+    pass_through = argv[0] == PASS_THROUGH
+    # Start watching the pipe before the command starts, so that the command is always guarded.
     if sys.platform == "win32":
         from gossip.platforms import pipes, windows
 
-        windows.end_descendants_with_us()
-        threading.Thread(target=_exit_at_end_of, args=(pipes.take_standard_input(),), daemon=True).start()
+        windows.kill_descendants_on_exit()
+        threading.Thread(target=_exit_on_eof, args=(pipes.take_standard_input(),), daemon=True).start()
     else:
-        threading.Thread(target=_end_group_in_time, args=(_signals_as_bytes(), is_through), daemon=True).start()
+        threading.Thread(target=_kill_group_on_eof_or_signal, args=(_signal_pipe(), pass_through), daemon=True).start()
+    command = argv[1:] if pass_through else argv
     try:
-        process = subprocess.Popen(
-            words[is_through:], stdin=subprocess.DEVNULL, stderr=None if is_through else subprocess.PIPE
-        )
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=None if pass_through else subprocess.PIPE)
     except OSError as error:
         print(f"cannot be run ({error.strerror})", file=sys.stderr)
         return NOT_FOUND

@@ -30,53 +30,71 @@ class Lock:
     """A lock that is held until `release`. Forked processes do not inherit it."""
 
     def __init__(self, fd: int, *, wait: bool = False) -> None:
-        """Take the lock. Raises BlockingIOError where another process has it, and OSError.
+        """Acquire the lock.
 
-        fd: open for reading and writing; the lock closes it. wait: wait for the lock, which `is_locked` in another
-        process holds for a moment.
+        Args:
+            fd: A descriptor open for reading and writing. The lock takes ownership and closes it.
+            wait: Block until the lock is free. `is_locked` in another process holds it for a moment.
+
+        Raises:
+            BlockingIOError: If another process holds the lock.
+            OSError: If locking fails for another reason.
         """
         self._fd = fd
-        self._name: socket.socket | None = None
+        self._fallback_socket: socket.socket | None = None
         try:
             if not lock_file(fd, wait=wait) and sys.platform == "linux":
-                self._name = _socket()
-                _bind_name(self._name, fd)
+                self._fallback_socket = _socket()
+                _bind_name(self._fallback_socket, fd)
         except OSError:
             self.release()
             raise
         close_in_forks(self)
 
     def descriptor(self) -> int:
-        """The one that holds the lock; -1 after `release`."""
-        return self._fd if self._name is None else self._name.fileno()
+        """Return the descriptor that holds the lock, or -1 after `release`."""
+        return self._fd if self._fallback_socket is None else self._fallback_socket.fileno()
 
     def release(self) -> None:
-        if self._name is not None:
-            self._name.close()
+        if self._fallback_socket is not None:
+            self._fallback_socket.close()
         fd, self._fd = self._fd, -1
         os.close(fd)
 
 
 def is_locked(fd: int) -> bool:
-    """Does another process hold the lock? fd: open for reading, and closed by the caller. Raises OSError."""
+    """Return whether another process holds the lock on `fd`, which the caller opens and closes. Raises OSError."""
     try:
         if lock_file(fd, is_shared=True) or sys.platform != "linux":
             return False
     except BlockingIOError:
         return True
     with _socket() as client:
-        return client.connect_ex(_name_of(fd)) == 0  # else ECONNREFUSED: no process has bound that name
+        return client.connect_ex(_socket_name(fd)) == 0  # else ECONNREFUSED: no process has bound that name
 
 
 def open_folder_lock(folder: Path) -> int:
-    """A descriptor through which `lock_file` locks a folder. Raises OSError."""
+    """Return a descriptor through which `lock_file` locks a folder. Raises OSError."""
     if sys.platform == "win32":  # only files can be locked; this one is deleted when all have closed it
         return os.open(folder / ".lock", os.O_RDWR | os.O_CREAT | os.O_TEMPORARY)
     return os.open(folder, os.O_RDONLY)
 
 
 def lock_file(fd: int, *, is_shared: bool = False, wait: bool = False) -> bool:
-    """Lock a file until `fd` is closed. False where the file system has no locks. Raises as `Lock` does."""
+    """Lock a file until `fd` is closed.
+
+    Args:
+        fd: The open file.
+        is_shared: Take a shared lock instead of an exclusive one.
+        wait: Block until the lock is free.
+
+    Returns:
+        True, or False if the file system does not support locks.
+
+    Raises:
+        BlockingIOError: If another process holds the lock.
+        OSError: If locking fails for another reason.
+    """
     try:
         if sys.platform == "win32":
             windows.lock(fd, is_shared=is_shared, wait=wait)
@@ -90,7 +108,7 @@ def lock_file(fd: int, *, is_shared: bool = False, wait: bool = False) -> bool:
 
 
 def has_record_locks(folder: Path) -> bool:
-    """Whether the file system there has the locks that SQLite needs. Raises OSError."""
+    """Return whether the folder's file system supports the locks that SQLite needs. Raises OSError."""
     if sys.platform == "win32":
         return True
     with tempfile.TemporaryFile(dir=folder) as file:
@@ -103,9 +121,9 @@ def has_record_locks(folder: Path) -> bool:
     return True
 
 
-def _bind_name(name: socket.socket, fd: int) -> None:
+def _bind_name(sock: socket.socket, fd: int) -> None:
     try:
-        name.bind(_name_of(fd))
+        sock.bind(_socket_name(fd))
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise BlockingIOError(errno.EWOULDBLOCK, "another process holds the lock") from error
@@ -117,6 +135,6 @@ def _socket() -> socket.socket:
     return socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 
 
-def _name_of(fd: int) -> str:
+def _socket_name(fd: int) -> str:
     file = os.fstat(fd)
     return f"\0gossip-lock-{file.st_dev}-{file.st_ino}"

@@ -1,4 +1,4 @@
-"""A Slurm cluster on machines of its own: a login node with the controller, and compute nodes."""
+"""Starts a real Slurm cluster in network namespaces: a login node with the controller, and compute nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from netlab import Machine
 from processes import wait_until
 
-# Limits that a test can reach: a job of one minute, two jobs at once in `small`.
+# slurm.conf, with short scheduling intervals and preemption by partition priority.
 CONFIGURATION = """\
 ClusterName=test
 SlurmctldHost={host}({login})
@@ -47,19 +47,21 @@ SBIN = f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"
 
 
 class Cluster:
-    """The daemons, and what the controller says."""
+    """A running Slurm cluster, on whose login node tests run commands."""
 
     def __init__(self, login: Machine, folder: Path, private: Path | None) -> None:
-        self.login, self.folder, self.configuration = login, folder, folder / "slurm.conf"
+        self.login = login
+        self.folder = folder
+        self.configuration = folder / "slurm.conf"
         self.nodes: list[subprocess.Popen[bytes]] = []
         self._private = private
 
-    def ask(self, *words: str, given: str = "", folder: Path | None = None) -> str:
-        """What a Slurm command prints on the login node. given: its standard input. folder: to run it in."""
+    def ask(self, *argv: str, stdin_text: str = "", folder: Path | None = None) -> str:
+        """Run a Slurm command on the login node, in `folder`, and return its output and errors."""
         result = subprocess.run(
-            [*self.login.prefix, *words],
+            [*self.login.prefix, *argv],
             env=os.environ | {"SLURM_CONF": str(self.configuration)},
-            input=given,
+            input=stdin_text,
             cwd=folder,
             capture_output=True,
             text=True,
@@ -67,12 +69,12 @@ class Cluster:
         )
         return result.stdout + result.stderr
 
-    def own_folders(self) -> list[Path]:
-        """The private folders of the compute nodes, as seen from here."""
+    def private_folders(self) -> list[Path]:
+        """Return the private folders of the compute nodes, as seen from here."""
         return [Path(f"/proc/{node.pid}/root{self._private}") for node in self.nodes]
 
     def jobs(self, state: str = "%T") -> list[str]:
-        """One word for each job that waits or runs."""
+        """Return one squeue field, by default the state, for each pending or running job."""
         return self.ask("squeue", "--noheader", "--array", f"--format={state}").split()
 
 
@@ -80,10 +82,14 @@ class Cluster:
 def slurm(
     folder: Path, login: Machine, nodes: Sequence[Machine], limits: str = "", private: Path | None = None
 ) -> Iterator[Cluster]:
-    """Slurm with these compute nodes, c1, c2 ... Skips where it is not installed.
+    """Run Slurm while the context lasts. Skips the test if Slurm is not installed.
 
-    limits: more settings of the partition `cpu`, such as MaxTime=60. private: a folder of which each compute node has
-    one of its own; everything else they share.
+    Args:
+        folder: A new folder for the configuration, state and logs.
+        login: The machine that runs the controller.
+        nodes: The compute nodes, named c1, c2 and so on.
+        limits: More settings of the partition `cpu`, such as MaxTime=60.
+        private: A folder that is separate on each compute node. They share all other files.
     """
     for name in DAEMONS:
         if shutil.which(name, path=SBIN) is None:
@@ -103,23 +109,34 @@ def slurm(
     cluster.configuration.write_text("".join(lines))
     daemons: list[subprocess.Popen[bytes]] = []
 
-    def start(machine: Machine, *words: str) -> subprocess.Popen[bytes]:
+    def start(machine: Machine, *argv: str) -> subprocess.Popen[bytes]:
         with (folder / "daemons.log").open("ab") as log:
-            inside = ("nsenter", f"--net=/run/netns/{machine.name}")  # `ip netns exec` would hide the control groups
+            nsenter = ("nsenter", f"--net=/run/netns/{machine.name}")  # `ip netns exec` would hide the control groups
             environment = os.environ | {"PATH": SBIN}
-            daemons.append(subprocess.Popen([*inside, *words], stdout=log, stderr=log, env=environment))
+            daemons.append(subprocess.Popen([*nsenter, *argv], stdout=log, stderr=log, env=environment))
         return daemons[-1]
 
     try:
-        places = [f"--{name}-file={folder}/munge.{name}" for name in ("pid", "log", "seed")]
-        start(login, "munged", "--foreground", "--force", f"--key-file={key}", f"--socket={folder}/munge.sock", *places)
+        file_options = [f"--{name}-file={folder}/munge.{name}" for name in ("pid", "log", "seed")]
+        start(
+            login,
+            "munged",
+            "--foreground",
+            "--force",
+            f"--key-file={key}",
+            f"--socket={folder}/munge.sock",
+            *file_options,
+        )
         wait_until((folder / "munge.sock").exists, 10.0, "munged listens")
         start(login, "slurmctld", "-D", "-f", str(cluster.configuration))
         for number, machine in enumerate(nodes, 1):
             slurmd = ("slurmd", "-D", "-N", f"c{number}", "-f", str(cluster.configuration))
-            cluster.nodes.append(start(machine, *(_with_own(private) if private else ()), *slurmd))
-        idle = lambda: cluster.ask("sinfo", "--noheader", "--partition=cpu", "--format=%T %D").split()  # noqa: E731
-        wait_until(lambda: idle() == ["idle", str(len(nodes))], 30.0, "all compute nodes are idle")
+            cluster.nodes.append(start(machine, *(_private_folder_prefix(private) if private else ()), *slurmd))
+
+        def node_states() -> list[str]:
+            return cluster.ask("sinfo", "--noheader", "--partition=cpu", "--format=%T %D").split()
+
+        wait_until(lambda: node_states() == ["idle", str(len(nodes))], 30.0, "all compute nodes are idle")
         yield cluster
     finally:
         for daemon in reversed(daemons):
@@ -128,6 +145,6 @@ def slurm(
             daemon.wait()
 
 
-def _with_own(folder: Path) -> tuple[str, ...]:
-    """Words before a command, by which it sees an empty folder there that nobody else sees."""
+def _private_folder_prefix(folder: Path) -> tuple[str, ...]:
+    """Return a command prefix that mounts an empty, private file system on `folder`."""
     return ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs tmpfs "$0" && exec "$@"', str(folder))

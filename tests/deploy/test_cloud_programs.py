@@ -1,5 +1,4 @@
-"""Every order for Azure and Google Cloud is one that their real programs understand: they are never logged in, and have
-no network."""
+"""Tests that the real az and gcloud programs accept our commands. They run without a login or a network."""
 
 from __future__ import annotations
 
@@ -14,27 +13,27 @@ from pathlib import Path
 import pytest
 
 from gossip.deploy.clouds import azure, gcp
-from gossip.deploy.clouds.cloud import Cloud, words
+from gossip.deploy.clouds.cloud import Cloud, build_command
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 PROGRAMS = {"az": "azure-cli from PyPI", "gcloud": "google-cloud-sdk from conda-forge"}
 MACHINE = "/subscriptions/0/resourceGroups/g/providers/Microsoft.Compute/virtualMachines/m"
 
 
-def orders(cloud: Cloud) -> list[str]:
-    """One of each form: those that differ in their values only would teach nothing more."""
-    limits = [cloud.limit, cloud.undo] if cloud.limit else []
-    every = (*cloud.open, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.close)
-    return list({(*order.split()[:3], *re.findall(r"--[a-z-]+", order)): order for order in every}.values())
+def distinct_commands(cloud: Cloud) -> list[str]:
+    """Return one command of each form, leaving out those that differ only in their values."""
+    limits = [cloud.schedule_shutdown, cloud.delete_by_name] if cloud.schedule_shutdown else []
+    commands = (*cloud.setup, f"{cloud.create} {cloud.spot}", *limits, cloud.list, cloud.delete, *cloud.teardown)
+    return list({(*command.split()[:3], *re.findall(r"--[a-z-]+", command)): command for command in commands}.values())
 
 
 @pytest.mark.parametrize(
-    ("cloud", "order"),
-    [(cloud, order) for cloud in (azure.AZURE, gcp.GCP) for order in orders(cloud)],
+    ("cloud", "command"),
+    [(cloud, command) for cloud in (azure.AZURE, gcp.GCP) for command in distinct_commands(cloud)],
     ids=lambda value: " ".join(value.split()[:4]) if isinstance(value, str) else value.program,
 )
-def test_its_program_understands(cloud: Cloud, order: str, tmp_path: Path) -> None:
-    """It checks the words of an order first, and only then whether somebody is logged in."""
+def test_cloud_program_accepts_the_command_syntax(cloud: Cloud, command: str, tmp_path: Path) -> None:
+    """The programs check their arguments before the login, so a login error means that the arguments are valid."""
     program = shutil.which(cloud.program)
     if program is None:
         pytest.skip(f"needs {cloud.program}: {PROGRAMS[cloud.program]}")
@@ -42,7 +41,7 @@ def test_its_program_understands(cloud: Cloud, order: str, tmp_path: Path) -> No
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)
     project, _, image = cloud.image.partition("/")
     values = {
-        "swarm": "gossip-x", "name": "gossip-x-1", "place": cloud.example, "type": cloud.example_type,
+        "swarm": "gossip-x", "name": "gossip-x-1", "place": cloud.example_place, "type": cloud.example_type,
         "image": cloud.image, "image_project": project, "image_name": image,
         "ports": "7700-7763", "end": "2315", "seconds": "3600",
         "public_key": str(tmp_path / "key.pub"), "boot": str(tmp_path / "boot"),
@@ -52,13 +51,13 @@ def test_its_program_understands(cloud: Cloud, order: str, tmp_path: Path) -> No
         "CLOUDSDK_CONFIG": str(tmp_path / "gcloud"), "CLOUDSDK_CORE_DISABLE_USAGE_REPORTING": "1",
         "CLOUDSDK_CORE_PROJECT": "some-project", "CLOUDSDK_CORE_CHECK_GCE_METADATA": "false",
     }  # fmt: skip
-    line = ["unshare", "--net", program, *words(cloud, order, values, [MACHINE])[1:]]
-    done = subprocess.run(line, capture_output=True, text=True, check=False, env=os.environ | settings)
-    assert "az login" in done.stderr or "gcloud auth login" in done.stderr, done.stderr
+    argv = ["unshare", "--net", program, *build_command(cloud, command, values, [MACHINE])[1:]]
+    result = subprocess.run(argv, capture_output=True, text=True, check=False, env=os.environ | settings)
+    assert "az login" in result.stderr or "gcloud auth login" in result.stderr, result.stderr
 
 
-# A cloud of its own on this network of one machine, and what our code makes of the real gcloud's answer about it.
-ASKED = """
+# Serves a mock Compute API on loopback, lists its machines through the real gcloud, and prints the result.
+LIST_MACHINES_SCRIPT = """
 import json, os, subprocess, sys, threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -103,8 +102,8 @@ except HostError as error:
         (503, "The zone is unavailable", "The zone is unavailable"),
     ],
 )
-def test_gcloud_says_so_where_it_cannot_see_all(status: int, message: str, expected: str, tmp_path: Path) -> None:
-    """Left to itself it prints an empty list then, and succeeds."""
+def test_incomplete_gcloud_listing_is_an_error(status: int, message: str, expected: str, tmp_path: Path) -> None:
+    """By default gcloud would print an empty list and succeed."""
     if shutil.which("gcloud") is None:
         pytest.skip(f"needs gcloud: {PROGRAMS['gcloud']}")
     answer = {"error": {"code": status, "message": message}} if message else {"items": []}
@@ -112,6 +111,6 @@ def test_gcloud_says_so_where_it_cannot_see_all(status: int, message: str, expec
         "CLOUDSDK_CONFIG": str(tmp_path), "CLOUDSDK_CORE_PROJECT": "p", "CLOUDSDK_AUTH_DISABLE_CREDENTIALS": "true",
         "CLOUDSDK_CORE_DISABLE_USAGE_REPORTING": "true", "CLOUDSDK_CORE_CHECK_GCE_METADATA": "false",
     }  # fmt: skip
-    line = ["unshare", "--net", sys.executable, "-c", ASKED, str(status), json.dumps(answer)]
-    done = subprocess.run(line, capture_output=True, text=True, check=False, env=os.environ | settings)
-    assert expected in done.stdout, done.stdout + done.stderr
+    argv = ["unshare", "--net", sys.executable, "-c", LIST_MACHINES_SCRIPT, str(status), json.dumps(answer)]
+    result = subprocess.run(argv, capture_output=True, text=True, check=False, env=os.environ | settings)
+    assert expected in result.stdout, result.stdout + result.stderr

@@ -1,4 +1,4 @@
-"""What `gossip doctor` says of a machine that is smaller for us than it is."""
+"""Tests the findings of `gossip doctor` about container limits and the kernel cache."""
 
 from __future__ import annotations
 
@@ -14,22 +14,23 @@ from gossip.net.findings import BAD, OK, WARN, Finding
 
 
 def finding(name: str, folder: Path) -> Finding:
-    return next(found for found in doctor.check_machine(None, folder) if found.name == name)
+    return next(result for result in doctor.check_machine(None, folder) if result.name == name)
 
 
 @pytest.mark.posix("control groups")
-def test_a_container_has_the_cores_and_the_memory_it_was_given(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the machine's other containers do with its other cores is no fault of ours; more swap would not help."""
+def test_doctor_reports_the_limits_of_a_container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Load on the machine's other cores is irrelevant, and the advice is a higher memory limit, not more swap."""
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
     monkeypatch.setattr("gossip.deploy.doctor.load_average", lambda: 20.0)
     monkeypatch.setattr(doctor, "available_cores", lambda: 2)
     monkeypatch.setattr(doctor, "available_memory", lambda: min(100_000_000, psutil.virtual_memory().available))
-    cores, memory = finding("cores", tmp_path), finding("memory", tmp_path)
+    cores = finding("cores", tmp_path)
+    memory = finding("memory", tmp_path)
     assert (cores.verdict, cores.found) == (OK, "2 available of 64, load 20.0")
     assert memory.verdict == BAD and memory.found.startswith("0.1 GB free") and "--memory" in memory.fix
 
 
-def test_a_temporary_folder_for_kernels_is_no_good_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_warns_about_a_temporary_kernel_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / f"{TEMPORARY_NAME}-0-0"))
-    found = finding("kernel cache", tmp_path)
-    assert found.verdict == WARN and "NUMBA_CACHE_DIR" in found.fix
+    result = finding("kernel cache", tmp_path)
+    assert result.verdict == WARN and "NUMBA_CACHE_DIR" in result.fix

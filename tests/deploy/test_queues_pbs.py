@@ -1,4 +1,4 @@
-"""PBS, played by a program that takes the options of its manual pages: submit, list, leave, and nothing is left."""
+"""Tests submitting, listing and stopping PBS jobs, against the fake PBS of fake_pbs.py."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from gossip.observe import read_events
 from gossip.process.batch_systems import ask
 from gossip.process.errors import MachineError
 
-# In the place of the environment's Python: reads what it is told, and runs until it is asked to leave, which takes it a
-# moment; with `deaf` beyond that.
+# Replaces the environment's Python with a fake node. It reads its configuration, and on SIGURG takes a moment to save
+# and exit. It ignores SIGURG if the file `ignore_leave` exists.
 NODE = """#!/bin/sh
 exec {python} -S -c '
 import os, signal, sys, time
@@ -34,9 +34,9 @@ def leave(*_):
     time.sleep(0.2)
     open(number + ".saved", "w").close()
     sys.exit()
-open(number + ".told", "w").write(sys.stdin.read())
+open(number + ".config", "w").write(sys.stdin.read())
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
-signal.signal(signal.SIGURG, signal.SIG_IGN if os.path.exists("deaf") else leave)
+signal.signal(signal.SIGURG, signal.SIG_IGN if os.path.exists("ignore_leave") else leave)
 while True:
     signal.pause()
 '
@@ -45,20 +45,20 @@ while True:
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> QueueHome:
-    """A login node's, with gossip installed."""
+    """A deployment's folder on a login node, with a fake gossip installed."""
     fake_pbs.install(tmp_path / "bin")
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
     queue = {"system": "pbs", "cpus": 2, "hours": 1.0, "options": {"queue": "flux"}}
-    found = QueueHome(str(tmp_path / "home"), queue)
-    found.python.parent.mkdir(parents=True)
-    found.python.write_text(NODE.format(python=sys.executable))
-    found.python.chmod(0o700)
-    return found
+    queue_home = QueueHome(str(tmp_path / "home"), queue)
+    queue_home.python.parent.mkdir(parents=True)
+    queue_home.python.write_text(NODE.format(python=sys.executable))
+    queue_home.python.chmod(0o700)
+    return queue_home
 
 
 def request(*nodes: str) -> dict[str, Any]:
-    wanted = {node: {"port": 7700, "shard": 0, "advertise": ""} for node in nodes}
-    return {"nodes": wanted, "files": {"spec.toml": ""}, "data_dir": "", "ticket": ""}
+    configs = {node: {"port": 7700, "shard": 0, "advertise": ""} for node in nodes}
+    return {"nodes": configs, "files": {"spec.toml": ""}, "data_dir": "", "ticket": ""}
 
 
 def states(answer: dict[str, Any]) -> dict[str, str]:
@@ -71,8 +71,8 @@ def calls(home: QueueHome, name: str) -> list[list[str]]:
 
 
 @pytest.mark.slow
-def test_jobs_of_pbs_from_up_to_down(home: QueueHome) -> None:
-    """Two run, one waits; `up` again submits none; `down` has the two leave and save, and deletes the third."""
+def test_pbs_jobs_are_submitted_once_and_all_stopped(home: QueueHome) -> None:
+    """Two jobs run and one is pending. Stopping lets the running ones save, and deletes the pending one."""
     start_jobs(home, request("n0", "n1"))
     (home.path.parent / "bin" / "full").touch()
     answer = start_jobs(home, request("n0", "n1", "n2"))
@@ -86,35 +86,35 @@ def test_jobs_of_pbs_from_up_to_down(home: QueueHome) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_says_goodbye_and_saves(home: QueueHome) -> None:
-    """A real one. The shell above it is PBS's, and its end would be that of the node."""
+def test_real_node_saves_when_its_job_is_stopped(home: QueueHome) -> None:
+    """The signal must not end the job's shell, or PBS would kill the node before it has saved."""
     home.python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
-    asked = request("n0")
-    asked["files"]["spec.toml"] = spec_text(node_checkpoint_every_s=3600)
-    start_jobs(home, asked)
+    start_request = request("n0")
+    start_request["files"]["spec.toml"] = spec_text(node_checkpoint_every_s=3600)
+    start_jobs(home, start_request)
     log = home.nodes / "n0" / "run" / "events.jsonl"
 
     def has_made_a_step() -> bool:
-        """The first status comes before the first step, when there is nothing to save."""
+        """Return the first status comes before the first step, when there is nothing to save."""
         return log.exists() and any(event["step"] > 0 for event in read_events(log, names=("status",)))
 
     wait_until(has_made_a_step, 120.0, "it trains")
     assert stop_jobs(home, {"goodbye_s": 60.0, "purge": False}) == {"stopped": ["n0"], "killed": []}
-    last = [event for event in read_events(log) if event["event"] == "finished"]
-    assert [event["outcome"] for event in last] == ["left"]
+    finish_events = [event for event in read_events(log) if event["event"] == "finished"]
+    assert [event["outcome"] for event in finish_events] == ["left"]
     assert list((home.nodes / "n0" / "run" / "checkpoints").iterdir())
 
 
 @pytest.mark.slow
-def test_a_node_that_does_not_leave_is_killed(home: QueueHome) -> None:
-    home.path.joinpath("deaf").touch()
+def test_node_that_does_not_leave_is_killed(home: QueueHome) -> None:
+    home.path.joinpath("ignore_leave").touch()
     start_jobs(home, request("n0"))
     assert stop_jobs(home, {"goodbye_s": 0.2, "purge": False}) == {"stopped": ["n0"], "killed": ["n0"]}
     assert home.jobs() == {}
 
 
-def test_a_queue_that_is_not_there(home: QueueHome) -> None:
-    """Nothing is submitted, and the sentence says what to write into the hostfile."""
+def test_unknown_pbs_queue_is_explained(home: QueueHome) -> None:
+    """Nothing is submitted, and the error says what to write into the hostfile."""
     home.queue["options"]["queue"] = "nowhere"
     with pytest.raises(MachineError, match=r"Unknown queue .*say which with queue="):
         start_jobs(home, request("n0"))
@@ -123,27 +123,32 @@ def test_a_queue_that_is_not_there(home: QueueHome) -> None:
 
 @pytest.fixture
 def job(home: QueueHome) -> Iterator[QueuedNode]:
-    """The inside of a job: what it does when its time is over."""
+    """A QueuedNode whose job is about to reach its time limit."""
     start_jobs(home, request("n0", "n1"))
-    told = json.loads(home.swarm_file.read_text())
-    told["queue"]["hours"] = 0.0001
-    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM)}
-    yield QueuedNode(msgspec.convert(told, QueuedSwarm, strict=False), 1)
-    for number, handler in before.items():
+    config = json.loads(home.swarm_file.read_text())
+    config["queue"]["hours"] = 0.0001
+    previous_handlers = {
+        number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGALRM)
+    }
+    yield QueuedNode(msgspec.convert(config, QueuedSwarm, strict=False), 1)
+    for number, handler in previous_handlers.items():
         signal.signal(number, handler)
     stop_jobs(home, {"goodbye_s": 20.0, "purge": True})
 
 
 @pytest.mark.slow
-def test_a_job_ends_itself_in_time_and_submits_the_next(
+def test_pbs_job_stops_before_its_limit_and_resubmits_itself(
     home: QueueHome, job: QueuedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PBS sends no signal before the time is over, and lets no user put a running job back."""
+    """PBS sends no warning before the time limit, and does not let users requeue a running job."""
     with pytest.raises(SystemExit), job._time_limit():
         time.sleep(20.0)
     monkeypatch.chdir(home.path)
     (home.path.parent / "bin" / "full").touch()
-    job._queue_again()
+    job._requeue()
     assert job._is_out_of_time and len(calls(home, "qsub")) == 3
-    last = json.loads((home.path.parent / "bin" / "3.job").read_text())
-    assert dict(last["options"])["-v"] == "GOSSIP_NODE=1" and dict(last["options"])["-o"] == "nodes/n1/job.log"
+    resubmitted = json.loads((home.path.parent / "bin" / "3.job").read_text())
+    assert (
+        dict(resubmitted["options"])["-v"] == "GOSSIP_NODE=1"
+        and dict(resubmitted["options"])["-o"] == "nodes/n1/job.log"
+    )

@@ -1,4 +1,4 @@
-"""The wheel that hosts get is made of the gossip that runs here."""
+"""Tests the wheel that is built for the hosts from the local gossip."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from gossip.deploy.ssh.wheels import fingerprint, make_wheel
 
 
 @pytest.mark.slow
-def test_pip_installs_it_and_it_is_whole(tmp_path: Path) -> None:
-    """Sources, recipes, experiments, and the command; an older one of the folder is gone."""
+def test_wheel_installs_with_pip_and_is_complete(tmp_path: Path) -> None:
+    """It holds the sources, recipes, experiments and the command. Older wheels in the folder are deleted."""
     (tmp_path / "gossip_sgd-0.0.1-py3-none-any.whl").touch()
     wheel = make_wheel(tmp_path)
     assert list(tmp_path.glob("*.whl")) == [wheel]
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-deps", "--no-index"]
     subprocess.run([*pip, "--no-compile", "--target", tmp_path / "there", wheel], check=True)
     code = "import gossip, sys; from gossip.spec import load; print(gossip.__file__, load('mnist-mlp').recipe.name)"
-    found = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path / "there", capture_output=True, text=True, check=True
     )
-    assert found.stdout.split() == [str(tmp_path / "there" / "gossip" / "__init__.py"), "mnist"]
+    assert result.stdout.split() == [str(tmp_path / "there" / "gossip" / "__init__.py"), "mnist"]
     assert (tmp_path / "there" / "bin" / "gossip").is_file()
 
 
-def test_the_same_sources_have_the_same_fingerprint(tmp_path: Path) -> None:
-    """Else running swarms would be told that they are out of date."""
+def test_same_sources_have_the_same_fingerprint(tmp_path: Path) -> None:
+    """Otherwise running swarms would be told that they are out of date."""
     first = make_wheel(tmp_path / "first")
     second = fingerprint(make_wheel(tmp_path / "second"))
     assert fingerprint(first) == second

@@ -23,15 +23,16 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("wine", "wineserver", "micromamba", "objcopy", "ld")
 
 
-def is_possible() -> bool:
+def is_wine_available() -> bool:
     return platform.machine() == "x86_64" and sys.platform == "linux" and all(map(shutil.which, PROGRAMS))
 
 
 class WindowsPython:
-    """A Wine prefix with Python in C:\\Python, and the checkout as G:\\. command, environment: with which to run it."""
+    """A Wine prefix with Python in C:\\Python, and the checkout as G:\\. Run `command` in `environment`."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.drive_c = folder, folder / "drive_c"
+        self.folder = folder
+        self.drive_c = folder / "drive_c"
         self.command = ["wine", r"C:\Python\python.exe"]
         self.environment = {
             "WINEPREFIX": str(folder),
@@ -48,7 +49,7 @@ class WindowsPython:
         }
 
     def build(self, packages: Sequence[str]) -> None:
-        """packages: besides requirements.txt. Raises CalledProcessError."""
+        """Create the prefix, and install Python, requirements.txt and `packages`. Raises CalledProcessError."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self._run("wine", "winecfg", "-v", "win10")
         (self.folder / "dosdevices/g:").symlink_to(CHECKOUT)
@@ -59,8 +60,16 @@ class WindowsPython:
             self._add_random_bytes(Path(temporary))
         shutil.rmtree(python / "lib", ignore_errors=True)  # Linux's layout, which would hide Lib
         wheels = ("--platform=win_amd64", "--python-version=3.11", "--only-binary=:all:", "--no-compile")
-        wanted = ("-r", CHECKOUT / "requirements.txt", "colorama", "tzdata", *packages)  # pip reads markers as on Linux
-        self._run(sys.executable, "-m", "pip", "install", "-q", *wheels, "-t", python / "Lib/site-packages", *wanted)
+        requirements = (
+            "-r",
+            CHECKOUT / "requirements.txt",
+            "colorama",
+            "tzdata",
+            *packages,
+        )  # pip reads markers as on Linux
+        self._run(
+            sys.executable, "-m", "pip", "install", "-q", *wheels, "-t", python / "Lib/site-packages", *requirements
+        )
 
     def start(self) -> None:
         """Keep Wine's services running until `stop`. Started by a command, they would hold its output open."""
@@ -77,21 +86,24 @@ class WindowsPython:
         """Wheels written in Rust import ProcessPrng, which Wine 8 lacks: link a DLL that forwards to RtlGenRandom."""
         library = self.drive_c / "windows/system32/bcryptprimitives.dll"
         if not library.exists():
-            exports, filler = scratch / "exports.def", scratch / "filler.o"
+            exports = scratch / "exports.def"
+            filler = scratch / "filler.o"
             exports.write_text("EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
             self._run("objcopy", "-I", "binary", "-O", "pe-x86-64", "-B", "i386:x86-64", exports, filler)
             self._run("ld", "-m", "i386pep", "--shared", "--entry=0", "-o", library, exports, filler)
 
-    def _run(self, *words: str | Path) -> None:
-        ours = {name: value for name, value in self.environment.items() if not name.startswith("PYTHON")}
-        subprocess.run(words, env=os.environ | ours, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True)
+    def _run(self, *argv: str | Path) -> None:
+        wine_variables = {name: value for name, value in self.environment.items() if not name.startswith("PYTHON")}
+        subprocess.run(
+            argv, env=os.environ | wine_variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True
+        )
 
 
-def kept() -> WindowsPython:
-    """The one in .venv/wine, with the tools for tests; built if it is missing."""
+def cached_windows_python() -> WindowsPython:
+    """Return the installation in .venv/wine, with the test tools. Build it if it is missing."""
     python = WindowsPython(CHECKOUT / ".venv/wine")
     if not (python.folder / "complete").exists():
-        if not is_possible():
+        if not is_wine_available():
             sys.exit(f"this needs x86-64 Linux with {', '.join(PROGRAMS)}")
         print(f"building Python for Windows in {python.folder} ...", file=sys.stderr)
         shutil.rmtree(python.folder, ignore_errors=True)
@@ -102,5 +114,5 @@ def kept() -> WindowsPython:
 
 
 if __name__ == "__main__":
-    python = kept()
+    python = cached_windows_python()
     sys.exit(subprocess.call([*python.command, *sys.argv[1:]], env=os.environ | python.environment))

@@ -1,4 +1,4 @@
-"""What runs on a host beside a job's command, in the shells that hosts have."""
+"""Tests the supervisor script that wraps a remote command, with the shells that different hosts have."""
 
 from __future__ import annotations
 
@@ -19,59 +19,59 @@ TOOLS = {"Linux": ("bash", "setsid"), "no bash": ("setsid",), "macOS": ("bash",)
 
 @pytest.fixture(params=["Linux", "no bash", "macOS"])
 def tools(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """A folder with the programs of such a host."""
+    """A folder with only the programs that this kind of host has."""
     folder = tmp_path / "bin"
     folder.mkdir()
     for name in ("sh", "sleep", "touch", *TOOLS[request.param]):
-        found = shutil.which(name)
-        if found is None:
+        path = shutil.which(name)
+        if path is None:
             pytest.skip(f"needs {name}")
-        (folder / name).symlink_to(found)
+        (folder / name).symlink_to(path)
     return folder
 
 
 def start(tools: Path, command: str, silence_s: int = SILENCE_S) -> subprocess.Popen[str]:
-    """As sshd does, by the user's login shell."""
+    """Start a supervised command through a login shell, as sshd does."""
     line = line_above(shlex.quote(str(tools.parent)), shlex.join(["sh", "-c", command]))
     line = line.replace(f"-t {SILENCE_S}", f"-t {silence_s}")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     return subprocess.Popen(["/bin/sh", "-c", line], env={"PATH": str(tools)}, text=True, **pipes)
 
 
-def test_it_ends_as_it_likes(tools: Path) -> None:
-    """Its output and its status arrive, and what it has left running is gone."""
+def test_supervisor_forwards_output_and_status_and_kills_leftovers(tools: Path) -> None:
+    """The command exits by itself, and leaves a background process behind."""
     process = start(tools, "sleep 600 & echo $! in $PWD; echo 'it''s' >&2; exit 7")
     assert process.stdin is not None and process.stdout is not None
-    pid, _, place = process.stdout.readline().split()
-    assert place == str(tools.parent) and process.stdout.read() == "its\n"
+    pid, _, cwd = process.stdout.readline().split()
+    assert cwd == str(tools.parent) and process.stdout.read() == "its\n"
     assert process.wait(20) == 7
     wait_until(lambda: not is_running(int(pid)), 10.0, "nothing is left")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("tools", "how"), [("Linux", "silence"), ("no bash", "message"), ("macOS", "hang-up")], indirect=["tools"]
+    ("tools", "trigger"), [("Linux", "silence"), ("no bash", "message"), ("macOS", "hang-up")], indirect=["tools"]
 )
-def test_it_is_told_to_end(tools: Path, how: str) -> None:
-    """By a message, or because the connection is closed or dead. A child of its shell has time to save something."""
-    saves = "trap 'sleep 0.3; touch saved; exit' TERM; echo $$; while true; do sleep 0.1; done"
-    process = start(tools, f"sh -c {shlex.quote(saves)}; echo over", 2 if how == "silence" else 600)
+def test_supervisor_stops_the_command_gracefully(tools: Path, trigger: str) -> None:
+    """The trigger is an `end` message, or a closed or silent connection. The command's child has time to save."""
+    save_on_sigterm = "trap 'sleep 0.3; touch saved; exit' TERM; echo $$; while true; do sleep 0.1; done"
+    process = start(tools, f"sh -c {shlex.quote(save_on_sigterm)}; echo over", 2 if trigger == "silence" else 600)
     assert process.stdin is not None and process.stdout is not None
     pid = int(process.stdout.readline())
-    if how == "hang-up":
+    if trigger == "hang-up":
         process.stdin.close()
-    elif how == "message":
+    elif trigger == "message":
         process.stdin.write("alive\nend\n")
         process.stdin.flush()
     assert process.wait(60) != 0
     assert (tools.parent / "saved").exists() and not is_running(pid)
 
 
-def test_a_lost_connection_is_reported_only_once_the_host_has_ended_the_command() -> None:
-    """Else the queue would start the next job there, or the same one again, beside it."""
+def test_lost_connection_is_reported_only_once_the_host_has_ended_the_command() -> None:
+    """Otherwise the queue could start another job on the host while this one is still running."""
     assert GONE_S > SILENCE_S + GRACE_S
-    code = "from gossip.process import remote_process as it; it.CONNECTED_S, it.GONE_S = 0, 0.3; import time; "
+    code = "from gossip.process import remote_process as rp; rp.CONNECTED_S, rp.GONE_S = 0, 0.3; import time; "
     code += (
-        f"began = time.perf_counter(); print(it.main(['sh', '-c', 'exit {LOST}']), time.perf_counter() - began >= 0.3)"
+        f"began = time.perf_counter(); print(rp.main(['sh', '-c', 'exit {LOST}']), time.perf_counter() - began >= 0.3)"
     )
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == [str(LOST), "True"]

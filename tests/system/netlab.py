@@ -35,11 +35,11 @@ class Machine:
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """Words that run the command after them on this machine, where /sys is the namespace's own."""
+        """The command prefix that runs a program on this machine, with the namespace's own /sys."""
         return ("ip", "netns", "exec", self.name)
 
     def tcp_bytes(self) -> dict[str, int]:
-        """Bytes so far, by the interface's counters: TCP payload sent and received, and all that was sent."""
+        """Return the interface's byte counts: TCP payload "sent" and "received", and "line" for all bytes sent."""
         names = ("tx_bytes", "tx_packets", "rx_bytes", "rx_packets")
         files = [f"/sys/class/net/{self.name}/statistics/{name}" for name in names]
         text = subprocess.run([*self.prefix, "cat", *files], check=True, capture_output=True, text=True).stdout
@@ -51,17 +51,20 @@ class Machine:
         }
 
     def slow_down(self, rate: str, burst: str = "5kb") -> None:
-        """Limit the upload to `rate`, in tc's words, such as 1mbit. Packets queue for up to 3 s."""
+        """Limit the upload to `rate`, in tc's syntax, such as 1mbit. Packets queue for up to 3 s."""
         _shape(self.name, self.name, rate, burst)
 
     def ip_bytes(self) -> int:
-        """Both ways so far, as a provider counts them: without the 14 bytes that Ethernet adds to each packet."""
+        """Return the bytes sent and received as a provider counts them: without each packet's 14 Ethernet bytes."""
         command = ["ip", "-json", "-statistics", "-netns", self.name, "link", "show", self.name]
         (link,) = json.loads(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
-        return sum(link["stats64"][way]["bytes"] - 14 * link["stats64"][way]["packets"] for way in ("rx", "tx"))
+        return sum(
+            link["stats64"][direction]["bytes"] - 14 * link["stats64"][direction]["packets"]
+            for direction in ("rx", "tx")
+        )
 
-    def run(self, *words: str) -> None:
-        subprocess.run([*self.prefix, *words], check=True, capture_output=True)
+    def run(self, *args: str) -> None:
+        subprocess.run([*self.prefix, *args], check=True, capture_output=True)
 
 
 class Machines(list[Machine]):
@@ -72,26 +75,26 @@ class Machines(list[Machine]):
         self._switch = switch
 
     def slow_down(self, rate: str, burst: str) -> None:
-        """Limit every link to `rate` each way. burst: what may pass at once; the kernel wakes too rarely for less."""
+        """Limit every link to `rate` each way. `burst` must cover the bytes between two ticks of the kernel's timer."""
         for machine in self:
             machine.slow_down(rate, burst)
             _shape(self._switch, _port(machine), rate, burst)
 
     def bytes_sent(self) -> list[int]:
-        """By each machine so far, packet headers included. One command for all, so that it can be called often."""
+        """Return the bytes sent by each machine, with packet headers. Runs only one command, so it can be polled."""
         command = ["ip", "-json", "-statistics", "-netns", self._switch, "link"]
         links = json.loads(subprocess.run(command, check=True, capture_output=True, text=True).stdout)
         received = {link["ifname"]: link["stats64"]["rx"]["bytes"] for link in links}
         return [received[_port(machine)] for machine in self]
 
 
-def ip(*words: str) -> None:
-    subprocess.run(["ip", *words], check=True, capture_output=True, text=True)
+def ip(*args: str) -> None:
+    subprocess.run(["ip", *args], check=True, capture_output=True, text=True)
 
 
 @contextlib.contextmanager
 def machines(count: int) -> Iterator[Machines]:
-    """Machines on one switch, which is a bridge in a namespace of its own. Raises NoMachinesError.
+    """Yield machines on one switch, which is a bridge in a namespace of its own. Raises NoMachinesError.
 
     At the end all processes in them are killed, since a daemon outlives the command that started it.
     """
@@ -99,26 +102,26 @@ def machines(count: int) -> Iterator[Machines]:
         raise NoMachinesError("needs root for network namespaces")
     tag = f"gm{os.getpid() % 100_000}x{next(_COUNT)}"
     switch = f"{tag}s"
-    found = [Machine(f"{tag}m{i}", f"10.231.9.{i + 1}", f"02:00:00:00:02:{i + 1:02x}") for i in range(count)]
+    hosts = [Machine(f"{tag}m{i}", f"10.231.9.{i + 1}", f"02:00:00:00:02:{i + 1:02x}") for i in range(count)]
     try:
         try:
             ip("netns", "add", switch)
             ip("-n", switch, "link", "add", "bridge", "type", "bridge")
             ip("-n", switch, "link", "set", "bridge", "up")
-            for machine in found:
+            for machine in hosts:
                 _plug_in(machine, switch)
         except (OSError, subprocess.CalledProcessError) as error:
-            why = getattr(error, "stderr", error)
-            raise NoMachinesError(f"needs network namespaces, veth and bridges: {why}") from error
-        yield Machines(found, switch)
+            reason = getattr(error, "stderr", error)
+            raise NoMachinesError(f"needs network namespaces, veth and bridges: {reason}") from error
+        yield Machines(hosts, switch)
     finally:
         with undisturbed():
-            for name in (*(machine.name for machine in found), switch):
+            for name in (*(machine.name for machine in hosts), switch):
                 remove(name)
 
 
 def delay(router: Machine, others: list[Machine], round_trip_s: float) -> None:
-    """Send all packets between `others` through `router`, which holds each back. Lasts as long as the machines."""
+    """Route all packets between `others` through `router`, which delays each by half of `round_trip_s`."""
     router.run("ip", "tuntap", "add", "slow", "mode", "tun")
     router.run("ip", "link", "set", "slow", "txqueuelen", "10000", "up")
     router.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
@@ -126,15 +129,15 @@ def delay(router: Machine, others: list[Machine], round_trip_s: float) -> None:
         router.run("sysctl", "-qw", f"net.ipv4.conf.{device}.rp_filter=0")
     router.run("ip", "route", "add", "default", "dev", "slow", "table", "100")
     router.run("ip", "rule", "add", "iif", router.name, "table", "100")
-    line = [*DELAY_LINE, "slow", str(round_trip_s / 2)]
-    subprocess.Popen([*router.prefix, *line], start_new_session=True)
+    command = [*DELAY_LINE, "slow", str(round_trip_s / 2)]
+    subprocess.Popen([*router.prefix, *command], start_new_session=True)
     for machine in others:
         machine.run("ip", "link", "set", machine.name, "gso_max_segs", "1")  # so that each packet's header is counted
         machine.run("ip", "route", "replace", "10.231.9.0/24", "via", router.ip, "dev", machine.name, "onlink")
 
 
-def make(machine: Machine) -> None:
-    """Make the namespace. Its TCP is always Reno: BBR, some hosts' default, pauses 0.2 s of every 10 to measure."""
+def create_namespace(machine: Machine) -> None:
+    """Create the namespace. It uses TCP Reno, because BBR, some hosts' default, pauses for 0.2 s every 10 s."""
     ip("netns", "add", machine.name)
     reno = "net.ipv4.tcp_congestion_control=reno"
     subprocess.run([*machine.prefix, "sysctl", "-qw", reno], check=True, capture_output=True, text=True)
@@ -152,16 +155,17 @@ def remove(namespace: str) -> None:
 @contextlib.contextmanager
 def undisturbed() -> Iterator[None]:
     """Delay Ctrl-C and SIGTERM: a clean-up that is cut short would leave namespaces behind."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 def _plug_in(machine: Machine, switch: str) -> None:
-    name, port = machine.name, _port(machine)
-    make(machine)
+    name = machine.name
+    port = _port(machine)
+    create_namespace(machine)
     ip("link", "add", name, "netns", name, "type", "veth", "peer", "name", port, "netns", switch)
     ip("-n", switch, "link", "set", port, "master", "bridge", "up")
     ip("-n", name, "link", "set", "lo", "up")
@@ -171,7 +175,7 @@ def _plug_in(machine: Machine, switch: str) -> None:
 
 
 def _port(machine: Machine) -> str:
-    """The machine's port at the switch."""
+    """Return the machine's port at the switch."""
     return f"p{machine.name}"
 
 

@@ -1,13 +1,13 @@
-"""The clouds that machines can be rented from. A further one is one more table."""
+"""The supported cloud providers. To add one, define a `Cloud` and list it in CLOUDS."""
 
 from __future__ import annotations
 
 from gossip.deploy.clouds.aws import AWS
 from gossip.deploy.clouds.azure import AZURE
-from gossip.deploy.clouds.cloud import Cloud, RentedMachine, words
+from gossip.deploy.clouds.cloud import Cloud, RentedMachine, build_command
 from gossip.deploy.clouds.gcp import GCP
 
-__all__ = ["CLOUDS", "Cloud", "RentedMachine", "words"]
+__all__ = ["CLOUDS", "Cloud", "RentedMachine", "build_command"]
 
 CLOUDS = {"gcp": GCP, "aws": AWS, "azure": AZURE}
 Machine = RentedMachine  # its name in earlier versions

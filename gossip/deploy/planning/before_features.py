@@ -17,17 +17,27 @@ from gossip.spec.units import duration
 
 
 def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dict[str, Any]]:
-    """(the experiment as it will train, its data, what is to be computed first: {} for nothing). Raises GossipError.
+    """Prepare the data on which `gossip plan` times an experiment.
 
-    Random features stand in for missing ones: steps and exchanges cost the same with them.
+    Random features stand in for missing ones, since steps and exchanges cost the same with them.
+
+    Returns:
+        The experiment as it will train, its data set, and a description of the features that must be computed first ({}
+        if there are none).
+
+    Raises:
+        GossipError: If the data cannot be loaded.
     """
     if experiment.lacks_features:
-        features, recipe = Features(experiment), experiment.recipe_trained_on
+        features = Features(experiment)
+        recipe = experiment.recipe_trained_on
         if (prepared := features.work.finished()) is None:
             photos = recipe.train_samples + recipe.test_samples
-            to_do = {"backbone": recipe.backbone, "photos": photos, "seconds": features.seconds()}
-            stand_in = Dataset(*_random(recipe, recipe.train_samples), *_random(recipe, recipe.test_samples))
-            return experiment.on_features(recipe, ""), stand_in, to_do
+            pending = {"backbone": recipe.backbone, "photos": photos, "seconds": features.seconds()}
+            stand_in = Dataset(
+                *_random_features(recipe, recipe.train_samples), *_random_features(recipe, recipe.test_samples)
+            )
+            return experiment.on_features(recipe, ""), stand_in, pending
         experiment = features.experiment_on(prepared)
     folder = experiment.node.data_dir
     if experiment.recipe.is_own and folder:  # a member's photos or table, as its node reads them
@@ -35,9 +45,9 @@ def data_to_measure_on(experiment: Experiment) -> tuple[Experiment, Dataset, dic
     return experiment, load_dataset(experiment.recipe, folder), {}
 
 
-def feature_lines(found: dict[str, Any]) -> list[str]:
-    """Of a plan, for a person; none where nothing is to be computed."""
-    if not (features := found.get("features")):
+def feature_lines(estimate: dict[str, Any]) -> list[str]:
+    """Format the part of a plan about computing features. Return [] if none need computing."""
+    if not (features := estimate.get("features")):
         return []
     return [
         f"features {duration(max(1, features['seconds']))} on this machine, once, before the run:",
@@ -45,9 +55,11 @@ def feature_lines(found: dict[str, Any]) -> list[str]:
     ]
 
 
-def _random(recipe: Recipe, count: int) -> tuple[NDArray[np.float32], NDArray[np.uint16]]:
-    """(features float32[count, 1, F, 1] of length 1, each near its class's centre; labels uint16[count])."""
-    rng, classes, width = np.random.default_rng(0), len(recipe.classes), recipe.shape[1]
+def _random_features(recipe: Recipe, count: int) -> tuple[NDArray[np.float32], NDArray[np.uint16]]:
+    """Return unit-norm features float32[count, 1, F, 1], clustered by class, and labels uint16[count]."""
+    rng = np.random.default_rng(0)
+    classes = len(recipe.classes)
+    width = recipe.shape[1]
     labels = (np.arange(count) % classes).astype(np.uint16)
     features = rng.standard_normal((count, width), np.float32)
     for label, centre in enumerate(rng.standard_normal((classes, width), np.float32)):

@@ -1,4 +1,4 @@
-"""Runs a cloud's own command line program, turns its errors into a sentence, and knows in which account it works."""
+"""Runs a cloud's command line program, explains its errors, and tracks which account it uses."""
 
 from __future__ import annotations
 
@@ -13,129 +13,163 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any
 
-from gossip.deploy.clouds import CLOUDS, Cloud, RentedMachine, words
+from gossip.deploy.clouds import CLOUDS, Cloud, RentedMachine, build_command
 from gossip.deploy.ssh.failures import HostError
 from gossip.observe import write_atomically
 
-PATIENCE_S = 900.0  # Azure takes minutes to delete a group
-# No pager, no question, no colours, no news about versions.
-QUIET = {"AWS_PAGER": "", "CLOUDSDK_CORE_DISABLE_PROMPTS": "1", "AZURE_CORE_ONLY_SHOW_ERRORS": "1", "NO_COLOR": "1"}
-# gcloud lists what it may see, and succeeds; so it fails where that is not all. An older one warns, if it may.
-WHOLE = {"CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR": "false", "CLOUDSDK_CORE_VERBOSITY": "warning"}
-SAID_MAX = 300  # characters of a cloud's own words: Azure may print a whole order as one line
+CLOUD_COMMAND_TIMEOUT_S = 900.0  # Azure takes minutes to delete a group
+# Disable pagers, prompts, colours and update notices.
+NON_INTERACTIVE_ENV = {
+    "AWS_PAGER": "",
+    "CLOUDSDK_CORE_DISABLE_PROMPTS": "1",
+    "AZURE_CORE_ONLY_SHOW_ERRORS": "1",
+    "NO_COLOR": "1",
+}
+# By default gcloud succeeds with a partial listing. These variables make it fail instead, or warn in older versions.
+COMPLETE_LISTING_ENV = {"CLOUDSDK_COMPUTE_ALLOW_PARTIAL_ERROR": "false", "CLOUDSDK_CORE_VERBOSITY": "warning"}
+ERROR_CHARS_MAX = 300  # limit for quoted error text: Azure may print a whole request as one line
 
 
 def run(
-    cloud: Cloud, command: str, values: Mapping[str, str], ids: Sequence[str] = (), fine: str = "", then: str = ""
+    cloud: Cloud,
+    command: str,
+    values: Mapping[str, str],
+    ids: Sequence[str] = (),
+    ignored_error: str = "",
+    on_success: str = "",
 ) -> Any:
-    """Run a command of the cloud's table, and return the JSON that it prints; None where it prints none.
+    """Run one of a cloud's command templates.
 
-    fine: pattern of an error that is none, such as that something exists already. then: for a shell, what follows where
-    the command succeeds, though we are killed meanwhile. Raises HostError.
+    Args:
+        cloud: The provider.
+        command: The template.
+        values: The values of its placeholders.
+        ids: The machines for {ids}.
+        ignored_error: Pattern of a harmless error, such as that a resource already exists.
+        on_success: A shell command to run after success, even if this process is killed in the meantime.
+
+    Returns:
+        The parsed JSON output, or None if there is none.
+
+    Raises:
+        HostError: If the command fails.
     """
-    line = words(cloud, command, values, ids)
-    done = _finished(cloud, ["sh", "-c", f"{shlex.join(line)} && {{ {then}; }}"] if then else line)
-    if done.returncode == 0:
+    argv = build_command(cloud, command, values, ids)
+    result = _run_to_completion(
+        cloud, ["sh", "-c", f"{shlex.join(argv)} && {{ {on_success}; }}"] if on_success else argv
+    )
+    if result.returncode == 0:
         try:
-            return json.loads(done.stdout)
+            return json.loads(result.stdout)
         except ValueError:
             return None
-    text = done.stderr + done.stdout
-    if fine and re.search(fine, text):
+    text = result.stderr + result.stdout
+    if ignored_error and re.search(ignored_error, text):
         return None
-    raise _explained(cloud, text, values)
+    raise _explain_error(cloud, text, values)
 
 
 def machines_at(cloud: Cloud, values: Mapping[str, str]) -> list[RentedMachine]:
-    """All machines of a deployment at a place. Raises HostError where the cloud's answer may lack some."""
-    done = _finished(cloud, words(cloud, cloud.list, values))
-    if done.returncode and re.search(cloud.gone, done.stderr):
+    """Return all machines of a deployment at a place. Raises HostError if the cloud's answer may lack some."""
+    result = _run_to_completion(cloud, build_command(cloud, cloud.list, values))
+    if result.returncode and re.search(cloud.not_found_error, result.stderr):
         return []
-    if done.returncode or re.search(cloud.partial, done.stderr):
-        raise _explained(cloud, done.stderr + done.stdout, values)
+    if result.returncode or re.search(cloud.partial_listing_warning, result.stderr):
+        raise _explain_error(cloud, result.stderr + result.stdout, values)
     try:
-        return list(cloud.machines(json.loads(done.stdout)))
+        return list(cloud.parse_machines(json.loads(result.stdout)))
     except (ValueError, KeyError, TypeError, IndexError, AttributeError) as error:
         raise HostError("refused", f"{cloud.title} lists machines in an unknown form ({error!r})") from error
 
 
-def _finished(cloud: Cloud, line: Sequence[str]) -> subprocess.CompletedProcess[str]:
-    try:  # a pipe would break with us, and what writes to it
+def _run_to_completion(cloud: Cloud, argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
+    try:  # use files: a pipe would break if this process died, and would kill the command
         with TemporaryFile("w+", errors="replace") as output, TemporaryFile("w+", errors="replace") as errors:
-            done = subprocess.run(
-                line,
+            result = subprocess.run(
+                argv,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=errors,
-                env=os.environ | QUIET | WHOLE,
-                timeout=PATIENCE_S,
-                start_new_session=True,  # Ctrl-C does not reach it: what was asked for is done, and seen later
+                env=os.environ | NON_INTERACTIVE_ENV | COMPLETE_LISTING_ENV,
+                timeout=CLOUD_COMMAND_TIMEOUT_S,
+                start_new_session=True,  # the request completes despite Ctrl-C, and a later listing shows it
                 check=False,
             )
             output.seek(0)
             errors.seek(0)
-            return subprocess.CompletedProcess(line, done.returncode, output.read(), errors.read())
+            return subprocess.CompletedProcess(argv, result.returncode, output.read(), errors.read())
     except FileNotFoundError:
         raise HostError(
-            "no program", f"{cloud.program} is not installed on this machine; get it from {cloud.install}, and log in"
+            "no program",
+            f"{cloud.program} is not installed on this machine; get it from {cloud.install_url}, and log in",
         ) from None
     except (OSError, subprocess.TimeoutExpired) as error:
         raise HostError("no answer", f"{cloud.program} did not start, or did not finish ({error})") from error
 
 
-def _explained(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostError:
+def _explain_error(cloud: Cloud, text: str, values: Mapping[str, str]) -> HostError:
     lines = [line.strip(" -") for line in text.splitlines() if line.strip(" -")]
     for pattern, code, sentence in cloud.errors:
         if "{type}" in sentence and "type" not in values:  # the command was about no single machine
             continue
-        if found := next((match for line in lines if (match := re.search(pattern, line))), None):
-            said = found.string if len(found.string) <= SAID_MAX else found.string[found.start() :][:SAID_MAX] + "..."
-            return HostError(code, f"{cloud.title}: {sentence.format(words=said, **values)}")
-    telling = next((at for at, line in enumerate(lines) if re.search(f"error|{cloud.partial}", line, re.I)), -1)
-    said = lines[telling] if lines else "it gave no reason"
-    if telling >= 0 and re.search(f":$|{cloud.partial}", said):  # a heading, and the reason in the next line
-        said = " ".join(lines[telling : telling + 2])
-    return HostError("refused", f"{cloud.title}: {said}")
+        if match := next(filter(None, (re.search(pattern, line) for line in lines)), None):
+            detail = match.string
+            if len(detail) > ERROR_CHARS_MAX:
+                detail = detail[match.start() :][:ERROR_CHARS_MAX] + "..."
+            return HostError(code, f"{cloud.title}: {sentence.format(detail=detail, **values)}")
+    error_index = next(
+        (index for index, line in enumerate(lines) if re.search(f"error|{cloud.partial_listing_warning}", line, re.I)),
+        -1,
+    )
+    detail = lines[error_index] if lines else "it gave no reason"
+    if error_index >= 0 and re.search(
+        f":$|{cloud.partial_listing_warning}", detail
+    ):  # a heading, and the reason in the next line
+        detail = " ".join(lines[error_index : error_index + 2])
+    return HostError("refused", f"{cloud.title}: {detail}")
 
 
 class Accounts:
-    """In which account of each cloud a deployment has ordered machines: from another one none is seen, whatever runs.
+    """Records, in the deployment's folder, which account of each cloud rented its machines.
 
-    It is noted in a file of the deployment's folder.
+    Another account would list no machines, although they are still running.
     """
 
     def __init__(self, folder: Path) -> None:
-        self._file, self._lock = folder / "accounts.json", threading.Lock()
+        self._file = folder / "accounts.json"
+        self._lock = threading.Lock()
 
-    def _known(self) -> dict[str, str]:
-        """The accounts by a key of CLOUDS; none where an earlier version of gossip ordered."""
+    def _load(self) -> dict[str, str]:
+        """Return the recorded account of each cloud. Earlier versions of gossip recorded none."""
         return json.loads(self._file.read_text(encoding="utf-8")) if self._file.exists() else {}
 
-    def note(self, name: str, place: str) -> None:
-        """Before the first order at a cloud, a key of CLOUDS. Raises HostError where it does not say who orders."""
+    def remember(self, name: str, place: str) -> None:
+        """Record the current account of the cloud `name` before its first order. Raises HostError if that fails."""
         with self._lock:
-            known = self._known()
-            if name not in known:
-                write_atomically(self._file, json.dumps(known | {name: _now_in(name, place)}).encode(), mode=0o600)
+            accounts = self._load()
+            if name not in accounts:
+                write_atomically(
+                    self._file, json.dumps(accounts | {name: _current_account(name, place)}).encode(), mode=0o600
+                )
 
     def check(self, name: str, place: str) -> None:
-        """Raises HostError where a cloud's program now works in another account than the one that ordered."""
-        then = self._known().get(name)
-        if then and (now := _now_in(name, place)) != then:
+        """Raise HostError if the cloud's program no longer uses the account that rented the machines."""
+        original_account = self._load().get(name)
+        if original_account and (current_account := _current_account(name, place)) != original_account:
             cloud = CLOUDS[name]
             raise HostError(
                 "other account",
                 (
-                    f"{cloud.title}: {cloud.program} now uses {now or 'no account'}, but the machines were "
-                    f"rented with {then}: {cloud.choose.format(account=then)}"
+                    f"{cloud.title}: {cloud.program} now uses {current_account or 'no account'}, but the machines were "
+                    f"rented with {original_account}: {cloud.switch_account_hint.format(account=original_account)}"
                 ),
             )
 
     def forget(self) -> None:
-        """Once nothing that was ordered is left."""
+        """Delete the record, once all rented machines are gone."""
         self._file.unlink(missing_ok=True)
 
 
-def _now_in(name: str, place: str) -> str:
+def _current_account(name: str, place: str) -> str:
     cloud = CLOUDS[name]
-    return str(run(cloud, cloud.account, {"place": place}) or "")
+    return str(run(cloud, cloud.show_account, {"place": place}) or "")

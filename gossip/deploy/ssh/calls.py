@@ -1,4 +1,4 @@
-"""Calls the program in remote/ on all hosts of a deployment at once. Where one fails, the others go on."""
+"""Calls the program in remote/ on all hosts of a deployment at once. If one fails, the others continue."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from gossip.errors import GossipError
 from gossip.observe import Event
 from gossip.ui.console import counted
 
-AT_ONCE_MAX = 32  # hosts worked on at the same time
-READING = ("status", "logs", "collect")  # actions that change nothing
+PARALLEL_HOSTS_MAX = 32  # hosts worked on at the same time
+READ_ONLY_ACTIONS = ("status", "logs", "collect")  # actions that change nothing
 
 
 @dataclass(slots=True)
@@ -44,61 +44,87 @@ class Calls:
     """The connections to the hosts of one deployment, and the table that shows their progress."""
 
     def __init__(self, state: StateFolder, is_cancellable: bool = False) -> None:
-        """is_cancellable: for `up`, which ends when `down` is called meanwhile. Raises SpecError."""
-        self.state, self.deployment, self._is_cancellable = state, state.load(), is_cancellable
+        """Load the deployment.
+
+        Args:
+            state: The deployment's local folder.
+            is_cancellable: Abort when `gossip deploy down` is started. Used by `up`.
+
+        Raises:
+            SpecError: If the state cannot be read.
+        """
+        self.state = state
+        self.deployment = state.load()
+        self._is_cancellable = is_cancellable
         self.absent: dict[str, HostError] = {}  # why rented machines are not there, by label
         self.ssh = Ssh(self.deployment.options.ssh_options)
         self.console = Console(highlight=False)
         self.table = HostTable(self.console, ())
 
-    def showing(self, hosts: Sequence[Host]) -> HostTable:
-        """A context in which the progress of these hosts is shown."""
+    def show_progress(self, hosts: Sequence[Host]) -> HostTable:
+        """Return a context in which the progress of these hosts is shown."""
         self.table = HostTable(self.console, hosts)
         return self.table
 
     def call(self, host: Host, action: str, fields: dict[str, Any], **options: Any) -> dict[str, Any]:
-        """Call one host's program; for a machine that was given back, read what it has left here. Raises HostError.
+        """Run an action on one host, and return its answer.
 
-        fields: of the request. options: those of `Ssh.call`.
+        If a rented machine no longer exists, read-only actions use the local copy of its run folders.
+
+        Args:
+            host: The host.
+            action: A key of ACTIONS in remote/main.py.
+            fields: Further fields of the request.
+            **options: Passed to `Ssh.call`.
+
+        Raises:
+            HostError: If the host cannot be reached, or the action fails.
         """
-        root, is_here = self.deployment.root_on(host), host.label in self.absent
-        if is_here:
-            kept = self.state.kept / host.label
-            if action not in READING or not kept.is_dir():
+        root = self.deployment.root_on(host)
+        is_local = host.label in self.absent
+        if is_local:
+            local_copy = self.state.kept / host.label
+            if action not in READ_ONLY_ACTIONS or not local_copy.is_dir():
                 raise self.absent[host.label]
-            root = str(kept.absolute())
+            root = str(local_copy.absolute())
         request = {"action": action, "root": root, "queue": msgspec.to_builtins(host.queue), **fields}
-        options.setdefault("on_news", partial(self.table.news, host.label))
-        return self.ssh.call(host, host.python or self.deployment.options.python, request, is_here=is_here, **options)
+        options.setdefault("on_progress", partial(self.table.set_progress, host.label))
+        return self.ssh.call(host, host.python or self.deployment.options.python, request, is_local=is_local, **options)
 
     def send(self, host: Host, action: str, uploads: Sequence[Upload], **fields: Any) -> None:
-        """A call that is followed by files. Raises HostError."""
+        """Run an action on one host, and upload files for it. Raises HostError."""
         self.call(host, action, fields | {"files": [upload.header() for upload in uploads]}, uploads=uploads)
 
     def ask(self, hosts: Sequence[Host], action: str, **fields: Any) -> Outcome:
-        """Send the same request to all these hosts, without showing it."""
-        call = partial(self.call, action=action, fields=fields, on_news=lambda text: None)
+        """Send the same request to all these hosts, without showing progress."""
+        call = partial(self.call, action=action, fields=fields, on_progress=lambda text: None)
         return self.on_hosts(hosts, call, is_shown=False)
 
     def on_hosts(
-        self, hosts: Sequence[Host], work: Callable[[Host], Any], *, is_shown: bool = True, at_once: int = AT_ONCE_MAX
+        self,
+        hosts: Sequence[Host],
+        work: Callable[[Host], Any],
+        *,
+        is_shown: bool = True,
+        at_once: int = PARALLEL_HOSTS_MAX,
     ) -> Outcome:
         """Call work(host) for all hosts in parallel, and gather answers and HostErrors.
 
         Any other exception, KeyboardInterrupt among them, closes all connections and is raised again.
         """
         self._check_cancelled()
-        outcome, waiting = Outcome(), {}
+        outcome = Outcome()
+        pending = {}
         with ThreadPoolExecutor(at_once) as pool:
             try:
                 for host in hosts:
                     if is_shown:
-                        self.table.news(host.label, "")
-                    waiting[pool.submit(work, host)] = host.label
-                while waiting:
-                    done, _ = wait(waiting, timeout=0.2, return_when=FIRST_COMPLETED)
+                        self.table.set_progress(host.label, "")
+                    pending[pool.submit(work, host)] = host.label
+                while pending:
+                    done, _ = wait(pending, timeout=0.2, return_when=FIRST_COMPLETED)
                     for future in done:
-                        label = waiting.pop(future)
+                        label = pending.pop(future)
                         try:
                             outcome.answers[label] = future.result()
                         except HostError as error:
@@ -114,15 +140,19 @@ class Calls:
 
     def _check_cancelled(self) -> None:
         if self._is_cancellable and self.state.is_going_down():
-            raise GossipError(f"{self.deployment.name}: down was called meanwhile, so this ends here")
+            raise GossipError(f"{self.deployment.name}: down was called meanwhile, so this command stops")
 
     def raise_failures(self, outcome: Outcome, done: str, advice: str = "", with_reasons: bool = False) -> None:
-        """Raises GossipError that names the hosts that failed; returns where none did.
+        """Raise a GossipError that names the failed hosts, if there are any.
 
-        done: completes "could not be ...". with_reasons: include each host's error, where it was not printed before.
+        Args:
+            outcome: The hosts' answers and errors.
+            done: A participle that completes "could not be ...", such as "stopped".
+            advice: Text to append to the message.
+            with_reasons: Include each host's error. Use this if they were not printed before.
         """
         if failed := [(self.deployment.host(label).target, error) for label, error in outcome.failures.items()]:
             reasons = "".join(f"\n  {name}: {error}" for name, error in failed)
-            words = reasons if with_reasons else ": " + ", ".join(name for name, _ in failed)
+            details = reasons if with_reasons else ": " + ", ".join(name for name, _ in failed)
             hosts = counted(len(self.deployment.hosts), "host")
-            raise GossipError(f"{len(failed)} of {hosts} could not be {done}{words}{advice}")
+            raise GossipError(f"{len(failed)} of {hosts} could not be {done}{details}{advice}")

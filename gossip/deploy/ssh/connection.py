@@ -1,7 +1,7 @@
 """Calls the program in remote/ on hosts, over OpenSSH.
 
 Each host has one connection, which is kept open for later calls. ssh never asks the user a question. A call sends the
-program to the host's Python, and talks to it over standard input and output. Knows ssh; does not know what is deployed.
+program to the host's Python, and talks to it over standard input and output. This module is only the transport.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from gossip.deploy.ssh.failures import SHELL_STATUS, HostError, TurnedAwayError, failure_of
+from gossip.deploy.ssh.failures import SHELL_STATUS, ClosedBeforeLoginError, HostError, explain_ssh_failure
 from gossip.deploy.ssh.hostfile import Host
 from gossip.deploy.ssh.remote import program
 from gossip.deploy.ssh.remote.files import COPY_BYTES, file_hash
@@ -73,7 +73,7 @@ DEFAULTS = (
 )
 
 # For a connection that is kept open, ssh hides the errors of its jump host, such as a changed key or a refused login.
-NOT_KEPT = ("ControlMaster=no", "ControlPersist=no")
+NO_CONNECTION_REUSE = ("ControlMaster=no", "ControlPersist=no")
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ class Upload:
 
     @classmethod
     def of(cls, path: Path, folder: Path) -> Upload:
-        """folder: the one here that corresponds to the host's. Raises SpecError."""
+        """Describe a file inside `folder`, the local counterpart of the host's folder. Raises SpecError."""
         try:
             return cls(path, path.relative_to(folder).as_posix(), file_hash(path))
         except OSError as error:
@@ -96,20 +96,21 @@ class Upload:
         return [self.name, self.path.stat().st_size, self.sha256]
 
 
-News = Callable[[str], None]  # takes a line of progress
-Read = Callable[[int], bytes]  # returns up to so many bytes from the host; raises TimeoutError
-Piece = Callable[[dict[str, Any], Read], None]  # takes a message that is no answer, and reads the data that follows it
+ProgressCallback = Callable[[str], None]  # takes a line of progress
+Read = Callable[[int], bytes]  # reads up to n bytes from the host; raises TimeoutError
+DataCallback = Callable[[dict[str, Any], Read], None]  # handles a data message, and reads its payload
 
 
 class Ssh:
     """OpenSSH's client, with the user's own configuration. Safe to use from several threads."""
 
     def __init__(self, options: Sequence[str] = (), command: str = "ssh") -> None:
-        """options: the user's, as after -o. They come before DEFAULTS: ssh uses the first value of an option."""
+        """Use the user's `ssh -o` options. They precede DEFAULTS, because ssh takes an option's first value."""
         for option in options:
             if not re.fullmatch(r"[A-Za-z]+[= ].+", option):
                 raise SpecError(f"--ssh-option {option!r}: expected Name=value, as after ssh -o")
-        self._options, self._command = tuple(options), command
+        self._options = tuple(options)
+        self._command = command
         self._running: set[subprocess.Popen[bytes]] = set()
         self._lock = threading.Lock()
         self._login_slots = threading.BoundedSemaphore(CONNECTING_MAX)
@@ -118,15 +119,15 @@ class Ssh:
         self._program = program()
 
     def words(self, host: Host, is_kept: bool = True) -> list[str]:
-        """The ssh command line up to the host. is_kept: the connection stays open for later calls."""
-        words = [self._command, "-T"]
-        for option in (*host.ssh_options, *self._options, *(() if is_kept else NOT_KEPT), *DEFAULTS):
-            words += ["-o", option]
+        """Return the ssh arguments up to the host name. With `is_kept`, later calls reuse the connection."""
+        argv = [self._command, "-T"]
+        for option in (*host.ssh_options, *self._options, *(() if is_kept else NO_CONNECTION_REUSE), *DEFAULTS):
+            argv += ["-o", option]
         if self._sockets:
-            words += ["-o", f"ControlPath={self._sockets}/%C"]
+            argv += ["-o", f"ControlPath={self._sockets}/%C"]
         if host.port:
-            words += ["-p", str(host.port)]
-        return [*words, "--", host.target]
+            argv += ["-p", str(host.port)]
+        return [*argv, "--", host.target]
 
     def call(
         self,
@@ -135,25 +136,35 @@ class Ssh:
         request: dict[str, Any],
         *,
         uploads: Sequence[Upload] = (),
-        on_news: News = lambda text: None,
-        on_piece: Piece = lambda message, read: None,
-        is_here: bool = False,
+        on_progress: ProgressCallback = lambda text: None,
+        on_piece: DataCallback = lambda message, read: None,
+        is_local: bool = False,
     ) -> dict[str, Any]:
-        """Send a request to a host and return the program's answer. Raises HostError.
+        """Send a request to a host and return the program's answer.
 
-        is_here: run the program on this machine, for what a host that is gone has left here.
+        If an sshd refuses the connection because too many clients log in at once, the call is retried. Every second
+        try, and the last one, does not keep its connection open: only then does ssh print the errors of a jump host.
 
-        Where an sshd refuses the connection because too many log in at once, the call is tried again. Every second try,
-        and the last one, does not keep its connection open: only then does ssh print the errors of a jump host.
+        Args:
+            host: The host.
+            python: The Python executable on the host.
+            request: The action and its fields.
+            uploads: Files to send after the request.
+            on_progress: Called with each line of progress.
+            on_data: Called with each data message, such as a log line or a file's header.
+            is_local: Run the program on this machine, on the local copy of a deleted host's folders.
+
+        Raises:
+            HostError: If the host cannot be reached, or the action fails.
         """
-        attempt = partial(self._call_once, host, python, request, uploads, on_news, on_piece)
-        if is_here:
+        attempt = partial(self._call_once, host, python, request, uploads, on_progress, on_piece)
+        if is_local:
             return attempt([sys.executable, "-c", BOOTSTRAP])
         remote = f"{shell_word(python)} -c {shlex.quote(BOOTSTRAP)}"
         for number, pause_s in enumerate(PAUSES_S):
-            with contextlib.suppress(TurnedAwayError):
+            with contextlib.suppress(ClosedBeforeLoginError):
                 return attempt([*self.words(host, is_kept=number % 2 == 0), remote])
-            on_news("an sshd turned us away: trying again")
+            on_progress("an sshd refused the connection: retrying")
             self._is_closed.wait(pause_s * random.uniform(0.5, 1.5))  # random, or all would try again at the same time
         return attempt([*self.words(host, is_kept=False), remote])
 
@@ -163,8 +174,8 @@ class Ssh:
         python: str,
         request: dict[str, Any],
         uploads: Sequence[Upload],
-        on_news: News,
-        on_piece: Piece,
+        on_progress: ProgressCallback,
+        on_piece: DataCallback,
         command: Sequence[str],
     ) -> dict[str, Any]:
         source = self._program
@@ -172,27 +183,28 @@ class Ssh:
         with (
             self._login_slot() as login_slot,
             tempfile.TemporaryFile() as error_output,  # the ssh process of a kept connection would hold a pipe open
-            self._started(command, error_output) as (process, stdin, stdout),
+            self._ssh_process(command, error_output) as (process, stdin, stdout),
         ):
             stays_open = request.get("follow", False)  # closing standard input tells the host's program to stop
             with contextlib.suppress(ConnectionError):  # the exit status tells more about the cause
                 stdin.sendall(head)
             if not uploads and not stays_open:
                 stdin.close()  # a shell that runs instead of Python may wait for the end (fish)
-            is_ready, printed = False, deque[str](maxlen=1)
-            for message in _messages(stdout, printed):
+            is_ready = False
+            other_output = deque[str](maxlen=1)
+            for message in _messages(stdout, other_output):
                 if "ready" in message:
                     is_ready = True
                     login_slot.close()
                     if uploads:
                         with stdin, contextlib.suppress(ConnectionError):
-                            _send(stdin, uploads, on_news)
+                            _send(stdin, uploads, on_progress)
                 elif "answer" in message:
                     return message["answer"]
                 elif "error" in message:
                     raise HostError(message["error"], message["text"])
                 elif "news" in message:
-                    on_news(message["news"])
+                    on_progress(message["news"])
                 elif "alive" not in message:
                     on_piece(message, stdout.read)
             status = process.wait(ANSWER_TIMEOUT_S)
@@ -201,8 +213,8 @@ class Ssh:
         if self._is_closed.is_set():
             raise HostError("interrupted", "interrupted")
         if status != 255 and not text.strip():  # a shell that refuses logins may say so on standard output
-            text = "".join(printed)
-        failure = failure_of(host, python, status, text, (*host.ssh_options, *self._options))
+            text = "".join(other_output)
+        failure = explain_ssh_failure(host, python, status, text, (*host.ssh_options, *self._options))
         if is_ready and failure.code == "unreachable":
             raise HostError("unreachable", "the connection was lost; run the same command again")
         raise failure
@@ -217,35 +229,35 @@ class Ssh:
     def hang_up(self, hosts: Sequence[Host]) -> None:
         """Close the connections that were kept open to these hosts."""
         for host in hosts:
-            words = self.words(host)
+            argv = self.words(host)
             with contextlib.suppress(OSError, subprocess.SubprocessError):
-                subprocess.run([*words[:-2], "-O", "exit", *words[-2:]], capture_output=True, timeout=5, check=False)
+                subprocess.run([*argv[:-2], "-O", "exit", *argv[-2:]], capture_output=True, timeout=5, check=False)
 
     def _login_slot(self) -> contextlib.ExitStack:
-        """Limits how many connections log in at the same time. It is closed once the host's program has answered."""
+        """Acquire one of the slots that limit concurrent logins. Closing the returned stack releases it."""
         slot = contextlib.ExitStack()
         if self._login_slots.acquire(timeout=LOGIN_SLOT_WITHIN_S):
             slot.callback(self._login_slots.release)
         return slot
 
     @contextlib.contextmanager
-    def _started(
+    def _ssh_process(
         self, command: Sequence[str], error_output: IO[bytes]
     ) -> Iterator[tuple[subprocess.Popen[bytes], socket.socket, IO[bytes]]]:
         """Yields the process, its standard input and its output. These are sockets, because pipes have no timeout."""
-        stdin, its_stdin = socket.socketpair()
-        stdout, its_stdout = socket.socketpair()
+        stdin, child_stdin = socket.socketpair()
+        stdout, child_stdout = socket.socketpair()
         stdin.settimeout(ANSWER_TIMEOUT_S)
         stdout.settimeout(ANSWER_TIMEOUT_S)
         with stdin, stdout, stdout.makefile("rb") as output:
-            with self._lock, its_stdin, its_stdout:
+            with self._lock, child_stdin, child_stdout:
                 if self._is_closed.is_set():
                     raise HostError("interrupted", "interrupted")
                 try:
                     process = subprocess.Popen(
                         command,
-                        stdin=its_stdin.fileno(),
-                        stdout=its_stdout.fileno(),
+                        stdin=child_stdin.fileno(),
+                        stdout=child_stdout.fileno(),
                         stderr=error_output,
                         env=os.environ | {"LC_ALL": "C", "SSH_ASKPASS_REQUIRE": "never"},
                         start_new_session=True,  # without a terminal ssh asks nothing, and Ctrl-C does not reach it
@@ -275,28 +287,29 @@ class Ssh:
                 process.wait()
 
 
-def _send(stdin: socket.socket, uploads: Sequence[Upload], on_news: News) -> None:
-    total, sent = sum(upload.path.stat().st_size for upload in uploads), 0
+def _send(stdin: socket.socket, uploads: Sequence[Upload], on_progress: ProgressCallback) -> None:
+    total = sum(upload.path.stat().st_size for upload in uploads)
+    sent = 0
     for upload in uploads:
         with upload.path.open("rb") as file:
             while data := file.read(COPY_BYTES):
                 stdin.sendall(data)
                 sent += len(data)
-                on_news(f"copying, {sent / 1e6:.1f} of {total / 1e6:.1f} MB")
+                on_progress(f"copying, {sent / 1e6:.1f} of {total / 1e6:.1f} MB")
 
 
-def _messages(stream: IO[bytes], printed: deque[str]) -> Iterator[dict[str, Any]]:
-    """The messages of the host's program. Other output there, such as a login's greeting, goes to `printed`."""
+def _messages(stream: IO[bytes], other_output: deque[str]) -> Iterator[dict[str, Any]]:
+    """Yield the messages of the host's program. Other output, such as a login's greeting, goes to `other_output`."""
     while line := stream.readline(1 << 20):
         if line.startswith(MARK.encode()):
             with contextlib.suppress(ValueError):
                 yield json.loads(line[len(MARK) :])
         elif line.strip():
-            printed.append(line.decode(errors="replace"))
+            other_output.append(line.decode(errors="replace"))
 
 
 def shell_word(command: str) -> str:
-    """The command as one word for any shell on the host. The shell still expands ~, ~USER and $HOME at its start."""
+    """Quote a command as one argument for any shell, but let it expand a leading ~, ~USER or $HOME."""
     match = re.fullmatch(r"(~(?:[A-Za-z_][A-Za-z0-9._-]*)?|\$HOME|\$\{HOME\})/(.+)", command, re.ASCII | re.DOTALL)
     if match is None:
         return shlex.quote(command)
@@ -305,7 +318,7 @@ def shell_word(command: str) -> str:
 
 
 def _socket_folder(options: Sequence[str]) -> str:
-    """The folder for the sockets of kept connections; "" where connections are not kept.
+    """Return the folder for the sockets of kept connections, or "" if connections are not kept.
 
     Its path is short, because the path of a socket has 104 characters at most. Each set of options has its own folder:
     a connection made with another key must not be reused.
@@ -316,8 +329,8 @@ def _socket_folder(options: Sequence[str]) -> str:
     try:
         for path in (folder.parent, folder):
             path.mkdir(mode=0o700, exist_ok=True)
-            found = path.lstat()
-            if found.st_uid != os.getuid() or found.st_mode & 0o077 or path.is_symlink():
+            info = path.lstat()
+            if info.st_uid != os.getuid() or info.st_mode & 0o077 or path.is_symlink():
                 return ""  # it belongs to another user, or others can open it
     except OSError:
         return ""

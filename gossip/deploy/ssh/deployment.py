@@ -17,7 +17,7 @@ import msgspec
 
 from gossip import spec
 from gossip.data.chunks import MANIFEST
-from gossip.deploy.ssh.features import keep_features
+from gossip.deploy.ssh.features import copy_features
 from gossip.deploy.ssh.hostfile import Host
 from gossip.errors import SpecError, writing_to
 from gossip.identity.owner import OwnerKey, load_owner_key
@@ -61,7 +61,7 @@ class Deployment(msgspec.Struct, kw_only=True):
     nodes: list[PlannedNode]
     has_begun: bool = False  # a first node was started: all later ones join it
     ticket: str = ""
-    unreached: list[str] = []  # labels of hosts that have never answered, so nothing can be installed there
+    unreached: list[str] = []  # labels of hosts that have never answered, so nothing is installed there
     rented_at: list[tuple[str, str]] = []  # (cloud, place) where machines were ordered, and may still be
 
     def host(self, label: str) -> Host:
@@ -69,7 +69,7 @@ class Deployment(msgspec.Struct, kw_only=True):
 
     @property
     def tickets_valid(self) -> str:
-        """How long new tickets let others in: a job may wait in its queue for weeks."""
+        """How long new tickets are valid. A batch job may wait in its queue for weeks."""
         return "30 days" if any(host.queue for host in self.hosts) else "1 day"
 
     @property
@@ -78,7 +78,7 @@ class Deployment(msgspec.Struct, kw_only=True):
         return all(host.queue for host in self.hosts)
 
     def root_on(self, host: Host) -> str:
-        """The deployment's folder on a host."""
+        """Return the deployment's folder on a host."""
         return f"~/.gossip/{self.name}/{host.label}"
 
     def nodes_on(self, host: Host) -> list[PlannedNode]:
@@ -89,34 +89,36 @@ class Deployment(msgspec.Struct, kw_only=True):
 
         Nodes get the first free names; node nK trains on shard K modulo `shards`.
         """
-        if host.label in self.unreached:  # nothing can be installed there: a mistyped line may be corrected
+        if host.label in self.unreached:  # nothing is installed there yet, so a mistyped line may be corrected
             self.forget_unreached(but=set(self.unreached) - {host.label})
-        known = [other for other in self.hosts if other.label == host.label]
-        have = len(self.nodes_on(host))
-        if host.slots < have:
+        is_known = any(other.label == host.label for other in self.hosts)
+        node_count = len(self.nodes_on(host))
+        if host.slots < node_count:
             raise SpecError(
-                f"{host.target}: {have} nodes are deployed there, slots={host.slots} would be fewer; down --purge first"
+                f"{host.target}: {node_count} nodes are deployed there, slots={host.slots} would be fewer; "
+                "down --purge first"
             )
-        if len(self.nodes) + host.slots - have > NODES_MAX:
+        if len(self.nodes) + host.slots - node_count > NODES_MAX:
             raise SpecError(f"more than {NODES_MAX} nodes in one deployment; use fewer slots")
-        self.hosts = [host if other.label == host.label else other for other in self.hosts] + [host] * (not known)
-        if not known:
+        self.hosts = [host if other.label == host.label else other for other in self.hosts]
+        if not is_known:
+            self.hosts.append(host)
             self.unreached.append(host.label)
-        taken = {node.name for node in self.nodes}
-        free = (number for number in range(NODES_MAX) if f"n{number}" not in taken)
-        for slot, number in zip(range(have, host.slots), free, strict=False):
+        used_names = {node.name for node in self.nodes}
+        free_numbers = (number for number in range(NODES_MAX) if f"n{number}" not in used_names)
+        for slot, number in zip(range(node_count, host.slots), free_numbers, strict=False):
             self.nodes.append(PlannedNode(name=f"n{number}", host=host.label, slot=slot, shard=number % shards))
 
-    def has_reached(self, labels: Collection[str]) -> None:
-        """Note that these hosts have answered."""
+    def mark_reached(self, labels: Collection[str]) -> None:
+        """Record that these hosts have answered."""
         self.unreached = [label for label in self.unreached if label not in labels]
 
     def forget_unreached(self, but: Collection[str] = ()) -> None:
-        """Remove the hosts that have never answered, except `but`, with their nodes. They may be mistyped names."""
-        gone = [label for label in self.unreached if label not in but]
-        self.hosts = [host for host in self.hosts if host.label not in gone]
-        self.nodes = [node for node in self.nodes if node.host not in gone]
-        self.unreached = [label for label in self.unreached if label not in gone]
+        """Remove the hosts that have never answered, which may be typos, and their nodes. Keep `except_for`."""
+        removed = [label for label in self.unreached if label not in but]
+        self.hosts = [host for host in self.hosts if host.label not in removed]
+        self.nodes = [node for node in self.nodes if node.host not in removed]
+        self.unreached = [label for label in self.unreached if label not in removed]
 
 
 class StateFolder:
@@ -125,22 +127,25 @@ class StateFolder:
     def __init__(self, base: Path, name: str) -> None:
         if not NAME.fullmatch(name):
             raise SpecError(f"--name {name!r}: expected 1 to 32 letters, digits, '.', '_' or '-'")
-        self.path, self.name = base / name, name
-        self.file, self.spec, self.wheels = self.path / "state.json", self.path / "spec.toml", self.path / "wheel"
+        self.path = base / name
+        self.name = name
+        self.file = self.path / "state.json"
+        self.spec = self.path / "spec.toml"
+        self.wheels = self.path / "wheel"
         self.owner_key = self.path / "owner.key"
         self.features = self.path / "features"  # of an experiment with a backbone; they are sent to the hosts
-        self.kept = self.path / "kept"  # what rented machines held when they were given back; like a host's, by label
+        self.kept = self.path / "kept"  # run folders fetched from rented machines before deletion, by host label
 
     @classmethod
     def existing(cls, base: Path, name: str) -> StateFolder:
-        """The deployment of this name in `base`; without a name, the only one. Raises SpecError."""
+        """Return the deployment of this name in `base`; without a name, the only one. Raises SpecError."""
         names = ", ".join(sorted(file.parent.name for file in base.glob("*/state.json")))
         if name:
             state = cls(base, name)
             if state.path.is_dir():  # `up` makes it first of all
                 return state
-            known = f"known here: {names}" if names else "begin it with up"
-            raise SpecError(f"no deployment {name} in {base}; {known}")
+            hint = f"known here: {names}" if names else "begin it with up"
+            raise SpecError(f"no deployment {name} in {base}; {hint}")
         if not names:
             raise SpecError(f"no deployment in {base}; begin one with up")
         if "," in names:
@@ -173,7 +178,7 @@ class StateFolder:
             write_atomically(self.file, text, mode=0o600)
 
     def owned(self, experiment: Experiment) -> Experiment:
-        """The experiment with an owner: the one in its file, else the key in this folder. Raises GossipError."""
+        """Return the experiment with an owner: the one in its file, else the key in this folder. Raises GossipError."""
         experiment = experiment.as_begun(self.spec)
         if experiment.owner:
             return experiment
@@ -185,11 +190,14 @@ class StateFolder:
         """Plan this experiment on these hosts, in addition to those already planned, and save. Raises SpecError."""
         experiment = self.owned(experiment)
         deployment = self.planned(experiment, options, hosts)
-        self.keep_experiment(experiment)
+        self.write_experiment_files(experiment)
         self.save(deployment)
 
     def planned(self, experiment: Experiment, options: Options, hosts: Sequence[Host]) -> Deployment:
-        """The deployment with these hosts, not saved yet. experiment: one with an owner. Raises SpecError."""
+        """Return the deployment with these hosts added, without saving it.
+
+        The experiment must have an owner. Raises SpecError if it or the hosts conflict with the existing deployment.
+        """
         if self.exists():
             deployment = self.load()
             if deployment.spec_hash != experiment.hash.hex():
@@ -212,7 +220,7 @@ class StateFolder:
             )
         return deployment
 
-    def keep_experiment(self, experiment: Experiment) -> None:
+    def write_experiment_files(self, experiment: Experiment) -> None:
         """Write the files that are sent to the hosts: spec.toml, recipe.toml, and a backbone's features.
 
         Raises SpecError for an experiment with model.init, because that file is not sent.
@@ -225,29 +233,26 @@ class StateFolder:
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
         for name, text in files_of(experiment).items():
             (self.path / name).write_text(text, encoding="utf-8")
-        keep_features(experiment, self.features)
+        copy_features(experiment, self.features)
 
     def experiment_files(self) -> dict[str, str]:
         return {path.name: path.read_text(encoding="utf-8") for path in (self.spec, self.path / "recipe.toml")}
 
     def data_dir(self, deployment: Deployment, host: Host) -> str:
-        """A host's data: the features that were sent; else the folder in its line of the hostfile, or --data-dir."""
+        """Return a host's data folder: the uploaded features, else data= from the hostfile, else --data-dir."""
         if (self.features / MANIFEST).is_file():
             return f"{deployment.root_on(host)}/features"
         return host.data or deployment.options.data_dir
 
     @contextlib.contextmanager
-    def alone(self, patience_s: float = 0.0) -> Iterator[None]:
-        """Lock the deployment against other commands. Raises SpecError where another one is at work on it.
-
-        patience_s: how long to wait for its end.
-        """
-        until = time.perf_counter() + patience_s
+    def alone(self, timeout_s: float = 0.0) -> Iterator[None]:
+        """Lock the deployment against other commands. Raises SpecError if it is still locked after the timeout."""
+        deadline = time.perf_counter() + timeout_s
         with writing_to(self.path, "set GOSSIP_DEPLOY_STATE to another folder"):
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             while (lock := _lock(self.path)) is None:
-                if time.perf_counter() >= until:
-                    raise SpecError(f"another command is at work on {self.name}; let it end, then try again")
+                if time.perf_counter() >= deadline:
+                    raise SpecError(f"another command is using {self.name}; wait for it, then try again")
                 time.sleep(0.1)
         try:
             yield
@@ -256,7 +261,7 @@ class StateFolder:
 
     @contextlib.contextmanager
     def going_down(self) -> Iterator[None]:
-        """Makes an `up` that is still at work end soon. The sign for it is a lock, so a crash leaves none behind."""
+        """Signal a running `up` to abort. The signal is a file lock, so a crash leaves none behind."""
         folder = self.path / "down"
         with contextlib.suppress(OSError):
             folder.mkdir(exist_ok=True)
@@ -268,7 +273,7 @@ class StateFolder:
                 lock.release()
 
     def is_going_down(self) -> bool:
-        """Whether `down` is at work on the deployment."""
+        """Return whether `down` is running for the deployment."""
         try:
             with (self.path / "down" / RunLock.NAME).open("rb") as file:
                 return is_locked(file.fileno())
@@ -277,12 +282,12 @@ class StateFolder:
 
 
 def files_of(experiment: Experiment) -> dict[str, str]:
-    """The experiment as hosts and jobs get it: texts by their file names."""
+    """Return the experiment's files for hosts and jobs, as {file name: text}."""
     return {"recipe.toml": spec.recipe_to_toml(experiment.recipe), "spec.toml": experiment.to_toml("recipe.toml")}
 
 
 def _lock(folder: Path) -> RunLock | None:
-    """The folder's lock; None while another process has it. Raises OSError."""
+    """Return the folder's lock; None while another process has it. Raises OSError."""
     try:
         return RunLock.take(folder)
     except BlockingIOError:

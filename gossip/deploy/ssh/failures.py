@@ -20,25 +20,25 @@ _FAILURES: tuple[tuple[str, str, str], ...] = (
     (r"No \S+ host key is known|Host key verification failed", "host key",
      "{its} host key is not in known_hosts; connect once by hand: {by_hand}"),
     (r"Permissions \S+ for .* are too open", "key refused",
-     "ssh ignores one of your keys, because other users can read it ({words}); chmod 600 that file"),
+     "ssh ignores one of your keys, because other users can read it ({detail}); chmod 600 that file"),
     (r"signing failed for", "key refused",
-     "your ssh agent did not sign ({words}); unlock it, or touch the security key, by hand: {by_hand}"),
+     "your ssh agent did not sign ({detail}); unlock it, or touch the security key, by hand: {by_hand}"),
     (r"Too many authentication failures", "key refused",
-     "{it} refused the login after too many wrong keys ({words}); name the right one: "
+     "{it} refused the login after too many wrong keys ({detail}); name the right one: "
      "--ssh-option IdentityFile=FILE "
      "--ssh-option IdentitiesOnly=yes"),
     (r"Permission denied", "key refused",
-     "{it} accepts none of your keys ({words}), and gossip cannot log in with a password; {copy_key} installs your key "
-     "there, ssh-add unlocks one that has a passphrase"),
-    (r"Could not resolve hostname", "unknown name", "no machine of this name ({words}); check the hostfile"),
+     "{it} accepts none of your keys ({detail}), and gossip cannot log in with a password; {copy_key} installs your "
+     "key there, ssh-add unlocks one that has a passphrase"),
+    (r"Could not resolve hostname", "unknown name", "no machine of this name ({detail}); check the hostfile"),
     (r"Connection (refused|timed out)|No route to host|Network is unreachable|Host is down|Operation timed out|"
      r"Connection to .* (timed out|closed)|Connection reset by peer|Broken pipe|not responding", "unreachable",
-     "cannot be reached ({words}); is it on and awake, and does sshd listen there?"),
+     "cannot be reached ({detail}); is it on and awake, and does sshd listen there?"),
     (r"open failed|forwarding failed", "unreachable",
-     "cannot be reached from the jump host ({words}); is it on, and does the jump host forward?"),
-    (r"banner line|invalid format", "unreachable", "something other than sshd listens on this port ({words})"),
+     "cannot be reached from the jump host ({detail}); is it on, and does the jump host forward?"),
+    (r"banner line|invalid format", "unreachable", "something other than sshd listens on this port ({detail})"),
     (r"^(command-line|/.+):? line [0-9]+: |Bad owner or permissions|_expand: ",
-     "ssh option", "ssh does not accept its options ({words})"),
+     "ssh option", "ssh does not accept its options ({detail})"),
 )  # fmt: skip
 # The connection was closed before the login. Where ssh reports nothing else, some sshd had too many connections. Behind
 # a jump host ssh prints such a line after every failure.
@@ -47,29 +47,33 @@ _CLOSED = re.compile(
     r"banner exchange: Connection to .*(closed|reset|Broken pipe)"
 )
 _BEHIND_A_JUMP_HOST = re.compile(r"(ssh|kex)_exchange_identification: |.* UNKNOWN port ")
-_NOT_ASKED = ("batchmode", "stricthostkeychecking")  # left out of suggested commands, which a person runs by hand
+_NON_INTERACTIVE_OPTIONS = ("batchmode", "stricthostkeychecking")  # left out of commands suggested to the user
 
 
 class HostError(GossipError):
-    """One host failed; the others go on. code: one or two words, for programs."""
+    """An operation has failed on one host. `code` is a short machine-readable cause."""
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(text)
         self.code = code
 
 
-class TurnedAwayError(HostError):
+class ClosedBeforeLoginError(HostError):
     """An sshd, the host's or a jump host's, closed the connection before the login. Nothing was done on the host."""
 
 
-def failure_of(host: Host, python: str, status: int, text: str, options: Sequence[str]) -> HostError:
-    """The error of a failed ssh call.
+def explain_ssh_failure(host: Host, python: str, status: int, text: str, options: Sequence[str]) -> HostError:
+    """Return the error that explains a failed ssh call.
 
-    status: ssh's exit status. text: the error output of ssh and of the host's shell. options: the user's, as after -o;
-    they are repeated in the commands that the error suggests.
+    Args:
+        host: The host that was called.
+        python: The Python executable that was to run there.
+        status: The exit status of ssh.
+        text: The error output of ssh and of the host's shell.
+        options: The user's `ssh -o` options. They are repeated in the commands that the error suggests.
     """
     lines = [line.strip() for line in text.splitlines() if line.strip()]
-    words = lines[-1] if lines else f"exit status {status}"
+    last_line = lines[-1] if lines else f"exit status {status}"
     if status == 255:
         return _connection_failure(host, lines, options)
     # fish parses its whole input before it runs any of it, so it never gets to the line with SHELL_STATUS.
@@ -83,27 +87,27 @@ def failure_of(host: Host, python: str, status: int, text: str, options: Sequenc
         )
     # A login script may complain about missing commands, too. Only lines that name our Python count.
     name = re.escape(python.rpartition("/")[2])
-    telling = [line for line in lines if re.search(rf"{name}(?![\w.-])", line)]
+    relevant_lines = [line for line in lines if re.search(rf"{name}(?![\w.-])", line)]
     missing = [
-        line for line in telling if re.search("not found|unknown command|permission denied", line, re.IGNORECASE)
+        line for line in relevant_lines if re.search("not found|unknown command|permission denied", line, re.IGNORECASE)
     ]
     if status in (126, 127) or missing:
         advice = "install Python 3.11 or newer, or name it with --python"
         if python.startswith(f"{Path.home()}/"):  # the shell on this machine has expanded a ~
             advice += "; for a path in the home there: --python '~/...', in quotes"
-        return HostError("no python", f"no {python} there ({(missing or telling or [words])[0]}); {advice}")
-    return HostError("failed", f"{python} ended there without an answer: {words}")
+        return HostError("no python", f"no {python} there ({(missing or relevant_lines or [last_line])[0]}); {advice}")
+    return HostError("failed", f"{python} ended there without an answer: {last_line}")
 
 
 def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) -> HostError:
-    """The error where ssh itself failed (exit status 255). lines: its error output."""
-    telling = [line for line in lines if not _CLOSED.match(line)]
-    for pattern, code, meaning in _FAILURES:
-        if found := next((line for line in reversed(telling) if re.search(pattern, line)), None):
+    """Explain a failure of ssh itself (exit status 255) from the lines of its error output."""
+    relevant_lines = [line for line in lines if not _CLOSED.match(line)]
+    for pattern, code, explanation in _FAILURES:
+        if error_line := next((line for line in reversed(relevant_lines) if re.search(pattern, line)), None):
             is_jump_host = any(map(_BEHIND_A_JUMP_HOST.match, lines))  # the failure is the jump host's
-            return HostError(code, meaning.format(words=found, **_advice(host, lines, options, is_jump_host)))
-    if len(telling) < len(lines):
-        return TurnedAwayError(
+            return HostError(code, explanation.format(detail=error_line, **_advice(host, lines, options, is_jump_host)))
+    if len(relevant_lines) < len(lines):
+        return ClosedBeforeLoginError(
             "unreachable",
             f"its sshd or a jump host's closes the connection before a login ({lines[-1]}): it has too many at "
             "once (MaxStartups in its sshd_config), or does not let this machine in",
@@ -112,20 +116,27 @@ def _connection_failure(host: Host, lines: list[str], options: Sequence[str]) ->
 
 
 def _advice(host: Host, lines: list[str], options: Sequence[str], is_jump_host: bool) -> dict[str, str]:
-    """Words for the placeholders in _FAILURES: which machine failed, and commands with this connection's options."""
-    asked = [option for option in options if re.split("[= ]", option)[0].lower() not in _NOT_ASKED]
-    target = [word for option in asked for word in ("-o", option)]
+    """Return the values of the placeholders in _FAILURES: which machine failed, and which commands to suggest."""
+    shown_options = [
+        option for option in options if re.split("[= ]", option)[0].lower() not in _NON_INTERACTIVE_OPTIONS
+    ]
+    target = [word for option in shown_options for word in ("-o", option)]
     target += [*(["-p", str(host.port)] if host.port else []), host.target]
     text = "\n".join(lines)
     # The name that ssh uses in known_hosts: HOST, [HOST]:PORT, or an alias from the ssh config.
     name = re.search(r"[Hh]ost key for (\S+) has changed", text)
     file = re.search(r"Offending \S+ key in (.+):[0-9]+", text)
-    known_as = name[1] if name else f"[{host.name}]:{host.port}" if host.port not in (0, 22) else host.name
-    forget = ["ssh-keygen", "-R", known_as, *(["-f", file[1]] if file else [])]
+    if name:
+        known_as = name[1]
+    elif host.port not in (0, 22):
+        known_as = f"[{host.name}]:{host.port}"
+    else:
+        known_as = host.name
+    remove_key = ["ssh-keygen", "-R", known_as, *(["-f", file[1]] if file else [])]
     return {
         "it": "the jump host" if is_jump_host else "it",
         "its": "the jump host's" if is_jump_host else "its",
         "by_hand": shlex.join(["ssh", "-o", "StrictHostKeyChecking=ask", *target]),
         "copy_key": "ssh-copy-id JUMP-HOST" if is_jump_host else shlex.join(["ssh-copy-id", *target]),
-        "forget_key": shlex.join(forget),
+        "forget_key": shlex.join(remove_key),
     }

@@ -1,8 +1,8 @@
 """Reads a hostfile: the machines of a deployment, one host per line.
 
-    lab1                                    # a name of your ssh config, or any name or number
+    lab1                                    # an alias from your ssh config, a host name or an IP address
     ada@lab2  slots=2                       # two nodes there
-    lab3:2222 advertise=203.0.113.5:7700    # sshd elsewhere; others reach its nodes from outside
+    lab3:2222 advertise=203.0.113.5:7700    # another ssh port, and a public address for its nodes
     clinic data=~/scans                     # trains on a folder of its own
     aws:eu-central-1 count=4 type=c7a.xlarge spot hours=6    # machines to rent: each becomes a host
     slurm:login.uni.edu count=16 partition=cpu hours=4       # a cluster's queue: one host, each of its nodes a job
@@ -23,7 +23,17 @@ from typing import Any
 import msgspec
 
 from gossip.deploy.clouds import CLOUDS
-from gossip.deploy.ssh.rental import FLAGS, OWN_WORDS, QUEUES, Queue, Rental, read_queue, read_rental, split, whole
+from gossip.deploy.ssh.rental import (
+    FLAGS,
+    PROVIDER_OPTIONS,
+    QUEUES,
+    Queue,
+    Rental,
+    parse_positive_int,
+    read_queue,
+    read_rental,
+    split_options,
+)
 from gossip.errors import SpecError
 from gossip.spec.addresses import is_address
 from gossip.util.text import TEXT_BYTES_MAX, decode
@@ -32,7 +42,7 @@ SLOTS_MAX = 64
 HOSTS_MAX = 256
 LISTEN_PORT = 7700
 PLACES = " ".join(
-    [*(f"{name}:{cloud.place.upper()}" for name, cloud in CLOUDS.items()), *(f"{name}:HOST" for name in QUEUES)]
+    [*(f"{name}:{cloud.place_term.upper()}" for name, cloud in CLOUDS.items()), *(f"{name}:HOST" for name in QUEUES)]
 )
 EXPECTED = (
     "HOST or USER@HOST, then any of slots=N port=N listen=PORT advertise=HOST[:PORT] data=FOLDER python=COMMAND price=N"
@@ -52,26 +62,26 @@ _KEYS = ("slots", "port", "listen", "advertise", "data", "python", "price")
 # gcp:europe-west4-a is a place to rent at; gcp:22 is a host of that name, and its port.
 _RENTED = re.compile(rf"({'|'.join([*CLOUDS, *QUEUES])}):(?![0-9]+$)(.+)", re.IGNORECASE)
 # Typographic hyphens and quotation marks, which word processors and web pages use instead of the plain ones.
-_PLAIN = str.maketrans(dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-") | dict.fromkeys("“”„‘’", '"'))
-_BETWEEN = re.compile(
-    rf"[,;](?=\s|$|(?:{'|'.join([*_KEYS, *OWN_WORDS])})\s*=)", re.IGNORECASE
+_TO_ASCII = str.maketrans(dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-") | dict.fromkeys("“”„‘’", '"'))
+_SEPARATOR = re.compile(
+    rf"[,;](?=\s|$|(?:{'|'.join([*_KEYS, *PROVIDER_OPTIONS])})\s*=)", re.IGNORECASE
 )  # other commas may be part of a path
 
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
     """A machine to reach by ssh, and the nodes that it runs."""
 
-    target: str  # HOST or USER@HOST, for ssh; a rented machine's is a name for people
+    target: str  # HOST or USER@HOST, for ssh; only a display name for a rented machine
     slots: int = 1  # number of nodes
-    port: int = 0  # sshd's; 0 leaves it to the ssh config
+    port: int = 0  # ssh port; 0 leaves it to the ssh config
     listen: int = LISTEN_PORT  # the first node's port; each further node has the next one
     advertise: str = ""  # HOST or HOST:PORT; "" lets each node find its own address
-    data: str = ""  # folder there with data files, or with data of its own; "" takes the command line's
-    python: str = ""  # "" takes the command line's
-    price: float = 0.0  # of an hour, in any currency; 0 where the user does not say
+    data: str = ""  # folder on the host with data files or its own data; "" uses --data-dir
+    python: str = ""  # "" uses --python
+    price: float = 0.0  # hourly price in any currency; 0 if not given
     rental: Rental | None = None  # a machine to rent
     queue: Queue | None = None  # its nodes are jobs of this queue
-    ssh_options: tuple[str, ...] = ()  # as after -o: how a rented machine is reached now; () while it is not there
+    ssh_options: tuple[str, ...] = ()  # `ssh -o` options for a rented machine; () while it does not exist
 
     @property
     def name(self) -> str:
@@ -86,11 +96,11 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
         return re.sub(r"[^A-Za-z0-9._@+-]", "_", system + self.target + port)
 
     def place_of(self, slot: int, shard: int) -> dict[str, Any]:
-        """Where the node in this slot listens, and what it trains on: a `JobPlace` as plain data."""
+        """Return the port, shard and address of the node in this slot: a `JobPlace` as JSON data."""
         return {"port": self.listen + slot, "shard": shard, "advertise": self.advertised_address(slot)}
 
     def advertised_address(self, slot: int) -> str:
-        """HOST:PORT of the node in this slot; "" where none was given."""
+        """Return the advertised HOST:PORT of the node in this slot; "" if none was given."""
         if not self.advertise:
             return ""
         if is_address(self.advertise):
@@ -100,7 +110,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_hostfile(path: Path) -> list[Host]:
-    """The hosts in their order. Raises SpecError naming file and line."""
+    """Read a hostfile and return its hosts in order. Raises SpecError with the file name and line number."""
     try:
         if path.stat().st_size > TEXT_BYTES_MAX:
             raise SpecError(f"{path}: more than {TEXT_BYTES_MAX >> 20} MB; expected a text file, one host a line")
@@ -117,97 +127,107 @@ def read_hostfile(path: Path) -> list[Host]:
 
 
 def parse_hostfile(text: str, source: str) -> list[Host]:
-    """The hosts in their order. Raises SpecError naming source and line."""
+    """Parse a hostfile's text and return its hosts in order. Raises SpecError with `source` and the line number."""
     hosts: list[Host] = []
-    line_of: dict[str, int] = {}
+    line_numbers: dict[str, int] = {}
     for number, line in enumerate(text.split("\n"), 1):
         content = line.partition("#")[0]
-        if not words_of(content):
+        if not split_host_line(content):
             continue
         for host in parse_line([content], f"{source}:{number}", hosts):
             machine = host.label.lower()  # the case of a host name does not matter
-            if machine in line_of:
-                more = "count" if host.queue else "slots"
+            if machine in line_numbers:
+                option_name = "count" if host.queue else "slots"
                 raise SpecError(
-                    f"{source}:{number}: {host.target} is on line {line_of[machine]} already; "
-                    f"for more nodes there: {more}=N"
+                    f"{source}:{number}: {host.target} is on line {line_numbers[machine]} already; "
+                    f"for more nodes there: {option_name}=N"
                 )
-            line_of[machine] = number
+            line_numbers[machine] = number
             hosts.append(host)
     if not 1 <= len(hosts) <= HOSTS_MAX:
         raise SpecError(f"{source}: holds {len(hosts)} hosts, expected 1 to {HOSTS_MAX}; a line is {EXPECTED}")
     return hosts
 
 
-def words_of(line: str) -> list[str]:
-    """The words HOST and KEY=VALUE of a line, whatever separates them. Invisible characters are removed."""
-    seen = "".join(character for character in line.translate(_PLAIN) if unicodedata.category(character) != "Cf")
-    spaced = " ".join(seen.split())  # one space at most, so that the patterns below take time in proportion to the line
-    return re.sub(" ?= ?", "=", " ".join(_BETWEEN.sub(" ", spaced).split())).split()
+def split_host_line(line: str) -> list[str]:
+    """Split a line into HOST and KEY=VALUE words, whatever separates them, and remove invisible characters."""
+    visible = "".join(character for character in line.translate(_TO_ASCII) if unicodedata.category(character) != "Cf")
+    spaced = " ".join(visible.split())  # collapse spaces, so that the patterns below take linear time
+    return re.sub(" ?= ?", "=", " ".join(_SEPARATOR.sub(" ", spaced).split())).split()
 
 
-def parse_line(words: list[str], where: str, known: Sequence[Host] = ()) -> list[Host]:
-    """The hosts that a line's words describe: one, or as many as it asks to rent. Raises SpecError.
+def parse_line(words: list[str], location: str, known_hosts: Sequence[Host] = ()) -> list[Host]:
+    """Parse one hostfile line into one host, or into as many as it asks to rent.
 
-    known: the deployment's hosts so far. Rented machines at the same place get the next numbers.
+    Args:
+        words: The text of the line, whole or split.
+        location: The prefix of error messages, such as "hosts.txt:3".
+        known_hosts: The deployment's hosts so far. Rented machines in the same zone or region get the next numbers.
+
+    Raises:
+        SpecError: If the line is invalid.
     """
-    first, *others = words_of(" ".join(words)) or [""]
+    first, *others = split_host_line(" ".join(words)) or [""]
     match = _RENTED.fullmatch(first)
     if match is None:
-        return [parse_host(words, where)]
-    kind, place = match[1].lower(), match[2]
-    own, usual = split(kind, others, where)
-    count = whole("count", own.pop("count", "1"), HOSTS_MAX, where)
+        return [parse_host(words, location)]
+    kind = match[1].lower()
+    place = match[2]
+    provider_options, host_options = split_options(kind, others, location)
+    count = parse_positive_int("count", provider_options.pop("count", "1"), HOSTS_MAX, location)
     if kind in QUEUES:
-        host = parse_host([place, f"slots={min(count, SLOTS_MAX)}", *usual], where)
-        return [msgspec.structs.replace(host, slots=count, queue=read_queue(kind, own, where))]
-    rental = read_rental(kind, place, own, where)
+        host = parse_host([place, f"slots={min(count, SLOTS_MAX)}", *host_options], location)
+        return [msgspec.structs.replace(host, slots=count, queue=read_queue(kind, provider_options, location))]
+    rental = read_rental(kind, place, provider_options, location)
     name = f"{kind}-{rental.place}"
-    taken = sum(host.rental is not None and host.target.startswith(f"{name}-") for host in known)
-    host = parse_host([name, *usual], where)
-    return [msgspec.structs.replace(host, target=f"{name}-{taken + number}", rental=rental) for number in range(count)]
+    existing_count = sum(host.rental is not None and host.target.startswith(f"{name}-") for host in known_hosts)
+    host = parse_host([name, *host_options], location)
+    return [
+        msgspec.structs.replace(host, target=f"{name}-{existing_count + number}", rental=rental)
+        for number in range(count)
+    ]
 
 
-def parse_host(words: list[str], where: str) -> Host:
-    """The host that a line's words describe. Raises SpecError, which begins with `where`."""
-    target, *options = words_of(" ".join(words)) or [""]
-    fields = _target(target, where)
+def parse_host(words: list[str], location: str) -> Host:
+    """Return the host that a line's words describe. Raises SpecError, which begins with `location`."""
+    target, *options = split_host_line(" ".join(words)) or [""]
+    fields = _parse_target(target, location)
     for word in options:
         key, equals, value = word.partition("=")
         key = key.lower()
         if not equals or key not in _KEYS:
-            whose = f" goes with {PLACES} only" if key in (*OWN_WORDS, *FLAGS) else ""
-            raise SpecError(f"{where}: {word!r}{whose}: expected {EXPECTED}")
+            hint = f" goes with {PLACES} only" if key in (*PROVIDER_OPTIONS, *FLAGS) else ""
+            raise SpecError(f"{location}: {word!r}{hint}: expected {EXPECTED}")
         if key in fields:
-            raise SpecError(f"{where}: {key} is given twice; keep one")
-        fields[key] = _value(key, re.sub(r"""^(["'])(.*)\1$""", r"\2", value), where)
+            raise SpecError(f"{location}: {key} is given twice; keep one")
+        fields[key] = _parse_value(key, re.sub(r"""^(["'])(.*)\1$""", r"\2", value), location)
     host = Host(**fields)
     if host.listen + host.slots - 1 > 65_535:
         raise SpecError(
-            f"{where}: {host.slots} nodes from port {host.listen} on end above 65535; choose a lower listen="
+            f"{location}: {host.slots} nodes from port {host.listen} on end above 65535; choose a lower listen="
         )
     last = host.advertised_address(host.slots - 1)
     if last and not is_address(last):
-        raise SpecError(f"{where}: advertise={host.advertise}: expected HOST or HOST:PORT")
+        raise SpecError(f"{location}: advertise={host.advertise}: expected HOST or HOST:PORT")
     return host
 
 
-def _target(word: str, where: str) -> dict[str, Any]:
-    """The fields target and port of `Host` from [ssh://][USER@]HOST[:PORT]. Raises SpecError."""
+def _parse_target(word: str, location: str) -> dict[str, Any]:
+    """Return the fields target and port of `Host` from [ssh://][USER@]HOST[:PORT]. Raises SpecError."""
     text = re.sub(r"^ssh://([^/]*)/?$", r"\1", word, flags=re.IGNORECASE)
     match = _TARGET.fullmatch(text)
     if match is None:
         if re.fullmatch(r"[A-Za-z]+:(?![0-9:/~]).*", text):
-            raise SpecError(f"{where}: {word!r} is not a host; expected HOST or HOST:PORT, or one of {PLACES}")
+            raise SpecError(f"{location}: {word!r} is not a host; expected HOST or HOST:PORT, or one of {PLACES}")
         path = re.fullmatch(r"([^/:]+):?[/~](?!/).*", text)
         advice = f"; leave the path out: {path[1]}" if path and _TARGET.fullmatch(path[1]) else ""
-        raise SpecError(f"{where}: {word!r} is no host{advice}; expected {EXPECTED}")
+        raise SpecError(f"{location}: {word!r} is not a host{advice}; expected {EXPECTED}")
     name = match["host"].strip("[]")
     if ":" in name and not _is_ipv6(name):
-        raise SpecError(f"{where}: {word!r} is no host: {name} is no IPv6 address; expected {EXPECTED}")
+        raise SpecError(f"{location}: {word!r} is not a host: {name} is not an IPv6 address; expected {EXPECTED}")
     fields: dict[str, Any] = {"target": f"{match['user']}@{name}" if match["user"] else name}
     if match["port"]:
-        fields["port"] = whole("port", match["port"], 65_535, where)
+        fields["port"] = parse_positive_int("port", match["port"], 65_535, location)
     return fields
 
 
@@ -218,23 +238,23 @@ def _is_ipv6(text: str) -> bool:
         return False
 
 
-def _value(key: str, value: str, where: str) -> Any:
+def _parse_value(key: str, value: str, location: str) -> Any:
     match key:
         case "slots":
-            return whole(key, value, SLOTS_MAX, where)
+            return parse_positive_int(key, value, SLOTS_MAX, location)
         case "port" | "listen":
-            return whole(key, value, 65_535, where)
+            return parse_positive_int(key, value, 65_535, location)
         case "advertise":
             address = f"[{value}]" if _is_ipv6(value) else value.removesuffix(".")
             if not (is_address(address) or is_address(f"{address}:1")):
-                raise SpecError(f"{where}: advertise={value}: expected HOST or HOST:PORT")
+                raise SpecError(f"{location}: advertise={value}: expected HOST or HOST:PORT")
             return address
         case "price":
             if not re.fullmatch(r"[0-9]{1,4}([.][0-9]{1,6})?", value, re.ASCII):
-                raise SpecError(f"{where}: price={value}: expected the price of an hour, like price=0.12")
+                raise SpecError(f"{location}: price={value}: expected the price of an hour, like price=0.12")
             return float(value)
         case "data" if not _PATH.fullmatch(value) or value.startswith("-"):
-            raise SpecError(f"{where}: data={value}: expected a folder's path without spaces, like ~/scans")
+            raise SpecError(f"{location}: data={value}: expected a folder's path without spaces, like ~/scans")
         case "python" if not _PYTHON.fullmatch(value):
-            raise SpecError(f"{where}: python={value}: expected a command's name or path, like ~/env/bin/python")
+            raise SpecError(f"{location}: python={value}: expected a command's name or path, like ~/env/bin/python")
     return value

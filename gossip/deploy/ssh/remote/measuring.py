@@ -22,23 +22,23 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from gossip.deploy.ssh.remote.files import blocks, in_home, write
+from gossip.deploy.ssh.remote.files import read_buffers, resolve_in_home, write
 from gossip.deploy.ssh.remote.folders import Home
 from gossip.deploy.ssh.remote.installing import run
-from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, say
+from gossip.deploy.ssh.remote.replies import Heartbeat, has_hung_up, send_reply
 from gossip.process.errors import MachineError
 from gossip.process.processes import wait_until
 
-PORTS_BEYOND = 8  # tried above the nodes' own ports, where nodes use all of those
-LISTEN_MAX_S = 3600.0  # then a listener ends, whatever the other end does
+PORTS_BEYOND = 8  # extra ports to try if running nodes occupy all the planned ones
+LISTEN_MAX_S = 3600.0  # a listener exits after this long, even if the caller stays connected
 CLIENTS_MAX = 64  # connections that a listener serves at the same time
-DIAL_S = 4.0  # for a connection, and for each answer of a listener
-SILENCE_S = 6.0  # without any data, after which a measurement is given up
+CONNECT_TIMEOUT_S = 4.0  # timeout for connecting, and for each reply of a listener
+SILENCE_S = 6.0  # a measurement is abandoned after this long without data
 DIALS_AT_ONCE = 16
 PINGS = 7
 CHALLENGE_BYTES, PROOF_BYTES, KIND_BYTES = 16, 32, 4
-ECHO, TAKE, GIVE = b"echo", b"take", b"give"  # what a client may ask for
-FLOW_BYTES = 1 << 16  # sent at once
+ECHO, UPLOAD, DOWNLOAD = b"echo", b"take", b"give"  # client requests: a ping, an upload, a download
+FLOW_BYTES = 1 << 16  # bytes per send call
 
 # Asks the installed gossip which addresses a node here would tell the others. A running swarm keeps its version, so
 # the module goes by its old name, which every version knows.
@@ -48,7 +48,7 @@ OWN_ADDRESSES = "from gossip.live.interfaces import reachable_hosts; print(*reac
 def measure_steps(home: Home, request: dict) -> dict:
     """Let the installed gossip time training steps: a process for each slot, all at once, as nodes share the cores.
 
-    Where nodes train meanwhile it is one process, so as to take little from them.
+    If nodes are training on the host, only one process is used, to disturb them less.
     """
     _require_gossip(home)
     training = [node.name for node in home.all_nodes() if node.pid() and node.status()["state"] != "paused"]
@@ -56,26 +56,26 @@ def measure_steps(home: Home, request: dict) -> dict:
     with tempfile.TemporaryDirectory(dir=home.path, prefix="measure-") as folder, ThreadPoolExecutor(count) as pool:
         for name, text in request["files"].items():
             write(Path(folder, name), text.encode())
-        words = [str(home.python), "-P", "-m", "gossip", "plan", str(Path(folder, "spec.toml")), "--json"]
-        words += ["--nodes", str(request["nodes"]), "--slots", str(request["slots"])]
-        words += ["--seconds", str(request["seconds"]), "--round-trip", str(1e3 * request["round_trip_s"])]
+        argv = [str(home.python), "-P", "-m", "gossip", "plan", str(Path(folder, "spec.toml")), "--json"]
+        argv += ["--nodes", str(request["nodes"]), "--slots", str(request["slots"])]
+        argv += ["--seconds", str(request["seconds"]), "--round-trip", str(1e3 * request["round_trip_s"])]
         if request["data_dir"]:
-            words += ["--data-dir", in_home(request["data_dir"])]
-        say(news="timing its steps")
-        timing = [pool.submit(run, words, "not timed", "cannot time its steps") for _ in range(count)]
+            argv += ["--data-dir", resolve_in_home(request["data_dir"])]
+        send_reply(news="timing its steps")
+        futures = [pool.submit(run, argv, "not timed", "cannot time its steps") for _ in range(count)]
         try:
-            plans = [_json_in(one.result()) for one in timing]
+            plans = [_last_json_object(future.result()) for future in futures]
         except MachineError as error:
             if "No such option" in str(error):
                 raise MachineError(
-                    "old gossip", "its gossip is too old to time steps; down, then up, upgrades it"
+                    "old gossip", "its gossip is too old to time steps; to upgrade it, run down, then up"
                 ) from None
             raise
     return {"training": training, "plans": plans}
 
 
-def _json_in(output: str) -> dict:
-    """The last JSON object that a command printed: warnings may surround it."""
+def _last_json_object(output: str) -> dict:
+    """Return the last JSON object that a command printed: warnings may surround it."""
     return json.loads(next(line for line in reversed(output.splitlines()) if line.startswith("{")))
 
 
@@ -84,24 +84,26 @@ def _require_gossip(home: Home) -> None:
         raise MachineError("not installed", "gossip is not installed there yet; up does that")
 
 
-# -- The end that listens ----------------------------------------------------------------------------
+# -- The server --------------------------------------------------------------------------------------
 
 
 def measure_listen(home: Home, request: dict) -> dict:
     """Serve the other hosts until the other end of this call hangs up.
 
-    Twice a second it says where: so the other end learns of the port, and can hang up soon.
+    The port is reported twice a second. Each report gives the caller a chance to hang up.
     """
     _require_gossip(home)
-    words = [str(home.python), "-P", "-c", OWN_ADDRESSES]
-    asked = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    argv = [str(home.python), "-P", "-c", OWN_ADDRESSES]
+    address_query = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     with listener_at(request["listen"], request["slots"]) as listener:
-        token, size, seconds = request["token"].encode(), request["bytes"], request["seconds"]
+        token = request["token"].encode()
+        size = request["bytes"]
+        seconds = request["seconds"]
         server = threading.Thread(target=serve, args=(listener, token, size, seconds), daemon=True)
         server.start()
-        ends_at = time.perf_counter() + LISTEN_MAX_S
-        while time.perf_counter() < ends_at:
-            say(port=listener.getsockname()[1], hosts=asked.stdout.split())
+        deadline = time.perf_counter() + LISTEN_MAX_S
+        while time.perf_counter() < deadline:
+            send_reply(port=listener.getsockname()[1], hosts=address_query.stdout.split())
             if has_hung_up():
                 break
     return {}
@@ -117,90 +119,92 @@ def listener_at(first: int, slots: int) -> socket.socket:
 
 def serve(listener: socket.socket, token: bytes, size: int, seconds: float) -> None:
     """Serve every client, each in a thread of its own, until the listener is closed."""
-    free = threading.BoundedSemaphore(CLIENTS_MAX)
+    free_slots = threading.BoundedSemaphore(CLIENTS_MAX)
 
     def serve_one(connection: socket.socket) -> None:
         with connection, contextlib.suppress(OSError):
             _serve_client(connection, token, size, seconds)
-        free.release()
+        free_slots.release()
 
     while listener.fileno() >= 0:
         with contextlib.suppress(OSError):
             connection, _ = listener.accept()
-            if free.acquire(blocking=False):
+            if free_slots.acquire(blocking=False):
                 threading.Thread(target=serve_one, args=(connection,), daemon=True).start()
             else:
                 connection.close()
 
 
 def _serve_client(connection: socket.socket, token: bytes, size: int, seconds: float) -> None:
-    connection.settimeout(DIAL_S)
+    connection.settimeout(CONNECT_TIMEOUT_S)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     challenge = os.urandom(CHALLENGE_BYTES)
     connection.sendall(challenge)
-    proof, kind = read_exactly(connection, PROOF_BYTES), read_exactly(connection, KIND_BYTES)
+    proof = read_exactly(connection, PROOF_BYTES)
+    kind = read_exactly(connection, KIND_BYTES)
     if not hmac.compare_digest(proof, hmac.digest(token, challenge + kind, "sha256")):
         return
     if kind == ECHO:
         for _ in range(PINGS):
             connection.sendall(read_exactly(connection, 1))
-    elif kind == TAKE:
-        rate, left = count_flow(connection, size, seconds)
+    elif kind == UPLOAD:
+        rate, remaining = measure_receive_rate(connection, size, seconds)
         connection.sendall(struct.pack("!d", rate))
         # A connection that is closed with unread data is reset, and the client might never read the rate.
-        while left > 0 and (got := len(connection.recv(FLOW_BYTES))):
-            left -= got
-    elif kind == GIVE:
-        pour(connection, size, seconds)
+        while remaining > 0 and (count := len(connection.recv(FLOW_BYTES))):
+            remaining -= count
+    elif kind == DOWNLOAD:
+        send_test_bytes(connection, size, seconds)
 
 
-# -- The end that dials ------------------------------------------------------------------------------
+# -- The client --------------------------------------------------------------------------------------
 
 
 def measure_round_trips(home: Home, request: dict) -> dict:
-    """Dial every other host: how long the way there and back takes, or why there is none."""
+    """Measure the round-trip time to every other host, or report why it cannot be reached."""
     token = request["token"].encode()
     with ThreadPoolExecutor(DIALS_AT_ONCE) as pool:
-        asked = {peer["host"]: pool.submit(round_trip_to, peer, token) for peer in request["peers"]}
-        wait_until(lambda: all(one.done() for one in asked.values()), math.inf, Heartbeat())
-    return {"peers": {name: one.result() for name, one in asked.items()}}
+        futures = {peer["host"]: pool.submit(round_trip_to, peer, token) for peer in request["peers"]}
+        wait_until(lambda: all(future.done() for future in futures.values()), math.inf, Heartbeat())
+    return {"peers": {name: future.result() for name, future in futures.items()}}
 
 
 def round_trip_to(peer: dict, token: bytes) -> dict:
-    """Dial a listener at the first of its addresses that answers.
+    """Measure the round-trip time to a host's listener, at the first of its addresses that answers.
 
-    Where none does, its running node's addresses are tried: a connection is all that a stranger gets there.
+    If none does, time a TCP connect to its running node instead, which is all that a node allows without a key.
     """
-    why = "it has no address"
+    reason = "it has no address"
     for address in peer["addresses"]:
         try:
             with _connect(address, token, ECHO) as connection:
                 times = [_ping_s(connection) for _ in range(PINGS)]
             return {"address": address, "round_trip_s": statistics.median(times), "error": ""}
         except OSError as error:
-            why = reason_of(error)
+            reason = connection_error_text(error)
     for address in peer["node_addresses"]:
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         with contextlib.suppress(OSError), _dial(address):
-            return {"address": "", "round_trip_s": time.perf_counter() - began, "error": ""}
-    return {"address": "", "round_trip_s": None, "error": why}
+            return {"address": "", "round_trip_s": time.perf_counter() - started_at, "error": ""}
+    return {"address": "", "round_trip_s": None, "error": reason}
 
 
 def measure_line(home: Home, request: dict) -> dict:
-    """Send to another host's listener, then receive from it. Bytes per second each way, as the receiver counts them."""
-    address, token = request["address"], request["token"].encode()
+    """Upload to another host's listener, then download from it. Return both rates, as each receiver measured them."""
+    address = request["address"]
+    token = request["token"].encode()
     try:
-        with _connect(address, token, TAKE) as connection:
+        with _connect(address, token, UPLOAD) as connection:
             # What is left in our buffer when the other end has seen enough is dropped.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            told = pour(connection, request["bytes"], request["seconds"])
-        if len(told) != 8:
+            reply = send_test_bytes(connection, request["bytes"], request["seconds"])
+        if len(reply) != 8:
             raise ConnectionResetError("it was cut off")
-        with _connect(address, token, GIVE) as connection:
-            received, _ = count_flow(connection, request["bytes"], request["seconds"])
-        return {"sent_per_s": struct.unpack("!d", told)[0], "received_per_s": received, "error": ""}
+        with _connect(address, token, DOWNLOAD) as connection:
+            received, _ = measure_receive_rate(connection, request["bytes"], request["seconds"])
+        return {"sent_per_s": struct.unpack("!d", reply)[0], "received_per_s": received, "error": ""}
     except OSError as error:
-        return {"sent_per_s": None, "received_per_s": None, "error": reason_of(error)}
+        return {"sent_per_s": None, "received_per_s": None, "error": connection_error_text(error)}
 
 
 def _connect(address: str, token: bytes, kind: bytes) -> socket.socket:
@@ -218,18 +222,18 @@ def _connect(address: str, token: bytes, kind: bytes) -> socket.socket:
 
 def _dial(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
-    return socket.create_connection((host.strip("[]"), int(port)), DIAL_S)
+    return socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S)
 
 
 def _ping_s(connection: socket.socket) -> float:
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     connection.sendall(b".")
     read_exactly(connection, 1)
-    return time.perf_counter() - began
+    return time.perf_counter() - started_at
 
 
-def reason_of(error: OSError) -> str:
-    """Why a connection failed, in a few words."""
+def connection_error_text(error: OSError) -> str:
+    """Return why a connection failed, in a few words."""
     if isinstance(error, TimeoutError):
         return "no answer"
     return "refused" if isinstance(error, ConnectionRefusedError) else error.strerror or str(error)
@@ -239,44 +243,48 @@ def reason_of(error: OSError) -> str:
 
 
 def read_exactly(connection: socket.socket, size: int) -> bytes:
-    """The next `size` bytes. Raises OSError where the connection ends before."""
-    data = b"".join(blocks(connection.recv, size))
+    """Return the next `size` bytes. Raises OSError if the connection ends before."""
+    data = b"".join(read_buffers(connection.recv, size))
     if len(data) < size:
         raise ConnectionResetError("it hung up")
     return data
 
 
-def pour(connection: socket.socket, size: int, seconds: float) -> bytes:
+def send_test_bytes(connection: socket.socket, size: int, seconds: float) -> bytes:
     """Send up to `size` random bytes, which no link can compress, until the other end replies. Returns the reply."""
     connection.setblocking(False)
-    piece, left, ends_at = os.urandom(FLOW_BYTES), size, time.perf_counter() + seconds + 2 * SILENCE_S
-    while (left_s := ends_at - time.perf_counter()) > 0:
-        readable, writable, _ = select.select([connection], [connection] if left else [], [], left_s)
+    payload = os.urandom(FLOW_BYTES)
+    remaining = size
+    deadline = time.perf_counter() + seconds + 2 * SILENCE_S
+    while (left_s := deadline - time.perf_counter()) > 0:
+        readable, writable, _ = select.select([connection], [connection] if remaining else [], [], left_s)
         if readable:
             return connection.recv(8)
         if writable:
-            left -= connection.send(piece[:left])
+            remaining -= connection.send(payload[:remaining])
     raise TimeoutError
 
 
-def count_flow(connection: socket.socket, size: int, seconds: float) -> tuple[float, int]:
+def measure_receive_rate(connection: socket.socket, size: int, seconds: float) -> tuple[float, int]:
     """Receive `size` bytes, or for `seconds`. Returns (bytes per second, bytes of `size` that have not come).
 
-    The second half of the time counts: TCP begins slowly, and some links let a first burst pass.
+    Only the second half of the time is measured, because of TCP slow start and links that allow an initial burst.
     """
     connection.settimeout(SILENCE_S)
-    buffer, left = bytearray(4 * FLOW_BYTES), size
-    began, arrived = time.perf_counter(), list[tuple[float, int]]()  # when, and how many bytes by then
-    while left > 0 and (not arrived or arrived[-1][0] < arrived[0][0] + seconds):
-        got = connection.recv_into(buffer)
-        if not got:
+    buffer = bytearray(4 * FLOW_BYTES)
+    remaining = size
+    started_at, arrivals = time.perf_counter(), list[tuple[float, int]]()  # when, and how many bytes by then
+    while remaining > 0 and (not arrivals or arrivals[-1][0] < arrivals[0][0] + seconds):
+        count = connection.recv_into(buffer)
+        if not count:
             break
-        left -= got
-        arrived.append((time.perf_counter(), size - left))
-    if not arrived:
+        remaining -= count
+        arrivals.append((time.perf_counter(), size - remaining))
+    if not arrivals:
         raise ConnectionResetError("it hung up")
-    (first_at, _), (last_at, total) = arrived[0], arrived[-1]
-    since, before = [one for one in arrived if one[0] <= (first_at + last_at) / 2][-1]
-    if since == last_at:  # all came at once
-        since, before = began, 0
-    return (total - before) / max(last_at - since, 1e-6), left
+    (first_at, _), (last_at, total) = arrivals[0], arrivals[-1]
+    window_start, bytes_before = [arrival for arrival in arrivals if arrival[0] <= (first_at + last_at) / 2][-1]
+    if window_start == last_at:  # all came at once
+        window_start = started_at
+        bytes_before = 0
+    return (total - bytes_before) / max(last_at - window_start, 1e-6), remaining

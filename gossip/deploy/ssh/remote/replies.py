@@ -1,4 +1,4 @@
-"""Messages to the machine that deploys: progress, heartbeats, and one answer or error.
+"""Messages to the deploying machine: progress, heartbeats, and one answer or error.
 
 Each message is a line that begins with MARK, so that the output of a login script is not mistaken for one.
 """
@@ -16,7 +16,7 @@ MARK = "@gossip "
 HEARTBEAT_S = 10.0  # between heartbeats; the other end gives up after a minute without a message
 
 
-def say(**fields: object) -> None:
+def send_reply(**fields: object) -> None:
     """Send a message. A lost connection is ignored: an installation then completes, and the next command finds it."""
     with contextlib.suppress(OSError):
         sys.stdout.write("\n" + MARK + json.dumps(fields) + "\n")
@@ -30,7 +30,7 @@ def has_hung_up() -> bool:
 
 
 class Heartbeat:
-    """Call it often during a long action: it sends a heartbeat every HEARTBEAT_S."""
+    """Sends a heartbeat every HEARTBEAT_S, provided that it is called often during a long action."""
 
     def __init__(self) -> None:
         self._beat_at = time.perf_counter() + HEARTBEAT_S
@@ -38,4 +38,4 @@ class Heartbeat:
     def __call__(self) -> None:
         if time.perf_counter() > self._beat_at:
             self._beat_at = time.perf_counter() + HEARTBEAT_S
-            say(alive=1)
+            send_reply(alive=1)
