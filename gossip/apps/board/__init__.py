@@ -1,1 +1,1 @@
-"""A page to look at runs while they train: one web process that reads run folders."""
+"""The board: a web dashboard that reads run folders and shows runs while they train."""

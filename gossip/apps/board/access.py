@@ -1,7 +1,7 @@
-"""Who may see the board: whoever has its key, from a page of the board itself.
+"""Access control for the board: every request needs its key, and changes must come from its own page.
 
-The key is in the address that `gossip board` prints. The browser keeps it in a cookie. Another site may link to a
-view of the board, but its pages get no answer to read, and cannot send the header that buttons want.
+The key is part of the URL that `gossip board` prints, and the browser stores it in a cookie. Other sites may link to
+the board, but they can neither read its responses nor send the header that state-changing requests require.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from gossip.identity.key_files import create_secret, read_secret
 KEY_FILE = ".board.key"  # in the folder of runs: the address stays the same after a restart
 HEAD = "gossip board key 1: "
 COOKIE_S = 180 * 86_400
-HEADER = "x-gossip-board"  # on everything that changes something
-# Headers that keep others from framing the page, or scripts from being slipped into it.
+HEADER = "x-gossip-board"  # required on state-changing requests, against cross-site request forgery
+# These headers prevent clickjacking and script injection.
 PROTECTION = {
-    "Cache-Control": "no-cache",  # after an update no old script may meet a new server
+    "Cache-Control": "no-cache",  # an upgraded server must not be used with cached scripts
     "Content-Security-Policy": "default-src 'self'; img-src 'self' data: blob:; style-src 'self' 'unsafe-inline'; "
     "frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
     "Referrer-Policy": "no-referrer",
@@ -34,7 +34,11 @@ PROTECTION = {
 
 
 def board_key(folder: Path) -> str:
-    """The key of this folder's board, made on first use. Raises NetworkError."""
+    """Return the access key of the board for a folder of runs, creating it on first use.
+
+    Raises:
+        NetworkError: If the key file is unusable.
+    """
     path = folder / KEY_FILE
     with contextlib.suppress(FileExistsError):
         create_secret(path, HEAD, secrets.token_bytes(32))
@@ -42,7 +46,7 @@ def board_key(folder: Path) -> str:
 
 
 class OnlyWithKey:
-    """Wraps the application: lets requests pass that have the key."""
+    """ASGI middleware that rejects requests without the board's key."""
 
     def __init__(self, app: ASGIApp, key: str) -> None:
         self._app, self._key = app, key
@@ -63,7 +67,7 @@ class OnlyWithKey:
         await answer(scope, receive, send_protected)
 
     def _refusal(self, request: Request) -> Response | None:
-        """What to answer instead of the application; None where it may answer."""
+        """Return an error or login redirect for the request, or None if the application should handle it."""
         if given := request.query_params.get("key"):
             if not hmac.compare_digest(given.encode(), self._key.encode()):
                 return PlainTextResponse(

@@ -1,4 +1,4 @@
-"""The board's web application: routes from the page's requests to what run folders and the queue say."""
+"""The board's web application, which serves data from run folders and the job queue to the browser."""
 
 from __future__ import annotations
 
@@ -35,11 +35,12 @@ PAGE = Path(__file__).parent / "page"
 LIVE_EVERY_S = 1.0
 COMPARED_MAX = 20
 PICTURE_BYTES_MAX = 400 << 20  # 90 megapixels without compression
-TEXT_MAX, TAGS_MAX = 4_000, 20  # of a note; of a run
+NOTE_CHARS_MAX = 4_000
+TAGS_MAX = 20  # per run
 
 
 class Board:
-    """What the page's requests ask for."""
+    """The board's routes and their request handlers."""
 
     def __init__(self, folder: Path) -> None:
         self._listing, self._open, self._examiner = Listing(folder), OpenRuns(), Examiner()
@@ -70,24 +71,25 @@ class Board:
         return {"folder": str(self._listing.folder), "runs": rows, "volunteer": read_notice(state_folder())}
 
     def _run(self, asked: dict[str, Any]) -> Any:
-        """The whole state of a run; with since=T only the news."""
+        """Return a run's full state, or only what is newer than the `since` parameter."""
         run, name = self._folder(asked), asked["id"]
         since = float(asked.get("since") or 0.0)
         if since:
             return self._state_of(run, name, since)
         spec = run / "spec.toml"
-        self._listing.rows()  # finds out whether a job trains it
+        self._listing.rows()  # refreshes the mapping between jobs and runs
         row = self._listing.row(name)
         return {
             **self._state_of(run, name),
             "id": name,
             "marks": marks(run),
             "spec": spec.read_text(encoding="utf-8", errors="replace") if spec.is_file() else "",
-            "may_tell": buttons.may_tell(run),
+            "may_tell": buttons.may_tell(run),  # whether the board can send owner commands
             "has_model": (run / "model.safetensors").is_file(),
-            "is_of_table": row["is_of_table"],
+            "is_of_table": row["is_of_table"],  # whether the data is tabular
             "backbone": row["backbone"],
-            "unit": "steps" if row["settings"].get("model.torch") else "samples",  # only a loop knows its batches
+            # The batch size of a user's loop is unknown to us.
+            "unit": "steps" if row["settings"].get("model.torch") else "samples",
         }
 
     def _state_of(self, run: Path, name: str, since: float = 0.0) -> dict[str, Any]:
@@ -95,7 +97,7 @@ class Board:
         return with_state(self._open.refresh(run, since), shown_state(row), row["progress"])
 
     def _compare(self, asked: dict[str, Any]) -> Any:
-        """Curves of several runs: ids with | between them. A link may name some that are gone; they have none."""
+        """Return the curves of the runs in `ids`, which are separated by "|". Deleted runs get an empty list."""
         found = {}
         for name in [name for name in str(asked.get("ids", "")).split("|") if name][:COMPARED_MAX]:
             run = self._listing.path(name)
@@ -114,12 +116,13 @@ class Board:
         return self._examiner.poll(run, is_under_way=shown_state(self._listing.row(asked["id"])) in UNDER_WAY)
 
     def _mark(self, asked: dict[str, Any]) -> Any:
+        """Store a run's tags, note and `if_sick`, the action to take if its training becomes unhealthy."""
         run = self._folder(asked)
         changes: dict[str, Any] = {}
         if "tags" in asked:
             changes["tags"] = [str(tag)[:40] for tag in asked["tags"]][:TAGS_MAX]
         if "note" in asked:
-            changes["note"] = str(asked["note"])[:TEXT_MAX]
+            changes["note"] = str(asked["note"])[:NOTE_CHARS_MAX]
         if asked.get("if_sick") in ("tell", "halve", "stop"):
             changes["if_sick"] = asked["if_sick"]
         mark(run, **changes)
@@ -131,12 +134,12 @@ class Board:
     def _queue(self, asked: dict[str, Any]) -> Any:
         if not queue_file().exists():
             return {"jobs": []}
-        self._listing.rows()  # finds out which jobs train runs
+        self._listing.rows()  # refreshes the mapping between jobs and runs
         with Store() as store:
             return {"jobs": [job.shown() | {"view": self._view(job.run)} for job in store.jobs()]}
 
     def _view(self, run: str) -> str:
-        """The id of a job's run, where it is one of this folder's."""
+        """Return the board's id for a job's run, or "" if the run is outside the board's folder."""
         folder = self._listing.folder.absolute()
         if not run or not Path(run).is_relative_to(folder):
             return ""
@@ -156,7 +159,7 @@ class Board:
         return self._queue({})
 
     async def _live(self, request: Request) -> Response:
-        """Server-sent events: the news of a run, about once a second."""
+        """Stream a run's new data as server-sent events, about once a second."""
         try:
             run, name = self._folder(dict(request.query_params)), request.query_params["id"]
             # A browser that has lost the connection asks again with the same address, and the id of its last event.
@@ -168,7 +171,7 @@ class Board:
             last, told = since, ""
             while not await request.is_disconnected():
                 state = await run_in_threadpool(self._state_of, run, name, last)
-                if state["last"] > last or (told and state["state"] != told):  # some end without a word
+                if state["last"] > last or (told and state["state"] != told):  # a run can end without logging an event
                     last = max(last, state["last"])
                     yield f"id: {last}\ndata: {strict_json(state)}\n\n"
                 else:
@@ -179,7 +182,10 @@ class Board:
         return StreamingResponse(news(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
 
     async def _picture(self, request: Request) -> Response:
-        """What models read of the picture file in the request's body: {id: as `models.seen`, or {"error"}}."""
+        """Preprocess the uploaded image for each model.
+
+        The response maps each run id to the result of `models.preprocess_picture`, or to {"error": message}.
+        """
         names, content = request.query_params.getlist("id")[:COMPARED_MAX], bytearray()
         async for part in request.stream():
             content += part
@@ -195,7 +201,7 @@ class Board:
             return {"error": str(error)}
 
     def _saved(self, request: Request) -> Response:
-        """The drawing page with these models in it, as one file."""
+        """Return the drawing page with the requested models embedded, as one downloadable file."""
         names = request.query_params.getlist("id")[:COMPARED_MAX]
         try:
             found = [models.for_browser(self._folder({"id": name})) for name in names]
@@ -205,7 +211,7 @@ class Board:
         return HTMLResponse(models.saved_page(PAGE, found), headers=headers)
 
     def _folder(self, asked: dict[str, Any]) -> Path:
-        """The run that was asked for. Raises SpecError."""
+        """Return the folder of the requested run, or raise SpecError if it does not exist."""
         run = self._listing.path(str(asked.get("id") or ""))
         if run is None:
             raise SpecError(f"{str(asked.get('id'))[:100]}: no run there")
@@ -213,7 +219,7 @@ class Board:
 
     @staticmethod
     def _answer(found: Callable[[dict[str, Any]], Any]) -> Callable[[Request], Any]:
-        """A route that answers with what a method returns, and with one sentence where that fails."""
+        """Wrap a handler in an endpoint that returns its result, or its error message, as JSON."""
 
         async def answer(request: Request) -> Response:
             asked = dict(request.query_params)
@@ -228,14 +234,14 @@ class Board:
 
 
 class _Json(JSONResponse):
-    """Numbers that are not finite become null, as browsers want it."""
+    """A JSON response that encodes NaN and infinity as null, because browsers cannot parse them."""
 
     def render(self, content: Any) -> bytes:
         return strict_json(content).encode()
 
 
 def application(folder: Path, key: str) -> ASGIApp:
-    """The whole board. folder: of runs."""
+    """Build the board's ASGI application for the runs in `folder`, protected by `key`."""
     # Compressing a stream of events would hold them back.
     compress = Middleware(GZipMiddleware, minimum_size=2_000, compresslevel=4)
     return Starlette(routes=Board(folder).routes, middleware=[Middleware(OnlyWithKey, key=key), compress])

@@ -1,7 +1,8 @@
-"""Copies a run's curves and settings to other programs that show runs, with the packages of those projects.
+"""Exports a run's curves and settings to TensorBoard, MLflow or Weights & Biases, using their client packages.
 
-A run may be copied again and again, also while it trains: each point arrives once. TensorBoard and MLflow are asked
-what they have, and get what is later. Weights & Biases gets the whole run each time, in place of the one before.
+A run can be exported repeatedly, even while it trains, without duplicating points. TensorBoard and MLflow receive only
+points that are newer than the ones they hold. Weights & Biases receives the whole run, which replaces the earlier
+export.
 """
 
 from __future__ import annotations
@@ -20,35 +21,35 @@ from gossip.platforms import shell
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
 
-TEXT_MAX = 500  # of a setting
+TEXT_MAX = 500  # longer values are truncated
 MLFLOW_TAG = "gossip.run"
 MLFLOW_STATES = {"finished": "FINISHED", "cut off": "FINISHED", "failed": "FAILED"}  # other ended runs were killed
 
 
 class Point(NamedTuple):
-    """In the order in which points are copied."""
+    """One metric value. Points are exported in the sort order of these fields."""
 
-    ms: int  # unix time, as MLflow wants it
+    ms: int  # Unix time in milliseconds, as MLflow requires
     step: int
     name: str  # "accuracy", or "accuracy/n0" where there are several nodes
     value: float
 
 
-Copied = Mapping[str, tuple[int, int]]  # by name: time and step of the last point that a program has
+Copied = Mapping[str, tuple[int, int]]  # metric name -> time and step of its last exported point
 
 
 class Run(NamedTuple):
-    """What is copied."""
+    """The data of one run to export."""
 
     name: str
-    key: str  # of this run alone, also where a later one has its name
+    key: str  # unique, even if a later run reuses the name
     state: str
     began: float
     settings: dict[str, Any]
     log: RunHistory
 
     def after(self, copied: Copied) -> list[Point]:
-        """The points that a program lacks. It has those before the last one of each name: they are sent in order."""
+        """Return the points that still need exporting. Points are sent in order, so only newer ones can be missing."""
         return sorted(point for point in _points(self.log, copied) if point[:2] > copied.get(point.name, (-1, -1)))
 
     @property
@@ -57,9 +58,18 @@ class Run(NamedTuple):
 
 
 def send(run: Path, to: str, place: str = "") -> str:
-    """Copy a run to "tensorboard", "mlflow" or "wandb". Returns where it is now. Raises GossipError.
+    """Export a run to an experiment tracker.
 
-    place: a folder, or for MLflow a tracking URI; "" for what that program takes by itself.
+    Args:
+        run: The run's folder.
+        to: "tensorboard", "mlflow" or "wandb".
+        destination: A folder, or a tracking URI for MLflow. "" selects the tracker's default.
+
+    Returns:
+        A URL, command or description that tells the user where to find the export.
+
+    Raises:
+        GossipError: If the run has no curves, the tracker's package is missing, or the export fails.
     """
     senders = {"tensorboard": _to_tensorboard, "mlflow": _to_mlflow, "wandb": _to_wandb}
     found = _opened(run)
@@ -85,7 +95,11 @@ def _opened(run: Path) -> Run:
 
 
 def _points(log: RunHistory, copied: Copied) -> Iterator[Point]:
-    """All that the log keeps. A node that was alone at the last copy keeps its plain names when others have come."""
+    """Yield every point in the log.
+
+    Metric names end in the node's name if there are several nodes. A node that was alone during an earlier export keeps
+    its names without that suffix.
+    """
     for number, node in enumerate(log.nodes.values()):
         for curve in curves_of(node, 0.0, 2 * POINTS_MAX):
             figure = curve["figure"]
@@ -98,7 +112,7 @@ def _points(log: RunHistory, copied: Copied) -> Iterator[Point]:
 
 
 def _to_tensorboard(run: Run, place: str) -> str:
-    """Event files in a folder, as `tensorboard --logdir` reads them; settings as its HParams plugin has them."""
+    """Write TensorBoard event files, with the settings in the format of the HParams plugin."""
     from tensorboard.compat.proto.event_pb2 import Event
     from tensorboard.compat.proto.summary_pb2 import Summary
     from tensorboard.plugins.hparams.metadata import SESSION_START_INFO_TAG
@@ -125,7 +139,7 @@ def _to_tensorboard(run: Run, place: str) -> str:
 
 
 def _tensorboard_folder(place: Path, run: Run) -> Path:
-    """place/NAME, or NAME-2, ... where an earlier run of that name was copied."""
+    """Return destination/NAME, or NAME-2, NAME-3, ... if another run of that name was exported there."""
     for number in itertools.count(1):
         folder = place / (run.name if number == 1 else f"{run.name}-{number}")
         keys = {path.suffix[1:] for path in folder.glob("*tfevents*") if len(path.suffix) == len(run.key) + 1}
@@ -135,7 +149,7 @@ def _tensorboard_folder(place: Path, run: Run) -> Path:
 
 
 def _in_tensorboard(folder: Path) -> Copied:
-    """What was copied there; the settings have a name too. A copy that was interrupted ends somewhere."""
+    """Return the last exported point of each tag, including the settings' tag, to resume an export from."""
     from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
 
     copied: dict[str, tuple[int, int]] = {}
@@ -163,9 +177,10 @@ def _to_mlflow(run: Run, place: str) -> str:
         name: max((metric.timestamp, metric.step) for metric in client.get_metric_history(made.info.run_id, name))
         for name in made.data.metrics
     }
-    params = [Param(key, value) for key, value in run.texts.items()]  # the same ones again change nothing
+    params = [Param(key, value) for key, value in run.texts.items()]  # logging the same parameters again is harmless
     metrics = [Metric(point.name, point.value, point.ms, point.step) for point in run.after(copied)]
-    client.log_batch(made.info.run_id, metrics, params)  # it divides them into requests of the size that servers allow
+    # MLflow splits this into requests within the server's size limit.
+    client.log_batch(made.info.run_id, metrics, params)
     if run.state not in UNDER_WAY:
         client.set_terminated(made.info.run_id, MLFLOW_STATES.get(run.state, "KILLED"))
     return f"run {made.info.run_id} of MLflow's experiment gossip"
@@ -175,9 +190,9 @@ def _to_mlflow(run: Run, place: str) -> str:
 
 
 def _to_wandb(run: Run, place: str) -> str:
-    """Where nobody is logged in, W&B keeps it in a folder, which `wandb sync` sends later.
+    """Export to Weights & Biases, or to an offline folder for `wandb sync` if nobody is logged in.
 
-    Without `resume`, a run takes the place of an earlier one with its id.
+    `resume` is not set, so the run replaces an earlier export with the same id.
     """
     import wandb
 
@@ -185,7 +200,7 @@ def _to_wandb(run: Run, place: str) -> str:
     settings = dict(run.texts)
     with wandb.init(project="gossip", name=run.name, id=run.key, config=settings, dir=place or None, mode=mode) as made:
         made.define_metric("*", step_metric="own_step")
-        for point in run.after({}):  # W&B's own step must rise, and nodes have made different numbers of them
+        for point in run.after({}):  # W&B's built-in step must increase, but the nodes' step counts differ
             made.log({point.name: point.value, "own_step": point.step})
         url, folder = made.url, Path(made.dir).parent
     for earlier in folder.parent.glob(f"offline-run-*-{run.key}"):

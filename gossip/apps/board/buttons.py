@@ -1,4 +1,4 @@
-"""The owner's buttons: what they send to the nodes of a run, signed with the key in its folder."""
+"""Sends the commands behind the board's buttons to a run's nodes, signed with the owner's key."""
 
 from __future__ import annotations
 
@@ -14,7 +14,19 @@ COMMANDS = ("pause", "resume", "stop", "set lr", "set samples")
 
 
 def tell(run: Path, name: str, value: str = "") -> dict[str, Any]:
-    """Send one of COMMANDS to all nodes of a run. Raises GossipError, one sentence."""
+    """Send an owner command to all nodes of a run.
+
+    Args:
+        run: The run's folder, which holds the owner's key.
+        name: One of COMMANDS.
+        value: The new value, for "set" commands.
+
+    Returns:
+        The number of "members", and how many of them are "missing" because they did not confirm.
+
+    Raises:
+        GossipError: If the command is invalid or cannot be sent.
+    """
     if name not in COMMANDS:
         raise SpecError(f"{name!r}: expected one of {', '.join(COMMANDS)}")
     check_command(name, value)
@@ -28,5 +40,5 @@ def tell(run: Path, name: str, value: str = "") -> dict[str, Any]:
 
 
 def may_tell(run: Path) -> bool:
-    """Whether the owner's key is here."""
+    """Return whether the run's folder contains the owner's key."""
     return (run / "owner.key").is_file()

@@ -1,4 +1,4 @@
-"""Keeps the backbones that the board has loaded for dropped pictures. No request waits for a download."""
+"""Caches the feature extractors for images uploaded to the board, so that no request blocks on a download."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gossip.backbones.catalog import Backbone
 from gossip.backbones.extractor import Extractor
 from gossip.errors import DataError, GossipError
 
-WAIT_S = 1.0  # enough to read weights from the disk; after that the page says what it waits for, and asks again
+WAIT_S = 1.0  # enough to load weights from disk; after that the page shows a waiting message and polls again
 
 
 class Extractors:
@@ -20,7 +20,11 @@ class Extractors:
         self._loading: dict[Backbone, Future[Extractor]] = {}
 
     def loaded(self, backbone: Backbone) -> Extractor | None:
-        """The extractor; None while it is being loaded. Raises GossipError if that failed; a later call retries."""
+        """Return the backbone's extractor, or None while it is still loading.
+
+        Raises:
+            GossipError: If loading failed. The next call tries again.
+        """
         with self._lock:
             future = self._loading.get(backbone)
             if future is None:
@@ -42,5 +46,5 @@ def _load(backbone: Backbone, future: Future[Extractor]) -> None:
         future.set_result(extractor)
     except GossipError as error:
         future.set_exception(error)
-    except Exception as error:  # too little memory, say; the page would wait for ever
+    except Exception as error:  # for example out of memory; unless it is reported, the page waits forever
         future.set_exception(DataError(f"the backbone {backbone.name} cannot be loaded ({error!r})"))

@@ -1,7 +1,7 @@
-"""Shows on a run's page what its newest model gets wrong on the held-out samples.
+"""Finds the held-out samples that a run's newest model misclassifies, for the run's page.
 
-A process of its own does the work, `python -m gossip.apps.board.mistakes RUN`: its memory is free again afterwards.
-Only one runs at a time, on one core and with a low priority, so that a run beside it hardly notices.
+The evaluation runs in a subprocess, `python -m gossip.apps.board.mistakes RUN`, so its memory is released afterwards.
+Only one runs at a time, on one core and at low priority, so that it barely slows training on the same machine.
 """
 
 from __future__ import annotations
@@ -25,39 +25,45 @@ from gossip.platforms.child_guard import ChildGuard
 from gossip.platforms.priority import lower_own_priority
 from gossip.runs import RunFolder
 
-SHOWN = 24  # mistakes
-CLASSES_MAX = 15  # up to which the page has room for the whole confusion matrix
-PAIRS_SHOWN = 20  # of classes that are confused, where there are more
-SIDE_MAX = 96  # pixels of a picture on the page
-KEPT = 50  # runs whose answer is kept in memory
-REST = 20  # times as long as the work took, until a newer checkpoint is examined: 5 % of a core at most
+SHOWN = 24
+CLASSES_MAX = 15  # the page has room for a full confusion matrix up to this many classes
+PAIRS_SHOWN = 20  # with more classes, this many of the most confused pairs are listed instead
+SIDE_MAX = 96  # longest side of a thumbnail, in pixels
+KEPT = 50
+REST = 20  # wait this many times an evaluation's duration before the next one, to use at most 5 % of a core
 NOT_HERE = "What it gets wrong cannot be shown, because the held-out samples are not on this machine."
 NOT_YET = "What it gets wrong is shown here after the first checkpoint."
 
-Mark = tuple[str, int]  # a model's file, and when it was written
+Mark = tuple[str, int]  # the path of a model file and its modification time in ns
 
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
     mark: Mark
-    told: dict[str, Any]
+    report: dict[str, Any]
     good_until: float  # seconds, monotonic
 
 
 class Examiner:
-    """Examines models when their pages ask for it, and keeps the answers. Safe to use from several threads."""
+    """Evaluates models on request in the background, and caches the reports. Thread-safe."""
 
     def __init__(self, ask: Callable[[Path], dict[str, Any]] | None = None) -> None:
-        """ask: examines a run and returns what to tell of it; by default a process does."""
+        """Use `evaluate` to make a run's report. The default evaluates in a subprocess."""
         self._ask = ask or _ask
         self._lock = threading.Lock()
         self._answers: dict[Path, _Answer] = {}
         self._waiting: dict[Path, Mark] = {}  # the first one is being examined
 
     def poll(self, run: Path, *, is_under_way: bool) -> dict[str, Any]:
-        """What is known now: {"is_working"}, and "said" (a sentence) or what `examined` returns.
+        """Return the latest report, and start an evaluation if the model has changed since.
 
-        Begins to examine a model that is newer than the last answer.
+        Args:
+            run: The run's folder.
+            is_under_way: Whether the run is still active, so that a checkpoint can be expected.
+
+        Returns:
+            A dict with "is_working", which is true while an evaluation is pending. Once available, it also holds the
+            result of `mistakes_report`, or a message for the user under "said".
         """
         newest = newest_model(run)
         if newest is None:
@@ -68,12 +74,12 @@ class Examiner:
             if known is None or (known.mark != mark and time.perf_counter() > known.good_until):
                 is_idle = not self._waiting
                 self._waiting.setdefault(run, mark)  # a page asks every second until there is an answer
-                if is_idle:  # else the thread that works takes it next
+                if is_idle:  # otherwise the running worker thread picks it up
                     threading.Thread(target=self._work, name="examiner", daemon=True).start()
-            return (known.told if known else {}) | {"is_working": run in self._waiting}
+            return (known.report if known else {}) | {"is_working": run in self._waiting}
 
     def _work(self) -> None:
-        """Examine what waits, one run after the other. There is never a second thread that does."""
+        """Evaluate the queued runs in order. At most one thread runs this method."""
         while True:
             with self._lock:
                 run, mark = next(iter(self._waiting.items()))
@@ -91,7 +97,7 @@ class Examiner:
 
 
 def newest_model(run: Path) -> Path | None:
-    """The run's model file, or the last checkpoint of one of its nodes: whichever is newer. None for neither."""
+    """Return the newest of the run's model file and its nodes' checkpoints, or None if there is none."""
     folders = [run, *run.glob("nodes/*")]
     found = [run / "model.safetensors", *(path for each in folders for path in RunFolder(each).checkpoints.paths()[:1])]
     times = {path: path.stat().st_mtime_ns for path in found if path.is_file()}
@@ -99,7 +105,7 @@ def newest_model(run: Path) -> Path | None:
 
 
 def _is_ours(run: Path) -> bool:
-    """Whether gossip's own trainer trains it, which writes checkpoints that can be examined."""
+    """Return whether the run uses the built-in trainer, whose checkpoints can be evaluated here."""
     try:
         return bool(RunFolder(run).experiment().layers)
     except GossipError:
@@ -107,12 +113,12 @@ def _is_ours(run: Path) -> bool:
 
 
 def _ask(run: Path) -> dict[str, Any]:
-    """The answer of a process that examines the run."""
+    """Evaluate the run in a subprocess and return its report."""
     words = [sys.executable, "-m", "gossip.apps.board.mistakes", str(run.absolute())]
     try:
         with ChildGuard() as guard:
             printed, _ = guard.start(words, keeps_output=True).communicate()
-    except OSError as error:  # no memory for another process, say
+    except OSError as error:  # for example out of memory
         return {"said": f"What it gets wrong cannot be shown: no process can be started ({cause(error)})."}
     try:
         found: dict[str, Any] = msgspec.json.decode(printed.splitlines()[-1], type=dict[str, Any])
@@ -126,12 +132,18 @@ def _ask(run: Path) -> dict[str, Any]:
 
 
 def examined(run: Path) -> dict[str, Any]:
-    """What the run's newest model gets wrong, for the page. Raises GossipError.
+    """Evaluate the run's newest model and describe its mistakes for the page.
 
-    confusion: [true class][predicted class], or None where pairs has [true class, predicted class, how often, samples
-    of the true class] instead. of_all: where each member has data of its own, the counts over everybody's samples at
-    the end of the run. pixels: of each mistake, base64 of uint8[shape]; "" for the rows of a table, and for photos
-    that are not on this machine, which no_pictures then explains.
+    Returns:
+        The report, or {"said": message} if the held-out samples are unavailable. These keys need explaining:
+        "confusion" is indexed [true class][predicted class]. With too many classes it is None, and "pairs" holds the
+        result of `most_confused` instead.
+        "of_all" holds the final per-class counts over all members' samples, if each member has its own data.
+        Each mistake's "pixels" is base64 of uint8[shape]. It is "" for tabular data, and for photos that are not on
+        this machine, in which case "no_pictures" explains why.
+
+    Raises:
+        GossipError: If the model or the data cannot be loaded.
     """
     from gossip.data.images import resize_pixels
     from gossip.data.store import find_here, load_dataset
@@ -147,7 +159,8 @@ def examined(run: Path) -> dict[str, Any]:
     recipe = trained.recipe
     assert recipe is not None  # an experiment has one
     recipe, data_dir = real_data(recipe, trained.data_dir)
-    if any(find_here(recipe, file, data_dir) is None for file in recipe.files):  # a page downloads nothing
+    # Viewing a page must not start a download.
+    if any(find_here(recipe, file, data_dir) is None for file in recipe.files):
         return {"said": NOT_HERE}
     dataset = load_dataset(recipe, data_dir, parts=("test",), only_here=True)
     if not len(dataset.test_labels):
@@ -185,7 +198,7 @@ def examined(run: Path) -> dict[str, Any]:
 
 
 def _over_everybodys(run: RunFolder) -> list[tuple[str, int, int]]:
-    """(class, right, samples), the worst class first; [] where all members test the model on the same samples."""
+    """Return (class, correct, samples) over all members, worst class first, or [] if they share one test set."""
     result = run.notes().get("result")
     found = result.get("by_class") if isinstance(result, dict) else None
     counts = [(name, each["right"], each["samples"]) for name, each in (found or {}).items()]
@@ -193,7 +206,7 @@ def _over_everybodys(run: RunFolder) -> list[tuple[str, int, int]]:
 
 
 def most_confused(confusion: np.ndarray, classes: Sequence[str]) -> list[tuple[str, str, int, int]]:
-    """(true class, predicted class, how often, samples of the true class), the most frequent first."""
+    """Return (true class, predicted class, count, samples of the true class) for the most frequent confusions."""
     wrong = confusion.copy()
     np.fill_diagonal(wrong, 0)
     order = np.argsort(-wrong, axis=None, kind="stable")[:PAIRS_SHOWN]

@@ -1,4 +1,4 @@
-"""Trained models for the browser, which runs them: layers, and all numbers as text."""
+"""Serialises trained models as JSON, so that the browser can run them."""
 
 from __future__ import annotations
 
@@ -14,20 +14,26 @@ from gossip.observe import strict_json
 from gossip.runs.trained_model import open_model
 from gossip.util.table_scale import REACH
 
-SMALL = 500_000  # parameters up to which they are sent in 32 bits, larger models in 16
-SCRIPTS = ("network.js", "picture.js", "draw.js")  # of the drawing page
+SMALL = 500_000  # larger models are sent as float16
+SCRIPTS = ("network.js", "picture.js", "draw.js")  # the drawing page needs these
 
 
 def for_browser(run: Path) -> dict[str, Any]:
-    """Raises GossipError where the run has no model that can be read.
+    """Serialise the run's model for inference in the browser.
 
-    numbers: base64 of float32 or float16, little-endian; each layer names its parameters, and where they
-    begin. Images and weights are in the order of the kernels: rows, columns, channels. A backbone is not sent: the
-    browser runs the layers on the features that `seen` gives.
+    A backbone is not included: the browser runs the layers on the features from `preprocess_picture`.
+
+    Returns:
+        A JSON-compatible dict. "numbers" holds all parameters as base64 of little-endian float32 or float16, and each
+        layer's "at" maps its parameter names to their offsets. Images and weights use the kernels' layout: rows,
+        columns, channels.
+
+    Raises:
+        GossipError: If the run has no readable model.
     """
     trained = open_model(run)
     found, at = trained.found, 0
-    places: dict[int, dict[str, int]] = {}  # by layer: the first number of each of its parameters
+    places: dict[int, dict[str, int]] = {}  # layer index -> parameter name -> offset
     arrays = []
     for name, array in found.parameters.items():
         number, _, kind = name.partition(".")
@@ -61,10 +67,14 @@ def for_browser(run: Path) -> dict[str, Any]:
 
 
 def seen(run: Path, picture: bytes, extractors: Extractors) -> dict[str, Any]:
-    """What the run's model reads of a picture file, as for `gossip predict`. Raises GossipError.
+    """Convert an image file into the input of the run's model, as `gossip predict` does.
 
-    pixels: base64 of uint8, rows, columns, channels. With a backbone also features, a list of numbers; or, until its
-    weights are loaded, waiting: a sentence.
+    Returns:
+        A dict with "pixels", base64 of uint8[rows, columns, channels]. For a model with a backbone it also holds
+        "features", or a "waiting" message until the backbone has loaded.
+
+    Raises:
+        GossipError: If the model, its backbone or the image cannot be read.
     """
     trained = open_model(run)
     pixels = trained.seen(picture)
@@ -79,16 +89,18 @@ def seen(run: Path, picture: bytes, extractors: Extractors) -> dict[str, Any]:
 
 
 def is_of_light_digits(trained: Any) -> bool:
-    """Whether the model was trained on digits light on dark, as far as that is certain."""
+    """Return whether the model is known to be trained on light digits on a dark background."""
     blank = np.full((*trained.shape[:2], trained.shape[2]), 255, np.uint8)
     blank[trained.shape[0] // 3 : -trained.shape[0] // 3, trained.shape[1] // 2] = 0
     return bool(trained.sees_inverted(blank))
 
 
 def saved_page(page: Path, models: list[dict[str, Any]]) -> str:
-    """The drawing page as one file with these models, which works without a server and can be sent to somebody.
+    """Return the drawing page as one HTML file that works without a server.
 
-    page: the folder with its parts.
+    Args:
+        page: The folder with the page's scripts and style sheet.
+        models: The models to embed, from `serialize_model`.
     """
     style = (page / "board.css").read_text(encoding="utf-8")
     scripts = "\n".join((page / name).read_text(encoding="utf-8") for name in SCRIPTS)

@@ -1,10 +1,11 @@
-"""What the page shows of one run, as plain data: its nodes, its curves, and its events since the last refresh."""
+"""Builds the data for one run's page: its nodes, its curves, and its events since the last refresh."""
 
 from __future__ import annotations
 
 import bisect
 import contextlib
 import functools
+import math
 import threading
 from collections.abc import Iterator
 from operator import itemgetter
@@ -16,8 +17,8 @@ from gossip.platforms.limits import available_cores, available_memory, load_aver
 from gossip.runs.forecast import forecast
 from gossip.runs.listing import has_like_shards
 
-POINTS_MAX = 300  # of a curve: a screen has not many more pixels
-ALL_POINTS_MAX = 6_000  # of the curves of one figure: fifty nodes would take a browser seconds
+POINTS_MAX = 300  # per curve; a chart is not many more pixels wide
+ALL_POINTS_MAX = 6_000  # per metric, over all nodes; full curves of fifty nodes would take seconds to draw
 AXES = ("t", "step", "samples", "bytes_sent")
 NO_CURVE = {"t", "node", "event", "left_out", "looked_at", "swarm_samples", *AXES}
 OF_STATUS = ("loss", "samples_per_s")
@@ -25,25 +26,25 @@ OF_NODES = (
     "step", "loss", "samples", "bytes_sent", "bytes_received", "accuracy", "exchanges", "exchanges_failed",
     "samples_per_s", "distance",
 )  # fmt: skip
-LOGS = ("output.log", "node.log", "stderr.log")  # of a job, of a node in the background, of a launcher's node
+LOGS = ("output.log", "node.log", "stderr.log")  # written by a job, a background node and a launcher's node
 LOG_BYTES = 64 << 10
-UNDER_WAY = ("running", "paused", "preparing")  # states of runs
+UNDER_WAY = ("running", "paused", "preparing")
 GONE_SILENT: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": [], "relayed": []}
 OPEN_MAX = 50  # runs whose events are kept in memory
 
 
 class OpenRuns:
-    """The logs of runs that are open in a browser. Safe to use from several threads."""
+    """Caches the event logs of runs that are open in a browser. Thread-safe."""
 
     def __init__(self) -> None:
         self._log_of = functools.lru_cache(OPEN_MAX)(lambda run: RunHistory(run / "events.jsonl"))
         self._lock = threading.Lock()
 
     def refresh(self, run: Path, since: float = 0.0) -> dict[str, Any]:
-        """The state of a run. since: only points and events later than this time."""
+        """Read the run's new events and return its state, with only the points and events later than `since`."""
         with self._lock:
             log = self._log_of(run)
-            with contextlib.suppress(FileNotFoundError):  # of a run that is only being prepared
+            with contextlib.suppress(FileNotFoundError):  # a run that is being prepared has no log yet
                 log.update()
             return _state(log, since, has_like_shards(run))
 
@@ -66,9 +67,9 @@ def _state(log: RunHistory, since: float, is_alike: bool) -> dict[str, Any]:
 
 
 def with_state(view: dict[str, Any], state: str, progress: float | None) -> dict[str, Any]:
-    """What `OpenRuns.refresh` tells, in the light of what the run does now, or how it ended.
+    """Add the run's state to a result of `OpenRuns.refresh`, and clear its live metrics if the run has ended.
 
-    A log alone does not tell that: a job may have printed nothing, and a killed node logs no end.
+    The log alone does not reveal the state: a job may have printed nothing, and a killed node does not log its end.
     """
     if state in UNDER_WAY:
         return view | {"state": state}
@@ -82,7 +83,7 @@ def with_state(view: dict[str, Any], state: str, progress: float | None) -> dict
 
 
 def _machine() -> dict[str, float]:
-    """How busy this machine is; nodes may be on others."""
+    """Return this machine's load, cores and free memory. The nodes may run on other machines."""
     return {"load": round(load_average(), 1), "cores": available_cores(), "free": available_memory()}
 
 
@@ -104,7 +105,7 @@ def _node(node: NodeHistory, names: dict[str, str]) -> dict[str, Any]:
 
 
 def _sent(result: Event) -> dict[str, int]:
-    """Bytes by peer, of a node that has ended."""
+    """Return the bytes sent to each peer, from a node's final result."""
     found = result.get("bytes_sent_by_peer") or {}
     return {peer: sum(sent.values()) if isinstance(sent, dict) else sent for peer, sent in found.items()}
 
@@ -116,7 +117,10 @@ def _numbers(event: Event) -> Iterator[tuple[str, float]]:
 
 
 def curves_of(node: NodeHistory, since: float, most: int) -> Iterator[dict[str, Any]]:
-    """One for each figure: {"node", "figure", "t": [...], "step": [...], ..., "y": [...]}."""
+    """Yield one curve per metric, with the points later than `since`, downsampled to about `max_points`.
+
+    A curve is {"node": name, "figure": metric name, "t": [...], "step": [...], ..., "y": [...]}.
+    """
     figures: dict[str, list[tuple[Event, float]]] = {}
     for event in _later(node.points, since):
         for name, value in _numbers(event):
@@ -128,7 +132,8 @@ def curves_of(node: NodeHistory, since: float, most: int) -> Iterator[dict[str, 
                     figures.setdefault(name, []).append((event, event[name]))
     for name, points in figures.items():
         points.sort(key=lambda point: point[0]["t"])
-        some = points[:: -(-len(points) // most)]
+        stride = math.ceil(len(points) / most)
+        some = points[::stride]
         if some[-1] is not points[-1]:
             some.append(points[-1])
         axes = {axis: [event.get(axis, 0) for event, _ in some] for axis in AXES}
@@ -136,12 +141,12 @@ def curves_of(node: NodeHistory, since: float, most: int) -> Iterator[dict[str, 
 
 
 def _later(events: list[Event], since: float) -> list[Event]:
-    """Those after a time, found quickly: a page asks every second, and a node has told thousands."""
+    """Return the events after `since`. Uses binary search, because the page polls thousands of events every second."""
     return events[bisect.bisect_right(events, since, key=itemgetter("t")) :]
 
 
 def log_texts(run: Path) -> dict[str, str]:
-    """The ends of what processes have printed, by file."""
+    """Return the tail of each of the run's log files, by relative path."""
     found = {}
     for folder in (run, *sorted((run / "nodes").glob("*"))[:64]):
         for name in LOGS:

@@ -1,4 +1,4 @@
-"""Watches over the runs of a folder beside the board: tells people what happens, and acts when a run goes wrong.
+"""Monitors the board's runs, sends notifications about them, and intervenes when a run becomes unhealthy.
 
 Messages go through Apprise, to mail, chats or phones: one URL each (https://github.com/caronc/apprise has them all).
 """
@@ -19,14 +19,19 @@ from gossip.runs.listing import Listing, marks
 from gossip.util.web import proxy_for
 
 POLL_EVERY_S = 5.0
-GONE_S = 300.0  # a node that has been silent for so long is told of
+GONE_S = 300.0  # a node that is silent for this long is reported
 HALVES_MAX = 3  # times that an unhealthy run's learning rate is halved
 
-Tell = Callable[[str, str], None]  # takes a title and a text; raises whatever a service's client does
+Tell = Callable[[str, str], None]  # takes a title and a body; may raise any error of the service's client
 
 
 def by_apprise(urls: Sequence[str]) -> Tell:
-    """Raises MissingExtraError, and SpecError for a URL that Apprise does not know."""
+    """Return a function that sends a notification to each of the Apprise URLs.
+
+    Raises:
+        MissingExtraError: If Apprise is not installed.
+        SpecError: If Apprise does not recognise a URL.
+    """
     try:
         import apprise
     except ModuleNotFoundError as error:
@@ -50,18 +55,26 @@ def by_apprise(urls: Sequence[str]) -> Tell:
 
 
 class Watch:
-    """Reports findings, failed and silent nodes, and the end of each run."""
+    """Reports training problems ("finding" events), failed or silent nodes, and the end of each run."""
 
     def __init__(self, folder: Path, tell: Tell, if_sick: str = "tell") -> None:
-        """if_sick: "tell", "halve" or "stop", for runs whose owner's key is here; the page may say otherwise."""
+        """Create the monitor.
+
+        Args:
+            folder: The folder of runs.
+            notify: Sends a notification.
+            if_sick: The action for an unhealthy run whose owner's key is available: "tell" only notifies, "halve"
+                halves the learning rate, and "stop" ends the run. A run's page can override this.
+        """
         self._listing, self._tell, self._if_sick = Listing(folder), tell, if_sick
         self._logs: dict[str, RunHistory] = {}  # by run
-        self._heard: dict[tuple[str, str], tuple[float, float]] = {}  # by run and node: its last status's t, and when
+        # (run, node) -> timestamp of the node's last status, and the monotonic time at which it was seen.
+        self._heard: dict[tuple[str, str], tuple[float, float]] = {}
         self._gone: set[tuple[str, str]] = set()
         self._halved: dict[str, int] = {}
 
     def run(self) -> None:
-        """Poll until the process ends. For a daemon thread."""
+        """Poll forever. Call this in a daemon thread."""
         while True:
             time.sleep(POLL_EVERY_S)
             try:
@@ -70,14 +83,14 @@ class Watch:
                 print(f"the watch could not check all runs: {error}", flush=True)
 
     def poll(self, now: float) -> None:
-        """Check every run that is under way, or was at the last poll. now: seconds, monotonic."""
+        """Check every run that is active, or was at the last poll. `now` is in monotonic seconds."""
         for row in self._listing.rows():
             name = row["id"]
             if row["state"] != "running" and name not in self._logs:
                 continue
             is_new = name not in self._logs
             log = self._logs.get(name) or RunHistory(self._listing.folder / name / "events.jsonl")
-            told = {_mark(event) for event in log.moments}  # not all before some time: a clock may be set back
+            told = {_mark(event) for event in log.moments}  # a cut-off time would miss events if the clock is set back
             try:
                 log.update()
             except OSError:
@@ -96,7 +109,7 @@ class Watch:
                 self._say(f"{name}: {row['state']}", _result(row))
 
     def _catch_up(self, name: str, log: RunHistory) -> None:
-        """A run may have gone wrong before the first poll. That is ignored if its owner has sent a command since."""
+        """Handle a problem from before the first poll, unless the owner has sent a command since."""
         said = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
         if said and said[-1]["event"] == "finding":
             self._on(name, said[-1])
@@ -112,7 +125,7 @@ class Watch:
             self._say(f"{name}: {event['node']} {event['event']}", str(event.get("why") or ""))
 
     def _act(self, name: str) -> str:
-        """Do what the owner wants done with an unhealthy run. Returns what was done, as the end of a message."""
+        """Apply the configured action to an unhealthy run, and return a sentence to append to the notification."""
         run = self._listing.folder / name
         wanted = marks(run).get("if_sick") or self._if_sick
         if wanted == "tell" or not buttons.may_tell(run):
@@ -160,11 +173,13 @@ def _mark(event: Event) -> tuple[object, ...]:
 
 def _result(row: dict[str, Any]) -> str:
     accuracy, note = row["accuracy"], row.get("accuracy_note")
-    return "" if accuracy is None else f"accuracy {accuracy:.1%}" + (f" ({note})" if note else "")
+    if accuracy is None:
+        return ""
+    return f"accuracy {accuracy:.1%}" + (f" ({note})" if note else "")
 
 
 def _learning_rate(run: Path) -> float:
-    """The run's own, or as its owner set it last."""
+    """Return the learning rate that the owner set last, or else the configured one."""
     moments = RunFolder(run).history().moments
     said = [event["value"] for event in moments if event["event"] == "command" and event.get("name") == "set lr"]
     return float(said[-1] if said else RunFolder(run).experiment().train.learning_rate)
