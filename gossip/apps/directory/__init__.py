@@ -1,1 +1,1 @@
-"""Directories of runs: signed entries, in a folder or on a web server, with which strangers find a swarm."""
+"""Public listings of runs: signed entries, in a folder or on a web server, through which volunteers find a swarm."""

@@ -1,4 +1,4 @@
-"""A directory's web server: the list of runs for programs, a page for people, and new entries from owners.
+"""The directory's web server. It serves the list of runs as JSON and HTML, and accepts entries from owners.
 
 openapi.json, beside this file, describes the requests and answers.
 """
@@ -36,27 +36,27 @@ from gossip.observe import strict_json
 from gossip.spec.units import bytes_of
 
 OPENAPI = Path(__file__).with_name("openapi.json")
-OLD_S = 60.0  # after which the whole list is rebuilt in any case: entries expire
-# Making it takes a second for 10,000 entries, some of which change all the time. So what takes longer than QUICK_S is
-# done less often: for WORK_SHARE of the time, at most.
+OLD_S = 60.0  # entries expire, so the list is rebuilt this often even without changes
+# Rebuilding takes a second for 10,000 entries, which change constantly. Rebuilds that take longer than QUICK_REBUILD_S
+# are therefore throttled to at most REBUILD_TIME_SHARE of the time.
 QUICK_S, WORK_SHARE = 0.2, 0.05
 HOURS_MAX = 1e6
 HEADERS = {"Cache-Control": "no-cache", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
 
 
 class Snapshot(NamedTuple):
-    """All open runs as of a moment, in the forms in which they are asked for."""
+    """The cached list of open runs as JSON, gzipped JSON and HTML."""
 
-    entries: Entries  # what they were made from
+    entries: Entries  # the entries that it was built from
     at: float
-    hold_s: float  # before a change of entries rebuilds it
+    hold_s: float  # minimum age before a change of entries causes a rebuild
     text: bytes
     packed: bytes
     page: str
 
 
 class Directory:
-    """Answers from the entries that the store holds in memory."""
+    """The directory's request handlers, which serve the store's entries from memory."""
 
     def __init__(self, store: EntryStore) -> None:
         self._store, self._lock = store, threading.Lock()
@@ -96,7 +96,7 @@ class Directory:
             return self._snapshot
 
     async def _add(self, request: Request) -> Response:
-        """Keep an entry that its owner has sent."""
+        """Store an entry that its owner has sent."""
         content = await _body(request, "one entry")
         try:
             said = msgspec.json.decode(content, type=dict)
@@ -106,6 +106,7 @@ class Directory:
         return _json({"id": entry.id, "expires": entry.expires}, 201)
 
     async def _default(self, request: Request) -> Response:
+        """Return the run that a machine with the given resources would help most."""
         memory = _parameter(request, "memory", bytes_of, math.inf)
         disk = _parameter(request, "disk", bytes_of, math.inf)
         hours = _parameter(request, "hours", _hours, HOURS)
@@ -119,9 +120,9 @@ class Directory:
         return _json(self._text_of(request.query_params.get("model_id", "")))
 
     async def _members(self, request: Request) -> Response:
-        """Where a run's members can be reached now. They send that themselves."""
+        """Return the current addresses of a run's members. Members report them with POST."""
         name = request.query_params.get("model_id", "")
-        self._text_of(name)
+        self._text_of(name)  # raises 404 for an unknown run
         if request.method == "POST":
             try:
                 self._contacts.add(name, read_contacts(await _body(request, "some members")), time.perf_counter())
@@ -171,7 +172,7 @@ def _json(said: bytes | dict[str, Any], status: int = 200, headers: dict[str, st
 
 
 async def _refuse(request: Request, error: Exception) -> Response:
-    """One sentence for whatever is wrong."""
+    """Convert an exception into a JSON error response."""
     if isinstance(error, HTTPException):
         advice = "; a directory's address is that of its page" if error.detail == "Not Found" else ""
         return _json({"error": error.detail + advice}, error.status_code)
@@ -179,7 +180,7 @@ async def _refuse(request: Request, error: Exception) -> Response:
 
 
 def application(store: EntryStore, key: str = "") -> Starlette:
-    """key: what readers and owners must give as ?key=; "" for a directory that is open to all."""
+    """Build the directory's ASGI application. If `key` is not empty, every request must pass it as ?key=."""
 
     async def guard(request: Request, answer: RequestResponseEndpoint) -> Response:
         if hmac.compare_digest(request.query_params.get("key", "").encode(), key.encode()) or not key:

@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from gossip.apps.directory.entry import Entry
 
-HOURS = 24.0  # for which a machine is assumed to help, unless it says otherwise
+HOURS = 24.0  # how long a machine is assumed to help by default
 
 
 def best(
@@ -18,9 +18,16 @@ def best(
     disk_bytes: float = math.inf,
     hours: float = HOURS,
 ) -> Entry | None:
-    """The run that this machine's help shortens most; None if it can help none.
+    """Return the run that this machine would shorten most, or None if it cannot help any.
 
-    Leaves out runs that need more memory or disk space, or data of one's own. Of equals, the latest entry wins.
+    Runs that need more resources, or that require members to bring data, are skipped. Ties go to the newest entry.
+
+    Args:
+        entries: The candidate runs.
+        now: The Unix time.
+        memory_bytes: The memory that the machine offers.
+        disk_bytes: The disk space that it offers.
+        hours: How long it will help.
     """
     found, most = None, 0.0
     for entry in sorted(entries, key=attrgetter("members")):
@@ -39,10 +46,10 @@ def best(
 
 
 def hours_saved(entry: Entry, now: float, hours: float) -> float:
-    """By how much earlier a run ends if a machine like its members' helps for so many hours.
+    """Return how many hours earlier the run ends if one more typical machine helps for `hours`.
 
-    With n members and T hours to go, n T hours of work are left. The newcomer does its hours of it, but at most an
-    equal share, n T / (n + 1). Each of the n members is spared an n-th of that.
+    With n members and T hours to go, n T hours of work are left. The new machine does `hours` of them, but at most an
+    equal share, n T / (n + 1). Each existing member saves 1/n of that.
     """
     members = entry.members or 1
     if entry.until is None:

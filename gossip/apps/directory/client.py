@@ -29,8 +29,8 @@ from gossip.util.web import WebClient
 __all__ = ["Entry", "trainings"]
 
 TIMEOUT_S = 20.0  # for one connect or read
-SHOWN_MAX = 5  # refused entries that are named
-ANSWER_BYTES_MAX = 64 << 10  # to an entry that was sent
+SHOWN_MAX = 5  # rejected entries that are reported individually
+ANSWER_BYTES_MAX = 64 << 10  # limit for every response except the list of runs
 CHUNK_BYTES = 64 << 10
 
 
@@ -41,11 +41,16 @@ def trainings(
     *,
     on_received: Callable[[int], object] = lambda count: None,
 ) -> list[Entry]:
-    """The open runs of a directory. Raises GossipError, one sentence, where it cannot be read.
+    """Return the open runs that a directory lists.
 
-    address: http(s)://..., or a folder. key: of a directory that is not open to all, unless the address has it.
-    say: gets a line for each entry that was left out, and why; without it they are printed to stderr.
-    on_received: gets the number of bytes of each part of a web server's answer, as it was sent.
+    Args:
+        address: An http(s) URL or a folder.
+        key: The access key of a private directory, unless the URL contains it.
+        say: Called with a message for each rejected entry. The default prints to stderr.
+        on_received: Called with the size in bytes of each part of the response, before decompression.
+
+    Raises:
+        GossipError: If the directory cannot be read.
     """
     refused, now = list[str](), time.time()
     if is_url(address):
@@ -61,19 +66,30 @@ def trainings(
 
 
 def send(address: str, entry: bytes, key: str = "") -> None:
-    """Send a signed entry to a directory. Raises NetworkError, with the directory's reason where it refuses."""
+    """Send a signed entry to a directory.
+
+    Raises:
+        NetworkError: If the directory is unreachable or rejects the entry. Includes the directory's reason.
+    """
     with _client(address) as web:
         with contextlib.suppress(ValueError, TypeError, KeyError):
             if parse_json(_ask(web, address, key, entry))["id"]:
                 return
-        # After a redirect by 301 or 302, say from http to https, only the question was sent on.
+        # A 301 or 302 redirect, for example from http to https, turns the POST into a GET without the entry.
         raise NetworkError("did not take the entry; is this a directory's address, or is it at https://?")
 
 
 def contacts(address: str, run_id: str, key: str = "", report: Sequence[Contact] = ()) -> list[Contact]:
-    """Where members of the run with this id can be reached, as a served directory has heard. Raises NetworkError.
+    """Fetch the addresses that a run's members have reported to a directory server.
 
-    report: those that we know, which it gets first.
+    Args:
+        address: The directory's URL.
+        run_id: The id of the run's entry.
+        key: The access key of a private directory.
+        report: Contacts to add to the directory first.
+
+    Raises:
+        NetworkError: If the request fails, or the directory does not store `report`.
     """
     with _client(address) as web:
         try:
@@ -91,7 +107,7 @@ def is_url(address: str) -> bool:
 
 
 def folder_of(place: str) -> Path:
-    """The folder that a person means. Raises SpecError for an address without http://."""
+    """Convert a location typed by the user into a path. Raises SpecError if it looks like a URL without http://."""
     if (
         re.match(r"([\w.-]+:\d+|www\.[\w.-]+|[\w.-]+\.(com|org|net|edu|io))(/|\Z)|https?:", place)
         and not Path(place).exists()
@@ -101,7 +117,7 @@ def folder_of(place: str) -> Path:
 
 
 def existing_folder(place: str) -> Path:
-    """The same for reading. Raises SpecError where there is none."""
+    """Convert a location into the path of an existing folder, or raise SpecError."""
     if not (folder := folder_of(place)).is_dir():
         raise SpecError(f"{place}: no such folder; a directory on the web begins with https:// or http://")
     return folder
@@ -115,7 +131,7 @@ def _print(line: str) -> None:
 
 @contextlib.contextmanager
 def _client(address: str) -> Iterator[WebClient]:
-    """A NetworkError within this context gets the address, and the proxy if one was used: the answer may be its own."""
+    """Yield a web client, and add the URL and any proxy to its errors, since the proxy may have caused them."""
     web = WebClient()
     try:
         yield web
@@ -141,7 +157,11 @@ def _ask(
     run_id: str = "",
     on_received: Callable[[int], object] = lambda count: None,
 ) -> bytes:
-    """What a directory answers at /list, or with a run's id at /members. body: is sent. Raises NetworkError."""
+    """Request /list, or /members if `run_id` is given, and return the response. A `body` is sent by POST.
+
+    Raises:
+        NetworkError: If the request fails, or the response is damaged or too large.
+    """
     headers = {"User-Agent": "gossip-sgd", "Accept-Encoding": "gzip", "Content-Type": "application/json"}
     most = LIST_BYTES_MAX if body is None and not run_id else ANSWER_BYTES_MAX
     try:
@@ -167,7 +187,7 @@ def _ask(
 
 
 def _reason(error: urllib.error.HTTPError) -> str:
-    """What the directory says itself, if it is one."""
+    """Return the directory's error message, or a generic one if the server is not a directory."""
     try:
         return str(parse_json(error.read(ANSWER_BYTES_MAX))["error"])
     except (OSError, ValueError, KeyError, TypeError, http.client.HTTPException):

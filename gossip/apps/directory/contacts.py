@@ -1,7 +1,8 @@
-"""Addresses at which a run's members say that they can be reached now: those in its ticket may have gone.
+"""Stores the current addresses of a run's members, because the addresses in its ticket may be out of date.
 
-Anybody can join a published run, so a member's signature would prove nothing, and contacts have none. They change
-nothing that the owner has signed. A newcomer tries them only after the ticket's own, and checks the experiment it gets.
+Contacts are unsigned: anybody can join a published run, so a member's signature would prove nothing. They do not alter
+what the owner has signed. A joining node tries them after the ticket's addresses, and verifies the experiment that it
+receives.
 """
 
 from __future__ import annotations
@@ -14,13 +15,18 @@ from msgspec import Meta
 
 from gossip.spec.addresses import ADDRESS_EXPECTED, are_addresses
 
-REFRESH_S = 600.0  # between two reports of a member, and two entries of an owner
+REFRESH_S = 600.0  # how often members report their addresses, and owners republish their entries
 KEPT_S = 3 * REFRESH_S
-CONTACTS_MAX = 16  # of one run
+CONTACTS_MAX = 16  # per run
 
 
 class Contact(msgspec.Struct, frozen=True):
-    """A member to dial. address: HOST:PORT, or several with commas. key: its public one."""
+    """A member to connect to.
+
+    Attributes:
+        address: HOST:PORT, or several separated by commas.
+        key: The member's public key in hex.
+    """
 
     address: str
     key: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -31,7 +37,7 @@ class Contact(msgspec.Struct, frozen=True):
 
 
 def read_contacts(text: bytes) -> list[Contact]:
-    """Those in a JSON list. Raises ValueError."""
+    """Parse a JSON list of contacts. Raises ValueError if it is invalid."""
     try:
         found: list[Contact] = msgspec.json.decode(text, type=Annotated[list[Contact], Meta(max_length=CONTACTS_MAX)])
     except RecursionError as error:
@@ -40,10 +46,10 @@ def read_contacts(text: bytes) -> list[Contact]:
 
 
 class Contacts:
-    """The latest contacts of each run. In memory only: members report them again and again."""
+    """The latest contacts of each run. They are not persisted, because members report them periodically."""
 
     def __init__(self) -> None:
-        self._reported_at: dict[str, dict[Contact, float]] = {}  # by the run's id; the latest last
+        self._reported_at: dict[str, dict[Contact, float]] = {}  # run id -> contact -> time of its report, oldest first
 
     def add(self, run_id: str, contacts: Iterable[Contact], now: float) -> None:
         new = dict.fromkeys(contacts, now)
