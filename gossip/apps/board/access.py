@@ -20,11 +20,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from gossip.identity.key_files import create_secret, read_secret
 
 KEY_FILE = ".board.key"  # in the folder of runs: the address stays the same after a restart
-HEAD = "gossip board key 1: "
-COOKIE_S = 180 * 86_400
+KEY_FILE_PREFIX = "gossip board key 1: "
+COOKIE_MAX_AGE_S = 180 * 86_400
 HEADER = "x-gossip-board"  # required on state-changing requests, against cross-site request forgery
 # These headers prevent clickjacking and script injection.
-PROTECTION = {
+SECURITY_HEADERS = {
     "Cache-Control": "no-cache",  # an upgraded server must not be used with cached scripts
     "Content-Security-Policy": "default-src 'self'; img-src 'self' data: blob:; style-src 'self' 'unsafe-inline'; "
     "frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
@@ -41,8 +41,8 @@ def board_key(folder: Path) -> str:
     """
     path = folder / KEY_FILE
     with contextlib.suppress(FileExistsError):
-        create_secret(path, HEAD, secrets.token_bytes(32))
-    return read_secret(path, HEAD, "a board's key; delete it, and a new one is made").hex()[:32]
+        create_secret(path, KEY_FILE_PREFIX, secrets.token_bytes(32))
+    return read_secret(path, KEY_FILE_PREFIX, "a board's key; delete it, and a new one is made").hex()[:32]
 
 
 class OnlyWithKey:
@@ -60,24 +60,24 @@ class OnlyWithKey:
 
         async def send_protected(message: Message) -> None:
             if message["type"] == "http.response.start":
-                MutableHeaders(scope=message).update(PROTECTION)
+                MutableHeaders(scope=message).update(SECURITY_HEADERS)
             await send(message)
 
-        answer = self._refusal(Request(scope, receive)) or self._app
-        await answer(scope, receive, send_protected)
+        handler = self._intercept(Request(scope, receive)) or self._app
+        await handler(scope, receive, send_protected)
 
-    def _refusal(self, request: Request) -> Response | None:
+    def _intercept(self, request: Request) -> Response | None:
         """Return an error or login redirect for the request, or None if the application should handle it."""
-        if given := request.query_params.get("key"):
-            if not hmac.compare_digest(given.encode(), self._key.encode()):
+        if url_key := request.query_params.get("key"):
+            if not hmac.compare_digest(url_key.encode(), self._key.encode()):
                 return PlainTextResponse(
                     "This key is wrong. Open the address that gossip board printed when it last started.", 403
                 )
-            answer = RedirectResponse("/", 303)
-            answer.set_cookie(self._cookie, self._key, max_age=COOKIE_S, httponly=True, samesite="lax")
-            return answer
-        known = request.cookies.get(self._cookie, "")
-        if not hmac.compare_digest(known.encode(), self._key.encode()):
+            response = RedirectResponse("/", 303)
+            response.set_cookie(self._cookie, self._key, max_age=COOKIE_MAX_AGE_S, httponly=True, samesite="lax")
+            return response
+        cookie_key = request.cookies.get(self._cookie, "")
+        if not hmac.compare_digest(cookie_key.encode(), self._key.encode()):
             return PlainTextResponse("Open the address that gossip board has printed; the key is in it.", 401)
         if request.method not in ("GET", "HEAD") and HEADER not in request.headers:
             return PlainTextResponse("Only the board's own page may do that.", 403)

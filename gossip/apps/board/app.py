@@ -43,44 +43,44 @@ class Board:
     """The board's routes and their request handlers."""
 
     def __init__(self, folder: Path) -> None:
-        self._listing, self._open, self._examiner = Listing(folder), OpenRuns(), Examiner()
+        self._listing, self._open_runs, self._examiner = Listing(folder), OpenRuns(), Examiner()
         self._extractors = Extractors()
         self.routes = [
             Route("/", self._page),
-            Route("/api/runs", self._answer(self._runs)),
-            Route("/api/run", self._answer(self._run)),
-            Route("/api/compare", self._answer(self._compare)),
+            Route("/api/runs", self._json_endpoint(self._runs)),
+            Route("/api/run", self._json_endpoint(self._run)),
+            Route("/api/compare", self._json_endpoint(self._compare)),
             Route("/api/live", self._live),
-            Route("/api/log", self._answer(self._log)),
-            Route("/api/model", self._answer(self._model)),
+            Route("/api/log", self._json_endpoint(self._log)),
+            Route("/api/model", self._json_endpoint(self._model)),
             Route("/api/picture", self._picture, methods=["POST"]),
-            Route("/api/mistakes", self._answer(self._mistakes)),
-            Route("/api/mark", self._answer(self._mark), methods=["POST"]),
-            Route("/api/tell", self._answer(self._tell), methods=["POST"]),
-            Route("/api/queue", self._answer(self._queue)),
-            Route("/api/job", self._answer(self._job), methods=["POST"]),
-            Route("/draw.html", self._saved),
+            Route("/api/mistakes", self._json_endpoint(self._mistakes)),
+            Route("/api/mark", self._json_endpoint(self._annotate), methods=["POST"]),
+            Route("/api/tell", self._json_endpoint(self._send_command), methods=["POST"]),
+            Route("/api/queue", self._json_endpoint(self._queue)),
+            Route("/api/job", self._json_endpoint(self._change_job), methods=["POST"]),
+            Route("/draw.html", self._download_drawing_page),
             Mount("/page", StaticFiles(directory=PAGE)),
         ]
 
     def _page(self, request: Request) -> Response:
         return HTMLResponse((PAGE / "index.html").read_text(encoding="utf-8"))
 
-    def _runs(self, asked: dict[str, Any]) -> Any:
+    def _runs(self, params: dict[str, Any]) -> Any:
         rows = [row | {"state": shown_state(row)} for row in self._listing.rows()]
         return {"folder": str(self._listing.folder), "runs": rows, "volunteer": read_notice(state_folder())}
 
-    def _run(self, asked: dict[str, Any]) -> Any:
+    def _run(self, params: dict[str, Any]) -> Any:
         """Return a run's full state, or only what is newer than the `since` parameter."""
-        run, name = self._folder(asked), asked["id"]
-        since = float(asked.get("since") or 0.0)
+        run, name = self._folder(params), params["id"]
+        since = float(params.get("since") or 0.0)
         if since:
-            return self._state_of(run, name, since)
+            return self._run_state(run, name, since)
         spec = run / "spec.toml"
         self._listing.rows()  # refreshes the mapping between jobs and runs
         row = self._listing.row(name)
         return {
-            **self._state_of(run, name),
+            **self._run_state(run, name),
             "id": name,
             "marks": marks(run),
             "spec": spec.read_text(encoding="utf-8", errors="replace") if spec.is_file() else "",
@@ -92,67 +92,67 @@ class Board:
             "unit": "steps" if row["settings"].get("model.torch") else "samples",
         }
 
-    def _state_of(self, run: Path, name: str, since: float = 0.0) -> dict[str, Any]:
+    def _run_state(self, run: Path, name: str, since: float = 0.0) -> dict[str, Any]:
         row = self._listing.row(name)
-        return with_state(self._open.refresh(run, since), shown_state(row), row["progress"])
+        return with_state(self._open_runs.refresh(run, since), shown_state(row), row["progress"])
 
-    def _compare(self, asked: dict[str, Any]) -> Any:
+    def _compare(self, params: dict[str, Any]) -> Any:
         """Return the curves of the runs in `ids`, which are separated by "|". Deleted runs get an empty list."""
-        found = {}
-        for name in [name for name in str(asked.get("ids", "")).split("|") if name][:COMPARED_MAX]:
+        curves = {}
+        for name in [name for name in str(params.get("ids", "")).split("|") if name][:COMPARED_MAX]:
             run = self._listing.path(name)
-            found[name] = self._open.refresh(run)["curves"] if run else []
-        return found
+            curves[name] = self._open_runs.refresh(run)["curves"] if run else []
+        return curves
 
-    def _log(self, asked: dict[str, Any]) -> Any:
-        run, job = self._folder(asked), self._listing.job_of(asked["id"])
+    def _log(self, params: dict[str, Any]) -> Any:
+        run, job = self._folder(params), self._listing.job_of(params["id"])
         return (log_texts(self._listing.folder / job) if job else {}) | log_texts(run)
 
-    def _model(self, asked: dict[str, Any]) -> Any:
-        return models.for_browser(self._folder(asked))
+    def _model(self, params: dict[str, Any]) -> Any:
+        return models.for_browser(self._folder(params))
 
-    def _mistakes(self, asked: dict[str, Any]) -> Any:
-        run = self._folder(asked)
-        return self._examiner.poll(run, is_under_way=shown_state(self._listing.row(asked["id"])) in UNDER_WAY)
+    def _mistakes(self, params: dict[str, Any]) -> Any:
+        run = self._folder(params)
+        return self._examiner.poll(run, is_under_way=shown_state(self._listing.row(params["id"])) in UNDER_WAY)
 
-    def _mark(self, asked: dict[str, Any]) -> Any:
+    def _annotate(self, params: dict[str, Any]) -> Any:
         """Store a run's tags, note and `if_sick`, the action to take if its training becomes unhealthy."""
-        run = self._folder(asked)
+        run = self._folder(params)
         changes: dict[str, Any] = {}
-        if "tags" in asked:
-            changes["tags"] = [str(tag)[:40] for tag in asked["tags"]][:TAGS_MAX]
-        if "note" in asked:
-            changes["note"] = str(asked["note"])[:NOTE_CHARS_MAX]
-        if asked.get("if_sick") in ("tell", "halve", "stop"):
-            changes["if_sick"] = asked["if_sick"]
+        if "tags" in params:
+            changes["tags"] = [str(tag)[:40] for tag in params["tags"]][:TAGS_MAX]
+        if "note" in params:
+            changes["note"] = str(params["note"])[:NOTE_CHARS_MAX]
+        if params.get("if_sick") in ("tell", "halve", "stop"):
+            changes["if_sick"] = params["if_sick"]
         mark(run, **changes)
         return marks(run)
 
-    def _tell(self, asked: dict[str, Any]) -> Any:
-        return buttons.tell(self._folder(asked), str(asked.get("command")), str(asked.get("value") or ""))
+    def _send_command(self, params: dict[str, Any]) -> Any:
+        return buttons.tell(self._folder(params), str(params.get("command")), str(params.get("value") or ""))
 
-    def _queue(self, asked: dict[str, Any]) -> Any:
+    def _queue(self, params: dict[str, Any]) -> Any:
         if not queue_file().exists():
             return {"jobs": []}
         self._listing.rows()  # refreshes the mapping between jobs and runs
         with Store() as store:
-            return {"jobs": [job.shown() | {"view": self._view(job.run)} for job in store.jobs()]}
+            return {"jobs": [job.shown() | {"view": self._run_id(job.run)} for job in store.jobs()]}
 
-    def _view(self, run: str) -> str:
+    def _run_id(self, run: str) -> str:
         """Return the board's id for a job's run, or "" if the run is outside the board's folder."""
         folder = self._listing.folder.absolute()
         if not run or not Path(run).is_relative_to(folder):
             return ""
         return self._listing.shown_as(Path(run).relative_to(folder).as_posix())
 
-    def _job(self, asked: dict[str, Any]) -> Any:
+    def _change_job(self, params: dict[str, Any]) -> Any:
         with Store() as store:
-            if asked.get("do") == "cancel":
-                store.cancel(int(asked["id"]))
-            elif asked.get("do") == "again":
-                store.again(int(asked["id"]))
-            elif asked.get("do") == "priority":
-                store.set_priority(int(asked["id"]), int(asked["value"]))
+            if params.get("do") == "cancel":
+                store.cancel(int(params["id"]))
+            elif params.get("do") == "again":
+                store.again(int(params["id"]))
+            elif params.get("do") == "priority":
+                store.set_priority(int(params["id"]), int(params["value"]))
             else:
                 raise SpecError("expected cancel, again or priority")
         ensure()  # the scheduler ends with the last job
@@ -167,19 +167,21 @@ class Board:
         except (GossipError, ValueError) as error:
             return PlainTextResponse(str(error), 400)
 
-        async def news() -> AsyncIterator[str]:
-            last, told = since, ""
+        async def stream() -> AsyncIterator[str]:
+            last_time, previous_state = since, ""
             while not await request.is_disconnected():
-                state = await run_in_threadpool(self._state_of, run, name, last)
-                if state["last"] > last or (told and state["state"] != told):  # a run can end without logging an event
-                    last = max(last, state["last"])
-                    yield f"id: {last}\ndata: {strict_json(state)}\n\n"
+                state = await run_in_threadpool(self._run_state, run, name, last_time)
+                if state["last"] > last_time or (
+                    previous_state and state["state"] != previous_state
+                ):  # a run can end without logging an event
+                    last_time = max(last_time, state["last"])
+                    yield f"id: {last_time}\ndata: {strict_json(state)}\n\n"
                 else:
                     yield ": nothing new\n\n"
-                told = state["state"]
+                previous_state = state["state"]
                 await asyncio.sleep(LIVE_EVERY_S)
 
-        return StreamingResponse(news(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
+        return StreamingResponse(stream(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
 
     async def _picture(self, request: Request) -> Response:
         """Preprocess the uploaded image for each model.
@@ -192,45 +194,45 @@ class Board:
             if len(content) > PICTURE_BYTES_MAX:
                 return _Json({"error": f"more than {PICTURE_BYTES_MAX >> 20} MB; expected a smaller picture"}, 413)
         picture = bytes(content)
-        return _Json({name: await run_in_threadpool(self._seen, name, picture) for name in names})
+        return _Json({name: await run_in_threadpool(self._preprocess, name, picture) for name in names})
 
-    def _seen(self, name: str, picture: bytes) -> dict[str, Any]:
+    def _preprocess(self, name: str, picture: bytes) -> dict[str, Any]:
         try:
             return models.seen(self._folder({"id": name}), picture, self._extractors)
         except GossipError as error:
             return {"error": str(error)}
 
-    def _saved(self, request: Request) -> Response:
+    def _download_drawing_page(self, request: Request) -> Response:
         """Return the drawing page with the requested models embedded, as one downloadable file."""
         names = request.query_params.getlist("id")[:COMPARED_MAX]
         try:
-            found = [models.for_browser(self._folder({"id": name})) for name in names]
+            browser_models = [models.for_browser(self._folder({"id": name})) for name in names]
         except GossipError as error:
             return PlainTextResponse(str(error), 400)
         headers = {"Content-Disposition": 'attachment; filename="draw.html"'}
-        return HTMLResponse(models.saved_page(PAGE, found), headers=headers)
+        return HTMLResponse(models.saved_page(PAGE, browser_models), headers=headers)
 
-    def _folder(self, asked: dict[str, Any]) -> Path:
+    def _folder(self, params: dict[str, Any]) -> Path:
         """Return the folder of the requested run, or raise SpecError if it does not exist."""
-        run = self._listing.path(str(asked.get("id") or ""))
+        run = self._listing.path(str(params.get("id") or ""))
         if run is None:
-            raise SpecError(f"{str(asked.get('id'))[:100]}: no run there")
+            raise SpecError(f"{str(params.get('id'))[:100]}: no run there")
         return run
 
     @staticmethod
-    def _answer(found: Callable[[dict[str, Any]], Any]) -> Callable[[Request], Any]:
+    def _json_endpoint(handler: Callable[[dict[str, Any]], Any]) -> Callable[[Request], Any]:
         """Wrap a handler in an endpoint that returns its result, or its error message, as JSON."""
 
-        async def answer(request: Request) -> Response:
-            asked = dict(request.query_params)
+        async def endpoint(request: Request) -> Response:
+            params = dict(request.query_params)
             try:
                 if request.method == "POST":
-                    asked |= json.loads(await request.body())
-                return _Json(await run_in_threadpool(found, asked))
+                    params |= json.loads(await request.body())
+                return _Json(await run_in_threadpool(handler, params))
             except (GossipError, OSError, ValueError, TypeError, KeyError, AttributeError) as error:
                 return _Json({"error": str(error) or type(error).__name__}, 400)
 
-        return answer
+        return endpoint
 
 
 class _Json(JSONResponse):

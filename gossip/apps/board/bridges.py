@@ -21,7 +21,7 @@ from gossip.platforms import shell
 from gossip.runs import RunFolder
 from gossip.runs.listing import Listing
 
-TEXT_MAX = 500  # longer values are truncated
+SETTING_CHARS_MAX = 500  # longer values are truncated
 MLFLOW_TAG = "gossip.run"
 MLFLOW_STATES = {"finished": "FINISHED", "cut off": "FINISHED", "failed": "FAILED"}  # other ended runs were killed
 
@@ -35,7 +35,7 @@ class Point(NamedTuple):
     value: float
 
 
-Copied = Mapping[str, tuple[int, int]]  # metric name -> time and step of its last exported point
+LastExported = Mapping[str, tuple[int, int]]  # metric name -> time and step of its last exported point
 
 
 class Run(NamedTuple):
@@ -44,20 +44,22 @@ class Run(NamedTuple):
     name: str
     key: str  # unique, even if a later run reuses the name
     state: str
-    began: float
+    started_at: float
     settings: dict[str, Any]
     log: RunHistory
 
-    def after(self, copied: Copied) -> list[Point]:
+    def new_points(self, last_exported: LastExported) -> list[Point]:
         """Return the points that still need exporting. Points are sent in order, so only newer ones can be missing."""
-        return sorted(point for point in _points(self.log, copied) if point[:2] > copied.get(point.name, (-1, -1)))
+        return sorted(
+            point for point in _points(self.log, last_exported) if point[:2] > last_exported.get(point.name, (-1, -1))
+        )
 
     @property
-    def texts(self) -> dict[str, str]:
-        return {key: str(value)[:TEXT_MAX] for key, value in self.settings.items()}
+    def settings_as_text(self) -> dict[str, str]:
+        return {key: str(value)[:SETTING_CHARS_MAX] for key, value in self.settings.items()}
 
 
-def send(run: Path, to: str, place: str = "") -> str:
+def send(run: Path, to: str, destination: str = "") -> str:
     """Export a run to an experiment tracker.
 
     Args:
@@ -72,29 +74,29 @@ def send(run: Path, to: str, place: str = "") -> str:
         GossipError: If the run has no curves, the tracker's package is missing, or the export fails.
     """
     senders = {"tensorboard": _to_tensorboard, "mlflow": _to_mlflow, "wandb": _to_wandb}
-    found = _opened(run)
-    if not found.after({}):
+    run_data = _load_run(run)
+    if not run_data.new_points({}):
         raise SpecError(f"{run}: no curves in it yet")
     try:
-        return senders[to](found, place)
+        return senders[to](run_data, destination)
     except ModuleNotFoundError as error:
         raise MissingExtraError(f"--to {to} needs its package ({error}): pip install {to}") from error
     except Exception as error:  # each program has exceptions of its own
-        why = (str(error).strip() or type(error).__name__).splitlines()[0][:300]
-        raise GossipError(f"{to} did not accept the run: {why}") from error
+        reason = (str(error).strip() or type(error).__name__).splitlines()[0][:300]
+        raise GossipError(f"{to} did not accept the run: {reason}") from error
 
 
-def _opened(run: Path) -> Run:
+def _load_run(run: Path) -> Run:
     if not (run / "events.jsonl").is_file():
         raise SpecError(f"{run}: no events there; expected a run's folder")
     log = RunFolder(run).history()
     row = next(row for row in Listing(run.parent).rows() if run.name in (row["id"], row.get("job")))
-    first = log.first if log.first > REAL_S else row["began"]
-    key = hashlib.sha256(f"{run.name} {first}".encode()).hexdigest()[:12]
-    return Run(run.name, key, row["state"], first, row["settings"], log)
+    started_at = log.started_at if log.started_at > REAL_S else row["began"]
+    key = hashlib.sha256(f"{run.name} {started_at}".encode()).hexdigest()[:12]
+    return Run(run.name, key, row["state"], started_at, row["settings"], log)
 
 
-def _points(log: RunHistory, copied: Copied) -> Iterator[Point]:
+def _points(log: RunHistory, last_exported: LastExported) -> Iterator[Point]:
     """Yield every point in the log.
 
     Metric names end in the node's name if there are several nodes. A node that was alone during an earlier export keeps
@@ -103,15 +105,17 @@ def _points(log: RunHistory, copied: Copied) -> Iterator[Point]:
     for number, node in enumerate(log.nodes.values()):
         for curve in curves_of(node, 0.0, 2 * POINTS_MAX):
             figure = curve["figure"]
-            is_plain = len(log.nodes) == 1 or (number == 0 and figure in copied)
+            omit_node_name = len(log.nodes) == 1 or (number == 0 and figure in last_exported)
             for t, step, value in zip(curve["t"], curve["step"], curve["y"], strict=True):
-                yield Point(round(1000 * t), int(step), figure if is_plain else f"{figure}/{node.name}", float(value))
+                yield Point(
+                    round(1000 * t), int(step), figure if omit_node_name else f"{figure}/{node.name}", float(value)
+                )
 
 
 # -- TensorBoard -----------------------------------------------------------------------------------------------
 
 
-def _to_tensorboard(run: Run, place: str) -> str:
+def _to_tensorboard(run: Run, destination: str) -> str:
     """Write TensorBoard event files, with the settings in the format of the HParams plugin."""
     from tensorboard.compat.proto.event_pb2 import Event
     from tensorboard.compat.proto.summary_pb2 import Summary
@@ -119,18 +123,18 @@ def _to_tensorboard(run: Run, place: str) -> str:
     from tensorboard.plugins.hparams.summary_v2 import hparams_pb
     from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-    folder = _tensorboard_folder(Path(place or "tensorboard"), run)
-    copied = _in_tensorboard(folder)
-    has_settings = SESSION_START_INFO_TAG in copied
-    points = run.after(copied)
+    folder = _tensorboard_folder(Path(destination or "tensorboard"), run)
+    last_exported = _last_tensorboard_points(folder)
+    has_settings = SESSION_START_INFO_TAG in last_exported
+    points = run.new_points(last_exported)
     if points or not has_settings:
         writer = EventFileWriter(str(folder), filename_suffix=f".{run.key}")
         if not has_settings:
             settings = {
                 key: value if isinstance(value, int | float) else str(value) for key, value in run.settings.items()
             }
-            summary = hparams_pb(settings, trial_id=run.key, start_time_secs=run.began)
-            writer.add_event(Event(wall_time=run.began, step=0, summary=summary))
+            summary = hparams_pb(settings, trial_id=run.key, start_time_secs=run.started_at)
+            writer.add_event(Event(wall_time=run.started_at, step=0, summary=summary))
         for point in points:
             summary = Summary(value=[Summary.Value(tag=point.name, simple_value=point.value)])
             writer.add_event(Event(wall_time=point.ms / 1000, step=point.step, summary=summary))
@@ -138,58 +142,64 @@ def _to_tensorboard(run: Run, place: str) -> str:
     return f"tensorboard --logdir {shell.quote(folder.parent)}"
 
 
-def _tensorboard_folder(place: Path, run: Run) -> Path:
+def _tensorboard_folder(destination: Path, run: Run) -> Path:
     """Return destination/NAME, or NAME-2, NAME-3, ... if another run of that name was exported there."""
     for number in itertools.count(1):
-        folder = place / (run.name if number == 1 else f"{run.name}-{number}")
+        folder = destination / (run.name if number == 1 else f"{run.name}-{number}")
         keys = {path.suffix[1:] for path in folder.glob("*tfevents*") if len(path.suffix) == len(run.key) + 1}
         if not keys or run.key in keys:  # versions before 0.3.0 put no key there
             return folder
     raise AssertionError
 
 
-def _in_tensorboard(folder: Path) -> Copied:
+def _last_tensorboard_points(folder: Path) -> LastExported:
     """Return the last exported point of each tag, including the settings' tag, to resume an export from."""
     from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
 
-    copied: dict[str, tuple[int, int]] = {}
+    last_exported: dict[str, tuple[int, int]] = {}
     for path in sorted(folder.glob("*tfevents*")):
         for event in EventFileLoader(str(path)).Load():
             for value in event.summary.value:
-                at = round(1000 * event.wall_time), event.step
-                copied[value.tag] = max(copied.get(value.tag, at), at)
-    return copied
+                time_and_step = round(1000 * event.wall_time), event.step
+                last_exported[value.tag] = max(last_exported.get(value.tag, time_and_step), time_and_step)
+    return last_exported
 
 
 # -- MLflow ----------------------------------------------------------------------------------------------------
 
 
-def _to_mlflow(run: Run, place: str) -> str:
+def _to_mlflow(run: Run, destination: str) -> str:
     from mlflow import MlflowClient
     from mlflow.entities import Metric, Param
 
-    client = MlflowClient(place or None)
+    client = MlflowClient(destination or None)
     experiment = client.get_experiment_by_name("gossip")
-    number = experiment.experiment_id if experiment else client.create_experiment("gossip")
-    known = client.search_runs([number], f"tags.`{MLFLOW_TAG}` = '{run.key}'", max_results=1)
-    made = known[0] if known else client.create_run(number, run_name=run.name, tags={MLFLOW_TAG: run.key})
-    copied = {
-        name: max((metric.timestamp, metric.step) for metric in client.get_metric_history(made.info.run_id, name))
-        for name in made.data.metrics
+    experiment_id = experiment.experiment_id if experiment else client.create_experiment("gossip")
+    existing_runs = client.search_runs([experiment_id], f"tags.`{MLFLOW_TAG}` = '{run.key}'", max_results=1)
+    mlflow_run = (
+        existing_runs[0]
+        if existing_runs
+        else client.create_run(experiment_id, run_name=run.name, tags={MLFLOW_TAG: run.key})
+    )
+    last_exported = {
+        name: max((metric.timestamp, metric.step) for metric in client.get_metric_history(mlflow_run.info.run_id, name))
+        for name in mlflow_run.data.metrics
     }
-    params = [Param(key, value) for key, value in run.texts.items()]  # logging the same parameters again is harmless
-    metrics = [Metric(point.name, point.value, point.ms, point.step) for point in run.after(copied)]
+    params = [
+        Param(key, value) for key, value in run.settings_as_text.items()
+    ]  # logging the same parameters again is harmless
+    metrics = [Metric(point.name, point.value, point.ms, point.step) for point in run.new_points(last_exported)]
     # MLflow splits this into requests within the server's size limit.
-    client.log_batch(made.info.run_id, metrics, params)
+    client.log_batch(mlflow_run.info.run_id, metrics, params)
     if run.state not in UNDER_WAY:
-        client.set_terminated(made.info.run_id, MLFLOW_STATES.get(run.state, "KILLED"))
-    return f"run {made.info.run_id} of MLflow's experiment gossip"
+        client.set_terminated(mlflow_run.info.run_id, MLFLOW_STATES.get(run.state, "KILLED"))
+    return f"run {mlflow_run.info.run_id} of MLflow's experiment gossip"
 
 
 # -- Weights & Biases ------------------------------------------------------------------------------------------
 
 
-def _to_wandb(run: Run, place: str) -> str:
+def _to_wandb(run: Run, destination: str) -> str:
     """Export to Weights & Biases, or to an offline folder for `wandb sync` if nobody is logged in.
 
     `resume` is not set, so the run replaces an earlier export with the same id.
@@ -197,12 +207,14 @@ def _to_wandb(run: Run, place: str) -> str:
     import wandb
 
     mode: Any = None if wandb.api.api_key else "offline"
-    settings = dict(run.texts)
-    with wandb.init(project="gossip", name=run.name, id=run.key, config=settings, dir=place or None, mode=mode) as made:
-        made.define_metric("*", step_metric="own_step")
-        for point in run.after({}):  # W&B's built-in step must increase, but the nodes' step counts differ
-            made.log({point.name: point.value, "own_step": point.step})
-        url, folder = made.url, Path(made.dir).parent
+    settings = dict(run.settings_as_text)
+    with wandb.init(
+        project="gossip", name=run.name, id=run.key, config=settings, dir=destination or None, mode=mode
+    ) as wandb_run:
+        wandb_run.define_metric("*", step_metric="own_step")
+        for point in run.new_points({}):  # W&B's built-in step must increase, but the nodes' step counts differ
+            wandb_run.log({point.name: point.value, "own_step": point.step})
+        url, folder = wandb_run.url, Path(wandb_run.dir).parent
     for earlier in folder.parent.glob(f"offline-run-*-{run.key}"):
         if earlier != folder:
             shutil.rmtree(earlier, ignore_errors=True)

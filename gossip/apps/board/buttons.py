@@ -30,13 +30,13 @@ def tell(run: Path, name: str, value: str = "") -> dict[str, Any]:
     if name not in COMMANDS:
         raise SpecError(f"{name!r}: expected one of {', '.join(COMMANDS)}")
     check_command(name, value)
-    found = swarm_of_run(RunFolder(run))
-    key = owner_key_of(found, None)
-    if found.permit is None:
+    swarm = swarm_of_run(RunFolder(run))
+    key = owner_key_of(swarm, None)
+    if swarm.permit is None:
         raise SpecError("this run's folder has no swarm.json, so none of its nodes can be contacted")
-    with client_of(found) as client:
-        told = give_command(client, key, name, value)
-    return {"members": told.members, "missing": len(told.missing)}
+    with client_of(swarm) as client:
+        result = give_command(client, key, name, value)
+    return {"members": result.members, "missing": len(result.missing)}
 
 
 def may_tell(run: Path) -> bool:

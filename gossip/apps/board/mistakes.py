@@ -34,25 +34,25 @@ REST = 20  # wait this many times an evaluation's duration before the next one, 
 NOT_HERE = "What it gets wrong cannot be shown, because the held-out samples are not on this machine."
 NOT_YET = "What it gets wrong is shown here after the first checkpoint."
 
-Mark = tuple[str, int]  # the path of a model file and its modification time in ns
+ModelVersion = tuple[str, int]  # the path of a model file and its modification time in ns
 
 
 @dataclass(frozen=True, slots=True)
-class _Answer:
-    mark: Mark
+class _CachedReport:
+    version: ModelVersion
     report: dict[str, Any]
-    good_until: float  # seconds, monotonic
+    valid_until: float  # seconds, monotonic
 
 
 class Examiner:
     """Evaluates models on request in the background, and caches the reports. Thread-safe."""
 
-    def __init__(self, ask: Callable[[Path], dict[str, Any]] | None = None) -> None:
+    def __init__(self, evaluate: Callable[[Path], dict[str, Any]] | None = None) -> None:
         """Use `evaluate` to make a run's report. The default evaluates in a subprocess."""
-        self._ask = ask or _ask
+        self._evaluate_run = evaluate or _evaluate_run
         self._lock = threading.Lock()
-        self._answers: dict[Path, _Answer] = {}
-        self._waiting: dict[Path, Mark] = {}  # the first one is being examined
+        self._reports: dict[Path, _CachedReport] = {}
+        self._waiting: dict[Path, ModelVersion] = {}  # the first one is being examined
 
     def poll(self, run: Path, *, is_under_way: bool) -> dict[str, Any]:
         """Return the latest report, and start an evaluation if the model has changed since.
@@ -67,30 +67,30 @@ class Examiner:
         """
         newest = newest_model(run)
         if newest is None:
-            return {"is_working": False, "said": NOT_YET if is_under_way and _is_ours(run) else ""}
-        mark = str(newest), newest.stat().st_mtime_ns
+            return {"is_working": False, "said": NOT_YET if is_under_way and _uses_builtin_trainer(run) else ""}
+        version = str(newest), newest.stat().st_mtime_ns
         with self._lock:
-            known = self._answers.get(run)
-            if known is None or (known.mark != mark and time.perf_counter() > known.good_until):
+            cached = self._reports.get(run)
+            if cached is None or (cached.version != version and time.perf_counter() > cached.valid_until):
                 is_idle = not self._waiting
-                self._waiting.setdefault(run, mark)  # a page asks every second until there is an answer
+                self._waiting.setdefault(run, version)  # a page asks every second until there is an answer
                 if is_idle:  # otherwise the running worker thread picks it up
                     threading.Thread(target=self._work, name="examiner", daemon=True).start()
-            return (known.report if known else {}) | {"is_working": run in self._waiting}
+            return (cached.report if cached else {}) | {"is_working": run in self._waiting}
 
     def _work(self) -> None:
         """Evaluate the queued runs in order. At most one thread runs this method."""
         while True:
             with self._lock:
-                run, mark = next(iter(self._waiting.items()))
+                run, version = next(iter(self._waiting.items()))
             began = time.perf_counter()
-            told = self._ask(run)
+            report = self._evaluate_run(run)
             ended = time.perf_counter()
             with self._lock:
-                self._answers.pop(run, None)
-                self._answers[run] = _Answer(mark, told, ended + REST * (ended - began))
-                if len(self._answers) > KEPT:
-                    del self._answers[next(iter(self._answers))]
+                self._reports.pop(run, None)
+                self._reports[run] = _CachedReport(version, report, ended + REST * (ended - began))
+                if len(self._reports) > KEPT:
+                    del self._reports[next(iter(self._reports))]
                 del self._waiting[run]
                 if not self._waiting:
                     return
@@ -99,12 +99,15 @@ class Examiner:
 def newest_model(run: Path) -> Path | None:
     """Return the newest of the run's model file and its nodes' checkpoints, or None if there is none."""
     folders = [run, *run.glob("nodes/*")]
-    found = [run / "model.safetensors", *(path for each in folders for path in RunFolder(each).checkpoints.paths()[:1])]
-    times = {path: path.stat().st_mtime_ns for path in found if path.is_file()}
+    candidates = [
+        run / "model.safetensors",
+        *(path for folder in folders for path in RunFolder(folder).checkpoints.paths()[:1]),
+    ]
+    times = {path: path.stat().st_mtime_ns for path in candidates if path.is_file()}
     return max(times, key=times.__getitem__, default=None)
 
 
-def _is_ours(run: Path) -> bool:
+def _uses_builtin_trainer(run: Path) -> bool:
     """Return whether the run uses the built-in trainer, whose checkpoints can be evaluated here."""
     try:
         return bool(RunFolder(run).experiment().layers)
@@ -112,20 +115,20 @@ def _is_ours(run: Path) -> bool:
         return False
 
 
-def _ask(run: Path) -> dict[str, Any]:
+def _evaluate_run(run: Path) -> dict[str, Any]:
     """Evaluate the run in a subprocess and return its report."""
-    words = [sys.executable, "-m", "gossip.apps.board.mistakes", str(run.absolute())]
+    argv = [sys.executable, "-m", "gossip.apps.board.mistakes", str(run.absolute())]
     try:
         with ChildGuard() as guard:
-            printed, _ = guard.start(words, keeps_output=True).communicate()
+            output, _ = guard.start(argv, keeps_output=True).communicate()
     except OSError as error:  # for example out of memory
         return {"said": f"What it gets wrong cannot be shown: no process can be started ({cause(error)})."}
     try:
-        found: dict[str, Any] = msgspec.json.decode(printed.splitlines()[-1], type=dict[str, Any])
-        return found
+        report: dict[str, Any] = msgspec.json.decode(output.splitlines()[-1], type=dict[str, Any])
+        return report
     except (IndexError, msgspec.DecodeError):
-        why = printed.decode(errors="replace").strip().splitlines() or ["its process was ended"]
-        return {"said": f"What it gets wrong cannot be shown: {why[-1][:300]}"}
+        error_lines = output.decode(errors="replace").strip().splitlines() or ["its process was ended"]
+        return {"said": f"What it gets wrong cannot be shown: {error_lines[-1][:300]}"}
 
 
 # -- In a process of its own -----------------------------------------------------------------------------------------
@@ -155,66 +158,66 @@ def examined(run: Path) -> dict[str, Any]:
     newest = newest_model(run)
     if newest is None:
         raise SpecError(NOT_YET)
-    trained = open_model(run) if newest.parent == run else open_checkpoint(run, newest)
-    recipe = trained.recipe
+    model = open_model(run) if newest.parent == run else open_checkpoint(run, newest)
+    recipe = model.recipe
     assert recipe is not None  # an experiment has one
-    recipe, data_dir = real_data(recipe, trained.data_dir)
+    recipe, data_dir = real_data(recipe, model.data_dir)
     # Viewing a page must not start a download.
     if any(find_here(recipe, file, data_dir) is None for file in recipe.files):
         return {"said": NOT_HERE}
     dataset = load_dataset(recipe, data_dir, parts=("test",), only_here=True)
     if not len(dataset.test_labels):
         return {"said": NOT_HERE}
-    found = examine(trained, dataset, dataset.test_labels, SHOWN)
-    height, width, channels = trained.shape
+    evaluation = examine(model, dataset, dataset.test_labels, SHOWN)
+    height, width, channels = model.shape
     scale = min(1, SIDE_MAX / max(height, width))
     shape = max(1, round(height * scale)), max(1, round(width * scale)), channels
-    samples = [each.sample for each in found.mistakes]
-    if trained.backbone:
+    samples = [mistake.sample for mistake in evaluation.mistakes]
+    if model.backbone:
         preview = previews_of(recipe, data_dir, dataset)
         images = [preview(sample, shape) for sample in samples]
     else:
-        images = [None if trained.is_of_table else resize_pixels(dataset.test_images[n], shape, "pad") for n in samples]
+        images = [None if model.is_of_table else resize_pixels(dataset.test_images[n], shape, "pad") for n in samples]
     pixels = ["" if image is None else base64.b64encode(image.tobytes()).decode() for image in images]
-    is_small = len(trained.classes) <= CLASSES_MAX
+    has_few_classes = len(model.classes) <= CLASSES_MAX
     return {
         "step": None if newest.parent == run else int(newest.stem.rpartition("-")[2]),
-        "accuracy": found.accuracy,
+        "accuracy": evaluation.accuracy,
         "samples": len(dataset.test_labels),
-        "of_all": _over_everybodys(RunFolder(run)),
+        "of_all": _swarm_class_counts(RunFolder(run)),
         "accuracy_note": accuracy_note(RunFolder(run).notes().get("result") or {}),
-        "classes": trained.classes if is_small else [],
-        "confusion": found.confusion.tolist() if is_small else None,
-        "pairs": [] if is_small else most_confused(found.confusion, trained.classes),
+        "classes": model.classes if has_few_classes else [],
+        "confusion": evaluation.confusion.tolist() if has_few_classes else None,
+        "pairs": [] if has_few_classes else most_confused(evaluation.confusion, model.classes),
         "shape": shape,
-        "is_of_table": trained.is_of_table,
-        "backbone": trained.backbone,
-        "no_pictures": f"{NO_PHOTOS.capitalize()}." if trained.backbone and not all(pixels) else "",
+        "is_of_table": model.is_of_table,
+        "backbone": model.backbone,
+        "no_pictures": f"{NO_PHOTOS.capitalize()}." if model.backbone and not all(pixels) else "",
         "mistakes": [
-            each.told(trained.classes) | {"name": each.title, "pixels": picture}
-            for each, picture in zip(found.mistakes, pixels, strict=True)
+            mistake.told(model.classes) | {"name": mistake.title, "pixels": picture}
+            for mistake, picture in zip(evaluation.mistakes, pixels, strict=True)
         ],
     }
 
 
-def _over_everybodys(run: RunFolder) -> list[tuple[str, int, int]]:
+def _swarm_class_counts(run: RunFolder) -> list[tuple[str, int, int]]:
     """Return (class, correct, samples) over all members, worst class first, or [] if they share one test set."""
     result = run.notes().get("result")
-    found = result.get("by_class") if isinstance(result, dict) else None
-    counts = [(name, each["right"], each["samples"]) for name, each in (found or {}).items()]
+    by_class = result.get("by_class") if isinstance(result, dict) else None
+    counts = [(name, count["right"], count["samples"]) for name, count in (by_class or {}).items()]
     return sorted(counts, key=lambda row: row[1] / row[2])
 
 
 def most_confused(confusion: np.ndarray, classes: Sequence[str]) -> list[tuple[str, str, int, int]]:
     """Return (true class, predicted class, count, samples of the true class) for the most frequent confusions."""
-    wrong = confusion.copy()
-    np.fill_diagonal(wrong, 0)
-    order = np.argsort(-wrong, axis=None, kind="stable")[:PAIRS_SHOWN]
-    pairs = [divmod(place, len(classes)) for place in order.tolist()]
+    errors = confusion.copy()
+    np.fill_diagonal(errors, 0)
+    order = np.argsort(-errors, axis=None, kind="stable")[:PAIRS_SHOWN]
+    pairs = [divmod(index, len(classes)) for index in order.tolist()]
     return [
-        (classes[label], classes[answer], int(wrong[label, answer]), int(confusion[label].sum()))
-        for label, answer in pairs
-        if wrong[label, answer]
+        (classes[label], classes[prediction], int(errors[label, prediction]), int(confusion[label].sum()))
+        for label, prediction in pairs
+        if errors[label, prediction]
     ]
 
 

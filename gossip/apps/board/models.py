@@ -31,38 +31,38 @@ def for_browser(run: Path) -> dict[str, Any]:
     Raises:
         GossipError: If the run has no readable model.
     """
-    trained = open_model(run)
-    found, at = trained.found, 0
-    places: dict[int, dict[str, int]] = {}  # layer index -> parameter name -> offset
+    model = open_model(run)
+    model_file, offset = model.found, 0
+    offsets: dict[int, dict[str, int]] = {}  # layer index -> parameter name -> offset
     arrays = []
-    for name, array in found.parameters.items():
-        number, _, kind = name.partition(".")
-        places.setdefault(int(number), {})[kind.rpartition(".")[2]] = at
+    for name, array in model_file.parameters.items():
+        index, _, kind = name.partition(".")
+        offsets.setdefault(int(index), {})[kind.rpartition(".")[2]] = offset
         arrays.append(array.ravel())
-        at += array.size
-    names = ("kind", "input", "output", "kernel", "stride", "padding", "parts", "name", "other")
+        offset += array.size
+    layer_fields = ("kind", "input", "output", "kernel", "stride", "padding", "parts", "name", "other")
     layers = [
-        {name: getattr(layer, name) for name in names} | {"at": places.get(number, {})}
-        for number, layer in enumerate(found.layers)
+        {name: getattr(layer, name) for name in layer_fields} | {"at": offsets.get(index, {})}
+        for index, layer in enumerate(model_file.layers)
     ]
-    bits = 32 if at <= SMALL else 16
-    numbers = np.concatenate(arrays).astype(f"<f{bits // 8}")
-    recipe = trained.recipe
+    bits = 32 if offset <= SMALL else 16
+    weights = np.concatenate(arrays).astype(f"<f{bits // 8}")
+    recipe = model.recipe
     return {
         "name": run.name,
-        "classes": list(found.classes),
-        "shape": trained.shape,
-        "backbone": trained.backbone,
-        "fit": trained.fit,
-        "mean": found.mean,
-        "std": found.std,
+        "classes": list(model_file.classes),
+        "shape": model.shape,
+        "backbone": model.backbone,
+        "fit": model.fit,
+        "mean": model_file.mean,
+        "std": model_file.std,
         "layers": layers,
-        "is_light_on_dark": recipe is not None and not trained.is_of_table and is_of_light_digits(trained),
-        "is_of_table": trained.is_of_table,
-        "columns": trained.columns,
-        "reach": REACH if found.dtype == "float32" else 0,
+        "is_light_on_dark": recipe is not None and not model.is_of_table and is_of_light_digits(model),
+        "is_of_table": model.is_of_table,
+        "columns": model.columns,
+        "reach": REACH if model_file.dtype == "float32" else 0,
         "bits": bits,
-        "numbers": base64.b64encode(numbers.tobytes()).decode(),
+        "numbers": base64.b64encode(weights.tobytes()).decode(),
     }
 
 
@@ -76,23 +76,23 @@ def seen(run: Path, picture: bytes, extractors: Extractors) -> dict[str, Any]:
     Raises:
         GossipError: If the model, its backbone or the image cannot be read.
     """
-    trained = open_model(run)
-    pixels = trained.seen(picture)
-    told = {"pixels": base64.b64encode(pixels.tobytes()).decode()}
-    if not trained.backbone:
-        return told
-    backbone = trained.extractor.backbone
+    model = open_model(run)
+    pixels = model.seen(picture)
+    result = {"pixels": base64.b64encode(pixels.tobytes()).decode()}
+    if not model.backbone:
+        return result
+    backbone = model.extractor.backbone
     if extractor := extractors.loaded(backbone):
-        return told | {"features": extractor.features(pixels).ravel().tolist()}
-    doing = "Loading" if is_here(backbone) else "Downloading"
-    return told | {"waiting": f"{doing} the backbone {backbone.name} ({backbone.bytes / 1e6:,.0f} MB) …"}
+        return result | {"features": extractor.features(pixels).ravel().tolist()}
+    activity = "Loading" if is_here(backbone) else "Downloading"
+    return result | {"waiting": f"{activity} the backbone {backbone.name} ({backbone.bytes / 1e6:,.0f} MB) …"}
 
 
-def is_of_light_digits(trained: Any) -> bool:
+def is_of_light_digits(model: Any) -> bool:
     """Return whether the model is known to be trained on light digits on a dark background."""
-    blank = np.full((*trained.shape[:2], trained.shape[2]), 255, np.uint8)
-    blank[trained.shape[0] // 3 : -trained.shape[0] // 3, trained.shape[1] // 2] = 0
-    return bool(trained.sees_inverted(blank))
+    dark_stroke = np.full((*model.shape[:2], model.shape[2]), 255, np.uint8)
+    dark_stroke[model.shape[0] // 3 : -model.shape[0] // 3, model.shape[1] // 2] = 0
+    return bool(model.sees_inverted(dark_stroke))
 
 
 def saved_page(page: Path, models: list[dict[str, Any]]) -> str:

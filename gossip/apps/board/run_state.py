@@ -20,16 +20,16 @@ from gossip.runs.listing import has_like_shards
 POINTS_MAX = 300  # per curve; a chart is not many more pixels wide
 ALL_POINTS_MAX = 6_000  # per metric, over all nodes; full curves of fifty nodes would take seconds to draw
 AXES = ("t", "step", "samples", "bytes_sent")
-NO_CURVE = {"t", "node", "event", "left_out", "looked_at", "swarm_samples", *AXES}
-OF_STATUS = ("loss", "samples_per_s")
-OF_NODES = (
+NON_METRIC_FIELDS = {"t", "node", "event", "left_out", "looked_at", "swarm_samples", *AXES}
+STATUS_METRICS = ("loss", "samples_per_s")
+NODE_METRICS = (
     "step", "loss", "samples", "bytes_sent", "bytes_received", "accuracy", "exchanges", "exchanges_failed",
     "samples_per_s", "distance",
 )  # fmt: skip
 LOGS = ("output.log", "node.log", "stderr.log")  # written by a job, a background node and a launcher's node
 LOG_BYTES = 64 << 10
 UNDER_WAY = ("running", "paused", "preparing")
-GONE_SILENT: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": [], "relayed": []}
+STOPPED_NODE_FIELDS: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": [], "relayed": []}
 OPEN_MAX = 50  # runs whose events are kept in memory
 
 
@@ -37,31 +37,31 @@ class OpenRuns:
     """Caches the event logs of runs that are open in a browser. Thread-safe."""
 
     def __init__(self) -> None:
-        self._log_of = functools.lru_cache(OPEN_MAX)(lambda run: RunHistory(run / "events.jsonl"))
+        self._cached_history = functools.lru_cache(OPEN_MAX)(lambda run: RunHistory(run / "events.jsonl"))
         self._lock = threading.Lock()
 
     def refresh(self, run: Path, since: float = 0.0) -> dict[str, Any]:
         """Read the run's new events and return its state, with only the points and events later than `since`."""
         with self._lock:
-            log = self._log_of(run)
+            log = self._cached_history(run)
             with contextlib.suppress(FileNotFoundError):  # a run that is being prepared has no log yet
                 log.update()
             return _state(log, since, has_like_shards(run))
 
 
-def _state(log: RunHistory, since: float, is_alike: bool) -> dict[str, Any]:
+def _state(log: RunHistory, since: float, is_iid: bool) -> dict[str, Any]:
     names = {node.key: node.name for node in log.nodes.values()}
     nodes = sorted(log.nodes.values(), key=lambda node: (len(node.name), node.name))
-    most = max(30, min(POINTS_MAX, ALL_POINTS_MAX // max(1, len(nodes))))
+    max_points = max(30, min(POINTS_MAX, ALL_POINTS_MAX // max(1, len(nodes))))
     return {
         "first": log.first,
         "last": log.last,
         "figures": log.figures,
         "accuracy_note": log.accuracy_note,
-        "forecast": forecast(log, is_alike),
+        "forecast": forecast(log, is_iid),
         "machine": _machine(),
         "nodes": [_node(node, names) for node in nodes],
-        "curves": [curve for node in nodes for curve in curves_of(node, since, most)],
+        "curves": [curve for node in nodes for curve in curves_of(node, since, max_points)],
         "moments": [event for event in log.moments if event.get("t", 0.0) > since],
     }
 
@@ -73,7 +73,7 @@ def with_state(view: dict[str, Any], state: str, progress: float | None) -> dict
     """
     if state in UNDER_WAY:
         return view | {"state": state}
-    nodes = [node if node["state"] in ENDS else node | GONE_SILENT | {"state": state} for node in view["nodes"]]
+    nodes = [node if node["state"] in ENDS else node | STOPPED_NODE_FIELDS | {"state": state} for node in view["nodes"]]
     return view | {
         "state": state,
         "forecast": None,
@@ -92,67 +92,67 @@ def _node(node: NodeHistory, names: dict[str, str]) -> dict[str, Any]:
     return {
         "name": node.name,
         "state": node.state,
-        **{name: node.figures.get(name) for name in OF_NODES},
+        **{name: node.figures.get(name) for name in NODE_METRICS},
         "sent_per_s": node.per_s("bytes_sent"),
         "links": sorted({names.get(peer, peer[:8]) for peer in node.links}),
         "relayed": sorted({names.get(peer, peer[:8]) for peer in node.relayed}),
         "cut_off_from": node.figures.get("cut_off_from", 0),
         "is_ignored": node.figures.get("is_ignored", False),
-        "sent_to": {names.get(peer, peer): sent for peer, sent in _sent(result).items()},
+        "sent_to": {names.get(peer, peer): sent for peer, sent in _bytes_sent_by_peer(result).items()},
         "by_kind": result.get("bytes_by_kind") or {},
-        **(dict(_numbers(node.figures)) if node.figures.get("event") == "metrics" else {}),
+        **(dict(_metrics(node.figures)) if node.figures.get("event") == "metrics" else {}),
     }
 
 
-def _sent(result: Event) -> dict[str, int]:
+def _bytes_sent_by_peer(result: Event) -> dict[str, int]:
     """Return the bytes sent to each peer, from a node's final result."""
-    found = result.get("bytes_sent_by_peer") or {}
-    return {peer: sum(sent.values()) if isinstance(sent, dict) else sent for peer, sent in found.items()}
+    by_peer = result.get("bytes_sent_by_peer") or {}
+    return {peer: sum(sent.values()) if isinstance(sent, dict) else sent for peer, sent in by_peer.items()}
 
 
-def _numbers(event: Event) -> Iterator[tuple[str, float]]:
+def _metrics(event: Event) -> Iterator[tuple[str, float]]:
     for name, value in event.items():
-        if name not in NO_CURVE and isinstance(value, int | float) and not isinstance(value, bool):
+        if name not in NON_METRIC_FIELDS and isinstance(value, int | float) and not isinstance(value, bool):
             yield name, value
 
 
-def curves_of(node: NodeHistory, since: float, most: int) -> Iterator[dict[str, Any]]:
+def curves_of(node: NodeHistory, since: float, max_points: int) -> Iterator[dict[str, Any]]:
     """Yield one curve per metric, with the points later than `since`, downsampled to about `max_points`.
 
     A curve is {"node": name, "figure": metric name, "t": [...], "step": [...], ..., "y": [...]}.
     """
-    figures: dict[str, list[tuple[Event, float]]] = {}
-    for event in _later(node.points, since):
-        for name, value in _numbers(event):
-            figures.setdefault(name, []).append((event, value))
-    for event in _later(node.statuses, since):
+    points_by_metric: dict[str, list[tuple[Event, float]]] = {}
+    for event in _events_after(node.points, since):
+        for name, value in _metrics(event):
+            points_by_metric.setdefault(name, []).append((event, value))
+    for event in _events_after(node.statuses, since):
         if event.get("step"):
-            for name in OF_STATUS:
+            for name in STATUS_METRICS:
                 if event.get(name) is not None:
-                    figures.setdefault(name, []).append((event, event[name]))
-    for name, points in figures.items():
+                    points_by_metric.setdefault(name, []).append((event, event[name]))
+    for name, points in points_by_metric.items():
         points.sort(key=lambda point: point[0]["t"])
-        stride = math.ceil(len(points) / most)
-        some = points[::stride]
-        if some[-1] is not points[-1]:
-            some.append(points[-1])
-        axes = {axis: [event.get(axis, 0) for event, _ in some] for axis in AXES}
-        yield {"node": node.name, "figure": name, **axes, "y": [value for _, value in some]}
+        stride = math.ceil(len(points) / max_points)
+        sampled_points = points[::stride]
+        if sampled_points[-1] is not points[-1]:
+            sampled_points.append(points[-1])
+        axes = {axis: [event.get(axis, 0) for event, _ in sampled_points] for axis in AXES}
+        yield {"node": node.name, "figure": name, **axes, "y": [value for _, value in sampled_points]}
 
 
-def _later(events: list[Event], since: float) -> list[Event]:
+def _events_after(events: list[Event], since: float) -> list[Event]:
     """Return the events after `since`. Uses binary search, because the page polls thousands of events every second."""
     return events[bisect.bisect_right(events, since, key=itemgetter("t")) :]
 
 
 def log_texts(run: Path) -> dict[str, str]:
     """Return the tail of each of the run's log files, by relative path."""
-    found = {}
+    tails = {}
     for folder in (run, *sorted((run / "nodes").glob("*"))[:64]):
         for name in LOGS:
             path = folder / name
             if path.is_file() and (size := path.stat().st_size):
                 with path.open("rb") as file:
                     file.seek(max(0, size - LOG_BYTES))
-                    found[path.relative_to(run).as_posix()] = file.read().decode(errors="replace")
-    return found
+                    tails[path.relative_to(run).as_posix()] = file.read().decode(errors="replace")
+    return tails

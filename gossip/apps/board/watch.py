@@ -43,7 +43,7 @@ def by_apprise(urls: Sequence[str]) -> Tell:
             raise SpecError(f"--tell {kind}://...: no address that Apprise knows; expected one such as mailto://...")
         senders.append((kind, sender))
 
-    def tell(title: str, text: str) -> None:
+    def notify(title: str, text: str) -> None:
         failed = [f"{kind}://..." for kind, sender in senders if not sender.notify(title=title, body=text)]
         if failed:
             is_web = not all(kind.startswith("mailto") for kind in failed)
@@ -51,13 +51,13 @@ def by_apprise(urls: Sequence[str]) -> Tell:
             suspects = ", and ".join(("the address", "the network", *proxies))
             raise GossipError(f"{', '.join(failed)} did not accept the message; check {suspects}")
 
-    return tell
+    return notify
 
 
 class Watch:
     """Reports training problems ("finding" events), failed or silent nodes, and the end of each run."""
 
-    def __init__(self, folder: Path, tell: Tell, if_sick: str = "tell") -> None:
+    def __init__(self, folder: Path, notify: Tell, if_sick: str = "tell") -> None:
         """Create the monitor.
 
         Args:
@@ -66,12 +66,12 @@ class Watch:
             if_sick: The action for an unhealthy run whose owner's key is available: "tell" only notifies, "halve"
                 halves the learning rate, and "stop" ends the run. A run's page can override this.
         """
-        self._listing, self._tell, self._if_sick = Listing(folder), tell, if_sick
+        self._listing, self._notify, self._if_sick = Listing(folder), notify, if_sick
         self._logs: dict[str, RunHistory] = {}  # by run
         # (run, node) -> timestamp of the node's last status, and the monotonic time at which it was seen.
-        self._heard: dict[tuple[str, str], tuple[float, float]] = {}
-        self._gone: set[tuple[str, str]] = set()
-        self._halved: dict[str, int] = {}
+        self._last_status: dict[tuple[str, str], tuple[float, float]] = {}
+        self._silent_nodes: set[tuple[str, str]] = set()
+        self._halvings: dict[str, int] = {}
 
     def run(self) -> None:
         """Poll forever. Call this in a daemon thread."""
@@ -90,7 +90,9 @@ class Watch:
                 continue
             is_new = name not in self._logs
             log = self._logs.get(name) or RunHistory(self._listing.folder / name / "events.jsonl")
-            told = {_mark(event) for event in log.moments}  # a cut-off time would miss events if the clock is set back
+            seen_events = {
+                _event_key(event) for event in log.moments
+            }  # a cut-off time would miss events if the clock is set back
             try:
                 log.update()
             except OSError:
@@ -99,45 +101,45 @@ class Watch:
                 self._catch_up(name, log)
             else:
                 for event in log.moments:
-                    if _mark(event) not in told:
-                        self._on(name, event)
+                    if _event_key(event) not in seen_events:
+                        self._on_event(name, event)
             self._report_silent(name, log, now)
             if row["state"] == "running":
                 self._logs[name] = log
             else:
                 self._logs.pop(name, None)
-                self._say(f"{name}: {row['state']}", _result(row))
+                self._try_notify(f"{name}: {row['state']}", _result(row))
 
     def _catch_up(self, name: str, log: RunHistory) -> None:
         """Handle a problem from before the first poll, unless the owner has sent a command since."""
-        said = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
-        if said and said[-1]["event"] == "finding":
-            self._on(name, said[-1])
+        events = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
+        if events and events[-1]["event"] == "finding":
+            self._on_event(name, events[-1])
 
-    def _on(self, name: str, event: Event) -> None:
+    def _on_event(self, name: str, event: Event) -> None:
         if event["event"] == "finding":
-            done = self._act(name) if event.get("is_certain") else ""
-            self._say(
+            action_note = self._intervene(name) if event.get("is_certain") else ""
+            self._try_notify(
                 f"{name}: training may be going wrong",
-                f"{event['node']}: {event['saw']}\n{event['means']}\nTry: {event['try']}{done}",
+                f"{event['node']}: {event['saw']}\n{event['means']}\nTry: {event['try']}{action_note}",
             )
         elif event["event"] in ("failed", "killed"):
-            self._say(f"{name}: {event['node']} {event['event']}", str(event.get("why") or ""))
+            self._try_notify(f"{name}: {event['node']} {event['event']}", str(event.get("why") or ""))
 
-    def _act(self, name: str) -> str:
+    def _intervene(self, name: str) -> str:
         """Apply the configured action to an unhealthy run, and return a sentence to append to the notification."""
         run = self._listing.folder / name
-        wanted = marks(run).get("if_sick") or self._if_sick
-        if wanted == "tell" or not buttons.may_tell(run):
+        action = marks(run).get("if_sick") or self._if_sick
+        if action == "tell" or not buttons.may_tell(run):
             return ""
         try:
-            if wanted == "stop":
+            if action == "stop":
                 buttons.tell(run, "stop")
                 return "\nThe run was ended."
-            if self._halved.get(name, 0) < HALVES_MAX:
+            if self._halvings.get(name, 0) < HALVES_MAX:
                 rate = _learning_rate(run) / 2
                 buttons.tell(run, "set lr", f"{rate:g}")
-                self._halved[name] = self._halved.get(name, 0) + 1
+                self._halvings[name] = self._halvings.get(name, 0) + 1
                 return f"\nIts learning rate is {rate:g} now."
         except GossipError as error:
             return f"\nNothing could be done: {error}"
@@ -149,25 +151,27 @@ class Watch:
             stamp = float(node.status.get("t") or 0.0)
             if node.end or not stamp:
                 continue
-            if key not in self._heard:
-                self._heard[key] = stamp, now - max(0.0, time.time() - stamp)
-            elif self._heard[key][0] != stamp:
-                self._heard[key] = stamp, now
-            silent_s = now - self._heard[key][1]
-            if silent_s > GONE_S and key not in self._gone:
-                self._gone.add(key)
-                self._say(f"{name}: {node.name} is silent", f"Nothing was heard of it for {silent_s / 60:.0f} minutes.")
+            if key not in self._last_status:
+                self._last_status[key] = stamp, now - max(0.0, time.time() - stamp)
+            elif self._last_status[key][0] != stamp:
+                self._last_status[key] = stamp, now
+            silent_s = now - self._last_status[key][1]
+            if silent_s > GONE_S and key not in self._silent_nodes:
+                self._silent_nodes.add(key)
+                self._try_notify(
+                    f"{name}: {node.name} is silent", f"Nothing was heard of it for {silent_s / 60:.0f} minutes."
+                )
             elif silent_s < GONE_S:
-                self._gone.discard(key)
+                self._silent_nodes.discard(key)
 
-    def _say(self, title: str, text: str) -> None:
+    def _try_notify(self, title: str, text: str) -> None:
         try:
-            self._tell(title, text or title)
+            self._notify(title, text or title)
         except Exception as error:  # whatever a service's client raises must not end the watch
             print(f"a message was not delivered ({title}): {error}", flush=True)
 
 
-def _mark(event: Event) -> tuple[object, ...]:
+def _event_key(event: Event) -> tuple[object, ...]:
     return event["t"], event["node"], event["event"]
 
 
@@ -180,6 +184,6 @@ def _result(row: dict[str, Any]) -> str:
 
 def _learning_rate(run: Path) -> float:
     """Return the learning rate that the owner set last, or else the configured one."""
-    moments = RunFolder(run).history().moments
-    said = [event["value"] for event in moments if event["event"] == "command" and event.get("name") == "set lr"]
-    return float(said[-1] if said else RunFolder(run).experiment().train.learning_rate)
+    events = RunFolder(run).history().moments
+    rates = [event["value"] for event in events if event["event"] == "command" and event.get("name") == "set lr"]
+    return float(rates[-1] if rates else RunFolder(run).experiment().train.learning_rate)
