@@ -36,10 +36,10 @@ from gossip.observe import strict_json
 from gossip.spec.units import bytes_of
 
 OPENAPI = Path(__file__).with_name("openapi.json")
-OLD_S = 60.0  # entries expire, so the list is rebuilt this often even without changes
+SNAPSHOT_MAX_AGE_S = 60.0  # entries expire, so the list is rebuilt this often even without changes
 # Rebuilding takes a second for 10,000 entries, which change constantly. Rebuilds that take longer than QUICK_REBUILD_S
 # are therefore throttled to at most REBUILD_TIME_SHARE of the time.
-QUICK_S, WORK_SHARE = 0.2, 0.05
+QUICK_REBUILD_S, REBUILD_TIME_SHARE = 0.2, 0.05
 HOURS_MAX = 1e6
 HEADERS = {"Cache-Control": "no-cache", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
 
@@ -48,10 +48,10 @@ class Snapshot(NamedTuple):
     """The cached list of open runs as JSON, gzipped JSON and HTML."""
 
     entries: Entries  # the entries that it was built from
-    at: float
+    built_at: float
     hold_s: float  # minimum age before a change of entries causes a rebuild
     text: bytes
-    packed: bytes
+    gzipped: bytes
     page: str
 
 
@@ -74,35 +74,37 @@ class Directory:
         ]
 
     async def _page(self, request: Request) -> Response:
-        return HTMLResponse((await run_in_threadpool(self._all)).page)
+        return HTMLResponse((await run_in_threadpool(self._current_snapshot)).page)
 
     async def _list(self, request: Request) -> Response:
-        snapshot = await run_in_threadpool(self._all)
+        snapshot = await run_in_threadpool(self._current_snapshot)
         if "gzip" in request.headers.get("accept-encoding", ""):
-            return _json(snapshot.packed, headers={"Content-Encoding": "gzip", "Vary": "Accept-Encoding"})
+            return _json(snapshot.gzipped, headers={"Content-Encoding": "gzip", "Vary": "Accept-Encoding"})
         return _json(snapshot.text, headers={"Vary": "Accept-Encoding"})
 
-    def _all(self) -> Snapshot:
+    def _current_snapshot(self) -> Snapshot:
         with self._lock:
-            entries, now, known = self._store.entries, time.time(), self._snapshot
-            if known is not None and 0 <= now - known.at < (known.hold_s if entries is not known.entries else OLD_S):
-                return known
+            entries, now, cached = self._store.entries, time.time(), self._snapshot
+            if cached is not None and 0 <= now - cached.built_at < (
+                cached.hold_s if entries is not cached.entries else SNAPSHOT_MAX_AGE_S
+            ):
+                return cached
             began = time.perf_counter()
             text = open_list(entries, now)
-            packed = gzip.compress(text, compresslevel=1)
-            shown = page([kept.entry for kept in entries.values()], now)
-            hold_s = max(0.0, time.perf_counter() - began - QUICK_S) / WORK_SHARE
-            self._snapshot = Snapshot(entries, now, hold_s, text, packed, shown)
+            gzipped = gzip.compress(text, compresslevel=1)
+            html = page([signed_entry.entry for signed_entry in entries.values()], now)
+            hold_s = max(0.0, time.perf_counter() - began - QUICK_REBUILD_S) / REBUILD_TIME_SHARE
+            self._snapshot = Snapshot(entries, now, hold_s, text, gzipped, html)
             return self._snapshot
 
     async def _add(self, request: Request) -> Response:
         """Store an entry that its owner has sent."""
         content = await _body(request, "one entry")
         try:
-            said = msgspec.json.decode(content, type=dict)
+            document = msgspec.json.decode(content, type=dict)
         except (ValueError, RecursionError) as error:
             raise HTTPException(400, f"no entry of gossip publish: {error}") from error
-        entry = await run_in_threadpool(self._store.add, said, time.time())
+        entry = await run_in_threadpool(self._store.add, document, time.time())
         return _json({"id": entry.id, "expires": entry.expires}, 201)
 
     async def _default(self, request: Request) -> Response:
@@ -111,18 +113,18 @@ class Directory:
         disk = _parameter(request, "disk", bytes_of, math.inf)
         hours = _parameter(request, "hours", _hours, HOURS)
         entries = self._store.entries
-        found = best((kept.entry for kept in entries.values()), time.time(), memory, disk, hours)
-        if found is None:
+        best_entry = best((signed_entry.entry for signed_entry in entries.values()), time.time(), memory, disk, hours)
+        if best_entry is None:
             raise HTTPException(404, "no open run here that such a machine could help; see /list for all")
-        return _json(entries[found.id].text)
+        return _json(entries[best_entry.id].text)
 
     async def _model(self, request: Request) -> Response:
-        return _json(self._text_of(request.query_params.get("model_id", "")))
+        return _json(self._entry_json(request.query_params.get("model_id", "")))
 
     async def _members(self, request: Request) -> Response:
         """Return the current addresses of a run's members. Members report them with POST."""
         name = request.query_params.get("model_id", "")
-        self._text_of(name)  # raises 404 for an unknown run
+        self._entry_json(name)  # raises 404 for an unknown run
         if request.method == "POST":
             try:
                 self._contacts.add(name, read_contacts(await _body(request, "some members")), time.perf_counter())
@@ -131,13 +133,13 @@ class Directory:
         return _json(msgspec.json.encode(self._contacts.of(name, time.perf_counter())))
 
     async def _configuration(self, request: Request) -> Response:
-        return _json(configuration_of(self._text_of(request.path_params["id"])))
+        return _json(configuration_of(self._entry_json(request.path_params["id"])))
 
-    def _text_of(self, name: str) -> bytes:
-        kept = self._store.entries.get(name)
-        if kept is None or kept.entry.expires <= time.time():
+    def _entry_json(self, name: str) -> bytes:
+        signed_entry = self._store.entries.get(name)
+        if signed_entry is None or signed_entry.entry.expires <= time.time():
             raise HTTPException(404, f"{name[:40]!r}: no open run has this id; expected model_id=ID, from /list")
-        return kept.text
+        return signed_entry.text
 
     async def _openapi(self, request: Request) -> Response:
         return _json(OPENAPI.read_bytes())
@@ -166,12 +168,12 @@ def _hours(text: str) -> float:
     raise SpecError(f"{text!r}: expected a number of hours above 0, such as 2")
 
 
-def _json(said: bytes | dict[str, Any], status: int = 200, headers: dict[str, str] | None = None) -> Response:
-    content = said if isinstance(said, bytes) else strict_json(said)
+def _json(body: bytes | dict[str, Any], status: int = 200, headers: dict[str, str] | None = None) -> Response:
+    content = body if isinstance(body, bytes) else strict_json(body)
     return Response(content, status, headers, "application/json")
 
 
-async def _refuse(request: Request, error: Exception) -> Response:
+async def _error_response(request: Request, error: Exception) -> Response:
     """Convert an exception into a JSON error response."""
     if isinstance(error, HTTPException):
         advice = "; a directory's address is that of its page" if error.detail == "Not Found" else ""
@@ -182,9 +184,9 @@ async def _refuse(request: Request, error: Exception) -> Response:
 def application(store: EntryStore, key: str = "") -> Starlette:
     """Build the directory's ASGI application. If `key` is not empty, every request must pass it as ?key=."""
 
-    async def guard(request: Request, answer: RequestResponseEndpoint) -> Response:
+    async def guard(request: Request, call_next: RequestResponseEndpoint) -> Response:
         if hmac.compare_digest(request.query_params.get("key", "").encode(), key.encode()) or not key:
-            response = await answer(request)
+            response = await call_next(request)
         else:
             response = _json({"error": "this directory wants its key: ADDRESS?key=..."}, 401)
         response.headers.update(HEADERS)
@@ -193,5 +195,5 @@ def application(store: EntryStore, key: str = "") -> Starlette:
     return Starlette(
         routes=Directory(store).routes,
         middleware=[Middleware(BaseHTTPMiddleware, dispatch=guard)],
-        exception_handlers={HTTPException: _refuse, GossipError: _refuse},
+        exception_handlers={HTTPException: _error_response, GossipError: _error_response},
     )

@@ -29,9 +29,9 @@ def best(
         disk_bytes: The disk space that it offers.
         hours: How long it will help.
     """
-    found, most = None, 0.0
+    best_entry, best_saving = None, 0.0
     for entry in sorted(entries, key=attrgetter("members")):
-        if hours < most * entry.members:  # larger runs cannot gain more
+        if hours < best_saving * entry.members:  # larger runs cannot gain more
             break
         if (
             entry.memory_bytes <= memory_bytes
@@ -39,10 +39,12 @@ def best(
             and not entry.needs_own_data
             and entry.expires > now
         ):
-            saved = hours_saved(entry, now, hours)
-            if saved > most or (found is not None and saved == most and entry.made > found.made):
-                found, most = entry, saved
-    return found
+            saving = hours_saved(entry, now, hours)
+            if saving > best_saving or (
+                best_entry is not None and saving == best_saving and entry.made > best_entry.made
+            ):
+                best_entry, best_saving = entry, saving
+    return best_entry
 
 
 def hours_saved(entry: Entry, now: float, hours: float) -> float:

@@ -30,8 +30,8 @@ __all__ = ["Entry", "trainings"]
 
 TIMEOUT_S = 20.0  # for one connect or read
 SHOWN_MAX = 5  # rejected entries that are reported individually
-ANSWER_BYTES_MAX = 64 << 10  # limit for every response except the list of runs
-CHUNK_BYTES = 64 << 10
+RESPONSE_BYTES_MAX = 64 << 10  # limit for every response except the list of runs
+READ_BYTES = 64 << 10
 
 
 def trainings(
@@ -52,17 +52,17 @@ def trainings(
     Raises:
         GossipError: If the directory cannot be read.
     """
-    refused, now = list[str](), time.time()
+    rejections, now = list[str](), time.time()
     if is_url(address):
-        found = sort_out(_list_of(address, key, on_received), now, refused)
+        entries = sort_out(_fetch_list(address, key, on_received), now, rejections)
     else:
         store = EntryStore(existing_folder(address))
-        refused += store.rescan(now)
-        found = store.entries
-    more = len(refused) - SHOWN_MAX
-    for line in (*refused[:SHOWN_MAX], *([f"{more} more"] if more > 0 else [])):
+        rejections += store.rescan(now)
+        entries = store.entries
+    hidden_count = len(rejections) - SHOWN_MAX
+    for line in (*rejections[:SHOWN_MAX], *([f"{hidden_count} more"] if hidden_count > 0 else [])):
         (say or _print)(f"left out {line}")
-    return [kept.entry for kept in found.values() if kept.entry.expires > now]
+    return [signed_entry.entry for signed_entry in entries.values() if signed_entry.entry.expires > now]
 
 
 def send(address: str, entry: bytes, key: str = "") -> None:
@@ -73,7 +73,7 @@ def send(address: str, entry: bytes, key: str = "") -> None:
     """
     with _client(address) as web:
         with contextlib.suppress(ValueError, TypeError, KeyError):
-            if parse_json(_ask(web, address, key, entry))["id"]:
+            if parse_json(_request(web, address, key, entry))["id"]:
                 return
         # A 301 or 302 redirect, for example from http to https, turns the POST into a GET without the entry.
         raise NetworkError("did not take the entry; is this a directory's address, or is it at https://?")
@@ -93,12 +93,14 @@ def contacts(address: str, run_id: str, key: str = "", report: Sequence[Contact]
     """
     with _client(address) as web:
         try:
-            found = read_contacts(_ask(web, address, key, msgspec.json.encode(report) if report else None, run_id))
+            members = read_contacts(
+                _request(web, address, key, msgspec.json.encode(report) if report else None, run_id)
+            )
         except ValueError as error:
             raise NetworkError("has no list of members; is this a directory's address?") from error
-        if not set(report) <= set(found):
+        if not set(report) <= set(members):
             raise NetworkError("did not take the members' addresses; is it at https://?")
-    return found
+    return members
 
 
 def is_url(address: str) -> bool:
@@ -106,20 +108,20 @@ def is_url(address: str) -> bool:
     return address.lower().startswith(("http://", "https://"))
 
 
-def folder_of(place: str) -> Path:
+def folder_of(location: str) -> Path:
     """Convert a location typed by the user into a path. Raises SpecError if it looks like a URL without http://."""
     if (
-        re.match(r"([\w.-]+:\d+|www\.[\w.-]+|[\w.-]+\.(com|org|net|edu|io))(/|\Z)|https?:", place)
-        and not Path(place).exists()
+        re.match(r"([\w.-]+:\d+|www\.[\w.-]+|[\w.-]+\.(com|org|net|edu|io))(/|\Z)|https?:", location)
+        and not Path(location).exists()
     ):
-        raise SpecError(f"{place}: expected a folder, or an address that begins with http:// or https://")
-    return Path(place).expanduser()
+        raise SpecError(f"{location}: expected a folder, or an address that begins with http:// or https://")
+    return Path(location).expanduser()
 
 
-def existing_folder(place: str) -> Path:
+def existing_folder(location: str) -> Path:
     """Convert a location into the path of an existing folder, or raise SpecError."""
-    if not (folder := folder_of(place)).is_dir():
-        raise SpecError(f"{place}: no such folder; a directory on the web begins with https:// or http://")
+    if not (folder := folder_of(location)).is_dir():
+        raise SpecError(f"{location}: no such folder; a directory on the web begins with https:// or http://")
     return folder
 
 
@@ -141,15 +143,15 @@ def _client(address: str) -> Iterator[WebClient]:
         raise NetworkError(message.replace("?; the request", "? The request")) from error
 
 
-def _list_of(address: str, key: str, on_received: Callable[[int], object]) -> list[dict[str, Any]]:
+def _fetch_list(address: str, key: str, on_received: Callable[[int], object]) -> list[dict[str, Any]]:
     with _client(address) as web:
         try:
-            return msgspec.json.decode(_ask(web, address, key, on_received=on_received), type=list[dict[str, Any]])
+            return msgspec.json.decode(_request(web, address, key, on_received=on_received), type=list[dict[str, Any]])
         except (ValueError, RecursionError) as error:
             raise NetworkError(f"has no list of runs ({error}); is this a directory's address?") from error
 
 
-def _ask(
+def _request(
     web: WebClient,
     address: str,
     key: str,
@@ -163,33 +165,33 @@ def _ask(
         NetworkError: If the request fails, or the response is damaged or too large.
     """
     headers = {"User-Agent": "gossip-sgd", "Accept-Encoding": "gzip", "Content-Type": "application/json"}
-    most = LIST_BYTES_MAX if body is None and not run_id else ANSWER_BYTES_MAX
+    max_bytes = LIST_BYTES_MAX if body is None and not run_id else RESPONSE_BYTES_MAX
     try:
         request = urllib.request.Request(_url(address, key, run_id), body, headers)
-        with web.open(request, TIMEOUT_S) as answer:
+        with web.open(request, TIMEOUT_S) as response:
             received = io.BytesIO()
-            while received.tell() <= most and (chunk := answer.read1(CHUNK_BYTES)):
-                on_received(received.write(chunk))
+            while received.tell() <= max_bytes and (part := response.read1(READ_BYTES)):
+                on_received(received.write(part))
             data = received.getvalue()
-            if len(data) <= most and answer.headers.get("Content-Encoding") == "gzip":
-                data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(most + 1)
+            if len(data) <= max_bytes and response.headers.get("Content-Encoding") == "gzip":
+                data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(max_bytes + 1)
     except (zlib.error, gzip.BadGzipFile, EOFError) as error:
         raise NetworkError(f"its answer is damaged ({error}); try again later") from error
     except urllib.error.HTTPError as error:
         raise NetworkError(_reason(error)) from error
     except (OSError, ValueError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
-        why = cause(reason) if isinstance(reason, Exception) else reason
-        raise NetworkError(f"cannot be reached ({why}); is the address right?") from error
-    if len(data) > most:
-        raise NetworkError(f"its answer has more than {most:,} bytes; is this a directory's address?")
+        detail = cause(reason) if isinstance(reason, Exception) else reason
+        raise NetworkError(f"cannot be reached ({detail}); is the address right?") from error
+    if len(data) > max_bytes:
+        raise NetworkError(f"its answer has more than {max_bytes:,} bytes; is this a directory's address?")
     return data
 
 
 def _reason(error: urllib.error.HTTPError) -> str:
     """Return the directory's error message, or a generic one if the server is not a directory."""
     try:
-        return str(parse_json(error.read(ANSWER_BYTES_MAX))["error"])
+        return str(parse_json(error.read(RESPONSE_BYTES_MAX))["error"])
     except (OSError, ValueError, KeyError, TypeError, http.client.HTTPException):
         hint = ", or is it at https://" if 300 <= error.code < 400 else ""
         return f"answers {error.code} {' '.join(error.reason.split())}; is this a directory's address{hint}?"
@@ -197,6 +199,6 @@ def _reason(error: urllib.error.HTTPError) -> str:
 
 def _url(address: str, key: str, run_id: str) -> str:
     parts = urlsplit(address)
-    asked = dict(parse_qsl(parts.query)) | ({"key": key} if key else {}) | ({"model_id": run_id} if run_id else {})
+    query = dict(parse_qsl(parts.query)) | ({"key": key} if key else {}) | ({"model_id": run_id} if run_id else {})
     path = f"{parts.path.removesuffix('index.html').rstrip('/')}/{'members' if run_id else LIST}"
-    return urlunsplit((parts.scheme, parts.netloc, path, urlencode(asked), ""))
+    return urlunsplit((parts.scheme, parts.netloc, path, urlencode(query), ""))

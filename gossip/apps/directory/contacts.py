@@ -39,10 +39,12 @@ class Contact(msgspec.Struct, frozen=True):
 def read_contacts(text: bytes) -> list[Contact]:
     """Parse a JSON list of contacts. Raises ValueError if it is invalid."""
     try:
-        found: list[Contact] = msgspec.json.decode(text, type=Annotated[list[Contact], Meta(max_length=CONTACTS_MAX)])
+        contacts: list[Contact] = msgspec.json.decode(
+            text, type=Annotated[list[Contact], Meta(max_length=CONTACTS_MAX)]
+        )
     except RecursionError as error:
         raise ValueError("nested too deeply") from error
-    return found
+    return contacts
 
 
 class Contacts:
@@ -53,8 +55,10 @@ class Contacts:
 
     def add(self, run_id: str, contacts: Iterable[Contact], now: float) -> None:
         new = dict.fromkeys(contacts, now)
-        older = [each for each in self._reported_at.get(run_id, {}).items() if each[0] not in new]
+        older = [item for item in self._reported_at.get(run_id, {}).items() if item[0] not in new]
         self._reported_at[run_id] = dict([*older, *new.items()][-CONTACTS_MAX:])
 
     def of(self, run_id: str, now: float) -> list[Contact]:
-        return [contact for contact, at in self._reported_at.get(run_id, {}).items() if now < at + KEPT_S]
+        return [
+            contact for contact, reported_at in self._reported_at.get(run_id, {}).items() if now < reported_at + KEPT_S
+        ]
