@@ -1,7 +1,7 @@
-"""An entry of a directory: what its owner says of a run, signed, as one JSON object.
+"""A directory entry: a JSON object that describes a run, signed by the run's owner.
 
-All of it but `signature` is signed, so a copy is as good as the original, wherever it lies. Keys of later versions are
-kept, and checked with the others.
+The signature covers every other field, so an entry can be mirrored anywhere. Unknown fields from later versions are
+preserved and verified too.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from gossip.identity.owner import OwnerKey, is_signed_entry
 ENTRY_BYTES_MAX = 128 << 10  # the experiment alone may have 48 kB
 TITLE_MAX, DESCRIPTION_MAX = 120, 2_000  # characters
 VALID_MAX_S = 31 * 86_400.0
-CLOCKS_DIFFER_S = 3_600.0  # between two machines, at most
+CLOCKS_DIFFER_S = 3_600.0  # the largest tolerated difference between two machines' clocks
 RATE_MAX = 1e12
-REMOVED = 0.0  # `expires` of the entry with which an owner takes back all earlier ones
-POINTS_MAX = 60  # of the curve, which is a small picture
+REMOVED = 0.0  # an entry with this `expires` withdraws the run's earlier entries
+POINTS_MAX = 60  # enough for a thumbnail of the accuracy curve
 
-# How an entry groups what a member needs: {"needs": {"memory": ..., ...}}.
+# Maps the keys of the JSON object "needs", a member's requirements, to the fields of Entry.
 NEEDS = {
     "memory": "memory_bytes",
     "disk": "disk_bytes",
@@ -42,7 +42,7 @@ Time = Annotated[float, Meta(ge=0, le=1e11)]
 
 
 class DataFile(msgspec.Struct, frozen=True, kw_only=True):
-    """A file of the data set. url: "" where only the members have it."""
+    """A file of the data set. `url` is "" if the file is only available from members."""
 
     url: Annotated[str, Meta(max_length=512)]
     file_name: Annotated[str, Meta(max_length=256)]
@@ -53,42 +53,46 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """A run that others may join with `ticket`. Times are Unix times.
 
-    Title and description are anybody's text: show them as text, never as markup.
+    Title and description are untrusted: show them as text, never as markup.
     """
 
-    id: Id  # follows from the owner's key and the swarm, so nobody can take another one's place
+    id: Id  # derived from the owner's key and the swarm, so nobody can overwrite another owner's entry
     title: Annotated[str, Meta(min_length=1, max_length=TITLE_MAX, pattern=rf"^{_NO_CONTROL}+\Z")]
     description: Annotated[str, Meta(max_length=DESCRIPTION_MAX, pattern=rf"^({_NO_CONTROL}|[\n\t])*\Z")]
     ticket: Annotated[str, Meta(max_length=4_096, pattern=r"^[A-Z2-7]+\Z")]  # for gossip node --join
-    memory_bytes: Count  # that a member needs
+    memory_bytes: Count  # required per member
     disk_bytes: Count
-    members: Count  # that take part now
-    until: Time | None  # when the run will end; None where nobody can tell yet
-    samples_per_s: Rate = 0.0  # to keep up with the median member; slower ones help, too. 0 where it is not known
-    upload_bytes_per_s: Rate = 0.0  # likewise
+    members: Count  # currently active
+    until: Time | None  # the estimated end of the run, or None if unknown
+    samples_per_s: Rate = 0.0  # the median member's speed, or 0 if unknown; slower members help too
+    upload_bytes_per_s: Rate = 0.0  # the median member's upload rate, or 0 if unknown
     needs_own_data: bool = False  # members bring data of their own, so not everybody can help
     owner: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""  # public key; the swarm's spec has the same one
-    swarm: Annotated[str, Meta(pattern=r"^([0-9a-f]{16})?\Z")] = ""  # its id
-    made: Time = 0.0
-    expires: Time = 0.0  # so does the ticket
+    swarm: Annotated[str, Meta(pattern=r"^([0-9a-f]{16})?\Z")] = ""  # the swarm's id
+    made: Time = 0.0  # when the entry was created
+    expires: Time = 0.0  # the ticket expires at the same time
     accuracy: Share | None = None  # on held-out samples
     curve: Annotated[tuple[tuple[Time, Share], ...], Meta(max_length=POINTS_MAX)] = ()  # (seconds trained, accuracy)
     parameters: Count = 0  # of the model
     samples: Count = 0  # in the training data
     classes: Count = 0
     dataset: Annotated[tuple[DataFile, ...], Meta(max_length=64)] = ()
-    experiment_sha256: str = ""  # not written: `read_entry` computes it
+    experiment_sha256: str = ""  # not serialised: `read_entry` computes it
 
 
 def id_of(owner: str, swarm: str) -> str:
-    """32 hex digits. owner: the public key in hex. swarm: the swarm's id in hex."""
+    """Return an entry's id, 32 hex digits, from the owner's public key and the swarm's id, both in hex."""
     return hashlib.sha256(f"gossip directory {owner} {swarm}".encode()).hexdigest()[:32]
 
 
 def signed(entry: Entry, experiment: dict[str, Any], key: OwnerKey) -> bytes:
-    """The entry as JSON with its owner's signature; id and owner follow from the key.
+    """Sign an entry and return it as JSON.
 
-    experiment: as the swarm shares it. `configuration`, relative to the directory's address, leads to it.
+    Args:
+        entry: The entry. Its id and owner are replaced by those derived from `key`.
+        experiment: The experiment in the form that members share. It is embedded, and the "configuration" field links
+            to it relative to the directory's URL.
+        key: The owner's signing key.
     """
     said = msgspec.to_builtins(entry) | {"id": id_of(key.public, entry.swarm), "owner": key.public}
     del said["experiment_sha256"]
@@ -98,9 +102,14 @@ def signed(entry: Entry, experiment: dict[str, Any], key: OwnerKey) -> bytes:
 
 
 def read_entry(said: dict[str, Any], now: float) -> Entry:
-    """The entry in a JSON object; it may have expired. now: the wall clock.
+    """Parse an entry and verify its signature, without checking whether it has expired.
 
-    Raises PeerError, whose code says what is wrong: unreadable, forged or changed.
+    Args:
+        document: The decoded JSON object.
+        now: The Unix time.
+
+    Raises:
+        PeerError: With the code "unreadable", "forged" or "changed".
     """
     try:
         content = as_json({name: value for name, value in said.items() if name != "signature"})
@@ -124,16 +133,16 @@ def read_entry(said: dict[str, Any], now: float) -> Entry:
 
 
 def sha256_of(experiment: dict[str, Any]) -> str:
-    """In hex. experiment: as the swarm shares it."""
+    """Return the hex SHA-256 of an experiment, given in the form that members share."""
     return hashlib.sha256(as_json(experiment)).hexdigest()
 
 
 def refuse_expired(entry: Entry, now: float) -> None:
-    """Raises PeerError, with the code old."""
+    """Raise PeerError with the code "old" if the entry has expired."""
     if REMOVED < entry.expires <= now:
         raise PeerError("old", "its owner has not refreshed it in time, with gossip publish")
 
 
 def as_json(said: dict[str, Any]) -> bytes:
-    """The one way in which an entry is written, so that its signature can be checked."""
+    """Serialise to canonical JSON, so that signer and verifier see the same bytes."""
     return json.dumps(said, sort_keys=True, separators=(",", ":")).encode()

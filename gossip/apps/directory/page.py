@@ -1,6 +1,6 @@
-"""A directory's page for people, as one file: it works from any web server. All text of others is escaped.
+"""Renders a directory as one HTML file that any web server can serve. All untrusted text is escaped.
 
-Only page.js runs on it: the page names that script's hash, and forbids every other one.
+The page's Content-Security-Policy allows only page.js, by its hash.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ from gossip.apps.directory.choosing import HOURS, hours_saved
 from gossip.apps.directory.entry import Entry
 from gossip.spec.units import duration
 
-SHOWN_MAX = 200  # more would take a phone seconds
+SHOWN_MAX = 200  # a phone would take seconds to render more runs
 HERE = Path(__file__).parent
 STYLES = HERE.parent / "board" / "page" / "board.css", HERE / "page.css"
 SCRIPT = HERE / "page.js"
-WIDTH, HEIGHT, LEFT, TOP, BOTTOM = 340, 96, 38, 8, 16  # of a curve; the last three are for its labels
+WIDTH, HEIGHT = 340, 96  # size of the accuracy chart
+LEFT, TOP, BOTTOM = 38, 8, 16  # margins for its labels
 
 
 def page(entries: Iterable[Entry], now: float) -> str:
-    """The page with the open runs, first those that need help most."""
+    """Return the HTML page of the open runs, starting with those that need help most."""
     there = sorted((each for each in entries if each.expires > now), key=lambda each: -hours_saved(each, now, HOURS))
     more = len(there) - SHOWN_MAX
     cards = "\n".join(_card(each, now) for each in there[:SHOWN_MAX])
@@ -58,7 +59,7 @@ def page(entries: Iterable[Entry], now: float) -> str:
 
 
 def _hash(text: str) -> str:
-    """As a Content-Security-Policy names a script or a style."""
+    """Return the hash of a script or style in Content-Security-Policy format."""
     return f"sha256-{b64encode(hashlib.sha256(text.encode()).digest()).decode()}"
 
 
@@ -94,7 +95,7 @@ def _speed(entry: Entry) -> str:
 
 
 def _curve(points: Sequence[tuple[float, float]]) -> str:
-    """Accuracy over time, from 0 to 100 %; "" for less than two points."""
+    """Return an SVG chart of accuracy over time, or "" if there are fewer than two points."""
     if len(points) < 2 or points[-1][0] <= points[0][0]:
         return ""
     right, low, high = WIDTH - 4, HEIGHT - BOTTOM, TOP

@@ -13,9 +13,12 @@ from gossip.observe import strict_json, write_atomically
 
 
 def write(entries: Entries, folder: Path, now: float) -> int:
-    """Returns how many runs are open. Raises SpecError.
+    """Write the directory as a static site, and return the number of open runs.
 
-    The files have the addresses that a served directory answers at, so readers need not know which one they ask.
+    The files have the same paths as a directory server's routes, so clients can read either.
+
+    Raises:
+        SpecError: If the folder is not writable.
     """
     there = {name: kept for name, kept in entries.items() if kept.entry.expires > now}
     files = {f"configuration/{name}.json": configuration_of(kept.text) for name, kept in there.items()}
@@ -24,11 +27,11 @@ def write(entries: Entries, folder: Path, now: float) -> int:
     for name, content in files.items():
         path = folder / name
         with writing_to(path, "choose another folder"):
-            if not path.is_file() or path.read_bytes() != content:  # thousands of experiments stay as they were
+            if not path.is_file() or path.read_bytes() != content:  # avoids rewriting thousands of unchanged files
                 write_atomically(path, content)
     return len(there)
 
 
 def configuration_of(entry: bytes) -> bytes:
-    """The experiment in an entry's text."""
+    """Extract the experiment from an entry's JSON."""
     return strict_json(msgspec.json.decode(entry, type=dict)["experiment"]).encode()

@@ -1,6 +1,6 @@
-"""The entries in a folder: read, checked, and kept up to date as its files change.
+"""Reads and verifies the directory entries in a folder, and follows changes to its files. Thread-safe.
 
-A file holds one entry (*.json), or many: `list`, as directories on the web have it. Safe to use from several threads.
+A *.json file holds one entry. A file named `list` holds many, in the format that directory servers return.
 """
 
 from __future__ import annotations
@@ -19,36 +19,40 @@ from gossip.observe import write_atomically
 
 LIST = "list"
 LIST_BYTES_MAX = 256 << 20  # 10,000 entries take some 40 MB
-FILES_MAX = 20_000  # anybody may send entries to an open directory; its disk must not run full
+FILES_MAX = 20_000  # anybody may submit entries to an open directory, so limit its disk use
 
 
 class SignedEntry(NamedTuple):
-    """A good entry, and its signed text, which is what others get."""
+    """A verified entry and its signed JSON, which is served to clients."""
 
     entry: Entry
     text: bytes
 
 
 Entries = dict[str, SignedEntry]  # by id
-Stamp = tuple[int, int]  # a file's time in ns and size
+Stamp = tuple[int, int]  # a file's modification time in ns, and its size
 
 
 class EntryStore:
-    """A directory's folder."""
+    """The entries in a directory's folder, cached in memory."""
 
     def __init__(self, folder: Path) -> None:
-        """Raises SpecError where there is no such folder."""
+        """Open the store. Raises SpecError if the folder does not exist."""
         if not folder.is_dir():
             raise SpecError(
                 f"{folder}: no such folder; expected one with entries, which gossip publish writes, or an empty one"
             )
         self.folder = folder
-        self.entries: Entries = {}  # expired ones too; replaced as a whole, never changed
+        self.entries: Entries = {}  # includes expired entries; replaced as a whole, never mutated
         self._files: dict[str, tuple[Stamp, Entries]] = {}
         self._lock = threading.Lock()
 
     def rescan(self, now: float) -> list[str]:
-        """Read what has changed. Returns a line for each entry that was refused. Raises SpecError."""
+        """Read the changed files, and return a message for each rejected entry.
+
+        Raises:
+            SpecError: If the folder cannot be read.
+        """
         refused: list[str] = []
         with self._lock:
             files: dict[str, tuple[Stamp, Entries]] = {}
@@ -67,7 +71,7 @@ class EntryStore:
         return refused
 
     def _read(self, file: os.DirEntry[str], now: float, refused: list[str]) -> tuple[Stamp, Entries]:
-        """What a file holds: as known, unless it has changed."""
+        """Return a file's entries, from the cache if the file is unchanged."""
         stat = file.stat()
         stamp = stat.st_mtime_ns, stat.st_size
         known = self._files.get(file.name)
@@ -84,7 +88,12 @@ class EntryStore:
         return stamp, sort_out(said if isinstance(said, list) else [said], now, refused, file.name)
 
     def add(self, said: dict[str, Any], now: float) -> Entry:
-        """Check an entry that somebody has sent, and keep it. Raises PeerError; SpecError where it cannot be kept."""
+        """Verify and store a submitted entry.
+
+        Raises:
+            PeerError: If the entry is invalid, expired or superseded.
+            SpecError: If the directory is full or not writable.
+        """
         entry = read_entry(said, now)
         refuse_expired(entry, now)
         with self._lock:
@@ -111,10 +120,15 @@ def _may_hold_entries(file: os.DirEntry[str]) -> bool:
 
 
 def sort_out(said: list[dict[str, Any]], now: float, refused: list[str], source: str = "") -> Entries:
-    """All that their owners have signed. `refused` gets a line for each that is not, or has expired.
+    """Return the correctly signed entries, keeping the latest of each run.
 
-    Expired ones are among them: an earlier entry, which would still be valid, must not take their place.
-    source: the name of the file with them.
+    Expired entries are included, so that an older but still valid entry cannot replace them.
+
+    Args:
+        documents: The decoded JSON objects.
+        now: The Unix time.
+        rejections: A list that receives a message for each invalid or expired entry.
+        source: The name of the file that they came from, for those messages.
     """
     found = Entries()
     for each in said:
@@ -129,12 +143,12 @@ def sort_out(said: list[dict[str, Any]], now: float, refused: list[str], source:
 
 
 def open_list(entries: Entries, now: float) -> bytes:
-    """All that have not expired, as a JSON list."""
+    """Return the entries that have not expired, as a JSON list."""
     return b"[" + b",".join(kept.text for kept in entries.values() if kept.entry.expires > now) + b"]"
 
 
 def add_latest(found: Entries, others: Entries) -> None:
-    """Of two entries of one run the later one counts."""
+    """Merge `new_entries` into `latest` in place, keeping the newer entry of each run."""
     for name, kept in others.items():
         if name not in found or kept.entry.made > found[name].entry.made:
             found[name] = kept
