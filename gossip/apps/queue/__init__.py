@@ -1,1 +1,1 @@
-"""Commands that run one after the other, or several at once, for as long as it takes."""
+"""A persistent job queue that runs commands in order, and in parallel where resources allow."""

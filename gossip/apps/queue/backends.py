@@ -1,6 +1,6 @@
-"""Where a job's command runs: here, on a host that ssh reaches, or in a cluster's queue. Each kind of place is a class.
+"""The backends that run a job's command: this machine, a host reached by ssh, or a Slurm cluster.
 
-Wherever it is, a process here stands for the command: it prints what that prints, and ends with its exit status.
+With every backend, a local process represents the command: it relays the output and exits with the same status.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from gossip.process.batch_systems import SYSTEMS, ask
 from gossip.process.errors import MachineError
 from gossip.process.remote_process import GONE_S, GRACE_S, line_above, words_above, words_around
 
-SLURM_MAX = 64  # jobs that wait or run there at the same time: each has processes here
+SLURM_MAX = 64  # limits the jobs submitted at once, because each needs local processes
 SLURM_ENDS_WITHIN_S = 60.0  # after SIGKILL; a compute node that is lost may keep a job for longer
 POLL_EVERY_S = 1.0
-# ssh takes a connection for dead only after the host does: then nothing runs there any more.
+# Our ssh client times out later than the host does, so the remote command has ended by then.
 PATIENT = ("ServerAliveInterval=10", "ServerAliveCountMax=6")
 
 
 class Here:
-    """This machine."""
+    """Runs jobs on this machine. Also the base class of the other backends."""
 
-    name = ""  # the same for jobs that share its room
-    slots = 0  # jobs that run there at once; here their cores and memory say it
-    is_here = True  # jobs take cores and memory of this machine
-    has_our_folders = True  # a job's folder is one of this machine's
-    keeps_limits = False  # ends a job itself that takes too long, counted from when it begins there
+    name = ""  # jobs whose backends have the same name share its capacity
+    slots = 0  # limit on concurrent jobs; unused locally, where cores and memory set the limit
+    is_here = True  # whether jobs use this machine's cores and memory
+    has_our_folders = True  # whether jobs see this machine's file system
+    keeps_limits = False  # whether the backend applies the time limit itself, counted from the job's actual start
 
-    def words(self, job: Job) -> list[str]:
-        """The command to start on this machine. It ends when the job does, and the job when it ends."""
+    def command_line(self, job: Job) -> list[str]:
+        """Return the command line of the local process. That process and the job always end together."""
         return list(job.command)
 
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
@@ -44,29 +44,31 @@ class Here:
         return GRACE_S
 
     def make_sure_it_ended(self, job: Job, has_been_asked: bool = False) -> None:
-        """End a job that goes on though its process here is gone.
+        """Terminate a job that may still be running although its local process is gone.
 
-        has_been_asked: it has had its time to save something. Then this waits until nothing is left there.
+        Args:
+            job: The job.
+            after_grace: Whether the job has already had time to save its state. If so, kill it and wait for its end.
         """
 
     def has_ended(self, job: Job, seconds: float) -> bool:
-        """Whether the command of a job that lost its supervisor so many seconds ago is over."""
+        """Return whether the job's command has ended, `seconds` after its supervisor died."""
         return True
 
 
 class Host(Here):
-    """A host that ssh reaches. It ends a command by itself, even when unreachable (process/remote_process.py)."""
+    """Runs jobs over ssh. The host ends a command itself if the connection drops (process/remote_process.py)."""
 
     is_here = has_our_folders = False
 
     def __init__(self, line: str) -> None:
-        """line: as in a hostfile, "lab1 slots=2". Raises SpecError."""
-        from gossip.deploy.ssh.hostfile import parse_host  # not for every job: it takes a while to load
+        """Parse a hostfile line such as "lab1 slots=2". Raises SpecError if it is invalid."""
+        from gossip.deploy.ssh.hostfile import parse_host  # slow to import, and most jobs are local
 
         self._host = parse_host([line], "--on")
         self.name, self.slots = self._host.label.lower(), self._host.slots
 
-    def words(self, job: Job) -> list[str]:
+    def command_line(self, job: Job) -> list[str]:
         from gossip.deploy.ssh.connection import Ssh, shell_word
 
         there = line_above(job.folder and shell_word(job.folder), shlex.join(job.command))
@@ -81,15 +83,15 @@ class Host(Here):
 
 
 class Slurm(Here):
-    """A cluster's queue. A job goes on there where its srun was killed, or the machine on which that ran.
+    """Runs jobs on a Slurm cluster with srun. A job keeps running there if srun or this machine dies.
 
-    Not sbatch: then the output would be a file to read on, which another machine writes, and the exit status would
-    have to be asked from the cluster's accounting, which many have not.
+    With sbatch, we would have to follow an output file written by another machine, and get the exit status from Slurm's
+    accounting, which many clusters lack.
     """
 
     name, slots, is_here, keeps_limits = "slurm", SLURM_MAX, False, True
 
-    def words(self, job: Job) -> list[str]:
+    def command_line(self, job: Job) -> list[str]:
         # Without --ntasks, srun starts as many copies as fit into what it is given: a whole core, or a whole node.
         words = [*SYSTEMS["slurm"].run, "--nodes=1", "--ntasks=1", f"--cpus-per-task={job.cores}"]
         words.append(f"--job-name={_slurm_name(job)}")
@@ -104,7 +106,7 @@ class Slurm(Here):
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
         _cancel(job, "--signal=TERM", "--state=RUNNING")  # srun itself would send its tasks SIGKILL
         _cancel(job, "--state=PENDING")
-        return GONE_S  # the shell there ends it earlier
+        return GONE_S  # the remote shell kills the command before this timeout
 
     def make_sure_it_ended(self, job: Job, has_been_asked: bool = False) -> None:
         if has_been_asked:
@@ -119,7 +121,7 @@ class Slurm(Here):
 
 
 def _slurm_name(job: Job) -> str:
-    """No other job has it, also not one of another machine's queue."""
+    """Return a Slurm job name that is unique even across the queues of several machines."""
     return f"{job.name}.{job.id}.{int(job.added)}"
 
 
@@ -132,7 +134,7 @@ def _is_in_slurm(job: Job) -> bool:
 
 
 def _ask_slurm(words: list[str]) -> str:
-    """What a command of Slurm prints; "" where it gives no answer."""
+    """Run a Slurm command and return its output, or "" if it fails."""
     with contextlib.suppress(MachineError):
         return ask("slurm", words, is_strict=False)
     return ""
@@ -143,5 +145,5 @@ PLACES: dict[str, Here] = {"": Here(), "slurm": Slurm()}
 
 @functools.cache
 def place_of(text: str) -> Here:
-    """The place that a job names: a key of PLACES, or a host. Raises SpecError for one that cannot be."""
+    """Return the backend for a job's `place`, a key of BACKENDS or a host. Raises SpecError if it is invalid."""
     return PLACES.get(text) or Host(text)

@@ -1,7 +1,7 @@
-"""Opens the queue's SQLite file so that it survives power cuts, also in a home folder on a network file system.
+"""Opens the queue's SQLite file so that it survives power cuts, even on a network file system.
 
-There a write-ahead log does not work (sqlite.org/wal.html): changes go through a rollback journal. SQLite's own locks
-keep processes apart (fcntl(2)). Where the file system has none, such as Lustre mounted without them, ours do.
+A write-ahead log does not work over a network (sqlite.org/wal.html), so a rollback journal is used. SQLite's fcntl(2)
+locks serialise access. On file systems without them, such as some Lustre mounts, we use our own lock.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from urllib.parse import quote
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.locks import Lock, has_record_locks
 
-BUSY_S = 30.0  # that a process waits for another one's transaction
+BUSY_S = 30.0  # how long to wait for another process's transaction
 TRY_EVERY_S = 0.01
 
 
 class Answer(NamedTuple):
-    """What a statement has found, or done."""
+    """The result of an SQL statement."""
 
     rows: list[sqlite3.Row]
-    changed: int  # rows
-    last_id: int  # of the row that it has added
+    changed: int  # the number of modified rows
+    last_id: int  # the id of the inserted row
 
 
 class Database:
-    """The file, open. Each call is a transaction of its own, which is on the disk when it returns. For one thread."""
+    """A connection on which each call is one durable transaction. Not thread-safe."""
 
     def __init__(self, path: Path, schema: str) -> None:
-        """Raises OSError and sqlite3.Error."""
-        # Only its owner may read it: commands and environments hold passwords. A file that is there is never opened
-        # here: to close it would end the locks that other threads have through SQLite (sqlite.org/howtocorrupt.html).
+        """Open or create the database and apply the schema. Raises OSError or sqlite3.Error on failure."""
+        # Only the owner may read the file, because commands and environments can hold passwords. An existing file is
+        # not opened here: closing it would release other threads' SQLite locks (sqlite.org/howtocorrupt.html).
         with contextlib.suppress(FileExistsError):
             os.close(open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
         self._path, self._has_locks = path, has_record_locks(path.parent)
@@ -50,19 +50,22 @@ class Database:
             self._db.executescript(schema)
 
     def _choose_journal(self) -> None:
-        """A file that an earlier version made has a write-ahead log. While a process of that version has it open, it
-        keeps the log: SQLite refuses the change then, and goes on with what there is."""
+        """Switch to a rollback journal if possible.
+
+        Earlier versions used a write-ahead log. While one of their processes has the file open, SQLite refuses to
+        switch and keeps using that log.
+        """
         with contextlib.suppress(sqlite3.OperationalError):
             self._db.execute("pragma journal_mode = truncate").fetchall()
 
     def do(self, statement: str, values: Sequence[Any] = ()) -> Answer:
-        """Raises sqlite3.Error."""
+        """Execute one statement as a transaction. Raises sqlite3.Error on failure."""
         with self._alone():
             cursor = self._db.execute(statement, values)
             return Answer(cursor.fetchall(), cursor.rowcount, cursor.lastrowid or 0)
 
     def version(self) -> tuple[int, int]:
-        """Differs from an earlier one if the file has changed since, by whomever. Reads a page of it, at most."""
+        """Return a value that changes whenever any process modifies the database. Reads at most one page."""
         (others,) = self.do("pragma data_version").rows[0]
         return others, self._db.total_changes
 
@@ -71,7 +74,7 @@ class Database:
 
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:
-        """Keep other processes of this machine out, where SQLite cannot."""
+        """Lock out the other processes of this machine, if SQLite's own locks are unavailable."""
         with contextlib.ExitStack() as held:
             if not self._has_locks:
                 held.callback(self._lock().release)

@@ -1,6 +1,6 @@
-"""Finds figures in what any training command prints: "loss=0.31", "acc: 91.2%", or a line of JSON.
+"""Parses metrics from the output of any training command: "loss=0.31", "acc: 91.2%", or a line of JSON.
 
-A figure that could mean two things is left out: a curve with a gap misleads nobody.
+Ambiguous values are skipped, because a gap in a curve is better than a wrong point.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import itemgetter
 from typing import Any
 
-# "++" and "*+" give nothing back: a line of 60,000 digits would take minutes.
+# The quantifiers are possessive: backtracking over a line of 60,000 digits would take minutes.
 NUMBER = r"[-+]?(?:\d++\.?\d*+|\.\d++)(?:[eE][-+]?\d++)?"
-# Names that other programs use for the same thing.
+# Maps other programs' metric names to ours.
 NAMES = {
     "acc": "accuracy", "val_acc": "accuracy", "val_accuracy": "accuracy", "test_accuracy": "accuracy",
     "train_loss": "loss", "val_loss": "held_out_loss", "eval_loss": "held_out_loss", "valid_loss": "held_out_loss",
     "test_loss": "held_out_loss", "global_step": "step", "iter": "step", "iteration": "step", "steps": "step",
     "lr": "learning_rate", "perplexity": "ppl",
 }  # fmt: skip
-# Of a line of text only these count: in a sentence, "port: 8080" is no figure.
+# Only these names are parsed from free text, where "port: 8080" is not a metric.
 KNOWN = {"loss", "accuracy", "held_out_loss", "step", "epoch", "learning_rate", "ppl", "f1", "auc", "bleu", "reward"}
 COUNTS = {"step", "epoch"}
-# Words before a name: those that change nothing, and those that say which samples are meant. With any other one it is
-# another figure: the loss of a part ("D loss"), or one of an earlier moment ("best loss").
+# Words that may precede a metric's name. Neutral words are ignored, and held-out words select the data split. Any other
+# word makes it a different metric, such as "D loss" or "best loss".
 PLAIN_WORDS = {
     "train", "training", "average", "avg", "mean", "total", "overall", "running", "current", "smoothed", "epoch",
     "step", "batch", "iteration", "iter", "global", "the", "and", "with", "at", "info", "debug", "warning", "model",
@@ -35,26 +35,32 @@ HELD_OUT_WORDS = {"val", "valid", "validation", "test", "testing", "eval", "eval
 
 _VALUE = rf"(?:tensor\()?(\d{{1,3}}(?:,\d{{3}})++(?![\d,.])|{NUMBER}|[-+]?(?:nan|inf(?:inity)?)\b)(?:(?<=[a-z])\.0)?"
 _OF = rf"(?:\s?(?:/|(?:out\s)?of)\s?({NUMBER}))?"  # "45/50", "45 out of 50"
-_END = r"(\s?%)?(?!\w|\.\w|,\d)"  # a full stop may follow, but 1.2.3 is no number, and 0,31 may be one or two
+_END = r"(\s?%)?(?!\w|\.\w|,\d)"  # a full stop may follow, but 1.2.3 is not a number and 0,31 is ambiguous
 _PAIR = re.compile(rf"(?<![\w./])([A-Za-z][\w./-]{{0,40}})['\"]?\s*[=:]\s*{_VALUE}{_OF}{_END}", re.IGNORECASE)
 _PLAIN = re.compile(rf"\b(loss|accuracy|acc|step|iter|iteration|epoch|val_loss)\s+{_VALUE}{_OF}{_END}", re.IGNORECASE)
 _WORDS_BEFORE = re.compile(r"(?<![\w.-])(?:[a-z][\w-]* ){1,4}$", re.IGNORECASE)
 _IN_JSON = {"'": '"', "nan": "NaN", "inf": "Infinity", "True": "true", "False": "false", "None": "null"}
 _PYTHON_ONLY = re.compile(r"'|\b(?:nan|inf|True|False|None)\b")  # in a printed dict
-_SUMMARY = re.compile(r"^\s*train_loss\s+=")  # Hugging Face's, at the end: the mean of the whole run
-# Words in a line that say on which samples the figures behind them are.
+_SUMMARY = re.compile(r"^\s*train_loss\s+=")  # Hugging Face's final summary, which is the mean over the whole run
+# Matches words that name the data split of the metrics that follow them.
 _SCOPE = re.compile(
     r"\b(?:(train(?:ing)?)|val(?:id(?:ation)?)?|test(?:ing)?|eval(?:uation)?|dev|held-out|holdout)\b(?!\.\w)",
     re.IGNORECASE,
 )
 _BEFORE = 60  # characters before a name that are searched
-_EARLIER = re.compile(r"\b(?:loading|loaded|resum\w+|restor\w+)\b", re.IGNORECASE)  # figures of an earlier run
+# Such lines quote metrics of an earlier run.
+_EARLIER = re.compile(r"\b(?:loading|loaded|resum\w+|restor\w+)\b", re.IGNORECASE)
 
 
 def all_figures(line: str, heading: str = "") -> dict[str, float]:
-    """The figures of a line by name, and a loss also where it is not finite. A percentage becomes a fraction.
+    """Parse the metrics in one line of output.
 
-    heading: the line above it, which may say "Test:".
+    Args:
+        line: The line.
+        heading: The previous line, which may name the data split, as in "Test:".
+
+    Returns:
+        The values by name, with percentages as fractions. Only "loss" can be NaN or infinite.
     """
     text = line.strip()
     if text.startswith("{") and text.endswith("}") and (figures := _of_json(text)):
@@ -63,18 +69,18 @@ def all_figures(line: str, heading: str = "") -> dict[str, float]:
 
 
 def finite(figures: Mapping[str, float]) -> dict[str, float]:
-    """Those that are points of curves; {} where there are only the places on them."""
+    """Return the finite metrics, or {} if only step, epoch and learning rate remain."""
     found = {name: value for name, value in figures.items() if math.isfinite(value)}
     return found if set(found) - {"step", "epoch", "learning_rate"} else {}
 
 
 def is_heading(line: str) -> bool:
-    """Whether a line only says what the next one is about."""
+    """Return whether the line is a heading for the next one, such as "Test:"."""
     return len(line) < _BEFORE and line.rstrip().endswith(":")
 
 
 def _chosen(figures: Iterable[tuple[str, float, bool]]) -> dict[str, float]:
-    """The first of each name; of accuracies one on held-out samples, if there is any. (name, value, is held out)"""
+    """Pick the first value of each name from (name, value, is held out) tuples, but prefer a held-out accuracy."""
     found: dict[str, float] = {}
     are_held_out = set()
     for name, value, is_held_out in figures:
@@ -112,7 +118,7 @@ def _is_held_out(name: str, before: Sequence[str] = ()) -> bool:
 
 
 def _meant(name: str, value: str, total: str | None, is_percent: bool) -> float | None:
-    """The figure that a text means, or None where that is in doubt. total: what follows in "45/50"."""
+    """Convert a matched value to a number, or None if it is ambiguous. `total` is the 50 in "45/50"."""
     if "," in value and name not in COUNTS:
         return None  # 1,234 may be a thousand, or a little more than one
     number = float(value.replace(",", ""))
@@ -129,13 +135,13 @@ def _meant(name: str, value: str, total: str | None, is_percent: bool) -> float 
 
 
 def _as_fraction(accuracy: float, is_percent: bool = False) -> float | None:
-    """0.912 for 0.912 and for 91.2; None for what can be neither."""
+    """Convert 0.912 or 91.2 to 0.912. Returns None if the value is neither a fraction nor a percentage."""
     fraction = accuracy / 100 if is_percent or accuracy > 1 else accuracy
     return fraction if 0 <= fraction <= 1 else None
 
 
 def _of_json(text: str) -> dict[str, float]:
-    """All numbers of a flat JSON object. Single quotes are a printed Python dict, as Hugging Face's trainer has it."""
+    """Parse the numbers in a flat JSON object, or in a printed Python dict such as Hugging Face's Trainer logs."""
     try:
         found: Any = json.loads(text)
     except (ValueError, RecursionError):
@@ -155,18 +161,19 @@ def _numbers(table: Mapping[str, Any]) -> Iterator[tuple[str, float, bool]]:
         key = _known_as(str(name))
         if key == "accuracy" and number is not None:
             number = _as_fraction(number)
-        if name == "steps" and not any("loss" in str(other) for other in table):  # how many there will be
+        # The planned total, not the current step.
+        if name == "steps" and not any("loss" in str(other) for other in table):
             continue
         if key == "loss" and "train_runtime" in table:  # Hugging Face's last line has the mean of the whole run
             continue
         if key == "loss" and number == 0.0 and str(table.get("grad_norm")).lower() == "nan":
-            number = math.nan  # and it prints 0 for a loss that is no number
+            number = math.nan  # Hugging Face prints 0 for a NaN loss
         if number is not None and (math.isfinite(number) or key == "loss"):
             yield key, number, _is_held_out(str(name))
 
 
 def _known_as(name: str, before: Sequence[str] = ()) -> str:
-    """The name that a figure has here. before: the words before its name, in lower case."""
+    """Return our name for a metric, given its printed name and the lower-case words that precede it."""
     *scopes, last = name.lower().replace("-", "_").split("/")
     known = NAMES.get(last, last)
     words = [word for word in (*before, *scopes) if word not in PLAIN_WORDS]

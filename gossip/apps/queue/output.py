@@ -1,4 +1,4 @@
-"""Keeps what a command prints, and tells the figures in it as events of a run."""
+"""Saves a command's output, and logs the metrics in it as events of a run."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from gossip.apps.queue.printed_losses import PrintedLosses
 from gossip.observe import EventFile, EventLog, Silent, strict_json
 from gossip.training.loss_watch import Finding
 
-OUTPUT_BYTES_MAX = 256 << 20  # kept of what a command prints
-LINE_BYTES_MAX = 64 << 10  # searched for figures
-# Lines with figures that are told: at once so many, and then so many a second. So the curves of a short command are
-# whole, and one that prints for days fills no disk.
+OUTPUT_BYTES_MAX = 256 << 20  # further output is discarded
+LINE_BYTES_MAX = 64 << 10  # only this much of a line is searched for metrics
+# Rate limit for metric events. The burst keeps a short command's curves complete, and the rate keeps a command that
+# prints for days from filling the disk.
 AT_ONCE, PER_S = 1_000, 5
-TOUCH_EVERY_S = 5.0  # a run whose log is older counts as stopped
+TOUCH_EVERY_S = 5.0  # the event log is touched this often, because a run with a stale log counts as stopped
 
 
 class Output:
-    """output.log and events.jsonl of a run."""
+    """Writes output.log and events.jsonl for one job."""
 
     def __init__(self, run: Path, name: str) -> None:
-        """Raises OSError."""
+        """Open both files in the run's folder. Raises OSError on failure."""
         self.last = ""  # the last line that is not empty
         self._name = name
         self._log = (run / "output.log").open("ab", buffering=0)
@@ -37,11 +37,12 @@ class Output:
         self._observe("started", {"pid": os.getpid()})
         self._losses = PrintedLosses()
         self._kept, self._rest = 0, b""
-        self._lines = 0  # with figures
+        self._lines = 0
         self._step = self._epoch = self._newest_epoch = -1.0  # the last step, its epoch, and the last epoch named
-        self._before, self._heading = 0.0, ""  # steps of earlier epochs; the line above
-        self._told = 0  # events
-        self._held: dict[str, Any] = {}  # the last one, where it was one too many
+        self._before = 0.0  # total steps of earlier epochs
+        self._heading = ""
+        self._told = 0
+        self._held: dict[str, Any] = {}  # the latest event, if the rate limit has held it back
         self._began = self._touched = time.perf_counter()
 
     def close(self) -> None:
@@ -51,7 +52,7 @@ class Output:
         self._events.close()
 
     def read(self, process: subprocess.Popen[bytes], patience_s: float) -> bool:
-        """Read what there is, and wait for more for so long at most. True once the command has closed its output."""
+        """Process the available output, waiting up to `timeout_s`. Returns True once the command has closed it."""
         assert process.stdout is not None
         fd = process.stdout.fileno()
         if time.perf_counter() > self._touched + TOUCH_EVERY_S:
@@ -69,7 +70,7 @@ class Output:
         return not data
 
     def _keep(self, data: bytes) -> None:
-        with contextlib.suppress(OSError):  # a full disk: the command goes on
+        with contextlib.suppress(OSError):  # a full disk must not stop the command
             if self._kept < OUTPUT_BYTES_MAX <= self._kept + len(data):
                 data += b"\n[the rest was not kept]\n"
             if self._kept < OUTPUT_BYTES_MAX:
@@ -83,17 +84,21 @@ class Output:
         read = all_figures(line, self._heading)
         self._heading = line
         figures = finite(read)
-        self._newest_epoch = read.get("epoch", self._newest_epoch)  # it may stand in a line of its own
+        self._newest_epoch = read.get("epoch", self._newest_epoch)  # the epoch may be printed on a separate line
         if not figures and "loss" not in read:
             return
-        self._lines += bool(figures)
+        if figures:
+            self._lines += 1
         step = self._place(read)
         if figures:
             self._tell({**figures, "step": step})
         self._tell_of(self._losses.on_line(line, read, step))
 
     def _place(self, read: dict[str, float]) -> float:
-        """The step of a line, counted on where a program begins anew with each epoch; or the line's number."""
+        """Return the cumulative step, even if the program restarts its count in each epoch.
+
+        If the program prints no steps, the number of lines with metrics is used.
+        """
         if (step := read.get("step")) is not None:
             if step < self._step and self._newest_epoch > self._epoch:
                 self._before += self._step

@@ -1,8 +1,8 @@
-"""Notices from the losses that a program prints that its run has failed.
+"""Detects a failed training run from the losses that an arbitrary program prints.
 
-Nothing is known of the program. It may go on from a checkpoint, train several models one after the other on harder and
-harder data, or print a loss that may rise, as a GAN's. So only what no healthy training shows is a finding: a loss that
-stays no number, or one that explodes and does not come back.
+The program may resume from a checkpoint, train several models on increasingly hard data, or have a loss that can rise,
+like a GAN's. So only two clear failures are reported: a loss that stays NaN or infinite, and one that explodes and does
+not recover.
 """
 
 from __future__ import annotations
@@ -15,30 +15,36 @@ from collections.abc import Mapping
 from gossip.training.loss_watch import Finding, above_start, not_finite
 
 SMOOTH = 0.05  # weight of a new loss in the moving average: about the last 20 count
-FIRST = 5  # losses that say where the run began
-LOST = 10  # losses in a row that are not finite: mixed precision skips some steps
-STAYS = 100  # losses in a row that are too high, and do not fall
-# Times the first losses: the same training on harder data begins at a few times them. An explosion goes from USUAL to
-# EXPLODED within some losses; a sum over an epoch takes its time, and is no illness.
+FIRST = 5  # the mean of this many initial losses is the baseline
+LOST = 10  # consecutive non-finite losses that are reported; mixed precision causes a few
+STAYS = 100  # consecutive losses that must be too high, without falling, to be reported
+# A loss has exploded if it goes from NORMAL_FACTOR to EXPLODED_FACTOR times the baseline within EXPLOSION_WINDOW
+# losses. Harder data starts at a few times the baseline, and a running sum over an epoch grows more slowly.
 USUAL, EXPLODED, WITHIN = 3.0, 30.0, 60
-FALLING = 0.95  # of the highest average of the last STAYS losses
-# Reinforcement learning: its errors grow with what it earns.
+FALLING = 0.95  # the loss is recovering if its average is below this fraction of the recent maximum
+# Recognises reinforcement learning, where the loss can grow with the reward.
 _MAY_RISE = re.compile(r"\b(?:episode|reward|return)s?\s*[:=]?\s*[-+]?\d", re.IGNORECASE)
 
 
 class PrintedLosses:
-    """Of one program. Each kind of finding is told once."""
+    """Monitors one program's losses, and reports each kind of problem once."""
 
     def __init__(self) -> None:
         self._count, self._mean, self._first = 0, 0.0, 0.0
         self._high: deque[float] = deque(maxlen=STAYS)  # averages since the loss has been too high
         self._lost: list[tuple[float, float]] = []  # steps and losses in a row that were not finite
-        self._usual_at = FIRST  # the last loss near the first ones
+        self._usual_at = FIRST  # index of the last loss that was near the baseline
         self._may_rise = False
         self._told: set[str] = set()
 
     def on_line(self, line: str, figures: Mapping[str, float], step: float) -> list[Finding]:
-        """figures: those of the line, a `loss` that is not finite among them. step: where its curves have them."""
+        """Process one line of output, and return any new findings.
+
+        Args:
+            line: The text of the line.
+            metrics: The metrics parsed from it. The loss may be non-finite.
+            step: The step at which they are plotted.
+        """
         self._may_rise = self._may_rise or _MAY_RISE.search(line) is not None
         if "loss" not in figures:
             return []
@@ -50,7 +56,7 @@ class PrintedLosses:
         return self._on_loss(int(step), loss)
 
     def on_end(self) -> list[Finding]:
-        """The program has ended: its last loss counts, even if it was the only one that was not finite."""
+        """Return a finding if the program's final loss was non-finite, even if it was the only one."""
         return self._on_lost() if self._lost else []
 
     def _on_lost(self) -> list[Finding]:

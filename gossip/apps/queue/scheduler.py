@@ -1,6 +1,6 @@
-"""Starts the jobs of the queue as cores, memory and cards become free. One process per queue; it holds a lock.
+"""Starts queued jobs as cores, memory and GPUs become free. A lock ensures one scheduler process per queue.
 
-It ends once nothing waits or runs, and is started again by whoever adds a job, or lists the queue after a reboot.
+The scheduler exits when no job is waiting or running. Adding a job, or listing the queue after a reboot, restarts it.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from gossip.util.shipped import PACKAGE
 
 POLL_EVERY_S = 0.5
 RESCAN_EVERY_S = 30.0  # between scans of all jobs, even if nothing is known to have changed
-LOST_POLL_EVERY_S = 2.0  # for a remote job that is ending: all users share Slurm's controller
-PAUSE_S = 10.0  # after a supervisor that ended before it began: the next one will hardly do better at once
+LOST_POLL_EVERY_S = 2.0  # interval for polling an orphaned remote job; long, because all users share Slurm's controller
+PAUSE_S = 10.0  # back-off after a supervisor died before starting its job, since an immediate retry would fail too
 
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """What jobs may take together."""
+    """The resources that all local jobs may use together."""
 
     cores: int
     memory: int
@@ -42,6 +42,7 @@ class Capacity:
 
     @classmethod
     def this(cls) -> Capacity:
+        """Return the capacity of this machine."""
         return cls(available_cores(), granted_memory(), _cards())
 
 
@@ -49,7 +50,7 @@ Machine = Capacity  # its name in earlier versions
 
 
 def _cards() -> int:
-    """NVIDIA cards of this machine."""
+    """Return the number of NVIDIA GPUs in this machine."""
     try:
         found = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, timeout=20, check=False)
     except (OSError, subprocess.TimeoutExpired):
@@ -59,12 +60,12 @@ def _cards() -> int:
 
 @dataclass(slots=True)
 class Scan:
-    """The result of a scan of all jobs, and what makes it stale besides a change of a job."""
+    """The result of a scan of all jobs, with the conditions under which it becomes stale."""
 
-    version: tuple[int, int]  # of the queue's file
+    version: tuple[int, int]  # the database's version at the time of the scan
     has_work: bool = True
-    until: float = 0.0  # monotonic
-    processes: set[tuple[int, str]] = field(default_factory=set)  # of jobs that run or are about to: (id, mark)
+    until: float = 0.0  # monotonic time at which the scan expires
+    processes: set[tuple[int, str]] = field(default_factory=set)  # (pid, identity token) of each active supervisor
     disks: dict[str, int] = field(default_factory=dict)  # {folder: fewest bytes that a job there waits for}
 
     def still_holds(self, version: tuple[int, int]) -> bool:
@@ -80,27 +81,28 @@ class Scheduler:
     """Polls the queue, and starts the jobs that are due."""
 
     def __init__(self, store: Store, machine: Capacity, start: Callable[[Job], int] | None = None) -> None:
-        """start: starts the supervisor of a job and returns its process id."""
+        """Create a scheduler. `start` launches a job's supervisor and returns its process id."""
         self._store, self._machine = store, machine
         self._start = start or (lambda job: _start_module("gossip.apps.queue.supervisor", str(job.id)))
         self._claims: dict[int, int] = {}  # the supervisor's process id, by job
-        self._lost: dict[int, tuple[float, float]] = {}  # by job: since when it has no supervisor, when to poll again
+        # Job id -> when its supervisor was found dead, and when to poll next.
+        self._lost: dict[int, tuple[float, float]] = {}
         self._starts_after = 0.0
         self._last_scan = Scan((-1, -1))
 
     def run(self, stays: bool = False) -> None:
-        """Until nothing waits or runs any more; stays: until the queue's file is gone."""
+        """Schedule jobs until none is left, or with `stays` until the queue's file is deleted."""
         while not self._store.is_deleted():
-            # A full disk, a file that is locked for long, no process left: the queue waits until that has passed.
+            # Retry after temporary failures: a full disk, a locked database, or the process limit.
             with contextlib.suppress(sqlite3.OperationalError, OSError):
                 if not self.poll() and not stays:
                     return
             time.sleep(POLL_EVERY_S)
 
     def poll(self) -> bool:
-        """Do what is due. Returns whether anything waits or runs.
+        """Start the jobs that are ready, and return whether any job is waiting or running.
 
-        Scans all jobs only if something may have changed: there may be thousands, for days.
+        All jobs are scanned only if something may have changed, because thousands can wait for days.
         """
         version = self._store.version()
         if not self._last_scan.still_holds(version):
@@ -116,7 +118,7 @@ class Scheduler:
         if self._store.version() != self._last_scan.version:
             jobs = self._store.jobs(is_open=True)
         found = {job.id: job for job in jobs}
-        full = set()  # places where a job waits for room, which no later one takes from it
+        full = set()  # a job waits for capacity on these, and later jobs must not overtake it
         for job in jobs:
             if job.state != WAITING or time.perf_counter() < self._starts_after or not self._is_due(job, found):
                 continue
@@ -129,7 +131,7 @@ class Scheduler:
         return found
 
     def _plan_next_scan(self, jobs: dict[int, Job]) -> None:
-        """Note until when there is nothing to do."""
+        """Record the deadline and the processes that trigger the next scan."""
         scan, now = self._last_scan, time.perf_counter()
         scan.has_work = any(map(_is_open, jobs.values()))
         scan.until = min(now + RESCAN_EVERY_S, self._starts_after if self._starts_after > now else math.inf)
@@ -143,7 +145,7 @@ class Scheduler:
                 scan.processes.add((job.pid, job.process))
 
     def _check_on(self, job: Job) -> None:
-        """Name what was cut off."""
+        """If the job's supervisor has died, mark the job as interrupted, or requeue it if it never started."""
         if job.state != CLAIMED and _holds(job) and not is_alive(job.pid, job.process):
             if self._has_ended(job):
                 self._store.end(job.id, INTERRUPTED, why=CUT_OFF)  # a job that was cancelled stays so
@@ -153,7 +155,7 @@ class Scheduler:
             self._store.release(job.id)
 
     def _has_ended(self, job: Job) -> bool:
-        """Whether the command of a job that has lost its supervisor is over: elsewhere it may still save something."""
+        """Return whether an orphaned job's command has ended. A remote command may still be saving its state."""
         now = time.perf_counter()
         since, poll_at = self._lost.setdefault(job.id, (now, now))
         if now < poll_at:
@@ -167,11 +169,15 @@ class Scheduler:
         return True
 
     def _is_due(self, job: Job, jobs: dict[int, Job]) -> bool:
-        """Whether only room is missing. A job that waits for something else lets later ones pass."""
+        """Return whether the job needs only free capacity to start. Later jobs may overtake one that is not ready."""
         before = [jobs[number] for number in job.after]
         failed = next((each for each in before if each.state in OVER and each.state != DONE), None)
-        why = f"job {failed.id}, which must be done before, is {failed.state}" if failed else ""
-        if why := why or (why_never(job, self._machine) if place_of(job.place).is_here else ""):
+        why = ""
+        if failed:
+            why = f"job {failed.id}, which must be done before, is {failed.state}"
+        elif place_of(job.place).is_here:
+            why = why_never(job, self._machine)
+        if why:
             self._store.refuse(job.id, why)
             jobs[job.id] = self._store.job(job.id)
             return False
@@ -198,7 +204,10 @@ class Scheduler:
 
 
 def _holds(job: Job) -> bool:
-    """Whether it takes room. One that was cancelled does until its command has ended, elsewhere also without us."""
+    """Return whether the job occupies resources.
+
+    A cancelled job does until its command has ended, and a remote command can outlive its supervisor.
+    """
     is_ending = job.pid != 0 and not place_of(job.place).is_here
     return job.state in (CLAIMED, RUNNING) or is_ending or is_alive(job.pid, job.process)
 
@@ -208,7 +217,7 @@ def _is_open(job: Job) -> bool:
 
 
 def _disk(job: Job, what: str) -> float:
-    """The "total" or "free" bytes where its folder is. Nothing is known of another machine's disk."""
+    """Return the "total" or "free" bytes of the job's disk, or infinity if that is unknown or irrelevant."""
     return _space(job.folder, what) if job.disk and place_of(job.place).has_our_folders else math.inf
 
 
@@ -219,7 +228,7 @@ def _space(folder: str, what: str) -> float:
 
 
 def why_never(job: Job, machine: Capacity) -> str:
-    """The reason why this machine can never run a job; "" where it can."""
+    """Return the reason why this machine can never run the job, or "" if it can."""
     if job.cores > machine.cores:
         return f"wants {job.cores} cores, this machine has {machine.cores}"
     if job.memory > machine.memory:
@@ -233,7 +242,7 @@ def why_never(job: Job, machine: Capacity) -> str:
 
 # -- The queue's own processes ---------------------------------------------------------------------------
 
-# -P and this line: in the user's folder, a file such as random.py would take the place of Python's own.
+# Used with -P instead of -m, so that a file such as random.py in the user's folder cannot shadow the standard library.
 START = (
     "import runpy, sys; sys.path.append(sys.argv.pop(1)); "
     "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
@@ -242,10 +251,10 @@ START = (
 
 def _start_module(module: str, *words: str) -> int:
     """Run a module in the background. Returns the id of its process."""
-    # Not by __file__, which is None in a scheduler that a program of an earlier version has started by its old name.
+    # PACKAGE is used because __file__ is None if an earlier version started this scheduler under its old module name.
     process = start_in_background(
         [*outliving("the queue"), sys.executable, "-P", "-c", START, str(PACKAGE.parent), module, *words],
-        cwd="/",  # it holds no folder that somebody may want to unmount
+        cwd="/",  # so that the process does not block an unmount
         env=os.environ | {"GOSSIP_QUEUE": str(queue_file())},
     )
     return process.pid
@@ -267,9 +276,13 @@ def is_running() -> bool:
 
 
 def run_here(stays: bool = False) -> bool:
-    """Schedule until the queue is empty. False where another process does that already.
+    """Run the scheduler in this process until the queue is empty.
 
-    stays: wait for that process to end, and then for new jobs.
+    Args:
+        stays: Wait for any other scheduler to exit, then keep running even when the queue is empty.
+
+    Returns:
+        False if another process is already scheduling, otherwise True.
     """
     with Store() as store:
         while True:
@@ -281,7 +294,7 @@ def run_here(stays: bool = False) -> bool:
                 Scheduler(store, Capacity.this()).run(stays)
             finally:
                 lock.release()
-            # Whoever added a job while the lock was still held has started no other scheduler.
+            # Check again: a job that was added while we held the lock did not start another scheduler.
             if store.is_deleted():
                 ensure()  # for a new queue of the same name
                 return True

@@ -1,7 +1,7 @@
-"""The queue of jobs in one SQLite file, which survives whatever happens to the machine.
+"""Stores the job queue in one SQLite file, which survives crashes and power cuts.
 
-A job's state changes only in a transaction, and a job begins in two: the scheduler claims it, then the job's own
-supervisor says that it runs. So a job that was cut off either never ran, and waits again, or is named as interrupted.
+Every state change is a transaction, and starting a job takes two: the scheduler claims it, then its supervisor marks it
+as running. After a crash, a job therefore either never ran and is requeued, or is marked as interrupted.
 """
 
 from __future__ import annotations
@@ -47,16 +47,16 @@ create table if not exists environments (hash text primary key, variables text n
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """One command. Sizes are in bytes, times in seconds, moments unix times; 0 where there is none."""
+    """A queued command. Sizes are bytes, durations are seconds and timestamps are Unix times. 0 means unset."""
 
     id: int
     name: str
     command: tuple[str, ...]
     folder: str  # where it runs
     origin: str  # the folder in which it was added; runs/ there gets its output
-    place: str  # "" here, "slurm", or a host that ssh knows
+    place: str  # the backend: "" for this machine, "slurm", or an ssh host
     priority: int  # higher ones first
-    after: tuple[int, ...]  # jobs that must be done before
+    after: tuple[int, ...]  # the ids of the jobs that must succeed first
     retries: int  # how often it may be tried again
     tries: int
     limit_s: float
@@ -64,19 +64,19 @@ class Job:
     memory: int
     gpus: int
     disk: int
-    cards: tuple[int, ...]  # the numbers of its graphics cards
+    cards: tuple[int, ...]  # the indices of its GPUs
     state: str
-    why: str  # of a state that needs a reason
+    why: str  # the reason for the state, if any
     added: float
     began: float
     ended: float
     status: int | None  # the exit status
     pid: int  # of the supervisor; 0 once the command has ended
-    process: str  # what tells its process from a later one with the same id
+    process: str  # a token that distinguishes the supervisor from a later process with the same pid
     run: str  # the folder with its output
 
     def shown(self) -> dict[str, Any]:
-        """As plain data, for --json and the board."""
+        """Return the job as a dict, for --json and the board."""
         return asdict(self) | {"command": shlex.join(self.command)}
 
 
@@ -86,25 +86,25 @@ ONLY_OPEN = f"""where state not in {OVER} or pid != 0 or id in (
 
 
 def queue_file() -> Path:
-    """$GOSSIP_QUEUE, or queue.sqlite in the folder for the state of the user's programs."""
+    """Return the queue's path: $GOSSIP_QUEUE, or queue.sqlite in the user's state folder."""
     if own := os.environ.get("GOSSIP_QUEUE"):
         return Path(own).absolute()
     return user_state() / "queue.sqlite"
 
 
 class Store:
-    """The queue's file, open. For one thread."""
+    """A connection to the queue's database. Not thread-safe."""
 
     def __init__(self, path: Path | None = None) -> None:
-        """Raises SpecError where the file cannot be used."""
+        """Open or create the queue. Raises SpecError if the file is unusable."""
         self.path = path or queue_file()
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._db = Database(self.path, SCHEMA)
             self._inode = self.path.stat().st_ino
-            self._open: dict[int, tuple[sqlite3.Row, Job]] = {}  # as they were read last, by number
+            self._open: dict[int, tuple[sqlite3.Row, Job]] = {}  # cache of parsed rows, by job id
         except (OSError, sqlite3.Error) as error:
-            # The class itself is for files that are no database, or a broken one.
+            # SQLite raises DatabaseError itself, not a subclass, if the file is corrupt or not a database.
             advice = "; move the file away" if type(error) is sqlite3.DatabaseError else ""
             raise SpecError(f"{self.path}: the queue cannot be opened ({cause(error)}){advice}") from error
 
@@ -112,19 +112,19 @@ class Store:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Raises SpecError where the file could not be read or written, such as on a full disk."""
+        """Close the database, and convert its errors, such as a full disk, to SpecError."""
         self._db.close()
-        if isinstance(error, sqlite3.Error | OverflowError):  # the latter for a number of twenty digits
+        if isinstance(error, sqlite3.Error | OverflowError):  # integers beyond 64 bits overflow
             raise SpecError(f"{self.path}: the queue cannot be used ({error})") from error
 
     def is_deleted(self) -> bool:
-        """Whether our file is gone. Its name says little: whoever opens the queue next makes a new one there."""
+        """Return whether the open file was deleted. Compares inodes, since a new queue may have the same path."""
         try:
             return self.path.stat().st_ino != self._inode
         except (FileNotFoundError, NotADirectoryError):
             return True
 
-    # -- What people do ------------------------------------------------------------------------------
+    # -- User actions -- ------------------------------------------------------------------------------
 
     def add(
         self,
@@ -136,9 +136,18 @@ class Store:
         environment: Mapping[str, str] | None = None,
         **fields: Any,
     ) -> int:
-        """Returns the job's number. fields: of Job. Raises SpecError where a job to wait for does not exist.
+        """Add a job and return its id.
 
-        environment: None takes that of whatever process starts the job.
+        Args:
+            command: The program and its arguments.
+            folder: The working directory.
+            cores: The number of cores to reserve.
+            name: The job's name. Defaults to the program's.
+            environment: The environment variables. None inherits them from the process that starts the job.
+            **fields: Further fields of Job.
+
+        Raises:
+            SpecError: If the command is empty, or a job in `after` does not exist.
         """
         if not command or not command[0].strip():
             raise SpecError("expected a command")
@@ -162,29 +171,30 @@ class Store:
         return self._db.do(f"insert into jobs ({names}) values ({holes})", list(values.values())).last_id
 
     def _keep(self, environment: Mapping[str, str]) -> str:
-        """Most jobs share one environment. Returns its hash."""
+        """Store an environment under its hash, since most jobs share one, and return the hash."""
         text = json.dumps(dict(environment), sort_keys=True)
         name = hashlib.sha256(text.encode()).hexdigest()
         self._db.do("insert or ignore into environments values (?, ?)", [name, text])
         return name
 
     def environment(self, number: int) -> dict[str, str] | None:
-        """The variables with which a job was added. They are no part of Job: whoever sees the board sees jobs."""
+        """Return a job's environment variables. They are kept out of Job, which every user of the board can see."""
         rows = self._db.do(
             "select variables from environments, jobs where hash = environment and id = ?", [number]
         ).rows
         return json.loads(rows[0][0]) if rows else None
 
     def jobs(self, is_open: bool = False) -> list[Job]:
-        """First what runs, then what waits in the order in which it will run, then what has ended, the latest first.
+        """List the running jobs, then the waiting ones in order, then the ended ones, latest first.
 
-        is_open: only those that have not ended, those for which they wait, and those whose command is still ending.
+        Args:
+            is_open: List only unfinished jobs, their dependencies, and jobs whose command is still shutting down.
         """
         rows = self._db.do(f"select {COLUMNS} from jobs {ONLY_OPEN if is_open else ''}").rows
         return sorted(self._read_again(rows) if is_open else map(_job, rows), key=_position)
 
     def _read_again(self, rows: list[sqlite3.Row]) -> list[Job]:
-        """The open jobs. The scheduler asks for them after each change, and most are as they were."""
+        """Parse rows into jobs, reusing unchanged ones, because the scheduler rereads them after every change."""
         before, self._open = self._open, {}
         for row in rows:
             known = before.get(row["id"])
@@ -192,11 +202,11 @@ class Store:
         return [job for _, job in self._open.values()]
 
     def version(self) -> tuple[int, int]:
-        """Differs from an earlier one if any job has changed since."""
+        """Return a value that changes whenever any job changes."""
         return self._db.version()
 
     def job(self, number: int) -> Job:
-        """Raises SpecError."""
+        """Return the job with this id, or raise SpecError."""
         rows = self._db.do(f"select {COLUMNS} from jobs where id = ?", [number]).rows
         if not rows:
             raise SpecError(f"job {number}: no such job; gossip queue lists them")
@@ -209,34 +219,37 @@ class Store:
         return before
 
     def again(self, number: int) -> None:
-        """Queue a job that has ended once more. Raises SpecError where it has not."""
+        """Requeue a job. Raises SpecError if it has not ended."""
         state = self.job(number).state
         if not self._change(number, OVER, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
             raise SpecError(f"job {number} is {state}; expected one that has ended")
 
     def set_priority(self, number: int, priority: int) -> None:
-        """Raises SpecError where the job does not wait."""
+        """Change a job's priority. Raises SpecError if it is not waiting."""
         state = self.job(number).state
         if not self._change(number, (WAITING,), priority=priority):
             raise SpecError(f"job {number} is {state}; expected one that waits")
 
-    # -- What the scheduler and supervisors do -------------------------------------------------------
+    # -- Scheduler and supervisor actions ---- -------------------------------------------------------
 
     def claim(self, number: int, cards: Sequence[int] = ()) -> bool:
-        """Take a waiting job. cards: for it alone. False where somebody else was faster."""
+        """Claim a waiting job and reserve the GPUs in `gpu_indices` for it.
+
+        Returns False if it is no longer waiting.
+        """
         own = {"cards": json.dumps(list(cards)), "pid": 0, "process": "", "run": ""}
         return self._change(number, (WAITING,), state=CLAIMED, **own)
 
     def begin(self, number: int, pid: int, process: str, run: str) -> bool:
-        """The supervisor of a claimed job is about to start the command. False where it must not: cancelled, say."""
+        """Mark a claimed job as running. Returns False if it must not start, for example because it was cancelled."""
         job = self.job(number)
         own: dict[str, Any] = {"pid": pid, "process": process, "run": run, "tries": job.tries + 1}
         return self._change(number, (CLAIMED,), state=RUNNING, began=time.time(), **own)
 
     def end(self, number: int, state: str, status: int | None = None, why: str = "") -> None:
-        """The command of a job has ended. Where it failed and may be tried again, it waits once more."""
+        """Record that a job's command has ended. A failed job with retries left is requeued."""
         job = self.job(number)
-        why = why.encode(errors="replace").decode()  # a command may have words that are no text
+        why = why.encode(errors="replace").decode()  # the reason may quote arguments that are not valid Unicode
         result: dict[str, Any] = {"state": state, "why": why, "ended": time.time()}
         if state in (FAILED, INTERRUPTED) and job.tries <= job.retries:
             result = {"state": WAITING, "why": f"{why}; tried again", "began": 0}
@@ -244,20 +257,20 @@ class Store:
             self._change(number, (CANCELLED, WAITING), pid=0)  # cancelled, and perhaps queued again, while it ran
 
     def release(self, number: int) -> None:
-        """A claimed job whose supervisor never reported: it has not run, and waits again."""
+        """Requeue a claimed job whose supervisor never started it."""
         self._change(number, (CLAIMED,), state=WAITING)
 
     def refuse(self, number: int, why: str) -> None:
-        """A waiting job that can never run."""
+        """Mark a waiting job as impossible to run."""
         self._change(number, (WAITING,), state=IMPOSSIBLE, why=why, ended=time.time())
 
     def explain(self, number: int, why: str) -> None:
-        """Why a job still waits."""
+        """Record why a job is still waiting."""
         if self.job(number).why != why:
             self._change(number, (WAITING,), why=why)
 
     def _change(self, number: int, states: Sequence[str], **values: Any) -> bool:
-        """Change a job that is in one of these states, in one transaction. Returns whether it was."""
+        """Update the job atomically if it is in one of `states`, and return whether it was updated."""
         setting = ", ".join(f"{name} = ?" for name in values)
         holes = ", ".join("?" * len(states))
         update = f"update jobs set {setting} where id = ? and state in ({holes})"

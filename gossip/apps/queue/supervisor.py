@@ -1,7 +1,7 @@
-"""Runs one job of the queue: python -m gossip.apps.queue.supervisor NUMBER, which the scheduler starts.
+"""Supervises one job. The scheduler starts it as `python -m gossip.apps.queue.supervisor JOB_ID`.
 
-The command cannot outlive this process, and its end is written into the queue's file by this process alone. What the
-command prints is kept in output.log; figures in it become the curves of a run.
+The job's command cannot outlive this process, and only this process records its result in the queue. The output is
+saved in output.log, and the metrics in it become the curves of a run.
 """
 
 from __future__ import annotations
@@ -30,9 +30,10 @@ from gossip.process.batch_systems import without_lost_ones
 from gossip.process.processes import mark_of, wait_until
 
 POLL_EVERY_S = 1.0
-LEFT_S = 2.0  # for what it has left running to print its last output
+LEFT_S = 2.0  # time for the command's leftover child processes to print their last output
 
-_signals: list[int] = []  # received: a machine that shuts down sends SIGTERM to all, and then waits for a while
+# The signals received; at shutdown, the system sends SIGTERM to all processes and then waits briefly.
+_signals: list[int] = []
 
 
 def main() -> None:
@@ -47,11 +48,11 @@ def main() -> None:
                 shutil.rmtree(run, ignore_errors=True)
         if not has_begun:
             return
-        job = store.job(job.id)  # as it is now that it has begun
+        job = store.job(job.id)  # reload the fields that `begin` has changed
         note(run, job, None)
         try:
             state, status, why = _run(store, job, run)
-        except OSError as error:  # its folder is gone, say, or the command line is too long
+        except OSError as error:  # for example, the job's folder is gone or the command line is too long
             place = f": {error.filename}" if error.filename else ""
             state, status, why = FAILED, None, f"it could not be started ({cause(error)}{place})"
         note(run, job, {"outcome": "finished" if state == DONE else state, "why": why, "status": status})
@@ -60,7 +61,7 @@ def main() -> None:
                 store.end(job.id, state, status, why)
                 return
             except sqlite3.OperationalError:
-                time.sleep(POLL_EVERY_S)  # a full disk: told once there is room
+                time.sleep(POLL_EVERY_S)  # the disk may be full; retry until there is space
 
 
 def new_folder(job: Job, fallback: Path) -> Path:
@@ -77,7 +78,7 @@ def new_folder(job: Job, fallback: Path) -> Path:
 
 
 def note(run: Path, job: Job, result: dict[str, Any] | None) -> None:
-    """Write run.json, which makes the folder a run. A full disk is no reason to end a job."""
+    """Write run.json, which marks the folder as a run. Errors are ignored, so a full disk does not end the job."""
     told = {name: getattr(job, name) for name in ("id", "folder", "place", "began")}
     told["command"] = shlex.join(job.command)
     notes = {"job": told, **({"result": result} if result else {})}
@@ -90,12 +91,12 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     place = place_of(job.place)
     folder = job.folder if place.has_our_folders and job.folder else None
     with ChildGuard() as guard, contextlib.closing(Output(run, job.name)) as output:
-        process = guard.start(place.words(job), keeps_output=True, cwd=folder, env=_environment(store, job))
+        process = guard.start(place.command_line(job), keeps_output=True, cwd=folder, env=_environment(store, job))
         why = _follow(store, job, guard, process, output)
     status = process.returncode
-    why = why or (CUT_OFF if _signals else "")  # the command has got the signal as well, whatever it made of it
+    why = why or (CUT_OFF if _signals else "")  # the command received the signal too, so its exit status is meaningless
     if why:
-        place.make_sure_it_ended(job, has_been_asked=True)
+        place.make_sure_it_ended(job, after_grace=True)
         return {CUT_OFF: INTERRUPTED, BY_REQUEST: CANCELLED}.get(why, FAILED), None, why
     if status == NOT_FOUND and output.last.startswith("cannot be run"):
         return FAILED, status, f"{job.command[0]}: {output.last}"
@@ -103,20 +104,20 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
 
 
 def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen[bytes], output: Output) -> str:
-    """Read what the command prints until nothing of it runs any more. Returns why it was ended; "" where it was not."""
+    """Read the command's output until all its processes have ended. Returns why we terminated it, or ""."""
     began, ends_at, why = time.perf_counter(), math.inf, ""
     polled = began
     while not output.read(process, POLL_EVERY_S):
         now = time.perf_counter()
         if now < polled + POLL_EVERY_S / 2:
-            continue  # it prints much
+            continue  # limits the checks below when the command prints a lot
         polled = now
         if now > ends_at:
             guard.close()
             break
         if why:
             continue
-        if process.poll() is not None:  # only what it has left running holds its output
+        if process.poll() is not None:  # the command has exited, but a child still holds the pipe open
             ends_at = min(ends_at, now + LEFT_S)
         elif why := _why_end(store, job, now - began):
             ends_at = now + place_of(job.place).ask_to_end(job, process)
@@ -124,19 +125,19 @@ def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen
     if not why and _is_group_alive(process.pid):
         guard.ask_to_end(process)
         ends_at = time.perf_counter() + LEFT_S
-    # A shell ends at once, while the program that it has started still saves something.
+    # A shell exits immediately, while the program that it started may still be saving its state.
     wait_until(lambda: not _is_group_alive(process.pid), ends_at - time.perf_counter())
     guard.end_rest(process)
     return why
 
 
 def _is_group_alive(number: int) -> bool:
-    """Whether a process of this group runs. One that has ended, and that nobody has asked about, does not."""
+    """Return whether the process group has a live process. Zombies do not count."""
     try:
         os.killpg(number, 0)
     except OSError:
         return False
-    import psutil  # only here: most jobs leave nothing running
+    import psutil  # imported late, because most jobs leave nothing running
 
     for process in psutil.process_iter(["status"]):
         with contextlib.suppress(OSError):
@@ -146,7 +147,10 @@ def _is_group_alive(number: int) -> bool:
 
 
 def _environment(store: Store, job: Job) -> dict[str, str]:
-    """The variables of whoever added the job, such as a virtual environment's. For ssh ours: its agent is a new one."""
+    """Return the job's environment: the one saved when it was added, which may activate a virtual environment.
+
+    Jobs over ssh use this process's environment instead, because the saved ssh agent may be gone.
+    """
     place = place_of(job.place)
     found = store.environment(job.id) if place.has_our_folders else None
     own = {"PYTHONUNBUFFERED": "1"}  # what is printed should be seen at once
@@ -157,8 +161,8 @@ def _environment(store: Store, job: Job) -> dict[str, str]:
 
 
 def _why_end(store: Store, job: Job, seconds: float) -> str:
-    """The reason to end a job that runs; "" where there is none."""
-    with contextlib.suppress(sqlite3.OperationalError):  # a file that is locked for long: asked again soon
+    """Return the reason to terminate a running job, or "" if it should continue."""
+    with contextlib.suppress(sqlite3.OperationalError):  # if the database is locked, the next poll tries again
         if store.job(job.id).state != RUNNING:
             return BY_REQUEST
     if _signals:
