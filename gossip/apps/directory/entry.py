@@ -94,14 +94,14 @@ def signed(entry: Entry, experiment: dict[str, Any], key: OwnerKey) -> bytes:
             to it relative to the directory's URL.
         key: The owner's signing key.
     """
-    said = msgspec.to_builtins(entry) | {"id": id_of(key.public, entry.swarm), "owner": key.public}
-    del said["experiment_sha256"]
-    said["needs"] = {name: said.pop(field) for name, field in NEEDS.items()}
-    said |= {"configuration": f"configuration/{said['id']}.json", "experiment": experiment}
-    return as_json(said | {"signature": key.sign_entry(as_json(said)).hex()})
+    document = msgspec.to_builtins(entry) | {"id": id_of(key.public, entry.swarm), "owner": key.public}
+    del document["experiment_sha256"]
+    document["needs"] = {name: document.pop(field) for name, field in NEEDS.items()}
+    document |= {"configuration": f"configuration/{document['id']}.json", "experiment": experiment}
+    return as_json(document | {"signature": key.sign_entry(as_json(document)).hex()})
 
 
-def read_entry(said: dict[str, Any], now: float) -> Entry:
+def read_entry(document: dict[str, Any], now: float) -> Entry:
     """Parse an entry and verify its signature, without checking whether it has expired.
 
     Args:
@@ -112,13 +112,13 @@ def read_entry(said: dict[str, Any], now: float) -> Entry:
         PeerError: With the code "unreadable", "forged" or "changed".
     """
     try:
-        content = as_json({name: value for name, value in said.items() if name != "signature"})
+        content = as_json({name: value for name, value in document.items() if name != "signature"})
         if len(content) > ENTRY_BYTES_MAX:
             raise ValueError(f"{len(content):,} bytes, expected {ENTRY_BYTES_MAX:,} at most")
-        needs = {field: said["needs"][name] for name, field in NEEDS.items()}
-        sha256 = sha256_of(said["experiment"]) if said["experiment"] else ""
-        entry = msgspec.convert(said | needs | {"experiment_sha256": sha256}, Entry)
-        signature = bytes.fromhex(said["signature"])
+        needs = {field: document["needs"][name] for name, field in NEEDS.items()}
+        sha256 = sha256_of(document["experiment"]) if document["experiment"] else ""
+        entry = msgspec.convert(document | needs | {"experiment_sha256": sha256}, Entry)
+        signature = bytes.fromhex(document["signature"])
     except KeyError as error:
         raise PeerError("unreadable", f"{error} is missing; expected what gossip publish writes") from error
     except (ValueError, TypeError, RecursionError) as error:
@@ -143,6 +143,6 @@ def refuse_expired(entry: Entry, now: float) -> None:
         raise PeerError("old", "its owner has not refreshed it in time, with gossip publish")
 
 
-def as_json(said: dict[str, Any]) -> bytes:
+def as_json(document: dict[str, Any]) -> bytes:
     """Serialise to canonical JSON, so that signer and verifier see the same bytes."""
-    return json.dumps(said, sort_keys=True, separators=(",", ":")).encode()
+    return json.dumps(document, sort_keys=True, separators=(",", ":")).encode()

@@ -25,18 +25,24 @@ LEFT, TOP, BOTTOM = 38, 8, 16  # margins for its labels
 
 def page(entries: Iterable[Entry], now: float) -> str:
     """Return the HTML page of the open runs, starting with those that need help most."""
-    there = sorted((each for each in entries if each.expires > now), key=lambda each: -hours_saved(each, now, HOURS))
-    more = len(there) - SHOWN_MAX
-    cards = "\n".join(_card(each, now) for each in there[:SHOWN_MAX])
-    rest = f'<p class="soft">and {more:,} more in the <a href="list">whole list</a></p>' if more > 0 else ""
-    none = "" if there else "<p>No run is open now.</p>"
+    open_runs = sorted(
+        (entry for entry in entries if entry.expires > now), key=lambda entry: -hours_saved(entry, now, HOURS)
+    )
+    hidden_count = len(open_runs) - SHOWN_MAX
+    cards = "\n".join(_card(entry, now) for entry in open_runs[:SHOWN_MAX])
+    more_link = (
+        f'<p class="soft">and {hidden_count:,} more in the <a href="list">whole list</a></p>'
+        if hidden_count > 0
+        else ""
+    )
+    empty_note = "" if open_runs else "<p>No run is open now.</p>"
     style, script = "\n".join(path.read_text(encoding="utf-8") for path in STYLES), SCRIPT.read_text(encoding="utf-8")
-    allowed = f"style-src '{_hash(style)}'; script-src '{_hash(script)}'"
+    allowed_sources = f"style-src '{_hash(style)}'; script-src '{_hash(script)}'"
     return f"""<!doctype html>
 <html lang="en">
 <head>
 <meta charset="utf-8">
-<meta http-equiv="Content-Security-Policy" content="default-src 'none'; {allowed}; base-uri 'none'">
+<meta http-equiv="Content-Security-Policy" content="default-src 'none'; {allowed_sources}; base-uri 'none'">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <title>Training runs that you can help</title>
 <style>{style}</style>
@@ -48,10 +54,10 @@ def page(entries: Iterable[Entry], now: float) -> str:
 <p>These neural networks are trained by volunteers, on ordinary computers. Yours can join with one command:</p>
 <div class="command"><code>gossip volunteer ADDRESS-OF-THIS-PAGE</code> <button hidden>Copy</button></div>
 <p class="soft">The command comes with the Python package gossip-sgd. You need no account. Ctrl-C ends it.</p>
-{none}<div class="runs">
+{empty_note}<div class="runs">
 {cards}
 </div>
-{rest}</main>
+{more_link}</main>
 <script>{script}</script>
 </body>
 </html>
@@ -64,34 +70,38 @@ def _hash(text: str) -> str:
 
 
 def _card(entry: Entry, now: float) -> str:
-    left = "–" if entry.until is None or entry.until <= now else duration(entry.until - now)
-    figures = (
+    time_left = "–" if entry.until is None or entry.until <= now else duration(entry.until - now)
+    stats = (
         (f"{entry.members:,}", "helps now" if entry.members == 1 else "help now"),
         (
             "–" if entry.accuracy is None else f"{100 * entry.accuracy:.1f} %",
             "local accuracy" if entry.needs_own_data else "accuracy",
         ),
-        (left, "to go"),
+        (time_left, "to go"),
     )
-    numbers = "".join(f"<div><b>{escape(number)}</b>{what}</div>" for number, what in figures)
+    stats_html = "".join(f"<div><b>{escape(number)}</b>{label}</div>" for number, label in stats)
     data = f" ({escape(entry.dataset[0].dataset_name)})" if entry.dataset else ""
-    who = "For people who have such data themselves." if entry.needs_own_data else "Anyone can help."
+    audience = "For people who have such data themselves." if entry.needs_own_data else "Anyone can help."
     return f"""<article class="card">
 <h2 dir="auto">{escape(entry.title)}</h2>
 <p class="said" dir="auto">{escape(entry.description)}</p>
 {_curve(entry.curve)}
-<div class="big">{numbers}</div>
+<div class="big">{stats_html}</div>
 <p class="soft">{entry.parameters:,} parameters learn {entry.classes:,} classes from {entry.samples:,} samples{data}.
 Needs {entry.memory_bytes / 1e9:.1f} GB of memory and {entry.disk_bytes / 1e9:.1f} GB of disk space.
-{_speed(entry)}{who}</p>
+{_speed(entry)}{audience}</p>
 </article>"""
 
 
 def _speed(entry: Entry) -> str:
     if not entry.samples_per_s:
         return ""
-    sends = f" and sends {entry.upload_bytes_per_s * 3600 / 1e6:,.0f} MB an hour" if entry.upload_bytes_per_s else ""
-    return f"A typical member trains on {entry.samples_per_s:,.10g} samples a second{sends}; slower ones help, too. "
+    upload_note = (
+        f" and sends {entry.upload_bytes_per_s * 3600 / 1e6:,.0f} MB an hour" if entry.upload_bytes_per_s else ""
+    )
+    return (
+        f"A typical member trains on {entry.samples_per_s:,.10g} samples a second{upload_note}; slower ones help, too. "
+    )
 
 
 def _curve(points: Sequence[tuple[float, float]]) -> str:
@@ -100,18 +110,18 @@ def _curve(points: Sequence[tuple[float, float]]) -> str:
         return ""
     right, low, high = WIDTH - 4, HEIGHT - BOTTOM, TOP
     first, last = points[0][0], points[-1][0]
-    places = (
-        f"{LEFT + (at - first) / (last - first) * (right - LEFT):.1f} {low - share * (low - high):.1f}"
-        for at, share in points
+    coordinates = (
+        f"{LEFT + (seconds - first) / (last - first) * (right - LEFT):.1f} {low - accuracy * (low - high):.1f}"
+        for seconds, accuracy in points
     )
-    rules = "".join(
+    grid_lines = "".join(
         f'<line x1="{LEFT}" x2="{right}" y1="{y}" y2="{y}"/>'
         f'<text x="{LEFT - 4}" y="{y + 3}" text-anchor="end">{label}</text>'
         for y, label in ((high, "100 %"), ((low + high) / 2, "50 %"), (low, "0"))
     )
-    words = f"accuracy from {100 * points[0][1]:.0f} % to {100 * points[-1][1]:.0f} % in {duration(last - first)}"
+    description = f"accuracy from {100 * points[0][1]:.0f} % to {100 * points[-1][1]:.0f} % in {duration(last - first)}"
     return (
-        f'<svg class="curve" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{words}">{rules}'
-        f'<path d="M{" L".join(places)}"/>'
+        f'<svg class="curve" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{description}">{grid_lines}'
+        f'<path d="M{" L".join(coordinates)}"/>'
         f'<text x="{right}" y="{HEIGHT - 3}" text-anchor="end">accuracy over {duration(last - first)}</text></svg>'
     )

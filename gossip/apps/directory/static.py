@@ -20,16 +20,18 @@ def write(entries: Entries, folder: Path, now: float) -> int:
     Raises:
         SpecError: If the folder is not writable.
     """
-    there = {name: kept for name, kept in entries.items() if kept.entry.expires > now}
-    files = {f"configuration/{name}.json": configuration_of(kept.text) for name, kept in there.items()}
-    files[LIST] = open_list(there, now)
-    files["index.html"] = page((kept.entry for kept in there.values()), now).encode()
+    open_entries = {name: signed_entry for name, signed_entry in entries.items() if signed_entry.entry.expires > now}
+    files = {
+        f"configuration/{name}.json": configuration_of(signed_entry.text) for name, signed_entry in open_entries.items()
+    }
+    files[LIST] = open_list(open_entries, now)
+    files["index.html"] = page((signed_entry.entry for signed_entry in open_entries.values()), now).encode()
     for name, content in files.items():
         path = folder / name
         with writing_to(path, "choose another folder"):
             if not path.is_file() or path.read_bytes() != content:  # avoids rewriting thousands of unchanged files
                 write_atomically(path, content)
-    return len(there)
+    return len(open_entries)
 
 
 def configuration_of(entry: bytes) -> bytes:

@@ -53,73 +53,73 @@ class EntryStore:
         Raises:
             SpecError: If the folder cannot be read.
         """
-        refused: list[str] = []
+        rejections: list[str] = []
         with self._lock:
             files: dict[str, tuple[Stamp, Entries]] = {}
             try:
                 for file in os.scandir(self.folder):
                     with contextlib.suppress(FileNotFoundError):  # deleted just now
                         if _may_hold_entries(file):
-                            files[file.name] = self._read(file, now, refused)
+                            files[file.name] = self._read(file, now, rejections)
             except OSError as error:
                 raise SpecError(f"{self.folder}: cannot be read ({cause(error)})") from error
             if files != self._files:
-                self._files, found = files, Entries()
+                self._files, latest = files, Entries()
                 for _, entries in files.values():
-                    add_latest(found, entries)
-                self.entries = found
-        return refused
+                    add_latest(latest, entries)
+                self.entries = latest
+        return rejections
 
-    def _read(self, file: os.DirEntry[str], now: float, refused: list[str]) -> tuple[Stamp, Entries]:
+    def _read(self, file: os.DirEntry[str], now: float, rejections: list[str]) -> tuple[Stamp, Entries]:
         """Return a file's entries, from the cache if the file is unchanged."""
         stat = file.stat()
         stamp = stat.st_mtime_ns, stat.st_size
-        known = self._files.get(file.name)
-        if known is not None and known[0] == stamp:
-            return known
-        most = LIST_BYTES_MAX if file.name == LIST else ENTRY_BYTES_MAX
+        cached = self._files.get(file.name)
+        if cached is not None and cached[0] == stamp:
+            return cached
+        max_bytes = LIST_BYTES_MAX if file.name == LIST else ENTRY_BYTES_MAX
         try:
-            if stat.st_size > most:
-                raise ValueError(f"{stat.st_size:,} bytes, expected {most:,} at most")
-            said = msgspec.json.decode(Path(file.path).read_bytes(), type=list[dict[str, Any]] | dict[str, Any])
+            if stat.st_size > max_bytes:
+                raise ValueError(f"{stat.st_size:,} bytes, expected {max_bytes:,} at most")
+            document = msgspec.json.decode(Path(file.path).read_bytes(), type=list[dict[str, Any]] | dict[str, Any])
         except (PermissionError, ValueError, RecursionError) as error:
-            refused.append(f"{file.name}: unreadable: {cause(error)}")
+            rejections.append(f"{file.name}: unreadable: {cause(error)}")
             return stamp, {}
-        return stamp, sort_out(said if isinstance(said, list) else [said], now, refused, file.name)
+        return stamp, sort_out(document if isinstance(document, list) else [document], now, rejections, file.name)
 
-    def add(self, said: dict[str, Any], now: float) -> Entry:
+    def add(self, document: dict[str, Any], now: float) -> Entry:
         """Verify and store a submitted entry.
 
         Raises:
             PeerError: If the entry is invalid, expired or superseded.
             SpecError: If the directory is full or not writable.
         """
-        entry = read_entry(said, now)
+        entry = read_entry(document, now)
         refuse_expired(entry, now)
         with self._lock:
-            known = self.entries.get(entry.id)
-            if known is not None and known.entry.made > entry.made:
+            existing = self.entries.get(entry.id)
+            if existing is not None and existing.entry.made > entry.made:
                 raise PeerError("old", "a later one of the same run is here")
             name = f"{entry.id}.json"
             if name not in self._files and len(self._files) >= FILES_MAX:
                 raise SpecError(f"this directory is full: it has {FILES_MAX:,} entries")
-            kept = SignedEntry(entry, as_json(said))
+            signed_entry = SignedEntry(entry, as_json(document))
             try:
-                write_atomically(self.folder / name, kept.text)
+                write_atomically(self.folder / name, signed_entry.text)
                 stat = (self.folder / name).stat()
             except OSError as error:
                 raise SpecError(f"this directory cannot keep entries now ({cause(error)})") from error
-            self._files[name] = (stat.st_mtime_ns, stat.st_size), {entry.id: kept}
-            self.entries = self.entries | {entry.id: kept}
+            self._files[name] = (stat.st_mtime_ns, stat.st_size), {entry.id: signed_entry}
+            self.entries = self.entries | {entry.id: signed_entry}
         return entry
 
 
 def _may_hold_entries(file: os.DirEntry[str]) -> bool:
-    is_named_so = file.name == LIST or (file.name.endswith(".json") and not file.name.startswith("."))
-    return is_named_so and file.is_file()
+    has_entry_name = file.name == LIST or (file.name.endswith(".json") and not file.name.startswith("."))
+    return has_entry_name and file.is_file()
 
 
-def sort_out(said: list[dict[str, Any]], now: float, refused: list[str], source: str = "") -> Entries:
+def sort_out(documents: list[dict[str, Any]], now: float, rejections: list[str], source: str = "") -> Entries:
     """Return the correctly signed entries, keeping the latest of each run.
 
     Expired entries are included, so that an older but still valid entry cannot replace them.
@@ -130,25 +130,29 @@ def sort_out(said: list[dict[str, Any]], now: float, refused: list[str], source:
         rejections: A list that receives a message for each invalid or expired entry.
         source: The name of the file that they came from, for those messages.
     """
-    found = Entries()
-    for each in said:
+    entries = Entries()
+    for document in documents:
         try:
-            entry = read_entry(each, now)
-            add_latest(found, {entry.id: SignedEntry(entry, as_json(each))})
+            entry = read_entry(document, now)
+            add_latest(entries, {entry.id: SignedEntry(entry, as_json(document))})
             refuse_expired(entry, now)
         except PeerError as error:
-            name = source if len(said) == 1 and source else str(each.get("id"))[:32]
-            refused.append(f"{name}: {error}")
-    return found
+            name = source if len(documents) == 1 and source else str(document.get("id"))[:32]
+            rejections.append(f"{name}: {error}")
+    return entries
 
 
 def open_list(entries: Entries, now: float) -> bytes:
     """Return the entries that have not expired, as a JSON list."""
-    return b"[" + b",".join(kept.text for kept in entries.values() if kept.entry.expires > now) + b"]"
+    return (
+        b"["
+        + b",".join(signed_entry.text for signed_entry in entries.values() if signed_entry.entry.expires > now)
+        + b"]"
+    )
 
 
-def add_latest(found: Entries, others: Entries) -> None:
+def add_latest(latest: Entries, new_entries: Entries) -> None:
     """Merge `new_entries` into `latest` in place, keeping the newer entry of each run."""
-    for name, kept in others.items():
-        if name not in found or kept.entry.made > found[name].entry.made:
-            found[name] = kept
+    for name, signed_entry in new_entries.items():
+        if name not in latest or signed_entry.entry.made > latest[name].entry.made:
+            latest[name] = signed_entry
