@@ -22,7 +22,7 @@ SLURM_MAX = 64  # limits the jobs submitted at once, because each needs local pr
 SLURM_ENDS_WITHIN_S = 60.0  # after SIGKILL; a compute node that is lost may keep a job for longer
 POLL_EVERY_S = 1.0
 # Our ssh client times out later than the host does, so the remote command has ended by then.
-PATIENT = ("ServerAliveInterval=10", "ServerAliveCountMax=6")
+SSH_KEEPALIVE_OPTIONS = ("ServerAliveInterval=10", "ServerAliveCountMax=6")
 
 
 class Here:
@@ -43,7 +43,7 @@ class Here:
         ChildGuard.ask_to_end(process)
         return GRACE_S
 
-    def make_sure_it_ended(self, job: Job, has_been_asked: bool = False) -> None:
+    def make_sure_it_ended(self, job: Job, after_grace: bool = False) -> None:
         """Terminate a job that may still be running although its local process is gone.
 
         Args:
@@ -71,8 +71,8 @@ class Host(Here):
     def command_line(self, job: Job) -> list[str]:
         from gossip.deploy.ssh.connection import Ssh, shell_word
 
-        there = line_above(job.folder and shell_word(job.folder), shlex.join(job.command))
-        return words_around([*Ssh(PATIENT).words(self._host, is_kept=False), there])
+        remote_command = line_above(job.folder and shell_word(job.folder), shlex.join(job.command))
+        return words_around([*Ssh(SSH_KEEPALIVE_OPTIONS).words(self._host, is_kept=False), remote_command])
 
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
         super().ask_to_end(job, process)
@@ -108,12 +108,12 @@ class Slurm(Here):
         _cancel(job, "--state=PENDING")
         return GONE_S  # the remote shell kills the command before this timeout
 
-    def make_sure_it_ended(self, job: Job, has_been_asked: bool = False) -> None:
-        if has_been_asked:
+    def make_sure_it_ended(self, job: Job, after_grace: bool = False) -> None:
+        if after_grace:
             _cancel(job, "--signal=KILL", "--state=RUNNING")
         _cancel(job)
         deadline = time.perf_counter() + SLURM_ENDS_WITHIN_S
-        while has_been_asked and _is_in_slurm(job) and time.perf_counter() < deadline:
+        while after_grace and _is_in_slurm(job) and time.perf_counter() < deadline:
             time.sleep(POLL_EVERY_S)
 
     def has_ended(self, job: Job, seconds: float) -> bool:
@@ -126,17 +126,17 @@ def _slurm_name(job: Job) -> str:
 
 
 def _cancel(job: Job, *options: str) -> None:
-    _ask_slurm([*SYSTEMS["slurm"].cancel, *options, f"--name={_slurm_name(job)}"])
+    _run_slurm_command([*SYSTEMS["slurm"].cancel, *options, f"--name={_slurm_name(job)}"])
 
 
 def _is_in_slurm(job: Job) -> bool:
-    return bool(_ask_slurm(["squeue", "--noheader", "--format=%i", f"--name={_slurm_name(job)}"]).strip())
+    return bool(_run_slurm_command(["squeue", "--noheader", "--format=%i", f"--name={_slurm_name(job)}"]).strip())
 
 
-def _ask_slurm(words: list[str]) -> str:
+def _run_slurm_command(argv: list[str]) -> str:
     """Run a Slurm command and return its output, or "" if it fails."""
     with contextlib.suppress(MachineError):
-        return ask("slurm", words, is_strict=False)
+        return ask("slurm", argv, is_strict=False)
     return ""
 
 

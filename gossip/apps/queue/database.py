@@ -22,7 +22,7 @@ BUSY_S = 30.0  # how long to wait for another process's transaction
 TRY_EVERY_S = 0.01
 
 
-class Answer(NamedTuple):
+class QueryResult(NamedTuple):
     """The result of an SQL statement."""
 
     rows: list[sqlite3.Row]
@@ -40,11 +40,11 @@ class Database:
         with contextlib.suppress(FileExistsError):
             os.close(open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
         self._path, self._has_locks = path, has_record_locks(path.parent)
-        system = "" if self._has_locks else "?vfs=unix-none"
-        place = f"file:{quote(os.fsencode(path))}{system}"
-        self._db = sqlite3.connect(place, uri=True, timeout=BUSY_S, isolation_level=None)
+        vfs_option = "" if self._has_locks else "?vfs=unix-none"
+        file_uri = f"file:{quote(os.fsencode(path))}{vfs_option}"
+        self._db = sqlite3.connect(file_uri, uri=True, timeout=BUSY_S, isolation_level=None)
         self._db.row_factory = sqlite3.Row
-        with self._alone():
+        with self._exclusive():
             self._choose_journal()
             self._db.execute("pragma synchronous = full")
             self._db.executescript(schema)
@@ -58,26 +58,26 @@ class Database:
         with contextlib.suppress(sqlite3.OperationalError):
             self._db.execute("pragma journal_mode = truncate").fetchall()
 
-    def do(self, statement: str, values: Sequence[Any] = ()) -> Answer:
+    def do(self, statement: str, values: Sequence[Any] = ()) -> QueryResult:
         """Execute one statement as a transaction. Raises sqlite3.Error on failure."""
-        with self._alone():
+        with self._exclusive():
             cursor = self._db.execute(statement, values)
-            return Answer(cursor.fetchall(), cursor.rowcount, cursor.lastrowid or 0)
+            return QueryResult(cursor.fetchall(), cursor.rowcount, cursor.lastrowid or 0)
 
     def version(self) -> tuple[int, int]:
         """Return a value that changes whenever any process modifies the database. Reads at most one page."""
-        (others,) = self.do("pragma data_version").rows[0]
-        return others, self._db.total_changes
+        (data_version,) = self.do("pragma data_version").rows[0]
+        return data_version, self._db.total_changes
 
     def close(self) -> None:
         self._db.close()
 
     @contextlib.contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _exclusive(self) -> Iterator[None]:
         """Lock out the other processes of this machine, if SQLite's own locks are unavailable."""
-        with contextlib.ExitStack() as held:
+        with contextlib.ExitStack() as stack:
             if not self._has_locks:
-                held.callback(self._lock().release)
+                stack.callback(self._lock().release)
             yield
 
     def _lock(self) -> Lock:

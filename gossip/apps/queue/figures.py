@@ -16,30 +16,44 @@ from typing import Any
 # The quantifiers are possessive: backtracking over a line of 60,000 digits would take minutes.
 NUMBER = r"[-+]?(?:\d++\.?\d*+|\.\d++)(?:[eE][-+]?\d++)?"
 # Maps other programs' metric names to ours.
-NAMES = {
+ALIASES = {
     "acc": "accuracy", "val_acc": "accuracy", "val_accuracy": "accuracy", "test_accuracy": "accuracy",
     "train_loss": "loss", "val_loss": "held_out_loss", "eval_loss": "held_out_loss", "valid_loss": "held_out_loss",
     "test_loss": "held_out_loss", "global_step": "step", "iter": "step", "iteration": "step", "steps": "step",
     "lr": "learning_rate", "perplexity": "ppl",
 }  # fmt: skip
 # Only these names are parsed from free text, where "port: 8080" is not a metric.
-KNOWN = {"loss", "accuracy", "held_out_loss", "step", "epoch", "learning_rate", "ppl", "f1", "auc", "bleu", "reward"}
-COUNTS = {"step", "epoch"}
+KNOWN_METRICS = {
+    "loss",
+    "accuracy",
+    "held_out_loss",
+    "step",
+    "epoch",
+    "learning_rate",
+    "ppl",
+    "f1",
+    "auc",
+    "bleu",
+    "reward",
+}
+COUNTERS = {"step", "epoch"}
 # Words that may precede a metric's name. Neutral words are ignored, and held-out words select the data split. Any other
 # word makes it a different metric, such as "D loss" or "best loss".
-PLAIN_WORDS = {
+NEUTRAL_WORDS = {
     "train", "training", "average", "avg", "mean", "total", "overall", "running", "current", "smoothed", "epoch",
     "step", "batch", "iteration", "iter", "global", "the", "and", "with", "at", "info", "debug", "warning", "model",
 }  # fmt: skip
 HELD_OUT_WORDS = {"val", "valid", "validation", "test", "testing", "eval", "evaluation", "dev", "held-out", "holdout"}
 
 _VALUE = rf"(?:tensor\()?(\d{{1,3}}(?:,\d{{3}})++(?![\d,.])|{NUMBER}|[-+]?(?:nan|inf(?:inity)?)\b)(?:(?<=[a-z])\.0)?"
-_OF = rf"(?:\s?(?:/|(?:out\s)?of)\s?({NUMBER}))?"  # "45/50", "45 out of 50"
+_DENOMINATOR = rf"(?:\s?(?:/|(?:out\s)?of)\s?({NUMBER}))?"  # "45/50", "45 out of 50"
 _END = r"(\s?%)?(?!\w|\.\w|,\d)"  # a full stop may follow, but 1.2.3 is not a number and 0,31 is ambiguous
-_PAIR = re.compile(rf"(?<![\w./])([A-Za-z][\w./-]{{0,40}})['\"]?\s*[=:]\s*{_VALUE}{_OF}{_END}", re.IGNORECASE)
-_PLAIN = re.compile(rf"\b(loss|accuracy|acc|step|iter|iteration|epoch|val_loss)\s+{_VALUE}{_OF}{_END}", re.IGNORECASE)
+_PAIR = re.compile(rf"(?<![\w./])([A-Za-z][\w./-]{{0,40}})['\"]?\s*[=:]\s*{_VALUE}{_DENOMINATOR}{_END}", re.IGNORECASE)
+_SPACED_PAIR = re.compile(
+    rf"\b(loss|accuracy|acc|step|iter|iteration|epoch|val_loss)\s+{_VALUE}{_DENOMINATOR}{_END}", re.IGNORECASE
+)
 _WORDS_BEFORE = re.compile(r"(?<![\w.-])(?:[a-z][\w-]* ){1,4}$", re.IGNORECASE)
-_IN_JSON = {"'": '"', "nan": "NaN", "inf": "Infinity", "True": "true", "False": "false", "None": "null"}
+_PYTHON_TO_JSON = {"'": '"', "nan": "NaN", "inf": "Infinity", "True": "true", "False": "false", "None": "null"}
 _PYTHON_ONLY = re.compile(r"'|\b(?:nan|inf|True|False|None)\b")  # in a printed dict
 _SUMMARY = re.compile(r"^\s*train_loss\s+=")  # Hugging Face's final summary, which is the mean over the whole run
 # Matches words that name the data split of the metrics that follow them.
@@ -47,9 +61,9 @@ _SCOPE = re.compile(
     r"\b(?:(train(?:ing)?)|val(?:id(?:ation)?)?|test(?:ing)?|eval(?:uation)?|dev|held-out|holdout)\b(?!\.\w)",
     re.IGNORECASE,
 )
-_BEFORE = 60  # characters before a name that are searched
+_CONTEXT_CHARS = 60  # characters before a name that are searched
 # Such lines quote metrics of an earlier run.
-_EARLIER = re.compile(r"\b(?:loading|loaded|resum\w+|restor\w+)\b", re.IGNORECASE)
+_RESUME_WORDS = re.compile(r"\b(?:loading|loaded|resum\w+|restor\w+)\b", re.IGNORECASE)
 
 
 def all_figures(line: str, heading: str = "") -> dict[str, float]:
@@ -63,48 +77,48 @@ def all_figures(line: str, heading: str = "") -> dict[str, float]:
         The values by name, with percentages as fractions. Only "loss" can be NaN or infinite.
     """
     text = line.strip()
-    if text.startswith("{") and text.endswith("}") and (figures := _of_json(text)):
-        return figures
-    return {} if _EARLIER.search(text) or _SUMMARY.match(text) else _chosen(_of_text(text, heading))
+    if text.startswith("{") and text.endswith("}") and (metrics := _parse_json(text)):
+        return metrics
+    return {} if _RESUME_WORDS.search(text) or _SUMMARY.match(text) else _deduplicate(_parse_text(text, heading))
 
 
-def finite(figures: Mapping[str, float]) -> dict[str, float]:
+def finite(metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the finite metrics, or {} if only step, epoch and learning rate remain."""
-    found = {name: value for name, value in figures.items() if math.isfinite(value)}
-    return found if set(found) - {"step", "epoch", "learning_rate"} else {}
+    finite_values = {name: value for name, value in metrics.items() if math.isfinite(value)}
+    return finite_values if set(finite_values) - {"step", "epoch", "learning_rate"} else {}
 
 
 def is_heading(line: str) -> bool:
     """Return whether the line is a heading for the next one, such as "Test:"."""
-    return len(line) < _BEFORE and line.rstrip().endswith(":")
+    return len(line) < _CONTEXT_CHARS and line.rstrip().endswith(":")
 
 
-def _chosen(figures: Iterable[tuple[str, float, bool]]) -> dict[str, float]:
+def _deduplicate(metrics: Iterable[tuple[str, float, bool]]) -> dict[str, float]:
     """Pick the first value of each name from (name, value, is held out) tuples, but prefer a held-out accuracy."""
-    found: dict[str, float] = {}
-    are_held_out = set()
-    for name, value, is_held_out in figures:
-        if name not in found or (name == "accuracy" and is_held_out and name not in are_held_out):
-            found[name] = value
+    values: dict[str, float] = {}
+    held_out_names = set()
+    for name, value, is_held_out in metrics:
+        if name not in values or (name == "accuracy" and is_held_out and name not in held_out_names):
+            values[name] = value
         if is_held_out:
-            are_held_out.add(name)
-    return found
+            held_out_names.add(name)
+    return values
 
 
-def _of_text(text: str, heading: str) -> Iterator[tuple[str, float, bool]]:
+def _parse_text(text: str, heading: str) -> Iterator[tuple[str, float, bool]]:
     # "Test set: average loss: 0.16, accuracy: ...", or "Epoch 1 [val] loss 0.16"
     scopes = [(0, is_heading(heading) and _is_about_held_out(heading))]
     scopes += [(scope.end(), scope[1] is None) for scope in _SCOPE.finditer(text)]
-    for found in (*_PAIR.finditer(text), *_PLAIN.finditer(text)):
-        name, value, total, percent = found.groups()
-        words = _WORDS_BEFORE.search(text, max(0, found.start() - _BEFORE), found.start())
-        before = words[0].lower().split() if words else []
-        is_test = scopes[bisect_right(scopes, found.start(), key=itemgetter(0)) - 1][1]
-        key, is_held_out = _known_as(name, before), is_test or _is_held_out(name, before)
+    for match in (*_PAIR.finditer(text), *_SPACED_PAIR.finditer(text)):
+        name, value, total, percent = match.groups()
+        words = _WORDS_BEFORE.search(text, max(0, match.start() - _CONTEXT_CHARS), match.start())
+        preceding = words[0].lower().split() if words else []
+        is_test = scopes[bisect_right(scopes, match.start(), key=itemgetter(0)) - 1][1]
+        key, is_held_out = _canonical_name(name, preceding), is_test or _is_held_out(name, preceding)
         if key == "loss" and is_test:
             key = "held_out_loss"
-        if key in KNOWN or key.endswith("_loss"):
-            number = _meant(key, value, total, bool(percent))
+        if key in KNOWN_METRICS or key.endswith("_loss"):
+            number = _parse_value(key, value, total, bool(percent))
             if number is not None and (math.isfinite(number) or key == "loss"):
                 yield key, number, is_held_out
 
@@ -113,20 +127,20 @@ def _is_about_held_out(heading: str) -> bool:
     return any(scope[1] is None for scope in _SCOPE.finditer(heading))
 
 
-def _is_held_out(name: str, before: Sequence[str] = ()) -> bool:
-    return any(word in HELD_OUT_WORDS for word in (*before, *re.split(r"[/_-]", name.lower())))
+def _is_held_out(name: str, preceding: Sequence[str] = ()) -> bool:
+    return any(word in HELD_OUT_WORDS for word in (*preceding, *re.split(r"[/_-]", name.lower())))
 
 
-def _meant(name: str, value: str, total: str | None, is_percent: bool) -> float | None:
+def _parse_value(name: str, value: str, total: str | None, is_percent: bool) -> float | None:
     """Convert a matched value to a number, or None if it is ambiguous. `total` is the 50 in "45/50"."""
-    if "," in value and name not in COUNTS:
+    if "," in value and name not in COUNTERS:
         return None  # 1,234 may be a thousand, or a little more than one
     number = float(value.replace(",", ""))
-    if name in COUNTS:
+    if name in COUNTERS:
         return number
     if total is not None:
-        whole = float(total)
-        return number / whole if name == "accuracy" and 0 <= number <= whole and whole > 0 else None
+        denominator = float(total)
+        return number / denominator if name == "accuracy" and 0 <= number <= denominator and denominator > 0 else None
     if is_percent and name.endswith("loss"):
         return None
     if name == "accuracy":
@@ -140,16 +154,16 @@ def _as_fraction(accuracy: float, is_percent: bool = False) -> float | None:
     return fraction if 0 <= fraction <= 1 else None
 
 
-def _of_json(text: str) -> dict[str, float]:
+def _parse_json(text: str) -> dict[str, float]:
     """Parse the numbers in a flat JSON object, or in a printed Python dict such as Hugging Face's Trainer logs."""
     try:
-        found: Any = json.loads(text)
+        document: Any = json.loads(text)
     except (ValueError, RecursionError):
         try:
-            found = json.loads(_PYTHON_ONLY.sub(lambda word: _IN_JSON[word[0]], text))
+            document = json.loads(_PYTHON_ONLY.sub(lambda word: _PYTHON_TO_JSON[word[0]], text))
         except (ValueError, RecursionError):
             return {}
-    return _chosen(_numbers(found)) if isinstance(found, dict) else {}
+    return _deduplicate(_numbers(document)) if isinstance(document, dict) else {}
 
 
 def _numbers(table: Mapping[str, Any]) -> Iterator[tuple[str, float, bool]]:
@@ -158,7 +172,7 @@ def _numbers(table: Mapping[str, Any]) -> Iterator[tuple[str, float, bool]]:
             number = float(value) if isinstance(value, int | float | str) and not isinstance(value, bool) else None
         except (ValueError, OverflowError):
             continue
-        key = _known_as(str(name))
+        key = _canonical_name(str(name))
         if key == "accuracy" and number is not None:
             number = _as_fraction(number)
         # The planned total, not the current step.
@@ -172,13 +186,13 @@ def _numbers(table: Mapping[str, Any]) -> Iterator[tuple[str, float, bool]]:
             yield key, number, _is_held_out(str(name))
 
 
-def _known_as(name: str, before: Sequence[str] = ()) -> str:
+def _canonical_name(name: str, preceding: Sequence[str] = ()) -> str:
     """Return our name for a metric, given its printed name and the lower-case words that precede it."""
     *scopes, last = name.lower().replace("-", "_").split("/")
-    known = NAMES.get(last, last)
-    words = [word for word in (*before, *scopes) if word not in PLAIN_WORDS]
-    if not words or (known not in KNOWN and not before):
-        return known
+    canonical = ALIASES.get(last, last)
+    words = [word for word in (*preceding, *scopes) if word not in NEUTRAL_WORDS]
+    if not words or (canonical not in KNOWN_METRICS and not preceding):
+        return canonical
     if all(word in HELD_OUT_WORDS for word in words):
-        return "held_out_loss" if known == "loss" else known
-    return "_".join((*words, known)) if known == "loss" or before else known
+        return "held_out_loss" if canonical == "loss" else canonical
+    return "_".join((*words, canonical)) if canonical == "loss" or preceding else canonical

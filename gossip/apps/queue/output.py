@@ -36,87 +36,87 @@ class Output:
         self._observe = EventLog(self._events, name, time.time, Silent())
         self._observe("started", {"pid": os.getpid()})
         self._losses = PrintedLosses()
-        self._kept, self._rest = 0, b""
-        self._lines = 0
+        self._output_bytes, self._partial_line = 0, b""
+        self._metric_lines = 0
         self._step = self._epoch = self._newest_epoch = -1.0  # the last step, its epoch, and the last epoch named
-        self._before = 0.0  # total steps of earlier epochs
-        self._heading = ""
-        self._told = 0
-        self._held: dict[str, Any] = {}  # the latest event, if the rate limit has held it back
-        self._began = self._touched = time.perf_counter()
+        self._step_offset = 0.0  # total steps of earlier epochs
+        self._previous_line = ""
+        self._events_written = 0
+        self._pending_event: dict[str, Any] = {}  # the latest event, if the rate limit has held it back
+        self._started_at = self._touched_at = time.perf_counter()
 
     def close(self) -> None:
-        self._write_held()
-        self._tell_of(self._losses.on_end())
+        self._flush_pending()
+        self._log_findings(self._losses.on_end())
         self._log.close()
         self._events.close()
 
-    def read(self, process: subprocess.Popen[bytes], patience_s: float) -> bool:
+    def read(self, process: subprocess.Popen[bytes], timeout_s: float) -> bool:
         """Process the available output, waiting up to `timeout_s`. Returns True once the command has closed it."""
         assert process.stdout is not None
         fd = process.stdout.fileno()
-        if time.perf_counter() > self._touched + TOUCH_EVERY_S:
-            self._touched = time.perf_counter()
+        if time.perf_counter() > self._touched_at + TOUCH_EVERY_S:
+            self._touched_at = time.perf_counter()
             with contextlib.suppress(OSError):
                 os.utime(self._path)
-        if not select.select([fd], [], [], patience_s)[0]:
+        if not select.select([fd], [], [], timeout_s)[0]:
             return False
         data = os.read(fd, 1 << 16)
-        self._keep(data)
-        *lines, rest = (self._rest + data).replace(b"\r", b"\n").split(b"\n")
-        self._rest = rest[-LINE_BYTES_MAX:]
+        self._save_output(data)
+        *lines, rest = (self._partial_line + data).replace(b"\r", b"\n").split(b"\n")
+        self._partial_line = rest[-LINE_BYTES_MAX:]
         for line in [*lines, *([rest] if not data else [])]:
-            self._take(line[:LINE_BYTES_MAX].decode(errors="replace"))
+            self._on_line(line[:LINE_BYTES_MAX].decode(errors="replace"))
         return not data
 
-    def _keep(self, data: bytes) -> None:
+    def _save_output(self, data: bytes) -> None:
         with contextlib.suppress(OSError):  # a full disk must not stop the command
-            if self._kept < OUTPUT_BYTES_MAX <= self._kept + len(data):
+            if self._output_bytes < OUTPUT_BYTES_MAX <= self._output_bytes + len(data):
                 data += b"\n[the rest was not kept]\n"
-            if self._kept < OUTPUT_BYTES_MAX:
+            if self._output_bytes < OUTPUT_BYTES_MAX:
                 self._log.write(data)
-        self._kept += len(data)
+        self._output_bytes += len(data)
 
-    def _take(self, line: str) -> None:
+    def _on_line(self, line: str) -> None:
         if not line.strip():
             return
         self.last = line.strip()[:200]
-        read = all_figures(line, self._heading)
-        self._heading = line
-        figures = finite(read)
-        self._newest_epoch = read.get("epoch", self._newest_epoch)  # the epoch may be printed on a separate line
-        if not figures and "loss" not in read:
+        parsed = all_figures(line, self._previous_line)
+        self._previous_line = line
+        metrics = finite(parsed)
+        self._newest_epoch = parsed.get("epoch", self._newest_epoch)  # the epoch may be printed on a separate line
+        if not metrics and "loss" not in parsed:
             return
-        if figures:
-            self._lines += 1
-        step = self._place(read)
-        if figures:
-            self._tell({**figures, "step": step})
-        self._tell_of(self._losses.on_line(line, read, step))
+        if metrics:
+            self._metric_lines += 1
+        step = self._global_step(parsed)
+        if metrics:
+            self._log_metrics({**metrics, "step": step})
+        self._log_findings(self._losses.on_line(line, parsed, step))
 
-    def _place(self, read: dict[str, float]) -> float:
+    def _global_step(self, parsed: dict[str, float]) -> float:
         """Return the cumulative step, even if the program restarts its count in each epoch.
 
         If the program prints no steps, the number of lines with metrics is used.
         """
-        if (step := read.get("step")) is not None:
+        if (step := parsed.get("step")) is not None:
             if step < self._step and self._newest_epoch > self._epoch:
-                self._before += self._step
+                self._step_offset += self._step
             self._step, self._epoch = step, self._newest_epoch
-        return self._before + self._step if self._step >= 0 else self._lines
+        return self._step_offset + self._step if self._step >= 0 else self._metric_lines
 
-    def _tell_of(self, findings: list[Finding]) -> None:
+    def _log_findings(self, findings: list[Finding]) -> None:
         for finding in findings:
             self._observe("finding", finding.told())
 
-    def _tell(self, figures: dict[str, float]) -> None:
-        self._held = {"t": round(time.time(), 4), "node": self._name, "event": "metrics", **figures}
-        if self._told < AT_ONCE + PER_S * (time.perf_counter() - self._began):
-            self._told += 1
-            self._write_held()
+    def _log_metrics(self, metrics: dict[str, float]) -> None:
+        self._pending_event = {"t": round(time.time(), 4), "node": self._name, "event": "metrics", **metrics}
+        if self._events_written < AT_ONCE + PER_S * (time.perf_counter() - self._started_at):
+            self._events_written += 1
+            self._flush_pending()
 
-    def _write_held(self) -> None:
+    def _flush_pending(self) -> None:
         with contextlib.suppress(OSError):  # a full disk
-            if self._held:
-                self._events.write(strict_json(self._held) + "\n")
-        self._held = {}
+            if self._pending_event:
+                self._events.write(strict_json(self._pending_event) + "\n")
+        self._pending_event = {}

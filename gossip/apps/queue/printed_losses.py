@@ -30,14 +30,14 @@ class PrintedLosses:
     """Monitors one program's losses, and reports each kind of problem once."""
 
     def __init__(self) -> None:
-        self._count, self._mean, self._first = 0, 0.0, 0.0
-        self._high: deque[float] = deque(maxlen=STAYS)  # averages since the loss has been too high
-        self._lost: list[tuple[float, float]] = []  # steps and losses in a row that were not finite
-        self._usual_at = FIRST  # index of the last loss that was near the baseline
+        self._count, self._mean, self._baseline = 0, 0.0, 0.0
+        self._high_means: deque[float] = deque(maxlen=STAYS)  # averages since the loss has been too high
+        self._non_finite: list[tuple[float, float]] = []  # steps and losses in a row that were not finite
+        self._last_normal_index = FIRST  # index of the last loss that was near the baseline
         self._may_rise = False
-        self._told: set[str] = set()
+        self._reported_kinds: set[str] = set()
 
-    def on_line(self, line: str, figures: Mapping[str, float], step: float) -> list[Finding]:
+    def on_line(self, line: str, metrics: Mapping[str, float], step: float) -> list[Finding]:
         """Process one line of output, and return any new findings.
 
         Args:
@@ -46,45 +46,45 @@ class PrintedLosses:
             step: The step at which they are plotted.
         """
         self._may_rise = self._may_rise or _MAY_RISE.search(line) is not None
-        if "loss" not in figures:
+        if "loss" not in metrics:
             return []
-        loss = figures["loss"]
+        loss = metrics["loss"]
         if not math.isfinite(loss):
-            self._lost.append((step, loss))
-            return self._on_lost() if len(self._lost) == LOST else []
-        self._lost.clear()
+            self._non_finite.append((step, loss))
+            return self._report_non_finite() if len(self._non_finite) == LOST else []
+        self._non_finite.clear()
         return self._on_loss(int(step), loss)
 
     def on_end(self) -> list[Finding]:
         """Return a finding if the program's final loss was non-finite, even if it was the only one."""
-        return self._on_lost() if self._lost else []
+        return self._report_non_finite() if self._non_finite else []
 
-    def _on_lost(self) -> list[Finding]:
-        step, loss = self._lost[0]
-        return self._once(not_finite(int(step), loss))
+    def _report_non_finite(self) -> list[Finding]:
+        step, loss = self._non_finite[0]
+        return self._report_once(not_finite(int(step), loss))
 
     def _on_loss(self, step: int, loss: float) -> list[Finding]:
         self._may_rise |= loss < 0
         self._count += 1
         if self._count <= FIRST:
             self._mean += (loss - self._mean) / self._count
-            self._first = self._mean
+            self._baseline = self._mean
             return []
         self._mean += SMOOTH * (loss - self._mean)
-        if self._mean <= USUAL * self._first:
-            self._usual_at = self._count
-        if self._may_rise or self._mean <= EXPLODED * self._first:
-            self._high.clear()
+        if self._mean <= USUAL * self._baseline:
+            self._last_normal_index = self._count
+        if self._may_rise or self._mean <= EXPLODED * self._baseline:
+            self._high_means.clear()
             return []
-        if not self._high and self._count > self._usual_at + WITHIN:
+        if not self._high_means and self._count > self._last_normal_index + WITHIN:
             return []
-        self._high.append(self._mean)
-        if len(self._high) < STAYS or self._mean < FALLING * max(self._high):
+        self._high_means.append(self._mean)
+        if len(self._high_means) < STAYS or self._mean < FALLING * max(self._high_means):
             return []
-        return self._once(above_start(step, self._mean, self._first))
+        return self._report_once(above_start(step, self._mean, self._baseline))
 
-    def _once(self, finding: Finding) -> list[Finding]:
-        if finding.kind in self._told:
+    def _report_once(self, finding: Finding) -> list[Finding]:
+        if finding.kind in self._reported_kinds:
             return []
-        self._told.add(finding.kind)
+        self._reported_kinds.add(finding.kind)
         return [finding]

@@ -43,19 +43,19 @@ class Capacity:
     @classmethod
     def this(cls) -> Capacity:
         """Return the capacity of this machine."""
-        return cls(available_cores(), granted_memory(), _cards())
+        return cls(available_cores(), granted_memory(), _count_gpus())
 
 
 Machine = Capacity  # its name in earlier versions
 
 
-def _cards() -> int:
+def _count_gpus() -> int:
     """Return the number of NVIDIA GPUs in this machine."""
     try:
-        found = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, timeout=20, check=False)
+        result = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, timeout=20, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return 0
-    return sum(line.startswith("GPU ") for line in found.stdout.splitlines())
+    return sum(line.startswith("GPU ") for line in result.stdout.splitlines())
 
 
 @dataclass(slots=True)
@@ -68,12 +68,12 @@ class Scan:
     processes: set[tuple[int, str]] = field(default_factory=set)  # (pid, identity token) of each active supervisor
     disks: dict[str, int] = field(default_factory=dict)  # {folder: fewest bytes that a job there waits for}
 
-    def still_holds(self, version: tuple[int, int]) -> bool:
+    def is_current(self, version: tuple[int, int]) -> bool:
         return (
             version == self.version
             and time.perf_counter() < self.until
             and all(is_alive(*process) for process in self.processes)
-            and not any(_space(folder, "free") >= wanted for folder, wanted in self.disks.items())
+            and not any(_disk_bytes(folder, "free") >= required_bytes for folder, required_bytes in self.disks.items())
         )
 
 
@@ -86,7 +86,7 @@ class Scheduler:
         self._start = start or (lambda job: _start_module("gossip.apps.queue.supervisor", str(job.id)))
         self._claims: dict[int, int] = {}  # the supervisor's process id, by job
         # Job id -> when its supervisor was found dead, and when to poll next.
-        self._lost: dict[int, tuple[float, float]] = {}
+        self._orphans: dict[int, tuple[float, float]] = {}
         self._starts_after = 0.0
         self._last_scan = Scan((-1, -1))
 
@@ -105,7 +105,7 @@ class Scheduler:
         All jobs are scanned only if something may have changed, because thousands can wait for days.
         """
         version = self._store.version()
-        if not self._last_scan.still_holds(version):
+        if not self._last_scan.is_current(version):
             self._last_scan = Scan(version)
             jobs = self._scan()
             self._plan_next_scan(jobs)
@@ -114,39 +114,41 @@ class Scheduler:
     def _scan(self) -> dict[int, Job]:
         jobs = self._store.jobs(is_open=True)
         for job in jobs:
-            self._check_on(job)
+            self._check_supervisor(job)
         if self._store.version() != self._last_scan.version:
             jobs = self._store.jobs(is_open=True)
-        found = {job.id: job for job in jobs}
-        full = set()  # a job waits for capacity on these, and later jobs must not overtake it
+        jobs_by_id = {job.id: job for job in jobs}
+        full_backends = set()  # a job waits for capacity on these, and later jobs must not overtake it
         for job in jobs:
-            if job.state != WAITING or time.perf_counter() < self._starts_after or not self._is_due(job, found):
+            if job.state != WAITING or time.perf_counter() < self._starts_after or not self._is_ready(job, jobs_by_id):
                 continue
-            place = place_of(job.place).name
-            if place in full or not self._has_room(job, found):
-                full.add(place)
-            elif self._store.claim(job.id, self._free_cards(found)[: job.gpus] if place_of(job.place).is_here else ()):
+            backend = place_of(job.place).name
+            if backend in full_backends or not self._has_capacity(job, jobs_by_id):
+                full_backends.add(backend)
+            elif self._store.claim(
+                job.id, self._free_gpus(jobs_by_id)[: job.gpus] if place_of(job.place).is_here else ()
+            ):
                 self._claims[job.id] = self._start(job)
-                found[job.id] = self._store.job(job.id)
-        return found
+                jobs_by_id[job.id] = self._store.job(job.id)
+        return jobs_by_id
 
     def _plan_next_scan(self, jobs: dict[int, Job]) -> None:
         """Record the deadline and the processes that trigger the next scan."""
         scan, now = self._last_scan, time.perf_counter()
         scan.has_work = any(map(_is_open, jobs.values()))
         scan.until = min(now + RESCAN_EVERY_S, self._starts_after if self._starts_after > now else math.inf)
-        if self._lost:
+        if self._orphans:
             scan.until = now
         for job in jobs.values():
             if job.state == CLAIMED:
                 supervisor = self._claims.get(job.id, 0)
                 scan.processes.add((supervisor, mark_of(supervisor)))
-            elif _holds(job):
+            elif _holds_resources(job):
                 scan.processes.add((job.pid, job.process))
 
-    def _check_on(self, job: Job) -> None:
+    def _check_supervisor(self, job: Job) -> None:
         """If the job's supervisor has died, mark the job as interrupted, or requeue it if it never started."""
-        if job.state != CLAIMED and _holds(job) and not is_alive(job.pid, job.process):
+        if job.state != CLAIMED and _holds_resources(job) and not is_alive(job.pid, job.process):
             if self._has_ended(job):
                 self._store.end(job.id, INTERRUPTED, why=CUT_OFF)  # a job that was cancelled stays so
         elif job.state == CLAIMED and not mark_of(self._claims.get(job.id, 0)):
@@ -157,53 +159,57 @@ class Scheduler:
     def _has_ended(self, job: Job) -> bool:
         """Return whether an orphaned job's command has ended. A remote command may still be saving its state."""
         now = time.perf_counter()
-        since, poll_at = self._lost.setdefault(job.id, (now, now))
+        since, poll_at = self._orphans.setdefault(job.id, (now, now))
         if now < poll_at:
             return False
         if since == now:
             place_of(job.place).make_sure_it_ended(job)
-        self._lost[job.id] = since, time.perf_counter() + LOST_POLL_EVERY_S
+        self._orphans[job.id] = since, time.perf_counter() + LOST_POLL_EVERY_S
         if not place_of(job.place).has_ended(job, now - since):
             return False
-        del self._lost[job.id]
+        del self._orphans[job.id]
         return True
 
-    def _is_due(self, job: Job, jobs: dict[int, Job]) -> bool:
+    def _is_ready(self, job: Job, jobs: dict[int, Job]) -> bool:
         """Return whether the job needs only free capacity to start. Later jobs may overtake one that is not ready."""
-        before = [jobs[number] for number in job.after]
-        failed = next((each for each in before if each.state in OVER and each.state != DONE), None)
-        why = ""
+        dependencies = [jobs[number] for number in job.after]
+        failed = next(
+            (dependency for dependency in dependencies if dependency.state in OVER and dependency.state != DONE), None
+        )
+        reason = ""
         if failed:
-            why = f"job {failed.id}, which must be done before, is {failed.state}"
+            reason = f"job {failed.id}, which must be done before, is {failed.state}"
         elif place_of(job.place).is_here:
-            why = why_never(job, self._machine)
-        if why:
-            self._store.refuse(job.id, why)
+            reason = why_never(job, self._machine)
+        if reason:
+            self._store.refuse(job.id, reason)
             jobs[job.id] = self._store.job(job.id)
             return False
-        if _disk(job, "free") < job.disk:
+        if _job_disk_bytes(job, "free") < job.disk:
             self._last_scan.disks[job.folder] = min(job.disk, self._last_scan.disks.get(job.folder, job.disk))
             self._store.explain(job.id, f"begins once {job.disk / 1e9:.1f} GB of its disk are free")
             return False
-        return all(each.state == DONE for each in before) and not _holds(job)
+        return all(dependency.state == DONE for dependency in dependencies) and not _holds_resources(job)
 
-    def _has_room(self, job: Job, jobs: dict[int, Job]) -> bool:
-        place = place_of(job.place)
-        taken = [each for each in jobs.values() if _holds(each) and place_of(each.place).name == place.name]
-        if not place.is_here:
-            return len(taken) < place.slots
+    def _has_capacity(self, job: Job, jobs: dict[int, Job]) -> bool:
+        backend = place_of(job.place)
+        active_jobs = [
+            other for other in jobs.values() if _holds_resources(other) and place_of(other.place).name == backend.name
+        ]
+        if not backend.is_here:
+            return len(active_jobs) < backend.slots
         return (
-            sum(each.cores for each in taken) + job.cores <= self._machine.cores
-            and sum(each.memory for each in taken) + job.memory <= self._machine.memory
-            and len(self._free_cards(jobs)) >= job.gpus
+            sum(other.cores for other in active_jobs) + job.cores <= self._machine.cores
+            and sum(other.memory for other in active_jobs) + job.memory <= self._machine.memory
+            and len(self._free_gpus(jobs)) >= job.gpus
         )
 
-    def _free_cards(self, jobs: dict[int, Job]) -> list[int]:
-        taken = {card for each in jobs.values() if _holds(each) for card in each.cards}
-        return [card for card in range(self._machine.gpus) if card not in taken]
+    def _free_gpus(self, jobs: dict[int, Job]) -> list[int]:
+        busy_gpus = {gpu for job in jobs.values() if _holds_resources(job) for gpu in job.cards}
+        return [gpu for gpu in range(self._machine.gpus) if gpu not in busy_gpus]
 
 
-def _holds(job: Job) -> bool:
+def _holds_resources(job: Job) -> bool:
     """Return whether the job occupies resources.
 
     A cancelled job does until its command has ended, and a remote command can outlive its supervisor.
@@ -213,17 +219,17 @@ def _holds(job: Job) -> bool:
 
 
 def _is_open(job: Job) -> bool:
-    return job.state not in OVER or _holds(job)
+    return job.state not in OVER or _holds_resources(job)
 
 
-def _disk(job: Job, what: str) -> float:
+def _job_disk_bytes(job: Job, statistic: str) -> float:
     """Return the "total" or "free" bytes of the job's disk, or infinity if that is unknown or irrelevant."""
-    return _space(job.folder, what) if job.disk and place_of(job.place).has_our_folders else math.inf
+    return _disk_bytes(job.folder, statistic) if job.disk and place_of(job.place).has_our_folders else math.inf
 
 
-def _space(folder: str, what: str) -> float:
+def _disk_bytes(folder: str, statistic: str) -> float:
     with contextlib.suppress(OSError):
-        return getattr(shutil.disk_usage(folder or "."), what)
+        return getattr(shutil.disk_usage(folder or "."), statistic)
     return math.inf
 
 
@@ -235,7 +241,7 @@ def why_never(job: Job, machine: Capacity) -> str:
         return f"wants {job.memory / 1e9:.1f} GB of memory, this machine has {machine.memory / 1e9:.1f}"
     if job.gpus > machine.gpus:
         return f"wants {job.gpus} graphics cards, this machine has {machine.gpus}"
-    if job.disk > (total := _disk(job, "total")):
+    if job.disk > (total := _job_disk_bytes(job, "total")):
         return f"wants {job.disk / 1e9:.1f} GB of disk, its disk has {total / 1e9:.1f}"
     return ""
 
@@ -243,17 +249,17 @@ def why_never(job: Job, machine: Capacity) -> str:
 # -- The queue's own processes ---------------------------------------------------------------------------
 
 # Used with -P instead of -m, so that a file such as random.py in the user's folder cannot shadow the standard library.
-START = (
+BOOTSTRAP_CODE = (
     "import runpy, sys; sys.path.append(sys.argv.pop(1)); "
     "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
 )
 
 
-def _start_module(module: str, *words: str) -> int:
+def _start_module(module: str, *args: str) -> int:
     """Run a module in the background. Returns the id of its process."""
     # PACKAGE is used because __file__ is None if an earlier version started this scheduler under its old module name.
     process = start_in_background(
-        [*outliving("the queue"), sys.executable, "-P", "-c", START, str(PACKAGE.parent), module, *words],
+        [*outliving("the queue"), sys.executable, "-P", "-c", BOOTSTRAP_CODE, str(PACKAGE.parent), module, *args],
         cwd="/",  # so that the process does not block an unmount
         env=os.environ | {"GOSSIP_QUEUE": str(queue_file())},
     )

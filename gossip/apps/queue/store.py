@@ -81,14 +81,14 @@ class Job:
 
 
 COLUMNS = ", ".join(field.name for field in fields(Job))
-ONLY_OPEN = f"""where state not in {OVER} or pid != 0 or id in (
+OPEN_JOBS_FILTER = f"""where state not in {OVER} or pid != 0 or id in (
     select value from jobs as waiting, json_each(waiting.after) where waiting.state = '{WAITING}')"""
 
 
 def queue_file() -> Path:
     """Return the queue's path: $GOSSIP_QUEUE, or queue.sqlite in the user's state folder."""
-    if own := os.environ.get("GOSSIP_QUEUE"):
-        return Path(own).absolute()
+    if override := os.environ.get("GOSSIP_QUEUE"):
+        return Path(override).absolute()
     return user_state() / "queue.sqlite"
 
 
@@ -102,7 +102,7 @@ class Store:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._db = Database(self.path, SCHEMA)
             self._inode = self.path.stat().st_ino
-            self._open: dict[int, tuple[sqlite3.Row, Job]] = {}  # cache of parsed rows, by job id
+            self._open_jobs: dict[int, tuple[sqlite3.Row, Job]] = {}  # cache of parsed rows, by job id
         except (OSError, sqlite3.Error) as error:
             # SQLite raises DatabaseError itself, not a subclass, if the file is corrupt or not a database.
             advice = "; move the file away" if type(error) is sqlite3.DatabaseError else ""
@@ -152,8 +152,8 @@ class Store:
         if not command or not command[0].strip():
             raise SpecError("expected a command")
         after = list(fields.pop("after", ()))
-        known = {job.id for job in self.jobs()} if after else set()
-        if missing := [number for number in after if number not in known]:
+        existing_ids = {job.id for job in self.jobs()} if after else set()
+        if missing := [job_id for job_id in after if job_id not in existing_ids]:
             raise SpecError(f"--after {missing[0]}: no such job; gossip queue lists them")
         values = {
             "name": name or Path(command[0]).name,
@@ -163,24 +163,24 @@ class Store:
             "cores": cores,
             "after": json.dumps(after),
             "added": time.time(),
-            "environment": self._keep(environment) if environment is not None else "",
+            "environment": self._store_environment(environment) if environment is not None else "",
             **fields,
         }
         names = ", ".join(values)
-        holes = ", ".join("?" * len(values))
-        return self._db.do(f"insert into jobs ({names}) values ({holes})", list(values.values())).last_id
+        placeholders = ", ".join("?" * len(values))
+        return self._db.do(f"insert into jobs ({names}) values ({placeholders})", list(values.values())).last_id
 
-    def _keep(self, environment: Mapping[str, str]) -> str:
+    def _store_environment(self, environment: Mapping[str, str]) -> str:
         """Store an environment under its hash, since most jobs share one, and return the hash."""
         text = json.dumps(dict(environment), sort_keys=True)
         name = hashlib.sha256(text.encode()).hexdigest()
         self._db.do("insert or ignore into environments values (?, ?)", [name, text])
         return name
 
-    def environment(self, number: int) -> dict[str, str] | None:
+    def environment(self, job_id: int) -> dict[str, str] | None:
         """Return a job's environment variables. They are kept out of Job, which every user of the board can see."""
         rows = self._db.do(
-            "select variables from environments, jobs where hash = environment and id = ?", [number]
+            "select variables from environments, jobs where hash = environment and id = ?", [job_id]
         ).rows
         return json.loads(rows[0][0]) if rows else None
 
@@ -190,94 +190,94 @@ class Store:
         Args:
             is_open: List only unfinished jobs, their dependencies, and jobs whose command is still shutting down.
         """
-        rows = self._db.do(f"select {COLUMNS} from jobs {ONLY_OPEN if is_open else ''}").rows
-        return sorted(self._read_again(rows) if is_open else map(_job, rows), key=_position)
+        rows = self._db.do(f"select {COLUMNS} from jobs {OPEN_JOBS_FILTER if is_open else ''}").rows
+        return sorted(self._parse_cached(rows) if is_open else map(_job, rows), key=_sort_key)
 
-    def _read_again(self, rows: list[sqlite3.Row]) -> list[Job]:
+    def _parse_cached(self, rows: list[sqlite3.Row]) -> list[Job]:
         """Parse rows into jobs, reusing unchanged ones, because the scheduler rereads them after every change."""
-        before, self._open = self._open, {}
+        previous, self._open_jobs = self._open_jobs, {}
         for row in rows:
-            known = before.get(row["id"])
-            self._open[row["id"]] = known if known and known[0] == row else (row, _job(row))
-        return [job for _, job in self._open.values()]
+            cached = previous.get(row["id"])
+            self._open_jobs[row["id"]] = cached if cached and cached[0] == row else (row, _job(row))
+        return [job for _, job in self._open_jobs.values()]
 
     def version(self) -> tuple[int, int]:
         """Return a value that changes whenever any job changes."""
         return self._db.version()
 
-    def job(self, number: int) -> Job:
+    def job(self, job_id: int) -> Job:
         """Return the job with this id, or raise SpecError."""
-        rows = self._db.do(f"select {COLUMNS} from jobs where id = ?", [number]).rows
+        rows = self._db.do(f"select {COLUMNS} from jobs where id = ?", [job_id]).rows
         if not rows:
-            raise SpecError(f"job {number}: no such job; gossip queue lists them")
+            raise SpecError(f"job {job_id}: no such job; gossip queue lists them")
         return _job(rows[0])
 
-    def cancel(self, number: int) -> str:
+    def cancel(self, job_id: int) -> str:
         """Take a job out of the queue; its supervisor ends it if it runs. Returns the state that it had."""
-        before = self.job(number).state
-        self._change(number, (WAITING, CLAIMED, RUNNING), state=CANCELLED, ended=time.time(), why=BY_REQUEST)
-        return before
+        previous_state = self.job(job_id).state
+        self._change(job_id, (WAITING, CLAIMED, RUNNING), state=CANCELLED, ended=time.time(), why=BY_REQUEST)
+        return previous_state
 
-    def again(self, number: int) -> None:
+    def again(self, job_id: int) -> None:
         """Requeue a job. Raises SpecError if it has not ended."""
-        state = self.job(number).state
-        if not self._change(number, OVER, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
-            raise SpecError(f"job {number} is {state}; expected one that has ended")
+        state = self.job(job_id).state
+        if not self._change(job_id, OVER, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
+            raise SpecError(f"job {job_id} is {state}; expected one that has ended")
 
-    def set_priority(self, number: int, priority: int) -> None:
+    def set_priority(self, job_id: int, priority: int) -> None:
         """Change a job's priority. Raises SpecError if it is not waiting."""
-        state = self.job(number).state
-        if not self._change(number, (WAITING,), priority=priority):
-            raise SpecError(f"job {number} is {state}; expected one that waits")
+        state = self.job(job_id).state
+        if not self._change(job_id, (WAITING,), priority=priority):
+            raise SpecError(f"job {job_id} is {state}; expected one that waits")
 
     # -- Scheduler and supervisor actions ---- -------------------------------------------------------
 
-    def claim(self, number: int, cards: Sequence[int] = ()) -> bool:
+    def claim(self, job_id: int, gpu_indices: Sequence[int] = ()) -> bool:
         """Claim a waiting job and reserve the GPUs in `gpu_indices` for it.
 
         Returns False if it is no longer waiting.
         """
-        own = {"cards": json.dumps(list(cards)), "pid": 0, "process": "", "run": ""}
-        return self._change(number, (WAITING,), state=CLAIMED, **own)
+        columns = {"cards": json.dumps(list(gpu_indices)), "pid": 0, "process": "", "run": ""}
+        return self._change(job_id, (WAITING,), state=CLAIMED, **columns)
 
-    def begin(self, number: int, pid: int, process: str, run: str) -> bool:
+    def begin(self, job_id: int, pid: int, process: str, run: str) -> bool:
         """Mark a claimed job as running. Returns False if it must not start, for example because it was cancelled."""
-        job = self.job(number)
-        own: dict[str, Any] = {"pid": pid, "process": process, "run": run, "tries": job.tries + 1}
-        return self._change(number, (CLAIMED,), state=RUNNING, began=time.time(), **own)
+        job = self.job(job_id)
+        columns: dict[str, Any] = {"pid": pid, "process": process, "run": run, "tries": job.tries + 1}
+        return self._change(job_id, (CLAIMED,), state=RUNNING, began=time.time(), **columns)
 
-    def end(self, number: int, state: str, status: int | None = None, why: str = "") -> None:
+    def end(self, job_id: int, state: str, status: int | None = None, why: str = "") -> None:
         """Record that a job's command has ended. A failed job with retries left is requeued."""
-        job = self.job(number)
+        job = self.job(job_id)
         why = why.encode(errors="replace").decode()  # the reason may quote arguments that are not valid Unicode
         result: dict[str, Any] = {"state": state, "why": why, "ended": time.time()}
         if state in (FAILED, INTERRUPTED) and job.tries <= job.retries:
             result = {"state": WAITING, "why": f"{why}; tried again", "began": 0}
-        if not self._change(number, (RUNNING,), status=status, pid=0, **result):
-            self._change(number, (CANCELLED, WAITING), pid=0)  # cancelled, and perhaps queued again, while it ran
+        if not self._change(job_id, (RUNNING,), status=status, pid=0, **result):
+            self._change(job_id, (CANCELLED, WAITING), pid=0)  # cancelled, and perhaps queued again, while it ran
 
-    def release(self, number: int) -> None:
+    def release(self, job_id: int) -> None:
         """Requeue a claimed job whose supervisor never started it."""
-        self._change(number, (CLAIMED,), state=WAITING)
+        self._change(job_id, (CLAIMED,), state=WAITING)
 
-    def refuse(self, number: int, why: str) -> None:
+    def refuse(self, job_id: int, why: str) -> None:
         """Mark a waiting job as impossible to run."""
-        self._change(number, (WAITING,), state=IMPOSSIBLE, why=why, ended=time.time())
+        self._change(job_id, (WAITING,), state=IMPOSSIBLE, why=why, ended=time.time())
 
-    def explain(self, number: int, why: str) -> None:
+    def explain(self, job_id: int, why: str) -> None:
         """Record why a job is still waiting."""
-        if self.job(number).why != why:
-            self._change(number, (WAITING,), why=why)
+        if self.job(job_id).why != why:
+            self._change(job_id, (WAITING,), why=why)
 
-    def _change(self, number: int, states: Sequence[str], **values: Any) -> bool:
+    def _change(self, job_id: int, states: Sequence[str], **values: Any) -> bool:
         """Update the job atomically if it is in one of `states`, and return whether it was updated."""
-        setting = ", ".join(f"{name} = ?" for name in values)
-        holes = ", ".join("?" * len(states))
-        update = f"update jobs set {setting} where id = ? and state in ({holes})"
-        return self._db.do(update, [*values.values(), number, *states]).changed == 1
+        assignments = ", ".join(f"{name} = ?" for name in values)
+        placeholders = ", ".join("?" * len(states))
+        update = f"update jobs set {assignments} where id = ? and state in ({placeholders})"
+        return self._db.do(update, [*values.values(), job_id, *states]).changed == 1
 
 
-def _position(job: Job) -> tuple[int, float, int]:
+def _sort_key(job: Job) -> tuple[int, float, int]:
     if job.state in OVER:
         return 2, -job.ended, -job.id
     return 1 if job.state == WAITING else 0, -job.priority, job.id

@@ -30,7 +30,7 @@ from gossip.process.batch_systems import without_lost_ones
 from gossip.process.processes import mark_of, wait_until
 
 POLL_EVERY_S = 1.0
-LEFT_S = 2.0  # time for the command's leftover child processes to print their last output
+LEFTOVER_GRACE_S = 2.0  # time for the command's leftover child processes to print their last output
 
 # The signals received; at shutdown, the system sends SIGTERM to all processes and then waits briefly.
 _signals: list[int] = []
@@ -51,14 +51,14 @@ def main() -> None:
         job = store.job(job.id)  # reload the fields that `begin` has changed
         note(run, job, None)
         try:
-            state, status, why = _run(store, job, run)
+            state, status, reason = _run(store, job, run)
         except OSError as error:  # for example, the job's folder is gone or the command line is too long
-            place = f": {error.filename}" if error.filename else ""
-            state, status, why = FAILED, None, f"it could not be started ({cause(error)}{place})"
-        note(run, job, {"outcome": "finished" if state == DONE else state, "why": why, "status": status})
+            path_note = f": {error.filename}" if error.filename else ""
+            state, status, reason = FAILED, None, f"it could not be started ({cause(error)}{path_note})"
+        note(run, job, {"outcome": "finished" if state == DONE else state, "why": reason, "status": status})
         while not store.is_deleted():
             try:
-                store.end(job.id, state, status, why)
+                store.end(job.id, state, status, reason)
                 return
             except sqlite3.OperationalError:
                 time.sleep(POLL_EVERY_S)  # the disk may be full; retry until there is space
@@ -79,25 +79,27 @@ def new_folder(job: Job, fallback: Path) -> Path:
 
 def note(run: Path, job: Job, result: dict[str, Any] | None) -> None:
     """Write run.json, which marks the folder as a run. Errors are ignored, so a full disk does not end the job."""
-    told = {name: getattr(job, name) for name in ("id", "folder", "place", "began")}
-    told["command"] = shlex.join(job.command)
-    notes = {"job": told, **({"result": result} if result else {})}
+    job_info = {name: getattr(job, name) for name in ("id", "folder", "place", "began")}
+    job_info["command"] = shlex.join(job.command)
+    metadata = {"job": job_info, **({"result": result} if result else {})}
     with contextlib.suppress(OSError):
-        write_atomically(run / "run.json", strict_json(notes, indent=1).encode())
+        write_atomically(run / "run.json", strict_json(metadata, indent=1).encode())
 
 
 def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     """Run the command to its end. Returns (state, exit status, reason). Raises OSError where it cannot be started."""
-    place = place_of(job.place)
-    folder = job.folder if place.has_our_folders and job.folder else None
+    backend = place_of(job.place)
+    folder = job.folder if backend.has_our_folders and job.folder else None
     with ChildGuard() as guard, contextlib.closing(Output(run, job.name)) as output:
-        process = guard.start(place.command_line(job), keeps_output=True, cwd=folder, env=_environment(store, job))
-        why = _follow(store, job, guard, process, output)
+        process = guard.start(backend.command_line(job), keeps_output=True, cwd=folder, env=_environment(store, job))
+        reason = _follow(store, job, guard, process, output)
     status = process.returncode
-    why = why or (CUT_OFF if _signals else "")  # the command received the signal too, so its exit status is meaningless
-    if why:
-        place.make_sure_it_ended(job, after_grace=True)
-        return {CUT_OFF: INTERRUPTED, BY_REQUEST: CANCELLED}.get(why, FAILED), None, why
+    reason = reason or (
+        CUT_OFF if _signals else ""
+    )  # the command received the signal too, so its exit status is meaningless
+    if reason:
+        backend.make_sure_it_ended(job, after_grace=True)
+        return {CUT_OFF: INTERRUPTED, BY_REQUEST: CANCELLED}.get(reason, FAILED), None, reason
     if status == NOT_FOUND and output.last.startswith("cannot be run"):
         return FAILED, status, f"{job.command[0]}: {output.last}"
     return (DONE, status, "") if status == 0 else (FAILED, status, f"exit status {status}: {output.last}".rstrip(": "))
@@ -105,43 +107,43 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
 
 def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen[bytes], output: Output) -> str:
     """Read the command's output until all its processes have ended. Returns why we terminated it, or ""."""
-    began, ends_at, why = time.perf_counter(), math.inf, ""
-    polled = began
+    began, deadline, reason = time.perf_counter(), math.inf, ""
+    polled_at = began
     while not output.read(process, POLL_EVERY_S):
         now = time.perf_counter()
-        if now < polled + POLL_EVERY_S / 2:
+        if now < polled_at + POLL_EVERY_S / 2:
             continue  # limits the checks below when the command prints a lot
-        polled = now
-        if now > ends_at:
+        polled_at = now
+        if now > deadline:
             guard.close()
             break
-        if why:
+        if reason:
             continue
         if process.poll() is not None:  # the command has exited, but a child still holds the pipe open
-            ends_at = min(ends_at, now + LEFT_S)
-        elif why := _why_end(store, job, now - began):
-            ends_at = now + place_of(job.place).ask_to_end(job, process)
+            deadline = min(deadline, now + LEFTOVER_GRACE_S)
+        elif reason := _termination_reason(store, job, now - began):
+            deadline = now + place_of(job.place).ask_to_end(job, process)
     process.wait()
-    if not why and _is_group_alive(process.pid):
+    if not reason and _is_group_alive(process.pid):
         guard.ask_to_end(process)
-        ends_at = time.perf_counter() + LEFT_S
+        deadline = time.perf_counter() + LEFTOVER_GRACE_S
     # A shell exits immediately, while the program that it started may still be saving its state.
-    wait_until(lambda: not _is_group_alive(process.pid), ends_at - time.perf_counter())
+    wait_until(lambda: not _is_group_alive(process.pid), deadline - time.perf_counter())
     guard.end_rest(process)
-    return why
+    return reason
 
 
-def _is_group_alive(number: int) -> bool:
+def _is_group_alive(group_id: int) -> bool:
     """Return whether the process group has a live process. Zombies do not count."""
     try:
-        os.killpg(number, 0)
+        os.killpg(group_id, 0)
     except OSError:
         return False
     import psutil  # imported late, because most jobs leave nothing running
 
     for process in psutil.process_iter(["status"]):
         with contextlib.suppress(OSError):
-            if os.getpgid(process.pid) == number and process.info["status"] != psutil.STATUS_ZOMBIE:
+            if os.getpgid(process.pid) == group_id and process.info["status"] != psutil.STATUS_ZOMBIE:
                 return True
     return False
 
@@ -151,16 +153,16 @@ def _environment(store: Store, job: Job) -> dict[str, str]:
 
     Jobs over ssh use this process's environment instead, because the saved ssh agent may be gone.
     """
-    place = place_of(job.place)
-    found = store.environment(job.id) if place.has_our_folders else None
-    own = {"PYTHONUNBUFFERED": "1"}  # what is printed should be seen at once
+    backend = place_of(job.place)
+    saved_env = store.environment(job.id) if backend.has_our_folders else None
+    overrides = {"PYTHONUNBUFFERED": "1"}  # what is printed should be seen at once
     if job.cards:
-        own["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, job.cards))
-    given = dict(os.environ) if found is None else found
-    return without_lost_ones(given, is_elsewhere=not place.is_here) | own
+        overrides["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, job.cards))
+    base_env = dict(os.environ) if saved_env is None else saved_env
+    return without_lost_ones(base_env, is_elsewhere=not backend.is_here) | overrides
 
 
-def _why_end(store: Store, job: Job, seconds: float) -> str:
+def _termination_reason(store: Store, job: Job, seconds: float) -> str:
     """Return the reason to terminate a running job, or "" if it should continue."""
     with contextlib.suppress(sqlite3.OperationalError):  # if the database is locked, the next poll tries again
         if store.job(job.id).state != RUNNING:
