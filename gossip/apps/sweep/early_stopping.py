@@ -15,20 +15,20 @@ FIRST_JUDGED = EVALUATIONS // 3  # the first evaluation after which a trial may 
 OTHERS_MIN = 4  # other trials needed for a meaningful median
 
 
-def why_give_up(own: Sequence[float], others: Iterable[Sequence[float]]) -> str:
+def why_give_up(curve: Sequence[float], other_curves: Iterable[Sequence[float]]) -> str:
     """Return the reason to stop a trial now, or "" if it should continue.
 
     Args:
         curve: The trial's accuracies so far, one per evaluation.
         other_curves: The accuracies of trials with other hyperparameters, of any length.
     """
-    evaluated = len(own)
-    if not FIRST_JUDGED <= evaluated < EVALUATIONS:
+    evaluations = len(curve)
+    if not FIRST_JUDGED <= evaluations < EVALUATIONS:
         return ""
-    reached = [max(accuracies[:evaluated]) for accuracies in others if len(accuracies) >= evaluated]
-    if len(reached) < OTHERS_MIN:
+    other_bests = [max(accuracies[:evaluations]) for accuracies in other_curves if len(accuracies) >= evaluations]
+    if len(other_bests) < OTHERS_MIN:
         return ""
-    median = statistics.median(reached)
-    if max(own) >= median:
+    median = statistics.median(other_bests)
+    if max(curve) >= median:
         return ""
-    return f"{max(own):.1%} after {evaluated / EVALUATIONS:.0%}, where the median of {len(reached)} was {median:.1%}"
+    return f"{max(curve):.1%} after {evaluations / EVALUATIONS:.0%}, where the median of {len(other_bests)} was {median:.1%}"
