@@ -1,8 +1,8 @@
-"""Reads and writes a sweep's folder, so that an interrupted sweep can go on.
+"""Reads and writes a sweep's folder, so that an interrupted sweep can resume.
 
-sweep.json holds the experiment and the rows of the table, spec.toml the experiment's text, trials.jsonl one line per
-trial that has ended. A trial counts as soon as its line is complete. So however the sweep ends, no trial that has ended
-is lost. A lock allows one sweep at a time in a folder.
+sweep.json holds the experiment and the rows of the results table, spec.toml the experiment's text, and trials.jsonl one
+line per ended trial. Each line is synced to disk, so a crash loses no ended trial. A lock allows only one sweep at a
+time in a folder.
 """
 
 from __future__ import annotations
@@ -25,18 +25,23 @@ from gossip.util.text import parse_json
 
 @dataclass(slots=True)
 class SweepFolder:
-    """A sweep's folder and its content. Made by `open_folder`, to sweep in it, or by `read_folder`, to read it."""
+    """A sweep's folder and its contents. `open_folder` opens one for writing, `read_folder` for reading."""
 
     path: Path
     base: Base
     rows: list[tuple[int, Point]]  # (number, point); numbers never change, a larger sweep appends rows
-    records: dict[str, Progress]  # of trials that have ended, by their keys
+    records: dict[str, Progress]  # the ended trials, by key
     identity: str = ""  # `Base.identity` when its trials were trained
     _lock: RunLock | None = None
-    adds_scaling: bool = True  # to the promoted file; not for a sweep begun before 0.4.0, whose file stays the same
+    # Whether promotion adds train.scaling; False for sweeps begun before 0.4.0, to keep their output unchanged.
+    adds_scaling: bool = True
 
     def keep(self, points: list[Point]) -> list[tuple[int, Point]]:
-        """Add rows for points that have none, and save. Returns the rows of all these points. Raises SpecError."""
+        """Add a row for each new point, save the sweep, and return the rows of `points`.
+
+        Raises:
+            SpecError: If the folder is not writable.
+        """
         known = [point for _, point in self.rows]
         for point in points:
             if point not in known:
@@ -64,9 +69,10 @@ class SweepFolder:
 
 
 def open_folder(path: Path, base: Base) -> SweepFolder:
-    """Open a folder to sweep in, a new one or that of an earlier sweep of the same experiment.
+    """Lock and open a new folder, or the folder of an earlier sweep of the same experiment.
 
-    Raises SpecError where it holds another sweep, or another process sweeps in it.
+    Raises:
+        SpecError: If the folder holds a different sweep, is in use, or is not writable.
     """
     try:
         path.mkdir(parents=True, exist_ok=True)
@@ -79,7 +85,7 @@ def open_folder(path: Path, base: Base) -> SweepFolder:
         if not (path / "sweep.json").exists():
             return SweepFolder(path, base, [], {}, base.identity(), lock)
         found = read_folder(path)
-        # The saved identity, not that of found.base: a recipe or model file may have changed since.
+        # Compare with the saved identity instead of recomputing it, since a recipe or model file may have changed.
         if found.identity != base.identity():
             raise SpecError(
                 f"{path}: holds a sweep of another experiment, --sample or --samples; choose another --folder, "
@@ -107,7 +113,7 @@ def read_folder(path: Path) -> SweepFolder:
 
 
 def _read_records(path: Path) -> dict[str, Progress]:
-    """The records by their trials' keys. Incomplete lines, of a process killed while it wrote, are skipped."""
+    """Read the trial records, by key. Skips lines that a killed process left incomplete."""
     records = {}
     for line in path.read_bytes().splitlines() if path.exists() else []:
         with contextlib.suppress(ValueError, msgspec.ValidationError):

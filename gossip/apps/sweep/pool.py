@@ -1,6 +1,7 @@
-"""Worker processes that train trials in parallel, one core each.
+"""A pool of worker processes that train trials in parallel, one core each.
 
-Knows processes and messages; decides nothing. Workers end with this process (process/attached.py).
+It only manages processes and messages; sweep.py schedules the trials. Workers exit with this process
+(process/attached.py).
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class _Worker:
 
 @dataclass(slots=True)
 class Pool:
-    """Up to `size` workers, started when they are needed. shared: the first message to each of them."""
+    """Up to `size` workers, started on demand. Each receives `shared` as its first message."""
 
     shared: dict[str, Any]
     size: int
@@ -62,9 +63,9 @@ class Pool:
                 worker.send({"give_up": trial.key})
 
     def read(self, timeout_s: float) -> Iterator[tuple[Trial, dict[str, Any]]]:
-        """(trial, message) for each message from the workers. Waits timeout_s at most.
+        """Yield (trial, message) for each message from the workers, waiting at most `timeout_s`.
 
-        A trial whose worker process has ended gives {"end": "failed", ...}.
+        If a worker process has died, its trial gets the message {"end": "failed", ...}.
         """
         for name, line in self._processes.read(timeout_s):
             worker = self._workers[name]

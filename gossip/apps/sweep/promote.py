@@ -21,10 +21,19 @@ PATHS = (("data", "recipe"), ("model", "init"))  # keys whose values are paths r
 
 
 def promoted(base: Base, point: Point, out: Path, *, adds_scaling: bool = False) -> tuple[str, bool]:
-    """Returns (the text for the file `out`, whether the original's comments are in it). Raises SpecError.
+    """Return the experiment file with a trial's hyperparameters filled in.
 
-    Options of the sweep, such as --sample, are not included. adds_scaling: the file gets
-    `train.scaling = "members"` unless it has that key, since trials run on one node.
+    Args:
+        base: The swept experiment. The sweep's own options, such as --sample, are not included.
+        point: The trial's hyperparameters.
+        out: Where the file will be written. Relative paths are adjusted to it.
+        adds_scaling: Add `train.scaling = "members"` unless that key is set, because trials run on one node.
+
+    Returns:
+        The text of the file, and whether the original's comments were preserved.
+
+    Raises:
+        SpecError: If the resulting experiment is invalid.
     """
     changes = dict(point)
     table = tomllib.loads(base.text)
@@ -40,7 +49,7 @@ def promoted(base: Base, point: Point, out: Path, *, adds_scaling: bool = False)
             changes[f"{section}.{name}"] = file.as_posix()
     for key, value in changes.items():
         _set(table, key, value)
-    # Experiments are read with tomllib. Should the two libraries ever disagree, the meaning wins over the comments.
+    # Experiments are read with tomllib. If it reads tomlkit's output differently, drop the comments instead.
     with contextlib.suppress(TOMLKitError, tomllib.TOMLDecodeError):
         text = edited(base.text, changes)
         if tomllib.loads(text) == table:
@@ -51,9 +60,10 @@ def promoted(base: Base, point: Point, out: Path, *, adds_scaling: bool = False)
 
 
 def edited(text: str, changes: Mapping[str, Any]) -> str:
-    """TOML text with changed values, by key such as "train.batch". Comments and layout stay; lines end with "\\n".
+    """Set dotted keys such as "train.batch" in TOML text, keeping comments and layout. Line ends become LF.
 
-    Raises TOMLKitError.
+    Raises:
+        TOMLKitError: If the text cannot be parsed.
     """
     document = tomlkit.parse(text.replace("\r\n", "\n").rstrip("\n") + "\n")
     for key, value in changes.items():
@@ -63,7 +73,7 @@ def edited(text: str, changes: Mapping[str, Any]) -> str:
 
 
 def _set(document: MutableMapping[str, Any], key: str, value: Any) -> None:
-    """Set a key, and remove the one that it replaces."""
+    """Set a dotted key, and remove any key that is mutually exclusive with it."""
     section, _, name = key.rpartition(".")
     if section and section not in document:
         document[section] = {}

@@ -1,4 +1,4 @@
-"""Ranks the trials of a sweep: trials with the same values and other seeds become one row. Pure."""
+"""Ranks the trials of a sweep. Trials that differ only in their seed share a row."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ _WORST_FIRST = tuple(reversed(ORDER))
 
 
 class Progress(msgspec.Struct, rename={"number": "trial", "state": "end", "accuracies": "looks"}):
-    """The results of one trial so far. In trials.jsonl, three fields have other names."""
+    """The results of one trial so far.
+
+    In trials.jsonl, `number` is stored as "trial", `state` as "end" and `accuracies` as "looks".
+    """
 
     number: int
     point: Point
@@ -30,20 +33,21 @@ class Progress(msgspec.Struct, rename={"number": "trial", "state": "end", "accur
     seconds: float = 0.0
 
     def record(self) -> dict[str, Any]:
-        """The record that the sweep's folder keeps of a trial that has ended."""
+        """Return the trial's record for trials.jsonl."""
         return msgspec.to_builtins(self) | {"accuracy": self.accuracies[-1] if self.accuracies else None}
 
 
 def progress_of(record: Mapping[str, Any]) -> Progress:
-    """The results of a trial that has ended, from its record. Raises msgspec.ValidationError."""
+    """Parse a record from trials.jsonl. Raises msgspec.ValidationError if it is malformed."""
     return msgspec.convert(record, Progress)
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """All trials with the same values, one per seed. accuracy, loss: means over the seeds.
+    """The combined results of one hyperparameter setting, with one trial per seed.
 
-    These are None where no seed has one, or one of them diverged or failed.
+    `accuracy` and `loss` are means over the seeds. They are None before the first evaluation, and if any seed has
+    diverged or failed.
     """
 
     number: int
@@ -59,7 +63,7 @@ class Row:
 
 
 def ranking(rows: Iterable[tuple[int, Point]], trials: Iterable[Progress]) -> list[Row]:
-    """The rows, the best first: sorted by state, in the order of ORDER, then by accuracy."""
+    """Return the rows, best first: sorted by state as in ORDER, then by accuracy."""
     by_number: dict[int, list[Progress]] = {}
     for trial in trials:
         by_number.setdefault(trial.number, []).append(trial)

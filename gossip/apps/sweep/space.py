@@ -1,7 +1,7 @@
 """The search space of a sweep: keys of the experiment file, and the values to try for each of them.
 
 `train.learning_rate=0.03,0.1` is a list, `train.learning_rate=1e-3..1` a range. A grid search takes every combination
-of lists. A random search draws from lists, and log-uniformly from ranges. Knows no files and no arrays.
+of lists. A random search draws from lists, and log-uniformly from ranges.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ REFUSED_SECTIONS = ("exchange", "node")
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Numbers from `low` to `high`, both included, drawn log-uniformly. is_whole: whole numbers only."""
+    """An inclusive range that is sampled log-uniformly, and rounded if `is_integer`."""
 
     low: float
     high: float
@@ -67,13 +67,13 @@ Choices = dict[str, "list[Any] | Range"]
 
 # -- Reading --------------------------------------------------------------------------------------------
 
-_EDGE = re.compile(r"\s*[0-9.eE+-]+\s*", re.ASCII)  # of a range
+_EDGE = re.compile(r"\s*[0-9.eE+-]+\s*", re.ASCII)  # one end of a range
 _WHOLE = re.compile(r"\s*[0-9]+\s*", re.ASCII)
 _DECIMAL_COMMA = re.compile(r"(^|,)\s*[0-9],0[0-9]")  # as in 0,03; but 0,3 may be two values
 
 
 def read_words(words: Iterable[str]) -> Choices:
-    """The choices in the words KEY=VALUES of --grid. Raises SpecError."""
+    """Parse the KEY=VALUES arguments of --grid. Raises SpecError if one is invalid."""
     choices: Choices = {}
     for word in words:
         key, equals, text = word.partition("=")
@@ -88,7 +88,7 @@ def read_words(words: Iterable[str]) -> Choices:
 
 
 def read_table(table: Mapping[str, Any], source: str) -> Choices:
-    """The choices in a sweep file's table [grid]: lists, and ranges as text. Raises SpecError."""
+    """Parse a sweep file's [grid] table of lists and range strings. Raises SpecError, naming `source`."""
     choices: Choices = {}
     for key, value in _flat(table):
         _check_key(key, source)
@@ -144,7 +144,7 @@ def _read_range(key: str, low: str, high: str) -> Range:
 
 
 def known_keys() -> list[str]:
-    """Every key a sweep may change."""
+    """Return every key that a sweep may change."""
     keys = [f"{name}.{key}" for name, kind in SECTIONS.items() for key in get_type_hints(kind)]
     return [key for key in keys if key not in REFUSED and key.split(".")[0] not in REFUSED_SECTIONS]
 
@@ -168,7 +168,11 @@ def _check_key(key: str, source: str = "--grid") -> None:
 
 
 def grid(choices: Choices) -> list[Point]:
-    """Every combination of the values; the last key changes fastest. Raises SpecError for a range, or too many."""
+    """Return every combination of the values, with the last key changing fastest.
+
+    Raises:
+        SpecError: If a key has a range, or there are too many combinations.
+    """
     lists = {}
     for key, values in choices.items():
         if isinstance(values, Range):

@@ -23,8 +23,9 @@ POLL_EVERY_S = 0.25  # how often the sweep checks whether a signal has asked it 
 class Sweep:
     """A sweep and its progress.
 
-    trials: all trials in order; those with a record in the folder are not trained again. on_change: called after every
-    change, with the sweep and the trial that has ended, or None; it draws the table.
+    Attributes:
+        trials: All trials in order. Those with a record in the folder are not trained again.
+        on_change: Called after every change with the sweep, and the trial that just ended or None.
     """
 
     folder: SweepFolder
@@ -62,7 +63,7 @@ class Sweep:
         return ranking(self.rows, list(self._progress.values()))  # a copy: the table is drawn by another thread
 
     def result(self) -> dict[str, Any]:
-        """As plain data, for --json."""
+        """Return the results as a dict for --json. "is_whole" says whether every trial has a saved result."""
         experiment, rows = self.folder.base.shared(), self.standings()
         return {
             "folder": str(self.folder.path),
@@ -108,7 +109,7 @@ class Sweep:
         self.on_change(self, None)
 
     def _others(self, trial: Trial) -> Iterator[list[float]]:
-        """Accuracies of the trials with other values.
+        """Yield the accuracy curves of the trials with other hyperparameters.
 
         A trial that was stopped early counts with its last accuracy from then on. Otherwise only good trials would be
         left for comparison, and each trial would have to beat half of those.

@@ -3,7 +3,7 @@
 A sweep file is TOML:
 
     spec = "mnist.toml"     # the experiment, relative to this file
-    sample = "10%"          # and samples, seeds, random, stop_early: as the options
+    sample = "10%"          # like --sample; samples, seeds, random and stop_early work likewise
     [grid]
     train.learning_rate = [0.03, 0.1, 0.3]
     train.batch = "16..256" # a range, to be drawn from
@@ -45,7 +45,7 @@ KEYS: dict[str, Any] = {
 
 @dataclass(frozen=True, slots=True)
 class SweepRequest:
-    """What to sweep. It is checked: every point is a valid experiment."""
+    """The validated settings of a sweep. Every point gives a valid experiment."""
 
     base: Base
     points: list[Point]
@@ -56,10 +56,16 @@ class SweepRequest:
 
 
 def read_sweep(path: Path, words: tuple[str, ...], options: Mapping[str, Any], backbone: str = "") -> SweepRequest:
-    """Read and check what to sweep. Raises SpecError.
+    """Read and validate the settings of a sweep.
 
-    path: a sweep file or an experiment, as for `find_experiment`. words: those of --grid. options: values for KEYS that
-    were given on the command line. backbone: for model.backbone; "" for the file's.
+    Args:
+        path: A sweep file or an experiment, as accepted by `find_experiment`.
+        grid_arguments: The KEY=VALUES arguments of --grid.
+        options: Command-line values for KEYS, which override the file's.
+        backbone: Overrides model.backbone unless it is "".
+
+    Raises:
+        SpecError: If a file, an option or a resulting experiment is invalid.
     """
     path = find_experiment(path)
     text, table = _read(path)
@@ -93,7 +99,7 @@ def read_sweep(path: Path, words: tuple[str, ...], options: Mapping[str, Any], b
 
 
 def _read(path: Path) -> tuple[str, dict[str, Any]]:
-    """(text as plain TOML, its content). `promote` edits the text later. Raises SpecError."""
+    """Return a file's normalised TOML text, which promotion edits later, and its content. Raises SpecError."""
     try:
         text = plain_toml(read_text(path))
         return text, tomllib.loads(text)
@@ -102,7 +108,7 @@ def _read(path: Path) -> tuple[str, dict[str, Any]]:
 
 
 def _checked(table: dict[str, Any], path: Path) -> dict[str, Any]:
-    """The content of a sweep file, with its keys and their types checked. Raises SpecError."""
+    """Validate the keys and types of a sweep file, and return a copy of it. Raises SpecError."""
     if "spec" not in table:
         raise SpecError(f'{path}: spec: missing; expected the path of an experiment file, such as spec = "mnist.toml"')
     for key, value in table.items():

@@ -30,7 +30,9 @@ VALIDATION_SHARE, VALIDATION_MAX = 0.1, 10_000
 class Split:
     """The training data, split for validation.
 
-    dataset: has the validation samples in place of the test set. rest: indices of the samples to train on, int64.
+    Attributes:
+        dataset: The data, with the validation samples in place of the test set.
+        train_indices: The int64 indices of the remaining samples.
     """
 
     dataset: Dataset
@@ -39,7 +41,7 @@ class Split:
 
 @dataclass(frozen=True, slots=True)
 class TrialEvaluation:
-    """One evaluation of a trial on the validation samples: on all of them in the last evaluation, else on a part."""
+    """One evaluation of a trial. The last uses all validation samples, and earlier ones use a subset."""
 
     accuracy: float
     loss: float
@@ -49,9 +51,11 @@ class TrialEvaluation:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a trial ended. end: "finished", "stopped" or "diverged".
+    """The result of a trial.
 
-    broke_at: the first layer whose values were not finite; "" where that is unknown.
+    Attributes:
+        end: "finished", "stopped" or "diverged".
+        broke_at: The first layer with non-finite values, or "" if unknown.
     """
 
     end: str
@@ -61,7 +65,7 @@ class Outcome:
 
 
 def validation_size(experiment: Experiment) -> int:
-    """The number of training samples set aside for validation."""
+    """Return the number of training samples set aside for validation."""
     recipe = experiment.recipe
     size = min(VALIDATION_MAX, round(VALIDATION_SHARE * recipe.train_samples))
     return max(size, len(recipe.classes))
@@ -81,15 +85,21 @@ def split(experiment: Experiment, dataset: Dataset) -> Split:
 
 
 def samples_to_learn(experiment: Experiment) -> int:
-    """The number of different samples a trial trains on: data.sample, applied to the rest. Raises SpecError."""
+    """Return the size of a trial's training set: data.sample of what the validation split leaves.
+
+    Raises:
+        SpecError: If data.sample does not fit the data.
+    """
     available = experiment.recipe.train_samples - validation_size(experiment)
     return experiment.sample.size(available, len(experiment.recipe.classes))
 
 
 def budget(experiment: Experiment, as_written: Experiment) -> int:
-    """The number of samples a trial trains on in all: as many epochs as the experiment file asks for.
+    """Return how many samples a trial processes, so that it trains for as many epochs as the experiment file.
 
-    experiment: the trial's. as_written: the file's own: its train.samples was chosen for its data.sample.
+    Args:
+        experiment: The trial's experiment.
+        original: The experiment as in the file, whose train.samples was chosen for its own data.sample.
     """
     recipe = as_written.recipe
     written_for = as_written.sample.size(recipe.train_samples, len(recipe.classes))
@@ -97,13 +107,13 @@ def budget(experiment: Experiment, as_written: Experiment) -> int:
 
 
 def indices_to_learn(experiment: Experiment, found: Split, seed: int) -> NDArray[np.int64]:
-    """The indices of a trial's training samples, int64[m]. seed: for data.sample; the same for all trials."""
+    """Return the indices of a trial's training set. `seed` draws data.sample, and is the same for all trials."""
     labels = found.dataset.train_labels[found.rest]
     return found.rest[experiment.sample.take(labels, len(experiment.recipe.classes), seed)]
 
 
 def trainer_of(experiment: Experiment, found: Split, seed: int) -> Trainer:
-    """The trainer of a trial. seed: as for `indices_to_learn`."""
+    """Build the trainer for a trial. `seed` draws data.sample, and is the same for all trials."""
     return lone_trainer(experiment, found.dataset, indices_to_learn(experiment, found, seed))
 
 
@@ -114,10 +124,14 @@ def run_trial(
     is_stopped: Callable[[], bool],
     is_balanced: bool = False,
 ) -> Outcome:
-    """Train on `samples` samples in all; the learning rate's schedule ends with them.
+    """Train one trial and return its outcome.
 
-    on_evaluation: called after each evaluation. is_stopped: checked before every step; true stops the trial.
-    is_balanced: whether accuracies are balanced ones, if the validation samples are skewed.
+    Args:
+        trainer: The trial's trainer.
+        samples: How many samples to process. The learning rate schedule spans exactly these.
+        on_evaluation: Called after each evaluation.
+        is_stopped: Checked before every step. True stops the trial.
+        is_balanced: Report balanced accuracy if the validation classes are imbalanced.
     """
     began = time.perf_counter()
     evaluated = 0

@@ -20,7 +20,7 @@ from gossip.util.text import parse_toml
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """What all trials of a sweep share: the text of the experiment file, and the changes by the command's options."""
+    """The configuration that all trials share: the experiment file's text and the command line's overrides."""
 
     text: str
     path: Path  # names the file in errors; paths in the file are relative to its folder
@@ -29,18 +29,25 @@ class Base:
     first: Mapping[str, Any] = field(default_factory=dict)  # the first point: the file may be incomplete without one
 
     def experiment(self, point: Mapping[str, Any], seed: int | None = None) -> Experiment:
-        """The experiment with a point's values. Raises SpecError."""
+        """Return the experiment with a point's values applied. Raises SpecError if it is invalid."""
         seeded = {} if seed is None else {"seed": seed}
         return parse(self.text, self.path, {**self.changes, **point, **seeded})
 
     def shared(self) -> Experiment:
-        """The first point's experiment. Its name, seed, data and classes are those of every trial."""
+        """Return the first point's experiment, whose name, seed, data and classes all trials share."""
         return self.experiment(self.first)
 
     def with_features(self, ready: Callable[[Experiment], Experiment]) -> Base:
-        """The same on features, where the experiment lacks them. ready: computes them. Raises GossipError.
+        """Return a copy that trains on precomputed backbone features, if the experiment still needs them.
 
-        They are those of the sample, unless trials differ in it. So the validation samples are a part of the sample.
+        Features are computed only for data.sample, so the validation samples come from that subset too. If the sweep
+        varies data.sample, they are computed for all data.
+
+        Args:
+            compute_features: Computes the features and returns the experiment that uses them.
+
+        Raises:
+            GossipError: If computing the features fails.
         """
         if not self.shared().lacks_features:
             return self
@@ -49,15 +56,15 @@ class Base:
         return replace(self, changes={**self.changes, "data.recipe": found.data.recipe, "data.sample": ""})
 
     def budget_of(self, experiment: Experiment) -> int:
-        """The number of samples a trial trains on in all."""
+        """Return the total number of samples that a trial processes."""
         return self.samples or budget(experiment, self._as_written())
 
     def _as_written(self) -> Experiment:
-        """The experiment with the file's own data.sample, for which its train.samples was chosen."""
+        """Return the experiment with the file's own data.sample, for which its train.samples was chosen."""
         return parse(self.text, self.path, {k: v for k, v in self.first.items() if k != "data.sample"})
 
     def identity(self) -> str:
-        """A hash, 16 hex digits, that is equal for sweeps whose trials are comparable.
+        """Return a hash of 16 hex digits that is equal for sweeps whose trials are comparable.
 
         It covers the experiment, its data and the options, but neither the points nor the file's comments.
         """
@@ -76,7 +83,7 @@ def base_from_json(found: Mapping[str, Any]) -> Base:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One run of a sweep. number: that of its row, from 1; trials that differ only in their seed share a row."""
+    """One run of a sweep. `number` is its row, from 1. Trials that differ only in their seed share a row."""
 
     number: int
     point: Point
@@ -105,5 +112,5 @@ def check_points(base: Base, points: list[Point]) -> None:
 
 
 def trials_of(rows: list[tuple[int, Point]], first_seed: int, seeds: int) -> list[Trial]:
-    """All trials in order: every row with the first seed, then with the next, so that each row soon has a result."""
+    """List all trials seed by seed, so that every row gets a first result early."""
     return [Trial(number, point, (first_seed + k) % 2**32) for k in range(seeds) for number, point in rows]

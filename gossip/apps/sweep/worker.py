@@ -1,4 +1,4 @@
-"""The program of a worker process: trains one trial after the other on one core. `pool.py` is its other end.
+"""A sweep's worker process, which trains one trial at a time on one core. `pool.py` starts it.
 
 It reads JSON lines from standard input: first what all trials share, then one line per trial, and {"give_up": key} to
 stop the current one. It writes one line per evaluation, and one when a trial ends. When standard input ends, the
@@ -57,7 +57,8 @@ def _serve() -> None:
 def _train(base: Base, trial: Trial, found: Split, stopped: list[str]) -> None:
     experiment = base.experiment(trial.point, trial.seed)
     trainer = trainer_of(experiment, found, base.shared().seed)
-    is_balanced = base.shared().train.class_weights == "balanced"  # the file's: all trials are ranked by one measure
+    # Taken from the shared experiment, so that all trials are ranked by the same metric.
+    is_balanced = base.shared().train.class_weights == "balanced"
 
     def report(result: TrialEvaluation | Outcome) -> None:
         _send(trial, asdict(result))
