@@ -16,13 +16,18 @@ CLEAR = "\r\x1b[K"
 
 
 class StatusConsole:
-    """as_json: print an object for each change instead, for programs. folder: where the board finds the status."""
+    """Prints a volunteer's status.
+
+    Args:
+        as_json: Print a JSON object for each change instead of text.
+        folder: Where to save the status line for the board.
+    """
 
     def __init__(self, *, as_json: bool, folder: Path | None = None) -> None:
         self._folder, self._noted = folder, ""
         self._as_json, self._is_live = as_json, sys.stdout.isatty() and not as_json
-        self._shown = ""  # the last line
-        self._topic: tuple[str, ...] = ()  # its state, title and reason
+        self._shown = ""
+        self._topic: tuple[str, ...] = ()  # the state, title and reason of the last printed status
 
     def show(self, status: VolunteerStatus) -> None:
         """Print the status if it has changed."""

@@ -38,13 +38,13 @@ def session_bus() -> Bus:
 
 
 def get(call: Call, service: str, path: str, interface: str, name: str) -> Any:
-    """A property's value. Raises OSError."""
+    """Return the value of a D-Bus property. Raises OSError if the call fails."""
     _signature, value = call(service, path, "org.freedesktop.DBus.Properties.Get", interface, name)
     return value
 
 
 class Bus:
-    """A `Call` on one bus. Connects on first use, and again after the connection broke."""
+    """A D-Bus connection that implements `Call`. Connects on first use, and reconnects after a failure."""
 
     def __init__(self, address: str) -> None:
         self._address = address

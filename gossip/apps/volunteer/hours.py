@@ -14,20 +14,20 @@ _TIME = r"(\d{1,2})(?::(\d{2}))?"
 
 
 class Hours(NamedTuple):
-    """From one time of day to another, across midnight if the second is the earlier one."""
+    """A daily time window, which spans midnight if `end` is before `begin`."""
 
     begin: time
     end: time
 
     def holds(self, now: datetime) -> bool:
-        """now: local time."""
+        """Return whether the local time `now` is within the window."""
         if self.begin < self.end:
             return self.begin <= now.time() < self.end
         return now.time() >= self.begin or now.time() < self.end
 
 
 def hours_of(text: str) -> Hours:
-    """Raises SpecError, which names `text` and what was expected."""
+    """Parse a time window such as "22-7" or "18:30-23". Raises SpecError if it is invalid."""
     match = re.fullmatch(rf"\s*{_TIME}\s*[-–]\s*{_TIME}\s*", text, re.ASCII)
     if match is not None:
         with contextlib.suppress(ValueError):  # no such time

@@ -24,12 +24,12 @@ from gossip.platforms.processes import ask_to_stop
 from gossip.process.attached import AttachedProcesses, tell
 from gossip.process.processes import error_in, last_lines
 
-LEAVE_WITHIN_S = 15.0  # a node needs two seconds and the time to write its model; a killed one loses a minute's work
-GOODBYE_S = 0.5  # for its last messages to be sent
-ALONE_S = 600.0  # without any peer, after which the run counts as lost
-# For a node that resumes without a ticket and meets nobody: its run may have ended or moved while it was away.
+LEAVE_WITHIN_S = 15.0  # a node needs 2 s plus the time to save its model; killing it loses a minute's work
+GOODBYE_S = 0.5  # time for a finished node to send its last messages
+ALONE_S = 600.0  # a node without any peer for this long gives up on the run
+# The shorter timeout for a node that resumes without a ticket, since its run may have ended or moved meanwhile.
 UNMET_S = 30.0
-FINISHED_BEFORE = 3  # exit status where the run in the folder is over
+FINISHED_BEFORE = 3  # the node's exit status if the run in its folder has already finished
 
 
 class Launch(NamedTuple):
@@ -38,11 +38,11 @@ class Launch(NamedTuple):
     options: tuple[str, ...] = ()  # more options of `gossip node`
     has_lowest_priority: bool = True
     prefix: tuple[str, ...] = ()  # a program that runs the command after it
-    share: float = 1.0  # of the machine's cores
+    share: float = 1.0  # the fraction of the machine's cores to use
 
 
 class NodeProcess:
-    """The node that trains in one run. Its process ends with ours, however that ends."""
+    """The subprocess that trains in one run. It always exits when this process does."""
 
     def __init__(
         self,
@@ -53,7 +53,19 @@ class NodeProcess:
         launch: Launch,
         is_patient: bool = True,
     ) -> None:
-        """run_dir: the node's folder; it resumes if that exists. is_patient: see UNMET_S. Raises OSError."""
+        """Start the node.
+
+        Args:
+            run: The run to join.
+            processes: Owns the subprocess and reads its events.
+            run_dir: The node's folder. The node resumes if it exists.
+            traffic_log: Records the node's traffic.
+            launch: The node's options, priority and share of the cores.
+            use_long_timeout: Wait ALONE_TIMEOUT_S for a first peer instead of FIRST_PEER_TIMEOUT_S.
+
+        Raises:
+            OSError: If the process cannot be started.
+        """
         self.run = run
         self.samples = self.exchanges = self.members = 0
         self.is_training = False
@@ -94,11 +106,12 @@ class NodeProcess:
                 self.samples, self.members = event["samples"], event["members"]
                 self.exchanges = event["exchanges"] + event["exchanges_answered"]
             case "finished":
-                self.result = event  # all is saved: Python's own end may take seconds where others need the processor
+                # Everything is saved, so do not wait for Python's shutdown, which can take seconds on a busy machine.
+                self.result = event
                 self._end_at = min(self._end_at, time.perf_counter() + GOODBYE_S)
 
     def poll(self) -> None:
-        """Count its traffic, and kill it if it is late in leaving. Call this several times a second."""
+        """Count the node's traffic, and kill the node if it leaves too slowly. Call several times a second."""
         self._traffic_log.add(self.meter.poll(), date.today())
         if self.why_left and time.perf_counter() > self._end_at:
             self._process.kill()
@@ -107,11 +120,11 @@ class NodeProcess:
         self._traffic_log.add(self.meter.close(), date.today())
 
     def throttle(self) -> float:
-        """Keep it to its share of the cores. Returns in how many seconds that is due again."""
+        """Enforce the node's share of the cores. Returns the seconds until the next call is due."""
         return self._throttle.poll(time.perf_counter())
 
     def leave(self, why: str) -> None:
-        """Ask it to save and leave; where that takes too long it is killed. A second call does nothing."""
+        """Ask the node to save and leave, and set a deadline for killing it. Further calls do nothing."""
         if not self.why_left:
             self.why_left, self._end_at = why, time.perf_counter() + LEAVE_WITHIN_S
             self._throttle.end()
@@ -123,11 +136,13 @@ class NodeProcess:
     def state(self) -> State:
         if self.why_left:
             return "leaving"
-        return "paused" if self.is_paused else "training" if self.is_training else "joining"
+        if self.is_paused:
+            return "paused"
+        return "training" if self.is_training else "joining"
 
     @property
     def is_alone(self) -> bool:
-        """Whether it has had no peer for so long that the run must be over or lost."""
+        """Whether the node has had no peer for so long that the run must be over or unreachable."""
         return self.members == 1 and time.perf_counter() > self._peer_seen_at + self._patience_s
 
     @property
@@ -136,9 +151,9 @@ class NodeProcess:
         return self.result.get("outcome") in COMPLETED or self._process.returncode == FINISHED_BEFORE
 
     def exit_reason(self) -> str:
-        """Why it has ended by itself, in one sentence."""
+        """Return one sentence that explains why the node exited on its own."""
         lines = last_lines(self._log)
         why = error_in(lines) or self.result.get("why") or (lines or [""])[-1]
-        if self.run.entry_id:  # a volunteer who came through a directory knows no member to ask
+        if self.run.entry_id:  # drop the advice to ask a member, since a volunteer from a directory knows none
             why = why.partition(ADVICE.removeprefix("."))[0]
         return why or f"its node ended with exit status {self._process.returncode}"

@@ -12,7 +12,7 @@ NAME = "status.txt"
 
 
 def write_notice(folder: Path, line: str) -> None:
-    """Does not sync to disk: the supervisor has to see a key press in time."""
+    """Save the status line. Skips fsync, which could delay the supervisor's reaction to user input."""
     new = folder / f".{NAME}"
     with contextlib.suppress(OSError):  # a full disk does not stop a volunteer
         new.write_text(line, encoding="utf-8")
@@ -20,7 +20,7 @@ def write_notice(folder: Path, line: str) -> None:
 
 
 def read_notice(folder: Path) -> str:
-    """The status line of the supervisor that runs in this folder; "" if there is none."""
+    """Return the status line of the supervisor that runs in this folder, or "" if there is none."""
     try:
         return (folder / NAME).read_text(encoding="utf-8", errors="replace") if running_pid(folder) else ""
     except OSError:

@@ -16,7 +16,7 @@ from gossip.apps.volunteer.traffic import BEGIN, SPARE, STOP_S, Cap, TrafficLog
 
 
 class Pause(NamedTuple):
-    """Why nothing is trained, and until when, as text for the user."""
+    """The reason for a pause and when it ends, as text for the user."""
 
     why: str
     until: str
@@ -24,10 +24,10 @@ class Pause(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What the machine's owner allows."""
+    """The resource limits that the machine's owner has set."""
 
     only_idle: bool = False
-    share: float = 1.0  # of the machine's cores
+    share: float = 1.0  # the fraction of the machine's cores to use
     traffic: Cap | None = None
     hours: Hours | None = None
 
@@ -44,9 +44,15 @@ class PausePolicy:
         buses: tuple[Call, Call],
         say: Callable[[str], object],
     ) -> None:
-        """root: where dev, proc and sys are mounted. runtime: the user's folder of sockets. buses: system, session.
+        """Create the policy.
 
-        say: is told once of each thing that cannot be known here.
+        Args:
+            limits: The owner's limits.
+            traffic_log: The traffic used so far.
+            root: The folder that contains dev, proc and sys.
+            runtime: The user's runtime folder, which holds the desktop's sockets.
+            buses: The system bus and the session bus.
+            warn: Called once for each condition that this machine cannot detect.
         """
         self._limits, self._traffic_log, self._root = limits, traffic_log, root
         self._system = buses[0]
@@ -55,7 +61,13 @@ class PausePolicy:
         self._spent_until: datetime | None = None  # the end of the period whose cap is reached
 
     def pause_reason(self, now: datetime, per_s: float = 0.0, *, is_running: bool = False) -> Pause | None:
-        """None if the node may train. now: local time. per_s: its traffic, bytes/s. is_running: whether it runs now."""
+        """Return the reason to pause, or None if the node may train.
+
+        Args:
+            now: The local time.
+            bytes_per_s: The node's current traffic.
+            is_running: Whether the node is already running. Starting one needs more spare traffic.
+        """
         return (
             self._by_hours(now)
             or self._by_traffic(now, per_s, is_running)
@@ -78,7 +90,7 @@ class PausePolicy:
         period_end = cap.next_begin(now.date())
         if self._traffic_log.of(cap.period, now.date()).both + ahead >= cap.bytes:
             self._spent_until = period_end
-        if self._spent_until != period_end:  # also where the clock was set back from a wrong date
+        if self._spent_until != period_end:  # != also ends the pause if a wrong clock was set back
             return None
         return Pause(f"the traffic cap for the {cap.period} is reached", f"{period_end:%d %B}")
 

@@ -1,6 +1,6 @@
 """Reads the machine's power and network state: battery, metered connection, saturated connection.
 
-Each question is one function, which reads files or calls a bus. None means that this machine cannot tell.
+Each check reads files or calls D-Bus, and returns None if this machine does not report the answer.
 """
 
 from __future__ import annotations
@@ -16,14 +16,16 @@ from gossip.platforms.desktop import is_marked_metered
 
 NETWORK_MANAGER = "org.freedesktop.NetworkManager"
 METERED = {1: True, 2: False, 3: True, 4: False}  # yes, no, and two guesses (NMMetered); 0 is unknown
-# Queueing delay of our own connection. A node keeps its own queue at a quarter of this, so the rest is other traffic.
+# The queueing delay at which our connection counts as saturated. A node keeps its own queue at a quarter of this, so
+# the rest must be other traffic.
 FULL_S = 0.5
-# Reports in a row, one a second. One late answer of a busy peer shows in three (VOTES_S in queueing_delay.py).
+# The number of consecutive reports, one a second, that must show this delay. A single late answer from a busy peer
+# affects three (see queueing_delay.py).
 FULL_REPORTS = 5
 
 
 def on_battery(root: Path) -> bool | None:
-    """Whether the machine runs on its battery. root: where sys is mounted."""
+    """Return whether the machine runs on battery. `root` is the folder that contains sys."""
     if sys.platform != "linux":
         battery = psutil.sensors_battery()
         return battery is not None and battery.power_plugged is False
@@ -40,7 +42,7 @@ def on_battery(root: Path) -> bool | None:
 
 
 def is_metered(call: Call) -> bool | None:
-    """Whether the connection costs by the byte, such as a phone's. call: the system's bus."""
+    """Return whether the connection is billed by volume, like a phone's. `call` is the system bus."""
     try:
         return METERED.get(get(call, NETWORK_MANAGER, "/org/freedesktop/NetworkManager", NETWORK_MANAGER, "Metered"))
     except OSError:
@@ -48,7 +50,7 @@ def is_metered(call: Call) -> bool | None:
 
 
 def is_full(queues_s: Sequence[float]) -> bool:
-    """Whether other traffic saturates our connection. queues_s: queueing delay in the last FULL_REPORTS reports."""
+    """Return whether the latest queueing delays show that other traffic saturates our connection."""
     return len(queues_s) >= FULL_REPORTS and min(queues_s) >= FULL_S
 
 

@@ -1,7 +1,7 @@
-"""When a person last used this machine: judged by input, never by CPU load.
+"""Measures how long the user has been idle, from keyboard and mouse input and never from CPU load.
 
-Each question is one function: seconds since the last input, or None where its source cannot tell. Desktops know about
-keyboard and mouse, but none of these sources is there on every machine.
+Each source returns the seconds since the last input, or None if it is unavailable. There are several because none
+exists on every machine.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gossip.apps.volunteer.wayland import IdleNotice
 from gossip.apps.volunteer.x11 import since_x_input
 from gossip.platforms.desktop import since_system_input
 
-IDLE_AFTER_S = 300.0  # without input: as long as desktops wait before they turn off the screen
+IDLE_AFTER_S = 300.0  # about as long as desktops wait before they turn off the screen
 LOGIND = "org.freedesktop.login1"
 MUTTER = "org.gnome.Mutter.IdleMonitor"
 IN_USE = 0.0
@@ -24,20 +24,20 @@ TERMINALS = ("pts/[0-9]*", "tty[1-9]*", "ttys[0-9][0-9][0-9]")  # in /dev; the l
 
 
 class Terminals:
-    """Input at any terminal, ssh included.
+    """Detects input at any terminal, including ssh sessions.
 
-    The kernel notes when a program has last read from a terminal: at once after 8 s of silence, then every 8 s
-    (tty_update_time in drivers/tty/tty_io.c). That is a time of day, so it is compared with the wall clock only when it
-    is new, and ages by the monotonic clock from then on.
+    The kernel updates a terminal's access time when a program reads from it, at most every 8 s (tty_update_time in
+    drivers/tty/tty_io.c). We compare a new access time with the wall clock once, and then track its age with the
+    monotonic clock, so that clock changes have no effect.
     """
 
     def __init__(self, root: Path) -> None:
-        """root: where dev is."""
+        """Watch the terminals in `root`/dev."""
         self._folder = root / "dev"
         self._seen: dict[Path, tuple[float, float, float]] = {}  # (access time, its age when first seen, when that was)
 
     def since_input(self, now: float) -> float | None:
-        """now: unix seconds."""
+        """Return the seconds since the last terminal input, or None without terminals. `now` is the Unix time."""
         before, self._seen, at = self._seen, {}, time.perf_counter()
         for terminal in (path for pattern in TERMINALS for path in self._folder.glob(pattern)):
             with contextlib.suppress(OSError):  # closed meanwhile
@@ -49,7 +49,7 @@ class Terminals:
 
 
 def since_gnome_input(call: Call) -> float | None:
-    """Under GNOME, with X and with Wayland. call: the user's bus."""
+    """Return the idle seconds according to GNOME, under X or Wayland. `call` is the session bus."""
     try:
         return float(call(MUTTER, "/org/gnome/Mutter/IdleMonitor/Core", f"{MUTTER}.GetIdletime")) / 1000
     except OSError:
@@ -57,9 +57,13 @@ def since_gnome_input(call: Call) -> float | None:
 
 
 def since_idle_hint(call: Call, now: float) -> float | None:
-    """On all desktops of this machine that tell logind when nobody is there. call: the system's bus. now: unix seconds.
+    """Return the idle seconds according to the idle hints that desktops send to logind.
 
-    A desktop that has never said so says nothing: some never do.
+    Sessions that have never sent a hint are ignored, because some desktops never do.
+
+    Args:
+        call: The system bus.
+        now: The Unix time.
     """
     found = []
     with contextlib.suppress(OSError):
@@ -69,30 +73,37 @@ def since_idle_hint(call: Call, now: float) -> float | None:
                     get(call, LOGIND, path, f"{LOGIND}.Session", name) for name in ("Type", "IdleHint", "IdleSinceHint")
                 )
                 if kind in ("x11", "wayland", "mir") and since_us:
-                    # It has called itself idle only after some minutes without input.
+                    # A desktop sets the hint only after several minutes without input.
                     found.append(max(0.0, now - since_us / 1e6) + IDLE_AFTER_S if is_idle else IN_USE)
     return min(found, default=None)
 
 
 class Presence:
-    """Asks all sources, and takes the latest input."""
+    """Combines all sources to find the most recent user input."""
 
     def __init__(self, root: Path, runtime: Path, system: Call, session: Call) -> None:
-        """root: where dev and tmp are. runtime: the user's folder of sockets. system, session: the two buses."""
+        """Set up the sources.
+
+        Args:
+            root: The folder that contains dev and tmp.
+            runtime: The user's runtime folder, which holds the desktop's sockets.
+            system: The system bus.
+            session: The session bus.
+        """
         self._root, self._system, self._session = root, system, session
         self._terminals = Terminals(root)
         self._notice = IdleNotice(runtime, IDLE_AFTER_S)
         self.sees_desktop = False  # whether any source reports keyboard and mouse input
 
     def since_input(self, now: float) -> float | None:
-        """Seconds; None where nothing here can tell. now: unix seconds."""
+        """Return the seconds since the last input, or None if no source knows. `now` is the Unix time."""
         desktop = self._since_desktop_input(now)
         self.sees_desktop = desktop is not None
         known = [each for each in (self._terminals.since_input(now), desktop) if each is not None]
         return min(known, default=None)
 
     def _since_desktop_input(self, now: float) -> float | None:
-        """By the most exact source that answers: the hint comes last, since a desktop may forget to take it back."""
+        """Query the most precise available source. logind's hint is last, since desktops may fail to clear it."""
         sources: tuple[Callable[[], float | None], ...] = (
             since_system_input,
             lambda: since_gnome_input(self._session),
@@ -101,4 +112,8 @@ class Presence:
             lambda: None if self._notice.has_compositor else since_x_input(self._root / "tmp/.X11-unix"),
             lambda: since_idle_hint(self._system, now),
         )
-        return next((found for source in sources if (found := source()) is not None), None)
+        for source in sources:
+            idle_s = source()
+            if idle_s is not None:
+                return idle_s
+        return None

@@ -19,20 +19,22 @@ from gossip.util.text import parse_json
 
 
 def report(address: str, key: str, run: OpenRun, run_dir: Path) -> None:
-    """Tell the directory where the node in `run_dir` accepts connections, if it does. May wait long for the network."""
-    with contextlib.suppress(GossipError, ValueError):  # plain files take no reports; a run needs no directory
+    """Report the address of the node in `run_dir` to the directory, if it has one. May block on the network."""
+    # A static directory accepts no reports, and the run works without them.
+    with contextlib.suppress(GossipError, ValueError):
         swarm = read_swarm_file(run_dir)
         if swarm is not None and swarm.address:
             contacts(address, run.entry_id, key, [Contact(swarm.address, swarm.key)])
 
 
 def by_other_members(address: str, key: str, run: OpenRun) -> OpenRun:
-    """The run with a ticket that names members that reported recently; unchanged if there are none."""
+    """Return the run with a ticket for the members that recently reported their address, if there are any."""
     try:
         found = contacts(address, run.entry_id, key) if is_url(address) else []
     except GossipError:
         return run
-    addresses = {bytes.fromhex(each.key): each.address for each in found}  # of a member that has moved, the latest
+    # If a member has moved, its latest address wins.
+    addresses = {bytes.fromhex(each.key): each.address for each in found}
     if not addresses:
         return run
     seeds = tuple(
@@ -42,10 +44,10 @@ def by_other_members(address: str, key: str, run: OpenRun) -> OpenRun:
 
 
 def is_as_published(run: OpenRun, run_dir: Path) -> bool:
-    """Whether a node has got the experiment that the owner signed: whoever lets it in could send another one."""
+    """Return whether the node received the experiment that the owner signed. A member could send another."""
     if not run.experiment_sha256:
         return True
     try:
         return sha256_of(parse_json(RunFolder(run_dir).experiment().canonical())) == run.experiment_sha256
     except GossipError:
-        return True  # the node says itself what is wrong with its folder
+        return True  # the node reports a damaged folder itself
