@@ -42,15 +42,15 @@ class SweepFolder:
         Raises:
             SpecError: If the folder is not writable.
         """
-        known = [point for _, point in self.rows]
+        existing_points = [point for _, point in self.rows]
         for point in points:
-            if point not in known:
+            if point not in existing_points:
                 self.rows.append((len(self.rows) + 1, point))
-        found: dict[str, Any] = {"identity": self.identity, "base": self.base.to_json(), "rows": self.rows}
+        document: dict[str, Any] = {"identity": self.identity, "base": self.base.to_json(), "rows": self.rows}
         if self.adds_scaling:
-            found["adds_scaling"] = True
+            document["adds_scaling"] = True
         with writing_to(self.path, "choose another --folder"):
-            write_atomically(self.path / "sweep.json", strict_json(found).encode())
+            write_atomically(self.path / "sweep.json", strict_json(document).encode())
             write_atomically(self.path / "spec.toml", self.base.text.encode())
         return [(number, point) for number, point in self.rows if point in points]
 
@@ -84,15 +84,15 @@ def open_folder(path: Path, base: Base) -> SweepFolder:
     try:
         if not (path / "sweep.json").exists():
             return SweepFolder(path, base, [], {}, base.identity(), lock)
-        found = read_folder(path)
+        saved = read_folder(path)
         # Compare with the saved identity instead of recomputing it, since a recipe or model file may have changed.
-        if found.identity != base.identity():
+        if saved.identity != base.identity():
             raise SpecError(
                 f"{path}: holds a sweep of another experiment, --sample or --samples; choose another --folder, "
                 "or remove it"
             )
         _end_torn_line(path / "trials.jsonl")
-        return SweepFolder(path, base, found.rows, found.records, found.identity, lock, found.adds_scaling)
+        return SweepFolder(path, base, saved.rows, saved.records, saved.identity, lock, saved.adds_scaling)
     except SpecError:
         lock.release()
         raise
@@ -101,15 +101,15 @@ def open_folder(path: Path, base: Base) -> SweepFolder:
 def read_folder(path: Path) -> SweepFolder:
     """Read a sweep's folder without locking it. Raises SpecError."""
     try:
-        found = parse_json((path / "sweep.json").read_text(encoding="utf-8"))
-        rows = [(number, point) for number, point in found["rows"]]
-        base, identity = base_from_json(found["base"]), found["identity"]
+        document = parse_json((path / "sweep.json").read_text(encoding="utf-8"))
+        rows = [(number, point) for number, point in document["rows"]]
+        base, identity = base_from_json(document["base"]), document["identity"]
     except FileNotFoundError as error:
         raise SpecError(f"{path}: no sweep there; expected a folder that gossip sweep made") from error
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise SpecError(f"{path}/sweep.json: cannot be read ({cause(error)})") from error
     records = _read_records(path / "trials.jsonl")
-    return SweepFolder(path, base, rows, records, identity, adds_scaling=found.get("adds_scaling") is True)
+    return SweepFolder(path, base, rows, records, identity, adds_scaling=document.get("adds_scaling") is True)
 
 
 def _read_records(path: Path) -> dict[str, Progress]:

@@ -52,7 +52,10 @@ class Pool:
 
     def start(self, trial: Trial) -> None:
         """Have a worker train a trial. Call it only while `has_room`."""
-        worker = next((one for one in self._workers.values() if one.trial is None), None) or self._add()
+        worker = (
+            next((candidate for candidate in self._workers.values() if candidate.trial is None), None)
+            or self._start_worker()
+        )
         worker.trial = trial
         worker.send(asdict(trial))
 
@@ -74,8 +77,8 @@ class Pool:
                 del self._workers[name]
                 if trial is None:
                     continue
-                words = [f"its process ended with status {worker.process.returncode}", *last_lines(worker.log)[-1:]]
-                message = {"key": trial.key, "end": "failed", "why": ": ".join(words)}
+                reasons = [f"its process ended with status {worker.process.returncode}", *last_lines(worker.log)[-1:]]
+                message = {"key": trial.key, "end": "failed", "why": ": ".join(reasons)}
             else:
                 message = json.loads(line)
             assert trial is not None and message["key"] == trial.key
@@ -88,7 +91,7 @@ class Pool:
         self._processes.kill()
         self._workers.clear()
 
-    def _add(self) -> _Worker:
+    def _start_worker(self) -> _Worker:
         name = f"worker-{self._started}"
         log = self.logs / f"{name}.log"
         self._started += 1

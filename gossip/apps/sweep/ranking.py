@@ -67,26 +67,26 @@ def ranking(rows: Iterable[tuple[int, Point]], trials: Iterable[Progress]) -> li
     by_number: dict[int, list[Progress]] = {}
     for trial in trials:
         by_number.setdefault(trial.number, []).append(trial)
-    found = [_row(number, point, by_number.get(number, [])) for number, point in rows]
-    return sorted(found, key=lambda row: (ORDER.index(row.state), -(row.accuracy or 0.0), row.loss or 0.0, row.number))
+    table = [_row(number, point, by_number.get(number, [])) for number, point in rows]
+    return sorted(table, key=lambda row: (ORDER.index(row.state), -(row.accuracy or 0.0), row.loss or 0.0, row.number))
 
 
 def _row(number: int, point: Point, trials: list[Progress]) -> Row:
-    judged = [trial for trial in trials if trial.accuracies and trial.state not in ("diverged", "failed")]
+    scored_trials = [trial for trial in trials if trial.accuracies and trial.state not in ("diverged", "failed")]
     state = min((trial.state for trial in trials), key=_WORST_FIRST.index, default="waiting")
-    is_lost = state in ("diverged", "failed")
-    accuracies = [trial.accuracies[-1] for trial in judged]
-    losses = [trial.loss for trial in judged if trial.loss is not None]
-    whys = [trial.why for trial in trials if trial.state == state and trial.why]
+    has_failed = state in ("diverged", "failed")
+    accuracies = [trial.accuracies[-1] for trial in scored_trials]
+    losses = [trial.loss for trial in scored_trials if trial.loss is not None]
+    reasons = [trial.why for trial in trials if trial.state == state and trial.why]
     return Row(
         number,
         point,
         state,
-        accuracy=statistics.fmean(accuracies) if accuracies and not is_lost else None,
+        accuracy=statistics.fmean(accuracies) if accuracies and not has_failed else None,
         spread=statistics.stdev(accuracies) if len(accuracies) > 1 else 0.0,
-        loss=statistics.fmean(losses) if losses and not is_lost else None,
-        seeds=len(judged),
+        loss=statistics.fmean(losses) if losses and not has_failed else None,
+        seeds=len(scored_trials),
         samples=sum(trial.samples for trial in trials),
         seconds=round(sum(trial.seconds for trial in trials), 2),
-        why=whys[0] if whys else "",
+        why=reasons[0] if reasons else "",
     )

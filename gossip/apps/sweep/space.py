@@ -25,21 +25,21 @@ Point = dict[str, Any]
 
 POINTS_MAX = 10_000
 DIGITS = 3  # significant digits of drawn numbers; more would be meaningless, and tedious to type
-_WORTHLESS = "changes nothing there"
+_NO_EFFECT = "changes nothing there"
 # Keys that cannot be swept, and why. A trial is one node that trains alone, on all shards, for a fixed number of
 # samples.
 REFUSED = {
     "seed": "give --seeds N to train every trial with N seeds",
-    "name": _WORTHLESS,
-    "owner": _WORTHLESS,
+    "name": _NO_EFFECT,
+    "owner": _NO_EFFECT,
     "data.recipe": "trials are compared by the same validation samples",
-    "data.partition": f"a trial trains one node on all shards: it {_WORTHLESS}",
-    "data.shards": f"a trial trains one node on all shards: it {_WORTHLESS}",
+    "data.partition": f"a trial trains one node on all shards: it {_NO_EFFECT}",
+    "data.shards": f"a trial trains one node on all shards: it {_NO_EFFECT}",
     "model.backbone": "all trials train on the same features; give each backbone a sweep, with --backbone",
     "model.backbone_sha256": "it follows from model.backbone",
     "model.init_sha256": "it follows from model.init",
     "train.time": "a trial ends after a set number of samples, so that the machine's load does not affect the result",
-    "train.steps_per_s": _WORTHLESS,
+    "train.steps_per_s": _NO_EFFECT,
     "train.target_accuracy": "a trial ends after its samples",
     "train.early_stop_after": "a trial ends after its samples, or early with --stop-early",
     "train.plateau": "a trial ends after its samples, or early with --stop-early",
@@ -53,11 +53,11 @@ class Range:
 
     low: float
     high: float
-    is_whole: bool
+    is_integer: bool
 
     def draw(self, rng: random.Random) -> float | int:
         value = math.exp(rng.uniform(math.log(self.low), math.log(self.high)))
-        if self.is_whole:
+        if self.is_integer:
             return round(value)
         return min(self.high, max(self.low, float(f"{value:.{DIGITS}g}")))
 
@@ -67,22 +67,22 @@ Choices = dict[str, "list[Any] | Range"]
 
 # -- Reading --------------------------------------------------------------------------------------------
 
-_EDGE = re.compile(r"\s*[0-9.eE+-]+\s*", re.ASCII)  # one end of a range
-_WHOLE = re.compile(r"\s*[0-9]+\s*", re.ASCII)
+_BOUND = re.compile(r"\s*[0-9.eE+-]+\s*", re.ASCII)  # one end of a range
+_INTEGER = re.compile(r"\s*[0-9]+\s*", re.ASCII)
 _DECIMAL_COMMA = re.compile(r"(^|,)\s*[0-9],0[0-9]")  # as in 0,03; but 0,3 may be two values
 
 
-def read_words(words: Iterable[str]) -> Choices:
+def read_words(arguments: Iterable[str]) -> Choices:
     """Parse the KEY=VALUES arguments of --grid. Raises SpecError if one is invalid."""
     choices: Choices = {}
-    for word in words:
-        key, equals, text = word.partition("=")
+    for argument in arguments:
+        key, equals, text = argument.partition("=")
         key = key.strip()
         if not equals or not text.strip():
-            raise SpecError(f"--grid {word!r}: expected KEY=VALUES, such as train.learning_rate=0.03,0.1")
+            raise SpecError(f"--grid {argument!r}: expected KEY=VALUES, such as train.learning_rate=0.03,0.1")
         _check_key(key)
         if key in choices:
-            raise SpecError(f"--grid {word!r}: {key} is given twice; put all of its values into one list")
+            raise SpecError(f"--grid {argument!r}: {key} is given twice; put all of its values into one list")
         choices[key] = _read_text(key, text)
     return choices
 
@@ -90,7 +90,7 @@ def read_words(words: Iterable[str]) -> Choices:
 def read_table(table: Mapping[str, Any], source: str) -> Choices:
     """Parse a sweep file's [grid] table of lists and range strings. Raises SpecError, naming `source`."""
     choices: Choices = {}
-    for key, value in _flat(table):
+    for key, value in _flatten(table):
         _check_key(key, source)
         choices[key] = _read_text(key, value) if isinstance(value, str) else value
         if not isinstance(choices[key], list | Range) or choices[key] == []:
@@ -98,30 +98,30 @@ def read_table(table: Mapping[str, Any], source: str) -> Choices:
     return choices
 
 
-def _flat(table: Mapping[str, Any], prefix: str = "") -> Iterable[tuple[str, Any]]:
+def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterable[tuple[str, Any]]:
     for name, value in table.items():
         if isinstance(value, dict):
-            yield from _flat(value, f"{prefix}{name}.")
+            yield from _flatten(value, f"{prefix}{name}.")
         else:
             yield prefix + name, value
 
 
 def _read_text(key: str, text: str) -> list[Any] | Range:
     low, dots, high = text.partition("..")
-    if dots and _EDGE.fullmatch(low) and _EDGE.fullmatch(high):
+    if dots and _BOUND.fullmatch(low) and _BOUND.fullmatch(high):
         return _read_range(key, low.strip(), high.strip())
     try:
         values = parse_toml(f"values = [{text}]")["values"]
     except tomllib.TOMLDecodeError:  # plain words, such as auto or 10%
         if _DECIMAL_COMMA.search(text):
             raise SpecError(f"{key}={text}: commas stand between values; decimals have a point, such as 0.05") from None
-        values = [_read_word(part.strip()) for part in text.split(",")]
+        values = [_parse_scalar(part.strip()) for part in text.split(",")]
     if not values or "" in values:
         raise SpecError(f"{key}={text}: expected values with commas between them")
     return values
 
 
-def _read_word(word: str) -> Any:
+def _parse_scalar(word: str) -> Any:
     for read in (int, float):
         try:
             return read(word)
@@ -132,15 +132,15 @@ def _read_word(word: str) -> Any:
 
 def _read_range(key: str, low: str, high: str) -> Range:
     try:
-        found = Range(float(low), float(high), bool(_WHOLE.fullmatch(low) and _WHOLE.fullmatch(high)))
+        value_range = Range(float(low), float(high), bool(_INTEGER.fullmatch(low) and _INTEGER.fullmatch(high)))
     except ValueError as error:
         raise SpecError(f"{key}={low}..{high}: expected two numbers") from error
-    if not 0 < found.low < found.high < math.inf:
+    if not 0 < value_range.low < value_range.high < math.inf:
         raise SpecError(
             f"{key}={low}..{high}: expected a range that begins above 0 and ends higher, because it is"
             " sampled log-uniformly"
         )
-    return found
+    return value_range
 
 
 def known_keys() -> list[str]:
@@ -150,17 +150,17 @@ def known_keys() -> list[str]:
 
 
 def _check_key(key: str, source: str = "--grid") -> None:
-    if key in (known := known_keys()):
+    if key in (valid_keys := known_keys()):
         return
     if key in REFUSED:
         raise SpecError(f"{source}: {key} cannot be swept: {REFUSED[key]}")
     section, _, name = key.partition(".")
     if section in REFUSED_SECTIONS and name in get_type_hints(SECTIONS[section]):
-        raise SpecError(f"{source}: {key} cannot be swept: a trial trains one node alone, so it {_WORTHLESS}")
-    by_name = {known_key.partition(".")[2]: known_key for known_key in known}
-    near = difflib.get_close_matches(key, known, n=1, cutoff=0.6)
-    near = near or [by_name[n] for n in difflib.get_close_matches(name or key, by_name, n=1, cutoff=0.6)]
-    hint = f"did you mean {near[0]}?" if near else f"known keys: {', '.join(known)}"
+        raise SpecError(f"{source}: {key} cannot be swept: a trial trains one node alone, so it {_NO_EFFECT}")
+    by_name = {known_key.partition(".")[2]: known_key for known_key in valid_keys}
+    suggestions = difflib.get_close_matches(key, valid_keys, n=1, cutoff=0.6)
+    suggestions = suggestions or [by_name[n] for n in difflib.get_close_matches(name or key, by_name, n=1, cutoff=0.6)]
+    hint = f"did you mean {suggestions[0]}?" if suggestions else f"known keys: {', '.join(valid_keys)}"
     raise SpecError(f"{source}: {key}: unknown key; {hint}")
 
 

@@ -81,7 +81,7 @@ class Sweep:
             try:
                 while (self._waiting or self.pool.busy) and not self.stopped_by:
                     while self._waiting and self.pool.has_room:
-                        self._begin(self._waiting.popleft())
+                        self._start_trial(self._waiting.popleft())
                     for trial, message in self.pool.read(POLL_EVERY_S):
                         self._on_message(trial, message)
             finally:
@@ -90,7 +90,7 @@ class Sweep:
                     self._waiting.appendleft(trial)
                 self.pool.close()
 
-    def _begin(self, trial: Trial) -> None:
+    def _start_trial(self, trial: Trial) -> None:
         self._progress[trial.key] = Progress(trial.number, trial.point, trial.seed)
         self.pool.start(trial)
         self.on_change(self, None)
@@ -98,17 +98,17 @@ class Sweep:
     def _on_message(self, trial: Trial, message: dict[str, Any]) -> None:
         progress = self._progress[trial.key]
         if "end" in message:
-            self._end(progress, message)
+            self._finish_trial(progress, message)
             return
         progress.accuracies.append(message["accuracy"])
         progress.loss, progress.samples = message["loss"], message["samples"]
         if self.stop_early and not progress.why:
-            progress.why = why_give_up(progress.accuracies, self._others(trial))
+            progress.why = why_give_up(progress.accuracies, self._other_curves(trial))
             if progress.why:
                 self.pool.give_up(trial)
         self.on_change(self, None)
 
-    def _others(self, trial: Trial) -> Iterator[list[float]]:
+    def _other_curves(self, trial: Trial) -> Iterator[list[float]]:
         """Yield the accuracy curves of the trials with other hyperparameters.
 
         A trial that was stopped early counts with its last accuracy from then on. Otherwise only good trials would be
@@ -118,11 +118,11 @@ class Sweep:
             if other.point != trial.point:
                 yield other.accuracies + (other.accuracies[-1:] * EVALUATIONS if other.state == "stopped" else [])
 
-    def _end(self, progress: Progress, message: dict[str, Any]) -> None:
+    def _finish_trial(self, progress: Progress, message: dict[str, Any]) -> None:
         progress.state = message["end"]
         if progress.state == "diverged":
-            first = f"; first in {message['broke_at']}" if message["broke_at"] else ""
-            progress.why = f"the loss was not finite after {message['samples']:,} samples{first}"
+            layer_note = f"; first in {message['broke_at']}" if message["broke_at"] else ""
+            progress.why = f"the loss was not finite after {message['samples']:,} samples{layer_note}"
         elif progress.state != "stopped":
             progress.why = message.get("why", "")
         progress.samples = message.get("samples", progress.samples)

@@ -30,14 +30,14 @@ from gossip.spec import find_experiment, parse, read_text
 from gossip.util.text import plain_toml
 
 SEEDS_MAX, RANDOM_MAX = 100, 10_000
-_WHOLE = "a whole number from 1"
+_POSITIVE_INTEGER = "a whole number from 1"
 
 KEYS: dict[str, Any] = {
     "spec": Annotated[str, Meta(min_length=1, description="the path of an experiment file")],
     "sample": Annotated[str | int, Meta(description=SAMPLE_EXPECTED)],
-    "samples": Annotated[int, Meta(ge=1, le=10**15, description=f"{_WHOLE}: what a trial trains on")],
-    "seeds": Annotated[int, Meta(ge=1, le=SEEDS_MAX, description=f"{_WHOLE} to {SEEDS_MAX}")],
-    "random": Annotated[int, Meta(ge=1, le=RANDOM_MAX, description=f"{_WHOLE} to {RANDOM_MAX}")],
+    "samples": Annotated[int, Meta(ge=1, le=10**15, description=f"{_POSITIVE_INTEGER}: what a trial trains on")],
+    "seeds": Annotated[int, Meta(ge=1, le=SEEDS_MAX, description=f"{_POSITIVE_INTEGER} to {SEEDS_MAX}")],
+    "random": Annotated[int, Meta(ge=1, le=RANDOM_MAX, description=f"{_POSITIVE_INTEGER} to {RANDOM_MAX}")],
     "stop_early": Annotated[bool, Meta(description="true or false")],
     "grid": Annotated[dict[str, Any], Meta(description="a table of keys and their values")],
 }
@@ -55,7 +55,9 @@ class SweepRequest:
     note: str = ""  # for the user: `Experiment.note`
 
 
-def read_sweep(path: Path, words: tuple[str, ...], options: Mapping[str, Any], backbone: str = "") -> SweepRequest:
+def read_sweep(
+    path: Path, grid_arguments: tuple[str, ...], options: Mapping[str, Any], backbone: str = ""
+) -> SweepRequest:
     """Read and validate the settings of a sweep.
 
     Args:
@@ -69,33 +71,35 @@ def read_sweep(path: Path, words: tuple[str, ...], options: Mapping[str, Any], b
     """
     path = find_experiment(path)
     text, table = _read(path)
-    asked: dict[str, Any] = {}
+    settings: dict[str, Any] = {}
     choices: Choices = {}
     if "grid" in table or "spec" in table:
-        asked = _checked(table, path)
-        choices = read_table(asked.get("grid", {}), str(path))
-        beside = path.parent / asked["spec"]
-        path = beside if beside.suffix else find_experiment(asked["spec"])
+        settings = _validate(table, path)
+        choices = read_table(settings.get("grid", {}), str(path))
+        spec_path = path.parent / settings["spec"]
+        path = spec_path if spec_path.suffix else find_experiment(settings["spec"])
         text, table = _read(path)
-    choices |= read_words(words)
-    asked |= options
+    choices |= read_words(grid_arguments)
+    settings |= options
     if not choices:
         raise SpecError(
             f"{path}: nothing to sweep over; expected --grid KEY=VALUES, such as train.learning_rate=0.03,0.1, "
             "or a sweep file with a table [grid]"
         )
-    changes = {"data.sample": asked["sample"]} if asked.get("sample", "") != "" else {}
+    changes = {"data.sample": settings["sample"]} if settings.get("sample", "") != "" else {}
     seed = table.get("seed", 1)
-    points = draw(choices, asked["random"], seed) if asked.get("random") else grid(choices)
+    points = draw(choices, settings["random"], seed) if settings.get("random") else grid(choices)
     note = ""
     if backbone:  # it goes into the text, because `promote` must write it too
-        of_model = {key: value for key, value in points[0].items() if key.startswith("model.")}
-        found = parse(text, path, of_model | {"model.backbone": backbone})
-        note = found.note
-        text = found.to_toml() if note else edited(text, {"model.backbone": found.model.backbone})
-    base = Base(text, path, changes, asked.get("samples", 0), points[0])
+        model_changes = {key: value for key, value in points[0].items() if key.startswith("model.")}
+        experiment = parse(text, path, model_changes | {"model.backbone": backbone})
+        note = experiment.note
+        text = experiment.to_toml() if note else edited(text, {"model.backbone": experiment.model.backbone})
+    base = Base(text, path, changes, settings.get("samples", 0), points[0])
     check_points(base, points)
-    return SweepRequest(base, points, base.shared().seed, asked.get("seeds", 1), bool(asked.get("stop_early")), note)
+    return SweepRequest(
+        base, points, base.shared().seed, settings.get("seeds", 1), bool(settings.get("stop_early")), note
+    )
 
 
 def _read(path: Path) -> tuple[str, dict[str, Any]]:
@@ -107,14 +111,14 @@ def _read(path: Path) -> tuple[str, dict[str, Any]]:
         raise SpecError(f"{path}: not valid TOML: {error}") from error
 
 
-def _checked(table: dict[str, Any], path: Path) -> dict[str, Any]:
+def _validate(table: dict[str, Any], path: Path) -> dict[str, Any]:
     """Validate the keys and types of a sweep file, and return a copy of it. Raises SpecError."""
     if "spec" not in table:
         raise SpecError(f'{path}: spec: missing; expected the path of an experiment file, such as spec = "mnist.toml"')
     for key, value in table.items():
         if key not in KEYS:
-            near = difflib.get_close_matches(key, KEYS, n=1, cutoff=0.5)
-            hint = f"did you mean {near[0]}?" if near else f"known keys: {', '.join(KEYS)}"
+            suggestions = difflib.get_close_matches(key, KEYS, n=1, cutoff=0.5)
+            hint = f"did you mean {suggestions[0]}?" if suggestions else f"known keys: {', '.join(KEYS)}"
             raise SpecError(f"{path}: {key} = {value!r}: unknown key of a sweep file; {hint}")
         try:
             msgspec.convert(value, KEYS[key])

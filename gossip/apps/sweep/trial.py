@@ -36,7 +36,7 @@ class Split:
     """
 
     dataset: Dataset
-    rest: NDArray[np.int64]
+    train_indices: NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,9 +79,9 @@ def split(experiment: Experiment, dataset: Dataset) -> Split:
     labels = dataset.train_labels
     part = Sample(count=validation_size(experiment))
     held_out = part.take(labels, len(experiment.recipe.classes), experiment.seed)
-    rest = np.setdiff1d(np.arange(len(labels), dtype=np.int64), held_out, assume_unique=True)
+    train_indices = np.setdiff1d(np.arange(len(labels), dtype=np.int64), held_out, assume_unique=True)
     images = np.ascontiguousarray(dataset.train_images[held_out])
-    return Split(Dataset(dataset.train_images, labels, images, labels[held_out], dataset.mean), rest)
+    return Split(Dataset(dataset.train_images, labels, images, labels[held_out], dataset.mean), train_indices)
 
 
 def samples_to_learn(experiment: Experiment) -> int:
@@ -94,27 +94,27 @@ def samples_to_learn(experiment: Experiment) -> int:
     return experiment.sample.size(available, len(experiment.recipe.classes))
 
 
-def budget(experiment: Experiment, as_written: Experiment) -> int:
+def budget(experiment: Experiment, original: Experiment) -> int:
     """Return how many samples a trial processes, so that it trains for as many epochs as the experiment file.
 
     Args:
         experiment: The trial's experiment.
         original: The experiment as in the file, whose train.samples was chosen for its own data.sample.
     """
-    recipe = as_written.recipe
-    written_for = as_written.sample.size(recipe.train_samples, len(recipe.classes))
-    return max(1, round(experiment.train.samples * samples_to_learn(experiment) / written_for))
+    recipe = original.recipe
+    original_size = original.sample.size(recipe.train_samples, len(recipe.classes))
+    return max(1, round(experiment.train.samples * samples_to_learn(experiment) / original_size))
 
 
-def indices_to_learn(experiment: Experiment, found: Split, seed: int) -> NDArray[np.int64]:
+def indices_to_learn(experiment: Experiment, data_split: Split, seed: int) -> NDArray[np.int64]:
     """Return the indices of a trial's training set. `seed` draws data.sample, and is the same for all trials."""
-    labels = found.dataset.train_labels[found.rest]
-    return found.rest[experiment.sample.take(labels, len(experiment.recipe.classes), seed)]
+    labels = data_split.dataset.train_labels[data_split.train_indices]
+    return data_split.train_indices[experiment.sample.take(labels, len(experiment.recipe.classes), seed)]
 
 
-def trainer_of(experiment: Experiment, found: Split, seed: int) -> Trainer:
+def trainer_of(experiment: Experiment, data_split: Split, seed: int) -> Trainer:
     """Build the trainer for a trial. `seed` draws data.sample, and is the same for all trials."""
-    return lone_trainer(experiment, found.dataset, indices_to_learn(experiment, found, seed))
+    return lone_trainer(experiment, data_split.dataset, indices_to_learn(experiment, data_split, seed))
 
 
 def run_trial(
@@ -133,11 +133,11 @@ def run_trial(
         is_stopped: Checked before every step. True stops the trial.
         is_balanced: Report balanced accuracy if the validation classes are imbalanced.
     """
-    began = time.perf_counter()
-    evaluated = 0
+    started_at = time.perf_counter()
+    evaluations = 0
 
     def outcome(end: str) -> Outcome:
-        return Outcome(end, trainer.samples, round(time.perf_counter() - began, 3), trainer.broke_at)
+        return Outcome(end, trainer.samples, round(time.perf_counter() - started_at, 3), trainer.broke_at)
 
     while trainer.samples < samples:
         if is_stopped():
@@ -145,9 +145,9 @@ def run_trial(
         trainer.progress = trainer.samples / samples
         if not math.isfinite(trainer.step()):
             return outcome("diverged")
-        if trainer.samples * EVALUATIONS >= (evaluated + 1) * samples:
-            evaluated = min(EVALUATIONS, trainer.samples * EVALUATIONS // samples)
-            evaluation = _evaluate(trainer, evaluated == EVALUATIONS, is_balanced)
+        if trainer.samples * EVALUATIONS >= (evaluations + 1) * samples:
+            evaluations = min(EVALUATIONS, trainer.samples * EVALUATIONS // samples)
+            evaluation = _evaluate(trainer, evaluations == EVALUATIONS, is_balanced)
             if not math.isfinite(evaluation.loss):
                 return outcome("diverged")
             on_evaluation(evaluation)
@@ -155,6 +155,6 @@ def run_trial(
 
 
 def _evaluate(trainer: Trainer, is_last: bool, is_balanced: bool) -> TrialEvaluation:
-    found = trainer.evaluate(full=is_last)
-    accuracy = found.balanced if is_balanced and found.balanced is not None else found.accuracy
-    return TrialEvaluation(accuracy, found.loss, trainer.samples, is_last)
+    evaluation = trainer.evaluate(full=is_last)
+    accuracy = evaluation.balanced if is_balanced and evaluation.balanced is not None else evaluation.accuracy
+    return TrialEvaluation(accuracy, evaluation.loss, trainer.samples, is_last)

@@ -37,7 +37,7 @@ class Base:
         """Return the first point's experiment, whose name, seed, data and classes all trials share."""
         return self.experiment(self.first)
 
-    def with_features(self, ready: Callable[[Experiment], Experiment]) -> Base:
+    def with_features(self, compute_features: Callable[[Experiment], Experiment]) -> Base:
         """Return a copy that trains on precomputed backbone features, if the experiment still needs them.
 
         Features are computed only for data.sample, so the validation samples come from that subset too. If the sweep
@@ -51,15 +51,15 @@ class Base:
         """
         if not self.shared().lacks_features:
             return self
-        whole = {"data.sample": ""} if "data.sample" in self.first else {}
-        found = ready(self.experiment({**self.first, **whole}))
-        return replace(self, changes={**self.changes, "data.recipe": found.data.recipe, "data.sample": ""})
+        all_data = {"data.sample": ""} if "data.sample" in self.first else {}
+        feature_experiment = compute_features(self.experiment({**self.first, **all_data}))
+        return replace(self, changes={**self.changes, "data.recipe": feature_experiment.data.recipe, "data.sample": ""})
 
     def budget_of(self, experiment: Experiment) -> int:
         """Return the total number of samples that a trial processes."""
-        return self.samples or budget(experiment, self._as_written())
+        return self.samples or budget(experiment, self._original_experiment())
 
-    def _as_written(self) -> Experiment:
+    def _original_experiment(self) -> Experiment:
         """Return the experiment with the file's own data.sample, for which its train.samples was chosen."""
         return parse(self.text, self.path, {k: v for k, v in self.first.items() if k != "data.sample"})
 
@@ -70,15 +70,15 @@ class Base:
         """
         shared = self.shared()
         files = [msgspec.to_builtins(shared.recipe), "model.init" not in self.first and shared.model.init_sha256]
-        same = [parse_toml(self.text), dict(self.changes), self.samples, files]
-        return hashlib.sha256(json.dumps(same, sort_keys=True, default=str).encode()).hexdigest()[:16]
+        content = [parse_toml(self.text), dict(self.changes), self.samples, files]
+        return hashlib.sha256(json.dumps(content, sort_keys=True, default=str).encode()).hexdigest()[:16]
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self) | {"path": str(self.path.absolute())}
 
 
-def base_from_json(found: Mapping[str, Any]) -> Base:
-    return Base(found["text"], Path(found["path"]), found["changes"], found["samples"], found["first"])
+def base_from_json(document: Mapping[str, Any]) -> Base:
+    return Base(document["text"], Path(document["path"]), document["changes"], document["samples"], document["first"])
 
 
 @dataclass(frozen=True, slots=True)

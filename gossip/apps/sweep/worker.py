@@ -36,45 +36,45 @@ def serve() -> None:
 
 
 def _serve() -> None:
-    lines: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
-    stopped: list[str] = []  # keys of trials to stop: filled by the reading thread, checked between steps
-    orders = os.fdopen(take_standard_input(), "rb")
-    threading.Thread(target=_read, args=(orders, lines, stopped), daemon=True).start()
+    messages: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
+    stop_keys: list[str] = []  # keys of trials to stop: filled by the reading thread, checked between steps
+    stdin = os.fdopen(take_standard_input(), "rb")
+    threading.Thread(target=_read, args=(stdin, messages, stop_keys), daemon=True).start()
     flush_denormals()
-    shared = lines.get()
+    shared = messages.get()
     base = base_from_json(shared["base"])
     experiment = base.shared()
-    found: Split | None = None
+    data_split: Split | None = None
     while True:
-        trial = Trial(**lines.get())
+        trial = Trial(**messages.get())
         try:
-            found = found or split(experiment, load_dataset(experiment.recipe, shared["data_dir"]))
-            _train(base, trial, found, stopped)
+            data_split = data_split or split(experiment, load_dataset(experiment.recipe, shared["data_dir"]))
+            _train(base, trial, data_split, stop_keys)
         except GossipError as error:
             _send(trial, {"end": "failed", "why": str(error)})
 
 
-def _train(base: Base, trial: Trial, found: Split, stopped: list[str]) -> None:
+def _train(base: Base, trial: Trial, data_split: Split, stop_keys: list[str]) -> None:
     experiment = base.experiment(trial.point, trial.seed)
-    trainer = trainer_of(experiment, found, base.shared().seed)
+    trainer = trainer_of(experiment, data_split, base.shared().seed)
     # Taken from the shared experiment, so that all trials are ranked by the same metric.
     is_balanced = base.shared().train.class_weights == "balanced"
 
     def report(result: TrialEvaluation | Outcome) -> None:
         _send(trial, asdict(result))
 
-    report(run_trial(trainer, base.budget_of(experiment), report, lambda: trial.key in stopped, is_balanced))
+    report(run_trial(trainer, base.budget_of(experiment), report, lambda: trial.key in stop_keys, is_balanced))
 
 
 def _send(trial: Trial, message: dict[str, Any]) -> None:
     print(strict_json({"key": trial.key, **message}), flush=True)
 
 
-def _read(stream: BinaryIO, lines: queue.SimpleQueue[dict[str, Any]], stopped: list[str]) -> None:
+def _read(stream: BinaryIO, messages: queue.SimpleQueue[dict[str, Any]], stop_keys: list[str]) -> None:
     for line in stream:
         message = json.loads(line)
         if "give_up" in message:
-            stopped.append(message["give_up"])
+            stop_keys.append(message["give_up"])
         else:
-            lines.put(message)
+            messages.put(message)
     os._exit(0)
