@@ -24,20 +24,20 @@ class StatusConsole:
     """
 
     def __init__(self, *, as_json: bool, folder: Path | None = None) -> None:
-        self._folder, self._noted = folder, ""
+        self._folder, self._saved_line = folder, ""
         self._as_json, self._is_live = as_json, sys.stdout.isatty() and not as_json
-        self._shown = ""
-        self._topic: tuple[str, ...] = ()  # the state, title and reason of the last printed status
+        self._printed_line = ""
+        self._printed_key: tuple[str, ...] = ()  # the state, title and reason of the last printed status
 
     def show(self, status: VolunteerStatus) -> None:
         """Print the status if it has changed."""
-        line, topic = printable(status.line()), (status.state, status.title, status.why)
-        if self._folder is not None and line != self._noted:
-            self._noted = line
+        line, key = printable(status.line()), (status.state, status.title, status.why)
+        if self._folder is not None and line != self._saved_line:
+            self._saved_line = line
             write_notice(self._folder, line)
-        if line == self._shown or not (self._is_live or self._as_json or topic != self._topic):
+        if line == self._printed_line or not (self._is_live or self._as_json or key != self._printed_key):
             return
-        self._shown, self._topic = line, topic
+        self._printed_line, self._printed_key = line, key
         if self._as_json:
             print(strict_json({"t": round(time.time(), 3), **status.event()}), flush=True)
         elif self._is_live:
@@ -49,7 +49,7 @@ class StatusConsole:
         """Print a message above the status line."""
         print(f"{CLEAR if self._is_live else ''}{printable(line)}", file=sys.stderr, flush=True)
         if self._is_live:
-            print(self._shown[: shutil.get_terminal_size().columns - 1], end="", flush=True)
+            print(self._printed_line[: shutil.get_terminal_size().columns - 1], end="", flush=True)
 
     def close(self) -> None:
         if self._is_live:

@@ -51,7 +51,7 @@ class NodeProcess:
         run_dir: Path,
         traffic_log: TrafficLog,
         launch: Launch,
-        is_patient: bool = True,
+        use_long_timeout: bool = True,
     ) -> None:
         """Start the node.
 
@@ -72,11 +72,11 @@ class NodeProcess:
         self.is_paused = False  # by the run's owner
         self.began_at = time.perf_counter()
         self.queues_s = deque[float](maxlen=FULL_REPORTS)  # queueing delay of our connection, in its latest reports
-        self._patience_s = ALONE_S if is_patient else UNMET_S
+        self._alone_timeout_s = ALONE_S if use_long_timeout else UNMET_S
         self.why_left = ""  # "" until it is asked to leave
         self.result: Event = {}
         self._peer_seen_at = 0.0  # when it last knew of another member
-        self._log, self._traffic_log, self._end_at = run_dir.with_suffix(".log"), traffic_log, 0.0
+        self._log, self._traffic_log, self._kill_at = run_dir.with_suffix(".log"), traffic_log, 0.0
         command = [*launch.prefix, sys.executable, "-m", "gossip", "node", "--follow", "--run-dir", str(run_dir)]
         command += launch.options
         command += ["--join", "-"] if run.ticket else []
@@ -100,7 +100,7 @@ class NodeProcess:
                 self.is_paused = event["phase"] == "paused"
                 self.queues_s.append(event.get("queue_s", 0.0))
                 if event["members"] > 1:
-                    self._patience_s = ALONE_S
+                    self._alone_timeout_s = ALONE_S
                 if event["members"] > 1 or not self.members:
                     self._peer_seen_at = time.perf_counter()
                 self.samples, self.members = event["samples"], event["members"]
@@ -108,12 +108,12 @@ class NodeProcess:
             case "finished":
                 # Everything is saved, so do not wait for Python's shutdown, which can take seconds on a busy machine.
                 self.result = event
-                self._end_at = min(self._end_at, time.perf_counter() + GOODBYE_S)
+                self._kill_at = min(self._kill_at, time.perf_counter() + GOODBYE_S)
 
     def poll(self) -> None:
         """Count the node's traffic, and kill the node if it leaves too slowly. Call several times a second."""
         self._traffic_log.add(self.meter.poll(), date.today())
-        if self.why_left and time.perf_counter() > self._end_at:
+        if self.why_left and time.perf_counter() > self._kill_at:
             self._process.kill()
 
     def on_exit(self) -> None:
@@ -123,10 +123,10 @@ class NodeProcess:
         """Enforce the node's share of the cores. Returns the seconds until the next call is due."""
         return self._throttle.poll(time.perf_counter())
 
-    def leave(self, why: str) -> None:
+    def leave(self, reason: str) -> None:
         """Ask the node to save and leave, and set a deadline for killing it. Further calls do nothing."""
         if not self.why_left:
-            self.why_left, self._end_at = why, time.perf_counter() + LEAVE_WITHIN_S
+            self.why_left, self._kill_at = reason, time.perf_counter() + LEAVE_WITHIN_S
             self._throttle.end()
             give_time_to_leave(self.pid)
             with contextlib.suppress(PermissionError):  # on macOS, if it has just ended
@@ -143,7 +143,7 @@ class NodeProcess:
     @property
     def is_alone(self) -> bool:
         """Whether the node has had no peer for so long that the run must be over or unreachable."""
-        return self.members == 1 and time.perf_counter() > self._peer_seen_at + self._patience_s
+        return self.members == 1 and time.perf_counter() > self._peer_seen_at + self._alone_timeout_s
 
     @property
     def is_over(self) -> bool:
@@ -153,7 +153,7 @@ class NodeProcess:
     def exit_reason(self) -> str:
         """Return one sentence that explains why the node exited on its own."""
         lines = last_lines(self._log)
-        why = error_in(lines) or self.result.get("why") or (lines or [""])[-1]
+        reason = error_in(lines) or self.result.get("why") or (lines or [""])[-1]
         if self.run.entry_id:  # drop the advice to ask a member, since a volunteer from a directory knows none
-            why = why.partition(ADVICE.removeprefix("."))[0]
-        return why or f"its node ended with exit status {self._process.returncode}"
+            reason = reason.partition(ADVICE.removeprefix("."))[0]
+        return reason or f"its node ended with exit status {self._process.returncode}"

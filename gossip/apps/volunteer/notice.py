@@ -13,10 +13,10 @@ NAME = "status.txt"
 
 def write_notice(folder: Path, line: str) -> None:
     """Save the status line. Skips fsync, which could delay the supervisor's reaction to user input."""
-    new = folder / f".{NAME}"
+    temporary = folder / f".{NAME}"
     with contextlib.suppress(OSError):  # a full disk does not stop a volunteer
-        new.write_text(line, encoding="utf-8")
-        replace_file(new, folder / NAME)
+        temporary.write_text(line, encoding="utf-8")
+        replace_file(temporary, folder / NAME)
 
 
 def read_notice(folder: Path) -> str:

@@ -42,7 +42,7 @@ class PausePolicy:
         root: Path,
         runtime: Path,
         buses: tuple[Call, Call],
-        say: Callable[[str], object],
+        warn: Callable[[str], object],
     ) -> None:
         """Create the policy.
 
@@ -57,10 +57,10 @@ class PausePolicy:
         self._limits, self._traffic_log, self._root = limits, traffic_log, root
         self._system = buses[0]
         self._presence = Presence(root, runtime, *buses)
-        self._say, self._said = say, set[str]()
-        self._spent_until: datetime | None = None  # the end of the period whose cap is reached
+        self._warn, self._warned = warn, set[str]()
+        self._capped_until: datetime | None = None  # the end of the period whose cap is reached
 
-    def pause_reason(self, now: datetime, per_s: float = 0.0, *, is_running: bool = False) -> Pause | None:
+    def pause_reason(self, now: datetime, bytes_per_s: float = 0.0, *, is_running: bool = False) -> Pause | None:
         """Return the reason to pause, or None if the node may train.
 
         Args:
@@ -69,54 +69,54 @@ class PausePolicy:
             is_running: Whether the node is already running. Starting one needs more spare traffic.
         """
         return (
-            self._by_hours(now)
-            or self._by_traffic(now, per_s, is_running)
-            or self._by_power()
-            or self._by_connection()
-            or self._by_use(now)
+            self._check_hours(now)
+            or self._check_traffic(now, bytes_per_s, is_running)
+            or self._check_power()
+            or self._check_connection()
+            or self._check_user_activity(now)
         )
 
-    def _by_hours(self, now: datetime) -> Pause | None:
+    def _check_hours(self, now: datetime) -> Pause | None:
         hours = self._limits.hours
         if hours is None or hours.holds(now):
             return None
         return Pause("the time is not within --hours", f"{hours.begin:%H:%M}")
 
-    def _by_traffic(self, now: datetime, per_s: float, is_running: bool) -> Pause | None:
+    def _check_traffic(self, now: datetime, bytes_per_s: float, is_running: bool) -> Pause | None:
         cap = self._limits.traffic
         if cap is None:
             return None
-        ahead = max(per_s * STOP_S, cap.bytes * (SPARE if is_running else BEGIN))
+        reserve_bytes = max(bytes_per_s * STOP_S, cap.bytes * (SPARE if is_running else BEGIN))
         period_end = cap.next_begin(now.date())
-        if self._traffic_log.of(cap.period, now.date()).both + ahead >= cap.bytes:
-            self._spent_until = period_end
-        if self._spent_until != period_end:  # != also ends the pause if a wrong clock was set back
+        if self._traffic_log.of(cap.period, now.date()).both + reserve_bytes >= cap.bytes:
+            self._capped_until = period_end
+        if self._capped_until != period_end:  # != also ends the pause if a wrong clock was set back
             return None
         return Pause(f"the traffic cap for the {cap.period} is reached", f"{period_end:%d %B}")
 
-    def _by_power(self) -> Pause | None:
+    def _check_power(self) -> Pause | None:
         is_on_battery = on_battery(self._root)
         if is_on_battery is None:
-            self._cannot_know("whether it runs on battery", "stop gossip yourself when you unplug it")
+            self._warn_undetectable("whether it runs on battery", "stop gossip yourself when you unplug it")
         return Pause("this machine is on battery", "you plug it in") if is_on_battery else None
 
-    def _by_connection(self) -> Pause | None:
-        is_costly = is_metered(self._system)
-        if is_costly is None and self._limits.traffic is None:
-            self._cannot_know("whether its connection is metered", "set a cap with --traffic 5GB/month")
-        return Pause("this connection is metered", "an unmetered one is available") if is_costly else None
+    def _check_connection(self) -> Pause | None:
+        metered = is_metered(self._system)
+        if metered is None and self._limits.traffic is None:
+            self._warn_undetectable("whether its connection is metered", "set a cap with --traffic 5GB/month")
+        return Pause("this connection is metered", "an unmetered one is available") if metered else None
 
-    def _by_use(self, now: datetime) -> Pause | None:
+    def _check_user_activity(self, now: datetime) -> Pause | None:
         if not self._limits.only_idle:
             return None
-        since_s = self._presence.since_input(now.timestamp())
+        idle_s = self._presence.since_input(now.timestamp())
         if not self._presence.sees_desktop:
-            self._cannot_know("when somebody uses its keyboard and mouse", "only terminals count as use")
-        if since_s is None or since_s >= IDLE_AFTER_S:
+            self._warn_undetectable("when somebody uses its keyboard and mouse", "only terminals count as use")
+        if idle_s is None or idle_s >= IDLE_AFTER_S:
             return None
         return Pause("you are using this machine", f"it has been idle for {IDLE_AFTER_S / 60:.0f} minutes")
 
-    def _cannot_know(self, what: str, advice: str) -> None:
-        if what not in self._said:
-            self._said.add(what)
-            self._say(f"this machine does not report {what}: {advice}")
+    def _warn_undetectable(self, condition: str, advice: str) -> None:
+        if condition not in self._warned:
+            self._warned.add(condition)
+            self._warn(f"this machine does not report {condition}: {advice}")

@@ -33,12 +33,13 @@ def on_battery(root: Path) -> bool | None:
     if not folder.is_dir():
         return None
     supplies = [
-        {name: _word(path / name) for name in ("type", "scope", "online", "status")} for path in folder.iterdir()
+        {name: _read_attribute(path / name) for name in ("type", "scope", "online", "status")}
+        for path in folder.iterdir()
     ]
-    own = [supply for supply in supplies if supply["scope"] != "Device"]  # ignore a mouse's battery
-    if any(supply["type"] != "Battery" and supply["online"] == "1" for supply in own):
+    system_supplies = [supply for supply in supplies if supply["scope"] != "Device"]  # ignore a mouse's battery
+    if any(supply["type"] != "Battery" and supply["online"] == "1" for supply in system_supplies):
         return False
-    return any(supply["type"] == "Battery" and supply["status"] == "Discharging" for supply in own)
+    return any(supply["type"] == "Battery" and supply["status"] == "Discharging" for supply in system_supplies)
 
 
 def is_metered(call: Call) -> bool | None:
@@ -49,12 +50,12 @@ def is_metered(call: Call) -> bool | None:
         return is_marked_metered()
 
 
-def is_full(queues_s: Sequence[float]) -> bool:
+def is_full(queue_delays_s: Sequence[float]) -> bool:
     """Return whether the latest queueing delays show that other traffic saturates our connection."""
-    return len(queues_s) >= FULL_REPORTS and min(queues_s) >= FULL_S
+    return len(queue_delays_s) >= FULL_REPORTS and min(queue_delays_s) >= FULL_S
 
 
-def _word(path: Path) -> str:
+def _read_attribute(path: Path) -> str:
     try:
         return path.read_text(errors="replace").strip()
     except OSError:

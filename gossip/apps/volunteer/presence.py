@@ -38,14 +38,14 @@ class Terminals:
 
     def since_input(self, now: float) -> float | None:
         """Return the seconds since the last terminal input, or None without terminals. `now` is the Unix time."""
-        before, self._seen, at = self._seen, {}, time.perf_counter()
+        previous, self._seen, monotonic_now = self._seen, {}, time.perf_counter()
         for terminal in (path for pattern in TERMINALS for path in self._folder.glob(pattern)):
             with contextlib.suppress(OSError):  # closed meanwhile
-                read_at, known = terminal.stat().st_atime, before.get(terminal)
+                read_at, record = terminal.stat().st_atime, previous.get(terminal)
                 self._seen[terminal] = (
-                    known if known and known[0] == read_at else (read_at, max(0.0, now - read_at), at)
+                    record if record and record[0] == read_at else (read_at, max(0.0, now - read_at), monotonic_now)
                 )
-        return min((age_s + (at - seen_at) for _, age_s, seen_at in self._seen.values()), default=None)
+        return min((age_s + (monotonic_now - seen_at) for _, age_s, seen_at in self._seen.values()), default=None)
 
 
 def since_gnome_input(call: Call) -> float | None:
@@ -65,7 +65,7 @@ def since_idle_hint(call: Call, now: float) -> float | None:
         call: The system bus.
         now: The Unix time.
     """
-    found = []
+    idle_times = []
     with contextlib.suppress(OSError):
         for _, _, _, _, path in call(LOGIND, "/org/freedesktop/login1", f"{LOGIND}.Manager.ListSessions"):
             with contextlib.suppress(OSError):  # the session has ended
@@ -74,8 +74,8 @@ def since_idle_hint(call: Call, now: float) -> float | None:
                 )
                 if kind in ("x11", "wayland", "mir") and since_us:
                     # A desktop sets the hint only after several minutes without input.
-                    found.append(max(0.0, now - since_us / 1e6) + IDLE_AFTER_S if is_idle else IN_USE)
-    return min(found, default=None)
+                    idle_times.append(max(0.0, now - since_us / 1e6) + IDLE_AFTER_S if is_idle else IN_USE)
+    return min(idle_times, default=None)
 
 
 class Presence:
@@ -92,24 +92,24 @@ class Presence:
         """
         self._root, self._system, self._session = root, system, session
         self._terminals = Terminals(root)
-        self._notice = IdleNotice(runtime, IDLE_AFTER_S)
+        self._wayland = IdleNotice(runtime, IDLE_AFTER_S)
         self.sees_desktop = False  # whether any source reports keyboard and mouse input
 
     def since_input(self, now: float) -> float | None:
         """Return the seconds since the last input, or None if no source knows. `now` is the Unix time."""
         desktop = self._since_desktop_input(now)
         self.sees_desktop = desktop is not None
-        known = [each for each in (self._terminals.since_input(now), desktop) if each is not None]
-        return min(known, default=None)
+        idle_times = [seconds for seconds in (self._terminals.since_input(now), desktop) if seconds is not None]
+        return min(idle_times, default=None)
 
     def _since_desktop_input(self, now: float) -> float | None:
         """Query the most precise available source. logind's hint is last, since desktops may fail to clear it."""
         sources: tuple[Callable[[], float | None], ...] = (
             since_system_input,
             lambda: since_gnome_input(self._session),
-            self._notice.since_input,
+            self._wayland.since_input,
             # Under Wayland, the X server sees only what is typed into X programs.
-            lambda: None if self._notice.has_compositor else since_x_input(self._root / "tmp/.X11-unix"),
+            lambda: None if self._wayland.has_compositor else since_x_input(self._root / "tmp/.X11-unix"),
             lambda: since_idle_hint(self._system, now),
         )
         for source in sources:

@@ -30,11 +30,11 @@ def report(address: str, key: str, run: OpenRun, run_dir: Path) -> None:
 def by_other_members(address: str, key: str, run: OpenRun) -> OpenRun:
     """Return the run with a ticket for the members that recently reported their address, if there are any."""
     try:
-        found = contacts(address, run.entry_id, key) if is_url(address) else []
+        members = contacts(address, run.entry_id, key) if is_url(address) else []
     except GossipError:
         return run
     # If a member has moved, its latest address wins.
-    addresses = {bytes.fromhex(each.key): each.address for each in found}
+    addresses = {bytes.fromhex(contact.key): contact.address for contact in members}
     if not addresses:
         return run
     seeds = tuple(
