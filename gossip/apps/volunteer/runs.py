@@ -1,4 +1,4 @@
-"""The runs that a volunteer may help: which are offered, which it has joined, and which it helps most."""
+"""Lists the runs that a volunteer can join, chooses one, and remembers the ones it has joined."""
 
 from __future__ import annotations
 
@@ -19,14 +19,16 @@ from gossip.observe import strict_json, write_atomically
 from gossip.runs import RunFolder
 from gossip.runs.listing import mark, marks
 
-NAME_MAX = 255  # characters of a folder's name; tickets are often longer
+NAME_MAX = 255  # the longest possible folder name; tickets are often longer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenRun:
     """A run that this machine may join.
 
-    id: of its swarm, 16 hex digits. ticket: "" where only the folder here knows its members.
+    Attributes:
+        id: The swarm's id, 16 hex digits.
+        ticket: The ticket to join with, or "" to resume with the members saved in the run's local folder.
     """
 
     id: str
@@ -34,10 +36,10 @@ class OpenRun:
     ticket: str = ""
     memory_bytes: int = 0
     disk_bytes: int = 0
-    hours_saved: float = 0.0  # that this machine spares its members
-    entry_id: str = ""  # in its directory
-    experiment_sha256: str = ""  # as its owner has signed it there
-    is_over: bool = False  # for this machine: it has ended, or its owner has banned us
+    hours_saved: float = 0.0  # how much earlier the run ends with this machine's help
+    entry_id: str = ""  # the id of its directory entry
+    experiment_sha256: str = ""  # the hash of the experiment that the owner signed
+    is_over: bool = False  # the run has ended, or its owner has banned this machine
 
 
 def offered(
@@ -46,10 +48,18 @@ def offered(
     say: Callable[[str], None] | None = None,
     on_received: Callable[[int], object] = lambda count: None,
 ) -> list[OpenRun]:
-    """What a directory lists, or the one that a ticket names. Raises GossipError, one sentence.
+    """Return the runs that a directory lists, or the single run of a ticket.
 
-    address: a directory's, or its folder, or a ticket. Runs to which each member brings data of its own are left
-    out. say: is told of entries that cannot be trusted. on_received: as for `trainings`.
+    Runs that require members to bring their own data are omitted.
+
+    Args:
+        address: A directory's URL or folder, or a ticket.
+        key: The directory's access key.
+        say: Called with a message for each rejected entry.
+        on_received: Called with the size in bytes of each part of the download.
+
+    Raises:
+        GossipError: If the directory cannot be read, or the ticket is invalid.
     """
     if not is_directory(address):
         swarm = parse_ticket(address).swarm_id.hex()
@@ -57,8 +67,8 @@ def offered(
     found, now = [], time.time()
     for entry in trainings(address, key, say, on_received=on_received):
         saved = hours_saved(entry, now, HOURS)
-        with contextlib.suppress(NetworkError):  # a damaged ticket: its owner's mistake, and no reason to stop here
-            if not entry.needs_own_data:  # also one that is overdue: with fewer members it takes longer
+        with contextlib.suppress(NetworkError):  # skip an entry with a damaged ticket
+            if not entry.needs_own_data:  # overdue runs are included, since losing members can delay a run
                 known = {name: getattr(entry, name) for name in ("title", "ticket", "memory_bytes", "disk_bytes")}
                 swarm = parse_ticket(entry.ticket).swarm_id.hex()
                 known |= {"entry_id": entry.id, "experiment_sha256": entry.experiment_sha256}
@@ -72,14 +82,18 @@ def is_directory(address: str) -> bool:
 
 
 def source_of(address: str) -> str:
-    """Identifies where runs were found: a directory's address without its key, or a ticket's swarm id."""
+    """Identify a source of runs without revealing secrets: a directory's address, or a ticket's swarm id."""
     return address.partition("?")[0] if is_directory(address) else parse_ticket(address).swarm_id.hex()
 
 
 def choose(ready: Iterable[OpenRun], begun: Iterable[OpenRun], memory: int, disk: int) -> OpenRun | None:
-    """Of the runs that fit, one that this machine has joined before, or else the one that it helps most.
+    """Choose a run that fits this machine: one joined before, or else the one that it helps most.
 
-    memory, disk: free bytes.
+    Args:
+        candidates: The runs that can be joined now.
+        joined_runs: The runs that this machine has joined before.
+        memory: Free memory in bytes.
+        disk: Free disk space in bytes.
     """
     earlier = {run.id for run in begun}
     fitting = [run for run in ready if run.memory_bytes <= memory and (run.disk_bytes <= disk or run.id in earlier)]
@@ -87,14 +101,14 @@ def choose(ready: Iterable[OpenRun], begun: Iterable[OpenRun], memory: int, disk
 
 
 def room_missing(runs: Iterable[OpenRun], memory: int, disk: int) -> str:
-    """What the user has to free for the run that comes closest to fitting."""
+    """Return advice on how much memory or disk space to free for the run that comes closest to fitting."""
     smallest = min(runs, key=lambda each: max(each.memory_bytes - memory, 0) + max(each.disk_bytes - disk, 0))
     lacks = {"memory": smallest.memory_bytes - memory, "disk space": smallest.disk_bytes - disk}
     return " and ".join(f"free {size / 1e9:.1f} GB of {what}" for what, size in lacks.items() if size > 0)
 
 
 class RunStore:
-    """A volunteer's runs on disk: ID/ with the node's own files, ID.json with what we know of it, and ID.log."""
+    """A volunteer's runs on disk. Each has the node's folder ID/, its metadata in ID.json, and ID.log."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -103,7 +117,7 @@ class RunStore:
         return self.path / run.id
 
     def show_title(self, run: OpenRun) -> None:
-        """On the board, as the run's note: its name is only an id."""
+        """Save the run's title as its note on the board, where its name is only an id."""
         with contextlib.suppress(OSError):
             if not marks(self.path_of(run)).get("note"):
                 mark(self.path_of(run), note=run.title)
@@ -113,11 +127,11 @@ class RunStore:
             shutil.rmtree(self.path_of(run), ignore_errors=True)
 
     def forget_ways_in(self, run: OpenRun) -> None:
-        """A node keeps --meet, --open-port and --listen over a restart, but only the volunteer's present ones count."""
+        """Clear the node's saved --meet, --open-port and --listen, so that the volunteer's current options apply."""
         folder = RunFolder(self.path_of(run))
-        with contextlib.suppress(SpecError):  # the node says itself what is wrong with its folder
+        with contextlib.suppress(SpecError):  # the node reports a damaged folder itself
             if self.has_joined(run) and (kept := folder.notes().get("node")):
-                listen = kept.get("listen", "")  # others know this port
+                listen = kept.get("listen", "")  # keep the port, because peers know it
                 listen = listen if listen.startswith("tcp://*:") else "tcp://*:0"
                 folder.note(node=kept | {"meet": [], "open_port": None, "listen": listen})
 
@@ -125,9 +139,15 @@ class RunStore:
         return (self.path_of(run) / "run.json").is_file()
 
     def keep(self, run: OpenRun, source: str, *, is_over: bool = False) -> None:
-        """Remember a run, without its ticket: that is a password, and the run's own folder replaces it.
+        """Save a run's metadata. The ticket is omitted: it is a secret, and resuming needs only the run's folder.
 
-        source: `source_of` the address where it was found. Raises SpecError.
+        Args:
+            run: The run.
+            source: The `run_source_id` of the address where it was found.
+            is_over: Whether this machine is done with it.
+
+        Raises:
+            SpecError: If the file cannot be written.
         """
         known = asdict(run) | {"ticket": "", "is_over": is_over, "source": source}
         path = self.path / f"{run.id}.json"
@@ -135,10 +155,10 @@ class RunStore:
             write_atomically(path, strict_json(known).encode(), mode=0o600)
 
     def begun(self, source: str) -> list[OpenRun]:
-        """The runs from this source that this machine has joined before, the latest first."""
+        """Return the runs from this source that this machine has joined before, latest first."""
         found = []
         for path in sorted(self.path.glob("*.json"), key=lambda path: path.stat().st_mtime, reverse=True):
-            with contextlib.suppress(OSError, ValueError, TypeError, LookupError, AttributeError):  # damaged
+            with contextlib.suppress(OSError, ValueError, TypeError, LookupError, AttributeError):  # skip damaged files
                 known = json.loads(path.read_text(encoding="utf-8"))
                 if known.pop("source") == source:
                     found.append(OpenRun(**known))

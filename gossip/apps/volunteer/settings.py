@@ -20,13 +20,13 @@ NAME = "settings.json"
 
 
 def state_folder() -> Path:
-    """Where volunteering keeps its runs, its counts and its settings."""
+    """Return the folder that holds the volunteer's runs, traffic counts and settings."""
     return user_state() / "volunteer"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """The options as they were typed; empty for those that were not."""
+    """The command-line options as typed. Omitted options are empty."""
 
     address: str
     key: str = ""
@@ -40,12 +40,18 @@ class Settings:
     open_port: bool = False
 
     def node_options(self) -> tuple[str, ...]:
-        """Those that `gossip node` gets."""
-        words = ["--listen", self.listen] * bool(self.listen) + ["--open-port"] * self.open_port
-        return (*words, *(word for point in self.meet for word in ("--meet", point)))
+        """Return the options to pass on to `gossip node`."""
+        options: list[str] = []
+        if self.listen:
+            options += ["--listen", self.listen]
+        if self.open_port:
+            options.append("--open-port")
+        for point in self.meet:
+            options += ["--meet", point]
+        return tuple(options)
 
     def limits(self) -> Limits:
-        """Raises SpecError, which names the option."""
+        """Validate the options and convert them to limits. Raises SpecError, which names the invalid option."""
         try:
             name = "--cpu"
             share = share_of(self.cpu) if self.cpu else 1.0
@@ -67,14 +73,14 @@ class Settings:
         return Limits(only_idle=self.when == "idle", share=share, traffic=traffic, hours=hours)
 
     def keep(self, folder: Path) -> None:
-        """For its owner only: a ticket is a password. Raises SpecError."""
+        """Save the settings, readable only by the user because a ticket is a secret. Raises SpecError on failure."""
         path = folder / NAME
         with writing_to(path, "make room there"):
             write_atomically(path, strict_json(asdict(self), indent=1).encode(), mode=0o600)
 
 
 def kept_settings(folder: Path) -> Settings:
-    """Those that `keep` has written. Raises SpecError."""
+    """Load the saved settings. Raises SpecError if they are missing or unreadable."""
     try:
         return Settings(**json.loads((folder / NAME).read_text(encoding="utf-8")))
     except FileNotFoundError as error:

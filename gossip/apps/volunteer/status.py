@@ -5,13 +5,17 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
+# "looking": searching for a run. "paused": by the run's owner. "resting": by this machine's limits, or a back-off.
 State = Literal["looking", "joining", "training", "paused", "leaving", "resting", "over"]
 MEGABYTE = 1e6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VolunteerStatus:
-    """title: the run's. samples, exchanges: what this machine has added to it. Bytes: in this month."""
+    """A snapshot of the volunteer's activity.
+
+    `samples` and `exchanges` are this machine's contribution to the run. The byte counts cover the current month.
+    """
 
     state: State = "looking"
     title: str = ""
@@ -24,7 +28,7 @@ class VolunteerStatus:
     until: str = ""
 
     def line(self) -> str:
-        """Figures are rounded, so that it changes only now and then."""
+        """Format the status as one line. Numbers are rounded, so that the line rarely changes."""
         return "; ".join(part for part in (self._now(), self._added(), self._sent()) if part)
 
     def event(self) -> dict[str, Any]:
@@ -59,7 +63,7 @@ class VolunteerStatus:
 
 
 def rounded(number: float) -> int:
-    """The number to two significant digits: 48,000 for 47,950."""
+    """Round to two significant digits, for example 47,950 to 48,000."""
     return round(float(f"{number:.2g}") if number >= 100 else number)
 
 

@@ -28,37 +28,38 @@ from gossip.platforms.signals import on_signals
 from gossip.process.attached import AttachedProcesses
 from gossip.protocol.run_state.commands import BANNED
 
-POLL_EVERY_S = 0.25  # a key press has to be seen, and the node be gone, within two seconds
+POLL_EVERY_S = 0.25  # the node must exit within two seconds of the user's key press
 RETRY_S = 600.0  # before a saturated connection, or a directory without open runs, is tried again
 ALONE = "nobody else is there"
 BACKOFF_S, BACKOFF_MAX_S = 60.0, 3600.0  # before a run that failed is tried again; doubles each time
-UNLISTED_TRIES = 12  # these take some hours; then a run has probably ended while we were away
+UNLISTED_TRIES = 12  # these retries span hours, after which an unlisted run has probably ended
 WRONG_EXPERIMENT = "a member has sent an experiment other than the published one"
-REPORT_AFTER_S = 20.0  # from a node's start: by then it has found out whether others can dial it
-REPORT_BYTES = Used(3_000, 12_000)  # of one request to the directory, with a TLS handshake; a generous guess
-HEADERS_SHARE = 0.05  # of a download: packet headers, and at most as much for acknowledgements
-SLOW_S = 60.0  # of joining, after which the user is told why it may take long
+REPORT_AFTER_S = 20.0  # delay before the first address report; by then the node knows whether it is reachable
+REPORT_BYTES = Used(3_000, 12_000)  # a generous estimate for one directory request with its TLS handshake
+HEADERS_SHARE = 0.05  # overhead of a download for packet headers, and at most the same for acknowledgements
+SLOW_S = 60.0  # if joining takes longer than this, the user is told why
 NO_PAUSE = Pause("", "")
 
 
 @dataclass(eq=False)
 class Supervisor:
-    """Starts and stops this machine's node. It decides on one thread; the node trains in a process of its own."""
+    """Starts and stops this machine's node. Decisions are made on one thread, and the node is a subprocess."""
 
-    address: str  # a directory's, or a ticket
+    address: str  # a directory's address, or a ticket
     store: RunStore
     policy: PausePolicy
     traffic_log: TrafficLog
     console: StatusConsole
     launch: Launch
-    key: str = ""  # the directory's
+    key: str = ""  # the directory's access key
     on_round: Callable[[Supervisor], object] = lambda supervisor: None  # called after each poll
 
     def __post_init__(self) -> None:
         self._processes = AttachedProcesses()
         self.node: NodeProcess | None = None
-        self._before: NodeProcess | None = None  # the previous node
-        self._wait_why, self._wait_until = "", 0.0  # monotonic
+        self._before: NodeProcess | None = None
+        self._wait_why = ""
+        self._wait_until = 0.0  # monotonic time
         self._failures: dict[str, tuple[int, float]] = {}  # by run: how many, and when to try again
         self._report_at = 0.0
         self._has_read = False  # the directory has answered once, so its address is right
@@ -82,10 +83,10 @@ class Supervisor:
 
     def _on_signal(self, number: int, frame: object) -> None:
         if self._is_ended:
-            raise SystemExit(128 + number)  # asked twice: at once
+            raise SystemExit(128 + number)  # a second signal exits immediately
         self.end()
 
-    # -- Four times a second ---------------------------------------------------------------------------
+    # -- Polling ----------- ---------------------------------------------------------------------------
 
     def _poll(self) -> None:
         reload_time_zone()  # a laptop changes its time zone while we run
@@ -110,11 +111,13 @@ class Supervisor:
     def _explain(self, node: NodeProcess) -> None:
         if not (self._has_explained or node.members) and time.perf_counter() > node.began_at + SLOW_S:
             self._has_explained = True
-            hint = "; other programs come first unless you add --priority normal" * self.launch.has_lowest_priority
+            hint = ""
+            if self.launch.has_lowest_priority:
+                hint = "; other programs come first unless you add --priority normal"
             self.console.say(f"still preparing: the first start downloads data and compiles{hint}")
 
     def _report(self, node: NodeProcess) -> None:
-        """Tell the directory where our node is. On a thread: a slow answer must not hide a key press."""
+        """Report the node's address to the directory, on a thread so that user input is still noticed."""
         if node.is_training and node.members > 1 and is_url(self.address) and time.perf_counter() >= self._report_at:
             self._report_at = time.perf_counter() + REFRESH_S
             self.traffic_log.add(REPORT_BYTES, date.today())
@@ -135,7 +138,7 @@ class Supervisor:
         self._wait_why, self._wait_until = why, time.perf_counter() + seconds
 
     def _show(self, state: State, pause: Pause = NO_PAUSE) -> None:
-        """Show the state, with the figures of the current node, or else of the previous one."""
+        """Show the state, with the counts of the current node, or else of the previous one."""
         sent, received = self.traffic_log.of("month", date.today())
         why = self.node.why_left if self.node else pause.why
         status = VolunteerStatus(state=state, bytes_sent=sent, bytes_received=received, why=why, until=pause.until)
@@ -145,10 +148,10 @@ class Supervisor:
             )
         self.console.show(status)
 
-    # -- Which run -------------------------------------------------------------------------------------
+    # -- Choosing a run --------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        """Start a node, or find out why there is nothing to do. Raises GossipError where the address is wrong."""
+        """Start a node if there is a run to join. Raises GossipError if the address is wrong."""
         run = self._choose()
         if run is None:
             return
@@ -159,10 +162,11 @@ class Supervisor:
         self.node = NodeProcess(run, self._processes, run_dir, self.traffic_log, self.launch, is_patient)
 
     def _choose(self) -> OpenRun | None:
-        """A run that was joined before, which needs no directory; otherwise the directory's best."""
+        """Return a previously joined run, which needs no directory, or else the directory's best run."""
         begun = self.store.begun(source_of(self.address))
-        if known := [run for run in begun if not run.is_over and run.id not in self._failures]:
-            return known[0]
+        resumable = [run for run in begun if not run.is_over and run.id not in self._failures]
+        if resumable:
+            return resumable[0]
         if is_directory(self.address):
             self._show("looking")
         received: list[int] = []
@@ -175,7 +179,7 @@ class Supervisor:
                 return run
             self._wait(str(error))
             return None
-        finally:  # a list of thousands has megabytes
+        finally:  # count even a failed download, since a long list takes megabytes
             self._count_download(sum(received))
         self._has_read = True
         now, over = time.perf_counter(), {each.id for each in begun if each.is_over}
@@ -183,8 +187,9 @@ class Supervisor:
         ready = [each for each in known if self._failures.get(each.id, (0, 0.0))[1] <= now]
         free = available_memory(), shutil.disk_usage(self.store.path).free
         if run := choose(ready, begun, *free):
-            # Alternate, so that neither the owner's addresses nor those that anybody may report can keep us out.
-            is_their_turn = self._failures.get(run.id, (0, 0.0))[0] % 2
+            # Alternate between the ticket's addresses and the reported ones, so that bad addresses in either cannot
+            # lock us out.
+            is_their_turn = self._failures.get(run.id, (0, 0.0))[0] % 2 == 1
             return by_other_members(self.address, self.key, run) if is_their_turn else run
         listed = {each.id for each in found}
         if run := self._unlisted([each for each in begun if each.id not in listed]):
@@ -208,7 +213,7 @@ class Supervisor:
             self.traffic_log.add(REPORT_BYTES.and_also(Used(headers, size + headers)), date.today())
 
     def _unlisted(self, begun: list[OpenRun]) -> OpenRun | None:
-        """One that is due for another try although no directory lists it: its members may well go on."""
+        """Return a joined run that is due for a retry. It may still be running although no directory lists it."""
         for run in begun:
             count, due_at = self._failures.get(run.id, (0, 0.0))
             if not run.is_over and count < UNLISTED_TRIES and due_at <= time.perf_counter():
@@ -266,7 +271,7 @@ class Supervisor:
             self._failures.pop(node.run.id, None)
 
     def _on_failure(self, node: NodeProcess) -> None:
-        """The node failed or found no peers: ask the directory for a new ticket, then wait longer each time."""
+        """Schedule a retry with a new ticket and exponential back-off, after the node failed or found no peers."""
         why = node.why_left or node.exit_reason()
         if not is_directory(self.address) and not node.is_training and not self.store.has_joined(node.run):
             raise GossipError(why)

@@ -25,7 +25,7 @@ BEGIN = 0.02  # share of a cap that must be left to start a node; with less, joi
 CAP_MIN = 5e6  # bytes
 KEPT_DAYS = 62
 WRITE_EVERY_S = 10.0
-UNWRITTEN_MAX = 10_000_000  # bytes that a power cut may forget
+UNWRITTEN_MAX = 10_000_000  # at most this many counted bytes are lost in a power cut
 
 
 class Cap(NamedTuple):
@@ -35,13 +35,13 @@ class Cap(NamedTuple):
     period: Literal["month", "day"]
 
     def next_begin(self, today: date) -> datetime:
-        """When the next period starts."""
+        """Return the start of the next period."""
         last = today if self.period == "day" else today.replace(day=calendar.monthrange(today.year, today.month)[1])
         return datetime.combine(last + timedelta(days=1), datetime.min.time())
 
 
 def cap_of(text: str) -> Cap:
-    """Raises SpecError, which names `text` and what was expected."""
+    """Parse a traffic cap such as "5GB/month". Raises SpecError if it is invalid."""
     size, _, period = text.partition("/")
     if period.strip() in ("", "month", "day"):
         with contextlib.suppress(SpecError):
@@ -67,7 +67,7 @@ class TrafficLog:
     """The traffic of each day, kept in a file."""
 
     def __init__(self, path: Path) -> None:
-        """A damaged file is set aside. Raises SpecError where it cannot be read."""
+        """Load the log. A damaged file is renamed, and an unreadable one raises SpecError."""
         self._path, self._write_at, self._unwritten = path, 0.0, 0
         self._days: dict[str, Used] = {}
         try:
@@ -92,13 +92,13 @@ class TrafficLog:
             self.write()
 
     def of(self, period: Literal["month", "day"], today: date) -> Used:
-        """The traffic of this month or day."""
+        """Return the traffic of the current month or day."""
         begin = str(today)[: 7 if period == "month" else 10]
         days = [used for day, used in self._days.items() if day.startswith(begin)]
         return Used(sum(used.sent for used in days), sum(used.received for used in days))
 
     def write(self) -> None:
-        """A full disk does not stop a volunteer: counting continues in memory."""
+        """Save the log. If that fails, for example on a full disk, counting continues in memory."""
         self._write_at, self._unwritten = time.perf_counter() + WRITE_EVERY_S, 0
         self._days = dict(sorted(self._days.items())[-KEPT_DAYS:])
         with contextlib.suppress(OSError):
@@ -106,17 +106,17 @@ class TrafficLog:
 
 
 class Meter:
-    """Counts what one node sends and receives, by the node's own figures: network devices count other programs, too."""
+    """Counts one node's traffic from its own reports, since interface counters include other programs."""
 
     def __init__(self, run_dir: Path) -> None:
-        """Made before the node starts. run_dir: the node's folder."""
+        """Create the meter for the node in `run_dir`, before that node starts."""
         self._early = EarlyTraffic(run_dir)
         self._early.request()
         self._counted, self._has_status = Used(), False
         self._recent: deque[tuple[float, float, int]] = deque(maxlen=5)  # (unix time, monotonic time, new bytes)
 
     def on_event(self, event: Event) -> Used:
-        """The traffic since the previous event."""
+        """Return the traffic since the previous event. "line_sent" and "line_received" are totals on the wire."""
         if event["event"] == "started" and self._has_status:  # after a rollback the node counts from 0
             self._counted = Used()
         if "line_sent" not in event:
@@ -127,11 +127,11 @@ class Meter:
         return self._count(Used(event["line_sent"], event["line_received"]), float(event["t"]))
 
     def poll(self) -> Used:
-        """The new traffic while a node prepares, when it downloads data but writes no events yet."""
+        """Return the new traffic of a node that is still downloading its data, and writes no events yet."""
         return Used() if self._has_status else self._count(Used(*self._early.read()), time.time())
 
     def close(self) -> Used:
-        """The last traffic of a node that has ended."""
+        """Return the uncounted traffic of a node that has exited."""
         last = self.poll()
         self._early.end()
         return last
@@ -143,9 +143,10 @@ class Meter:
         return new
 
     def per_s(self) -> float:
-        """The highest recent rate, in bytes per second.
+        """Return the highest recent rate, in bytes per second.
 
-        Of two clocks the longer interval counts: events may be read in a burst, and the wall clock may be set back.
+        Each interval is the longer of its wall-clock and monotonic durations, because events may be read in a burst and
+        the wall clock may be set back.
         """
         rates = (
             new / max(0.1, at - at_before, read - read_before)

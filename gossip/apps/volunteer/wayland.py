@@ -1,7 +1,7 @@
-"""Asks a Wayland compositor to say when nobody has used keyboard and mouse for a while: KDE, Sway, Hyprland and others.
+"""Gets idle notifications from a Wayland compositor, such as KDE's, Sway or Hyprland.
 
-Speaks as much of Wayland's wire format as ext-idle-notify-v1 needs: 32-bit words in the machine's order, an object, a
-length and an opcode before each message.
+Implements only the part of the wire format that ext-idle-notify-v1 needs. Messages consist of 32-bit words in native
+byte order, and begin with an object id, a length and an opcode.
 """
 
 from __future__ import annotations
@@ -14,19 +14,20 @@ from pathlib import Path
 
 from gossip.platforms.network import unix_socket
 
-DISPLAY, REGISTRY, SYNCED, SEAT, NOTIFIER, NOTICE = range(1, 7)  # ids of our objects; the first one is given
+DISPLAY, REGISTRY, SYNCED, SEAT, NOTIFIER, NOTICE = range(1, 7)  # our object ids; the protocol fixes the first
 NAMES = {"wl_seat": SEAT, "ext_idle_notifier_v1": NOTIFIER}
-ANSWER_WITHIN_S = 0.3  # a later answer is read at a later call
-# KWin's socket exists before KWin serves it. Somebody has just logged in then, so silence counts as use for so long.
+ANSWER_WITHIN_S = 0.3  # a slower reply is read during a later call
+# KWin creates its socket before it serves it. That happens just after login, so an unresponsive compositor counts as
+# user activity for this long.
 START_S = 60.0
 MESSAGES_BYTES_MAX = 1 << 16
 
 
-Socket = tuple[Path, int]  # a path, and when it was made (ns): after the next login another compositor has that path
+Socket = tuple[Path, int]  # the path and its creation time in ns, since the next login reuses the path
 
 
 def _sockets(runtime: Path) -> list[Socket]:
-    """Those of the user's compositors."""
+    """Return the sockets of the user's compositors."""
     found = []
     for path in sorted(runtime.glob("wayland-[0-9]*")):
         with contextlib.suppress(OSError):  # deleted meanwhile
@@ -36,25 +37,25 @@ def _sockets(runtime: Path) -> list[Socket]:
 
 
 class _RefusedError(Exception):
-    """The compositor has answered, and does not tell of idleness."""
+    """The compositor does not support idle notifications."""
 
 
 class IdleNotice:
-    """A connection on which the compositor tells of idleness; made as soon as there is one."""
+    """A subscription to the compositor's idle notifications. Connects as soon as a compositor runs."""
 
     def __init__(self, runtime: Path, after_s: float) -> None:
-        """runtime: the user's folder of sockets. after_s: how long without input counts as idle."""
+        """Look for compositors in the folder `runtime`. The user counts as idle after `after_s` without input."""
         self._runtime, self._after_s = runtime, after_s
         self._socket: socket.socket | None = None
-        self._refused: set[Socket] = set()  # compositors that do not tell
+        self._refused: set[Socket] = set()  # compositors without idle notifications
 
     @property
     def has_compositor(self) -> bool:
-        """Whether one ran at the last call of `since_input`. A socket alone may be left over from a crash."""
+        """Whether a compositor was running at the last `since_input`. A crash can leave a dead socket behind."""
         return self._socket is not None or bool(self._refused)
 
     def since_input(self) -> float | None:
-        """Seconds, as far as is known: 0 or `after_s`. None where no compositor tells."""
+        """Return `after_s` if the user is idle, 0 if active, and None if no compositor reports it."""
         try:
             if self._socket is None and not self._connect():
                 return None
@@ -75,18 +76,17 @@ class IdleNotice:
         return self._after_s if self._is_idle else 0.0
 
     def _connect(self) -> bool:
-        """False where there is no compositor to ask. Raises OSError."""
+        """Connect to a compositor, and return whether there was one. May raise OSError."""
         displays = _sockets(self._runtime)
         self._refused &= set(displays)
         for display in displays:
             if display not in self._refused and self._open(display[0]):
                 self._display, self._connected_at = display, time.perf_counter()
                 self._unread, self._is_idle, self._is_synced = b"", False, False
-                self._names: dict[
-                    int, tuple[int, str]
-                ] = {}  # of the globals that we need: (name, interface), by our id
+                # Our object id -> (name, interface) of each global that we need.
+                self._names: dict[int, tuple[int, str]] = {}
                 self._send(DISPLAY, 1, REGISTRY)  # get_registry
-                self._send(DISPLAY, 0, SYNCED)  # sync: answered once all globals are named
+                self._send(DISPLAY, 0, SYNCED)  # sync: the reply follows the announcements of all globals
                 return True
         return False
 
@@ -100,7 +100,7 @@ class IdleNotice:
         return self._socket is not None
 
     def _subscribe(self) -> None:
-        """Once all globals are named. Raises _RefusedError, OSError."""
+        """Request idle notifications, once all globals are announced. Raises _UnsupportedError or OSError."""
         assert self._socket is not None
         if len(self._names) < len(NAMES):
             raise _RefusedError
@@ -122,7 +122,7 @@ class IdleNotice:
         self._socket.sendall(struct.pack("=II", target, (8 + len(body)) << 16 | opcode) + body)
 
     def _read(self) -> None:
-        """Take what has come. Raises OSError, EOFError, _RefusedError."""
+        """Receive and handle the pending messages. Raises OSError, EOFError or _UnsupportedError."""
         assert self._socket is not None
         data = self._socket.recv(MESSAGES_BYTES_MAX)
         if not data:

@@ -1,4 +1,4 @@
-"""Asks an X server how long keyboard and mouse have been still: one request of its extension MIT-SCREEN-SAVER."""
+"""Queries an X server for the time since the last input, through its MIT-SCREEN-SAVER extension."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ COOKIE = b"MIT-MAGIC-COOKIE-1"
 
 
 def since_x_input(folder: Path) -> float | None:
-    """Seconds, from the first X server that tells, $DISPLAY before the others; None where none does.
+    """Return the idle seconds from the first X server that reports them, or None. $DISPLAY is tried first.
 
-    folder: of the servers' sockets, one for each display.
+    Args:
+        folder: The folder with the servers' sockets, one per display.
     """
     own = re.fullmatch(r"(?:unix)?:(\d+)(?:\.\d+)?", os.environ.get("DISPLAY", ""))
     own_name = f"X{own[1]}" if own else ""
@@ -35,7 +36,12 @@ def since_x_input(folder: Path) -> float | None:
 
 
 def cookie_for(display: bytes, authority: bytes) -> bytes:
-    """The password of a display. authority: the content of ~/.Xauthority, (family, address, number, name, data)*."""
+    """Return a display's authentication cookie, or b"" if there is none.
+
+    Args:
+        display: The display number.
+        authority: The content of ~/.Xauthority, a sequence of (family, address, number, name, data) records.
+    """
     file = io.BytesIO(authority)
     while file.read(2):  # the family; each other field follows its length
         _, number, name, data = (file.read(int.from_bytes(file.read(2), "big")) for _ in range(4))
@@ -52,7 +58,7 @@ def _authority() -> bytes:
 
 
 def _ask(server: socket.socket, cookie: bytes) -> float | None:
-    """X11's wire format, little-endian: connection setup, QueryExtension, and the extension's QueryInfo."""
+    """Query the idle seconds in little-endian X11: connection setup, QueryExtension, then QueryInfo."""
     name = COOKIE if cookie else b""
     padded = name + bytes(-len(name) % 4) + cookie + bytes(-len(cookie) % 4)
     server.sendall(struct.pack("<BxHHHHxx", ord("l"), 11, 0, len(name), len(cookie)) + padded)
@@ -62,7 +68,7 @@ def _ask(server: socket.socket, cookie: bytes) -> float | None:
         return None
     vendor_bytes, formats = struct.unpack_from("<16xH3xB", setup)
     first_screen = 32 + -(-vendor_bytes // 4) * 4 + 8 * formats
-    (root,) = struct.unpack_from("<I", setup, first_screen)  # its window
+    (root,) = struct.unpack_from("<I", setup, first_screen)  # the first screen's root window
     extension = b"MIT-SCREEN-SAVER"
     answer = _request(server, struct.pack("<BxHHxx", 98, 2 + len(extension) // 4, len(extension)) + extension)
     is_present, opcode = answer[8], answer[9]
