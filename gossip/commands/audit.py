@@ -1,4 +1,4 @@
-"""`gossip audit`: whether members have made the steps that they claim."""
+"""`gossip audit` checks whether members have performed the training steps that they claim."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from gossip.spec import Experiment
     from gossip.training.audit import Judge
 
-OTHERS_LEAST = 2  # whose losses are compared with a member's: a single one could lie
+OTHERS_LEAST = 2  # compare a member's loss with at least this many peers, since a single one could lie
 # Verdict -> what is printed, and its colour.
 SAID = {
     "sound": ("ok", "green"),
@@ -43,7 +43,7 @@ def audit(where: str, member: str, data_dir: str) -> None:
     compares the results.
 
     ok: it has made its steps. BAD: it has not. ?: it is too early to tell. -: it cannot be checked, for example because
-    its data are its own. The exit status is 1 if a member is BAD. RUN's folder remembers it, for `gossip thanks`.
+    its data are private. The exit status is 1 if a member is BAD. Results are saved in RUN, for `gossip thanks`.
 
     Example: gossip audit runs/mnist-mlp 3f9a01c2
     """
@@ -74,7 +74,7 @@ def audit(where: str, member: str, data_dir: str) -> None:
     if found.run is not None:
         try:
             note_audits(found.run.path, results)
-        except SpecError as error:  # such as a folder of another user's: what was found is worth as much
+        except SpecError as error:  # for example in another user's folder; the results are still valid
             click.echo(f"gossip: {error}", err=True)
     print_json({"members": results})
     if bad := [result["name"] for result in results if result["verdict"] == "unsound"]:
@@ -83,7 +83,7 @@ def audit(where: str, member: str, data_dir: str) -> None:
 
 
 def _chosen(client: Auditor, member: str, names: dict[str, str]) -> list[Seen]:
-    """The member with this name or key, or all living ones. Raises SpecError."""
+    """Return the member with this name or key, or all live members if it is "". Raises SpecError."""
     from gossip.live.owner_client import one_of
 
     living = {seen.update.key.hex(): seen for seen in client.living()}
@@ -93,7 +93,7 @@ def _chosen(client: Auditor, member: str, names: dict[str, str]) -> list[Seen]:
 
 
 def _why_nobody_can(experiment: Experiment) -> str:
-    """Why no member of such a swarm can be checked, or ""."""
+    """Return the reason why this experiment cannot be audited, or "" if it can."""
     from gossip.live.auditor import REASONS
 
     if experiment.model.torch:
@@ -104,7 +104,7 @@ def _why_nobody_can(experiment: Experiment) -> str:
 
 
 def _judge(client: Auditor, data_dir: str) -> Judge:
-    """Raises GossipError where this machine has not got the data."""
+    """Build the judge that replays members' steps. Raises GossipError if this machine lacks the data."""
     from gossip.data.store import load_dataset
     from gossip.training.audit import Judge
     from gossip.training.building import model_of
@@ -117,7 +117,7 @@ def _judge(client: Auditor, data_dir: str) -> Judge:
 
 
 def _audited(client: Auditor, judge: Judge, seen: Seen) -> dict[str, Any]:
-    """The verdict on one member, with what was measured."""
+    """Audit one member, and return the verdict with its measurements."""
     from gossip.live.status import report_now
     from gossip.training.audit import Claims
 

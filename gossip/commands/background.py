@@ -22,11 +22,12 @@ NOT_PASSED_ON = ("detach", "detached", "follow", "ticket")  # parameters that --
 
 
 def words_of(context: click.Context, without: tuple[str, ...] = ()) -> list[str]:
-    """The command line of the node to start: the options and arguments that were given, less NOT_PASSED_ON."""
+    """Rebuild the current command's arguments for a new node, except for NOT_PASSED_ON and `without`."""
     words = []
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
-        is_given = value not in (None, "") and value is not False  # `is`: 0 == False, and --shard 0 is a value
+        # Compared with `is`, because 0 == False and --shard 0 is valid.
+        is_given = value not in (None, "") and value is not False
         is_given |= parameter.name in cleared(context)
         if value is False and parameter.secondary_opts:
             words.append(parameter.secondary_opts[0])
@@ -41,13 +42,13 @@ def words_of(context: click.Context, without: tuple[str, ...] = ()) -> list[str]
 
 
 def cleared(context: click.Context) -> tuple[str, ...]:
-    """The parameters that were given as ""."""
+    """Return the names of the parameters that were explicitly set to ""."""
     empty = (name for name, value in context.params.items() if value == "")
     return tuple(name for name in empty if context.get_parameter_source(name) == ParameterSource.COMMANDLINE)
 
 
 def command_for_new_run(context: click.Context) -> str:
-    """This `gossip node` command, for a new run in a new folder; "" where it only names a run to resume."""
+    """Return this `gossip node` command rewritten to start a fresh run, or "" if it only resumes one."""
     if context.params["ticket"]:
         words = ["--join", context.params["ticket"] if context.params["secret_file"] else "TICKET"]
         words += words_of(context, ("run_dir", "fresh"))
@@ -82,7 +83,16 @@ def start(words: list[str], ticket: str) -> None:
 
 
 def stop_here(given: str, patience_s: float, kill: bool) -> None:
-    """Stop a node on this machine, and print how it ended. given: as for `the_running_node`. Raises GossipError."""
+    """Stop a node on this machine, and print how it ended.
+
+    Args:
+        target: Identifies the node, in any form that `the_running_node` accepts.
+        timeout_s: How long to wait for it to save and leave.
+        kill: Whether to kill it after the timeout.
+
+    Raises:
+        GossipError: If the node cannot be stopped, or exits without saving.
+    """
     from gossip.deploy.background import LOG_NAME, stop_node, the_running_node
     from gossip.runs.node_result import accuracy_note, has_model
 
@@ -107,6 +117,6 @@ def stop_here(given: str, patience_s: float, kill: bool) -> None:
 
 
 def _shown(path: Path) -> str:
-    """The path as it is typed here: relative where it lies below the working folder, else as given."""
+    """Return the path relative to the working folder if it is inside it, and otherwise unchanged."""
     absolute = path.absolute()
     return str(absolute.relative_to(Path.cwd())) if absolute.is_relative_to(Path.cwd()) else str(path)

@@ -65,7 +65,7 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
 
 
 def page_url(host: str, port: int, key: str) -> str:
-    """What to open in a browser, for a server that listens there."""
+    """Return the URL to open in a browser for a server that listens on `host` and `port`."""
     shown = {"127.0.0.1": "localhost", "0.0.0.0": "localhost", "::": "[::1]"}.get(host)
     shown = shown or (f"[{host}]" if ":" in host else host)
     return f"http://{shown}:{port}/" + (f"?key={key}" if key else "")

@@ -1,7 +1,7 @@
 """`gossip demo`: six nodes train together for a minute or two, while nodes join, crash and leave.
 
 Each node has images of three digits at most. Four nodes start. After a third of the run two more join. After half of it
-the first node is killed, and another leaves in order. The four that remain hold all ten digits together.
+the first node is killed, and another leaves cleanly. The four that remain hold all ten digits together.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def run_demo(run_dir: Path | None) -> dict[str, Any]:
         note(f"{' and '.join(newcomers)} join: they hold a ticket, nothing else")
 
     def may_die() -> bool:
-        """Half of the run is done, and the newcomers train: they hold the same shards as n0 and n1."""
+        """Return whether half of the run is done and the newcomers, who hold n0's and n1's shards, have joined."""
         have_joined = all(launcher.children[name].joined_at for name in newcomers)
         return launcher.progress >= 1 / 2 and have_joined
 

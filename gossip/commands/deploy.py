@@ -1,6 +1,6 @@
-"""`gossip deploy`: a swarm on hosts that ssh reaches.
+"""`gossip deploy` runs a swarm on hosts that are reachable by ssh.
 
-Each command is options in, one operation called, a table out.
+Each subcommand parses its options, calls one operation from gossip.deploy, and prints the result.
 """
 
 from __future__ import annotations
@@ -31,18 +31,21 @@ if TYPE_CHECKING:
     from gossip.spec import Experiment
 
 WATCH_EVERY_S = 2.0
-PATIENCE_S = 60.0  # for an `up` to notice that the deployment goes down
+PATIENCE_S = 60.0  # how long `down` waits for a concurrent `up` to cancel itself
 MEASURED = "measured.json"  # in the deployment's state folder
-# Without listen= the ports of a script's nodes begin at one of these, so that two swarms on one machine hardly ever
-# want the same. Linux gives the ports above them to outgoing connections.
+# Without listen=, a job script's first port is drawn from this range, so that two swarms on one machine rarely collide.
+# Linux uses the higher ports for outgoing connections.
 PORTS = range(20_000, 32_000)
 
 by_name = text_option("--name", "Name of the deployment.  [default: the only one]")
 
 
 class Commands(click.Group):
-    """Prints errors as one line. Exit status: 0 done; 1 a host failed, or an error that the user can fix; 2 wrong
-    usage; 130 Ctrl-C."""
+    """A command group that prints errors as one line.
+
+    The exit status is 0 on success, 1 for a failed host or an error that the user can fix, 2 for wrong usage, and 130
+    for Ctrl-C.
+    """
 
     def invoke(self, ctx: click.Context) -> Any:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # raises KeyboardInterrupt: connections are closed
@@ -94,11 +97,11 @@ def up(
     """Install gossip on all hosts and start the swarm.
 
     With DATA, a folder of pictures or a table on this machine, each host trains on data of its own: the folder that
-    data=FOLDER names in its line of the hostfile. DATA itself only shows what they are like, and is not copied.
+    data=FOLDER names in its line of the hostfile. DATA only serves as an example, and is not copied.
 
     With a SPEC that has a backbone, the features are computed on this machine and copied to the hosts.
 
-    If the hostfile lists machines to rent, they are rented first, after a question.
+    If the hostfile lists machines to rent, they are rented first, after you confirm.
 
     If a host fails, fix the problem and run the same command again. It does what is left to do, and resumes nodes that
     died or left.
@@ -111,7 +114,7 @@ def up(
     from gossip.spec.sections import NodeSpec
 
     if experiments.is_data(spec):
-        # Where the data are on this machine is no matter of the hosts.
+        # Reset the node section, because this machine's data path does not apply to the hosts.
         experiment = replace(own.begin(spec, classes, time, "", backbone), node=NodeSpec())
     elif classes or time:
         raise click.UsageError("--classes and --time go with DATA; in an experiment file, set train.time instead")
@@ -309,7 +312,7 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
     found = {node.name: result_of(folder / node.name) for node in operations.deployment.nodes}
     results = {node: result for node, result in found.items() if result.get("accuracy") is not None}
     accuracies = {node: result["accuracy"] for node, result in results.items()}
-    # A member that left early has tested only its own copy on its own samples, and often has the highest figure.
+    # A member that left early was tested only on its own samples, which often inflates its accuracy.
     best = max(
         results,
         key=lambda node: (
@@ -398,7 +401,7 @@ def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_
 
 
 def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data_dir: str) -> QueuedSwarm:
-    """What the jobs are told. words: of a hostfile's line. Raises SpecError."""
+    """Build the swarm description for a job script from hostfile options. Raises SpecError if they are invalid."""
     import secrets
 
     from gossip.deploy.queued_swarm import JobPlace, QueuedSwarm
@@ -432,7 +435,7 @@ def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data
 
 
 def _states() -> Path:
-    """Holds a state folder per deployment: $GOSSIP_DEPLOY_STATE, else .gossip-deploy in the working folder."""
+    """Return the parent of the deployments' state folders: $GOSSIP_DEPLOY_STATE, or ./.gossip-deploy."""
     return Path(os.environ.get("GOSSIP_DEPLOY_STATE") or ".gossip-deploy")
 
 
@@ -443,7 +446,7 @@ def _state(name: str) -> StateFolder:
 
 
 def _open(state: StateFolder) -> Operations:
-    """The deployment's operations, with the addresses that its rented machines have now."""
+    """Return the deployment's operations, after refreshing the addresses of its rented machines."""
     from gossip.deploy.rented.fleet import Fleet
     from gossip.deploy.ssh.operations import Operations
 
@@ -481,7 +484,7 @@ def _tell(command: str, value: str, name: str, key_file: Path | None) -> None:
 
 
 def _chosen(deployment: Deployment, what: str) -> tuple[list[Host], list[str]]:
-    """(hosts, names of nodes on them) that `what` selects; no names: all nodes of these hosts. Raises SpecError."""
+    """Return the hosts and node names that `target` selects. No names means all nodes. Raises SpecError."""
     if not what:
         return deployment.hosts, []
     for node in deployment.nodes:
