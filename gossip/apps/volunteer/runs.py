@@ -64,16 +64,16 @@ def offered(
     if not is_directory(address):
         swarm = parse_ticket(address).swarm_id.hex()
         return [OpenRun(id=swarm, title=f"swarm {swarm[:8]}", ticket=address)]
-    found, now = [], time.time()
+    runs, now = [], time.time()
     for entry in trainings(address, key, say, on_received=on_received):
-        saved = hours_saved(entry, now, HOURS)
+        saving = hours_saved(entry, now, HOURS)
         with contextlib.suppress(NetworkError):  # skip an entry with a damaged ticket
             if not entry.needs_own_data:  # overdue runs are included, since losing members can delay a run
-                known = {name: getattr(entry, name) for name in ("title", "ticket", "memory_bytes", "disk_bytes")}
+                metadata = {name: getattr(entry, name) for name in ("title", "ticket", "memory_bytes", "disk_bytes")}
                 swarm = parse_ticket(entry.ticket).swarm_id.hex()
-                known |= {"entry_id": entry.id, "experiment_sha256": entry.experiment_sha256}
-                found.append(OpenRun(id=swarm, hours_saved=saved, **known))
-    return found
+                metadata |= {"entry_id": entry.id, "experiment_sha256": entry.experiment_sha256}
+                runs.append(OpenRun(id=swarm, hours_saved=saving, **metadata))
+    return runs
 
 
 def is_directory(address: str) -> bool:
@@ -86,7 +86,7 @@ def source_of(address: str) -> str:
     return address.partition("?")[0] if is_directory(address) else parse_ticket(address).swarm_id.hex()
 
 
-def choose(ready: Iterable[OpenRun], begun: Iterable[OpenRun], memory: int, disk: int) -> OpenRun | None:
+def choose(candidates: Iterable[OpenRun], joined_runs: Iterable[OpenRun], memory: int, disk: int) -> OpenRun | None:
     """Choose a run that fits this machine: one joined before, or else the one that it helps most.
 
     Args:
@@ -95,16 +95,18 @@ def choose(ready: Iterable[OpenRun], begun: Iterable[OpenRun], memory: int, disk
         memory: Free memory in bytes.
         disk: Free disk space in bytes.
     """
-    earlier = {run.id for run in begun}
-    fitting = [run for run in ready if run.memory_bytes <= memory and (run.disk_bytes <= disk or run.id in earlier)]
-    return max(fitting, key=lambda run: (run.id in earlier, run.hours_saved), default=None)
+    joined_ids = {run.id for run in joined_runs}
+    fitting = [
+        run for run in candidates if run.memory_bytes <= memory and (run.disk_bytes <= disk or run.id in joined_ids)
+    ]
+    return max(fitting, key=lambda run: (run.id in joined_ids, run.hours_saved), default=None)
 
 
 def room_missing(runs: Iterable[OpenRun], memory: int, disk: int) -> str:
     """Return advice on how much memory or disk space to free for the run that comes closest to fitting."""
-    smallest = min(runs, key=lambda each: max(each.memory_bytes - memory, 0) + max(each.disk_bytes - disk, 0))
-    lacks = {"memory": smallest.memory_bytes - memory, "disk space": smallest.disk_bytes - disk}
-    return " and ".join(f"free {size / 1e9:.1f} GB of {what}" for what, size in lacks.items() if size > 0)
+    smallest = min(runs, key=lambda run: max(run.memory_bytes - memory, 0) + max(run.disk_bytes - disk, 0))
+    shortfalls = {"memory": smallest.memory_bytes - memory, "disk space": smallest.disk_bytes - disk}
+    return " and ".join(f"free {size / 1e9:.1f} GB of {resource}" for resource, size in shortfalls.items() if size > 0)
 
 
 class RunStore:
@@ -130,10 +132,10 @@ class RunStore:
         """Clear the node's saved --meet, --open-port and --listen, so that the volunteer's current options apply."""
         folder = RunFolder(self.path_of(run))
         with contextlib.suppress(SpecError):  # the node reports a damaged folder itself
-            if self.has_joined(run) and (kept := folder.notes().get("node")):
-                listen = kept.get("listen", "")  # keep the port, because peers know it
+            if self.has_joined(run) and (node_options := folder.notes().get("node")):
+                listen = node_options.get("listen", "")  # keep the port, because peers know it
                 listen = listen if listen.startswith("tcp://*:") else "tcp://*:0"
-                folder.note(node=kept | {"meet": [], "open_port": None, "listen": listen})
+                folder.note(node=node_options | {"meet": [], "open_port": None, "listen": listen})
 
     def has_joined(self, run: OpenRun) -> bool:
         return (self.path_of(run) / "run.json").is_file()
@@ -149,17 +151,17 @@ class RunStore:
         Raises:
             SpecError: If the file cannot be written.
         """
-        known = asdict(run) | {"ticket": "", "is_over": is_over, "source": source}
+        metadata = asdict(run) | {"ticket": "", "is_over": is_over, "source": source}
         path = self.path / f"{run.id}.json"
         with writing_to(path, "make room there"):
-            write_atomically(path, strict_json(known).encode(), mode=0o600)
+            write_atomically(path, strict_json(metadata).encode(), mode=0o600)
 
     def begun(self, source: str) -> list[OpenRun]:
         """Return the runs from this source that this machine has joined before, latest first."""
-        found = []
+        runs = []
         for path in sorted(self.path.glob("*.json"), key=lambda path: path.stat().st_mtime, reverse=True):
             with contextlib.suppress(OSError, ValueError, TypeError, LookupError, AttributeError):  # skip damaged files
-                known = json.loads(path.read_text(encoding="utf-8"))
-                if known.pop("source") == source:
-                    found.append(OpenRun(**known))
-        return [run for run in found if self.has_joined(run)]
+                metadata = json.loads(path.read_text(encoding="utf-8"))
+                if metadata.pop("source") == source:
+                    runs.append(OpenRun(**metadata))
+        return [run for run in runs if self.has_joined(run)]

@@ -29,20 +29,22 @@ class VolunteerStatus:
 
     def line(self) -> str:
         """Format the status as one line. Numbers are rounded, so that the line rarely changes."""
-        return "; ".join(part for part in (self._now(), self._added(), self._sent()) if part)
+        return "; ".join(
+            part for part in (self._activity_text(), self._contribution_text(), self._traffic_text()) if part
+        )
 
     def event(self) -> dict[str, Any]:
         return {"event": self.state} | {name: value for name, value in asdict(self).items() if name != "state"}
 
-    def _now(self) -> str:
-        others = self.members - 1
+    def _activity_text(self) -> str:
+        peers = self.members - 1
         match self.state:
             case "looking":
                 return "searching for a run that this machine can help"
             case "joining":
                 return f'joining "{self.title}"'
             case "training":
-                return f'training "{self.title}" ' + (f"with {counted(others, 'other')}" if others > 0 else "alone")
+                return f'training "{self.title}" ' + (f"with {counted(peers, 'other')}" if peers > 0 else "alone")
             case "paused":
                 return f'waiting: the owner has paused "{self.title}"'
             case "leaving":
@@ -52,13 +54,13 @@ class VolunteerStatus:
             case _:
                 return f"rests until {self.until}: {self.why}"
 
-    def _added(self) -> str:
+    def _contribution_text(self) -> str:
         if not self.samples:
             return ""
-        whose = "" if self.state in ("training", "paused", "over") else f' to "{self.title}"'
-        return f"added {counted(self.samples, 'sample')} and {counted(self.exchanges, 'exchange')}{whose}"
+        run_suffix = "" if self.state in ("training", "paused", "over") else f' to "{self.title}"'
+        return f"added {counted(self.samples, 'sample')} and {counted(self.exchanges, 'exchange')}{run_suffix}"
 
-    def _sent(self) -> str:
+    def _traffic_text(self) -> str:
         return f"sent {rounded(self.bytes_sent / MEGABYTE):,} MB this month" if self.bytes_sent >= MEGABYTE else ""
 
 
@@ -67,5 +69,5 @@ def rounded(number: float) -> int:
     return round(float(f"{number:.2g}") if number >= 100 else number)
 
 
-def counted(number: int, thing: str) -> str:
-    return f"{rounded(number):,} {thing}{'' if number == 1 else 's'}"
+def counted(number: int, noun: str) -> str:
+    return f"{rounded(number):,} {noun}{'' if number == 1 else 's'}"

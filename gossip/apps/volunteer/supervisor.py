@@ -57,32 +57,32 @@ class Supervisor:
     def __post_init__(self) -> None:
         self._processes = AttachedProcesses()
         self.node: NodeProcess | None = None
-        self._before: NodeProcess | None = None
-        self._wait_why = ""
+        self._previous_node: NodeProcess | None = None
+        self._wait_reason = ""
         self._wait_until = 0.0  # monotonic time
         self._failures: dict[str, tuple[int, float]] = {}  # by run: how many, and when to try again
         self._report_at = 0.0
-        self._has_read = False  # the directory has answered once, so its address is right
-        self._has_explained = self._is_ended = False
+        self._has_read_directory = False  # the directory has answered once, so its address is right
+        self._has_explained = self._is_stopping = False
 
     def run(self) -> None:
         """Loop until a signal comes, or until the one run that a ticket names is over. Raises GossipError."""
         try:
             with on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
-                while not self._is_ended or self.node:
+                while not self._is_stopping or self.node:
                     self._poll()
                     self.on_round(self)
-                    self._read()
+                    self._read_events()
         finally:
             self._processes.kill()
             self.traffic_log.write()
 
     def end(self) -> None:
         """Stop for good, once the node has saved its work."""
-        self._is_ended = True
+        self._is_stopping = True
 
     def _on_signal(self, number: int, frame: object) -> None:
-        if self._is_ended:
+        if self._is_stopping:
             raise SystemExit(128 + number)  # a second signal exits immediately
         self.end()
 
@@ -91,24 +91,24 @@ class Supervisor:
     def _poll(self) -> None:
         reload_time_zone()  # a laptop changes its time zone while we run
         now, node = datetime.now(), self.node
-        pause = Pause("you stopped it", "you start it again") if self._is_ended else self._pause_reason(now)
+        pause = Pause("you stopped it", "you start it again") if self._is_stopping else self._pause_reason(now)
         if node is not None:
             if pause is not None:
                 node.leave(pause.why)
             elif node.is_alone:
                 node.leave(ALONE)
             node.poll()
-            self._explain(node)
+            self._explain_slow_start(node)
             self._report(node)
         elif pause is None:
-            self._begin()
+            self._start_node()
             pause = self._backoff()
         if self.node is not None:
             self._show(self.node.state)
         elif pause is not None:
             self._show("resting", pause)
 
-    def _explain(self, node: NodeProcess) -> None:
+    def _explain_slow_start(self, node: NodeProcess) -> None:
         if not (self._has_explained or node.members) and time.perf_counter() > node.began_at + SLOW_S:
             self._has_explained = True
             hint = ""
@@ -121,28 +121,28 @@ class Supervisor:
         if node.is_training and node.members > 1 and is_url(self.address) and time.perf_counter() >= self._report_at:
             self._report_at = time.perf_counter() + REFRESH_S
             self.traffic_log.add(REPORT_BYTES, date.today())
-            told = self.address, self.key, node.run, self.store.path_of(node.run)
-            threading.Thread(target=report, args=told, name="report", daemon=True).start()
+            args = self.address, self.key, node.run, self.store.path_of(node.run)
+            threading.Thread(target=report, args=args, name="report", daemon=True).start()
 
     def _pause_reason(self, now: datetime) -> Pause | None:
-        per_s = self.node.meter.per_s() if self.node else 0.0
-        return self.policy.pause_reason(now, per_s, is_running=self.node is not None) or self._backoff()
+        bytes_per_s = self.node.meter.per_s() if self.node else 0.0
+        return self.policy.pause_reason(now, bytes_per_s, is_running=self.node is not None) or self._backoff()
 
     def _backoff(self) -> Pause | None:
         left_s = self._wait_until - time.perf_counter()
         if left_s <= 0:
             return None
-        return Pause(self._wait_why, time.strftime("%H:%M", time.localtime(time.time() + left_s)))
+        return Pause(self._wait_reason, time.strftime("%H:%M", time.localtime(time.time() + left_s)))
 
-    def _wait(self, why: str, seconds: float = RETRY_S) -> None:
-        self._wait_why, self._wait_until = why, time.perf_counter() + seconds
+    def _wait(self, reason: str, seconds: float = RETRY_S) -> None:
+        self._wait_reason, self._wait_until = reason, time.perf_counter() + seconds
 
     def _show(self, state: State, pause: Pause = NO_PAUSE) -> None:
         """Show the state, with the counts of the current node, or else of the previous one."""
         sent, received = self.traffic_log.of("month", date.today())
-        why = self.node.why_left if self.node else pause.why
-        status = VolunteerStatus(state=state, bytes_sent=sent, bytes_received=received, why=why, until=pause.until)
-        if node := self.node or self._before:
+        reason = self.node.why_left if self.node else pause.why
+        status = VolunteerStatus(state=state, bytes_sent=sent, bytes_received=received, why=reason, until=pause.until)
+        if node := self.node or self._previous_node:
             status = replace(
                 status, title=node.run.title, members=node.members, samples=node.samples, exchanges=node.exchanges
             )
@@ -150,9 +150,9 @@ class Supervisor:
 
     # -- Choosing a run --------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
+    def _start_node(self) -> None:
         """Start a node if there is a run to join. Raises GossipError if the address is wrong."""
-        run = self._choose()
+        run = self._choose_run()
         if run is None:
             return
         self.store.keep(run, source_of(self.address))
@@ -161,49 +161,51 @@ class Supervisor:
         run_dir = self.store.path_of(run)
         self.node = NodeProcess(run, self._processes, run_dir, self.traffic_log, self.launch, is_patient)
 
-    def _choose(self) -> OpenRun | None:
+    def _choose_run(self) -> OpenRun | None:
         """Return a previously joined run, which needs no directory, or else the directory's best run."""
-        begun = self.store.begun(source_of(self.address))
-        resumable = [run for run in begun if not run.is_over and run.id not in self._failures]
+        joined_runs = self.store.begun(source_of(self.address))
+        resumable = [run for run in joined_runs if not run.is_over and run.id not in self._failures]
         if resumable:
             return resumable[0]
         if is_directory(self.address):
             self._show("looking")
         received: list[int] = []
         try:
-            found = offered(self.address, self.key, self.console.say, received.append)
+            listed_runs = offered(self.address, self.key, self.console.say, received.append)
         except GossipError as error:
-            if not (begun or self._has_read):
+            if not (joined_runs or self._has_read_directory):
                 raise
-            if run := self._unlisted(begun):
+            if run := self._retry_unlisted(joined_runs):
                 return run
             self._wait(str(error))
             return None
         finally:  # count even a failed download, since a long list takes megabytes
             self._count_download(sum(received))
-        self._has_read = True
-        now, over = time.perf_counter(), {each.id for each in begun if each.is_over}
-        known = [each for each in found if each.id not in over]
-        ready = [each for each in known if self._failures.get(each.id, (0, 0.0))[1] <= now]
-        free = available_memory(), shutil.disk_usage(self.store.path).free
-        if run := choose(ready, begun, *free):
+        self._has_read_directory = True
+        now, finished_ids = time.perf_counter(), {candidate.id for candidate in joined_runs if candidate.is_over}
+        unfinished_runs = [candidate for candidate in listed_runs if candidate.id not in finished_ids]
+        ready_runs = [
+            candidate for candidate in unfinished_runs if self._failures.get(candidate.id, (0, 0.0))[1] <= now
+        ]
+        free_bytes = available_memory(), shutil.disk_usage(self.store.path).free
+        if run := choose(ready_runs, joined_runs, *free_bytes):
             # Alternate between the ticket's addresses and the reported ones, so that bad addresses in either cannot
             # lock us out.
-            is_their_turn = self._failures.get(run.id, (0, 0.0))[0] % 2 == 1
-            return by_other_members(self.address, self.key, run) if is_their_turn else run
-        listed = {each.id for each in found}
-        if run := self._unlisted([each for each in begun if each.id not in listed]):
+            use_reported_contacts = self._failures.get(run.id, (0, 0.0))[0] % 2 == 1
+            return by_other_members(self.address, self.key, run) if use_reported_contacts else run
+        listed_ids = {candidate.id for candidate in listed_runs}
+        if run := self._retry_unlisted([candidate for candidate in joined_runs if candidate.id not in listed_ids]):
             return run
-        if ready:
-            self._wait(f"there is no room for any of {len(ready)}: {room_missing(ready, *free)}")
-        elif known:
-            next_s = min(self._failures[each.id][1] for each in known) - now
+        if ready_runs:
+            self._wait(f"there is no room for any of {len(ready_runs)}: {room_missing(ready_runs, *free_bytes)}")
+        elif unfinished_runs:
+            next_s = min(self._failures[candidate.id][1] for candidate in unfinished_runs) - now
             self._wait("no open run can be joined now", min(RETRY_S, next_s))
         elif is_directory(self.address):
             self._wait("no training there is open to this machine now")
         else:
-            if self._before is None:
-                self.console.show(VolunteerStatus(state="over", title=found[0].title))
+            if self._previous_node is None:
+                self.console.show(VolunteerStatus(state="over", title=listed_runs[0].title))
             self.end()
         return None
 
@@ -212,9 +214,9 @@ class Supervisor:
             headers = round(size * HEADERS_SHARE)
             self.traffic_log.add(REPORT_BYTES.and_also(Used(headers, size + headers)), date.today())
 
-    def _unlisted(self, begun: list[OpenRun]) -> OpenRun | None:
+    def _retry_unlisted(self, joined_runs: list[OpenRun]) -> OpenRun | None:
         """Return a joined run that is due for a retry. It may still be running although no directory lists it."""
-        for run in begun:
+        for run in joined_runs:
             count, due_at = self._failures.get(run.id, (0, 0.0))
             if not run.is_over and count < UNLISTED_TRIES and due_at <= time.perf_counter():
                 return run
@@ -222,7 +224,7 @@ class Supervisor:
 
     # -- The node's events -----------------------------------------------------------------------------
 
-    def _read(self) -> None:
+    def _read_events(self) -> None:
         """Handle the node's events until the next poll is due."""
         until = time.perf_counter() + POLL_EVERY_S
         while (left_s := until - time.perf_counter()) > 0:
@@ -252,7 +254,7 @@ class Supervisor:
     def _on_exit(self) -> None:
         assert self.node is not None
         node, self.node = self.node, None
-        self._before = node
+        self._previous_node = node
         node.on_exit()
         if node.why_left == WRONG_EXPERIMENT:
             self.store.forget_unless_trained(node.run)
@@ -272,12 +274,12 @@ class Supervisor:
 
     def _on_failure(self, node: NodeProcess) -> None:
         """Schedule a retry with a new ticket and exponential back-off, after the node failed or found no peers."""
-        why = node.why_left or node.exit_reason()
+        reason = node.why_left or node.exit_reason()
         if not is_directory(self.address) and not node.is_training and not self.store.has_joined(node.run):
-            raise GossipError(why)
+            raise GossipError(reason)
         if time.perf_counter() > node.began_at + BACKOFF_MAX_S:  # it ran for a long time, so the backoff starts over
             self._failures.pop(node.run.id, None)
         count = self._failures.get(node.run.id, (0, 0.0))[0] + 1
         wait_s = min(BACKOFF_MAX_S, BACKOFF_S * 2 ** (count - 2)) if count > 1 else 0.0
         self._failures[node.run.id] = count, time.perf_counter() + wait_s
-        self.console.say(f'"{node.run.title}": {why}')
+        self.console.say(f'"{node.run.title}": {reason}')

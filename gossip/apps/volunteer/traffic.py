@@ -71,10 +71,10 @@ class TrafficLog:
         self._path, self._write_at, self._unwritten = path, 0.0, 0
         self._days: dict[str, Used] = {}
         try:
-            known = json.loads(path.read_text(encoding="utf-8"))
+            saved_days = json.loads(path.read_text(encoding="utf-8"))
             self._days = {  # version 0.3.0 may have left a negative count
                 str(date.fromisoformat(day)): Used(max(0, int(sent)), max(0, int(received)))
-                for day, (sent, received) in known.items()
+                for day, (sent, received) in saved_days.items()
             }
         except FileNotFoundError:
             pass
@@ -83,19 +83,19 @@ class TrafficLog:
         except (ValueError, TypeError, AttributeError):
             path.replace(path.with_suffix(".damaged"))
 
-    def add(self, used: Used, today: date) -> None:
-        if not used.both:
+    def add(self, traffic: Used, today: date) -> None:
+        if not traffic.both:
             return
-        self._days[str(today)] = self._days.get(str(today), Used()).and_also(used)
-        self._unwritten += used.both
+        self._days[str(today)] = self._days.get(str(today), Used()).and_also(traffic)
+        self._unwritten += traffic.both
         if time.perf_counter() >= self._write_at or self._unwritten >= UNWRITTEN_MAX:
             self.write()
 
     def of(self, period: Literal["month", "day"], today: date) -> Used:
         """Return the traffic of the current month or day."""
-        begin = str(today)[: 7 if period == "month" else 10]
-        days = [used for day, used in self._days.items() if day.startswith(begin)]
-        return Used(sum(used.sent for used in days), sum(used.received for used in days))
+        date_prefix = str(today)[: 7 if period == "month" else 10]
+        days = [traffic for day, traffic in self._days.items() if day.startswith(date_prefix)]
+        return Used(sum(traffic.sent for traffic in days), sum(traffic.received for traffic in days))
 
     def write(self) -> None:
         """Save the log. If that fails, for example on a full disk, counting continues in memory."""
@@ -136,11 +136,11 @@ class Meter:
         self._early.end()
         return last
 
-    def _count(self, total: Used, at: float) -> Used:
-        new = Used(max(0, total.sent - self._counted.sent), max(0, total.received - self._counted.received))
-        self._counted = self._counted.and_also(new)
-        self._recent.append((at, time.perf_counter(), new.both))
-        return new
+    def _count(self, total: Used, logged_at: float) -> Used:
+        delta = Used(max(0, total.sent - self._counted.sent), max(0, total.received - self._counted.received))
+        self._counted = self._counted.and_also(delta)
+        self._recent.append((logged_at, time.perf_counter(), delta.both))
+        return delta
 
     def per_s(self) -> float:
         """Return the highest recent rate, in bytes per second.
@@ -149,7 +149,9 @@ class Meter:
         the wall clock may be set back.
         """
         rates = (
-            new / max(0.1, at - at_before, read - read_before)
-            for (at_before, read_before, _), (at, read, new) in itertools.pairwise(self._recent)
+            delta / max(0.1, logged_at - previous_logged_at, read_at - previous_read_at)
+            for (previous_logged_at, previous_read_at, _), (logged_at, read_at, delta) in itertools.pairwise(
+                self._recent
+            )
         )
         return max(rates, default=0.0)

@@ -15,7 +15,7 @@ from pathlib import Path
 from gossip.platforms.network import unix_socket
 
 DISPLAY, REGISTRY, SYNCED, SEAT, NOTIFIER, NOTICE = range(1, 7)  # our object ids; the protocol fixes the first
-NAMES = {"wl_seat": SEAT, "ext_idle_notifier_v1": NOTIFIER}
+INTERFACE_IDS = {"wl_seat": SEAT, "ext_idle_notifier_v1": NOTIFIER}
 ANSWER_WITHIN_S = 0.3  # a slower reply is read during a later call
 # KWin creates its socket before it serves it. That happens just after login, so an unresponsive compositor counts as
 # user activity for this long.
@@ -28,15 +28,15 @@ Socket = tuple[Path, int]  # the path and its creation time in ns, since the nex
 
 def _sockets(runtime: Path) -> list[Socket]:
     """Return the sockets of the user's compositors."""
-    found = []
+    sockets = []
     for path in sorted(runtime.glob("wayland-[0-9]*")):
         with contextlib.suppress(OSError):  # deleted meanwhile
             if path.is_socket():
-                found.append((path, path.stat().st_mtime_ns))
-    return found
+                sockets.append((path, path.stat().st_mtime_ns))
+    return sockets
 
 
-class _RefusedError(Exception):
+class _UnsupportedError(Exception):
     """The compositor does not support idle notifications."""
 
 
@@ -47,12 +47,12 @@ class IdleNotice:
         """Look for compositors in the folder `runtime`. The user counts as idle after `after_s` without input."""
         self._runtime, self._after_s = runtime, after_s
         self._socket: socket.socket | None = None
-        self._refused: set[Socket] = set()  # compositors without idle notifications
+        self._unsupported: set[Socket] = set()  # compositors without idle notifications
 
     @property
     def has_compositor(self) -> bool:
         """Whether a compositor was running at the last `since_input`. A crash can leave a dead socket behind."""
-        return self._socket is not None or bool(self._refused)
+        return self._socket is not None or bool(self._unsupported)
 
     def since_input(self) -> float | None:
         """Return `after_s` if the user is idle, 0 if active, and None if no compositor reports it."""
@@ -64,8 +64,8 @@ class IdleNotice:
                 while True:
                     self._read()
             self._socket.setblocking(False)
-        except (_RefusedError, struct.error):
-            self._refused.add(self._display)
+        except (_UnsupportedError, struct.error):
+            self._unsupported.add(self._display)
             self._close()
             return None
         except (OSError, EOFError):
@@ -78,13 +78,13 @@ class IdleNotice:
     def _connect(self) -> bool:
         """Connect to a compositor, and return whether there was one. May raise OSError."""
         displays = _sockets(self._runtime)
-        self._refused &= set(displays)
+        self._unsupported &= set(displays)
         for display in displays:
-            if display not in self._refused and self._open(display[0]):
+            if display not in self._unsupported and self._open(display[0]):
                 self._display, self._connected_at = display, time.perf_counter()
                 self._unread, self._is_idle, self._is_synced = b"", False, False
                 # Our object id -> (name, interface) of each global that we need.
-                self._names: dict[int, tuple[int, str]] = {}
+                self._globals: dict[int, tuple[int, str]] = {}
                 self._send(DISPLAY, 1, REGISTRY)  # get_registry
                 self._send(DISPLAY, 0, SYNCED)  # sync: the reply follows the announcements of all globals
                 return True
@@ -102,10 +102,10 @@ class IdleNotice:
     def _subscribe(self) -> None:
         """Request idle notifications, once all globals are announced. Raises _UnsupportedError or OSError."""
         assert self._socket is not None
-        if len(self._names) < len(NAMES):
-            raise _RefusedError
-        for number, (name, interface) in self._names.items():
-            self._send(REGISTRY, 0, name, interface, 1, number)  # bind
+        if len(self._globals) < len(INTERFACE_IDS):
+            raise _UnsupportedError
+        for object_id, (name, interface) in self._globals.items():
+            self._send(REGISTRY, 0, name, interface, 1, object_id)  # bind
         self._send(NOTIFIER, 1, NOTICE, int(self._after_s * 1000), SEAT)  # get_idle_notification
         self._is_synced = True
         self._socket.setblocking(False)
@@ -138,12 +138,12 @@ class IdleNotice:
 
     def _on_message(self, sender: int, opcode: int, body: bytes) -> None:
         if sender == DISPLAY and opcode == 0:
-            raise _RefusedError
+            raise _UnsupportedError
         if sender == REGISTRY and opcode == 0:  # global: name, interface, version
             name, length = struct.unpack_from("=II", body)
             interface = body[8 : 7 + length].decode(errors="replace")
-            if interface in NAMES:
-                self._names.setdefault(NAMES[interface], (name, interface))
+            if interface in INTERFACE_IDS:
+                self._globals.setdefault(INTERFACE_IDS[interface], (name, interface))
         elif sender == SYNCED:
             self._subscribe()
         elif sender == NOTICE:

@@ -23,15 +23,15 @@ def since_x_input(folder: Path) -> float | None:
     Args:
         folder: The folder with the servers' sockets, one per display.
     """
-    own = re.fullmatch(r"(?:unix)?:(\d+)(?:\.\d+)?", os.environ.get("DISPLAY", ""))
-    own_name = f"X{own[1]}" if own else ""
-    for display in sorted(folder.glob("X[0-9]*"), key=lambda path: (path.name != own_name, path.name)):
+    match = re.fullmatch(r"(?:unix)?:(\d+)(?:\.\d+)?", os.environ.get("DISPLAY", ""))
+    preferred_name = f"X{match[1]}" if match else ""
+    for display in sorted(folder.glob("X[0-9]*"), key=lambda path: (path.name != preferred_name, path.name)):
         with contextlib.suppress(OSError, EOFError, struct.error), unix_socket() as server:
             server.settimeout(ANSWER_WITHIN_S)
             server.connect(str(display))
-            since_s = _ask(server, cookie_for(display.name[1:].encode(), _authority()))
-            if since_s is not None:
-                return since_s
+            idle_s = _query_idle_time(server, cookie_for(display.name[1:].encode(), _authority()))
+            if idle_s is not None:
+                return idle_s
     return None
 
 
@@ -57,7 +57,7 @@ def _authority() -> bytes:
         return b""
 
 
-def _ask(server: socket.socket, cookie: bytes) -> float | None:
+def _query_idle_time(server: socket.socket, cookie: bytes) -> float | None:
     """Query the idle seconds in little-endian X11: connection setup, QueryExtension, then QueryInfo."""
     name = COOKIE if cookie else b""
     padded = name + bytes(-len(name) % 4) + cookie + bytes(-len(cookie) % 4)
@@ -70,22 +70,22 @@ def _ask(server: socket.socket, cookie: bytes) -> float | None:
     first_screen = 32 + -(-vendor_bytes // 4) * 4 + 8 * formats
     (root,) = struct.unpack_from("<I", setup, first_screen)  # the first screen's root window
     extension = b"MIT-SCREEN-SAVER"
-    answer = _request(server, struct.pack("<BxHHxx", 98, 2 + len(extension) // 4, len(extension)) + extension)
-    is_present, opcode = answer[8], answer[9]
+    reply = _request(server, struct.pack("<BxHHxx", 98, 2 + len(extension) // 4, len(extension)) + extension)
+    is_present, opcode = reply[8], reply[9]
     if not is_present:
         return None
-    answer = _request(server, struct.pack("<BBHI", opcode, 1, 2, root))
-    return float(struct.unpack_from("<16xI", answer)[0]) / 1000  # ms since the last input
+    reply = _request(server, struct.pack("<BBHI", opcode, 1, 2, root))
+    return float(struct.unpack_from("<16xI", reply)[0]) / 1000  # ms since the last input
 
 
 def _request(server: socket.socket, data: bytes) -> bytes:
     """Send a request, and return its answer of 32 bytes. Raises EOFError for an error."""
     server.sendall(data)
     while True:
-        answer = _receive(server, 32)
-        if answer[0] == REPLY:
-            return answer
-        if answer[0] == 0:
+        reply = _receive(server, 32)
+        if reply[0] == REPLY:
+            return reply
+        if reply[0] == 0:
             raise EOFError("the X server refuses")
 
 
