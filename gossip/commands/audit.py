@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from gossip.spec import Experiment
     from gossip.training.audit import Judge
 
-OTHERS_LEAST = 2  # compare a member's loss with at least this many peers, since a single one could lie
+COMPARED_PEERS_MIN = 2  # compare a member's loss with at least this many peers, since a single one could lie
 # Verdict -> what is printed, and its colour.
-SAID = {
+VERDICT_STYLES = {
     "sound": ("ok", "green"),
     "unsound": ("BAD", "red"),
     "unclear": ("?", "yellow"),
@@ -52,47 +52,47 @@ def audit(where: str, member: str, data_dir: str) -> None:
     from gossip.live.status import names_in
     from gossip.thanks.audits import note_audits
 
-    found = find_swarm(where)
-    if found.permit is None:
+    swarm = find_swarm(where)
+    if swarm.permit is None:
         raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket")
-    names = names_in(found.run)
-    data_dir = data_dir or (found.run.notes().get("data_dir", "") if found.run is not None else "")
+    names = names_in(swarm.run)
+    data_dir = data_dir or (swarm.run.notes().get("data_dir", "") if swarm.run is not None else "")
     results = []
-    client = Auditor(found.permit, found.endpoints)
+    client = Auditor(swarm.permit, swarm.endpoints)
     with client:
         client.refresh()
-        members = _chosen(client, member, names)
-        why = _why_nobody_can(client.experiment)
-        judge = None if why else _judge(client, data_dir)
-        width = max((len(names.get(seen.update.key.hex()[:8], "")) for seen in members), default=0)
-        for seen in members:
-            key = seen.update.key.hex()
+        members = _select_members(client, member, names)
+        reason = _unauditable_reason(client.experiment)
+        judge = None if reason else _build_judge(client, data_dir)
+        width = max((len(names.get(peer.update.key.hex()[:8], "")) for peer in members), default=0)
+        for peer in members:
+            key = peer.update.key.hex()
             result = {"key": key, "name": names.get(key[:8], key[:8])}
-            result |= _audited(client, judge, seen) if judge else {"verdict": "unchecked", "why": why}
+            result |= _audit_member(client, judge, peer) if judge else {"verdict": "unchecked", "why": reason}
             results.append(result)
-            _say(result, width)
-    if found.run is not None:
+            _print_result(result, width)
+    if swarm.run is not None:
         try:
-            note_audits(found.run.path, results)
+            note_audits(swarm.run.path, results)
         except SpecError as error:  # for example in another user's folder; the results are still valid
             click.echo(f"gossip: {error}", err=True)
     print_json({"members": results})
-    if bad := [result["name"] for result in results if result["verdict"] == "unsound"]:
-        click.echo(f"gossip: not the work that they claim: {', '.join(bad)}", err=True)
+    if failed_names := [result["name"] for result in results if result["verdict"] == "unsound"]:
+        click.echo(f"gossip: not the work that they claim: {', '.join(failed_names)}", err=True)
         sys.exit(1)
 
 
-def _chosen(client: Auditor, member: str, names: dict[str, str]) -> list[Seen]:
+def _select_members(client: Auditor, member: str, names: dict[str, str]) -> list[Seen]:
     """Return the member with this name or key, or all live members if it is "". Raises SpecError."""
     from gossip.live.owner_client import one_of
 
-    living = {seen.update.key.hex(): seen for seen in client.living()}
+    live_members = {peer.update.key.hex(): peer for peer in client.living()}
     if not member:
-        return list(living.values())
-    return [living[one_of(list(living), [], member, names, "")]]
+        return list(live_members.values())
+    return [live_members[one_of(list(live_members), [], member, names, "")]]
 
 
-def _why_nobody_can(experiment: Experiment) -> str:
+def _unauditable_reason(experiment: Experiment) -> str:
     """Return the reason why this experiment cannot be audited, or "" if it can."""
     from gossip.live.auditor import REASONS
 
@@ -103,7 +103,7 @@ def _why_nobody_can(experiment: Experiment) -> str:
     return REASONS["DATA_ARRIVES"] if experiment.trains_while_data_arrives else ""
 
 
-def _judge(client: Auditor, data_dir: str) -> Judge:
+def _build_judge(client: Auditor, data_dir: str) -> Judge:
     """Build the judge that replays members' steps. Raises GossipError if this machine lacks the data."""
     from gossip.data.store import load_dataset
     from gossip.training.audit import Judge
@@ -116,33 +116,33 @@ def _judge(client: Auditor, data_dir: str) -> Judge:
     return judge
 
 
-def _audited(client: Auditor, judge: Judge, seen: Seen) -> dict[str, Any]:
+def _audit_member(client: Auditor, judge: Judge, peer: Seen) -> dict[str, Any]:
     """Audit one member, and return the verdict with its measurements."""
     from gossip.live.status import report_now
     from gossip.training.audit import Claims
 
-    shown = client.work_of(seen, judge.parameters)
-    if shown.work is None:
-        return {"verdict": "unchecked", "why": shown.why}
+    evidence = client.work_of(peer, judge.parameters)
+    if evidence.work is None:
+        return {"verdict": "unchecked", "why": evidence.why}
     progress = report_now(client, {})["swarm"]["progress"]
-    others = [other.update.status.loss for other in client.living() if other.update.key != seen.update.key]
-    others_loss = statistics.median(others) if len(others) >= OTHERS_LEAST else math.inf
-    claims = Claims(shown.told.samples, shown.told.samples_per_s, shown.seconds, progress, others_loss)
-    verdict = judge.judge(seen.update.key, shown.work, shown.number, claims)
-    sizes = {"bytes": shown.bytes, "seconds": round(shown.seconds, 2)}
+    peer_losses = [other.update.status.loss for other in client.living() if other.update.key != peer.update.key]
+    others_loss = statistics.median(peer_losses) if len(peer_losses) >= COMPARED_PEERS_MIN else math.inf
+    claims = Claims(evidence.told.samples, evidence.told.samples_per_s, evidence.seconds, progress, others_loss)
+    verdict = judge.judge(peer.update.key, evidence.work, evidence.number, claims)
+    sizes = {"bytes": evidence.bytes, "seconds": round(evidence.seconds, 2)}
     return {"verdict": verdict.found, "why": verdict.why, **verdict.figures, **sizes}
 
 
-def _say(result: dict[str, Any], width: int) -> None:
-    mark, colour = SAID[result["verdict"]]
-    why = result["why"]
-    if not why:
-        why = (
+def _print_result(result: dict[str, Any], width: int) -> None:
+    mark, colour = VERDICT_STYLES[result["verdict"]]
+    reason = result["why"]
+    if not reason:
+        reason = (
             f"made its {result['steps']:,} steps: the losses of {result['steps_computed']} agree "
             f"({result['loss_correlation']:.2f}, expected {result['loss_correlation_expected']:.2f}), and its gradient "
             f"({result['gradient_cosine']:.4f})"
         )
     key = result["key"][:8]
     name = "" if result["name"] == key else printable(result["name"])
-    columns = [click.style(f"{mark:<3}", fg=colour), *([f"{name:<{width}}"] if width else []), key, printable(why)]
+    columns = [click.style(f"{mark:<3}", fg=colour), *([f"{name:<{width}}"] if width else []), key, printable(reason)]
     click.echo("  ".join(columns))

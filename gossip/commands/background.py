@@ -23,22 +23,22 @@ NOT_PASSED_ON = ("detach", "detached", "follow", "ticket")  # parameters that --
 
 def words_of(context: click.Context, without: tuple[str, ...] = ()) -> list[str]:
     """Rebuild the current command's arguments for a new node, except for NOT_PASSED_ON and `without`."""
-    words = []
+    argv = []
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
         # Compared with `is`, because 0 == False and --shard 0 is valid.
         is_given = value not in (None, "") and value is not False
         is_given |= parameter.name in cleared(context)
         if value is False and parameter.secondary_opts:
-            words.append(parameter.secondary_opts[0])
+            argv.append(parameter.secondary_opts[0])
         if parameter.name in (*NOT_PASSED_ON, *without) or not is_given:
             continue
-        for each in value if isinstance(value, tuple) else (value,):
+        for item in value if isinstance(value, tuple) else (value,):
             if isinstance(parameter, click.Option):
-                words.append(parameter.opts[0])
-            if each is not True:
-                words.append(str(each))
-    return words
+                argv.append(parameter.opts[0])
+            if item is not True:
+                argv.append(str(item))
+    return argv
 
 
 def cleared(context: click.Context) -> tuple[str, ...]:
@@ -50,13 +50,13 @@ def cleared(context: click.Context) -> tuple[str, ...]:
 def command_for_new_run(context: click.Context) -> str:
     """Return this `gossip node` command rewritten to start a fresh run, or "" if it only resumes one."""
     if context.params["ticket"]:
-        words = ["--join", context.params["ticket"] if context.params["secret_file"] else "TICKET"]
-        words += words_of(context, ("run_dir", "fresh"))
+        argv = ["--join", context.params["ticket"] if context.params["secret_file"] else "TICKET"]
+        argv += words_of(context, ("run_dir", "fresh"))
     elif context.params["spec"]:
-        words = words_of(context, ("run_dir", "fresh", "same_as"))
+        argv = words_of(context, ("run_dir", "fresh", "same_as"))
     else:
         return ""
-    return shell.join(["gossip", "node", *words, "--fresh"])
+    return shell.join(["gossip", "node", *argv, "--fresh"])
 
 
 def console(report_fd: int) -> DetachedConsole:
@@ -65,24 +65,24 @@ def console(report_fd: int) -> DetachedConsole:
     return DetachedConsole(from_parent(report_fd))
 
 
-def start(words: list[str], ticket: str) -> None:
+def start(argv: list[str], ticket: str) -> None:
     """Start a node in the background, and print how to watch and stop it. Raises GossipError with the node's error."""
     from gossip.deploy.background import LOG_NAME, start_detached
 
-    started = start_detached(words, ticket)
-    run = shell.quote(_shown(started.run))
-    state = "" if started.began else ", still getting the swarm's state"
-    click.echo(f"run    {run}  (pid {started.pid}{state})")
-    click.echo(f"watch  gossip status {run}\n       {shell.show_log(Path(_shown(started.run), LOG_NAME))}")
+    node = start_detached(argv, ticket)
+    run = shell.quote(_display_path(node.run))
+    state = "" if node.began else ", still getting the swarm's state"
+    click.echo(f"run    {run}  (pid {node.pid}{state})")
+    click.echo(f"watch  gossip status {run}\n       {shell.show_log(Path(_display_path(node.run), LOG_NAME))}")
     click.echo(f"stop   gossip stop {run}")
-    if started.ticket:
-        click.echo(f"join   on another machine:\ngossip node --join {started.ticket}")
-    for notice in started.notices:
+    if node.ticket:
+        click.echo(f"join   on another machine:\ngossip node --join {node.ticket}")
+    for notice in node.notices:
         click.echo(notice)
-    print_json({"run": str(started.run), "pid": started.pid, "ticket": started.ticket, "began": started.began})
+    print_json({"run": str(node.run), "pid": node.pid, "ticket": node.ticket, "began": node.began})
 
 
-def stop_here(given: str, patience_s: float, kill: bool) -> None:
+def stop_here(target: str, timeout_s: float, kill: bool) -> None:
     """Stop a node on this machine, and print how it ended.
 
     Args:
@@ -96,27 +96,27 @@ def stop_here(given: str, patience_s: float, kill: bool) -> None:
     from gossip.deploy.background import LOG_NAME, stop_node, the_running_node
     from gossip.runs.node_result import accuracy_note, has_model
 
-    run = the_running_node(given)
-    shown = shell.quote(_shown(run.path))
-    stopped = stop_node(run, patience_s, kill, lambda pid: click.echo(f"{shown}: asked process {pid} to leave"))
-    result = stopped["result"] or {}
-    if stopped["killed"]:
-        click.echo(f"{shown}: killed; its last checkpoint stays")
+    run = the_running_node(target)
+    run_path = shell.quote(_display_path(run.path))
+    outcome = stop_node(run, timeout_s, kill, lambda pid: click.echo(f"{run_path}: asked process {pid} to leave"))
+    result = outcome["result"] or {}
+    if outcome["killed"]:
+        click.echo(f"{run_path}: killed; its last checkpoint stays")
     elif "steps" in result:
         accuracy = f", accuracy {result['accuracy']:.2%}" if has_model(result) and result.get("looked_at") else ""
         if accuracy and (note := accuracy_note(result)):
             accuracy += f" ({note})"
-        click.echo(f"{shown}: it said goodbye at step {result['steps']:,}{accuracy}; everything is saved")
+        click.echo(f"{run_path}: it said goodbye at step {result['steps']:,}{accuracy}; everything is saved")
     else:
-        click.echo(f"{shown}: the node ended without saving a result; see the end of {shown}/{LOG_NAME}")
+        click.echo(f"{run_path}: the node ended without saving a result; see the end of {run_path}/{LOG_NAME}")
     if result.get("outcome") not in COMPLETED:
-        click.echo(f"go on with\n  gossip node --run-dir {shown}")
-    print_json(stopped)
-    if not result and not stopped["killed"]:
+        click.echo(f"go on with\n  gossip node --run-dir {run_path}")
+    print_json(outcome)
+    if not result and not outcome["killed"]:
         raise GossipError("what the node had learnt since its last checkpoint is lost")
 
 
-def _shown(path: Path) -> str:
+def _display_path(path: Path) -> str:
     """Return the path relative to the working folder if it is inside it, and otherwise unchanged."""
     absolute = path.absolute()
     return str(absolute.relative_to(Path.cwd())) if absolute.is_relative_to(Path.cwd()) else str(path)

@@ -58,14 +58,14 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
     watch = Watch(folder, by_apprise(urls) if urls else lambda title, text: None, if_sick)
     ensure()
     config = uvicorn.Config(application(folder, key), log_level="error", timeout_graceful_shutdown=1)
-    with listener(host, port) as open_port:
+    with listener(host, port) as server_socket:
         threading.Thread(target=watch.run, name="watch", daemon=True).start()
         click.echo(page_url(host, port, key))
-        uvicorn.Server(config).run(sockets=[open_port])
+        uvicorn.Server(config).run(sockets=[server_socket])
 
 
 def page_url(host: str, port: int, key: str) -> str:
     """Return the URL to open in a browser for a server that listens on `host` and `port`."""
-    shown = {"127.0.0.1": "localhost", "0.0.0.0": "localhost", "::": "[::1]"}.get(host)
-    shown = shown or (f"[{host}]" if ":" in host else host)
-    return f"http://{shown}:{port}/" + (f"?key={key}" if key else "")
+    url_host = {"127.0.0.1": "localhost", "0.0.0.0": "localhost", "::": "[::1]"}.get(host)
+    url_host = url_host or (f"[{host}]" if ":" in host else host)
+    return f"http://{url_host}:{port}/" + (f"?key={key}" if key else "")

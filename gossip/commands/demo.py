@@ -50,18 +50,18 @@ def run_demo(run_dir: Path | None) -> dict[str, Any]:
         newcomers.extend(launcher.admit())
         note(f"{' and '.join(newcomers)} join: they hold a ticket, nothing else")
 
-    def may_die() -> bool:
+    def can_remove_nodes() -> bool:
         """Return whether half of the run is done and the newcomers, who hold n0's and n1's shards, have joined."""
         have_joined = all(launcher.children[name].joined_at for name in newcomers)
         return launcher.progress >= 1 / 2 and have_joined
 
-    def die() -> None:
+    def remove_nodes() -> None:
         launcher.kill("n0")
         note("n0, the very first node, is killed (SIGKILL)")
         launcher.say_goodbye("n1")
         note("n1 says goodbye")
 
-    launcher.schedule = [(lambda: launcher.progress >= 1 / 3, join), (may_die, die)]
+    launcher.schedule = [(lambda: launcher.progress >= 1 / 3, join), (can_remove_nodes, remove_nodes)]
     result = launcher.run(alone_steps=ALONE_STEPS)
     spec = launcher.run_folder.path / "spec.toml"
     launcher.console.say(

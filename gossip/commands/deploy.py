@@ -37,7 +37,7 @@ MEASURED = "measured.json"  # in the deployment's state folder
 # Linux uses the higher ports for outgoing connections.
 PORTS = range(20_000, 32_000)
 
-by_name = text_option("--name", "Name of the deployment.  [default: the only one]")
+name_option = text_option("--name", "Name of the deployment.  [default: the only one]")
 
 
 class Commands(click.Group):
@@ -57,8 +57,8 @@ class Commands(click.Group):
         except GossipError as error:
             text, status = str(error), error.exit_status
         except OSError as error:  # on this machine: a full disk, or no permission
-            where = error.filename2 or error.filename or _states()
-            text, status = f"{where}: {error.strerror}; make room, or set GOSSIP_DEPLOY_STATE to another folder", 1
+            location = error.filename2 or error.filename or _state_root()
+            text, status = f"{location}: {error.strerror}; make room, or set GOSSIP_DEPLOY_STATE to another folder", 1
         click.echo(f"gossip: {printable(text)}", err=True)
         sys.exit(status)
 
@@ -92,7 +92,7 @@ def up(
     time: str,
     yes: bool,
     dry_run: bool,
-    **installing: Any,
+    **install_options: Any,
 ) -> None:
     """Install gossip on all hosts and start the swarm.
 
@@ -120,8 +120,8 @@ def up(
         raise click.UsageError("--classes and --time go with DATA; in an experiment file, set train.time instead")
     else:
         experiment = experiments.read(spec, backbone)
-    state = StateFolder(_states(), name or experiment.name[:32])
-    options = Options(wheelhouse=str(Path(wheelhouse).resolve()) if wheelhouse else "", **installing)
+    state = StateFolder(_state_root(), name or experiment.name[:32])
+    options = Options(wheelhouse=str(Path(wheelhouse).resolve()) if wheelhouse else "", **install_options)
     hosts = read_hostfile(hostfile)
     if not dry_run or state.exists():  # a deployment's experiment is compared with this one
         experiment = experiments.ready(experiment)
@@ -135,7 +135,7 @@ def up(
 
 @deploy.command()
 @click.argument("host", nargs=-1, required=True, metavar="HOST [slots=N ...]")
-@by_name
+@name_option
 @click.option("--yes", "-y", is_flag=True, help="Rent machines without asking.")
 def add(host: tuple[str, ...], name: str, yes: bool) -> None:
     """Add a host to the swarm, even while it trains.
@@ -150,11 +150,11 @@ def add(host: tuple[str, ...], name: str, yes: bool) -> None:
     state = _state(name)
     with state.alone():
         deployment = state.load()
-        newcomers = parse_line(list(host), "add", deployment.hosts)
-        for newcomer in newcomers:
-            deployment.plan(newcomer, load(state.spec).data.shards)
+        new_hosts = parse_line(list(host), "add", deployment.hosts)
+        for new_host in new_hosts:
+            deployment.plan(new_host, load(state.spec).data.shards)
         state.save(deployment)
-        labels = tuple(newcomer.label for newcomer in newcomers)
+        labels = tuple(new_host.label for new_host in new_hosts)
         try:
             _bring_up(state, yes, labels)
         finally:
@@ -165,7 +165,7 @@ def add(host: tuple[str, ...], name: str, yes: bool) -> None:
 
 
 @deploy.command()
-@by_name
+@name_option
 @as_json
 @flag("--watch", "Update the table every 2 s, until Ctrl-C.")
 def status(name: str, watch: bool) -> None:
@@ -174,7 +174,7 @@ def status(name: str, watch: bool) -> None:
 
     from gossip.deploy.ssh.status_table import status_json, status_table
 
-    operations = _open(_state(name))
+    operations = _open_operations(_state(name))
     console, outcome = operations.console, operations.status()
     if watch and console.is_terminal:
         with Live(status_table(operations, outcome, console), console=console, auto_refresh=False) as live:
@@ -191,11 +191,11 @@ def status(name: str, watch: bool) -> None:
 @click.argument("what", required=False, default="", metavar="[HOST|NODE]")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines, until Ctrl-C.")
 @click.option("-n", "--lines", default=20, show_default=True, type=click.IntRange(0, 10_000), help="Lines per node.")
-@by_name
+@name_option
 def logs(what: str, follow: bool, lines: int, name: str) -> None:
     """Print the logs of all nodes, one host or one node."""
-    operations = _open(_state(name))
-    hosts, nodes = _chosen(operations.deployment, what)
+    operations = _open_operations(_state(name))
+    hosts, nodes = _select_nodes(operations.deployment, what)
     width = max((len(node.name) for node in operations.deployment.nodes), default=2)
 
     def show(message: dict[str, str], read: object) -> None:
@@ -207,7 +207,7 @@ def logs(what: str, follow: bool, lines: int, name: str) -> None:
 
 
 @deploy.command()
-@by_name
+@name_option
 @key_file
 @as_json
 def pause(name: str, key_file: Path | None) -> None:
@@ -215,20 +215,20 @@ def pause(name: str, key_file: Path | None) -> None:
 
     Paused nodes still answer each other and let others join.
     """
-    _tell("pause", "", name, key_file)
+    _send_command("pause", "", name, key_file)
 
 
 @deploy.command()
-@by_name
+@name_option
 @key_file
 @as_json
 def resume(name: str, key_file: Path | None) -> None:
     """Resume training on every node."""
-    _tell("resume", "", name, key_file)
+    _send_command("resume", "", name, key_file)
 
 
 @deploy.command()
-@by_name
+@name_option
 @key_file
 @as_json
 def stop(name: str, key_file: Path | None) -> None:
@@ -237,12 +237,12 @@ def stop(name: str, key_file: Path | None) -> None:
     The nodes average their models one last time, save and leave. A run can be continued after `down`, but not after
     `stop`.
     """
-    _tell("stop", "", name, key_file)
+    _send_command("stop", "", name, key_file)
 
 
 @deploy.command(name="set")
 @click.argument("setting", metavar="lr=NUMBER|samples=NUMBER")
-@by_name
+@name_option
 @key_file
 @as_json
 def set_(setting: str, name: str, key_file: Path | None) -> None:
@@ -250,11 +250,11 @@ def set_(setting: str, name: str, key_file: Path | None) -> None:
 
     lr is the peak learning rate. samples is the number of samples that the whole swarm trains on.
     """
-    _tell(*parse_setting(setting), name, key_file)
+    _send_command(*parse_setting(setting), name, key_file)
 
 
 @deploy.command()
-@by_name
+@name_option
 @as_json
 @option(
     "--megabytes",
@@ -276,26 +276,28 @@ def measure(name: str, megabytes: float) -> None:
     from gossip.ui.console import counted
 
     state = _state(name)
-    operations = _open(state)
+    operations = _open_operations(state)
     console, measuring = operations.console, Measuring(operations)
     with state.alone():
         console.print(traffic(len(measuring.hosts), megabytes), soft_wrap=True)
-        found = measuring.measure(int(1e6 * megabytes))
-        found = msgspec.structs.replace(found, verdict=verdict(found))
-        text = strict_json(msgspec.to_builtins(found), indent=1)
+        measurements = measuring.measure(int(1e6 * megabytes))
+        measurements = msgspec.structs.replace(measurements, verdict=verdict(measurements))
+        text = strict_json(msgspec.to_builtins(measurements), indent=1)
         file = state.path / MEASURED
         write_atomically(file, f"{text}\n".encode())
-    console.print(measured_table(found, console))
-    words = ["gossip", "plan", str(state.spec), "--measured", str(file)]
-    click.echo(f"forecast with these machines\n  {shlex.join(words)}")
-    print_json(msgspec.to_builtins(found))
-    if failed := [host.host for host in found.hosts if host.error]:
-        raise GossipError(f"{len(failed)} of {counted(len(found.hosts), 'host')} not measured: {', '.join(failed)}")
+    console.print(measured_table(measurements, console))
+    plan_command = ["gossip", "plan", str(state.spec), "--measured", str(file)]
+    click.echo(f"forecast with these machines\n  {shlex.join(plan_command)}")
+    print_json(msgspec.to_builtins(measurements))
+    if failed := [host.host for host in measurements.hosts if host.error]:
+        raise GossipError(
+            f"{len(failed)} of {counted(len(measurements.hosts), 'host')} not measured: {', '.join(failed)}"
+        )
 
 
 @deploy.command()
 @click.argument("folder", type=FOLDER, metavar="DIR")
-@by_name
+@name_option
 @as_json
 @flag("--checkpoints", "Also fetch each node's newest checkpoint, which is a few times as large as the model.")
 def collect(folder: Path, name: str, checkpoints: bool) -> None:
@@ -307,10 +309,10 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
     from gossip.runs.class_report import class_lines, score_to_rank
     from gossip.runs.node_result import accuracy_note
 
-    operations = _open(_state(name))
+    operations = _open_operations(_state(name))
     outcome = operations.collect(folder, checkpoints)
-    found = {node.name: result_of(folder / node.name) for node in operations.deployment.nodes}
-    results = {node: result for node, result in found.items() if result.get("accuracy") is not None}
+    all_results = {node.name: result_of(folder / node.name) for node in operations.deployment.nodes}
+    results = {node: result for node, result in all_results.items() if result.get("accuracy") is not None}
     accuracies = {node: result["accuracy"] for node, result in results.items()}
     # A member that left early was tested only on its own samples, which often inflates its accuracy.
     best = max(
@@ -325,15 +327,15 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
     if best is None:
         click.echo("no node has saved a model yet: each does when it finishes or is told to leave (down)")
     else:
-        others = f", of {len(accuracies)} models" if len(accuracies) > 1 else ""
-        click.echo(f"best     {best}: {accuracies[best]:.2%}{others}")
+        count_note = f", of {len(accuracies)} models" if len(accuracies) > 1 else ""
+        click.echo(f"best     {best}: {accuracies[best]:.2%}{count_note}")
         if note := accuracy_note(results[best]):
             click.echo(f"         {note}")
         for line in class_lines(results[best]):
             click.echo(printable(line))
-        if older := [node for node in accuracies if has_gone_on(folder / node)]:
+        if outdated_nodes := [node for node in accuracies if has_gone_on(folder / node)]:
             click.echo(
-                f"older    {', '.join(older)}: has trained further since this model was saved; it saves "
+                f"older    {', '.join(outdated_nodes)}: has trained further since this model was saved; it saves "
                 "the next one when it finishes, or on down"
             )
         click.echo(f"look at it with\n  gossip eval {shlex.quote(str(folder / best))}")
@@ -343,7 +345,7 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
 
 
 @deploy.command()
-@by_name
+@name_option
 @flag(
     "--purge",
     "Also delete the environments, runs and models on the hosts, and the owner's key here. Run collect first.",
@@ -358,14 +360,16 @@ def down(name: str, purge: bool) -> None:
 
     state = _state(name)
     with state.going_down(), state.alone(PATIENCE_S):
-        operations = _open(state)
+        operations = _open_operations(state)
         advice = (
             f"; when they are back, run down --purge again; to give up on them: rm -r {state.path}" if purge else ""
         )
         outcome = operations.take_down(purge)
         if operations.deployment.rented_at and outcome.failures and not (outcome.answers or purge):
-            more = "; the rented machines are kept: run down again, or down --purge, which deletes them and the run"
-            operations.raise_failures(outcome, "saved", more, with_reasons=True)
+            retry_advice = (
+                "; the rented machines are kept: run down again, or down --purge, which deletes them and the run"
+            )
+            operations.raise_failures(outcome, "saved", retry_advice, with_reasons=True)
         give_back(operations)
         if purge and not outcome.failures:
             shutil.rmtree(state.path, ignore_errors=True)
@@ -395,12 +399,14 @@ def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_
     folder = features_here(experiment)  # named in the script, because a job may have another cache
     swarm = _new_swarm(system, experiment, words, data_dir or str(folder.absolute() if folder else ""))
     if folder:
-        where = data_dir or "the cluster, and name the copy with --data-dir"
-        click.echo(f"the jobs need the features in {folder}; unless they see that folder, copy it to {where}", err=True)
+        location = data_dir or "the cluster, and name the copy with --data-dir"
+        click.echo(
+            f"the jobs need the features in {folder}; unless they see that folder, copy it to {location}", err=True
+        )
     click.echo(job_script(swarm.told(), list(swarm.nodes), output="", is_by_hand=True), nl=False)
 
 
-def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data_dir: str) -> QueuedSwarm:
+def _new_swarm(system: str, experiment: Experiment, host_options: tuple[str, ...], data_dir: str) -> QueuedSwarm:
     """Build the swarm description for a job script from hostfile options. Raises SpecError if they are invalid."""
     import secrets
 
@@ -414,9 +420,9 @@ def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data
             f"model.init = {experiment.model.init!r}: a job script cannot carry a model file; remove "
             "model.init to start from a new model"
         )
-    (host,) = parse_line([f"{system}:cluster", *words], "script")
+    (host,) = parse_line([f"{system}:cluster", *host_options], "script")
     assert host.queue is not None
-    first = host.listen if host.listen != LISTEN_PORT else secrets.choice(PORTS)
+    first_port = host.listen if host.listen != LISTEN_PORT else secrets.choice(PORTS)
     shards = experiment.data.shards
     name = f"gossip-{secrets.token_hex(4)}"
     swarm = QueuedSwarm(
@@ -424,17 +430,17 @@ def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data
         queue=host.queue,
         python=shell_word(host.python or "python3"),
         secret=secrets.token_hex(32),
-        nodes={number: JobPlace(port=first + number, shard=number % shards) for number in range(host.slots)},
+        nodes={number: JobPlace(port=first_port + number, shard=number % shards) for number in range(host.slots)},
         folder=f"runs/{name}",
         files={},
         data_dir=data_dir,
     )
-    owned = experiment if experiment.owner else experiment.owned_by(swarm.owner_key.public)
-    swarm.files.update(files_of(owned))
+    owned_experiment = experiment if experiment.owner else experiment.owned_by(swarm.owner_key.public)
+    swarm.files.update(files_of(owned_experiment))
     return swarm
 
 
-def _states() -> Path:
+def _state_root() -> Path:
     """Return the parent of the deployments' state folders: $GOSSIP_DEPLOY_STATE, or ./.gossip-deploy."""
     return Path(os.environ.get("GOSSIP_DEPLOY_STATE") or ".gossip-deploy")
 
@@ -442,10 +448,10 @@ def _states() -> Path:
 def _state(name: str) -> StateFolder:
     from gossip.deploy.ssh.deployment import StateFolder
 
-    return StateFolder.existing(_states(), name)
+    return StateFolder.existing(_state_root(), name)
 
 
-def _open(state: StateFolder) -> Operations:
+def _open_operations(state: StateFolder) -> Operations:
     """Return the deployment's operations, after refreshing the addresses of its rented machines."""
     from gossip.deploy.rented.fleet import Fleet
     from gossip.deploy.ssh.operations import Operations
@@ -456,13 +462,13 @@ def _open(state: StateFolder) -> Operations:
     return operations
 
 
-def _bring_up(state: StateFolder, is_agreed: bool, only: tuple[str, ...] = ()) -> None:
+def _bring_up(state: StateFolder, is_confirmed: bool, only: tuple[str, ...] = ()) -> None:
     from gossip.commands.renting import rent_missing
     from gossip.deploy.ssh.operations import Operations
     from gossip.ui.console import counted
 
     operations = Operations(state, is_cancellable=True)
-    operations.absent = rent_missing(operations, is_agreed, only)
+    operations.absent = rent_missing(operations, is_confirmed, only)
     deployment, outcome = operations.deployment, operations.bring_up(only)
     advice = "; fix that and run the same command again (the other nodes keep training)"
     operations.raise_failures(outcome, "brought up", advice)
@@ -472,7 +478,7 @@ def _bring_up(state: StateFolder, is_agreed: bool, only: tuple[str, ...] = ()) -
     )
 
 
-def _tell(command: str, value: str, name: str, key_file: Path | None) -> None:
+def _send_command(command: str, value: str, name: str, key_file: Path | None) -> None:
     """Send an owner's command from this machine to any node that it reaches. Raises GossipError."""
     state = _state(name)
     key_file = key_file or state.owner_key
@@ -480,19 +486,19 @@ def _tell(command: str, value: str, name: str, key_file: Path | None) -> None:
         raise SpecError(
             f"{key_file}: no such key; the experiment names its own owner: give that owner's key with --owner-key FILE"
         )
-    tell_swarm(command, value, _open(state).ticket(), key_file)
+    tell_swarm(command, value, _open_operations(state).ticket(), key_file)
 
 
-def _chosen(deployment: Deployment, what: str) -> tuple[list[Host], list[str]]:
+def _select_nodes(deployment: Deployment, target: str) -> tuple[list[Host], list[str]]:
     """Return the hosts and node names that `target` selects. No names means all nodes. Raises SpecError."""
-    if not what:
+    if not target:
         return deployment.hosts, []
     for node in deployment.nodes:
-        if node.name == what:
+        if node.name == target:
             return [deployment.host(node.host)], [node.name]
-    if hosts := [host for host in deployment.hosts if what in (host.target, host.name, host.label)]:
+    if hosts := [host for host in deployment.hosts if target in (host.target, host.name, host.label)]:
         return hosts, []
     nodes = ", ".join(node.name for node in deployment.nodes)
     raise SpecError(
-        f"{what}: no such host or node; nodes are {nodes}, hosts {', '.join(h.name for h in deployment.hosts)}"
+        f"{target}: no such host or node; nodes are {nodes}, hosts {', '.join(h.name for h in deployment.hosts)}"
     )
