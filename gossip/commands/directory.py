@@ -1,4 +1,4 @@
-"""`gossip directory`: shows runs that anybody can join, to people and to `gossip volunteer`."""
+"""`gossip directory` serves a list of runs that anybody can join, to browsers and to `gossip volunteer`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ RESCAN_EVERY_S = 2.0
 )
 @option(
     "--key FILE",
-    "Only for those who have the key in this file, which is created if missing.  [default: open to all]",
+    "Require the access key in this file, which is created if missing.  [default: open to all]",
     name="key_file",
     type=FILE,
 )
@@ -94,7 +94,7 @@ def directory(
         while not is_over.wait(RESCAN_EVERY_S):
             try:
                 rescan()
-            except SpecError as error:  # a disk that is away for a while
+            except SpecError as error:  # for example, the disk is temporarily unavailable
                 click.echo(str(error), err=True)
 
     with listener(host, port) as open_port, contextlib.ExitStack() as stack:
@@ -111,7 +111,7 @@ def directory(
 
 
 def _key_in(path: Path) -> str:
-    """The key in a file, made on first use. Raises NetworkError."""
+    """Return the access key in a file, creating the file on first use. Raises NetworkError if it is unusable."""
     import secrets
 
     from gossip.identity.key_files import create_secret, read_secret

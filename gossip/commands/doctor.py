@@ -48,7 +48,9 @@ def doctor(
     if backbone and not spec:
         raise click.UsageError("--backbone goes with SPEC")
     experiment = experiments.read(spec, backbone) if spec else None
-    invitation = parse_ticket(sys.stdin.read(8192) if ticket == "-" else ticket) if ticket else None
+    invitation = None
+    if ticket:
+        invitation = parse_ticket(sys.stdin.read(8192) if ticket == "-" else ticket)
     options = NodeOptions(listen=listen, advertise=advertise)
     machine = machine_of(options, experiment, joins=invitation is not None)
     checkup = check_network(machine, invitation, meet)

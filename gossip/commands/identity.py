@@ -1,4 +1,4 @@
-"""`gossip identity`: the phrase from which a person's keys come back, and the name that others are told."""
+"""`gossip identity` shows or restores the user's recovery phrase, and sets their display name."""
 
 from __future__ import annotations
 
@@ -47,7 +47,11 @@ def identity(name: str | None, restores: bool) -> None:
 
 
 def _restored(before: Person | None) -> Person:
-    """The person of the phrase that is typed, or comes through standard input. Raises SpecError."""
+    """Restore an identity from a phrase on standard input.
+
+    Raises:
+        SpecError: If the phrase is invalid, or a different identity already exists.
+    """
     from gossip.identity.person import Person, identity_file
     from gossip.identity.phrase import read_phrase
 

@@ -1,4 +1,4 @@
-"""`gossip log`: copies a run's curves to other programs that show runs."""
+"""`gossip log` exports a run's curves to an experiment tracker."""
 
 from __future__ import annotations
 

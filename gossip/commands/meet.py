@@ -17,7 +17,7 @@ from gossip.net.meeting.limits import DEFAULTS, Counters, Limits
 if TYPE_CHECKING:
     from gossip.net.meeting.server import MeetingPoint
 
-REPORT_EVERY_S = 60.0  # if a counter has changed
+REPORT_EVERY_S = 60.0  # counters are printed this often, if they have changed
 
 
 def _daily_bytes(text: str) -> float:
@@ -34,12 +34,14 @@ def _rate_text(bytes_per_s: float) -> str:
 
 
 def _size_text(size: float) -> str:
-    unit, name = next(pair for pair in ((1e9, "GB"), (1e6, "MB"), (1e3, "kB")) if size >= pair[0] or pair[1] == "kB")
-    return f"{round(size / unit, 1):g} {name}"
+    for unit, name in ((1e9, "GB"), (1e6, "MB")):
+        if size >= unit:
+            return f"{round(size / unit, 1):g} {name}"
+    return f"{round(size / 1e3, 1):g} kB"
 
 
 def relay_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds the relay's caps. The command gets `relay_rate` (bytes a second) and `relay_per_day` (bytes), or None."""
+    """Add the options that limit relaying: `relay_rate` in bytes/s and `relay_per_day` in bytes, or None."""
     rate = option(
         "--relay-rate RATE",
         f"Cap of each relayed link, in each direction.  [default: {_rate_text(DEFAULTS.relay_bytes_per_s)}]",
@@ -62,7 +64,7 @@ def meet(port: int, host: str, relay_rate: float | None, relay_per_day: float | 
     """Run a meeting point for nodes behind routers.
 
     Run it on a machine that all can reach, and start a swarm with: gossip node SPEC --meet HOST:7701. The point
-    introduces nodes, which then link directly. Where that fails, it relays their encrypted bytes. It is no member,
+    introduces nodes, which then link directly. Where that fails, it relays their encrypted bytes. It does not train,
     stores nothing, and serves any number of swarms.
     """
     with contextlib.suppress(KeyboardInterrupt), meeting_point(port, host, relay_rate, relay_per_day) as point:
@@ -76,7 +78,7 @@ def meet(port: int, host: str, relay_rate: float | None, relay_per_day: float | 
 
 
 def meeting_point(port: int, host: str, relay_rate: float | None, relay_per_day: float | None) -> MeetingPoint:
-    """A point that listens, with the caps of `relay_options`. Raises NetworkError."""
+    """Create a listening meeting point with the given relay limits. Raises NetworkError on failure."""
     from gossip.net.meeting.server import MeetingPoint
 
     limits = Limits(
@@ -87,7 +89,7 @@ def meeting_point(port: int, host: str, relay_rate: float | None, relay_per_day:
 
 
 def introduction(point: MeetingPoint) -> str:
-    """Where the point listens, how nodes use it, and its caps."""
+    """Return the start-up message: where the meeting point listens, how to use it, and its limits."""
     from gossip.net.virtual_networks import virtual_network
 
     limits = point.limits
@@ -108,7 +110,7 @@ def introduction(point: MeetingPoint) -> str:
 
 
 def report_changes(point: MeetingPoint, wait: Callable[[float], object]) -> None:
-    """Prints the counters now and then, until `wait(seconds)` returns something true."""
+    """Print the counters whenever they have changed, until `wait(seconds)` returns a true value."""
     shown = Counters()
     while not wait(REPORT_EVERY_S):
         if (counters := point.counters()) != shown:
@@ -117,9 +119,10 @@ def report_changes(point: MeetingPoint, wait: Callable[[float], object]) -> None
 
 
 def counters_line(counters: Counters) -> str:
+    quota_note = " (--relay-per-day is used up)" if counters.is_day_used_up else ""
     return (
         f"{time.strftime('%Y-%m-%d %H:%M:%S')}  connections {counters.connections}, waiting {counters.waiting}, "
-        f"relays {counters.relays}{' (--relay-per-day is used up)' * counters.is_day_used_up}; "
+        f"relays {counters.relays}{quota_note}; "
         f"so far: introductions {counters.introductions}, "
         f"relayed {_size_text(counters.relayed_bytes)}, not there {counters.not_there}, "
         f"over a limit {counters.over_limit}, timed out {counters.timed_out}, malformed {counters.malformed}, "

@@ -1,4 +1,4 @@
-"""How commands print: lines for people, the result for --json, and progress on standard error."""
+"""Output helpers for commands: text lines, the result for --json, and progress on standard error."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import click
 
 from gossip.ui.streams import printable
 
-LINE_EVERY_S = 5.0  # between two lines of progress, where there is no terminal for a bar
+LINE_EVERY_S = 5.0  # interval between progress lines when there is no terminal for a bar
 
 
 def say(*lines: str, err: bool = False) -> None:
@@ -36,9 +36,10 @@ def print_json(result: Any) -> None:
 
 @contextlib.contextmanager
 def progress(doing: str = "preparing your data") -> Iterator[Callable[..., None]]:
-    """Show progress on standard error: a bar that appears with the first report and is gone at the end, or lines.
+    """Show progress on standard error, as a temporary bar on a terminal and as lines elsewhere.
 
-    Yields the function to report to: report(done, total, detail="").
+    Yields:
+        The callback `report(done, total, detail="")`. The bar appears at its first call.
     """
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
@@ -54,7 +55,7 @@ def progress(doing: str = "preparing your data") -> Iterator[Callable[..., None]
     def report(done: int, total: int, detail: str = "") -> None:
         bar.update(task, completed=done, total=total, description=detail)
         if not bar.live.is_started:
-            bar.start()  # not earlier: a download may come first, with a bar of its own
+            bar.start()  # started late, because a download may show its own bar first
             console.show_cursor()  # Ctrl-C ends the process at once, which would leave the cursor hidden
 
     try:
@@ -64,7 +65,7 @@ def progress(doing: str = "preparing your data") -> Iterator[Callable[..., None]
 
 
 def progress_lines(doing: str = "preparing your data", *, err: bool = False) -> Callable[..., None]:
-    """As `progress`, but always in lines: for a log, or a console that is open already."""
+    """Return a progress callback that prints lines, for logs or while another live display is open."""
     printed_at = time.perf_counter()
 
     def report(done: int, total: int, detail: str = "") -> None:

@@ -100,7 +100,7 @@ def set_(setting: str, where: str, key_file: Path | None) -> None:
 
 
 def parse_setting(setting: str) -> tuple[str, str]:
-    """The owner's command and its value, from "lr=0.01". Raises SpecError."""
+    """Convert "lr=0.01" to an owner command and its value. Raises SpecError for an unknown setting."""
     name, equals, value = setting.partition("=")
     if not equals or name not in ("lr", "samples"):
         raise SpecError(f"{setting}: expected lr=NUMBER or samples=NUMBER")
@@ -157,11 +157,20 @@ def tell_swarm(
     member: str = "",
     shown: str = "",
 ) -> None:
-    """Sign a command, send it to the swarm, and print which members have it. Raises GossipError.
+    """Sign an owner command, send it to the swarm, and print which members have confirmed it.
 
-    confirm: ask first whether to end the whole swarm's run. Raises click.Abort unless the answer is yes.
-    member: name or key of the one to ban; its whole key takes the place of `value`. shown: what to print in the place
-    of the command.
+    Args:
+        name: The command, such as "pause" or "set lr".
+        value: Its argument, or "".
+        where: The swarm: a run's folder, a member's address or a ticket.
+        key_file: The owner's key. None uses the run's own.
+        confirm: Ask the user first whether to end the run on every node.
+        member: The name or key of a member to ban. Its full key replaces `value`.
+        description: The text to print instead of the command.
+
+    Raises:
+        GossipError: If the command is invalid or cannot be sent.
+        click.Abort: If the user declines.
     """
     from gossip.live.find_swarm import find_swarm
     from gossip.live.owner_client import check_command, client_of, give_command, key_to_ban, owner_key_of
@@ -192,17 +201,15 @@ def tell_swarm(
     silent = [names.get(each[:8], each[:8]) for each in result["missing"]]
     click.echo(_said(shown or f"{name} {member or value}".strip(), result, silent))
     if member:
-        click.echo(
-            "Members older than version 0.3.0 ignore bans, and let others in with old tickets. " * bool(silent)
-            + NEW_TICKET
-        )
+        warning = "Members older than version 0.3.0 ignore bans, and let others in with old tickets. " if silent else ""
+        click.echo(warning + NEW_TICKET)
         click.echo(f"gossip node --join {told.ticket}" if told.ticket else "gossip ticket RUN, where a node runs")
         result["ticket"] = told.ticket
     print_json(result)
 
 
 def is_terminal() -> bool:
-    """Whether a person can read a question and answer it; false in a script. Output may go on through a pipe."""
+    """Return whether the user can be prompted. Only stdin and stderr matter, so stdout may be piped."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
@@ -220,7 +227,7 @@ def _ask_whether_to_end(found: FoundSwarm) -> None:
 
 
 def _said(words: str, result: dict[str, Any], silent: list[str]) -> str:
-    """The line that tells how far a command has spread. silent: names of members that have not confirmed it."""
+    """Return the line that reports how many members have received a command."""
     from gossip.ui.console import counted
 
     there = counted(result["members"], "living member")

@@ -59,7 +59,7 @@ def plan(
     that file. DATA is your own data: it is prepared as by `gossip train`, which then finds it ready.
 
     With IID data it also says how much sooner the nodes reach the accuracy that one node has after train.samples, how
-    many samples they need for that, and when another machine stops paying. With a backbone there is no speed-up.
+    many samples they need for that, and when another machine stops helping. With a backbone there is no speed-up.
 
     Example: gossip plan experiment.toml --nodes 16 --upload "2 mbit/s"
     """

@@ -1,4 +1,4 @@
-"""`gossip publish`: lists an active run in directories, where strangers find it and join."""
+"""`gossip publish` lists an active run in directories, where volunteers can find and join it."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ if TYPE_CHECKING:
     from gossip.apps.directory.entry import Entry
     from gossip.runs import RunFolder
 
-POLL_EVERY_S = 2.0  # with --keep: whether the run is over
-VALID_S, VALID_KEPT_S = 86_400.0, 3_600.0  # by default; the latter with --keep, so that a run that ends is gone soon
+POLL_EVERY_S = 2.0  # how often --keep checks whether the run is over
+DEFAULT_VALID_S = 86_400.0
+REFRESHED_VALID_S = 3_600.0  # the default with --keep; shorter, so that an ended run disappears soon
 
 
 @click.command()
@@ -55,7 +56,7 @@ def publish(
     """Let strangers find an active run, and join it.
 
     RUN is a run's folder, by default the newest one in runs/. Writes an entry, signed with the owner's key, into a
-    directory of runs: what is trained, on what, how far it is, what a member needs, and a ticket. So ANYBODY who
+    directory of runs: the model, the data, the progress, a member's requirements, and a ticket. So ANYBODY who
     reads the directory can join until the entry expires.
 
     Publish again to refresh the entry or to change it. A member without the owner's key leaves out --title: it tells a
@@ -78,7 +79,7 @@ def publish(
         click.echo(f"removed from {_listed(places)}; tickets that were read there stay valid until they expire")
     elif title is not None:
         publisher = Publisher(folder, key_file, title, description)
-        valid_s = valid_s or (VALID_KEPT_S if keep else VALID_S)
+        valid_s = valid_s or (REFRESHED_VALID_S if keep else DEFAULT_VALID_S)
         entry = publisher.publish(places, valid_s)
         _tell(entry, places)
         if keep:
@@ -108,7 +109,7 @@ def _run_of(given: str) -> RunFolder:
 
 
 def _repeat(refresh: Callable[[], object], every_s: float, run: RunFolder) -> None:
-    """Until the run is over."""
+    """Call `refresh` every `every_s` seconds until the run is over."""
     from gossip.live.owner_client import is_over
     from gossip.spec import units
 
@@ -125,7 +126,7 @@ def _repeat(refresh: Callable[[], object], every_s: float, run: RunFolder) -> No
 
 
 def _listed(places: tuple[str, ...]) -> str:
-    """Without their keys."""
+    """List the directories for display, without their access keys."""
     return ", ".join(place.partition("?")[0] for place in places)
 
 
@@ -139,6 +140,8 @@ def _tell(entry: Entry, places: tuple[str, ...]) -> None:
     seeds = [address for address, _ in parse_ticket(entry.ticket).seeds]
     click.echo(f"published in {_listed(places)}")
     click.echo(f"valid until {until}; newcomers connect to {', '.join(map(described, seeds))}", err=True)
-    if (is_at_home := are_for_one_network(seeds)) or all(map(is_local, ",".join(seeds).split(","))):
-        limit = f"nobody outside your network can connect there{unless_ipv6(seeds) * is_at_home}"
+    is_lan_only = are_for_one_network(seeds)
+    if is_lan_only or all(map(is_local, ",".join(seeds).split(","))):
+        ipv6_note = unless_ipv6(seeds) if is_lan_only else ""
+        limit = f"nobody outside your network can connect there{ipv6_note}"
         click.echo(f"{limit}; for them, start a node with {WAYS_IN}", err=True)

@@ -1,4 +1,4 @@
-"""`gossip queue`: commands that run one after the other, or several at once."""
+"""`gossip queue` adds, lists and controls the jobs of the background queue."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
     COMMAND is a program with its options, or a shell command line in quotes. It runs in this folder, with this
     terminal's environment variables. Processes that it leaves running are ended with it.
 
-    The output is kept. Figures in it, such as "loss=0.3" or lines of JSON, become curves on the board.
+    The output is kept. Metrics in it, such as "loss=0.3" or lines of JSON, become curves on the board.
 
     --on takes a host as in a line of a hostfile: "ada@lab1 slots=2" runs up to two jobs at a time there.
 
@@ -101,7 +101,8 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
     machine = Capacity.this()
     if name and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
         raise click.BadParameter(f"{name!r}: expected letters, digits, '.', '_' or '-'", param_hint="--name")
-    if len(command) == 1 and len(words := command[0].split()) > 1 and not shutil.which(command[0]):
+    words = command[0].split()
+    if len(command) == 1 and len(words) > 1 and not shutil.which(command[0]):
         command = ("sh", "-c", command[0])
     else:
         words = [command[0] or "job"]
@@ -154,7 +155,7 @@ def again(job: int) -> None:
     click.echo(f"job {job} waits")
 
 
-@queue.command(context_settings={"ignore_unknown_options": True})  # -5 is no option
+@queue.command(context_settings={"ignore_unknown_options": True})  # so that -5 is read as a priority
 @click.argument("job", type=int)
 @click.argument("priority", type=int)
 def move(job: int, priority: int) -> None:

@@ -1,4 +1,4 @@
-"""The part of `gossip deploy` about rented machines: what it asks before it rents, and how it gives them back."""
+"""Rents and releases cloud machines for `gossip deploy`, after asking the user to confirm."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from gossip.runs import RunFolder
 
 
 def print_orders(state: StateFolder, deployment: Deployment) -> None:
-    """Print the commands that `up` would rent machines with, one a line, or on standard error that there are none.
+    """Print the commands that `up` would run to rent machines, one per line.
 
-    Raises GossipError where a cloud that has some of our machines does not say which.
+    Raises:
+        GossipError: If a cloud provider cannot say which machines are already rented.
     """
     fleet = Fleet(state, deployment)
     absent = fleet.refresh(sets_shutdown=False)
@@ -34,9 +35,18 @@ def print_orders(state: StateFolder, deployment: Deployment) -> None:
 
 
 def rent_missing(calls: Calls, is_agreed: bool, only: tuple[str, ...]) -> dict[str, HostError]:
-    """Rent the machines that are not there, after one question. Returns why some are not there, by the host's label.
+    """Rent the machines that the deployment lacks, after one confirmation.
 
-    is_agreed: do not ask. only: labels of the hosts to rent for; () for all. Raises GossipError where the answer is no.
+    Args:
+        calls: Gives access to the deployment and its hosts.
+        is_confirmed: Skip the confirmation.
+        only: The labels of the hosts to rent, or () for all.
+
+    Returns:
+        The error of each host that is still unavailable, by label.
+
+    Raises:
+        GossipError: If the user declines, or the run is already over.
     """
     state, deployment, console = calls.state, calls.deployment, calls.console
     fleet = Fleet(state, deployment)
@@ -62,7 +72,7 @@ def rent_missing(calls: Calls, is_agreed: bool, only: tuple[str, ...]) -> dict[s
 
 
 def give_back(calls: Calls) -> None:
-    """Delete every rented machine, and wait until none is left. Raises GossipError where some are."""
+    """Delete all rented machines and wait until they are gone. Raises GossipError if some remain."""
     state, deployment, console = calls.state, calls.deployment, calls.console
     if deployment.rented_at:
         with console.status("deleting the rented machines; done once none has been listed for 30 s"):

@@ -39,4 +39,4 @@ def rollback(run: str, to: str, yes: bool, key_file: Path | None) -> None:
     if not yes and is_terminal():
         question = f"Take every node of the swarm back to about {clock_text(made, now)}, and lose the training since?"
         click.confirm(question, abort=True, err=True)
-    tell_swarm("rollback", str(point), run, key_file, shown=f"back to about {clock_text(made, now)}")
+    tell_swarm("rollback", str(point), run, key_file, description=f"back to about {clock_text(made, now)}")

@@ -1,4 +1,4 @@
-"""Lists the commands in `gossip --help` by what one wants to do, the four that everybody needs first."""
+"""Groups the commands in `gossip --help` by task, starting with the four that every user needs."""
 
 from __future__ import annotations
 
@@ -38,6 +38,6 @@ class SectionedGroup(click.Group):
         longest = max(map(len, self.commands))
         for title, names in SECTIONS.items():
             with formatter.section(title):
-                width = formatter.width - longest - 4  # what the indentation and the space between leave
+                width = formatter.width - longest - 4  # 4 columns for the indentation and the gap
                 helps = (self.commands[name].get_short_help_str(width) for name in names)
                 formatter.write_dl([(name.ljust(longest), text) for name, text in zip(names, helps, strict=True)])

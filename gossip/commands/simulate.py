@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 
 def _rate(text: str) -> float:
-    """Bytes per second, from "10mbit/s" or just "10mbit". Raises SpecError."""
+    """Parse "10mbit/s" or "10mbit" as bytes per second. Raises SpecError if it is invalid."""
     text = text.strip()
     return bytes_per_s(text if text.endswith(("/s", "ps")) or not text[-1:].isalpha() else text + "/s")
 
 
 def _rates(text: str) -> tuple[float, float]:
-    """(upload, download) in bytes per second, from "10mbit" for both or "10mbit,50mbit". Raises SpecError."""
+    """Parse "10mbit" or "10mbit,50mbit" as (upload, download) in bytes per second. Raises SpecError."""
     up, _, down = text.partition(",")
     try:
         return _rate(up), _rate(down or up)
@@ -182,7 +182,7 @@ def simulate(
 
 
 def _changed(conditions: Conditions, **given: Any) -> Conditions:
-    """The preset with the values that the user gave. A changed delay scales the preset's jitter with it."""
+    """Return the preset with the user's overrides. Changing the delay scales the jitter with it."""
     if "bandwidth" in given:
         given["upload_bytes_per_s"], given["download_bytes_per_s"] = given.pop("bandwidth")
     if "delay_s" in given and conditions.delay_s:
@@ -193,9 +193,9 @@ def _changed(conditions: Conditions, **given: Any) -> Conditions:
 
 
 def _play_trials(first: int, count: int) -> None:
-    """Play trials with the seeds from `first` on, on all cores.
+    """Run `count` randomised fault trials on all cores, with consecutive seeds.
 
-    The first trial that fails ends this: what happened in it is printed, and the exit status is 1.
+    At the first failure, print its report and exit with status 1.
     """
     from multiprocessing import get_context
 

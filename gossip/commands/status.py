@@ -1,4 +1,4 @@
-"""`gossip status`: the state of the whole swarm, as known to the first member that answers."""
+"""`gossip status` shows the state of the whole swarm, as known to the first member that answers."""
 
 from __future__ import annotations
 
@@ -57,15 +57,19 @@ def status(where: str, watch: bool) -> None:
             if client is None or not watch or is_over(report):
                 return
             client.listen(WATCH_EVERY_S)
-            if not client.is_linked:  # a ban closes all links that are no member's
+            if not client.is_linked:  # after a ban, members disconnect every client that is not a member
                 with contextlib.suppress(GossipError):
                     client = stack.enter_context(_visit(found.again())[0] or client)
 
 
 def _visit(found: FoundSwarm) -> tuple[SwarmClient | None, str]:
-    """Connect to any member. Returns (client, ""), or (None, why not) where the run's folder can be shown instead.
+    """Connect to any member of the swarm.
 
-    Raises NetworkError where nobody answers and there is no such folder.
+    Returns:
+        (client, ""), or (None, reason) if that fails and the run's local folder can be shown instead.
+
+    Raises:
+        NetworkError: If no member answers and there is no local folder.
     """
     from gossip.net.client import SwarmClient
 

@@ -119,7 +119,7 @@ def run(
     if (current := experiments.current(saved)) is not saved:
         changes = {**request.base.changes, "data.recipe": current.data.recipe}
         request = replace(request, base=replace(request.base, changes=changes))
-    base = request.base.with_features(lambda found: experiments.ready(found.on_this_machine(data_dir=data_dir)))
+    base = request.base.with_features(lambda source: experiments.ready(source.on_this_machine(data_dir=data_dir)))
     experiment = base.shared().on_this_machine(data_dir=data_dir)
     data_dir = experiment.node.data_dir if base is request.base else ""  # features are in the cache
     load_dataset(experiment.recipe, data_dir)
