@@ -86,18 +86,18 @@ def directory(
         from gossip.apps.directory.app import application
     except ModuleNotFoundError as error:
         raise MissingExtraError(f"serving a directory needs a web server: {install_extra('board')}") from error
-    key = _key_in(key_file) if key_file else ""
+    key = _load_or_create_key(key_file) if key_file else ""
     config = uvicorn.Config(application(store, key), log_level="error", timeout_graceful_shutdown=1)
-    is_over = threading.Event()
+    stop_event = threading.Event()
 
     def watch() -> None:
-        while not is_over.wait(RESCAN_EVERY_S):
+        while not stop_event.wait(RESCAN_EVERY_S):
             try:
                 rescan()
             except SpecError as error:  # for example, the disk is temporarily unavailable
                 click.echo(str(error), err=True)
 
-    with listener(host, port) as open_port, contextlib.ExitStack() as stack:
+    with listener(host, port) as server_socket, contextlib.ExitStack() as stack:
         point = None
         if meet_port is not None:
             point = stack.enter_context(meet.meeting_point(meet_port, meet_host, relay_rate, relay_per_day))
@@ -105,18 +105,20 @@ def directory(
         click.echo(page_url(host, port, key))
         if point is not None:
             click.echo(meet.introduction(point))
-            threading.Thread(target=meet.report_changes, args=(point, is_over.wait), name="report", daemon=True).start()
-        uvicorn.Server(config).run(sockets=[open_port])
-        is_over.set()
+            threading.Thread(
+                target=meet.report_changes, args=(point, stop_event.wait), name="report", daemon=True
+            ).start()
+        uvicorn.Server(config).run(sockets=[server_socket])
+        stop_event.set()
 
 
-def _key_in(path: Path) -> str:
+def _load_or_create_key(path: Path) -> str:
     """Return the access key in a file, creating the file on first use. Raises NetworkError if it is unusable."""
     import secrets
 
     from gossip.identity.key_files import create_secret, read_secret
 
-    head = "gossip directory key 1: "
+    prefix = "gossip directory key 1: "
     with contextlib.suppress(FileExistsError):
-        create_secret(path, head, secrets.token_bytes(32))
-    return read_secret(path, head, "a directory's key; delete it, and a new one is made").hex()[:32]
+        create_secret(path, prefix, secrets.token_bytes(32))
+    return read_secret(path, prefix, "a directory's key; delete it, and a new one is made").hex()[:32]

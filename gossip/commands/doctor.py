@@ -48,12 +48,12 @@ def doctor(
     if backbone and not spec:
         raise click.UsageError("--backbone goes with SPEC")
     experiment = experiments.read(spec, backbone) if spec else None
-    invitation = None
+    parsed_ticket = None
     if ticket:
-        invitation = parse_ticket(sys.stdin.read(8192) if ticket == "-" else ticket)
+        parsed_ticket = parse_ticket(sys.stdin.read(8192) if ticket == "-" else ticket)
     options = NodeOptions(listen=listen, advertise=advertise)
-    machine = machine_of(options, experiment, joins=invitation is not None)
-    checkup = check_network(machine, invitation, meet)
+    machine = machine_of(options, experiment, joins=parsed_ticket is not None)
+    checkup = check_network(machine, parsed_ticket, meet)
     parent = Path("runs") if Path("runs").is_dir() else Path()
     findings = [*check_machine(experiment or checkup.experiment, parent), *checkup.findings]
     findings += check_firewall(machine.endpoint or "")
@@ -68,6 +68,6 @@ def doctor(
             click.echo(f"{click.style(f'{mark:<4}', fg=colour)}  {finding.name:<{width}}  {text}")
             if finding.fix and finding.verdict != "ok":
                 click.echo(f"{indent}{click.style('->', bold=True)} {finding.fix}")
-    if bad := [finding.name for finding in findings if finding.verdict == BAD]:
-        click.echo(f"gossip: {len(bad)} failed: {', '.join(bad)}", err=True)
+    if failed_checks := [finding.name for finding in findings if finding.verdict == BAD]:
+        click.echo(f"gossip: {len(failed_checks)} failed: {', '.join(failed_checks)}", err=True)
         sys.exit(1)

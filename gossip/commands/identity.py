@@ -32,21 +32,21 @@ def identity(name: str | None, restores: bool) -> None:
     """
     from gossip.identity.person import Person, identity_file, read_person
 
-    before = read_person()
-    person = _restored(before) if restores else before or Person.new()
+    existing = read_person()
+    person = _restore_identity(existing) if restores else existing or Person.new()
     if name is not None:
         person = person.called(name)
-    if person != before:
+    if person != existing:
         person.save()
     if restores:
         click.echo(f"restored in {identity_file()}; now join your swarms again: gossip node --join TICKET")
         return
-    if before is None:
+    if existing is None:
         click.echo(f"made your identity, in {identity_file()}")
     click.echo(f"name    {printable(person.name) or '-'}\nphrase  {person.phrase}")
 
 
-def _restored(before: Person | None) -> Person:
+def _restore_identity(existing: Person | None) -> Person:
     """Restore an identity from a phrase on standard input.
 
     Raises:
@@ -57,8 +57,8 @@ def _restored(before: Person | None) -> Person:
 
     text = click.prompt("phrase", err=True) if sys.stdin.isatty() else sys.stdin.read(1 << 16)
     secret = read_phrase(text).hex()
-    if before is None:
+    if existing is None:
         return Person(secret=secret)
-    if before.secret != secret:
+    if existing.secret != secret:
         raise SpecError(f"{identity_file()}: holds another identity; write down its phrase, and move the file away")
-    return before
+    return existing

@@ -73,24 +73,26 @@ def lr_find(
         curve = range_test(
             trainer, rates, lambda done, loss: report(done, steps, f"rate {rates[done - 1]:.2g}, loss {loss:.3f}")
         )
-    found = suggest(curve)
-    title = experiment.name + (f": learning rate {found.rate:.2g}" if found.rate else ": no learning rate found")
+    suggestion = suggest(curve)
+    title = experiment.name + (
+        f": learning rate {suggestion.rate:.2g}" if suggestion.rate else ": no learning rate found"
+    )
     points = {"rates": curve.rates.tolist(), "losses": curve.losses.tolist(), "smoothed": curve.smoothed.tolist()}
     plot = rate_picture(
-        **points, title=title, subtitle=found.reason, suggested=found.rate, diverged_at=curve.diverged_at
+        **points, title=title, subtitle=suggestion.reason, suggested=suggestion.rate, diverged_at=curve.diverged_at
     )
     with writing_to(picture, "choose another --picture"):
         write_atomically(picture, plot.encode())
     click.echo(f"picture  {picture}")
-    if found.rate is None:
-        raise GossipError(f"{spec}: {found.reason}")
-    click.echo(f"learning_rate = {found.rate:.2g}   # {found.reason}")
+    if suggestion.rate is None:
+        raise GossipError(f"{spec}: {suggestion.reason}")
+    click.echo(f"learning_rate = {suggestion.rate:.2g}   # {suggestion.reason}")
     click.echo('scaling = "members"   # that rate is for one node; a swarm raises it by itself')
     result = {
-        "learning_rate": found.rate,
+        "learning_rate": suggestion.rate,
         "scaling": "members",
-        "reason": found.reason,
-        "steepest": found.steepest,
+        "reason": suggestion.reason,
+        "steepest": suggestion.steepest,
         "diverged_at": curve.diverged_at,
         "samples": len(indices),
         "steps": len(curve.rates),

@@ -93,9 +93,9 @@ def introduction(point: MeetingPoint) -> str:
     from gossip.net.virtual_networks import virtual_network
 
     limits = point.limits
-    place = {"::": "IPv4 and IPv6", "0.0.0.0": "IPv4"}.get(point.ip, point.ip)
+    interfaces = {"::": "IPv4 and IPv6", "0.0.0.0": "IPv4"}.get(point.ip, point.ip)
     lines = [
-        f"meeting point on port {point.port} ({place})",
+        f"meeting point on port {point.port} ({interfaces})",
         f"start a swarm with --meet HOST:{point.port}, where HOST is this machine's public name or address",
         f"relays up to {_rate_text(limits.relay_bytes_per_s)} a link, "
         f"and {_size_text(limits.relay_bytes_per_day)} a day in all"
@@ -111,11 +111,11 @@ def introduction(point: MeetingPoint) -> str:
 
 def report_changes(point: MeetingPoint, wait: Callable[[float], object]) -> None:
     """Print the counters whenever they have changed, until `wait(seconds)` returns a true value."""
-    shown = Counters()
+    last_printed = Counters()
     while not wait(REPORT_EVERY_S):
-        if (counters := point.counters()) != shown:
+        if (counters := point.counters()) != last_printed:
             click.echo(counters_line(counters))
-            shown = counters
+            last_printed = counters
 
 
 def counters_line(counters: Counters) -> str:

@@ -35,7 +35,7 @@ def print_json(result: Any) -> None:
 
 
 @contextlib.contextmanager
-def progress(doing: str = "preparing your data") -> Iterator[Callable[..., None]]:
+def progress(description: str = "preparing your data") -> Iterator[Callable[..., None]]:
     """Show progress on standard error, as a temporary bar on a terminal and as lines elsewhere.
 
     Yields:
@@ -46,9 +46,9 @@ def progress(doing: str = "preparing your data") -> Iterator[Callable[..., None]
 
     console = Console(stderr=True)
     if not console.is_interactive:
-        yield progress_lines(doing, err=True)
+        yield progress_lines(description, err=True)
         return
-    columns = (doing, BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), "{task.description}")
+    columns = (description, BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), "{task.description}")
     bar = Progress(*columns, console=console, transient=True)
     task = bar.add_task("", total=None)
 
@@ -64,7 +64,7 @@ def progress(doing: str = "preparing your data") -> Iterator[Callable[..., None]
         bar.stop()
 
 
-def progress_lines(doing: str = "preparing your data", *, err: bool = False) -> Callable[..., None]:
+def progress_lines(description: str = "preparing your data", *, err: bool = False) -> Callable[..., None]:
     """Return a progress callback that prints lines, for logs or while another live display is open."""
     printed_at = time.perf_counter()
 
@@ -72,6 +72,6 @@ def progress_lines(doing: str = "preparing your data", *, err: bool = False) -> 
         nonlocal printed_at
         if time.perf_counter() - printed_at >= LINE_EVERY_S:
             printed_at = time.perf_counter()
-            click.echo(f"{doing}: {done:,} of {total:,}  {detail}".rstrip(), err=err)
+            click.echo(f"{description}: {done:,} of {total:,}  {detail}".rstrip(), err=err)
 
     return report

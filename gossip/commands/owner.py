@@ -155,7 +155,7 @@ def tell_swarm(
     *,
     confirm: bool = False,
     member: str = "",
-    shown: str = "",
+    description: str = "",
 ) -> None:
     """Sign an owner command, send it to the swarm, and print which members have confirmed it.
 
@@ -178,33 +178,37 @@ def tell_swarm(
 
     if not member:
         check_command(name, value)
-    found = find_swarm(where)
-    key = owner_key_of(found, key_file)
-    if found.permit is None:
+    swarm = find_swarm(where)
+    key = owner_key_of(swarm, key_file)
+    if swarm.permit is None:
         raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket: --run TICKET")
     if confirm:
-        _ask_whether_to_end(found)
-    began = time.perf_counter()
-    with client_of(found) as client:
-        names = names_in(found.run)
+        _ask_whether_to_end(swarm)
+    started_at = time.perf_counter()
+    with client_of(swarm) as client:
+        names = names_in(swarm.run)
         if member:
-            value = key_to_ban(client, found, member, names)
-        told = give_command(client, key, name, value, run=found.run)
+            value = key_to_ban(client, swarm, member, names)
+        delivery = give_command(client, key, name, value, run=swarm.run)
     result: dict[str, Any] = {
         "command": name,
         "value": value,
-        "sequence": told.sequence,
-        "members": told.members,
-        "missing": [seen.update.key.hex() for seen in told.missing],
-        "seconds": round(time.perf_counter() - began, 2),
+        "sequence": delivery.sequence,
+        "members": delivery.members,
+        "missing": [peer.update.key.hex() for peer in delivery.missing],
+        "seconds": round(time.perf_counter() - started_at, 2),
     }
-    silent = [names.get(each[:8], each[:8]) for each in result["missing"]]
-    click.echo(_said(shown or f"{name} {member or value}".strip(), result, silent))
+    unconfirmed = [names.get(member_key[:8], member_key[:8]) for member_key in result["missing"]]
+    click.echo(_delivery_summary(description or f"{name} {member or value}".strip(), result, unconfirmed))
     if member:
-        warning = "Members older than version 0.3.0 ignore bans, and let others in with old tickets. " if silent else ""
+        warning = (
+            "Members older than version 0.3.0 ignore bans, and let others in with old tickets. " if unconfirmed else ""
+        )
         click.echo(warning + NEW_TICKET)
-        click.echo(f"gossip node --join {told.ticket}" if told.ticket else "gossip ticket RUN, where a node runs")
-        result["ticket"] = told.ticket
+        click.echo(
+            f"gossip node --join {delivery.ticket}" if delivery.ticket else "gossip ticket RUN, where a node runs"
+        )
+        result["ticket"] = delivery.ticket
     print_json(result)
 
 
@@ -213,7 +217,7 @@ def is_terminal() -> bool:
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def _ask_whether_to_end(found: FoundSwarm) -> None:
+def _ask_whether_to_end(swarm: FoundSwarm) -> None:
     """Ask whether to end the run on every node. Raises click.Abort unless the answer is yes.
 
     `gossip stop RUN` and `gossip stop --run RUN` look alike, and only the first can be undone.
@@ -221,21 +225,21 @@ def _ask_whether_to_end(found: FoundSwarm) -> None:
 
     from gossip.runs.pidfile import running_pid
 
-    if found.run is not None and running_pid(found.run.path):
-        click.echo(f"to stop only the node on this machine: gossip stop {shell.quote(found.run.path)}", err=True)
+    if swarm.run is not None and running_pid(swarm.run.path):
+        click.echo(f"to stop only the node on this machine: gossip stop {shell.quote(swarm.run.path)}", err=True)
     click.confirm("End the run on every node of the swarm, for good?", abort=True, err=True)
 
 
-def _said(words: str, result: dict[str, Any], silent: list[str]) -> str:
+def _delivery_summary(description: str, result: dict[str, Any], unconfirmed: list[str]) -> str:
     """Return the line that reports how many members have received a command."""
     from gossip.ui.console import counted
 
-    there = counted(result["members"], "living member")
+    members_text = counted(result["members"], "living member")
     if not result["members"]:
-        return f"{words}: every member that is still alive knows it, after {result['seconds']} s"
-    if not silent:
-        return f"{words}: known to all {there}, after {result['seconds']} s"
+        return f"{description}: every member that is still alive knows it, after {result['seconds']} s"
+    if not unconfirmed:
+        return f"{description}: known to all {members_text}, after {result['seconds']} s"
     return printable(
-        f"{words}: {there}; no confirmation yet from {', '.join(silent)}. "
+        f"{description}: {members_text}; no confirmation yet from {', '.join(unconfirmed)}. "
         "The others pass it on to those that are alive; check with: gossip status"
     )

@@ -70,9 +70,11 @@ def plan(
 
     swarm = None
     if measured is not None:
-        for name, word in (("nodes", "--nodes"), ("round_trip_ms", "--round-trip"), ("slots", "--slots")):
+        for name, option_name in (("nodes", "--nodes"), ("round_trip_ms", "--round-trip"), ("slots", "--slots")):
             if is_given(name):
-                raise click.UsageError(f"{word} and --measured: the measured file already sets this; leave one out")
+                raise click.UsageError(
+                    f"{option_name} and --measured: the measured file already sets this; leave one out"
+                )
         swarm = read_measured(measured)
         nodes = swarm.nodes
     with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
@@ -80,8 +82,10 @@ def plan(
     experiment = experiment.on_this_machine(data_dir=data_dir, upload=upload)
     if experiment.note:
         click.echo(experiment.note, err=True)
-    found = estimate.plan(experiment, nodes=nodes, round_trip_s=round_trip_ms / 1e3, seconds=seconds, slots=slots or 0)
+    forecast = estimate.plan(
+        experiment, nodes=nodes, round_trip_s=round_trip_ms / 1e3, seconds=seconds, slots=slots or 0
+    )
     if swarm is not None and measured is not None:
-        found = on_machines(found, experiment, swarm, measured)
-    shown = estimate.lines(found) if swarm is None else lines_with_machines(found)
-    click.echo(strict_json(found) if as_json else "\n".join(shown))
+        forecast = on_machines(forecast, experiment, swarm, measured)
+    lines = estimate.lines(forecast) if swarm is None else lines_with_machines(forecast)
+    click.echo(strict_json(forecast) if as_json else "\n".join(lines))

@@ -73,15 +73,17 @@ def publish(
         raise click.UsageError("--valid: expected 31 days at most")
     if is_removed and keep:
         raise click.UsageError("--remove and --keep contradict each other; leave out one")
-    folder, result = _run_of(run), dict[str, object]()
+    folder, result = _open_run(run), dict[str, object]()
     if is_removed:
         result["id"] = Publisher(folder, key_file, "removed", "").remove(places).id
-        click.echo(f"removed from {_listed(places)}; tickets that were read there stay valid until they expire")
+        click.echo(
+            f"removed from {_format_directories(places)}; tickets that were read there stay valid until they expire"
+        )
     elif title is not None:
         publisher = Publisher(folder, key_file, title, description)
         valid_s = valid_s or (REFRESHED_VALID_S if keep else DEFAULT_VALID_S)
         entry = publisher.publish(places, valid_s)
-        _tell(entry, places)
+        _print_published(entry, places)
         if keep:
             _repeat(lambda: publisher.publish(places, valid_s), min(REFRESH_S, valid_s / 3), folder)
             entry = publisher.remove(places)
@@ -90,18 +92,18 @@ def publish(
         raise click.UsageError('--title is missing: say what is trained, such as --title "Birds of our valley"')
     else:
         result["id"] = report_members(folder, places)
-        click.echo(f"told {_listed(places)} where the members are now")
+        click.echo(f"told {_format_directories(places)} where the members are now")
         if keep:
             _repeat(lambda: report_members(folder, places), REFRESH_S, folder)
     print_json(result | {"into": places})
 
 
-def _run_of(given: str) -> RunFolder:
+def _open_run(path: str) -> RunFolder:
     from gossip.live.find_swarm import newest_run
     from gossip.runs import RunFolder
 
-    if given:
-        return RunFolder.open(given)
+    if path:
+        return RunFolder.open(path)
     try:
         return newest_run()
     except SpecError as error:
@@ -125,12 +127,12 @@ def _repeat(refresh: Callable[[], object], every_s: float, run: RunFolder) -> No
     click.echo("the run is over")
 
 
-def _listed(places: tuple[str, ...]) -> str:
+def _format_directories(places: tuple[str, ...]) -> str:
     """List the directories for display, without their access keys."""
     return ", ".join(place.partition("?")[0] for place in places)
 
 
-def _tell(entry: Entry, places: tuple[str, ...]) -> None:
+def _print_published(entry: Entry, places: tuple[str, ...]) -> None:
     from gossip.apps.directory.publishing import is_local
     from gossip.net.tickets import parse_ticket
     from gossip.protocol.interface.routes import described
@@ -138,10 +140,10 @@ def _tell(entry: Entry, places: tuple[str, ...]) -> None:
 
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(entry.expires))
     seeds = [address for address, _ in parse_ticket(entry.ticket).seeds]
-    click.echo(f"published in {_listed(places)}")
+    click.echo(f"published in {_format_directories(places)}")
     click.echo(f"valid until {until}; newcomers connect to {', '.join(map(described, seeds))}", err=True)
     is_lan_only = are_for_one_network(seeds)
     if is_lan_only or all(map(is_local, ",".join(seeds).split(","))):
         ipv6_note = unless_ipv6(seeds) if is_lan_only else ""
-        limit = f"nobody outside your network can connect there{ipv6_note}"
-        click.echo(f"{limit}; for them, start a node with {WAYS_IN}", err=True)
+        warning = f"nobody outside your network can connect there{ipv6_note}"
+        click.echo(f"{warning}; for them, start a node with {WAYS_IN}", err=True)

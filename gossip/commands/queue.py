@@ -19,7 +19,7 @@ from gossip.errors import SpecError
 UNITS = {"": 1, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 
 
-def _size(text: str) -> int:
+def _parse_size(text: str) -> int:
     match = re.fullmatch(r"\s*([0-9]+(?:\.[0-9]*)?)\s*([kmgt]?)i?b?\s*", text.lower())
     size = float(match[1]) * UNITS[match[2]] if match else 0
     if match is None or size > 1e18:
@@ -53,20 +53,20 @@ def queue(context: click.Context) -> None:
     elif not jobs:
         click.echo("nothing was queued yet; add a command: gossip queue add -- gossip train experiment.toml")
     else:
-        _show(jobs)
+        _print_jobs(jobs)
 
 
 @queue.command(context_settings={"allow_interspersed_args": False})
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @text_option("--name", "Name of the job and of its run.  [default: the program's name]")
 @option("--cores", "Number of cores that the job needs.  [default: all; 1 with --on]", type=click.IntRange(min=1))
-@option("--memory SIZE", "Memory that the job needs, such as 4GB.", default="0", read=_size, show_default=False)
+@option("--memory SIZE", "Memory that the job needs, such as 4GB.", default="0", read=_parse_size, show_default=False)
 @option("--gpus", "Number of GPUs to reserve for the job.", default=0, type=click.IntRange(min=0))
 @option(
     "--disk SIZE",
     "Free disk space that the job needs to start, such as 10GB.",
     default="0",
-    read=_size,
+    read=_parse_size,
     show_default=False,
 )
 @option("--priority", "Jobs with a higher priority run first.", default=0, show_default=True)
@@ -97,7 +97,7 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
     from gossip.apps.queue.scheduler import Capacity, ensure, why_never
     from gossip.apps.queue.store import Store
 
-    is_ours = place_of(place).has_our_folders
+    shares_file_system = place_of(place).has_our_folders
     machine = Capacity.this()
     if name and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
         raise click.BadParameter(f"{name!r}: expected letters, digits, '.', '_' or '-'", param_hint="--name")
@@ -106,29 +106,29 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
         command = ("sh", "-c", command[0])
     else:
         words = [command[0] or "job"]
-    plain = re.sub(r"[^A-Za-z0-9._-]+", "-", Path(words[0]).name).strip("-._")[:64] or "job"
+    default_name = re.sub(r"[^A-Za-z0-9._-]+", "-", Path(words[0]).name).strip("-._")[:64] or "job"
     try:
-        here = Path.cwd()
+        cwd = Path.cwd()
     except FileNotFoundError as error:
         raise SpecError("the folder you are in is gone; go to another one") from error
-    local = here / (folder or "")
-    if is_ours and not local.is_dir():
+    job_folder = cwd / (folder or "")
+    if shares_file_system and not job_folder.is_dir():
         raise SpecError(f"--folder {folder}: no such folder")
-    if not str(local).isprintable():
-        raise SpecError(f"{str(local)!r}: the folder's name has characters that cannot be printed; rename it")
-    fields |= {"place": place, "folder": str(local) if is_ours else folder or "", "origin": str(here)}
+    if not str(job_folder).isprintable():
+        raise SpecError(f"{str(job_folder)!r}: the folder's name has characters that cannot be printed; rename it")
+    fields |= {"place": place, "folder": str(job_folder) if shares_file_system else folder or "", "origin": str(cwd)}
     fields["limit_s"] = fields["limit_s"] or 0.0
     cores = cores or (1 if place else machine.cores)
     with Store() as store:
-        number = store.add(command, cores=cores, name=name or plain, environment=os.environ, **fields)
-        job = store.job(number)
-        if not place and (why := why_never(job, machine)):
-            store.cancel(number)
-            raise SpecError(f"this job can never run here: it {why}")
+        job_id = store.add(command, cores=cores, name=name or default_name, environment=os.environ, **fields)
+        job = store.job(job_id)
+        if not place and (reason := why_never(job, machine)):
+            store.cancel(job_id)
+            raise SpecError(f"this job can never run here: it {reason}")
     ensure()
     if not place and "/" not in command[0] and not shutil.which(command[0]):
         click.echo(f"there is no program {command[0]!r} here yet", err=True)
-    click.echo(f"job {number}; gossip queue shows how it goes, gossip queue log {number} what it prints")
+    click.echo(f"job {job_id}; gossip queue shows how it goes, gossip queue log {job_id} what it prints")
 
 
 @queue.command()
@@ -138,8 +138,8 @@ def cancel(job: int) -> None:
     from gossip.apps.queue.store import OVER, Store
 
     with Store() as store:
-        before = store.cancel(job)
-    click.echo(f"job {job} is {before} already" if before in OVER else f"job {job}: cancelled")
+        previous_state = store.cancel(job)
+    click.echo(f"job {job} is {previous_state} already" if previous_state in OVER else f"job {job}: cancelled")
 
 
 @queue.command()
@@ -176,10 +176,10 @@ def log(job: int) -> None:
     from gossip.apps.queue.store import Store
 
     with Store() as store:
-        found = store.job(job)
-    path = Path(found.run, "output.log")
-    if not found.run or not path.is_file():
-        raise SpecError(f"job {job} is {found.state}, and has printed nothing")
+        record = store.job(job)
+    path = Path(record.run, "output.log")
+    if not record.run or not path.is_file():
+        raise SpecError(f"job {job} is {record.state}, and has printed nothing")
     with path.open("rb") as file:
         shutil.copyfileobj(file, sys.stdout.buffer)
 
@@ -218,7 +218,7 @@ def unit(is_installed: bool) -> None:
     say(*install_warnings(is_sandboxed=False), err=True)
 
 
-def _show(jobs: list[dict]) -> None:
+def _print_jobs(jobs: list[dict]) -> None:
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
@@ -229,9 +229,9 @@ def _show(jobs: list[dict]) -> None:
     console = Console(highlight=False)
     table = Table("job", "state", "took", "command", pad_edge=False, box=None)
     for job in jobs[:40]:
-        took = duration((job["ended"] or time.time()) - job["began"]) if job["began"] else "-"
-        why = f"  ({job['why']})" if job["why"] else ""
-        table.add_row(str(job["id"]), job["state"], took, Text(printable(job["command"] + why)))
+        elapsed = duration((job["ended"] or time.time()) - job["began"]) if job["began"] else "-"
+        reason = f"  ({job['why']})" if job["why"] else ""
+        table.add_row(str(job["id"]), job["state"], elapsed, Text(printable(job["command"] + reason)))
     console.print(table)
     if len(jobs) > 40:
         console.print(f"and {len(jobs) - 40} more: gossip queue --json")

@@ -22,19 +22,19 @@ def print_orders(state: StateFolder, deployment: Deployment) -> None:
         GossipError: If a cloud provider cannot say which machines are already rented.
     """
     fleet = Fleet(state, deployment)
-    absent = fleet.refresh(sets_shutdown=False)
-    wanted = missing(fleet, absent)
-    for line in dict.fromkeys(line for host in wanted for line in Order(fleet, host).lines()):
+    unavailable = fleet.refresh(sets_shutdown=False)
+    hosts_to_rent = missing(fleet, unavailable)
+    for line in dict.fromkeys(line for host in hosts_to_rent for line in Order(fleet, host).lines()):
         click.echo(line)
-    if unknown := {str(error) for error in absent.values() if error.code != "gone"}:
+    if lookup_errors := {str(error) for error in unavailable.values() if error.code != "gone"}:
         raise GossipError(
-            f"cannot tell whether some of these machines are rented already: {'; '.join(sorted(unknown))}"
+            f"cannot tell whether some of these machines are rented already: {'; '.join(sorted(lookup_errors))}"
         )
-    if not wanted:
+    if not hosts_to_rent:
         click.echo("nothing to rent: up would go straight to the hosts", err=True)
 
 
-def rent_missing(calls: Calls, is_agreed: bool, only: tuple[str, ...]) -> dict[str, HostError]:
+def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dict[str, HostError]:
     """Rent the machines that the deployment lacks, after one confirmation.
 
     Args:
@@ -52,23 +52,23 @@ def rent_missing(calls: Calls, is_agreed: bool, only: tuple[str, ...]) -> dict[s
     fleet = Fleet(state, deployment)
     if not fleet.hosts():
         return {}
-    closed = fleet.closed_to_us()
-    absent = fleet.refresh() | closed
-    wanted = [host for host in missing(fleet, absent) if host.label in (only or absent)]
-    if wanted and any(RunFolder(file.parent).is_finished for file in state.kept.glob("*/nodes/*/run/run.json")):
+    inaccessible = fleet.closed_to_us()
+    unavailable = fleet.refresh() | inaccessible
+    hosts_to_rent = [host for host in missing(fleet, unavailable) if host.label in (only or unavailable)]
+    if hosts_to_rent and any(RunFolder(file.parent).is_finished for file in state.kept.glob("*/nodes/*/run/run.json")):
         raise GossipError("the run is over, so no machine is rented for it; collect fetches the models")
-    if wanted:
-        for reason in sorted({str(error) for label, error in closed.items() if label in (only or closed)}):
+    if hosts_to_rent:
+        for reason in sorted({str(error) for label, error in inaccessible.items() if label in (only or inaccessible)}):
             console.print(f"cannot rent all: {reason}", markup=False)
-        announce(fleet, wanted, console)
-        if not is_agreed and not sys.stdin.isatty():
+        announce(fleet, hosts_to_rent, console)
+        if not is_confirmed and not sys.stdin.isatty():
             raise SpecError("cannot ask for confirmation without a terminal; give --yes to rent without asking")
-        if not is_agreed and not click.confirm("Rent them?", default=False):
+        if not is_confirmed and not click.confirm("Rent them?", default=False):
             raise GossipError("nothing was rented")
-        failures = rent(fleet, wanted, calls)
-        absent = fleet.refresh() | closed | failures
+        failures = rent(fleet, hosts_to_rent, calls)
+        unavailable = fleet.refresh() | inaccessible | failures
         state.save(deployment)
-    return absent
+    return unavailable
 
 
 def give_back(calls: Calls) -> None:

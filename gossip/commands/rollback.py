@@ -35,8 +35,10 @@ def rollback(run: str, to: str, yes: bool, key_file: Path | None) -> None:
     from gossip.spec.points_in_time import clock_text
 
     now = time.time()
-    point, made = point_to_go_back_to(find_swarm(run).run, to, now)
+    rollback_point, checkpoint_time = point_to_go_back_to(find_swarm(run).run, to, now)
     if not yes and is_terminal():
-        question = f"Take every node of the swarm back to about {clock_text(made, now)}, and lose the training since?"
+        question = f"Take every node of the swarm back to about {clock_text(checkpoint_time, now)}, and lose the training since?"
         click.confirm(question, abort=True, err=True)
-    tell_swarm("rollback", str(point), run, key_file, description=f"back to about {clock_text(made, now)}")
+    tell_swarm(
+        "rollback", str(rollback_point), run, key_file, description=f"back to about {clock_text(checkpoint_time, now)}"
+    )

@@ -28,11 +28,11 @@ class SectionedGroup(click.Group):
     """A group whose help has a heading for each of SECTIONS, and which refuses NEED_POSIX on Windows."""
 
     def resolve_command(
-        self, context: click.Context, words: list[str]
+        self, context: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if IS_WINDOWS and words[0] in NEED_POSIX and not {*words} & {*context.help_option_names}:
-            raise SpecError(f"the {words[0]} command needs {NEED_POSIX[words[0]]}")
-        return super().resolve_command(context, words)
+        if IS_WINDOWS and args[0] in NEED_POSIX and not {*args} & {*context.help_option_names}:
+            raise SpecError(f"the {args[0]} command needs {NEED_POSIX[args[0]]}")
+        return super().resolve_command(context, args)
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         longest = max(map(len, self.commands))

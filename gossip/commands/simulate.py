@@ -21,47 +21,47 @@ if TYPE_CHECKING:
     from gossip.sim.conditions import Conditions, Partition
 
 
-def _rate(text: str) -> float:
+def _parse_rate(text: str) -> float:
     """Parse "10mbit/s" or "10mbit" as bytes per second. Raises SpecError if it is invalid."""
     text = text.strip()
     return bytes_per_s(text if text.endswith(("/s", "ps")) or not text[-1:].isalpha() else text + "/s")
 
 
-def _rates(text: str) -> tuple[float, float]:
+def _parse_rates(text: str) -> tuple[float, float]:
     """Parse "10mbit" or "10mbit,50mbit" as (upload, download) in bytes per second. Raises SpecError."""
     up, _, down = text.partition(",")
     try:
-        return _rate(up), _rate(down or up)
+        return _parse_rate(up), _parse_rate(down or up)
     except SpecError as error:
         raise SpecError(f'{text!r}: expected a rate, such as "10mbit", or up and down, "10mbit,50mbit"') from error
 
 
-def _factor(text: str) -> float:
+def _parse_factor(text: str) -> float:
     from gossip.spec.units import factor_of
 
     return factor_of(text)
 
 
-def _churn(text: str) -> float:
+def _parse_churn(text: str) -> float:
     try:
         return fraction(text.strip().removesuffix("/min"))
     except SpecError as error:
         raise SpecError(f"{text!r}: expected a share of the nodes per minute, at most 100%, such as 10%/min") from error
 
 
-def _bad(text: str) -> BadMembers:
+def _parse_bad_members(text: str) -> BadMembers:
     from gossip.sim.bad_members import bad_members
 
     return bad_members(text)
 
 
-def _partition(text: str) -> Partition:
+def _parse_partition(text: str) -> Partition:
     from gossip.sim.conditions import Partition
 
-    length, _, at = text.partition("@")
-    if not at:
+    duration, _, start = text.partition("@")
+    if not start:
         raise SpecError(f"{text!r}: expected how long and when, such as 30s@60s")
-    return Partition(seconds(length), seconds(at))
+    return Partition(seconds(duration), seconds(start))
 
 
 @click.command()
@@ -74,20 +74,24 @@ def _partition(text: str) -> Partition:
     default="lan",
     type=click.Choice(["lan", "wan", "home", "hostile"]),
 )
-@option("--bandwidth RATE", 'Bandwidth of each node: "10mbit", or upload and download, "10mbit,50mbit".', read=_rates)
+@option(
+    "--bandwidth RATE", 'Bandwidth of each node: "10mbit", or upload and download, "10mbit,50mbit".', read=_parse_rates
+)
 @option("--delay TIME", 'One-way delay between two nodes, such as "80ms".', name="delay_s", read=seconds)
 @option("--loss SHARE", 'Share of exchange messages that are lost, such as "5%".', read=fraction)
 @option(
     "--churn SHARE/min",
     'Share of nodes killed each minute, and then restarted or replaced, such as "10%/min".',
     name="churn_per_min",
-    read=_churn,
+    read=_parse_churn,
 )
-@option("--speed-spread FACTOR", 'Speed of the fastest node relative to the slowest, such as "10x".', read=_factor)
+@option(
+    "--speed-spread FACTOR", 'Speed of the fastest node relative to the slowest, such as "10x".', read=_parse_factor
+)
 @option(
     "--partition LENGTH@TIME",
     'Split the swarm in two for a while: "30s@60s" means for 30 s, after 60 s.',
-    read=_partition,
+    read=_parse_partition,
 )
 @option("--regions COUNT", "Number of distant regions to spread the nodes over.  [default: 1]", type=click.IntRange(1))
 @option(
@@ -100,7 +104,7 @@ def _partition(text: str) -> Partition:
     "--region-bandwidth RATE",
     "Bandwidth from each region to all others, shared by its nodes.  [default: no limit]",
     name="region_bytes_per_s",
-    read=_rate,
+    read=_parse_rate,
 )
 @option(
     "--step TIME",
@@ -121,7 +125,7 @@ def _partition(text: str) -> Partition:
     "--bad COUNT:ATTACK",
     'Make some nodes spoil the others\' models: "3:flip". ATTACK is random, flip, labels, pull, flood, fail, alie, '
     "ipm, dissensus, projections, backdoor or donor. Accuracies are those of the other nodes.",
-    read=_bad,
+    read=_parse_bad_members,
 )
 @data.backbone
 @options.data_dir
@@ -133,7 +137,13 @@ def _partition(text: str) -> Partition:
 )
 @options.as_json
 def simulate(
-    spec: Path | None, preset: str, backbone: str, data_dir: str, run_dir: Path | None, trials: int | None, **given: Any
+    spec: Path | None,
+    preset: str,
+    backbone: str,
+    data_dir: str,
+    run_dir: Path | None,
+    trials: int | None,
+    **overrides: Any,
 ) -> None:
     """Simulate a swarm in virtual time.
 
@@ -155,10 +165,12 @@ def simulate(
     """
     if spec is None:
         context = click.get_current_context()
-        if alien := sorted(filter(is_given, context.params.keys() - {"seed", "trials"})):
-            typed = next(each.opts[0] for each in context.command.params if each.name == alien[0])
-            raise click.UsageError(f"{typed} needs a SPEC: without one, each trial draws these settings itself")
-        _play_trials(given["seed"], trials or 1)
+        if unexpected_options := sorted(filter(is_given, context.params.keys() - {"seed", "trials"})):
+            option_name = next(
+                parameter.opts[0] for parameter in context.command.params if parameter.name == unexpected_options[0]
+            )
+            raise click.UsageError(f"{option_name} needs a SPEC: without one, each trial draws these settings itself")
+        _run_trials(overrides["seed"], trials or 1)
         return
     if trials:
         raise click.UsageError("--trials draws its own experiments: leave out SPEC")
@@ -168,9 +180,9 @@ def simulate(
     from gossip.ui.summary import print_summary
 
     # Each remaining option is named after a field of Plan, or changes the preset.
-    changes = {name: value for name, value in given.items() if value is not None}
-    planned = {field.name: changes.pop(field.name) for field in fields(Plan) if field.name in changes}
-    plan = Plan(conditions=_changed(PRESETS[preset], **changes), **planned)
+    changes = {name: value for name, value in overrides.items() if value is not None}
+    plan_fields = {field.name: changes.pop(field.name) for field in fields(Plan) if field.name in changes}
+    plan = Plan(conditions=_with_overrides(PRESETS[preset], **changes), **plan_fields)
     experiment = experiments.read_or_suggest(spec, backbone, plan.nodes)
     experiment = experiments.ready(experiment.on_this_machine(data_dir=data_dir))
     console = SimulationConsole(f"{experiment.name}: {plan.nodes} simulated nodes")
@@ -181,18 +193,18 @@ def simulate(
     print_json(result)
 
 
-def _changed(conditions: Conditions, **given: Any) -> Conditions:
+def _with_overrides(conditions: Conditions, **overrides: Any) -> Conditions:
     """Return the preset with the user's overrides. Changing the delay scales the jitter with it."""
-    if "bandwidth" in given:
-        given["upload_bytes_per_s"], given["download_bytes_per_s"] = given.pop("bandwidth")
-    if "delay_s" in given and conditions.delay_s:
-        given["jitter_s"] = conditions.jitter_s * given["delay_s"] / conditions.delay_s
-    if "partition" in given:
-        given["partitions"] = (given.pop("partition"),)
-    return replace(conditions, **given)
+    if "bandwidth" in overrides:
+        overrides["upload_bytes_per_s"], overrides["download_bytes_per_s"] = overrides.pop("bandwidth")
+    if "delay_s" in overrides and conditions.delay_s:
+        overrides["jitter_s"] = conditions.jitter_s * overrides["delay_s"] / conditions.delay_s
+    if "partition" in overrides:
+        overrides["partitions"] = (overrides.pop("partition"),)
+    return replace(conditions, **overrides)
 
 
-def _play_trials(first: int, count: int) -> None:
+def _run_trials(first_seed: int, count: int) -> None:
     """Run `count` randomised fault trials on all cores, with consecutive seeds.
 
     At the first failure, print its report and exit with status 1.
@@ -210,29 +222,29 @@ def _play_trials(first: int, count: int) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # raises KeyboardInterrupt, which ends the pool as well
     try:
         with get_context("spawn").Pool(available_cores()) as pool:
-            played = pool.imap(play, range(first, first + count), chunksize=4)
-            found = list(track(played, "trials", total=count, transient=True, disable=not sys.stdout.isatty()))
+            report_stream = pool.imap(play, range(first_seed, first_seed + count), chunksize=4)
+            reports = list(track(report_stream, "trials", total=count, transient=True, disable=not sys.stdout.isatty()))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     except TrialFailed as failure:
         click.echo(str(failure), err=True)
         print_json({"error": str(failure).splitlines()[0]})
         sys.exit(1)
-    exchanges = sum(report.exchanges for report in found)
-    halves = sum(report.half_finished for report in found)
-    drift = max(report.drift for report in found)
-    apart = [report.seed for report in found if report.kept_apart]
-    kinds = dict(sorted(Counter(report.kind.value for report in found).items()))
+    exchanges = sum(report.exchanges for report in reports)
+    half_finished = sum(report.half_finished for report in reports)
+    drift = max(report.drift for report in reports)
+    isolating_seeds = [report.seed for report in reports if report.kept_apart]
+    kinds = dict(sorted(Counter(report.kind.value for report in reports).items()))
     if wants_json():
-        figures = {"trials": count, "exchanges": exchanges, "half_finished": halves, "drift_max": drift}
-        print_json(figures | {"kept_apart": apart, "kinds": kinds})
+        totals = {"trials": count, "exchanges": exchanges, "half_finished": half_finished, "drift_max": drift}
+        print_json(totals | {"kept_apart": isolating_seeds, "kinds": kinds})
     else:
         click.echo(
-            f"{counted(count, 'trial')} passed: {exchanges:,} exchanges, of which {halves:,} reached one side only "
+            f"{counted(count, 'trial')} passed: {exchanges:,} exchanges, of which {half_finished:,} reached one side only "
             f"(that moved the mean model by at most {drift:.1%}), "
-            f"{sum(report.virtual_s for report in found) / 3600:.1f} h of virtual time"
+            f"{sum(report.virtual_s for report in reports) / 3600:.1f} h of virtual time"
         )
         click.echo("kinds of members: " + ", ".join(f"{trials} {kind}" for kind, trials in kinds.items()))
-        if apart:
-            seeds = ", ".join(map(str, apart))
+        if isolating_seeds:
+            seeds = ", ".join(map(str, isolating_seeds))
             click.echo(f"the defence against bad members kept an honest one apart from the others with seed {seeds}")

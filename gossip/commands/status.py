@@ -38,8 +38,8 @@ def status(where: str, watch: bool) -> None:
     from gossip.live.status import current_report, is_over, names_in
     from gossip.ui.status_table import StatusTable
 
-    found = find_swarm(where)
-    client, why = _visit(found)
+    swarm = find_swarm(where)
+    client, error_text = _connect(swarm)
     console, live = Console(highlight=False), None
     with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as stack:
         if client is not None:
@@ -47,22 +47,22 @@ def status(where: str, watch: bool) -> None:
             if watch and console.is_interactive and not wants_json():
                 live = stack.enter_context(Live(console=console, auto_refresh=False))
         while True:
-            report = current_report(client, found.run, names_in(found.run) if client is not None else {})
+            report = current_report(client, swarm.run, names_in(swarm.run) if client is not None else {})
             if wants_json():
                 print_json(report)
             elif live is not None:
                 live.update(StatusTable(report, "Ctrl-C ends this view; the swarm goes on"), refresh=True)
             else:
-                console.print(StatusTable(report, why), crop=False)
+                console.print(StatusTable(report, error_text), crop=False)
             if client is None or not watch or is_over(report):
                 return
             client.listen(WATCH_EVERY_S)
             if not client.is_linked:  # after a ban, members disconnect every client that is not a member
                 with contextlib.suppress(GossipError):
-                    client = stack.enter_context(_visit(found.again())[0] or client)
+                    client = stack.enter_context(_connect(swarm.again())[0] or client)
 
 
-def _visit(found: FoundSwarm) -> tuple[SwarmClient | None, str]:
+def _connect(swarm: FoundSwarm) -> tuple[SwarmClient | None, str]:
     """Connect to any member of the swarm.
 
     Returns:
@@ -73,11 +73,11 @@ def _visit(found: FoundSwarm) -> tuple[SwarmClient | None, str]:
     """
     from gossip.net.client import SwarmClient
 
-    if found.permit is None:
+    if swarm.permit is None:
         return None, "no swarm.json in that folder, so no member could be contacted"
     try:
-        return SwarmClient(found.permit, found.endpoints, found.swarm_id), ""
+        return SwarmClient(swarm.permit, swarm.endpoints, swarm.swarm_id), ""
     except NetworkError as error:
-        if found.run is None:
+        if swarm.run is None:
             raise
         return None, str(error)

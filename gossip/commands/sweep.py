@@ -20,8 +20,8 @@ from gossip.platforms.limits import available_cores
 class _RunByDefault(click.Group):
     """`gossip sweep SPEC` is `gossip sweep run SPEC`."""
 
-    def parse_args(self, context: click.Context, words: list[str]) -> list[str]:
-        return super().parse_args(context, words if words and words[0] in self.commands else ["run", *words])
+    def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(context, args if args and args[0] in self.commands else ["run", *args])
 
 
 @click.group(cls=_RunByDefault)
@@ -87,7 +87,13 @@ def _jobs(text: str) -> int:
 @data_dir
 @as_json
 def run(
-    spec: Path, grid_words: tuple[str, ...], jobs: int, folder: Path | None, backbone: str, data_dir: str, **given: Any
+    spec: Path,
+    grid_words: tuple[str, ...],
+    jobs: int,
+    folder: Path | None,
+    backbone: str,
+    data_dir: str,
+    **overrides: Any,
 ) -> None:
     """Train with each combination of settings.
 
@@ -113,7 +119,9 @@ def run(
     from gossip.data.store import load_dataset
     from gossip.ui.console import counted
 
-    request = read_sweep(spec, grid_words, {key: value for key, value in given.items() if value is not None}, backbone)
+    request = read_sweep(
+        spec, grid_words, {key: value for key, value in overrides.items() if value is not None}, backbone
+    )
     say(request.note, err=True)
     saved = request.base.shared()
     if (current := experiments.current(saved)) is not saved:
@@ -125,26 +133,28 @@ def run(
     load_dataset(experiment.recipe, data_dir)
     with closing(open_folder(folder or Path("runs") / f"{experiment.name}-sweep", base)) as sweep_folder:
         if not request.stop_early:  # trials that an earlier command stopped early are trained to their end
-            sweep_folder.records = {key: each for key, each in sweep_folder.records.items() if each.state != "stopped"}
+            sweep_folder.records = {
+                key: record for key, record in sweep_folder.records.items() if record.state != "stopped"
+            }
         rows = sweep_folder.keep(request.points)
         trials = trials_of(rows, request.seed, request.seeds)
         shared = {"base": base.to_json(), "data_dir": data_dir}
         with SweepConsole() as console:
             pool = Pool(shared, min(jobs, len(trials)), sweep_folder.path)
-            active = Sweep(sweep_folder, rows, trials, pool, request.stop_early, console.on_change)
-            console.show_plan(active)
-            if active.unsaved:
+            runner = Sweep(sweep_folder, rows, trials, pool, request.stop_early, console.on_change)
+            console.show_plan(runner)
+            if runner.unsaved:
                 warm_up("sweep")  # once here, or every worker would compile
-                active.run()
-        console.show(active.standings(), f"{experiment.name}, best first")
-        console.show_best(active)
-        print_json(active.result())
-    left = counted(active.unsaved, "trial")
-    if active.stopped_by:
-        click.echo(f"gossip: stopped; {left} to go; run the same command again to continue", err=True)
-        sys.exit(128 + active.stopped_by)
-    if active.unsaved:
-        raise GossipError(f"{left} failed; the same command tries again; more in {sweep_folder.path}/worker-*.log")
+                runner.run()
+        console.show(runner.standings(), f"{experiment.name}, best first")
+        console.show_best(runner)
+        print_json(runner.result())
+    remaining = counted(runner.unsaved, "trial")
+    if runner.stopped_by:
+        click.echo(f"gossip: stopped; {remaining} to go; run the same command again to continue", err=True)
+        sys.exit(128 + runner.stopped_by)
+    if runner.unsaved:
+        raise GossipError(f"{remaining} failed; the same command tries again; more in {sweep_folder.path}/worker-*.log")
 
 
 @sweep.command()
@@ -168,16 +178,16 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
     rows = ranking(sweep_folder.rows, sweep_folder.records.values())
     if trial is None and not (rows and rows[0].state == "finished"):
         raise SpecError(f"{folder}: no trial has finished yet; go on with the sweep, or give --trial N")
-    chosen = next((row for row in rows if trial in (None, row.number)), None)
-    if chosen is None:
+    chosen_row = next((row for row in rows if trial in (None, row.number)), None)
+    if chosen_row is None:
         raise SpecError(f"--trial {trial}: this sweep has trials 1 to {len(rows)}")
     if out.exists():
         raise SpecError(f"{out}: exists already; choose another name, or remove it")
-    text, has_comments = promoted(sweep_folder.base, chosen.point, out, adds_scaling=sweep_folder.adds_scaling)
-    judged = f"{chosen.accuracy:.2%} on validation samples" if chosen.accuracy is not None else chosen.state
-    head = f"# Trial {chosen.number} of {folder}: {values_of(chosen.point)}; {judged}.\n"
+    text, has_comments = promoted(sweep_folder.base, chosen_row.point, out, adds_scaling=sweep_folder.adds_scaling)
+    score = f"{chosen_row.accuracy:.2%} on validation samples" if chosen_row.accuracy is not None else chosen_row.state
+    header = f"# Trial {chosen_row.number} of {folder}: {values_of(chosen_row.point)}; {score}.\n"
     with writing_to(out, "choose another name"):
-        write_atomically(out, (head + text).encode(errors="replace"))
-    click.echo(f"{out}: trial {chosen.number}, {values_of(chosen.point)} ({judged})")
+        write_atomically(out, (header + text).encode(errors="replace"))
+    click.echo(f"{out}: trial {chosen_row.number}, {values_of(chosen_row.point)} ({score})")
     if not has_comments:
         click.echo("its comments could not be kept: the file's layout is unusual")
