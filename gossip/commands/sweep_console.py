@@ -19,8 +19,8 @@ from gossip.platforms import shell
 from gossip.ui.console import Cell, counted, printable, table_that_fits
 
 COLOURS = {"finished": "", "stopped": "yellow", "running": "green", "waiting": "dim"}
-LINE_EVERY_S = 10.0  # between lines of progress, where there is no terminal and no trial ends
-ROWS_LIVE_SPARE = 8  # lines of a terminal that the live table's rows leave free
+LINE_EVERY_S = 10.0  # interval between progress lines when there is no terminal
+ROWS_LIVE_SPARE = 8  # terminal lines reserved for everything but the live table's rows
 
 
 class SweepConsole:
@@ -45,7 +45,7 @@ class SweepConsole:
         self._console.print(printable(line), markup=False, emoji=False, soft_wrap=True)
 
     def show_plan(self, sweep: Sweep) -> None:
-        """Say what is about to be trained, and how it is measured."""
+        """Print what will be trained, and how it will be evaluated."""
         base, trials = sweep.folder.base, len(sweep.trials)
         experiment = base.shared()
         learnt, held_out = samples_to_learn(experiment), validation_size(experiment)
@@ -62,7 +62,7 @@ class SweepConsole:
             )
 
     def on_change(self, sweep: Sweep, ended: Progress | None) -> None:
-        """A trial has begun or was evaluated; or, where `ended` is given, that trial has ended."""
+        """Update the display after a trial has started, been evaluated, or ended. `ended` is set in the last case."""
         self._sweep = sweep
         if self._live is not None:
             self._live.start()
@@ -104,7 +104,7 @@ class SweepConsole:
 
 
 def one_line(trial: Progress, with_seed: bool) -> str:
-    """A trial that has ended, in one line: its values and its accuracy, or how it ended and why."""
+    """Format an ended trial as one line: its hyperparameters and its accuracy, or why it ended early."""
     accuracy = f"{trial.accuracies[-1]:.2%}" if trial.accuracies and trial.state == "finished" else trial.state
     seed = f", seed {trial.seed}" if with_seed else ""
     why = f" ({trial.why})" if trial.why else ""
@@ -112,7 +112,7 @@ def one_line(trial: Progress, with_seed: bool) -> str:
 
 
 def how_far(trial: Progress) -> str:
-    """A trial that is being trained, in a few words: how much of it is done, and its accuracy."""
+    """Format a running trial's progress and accuracy."""
     accuracy = f" with {trial.accuracies[-1]:.1%}" if trial.accuracies else ""
     return f"trial {trial.number} at {len(trial.accuracies) / EVALUATIONS:.0%}{accuracy}"
 
@@ -122,7 +122,7 @@ def values_of(point: dict[str, Any]) -> str:
 
 
 def short(key: str) -> str:
-    """A key without its section: no two sections share a key that can be swept."""
+    """Strip a key's section. The rest is unique among the keys that can be swept."""
     return key.rpartition(".")[2]
 
 

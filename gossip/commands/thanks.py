@@ -1,4 +1,4 @@
-"""`gossip thanks`: who has helped a run."""
+"""`gossip thanks` lists the members who have contributed to a run."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from gossip.runs import RunFolder
     from gossip.thanks.weighting import Helped
 
-# Names that Markdown shows as they are. All others are set as code, where nothing is markup, a link or a mention.
+# Names that are safe in Markdown. Others are formatted as code, so that they cannot become markup, links or mentions.
 PLAIN_NAME = re.compile(r"(?:[^\W_]|[ '’-]|\. )+")
 
 
@@ -55,7 +55,11 @@ def thanks(run: str, out: Path | None) -> None:
 
 
 def helped_in(run: RunFolder) -> list[Helped]:
-    """Who has helped, by the run's folder and those of its nodes. Raises SpecError."""
+    """Return a run's contributors, from the records in its folder and its nodes' folders.
+
+    Raises:
+        SpecError: If there are no records.
+    """
     from gossip.protocol.run_state.commands import BAN
     from gossip.runs.swarmfile import read_swarm_file
     from gossip.thanks.audits import read_audits
@@ -79,7 +83,7 @@ def _as_json(each: Helped) -> dict[str, Any]:
 
 
 def _page(run: str, helped: list[Helped]) -> str:
-    """The same as Markdown."""
+    """Return the list of contributors as a Markdown page."""
     lines = [f"# Thanks\n\nThese people's machines have trained {_marked(run)}:\n"]
     for each in helped:
         exchanges, samples, seconds = each.work

@@ -60,4 +60,5 @@ def ticket(run: str, valid_s: float) -> None:
     result = folder.notes().get("result") or {}
     if "nodes" in result or result.get("outcome") in COMPLETED:
         click.echo("this run has ended here, so the ticket works only while another member is running", err=True)
+    # "doors" lists the addresses that the ticket connects to.
     print_json({"ticket": minted.text(), "expires": minted.expiry, "doors": addresses})

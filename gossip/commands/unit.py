@@ -48,12 +48,13 @@ def unit(
         words += ["--run-dir", run_dir] if run_dir else []
         words += ["--listen", listen] if listen else []
         words += [word for point in meet for word in ("--meet", point)]
-        words += [] if open_port is None else ["--open-port" if open_port else "--no-open-port"]
+        if open_port is not None:
+            words.append("--open-port" if open_port else "--no-open-port")
         started = start_detached(words, ticket)
         for notice in started.notices:
             click.echo(notice, err=True)
         run = RunFolder(started.run)
-        unit_text(run)  # raises its errors before the node is stopped
+        unit_text(run)  # validate now, so that an error does not leave the node stopped
         with contextlib.redirect_stdout(sys.stderr):  # standard output is for the unit alone
             stop_here(str(run.path), STOP_PATIENCE_S, kill=False)
     else:

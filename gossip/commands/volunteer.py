@@ -80,7 +80,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **given: Any) 
     )
     if is_installed and is_directory(address) and not is_url(address):
         existing_folder(address)
-    source_of(settings.address)  # a mistake in it is told now, and not when the machine is idle
+    source_of(settings.address)  # validate the address now, not when the machine first becomes idle
     if is_installed:
         (_add_startup_app if IS_WINDOWS else _install)(settings, folder)
     elif is_startup_app:
@@ -90,7 +90,7 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **given: Any) 
 
 
 def _supervise_while_installed(folder: Path) -> None:
-    """Start again after a failure, as systemd does on Linux: at login, the network is often not up yet."""
+    """Restart the supervisor after each failure, as systemd does on Linux. The network is often down at login."""
     from gossip.apps.volunteer.settings import kept_settings
 
     while True:
@@ -103,7 +103,7 @@ def _supervise_while_installed(folder: Path) -> None:
 
 
 def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
-    """Until a signal comes. Raises GossipError."""
+    """Run the volunteer's supervisor until a signal stops it. Raises GossipError on failure."""
     from gossip.apps.volunteer.console import StatusConsole
     from gossip.apps.volunteer.dbus import session_bus, system_bus
     from gossip.apps.volunteer.node_process import Launch
@@ -135,7 +135,7 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     launch = Launch(settings.node_options(), has_lowest_priority=settings.priority != "normal", share=limits.share)
     store = RunStore(folder / "runs")
     try:
-        with PidFile(folder):  # by which the board knows that our status line is current
+        with PidFile(folder):  # tells the board that the saved status line is current
             Supervisor(settings.address, store, policy, traffic_log, console, launch, settings.key).run()
     finally:
         console.close()
@@ -146,8 +146,8 @@ def _install(settings: Settings, folder: Path) -> None:
     from gossip.deploy import systemd
 
     systemd.require_linux("leave --install out, and keep the command running in a terminal")
-    settings.limits()  # raises its errors now, not in a log
-    settings.keep(folder)
+    settings.limits()  # validate now, so that errors reach the user instead of a log
+    settings.save(folder)
     unit = systemd.volunteer_unit_text(folder, has_lowest_priority=settings.priority != "normal")
     path = systemd.install(systemd.VOLUNTEER_UNIT, unit)
     systemd.enable(path)
@@ -172,7 +172,7 @@ def _add_startup_app(settings: Settings, folder: Path) -> None:
     from gossip.platforms.desktop import add_startup_app
 
     settings.limits()
-    settings.keep(folder)
+    settings.save(folder)
     try:
         add_startup_app(STARTUP_APP, ["-P", "-m", "gossip", "volunteer"])
     except OSError as error:
@@ -182,13 +182,15 @@ def _add_startup_app(settings: Settings, folder: Path) -> None:
 
 
 def _remove_startup_app(folder: Path) -> None:
-    """Also stops it, since it has no window to close."""
+    """Remove the Windows startup app, and stop it, since it has no window to close."""
     from gossip.platforms.desktop import remove_startup_app
     from gossip.platforms.processes import ask_to_stop
     from gossip.runs.pidfile import running_pid
 
     try:
-        if (was_installed := remove_startup_app(STARTUP_APP)) and (pid := running_pid(folder)):
+        was_installed = remove_startup_app(STARTUP_APP)
+        pid = running_pid(folder) if was_installed else None
+        if pid:
             ask_to_stop(pid)
     except OSError as error:
         raise SpecError(f"cannot remove the startup app ({cause(error)}); disable it in Task Manager") from error
