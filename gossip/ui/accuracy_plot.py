@@ -1,7 +1,7 @@
-"""Plots a run as SVG: every node's accuracy over the samples trained and over the bytes sent.
+"""Plots each node's accuracy against samples trained and bytes sent, as SVG.
 
-Plain data in, one string out: no files, no clock, no plotting package. Names may come from peers, and are escaped. The
-picture has its own background, so it looks the same on a light and on a dark page.
+The functions return strings, do no I/O and need no plotting package. Names may come from peers, so they are escaped.
+The plot has its own background, so it looks the same on light and dark pages.
 """
 
 from __future__ import annotations
@@ -15,9 +15,12 @@ from gossip.ui import svg as draw
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One node's accuracy. points: (samples the swarm had trained on, bytes this node had sent, accuracy 0..1).
+    """One node's accuracy curve.
 
-    joined: the node joined mid-run. end: "finished", "killed", "left", or anything else for no mark.
+    Attributes:
+        points: Tuples of (samples trained by the swarm, bytes sent by this node, accuracy from 0 to 1).
+        joined: Whether the node joined mid-run.
+        end: "finished", "killed" or "left". Any other value draws no end marker.
     """
 
     name: str
@@ -32,7 +35,7 @@ PANEL_LEFTS = (68, 596)
 LEGEND_TOP = PANEL_TOP + PANEL_HEIGHT + 72
 LEGEND_LINE = 22
 LEGEND_ENTRIES_MAX = 24
-GATHERED_POINTS = 60  # per curve of `gathered`
+GATHERED_POINTS = 60  # per curve of `summary_curves`
 POINTS_MAX = 400  # per curve: about as many as a panel is wide in pixels
 CHARACTER_WIDTH = 6.9  # estimate for the 12-pixel text, on the generous side, because fonts are not measured
 MARKS = {
@@ -51,11 +54,15 @@ def accuracy_picture(
     alone: float | None = None,
     counts_steps: bool = False,
 ) -> str:
-    """Two panels side by side as a complete SVG document.
+    """Return an SVG document with the two accuracy panels side by side.
 
-    target: the accuracy asked for, drawn as a dashed line. alone: the accuracy of a node without the others, a dotted
-    line. Points whose accuracy is not from 0 to 1, such as nan, are left out. A curve may have no points.
-    counts_steps: the points have steps in place of samples, as those of users' loops do.
+    Args:
+        history: One curve per node, possibly empty. Points with NaN or out-of-range accuracy are skipped.
+        title: The heading.
+        subtitle: The line below the heading.
+        target: The target accuracy, drawn as a dashed line.
+        alone: The accuracy of a node that trains alone, drawn as a dotted line.
+        counts_steps: Whether the points count steps instead of samples, as in users' training loops.
     """
     curves = [_Drawn(curve, number) for number, curve in enumerate(history)]
     points = [point for drawn in curves for point in drawn.points]
@@ -90,7 +97,7 @@ def accuracy_picture(
 
 
 def gathered(curves: Sequence[Curve]) -> list[Curve]:
-    """Summarises many curves in three: the best, the median and the worst node at each moment.
+    """Summarise many curves as three: the best, the median and the worst node at each moment.
 
     Every curve must have points.
     """
@@ -117,7 +124,7 @@ class _Drawn:
 
     def line(self, x: draw.Scale, y: draw.Scale, column: int) -> Iterator[str]:
         if len(self.points) > 1:
-            thinned = self.points[:: -(-len(self.points) // POINTS_MAX)]
+            thinned = self.points[:: math.ceil(len(self.points) / POINTS_MAX)]
             if thinned[-1] is not self.points[-1]:
                 thinned.append(self.points[-1])
             yield draw.polyline([(x(point[column]), y(point[2])) for point in thinned], self.colour, 1.8, self.dash)
@@ -132,14 +139,14 @@ class _Drawn:
 def _reference(
     x: draw.Scale, y: draw.Scale, value: float | None, name: str, dash: str, label_end: float
 ) -> Iterator[str]:
-    """A horizontal line at an accuracy, with its name below it on the right, where curves above it leave room."""
+    """Draw a horizontal reference line. Its label goes below its right end, clear of the curves."""
     if value is not None:
         yield draw.rule(x.start, y(value), x.stop, y(value), draw.SOFT, dash)
         yield draw.text(label_end, y(value) + 15, f"{name} {_percent(value)}", draw.SOFT, anchor="end")
 
 
 def _legend(curves: Sequence[_Drawn]) -> tuple[list[str], int]:
-    """(SVG elements, height): the nodes' names with colour and last accuracy, then the marks in use."""
+    """Return the legend's SVG elements and height. It lists the nodes, then the markers in use."""
     entries = []
     for drawn in curves[:LEGEND_ENTRIES_MAX]:
         last = f"  {_percent(drawn.points[-1][2])}" if drawn.points else ""
@@ -159,12 +166,12 @@ def _legend(curves: Sequence[_Drawn]) -> tuple[list[str], int]:
             top = LEGEND_TOP + (lines + number // columns) * LEGEND_LINE
             label = draw.text(30, 0, text)
             parts.append(f'<g transform="translate({left:.1f} {top})">{swatch}{label}</g>')
-        lines += -(-len(group) // columns)
+        lines += math.ceil(len(group) / columns)
     return parts, lines * LEGEND_LINE
 
 
 def _mark(kind: str, x: float, y: float, colour: str) -> str:
-    """A mark with a rim in the background's colour, so that it stands out from the lines below it."""
+    """Draw a marker, outlined in the background colour so that it stands out from the lines."""
     outline, _ = MARKS[kind]
     at = f'transform="translate({x:.1f} {y:.1f})"'
     if kind == "killed":
@@ -180,12 +187,12 @@ def _mark(kind: str, x: float, y: float, colour: str) -> str:
 
 
 def _floor(lowest: float) -> float:
-    """The start of the accuracy axis: the tenth at or below the lowest point, but never above one half."""
+    """Return the start of the accuracy axis: `lowest` rounded down to a tenth, and at most 0.5."""
     return min(max(math.floor(lowest * 10) / 10, 0.0), 0.5)
 
 
 def _bytes(value: float) -> str:
-    """2500000 as "2.5 MB"."""
+    """Format a size, for example 2500000 as "2.5 MB"."""
     return "0" if value == 0 else draw.count(value) + ("B" if value >= 1000 else " B")
 
 

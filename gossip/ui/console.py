@@ -31,7 +31,7 @@ from gossip.protocol.interface.routes import described
 from gossip.ui.streams import printable
 
 JOIN_LINE = "gossip node --join "
-PATIENCE_S = 3.0  # before a line says that kernels are compiled
+PATIENCE_S = 3.0  # kernel compilation is announced only if it takes longer than this
 CLASSES_SHOWN = 12
 LINE_EVERY_S = 5.0  # between plain progress lines
 COLOURS = {
@@ -44,7 +44,7 @@ COLOURS = {
     "left": "blue",
 }
 
-FOUND_BY_ALL = ("too few steps", "link too slow")  # kinds of findings that are printed for one node only
+FOUND_BY_ALL = ("too few steps", "link too slow")  # every node reports these, so each is printed once
 SCALING_SUGGESTION = (
     'tip: if learning_rate suits a single node, scaling = "members" under [train] reaches its accuracy sooner'
 )
@@ -53,7 +53,7 @@ SCALING_SUGGESTION = (
 class SwarmView:
     """A table of nodes, the swarm's progress, and the latest notes."""
 
-    unit = "samples"  # of the run's length
+    unit = "samples"  # the unit in which the run's length is counted
 
     def __init__(self, title: str) -> None:
         self.title = title
@@ -95,11 +95,11 @@ class SwarmView:
 
     @property
     def is_of_own_copies(self) -> bool:
-        """Whether members have data of their own, and the common model has not been tested yet."""
+        """Whether accuracies are local: each member's own model on its own samples, not yet the common model."""
         return any(row.figures.get("accuracy_of") == "own_copies" for row in self.rows.values())
 
     def accuracy_text(self, accuracy: float | None) -> str:
-        """For a plain line."""
+        """Format an accuracy for the progress line."""
         is_own = self.is_of_own_copies and accuracy is not None
         return (
             f"local accuracy {share(accuracy)} (own copies, own samples)" if is_own else f"accuracy {share(accuracy)}"
@@ -107,15 +107,15 @@ class SwarmView:
 
     @property
     def loss_max(self) -> float | None:
-        """The highest loss on held-out samples, where that is shown."""
+        """The highest held-out loss of any node, or None in views that do not show it."""
         return None
 
     def worst_text(self) -> str:
-        """How the worst node does, for a plain line."""
+        """Format the worst node's metrics for the progress line."""
         return f"worst {self.accuracy_text(self.accuracy_min)}"
 
     def line(self) -> str:
-        """The state of the whole swarm in one plain line."""
+        """Format the state of the whole swarm as one line."""
         live = self.training
         per_s = sum(row.figures.get("samples_per_s", 0.0) for row in live)
         up = sum(row.per_s("bytes_sent") for row in live)
@@ -126,17 +126,17 @@ class SwarmView:
 
 
 def counted(number: int, thing: str) -> str:
-    """A number with its noun: "1 node", "2 nodes"."""
+    """Format a count with its noun: "1 node", "2 nodes"."""
     return f"{number:,} {thing}" if number == 1 else f"{number:,} {thing}s"
 
 
 def rate(per_s: float) -> str:
-    """Samples per second: "1,234", or "0.53" where a step takes long."""
+    """Format a rate per second: "1,234", or "0.53" if it is small."""
     return f"{per_s:,.0f}" if per_s >= 10 or not per_s else f"{per_s:.2g}"
 
 
 def share(value: float | None) -> str:
-    """In percent: "97.1%", or "-" where it is not known."""
+    """Format a fraction as a percentage such as "97.1%", or None as "-"."""
     return "-" if value is None else f"{value:.1%}"
 
 
@@ -152,9 +152,15 @@ def table_that_fits(
     console: Console,
     width: int,
 ) -> Table:
-    """A table at most `width` wide. Where it is too wide, the columns in `first_to_go` are left out, in this order.
+    """Build a table that fits the width by dropping whole columns, so that no number is truncated.
 
-    So no number is ever cut off.
+    Args:
+        title: The table's title.
+        columns: The column headers.
+        rows: One cell per column in each row.
+        drop_order: The columns that may be dropped, least important first.
+        console: The console that measures the table.
+        width: The available width in characters.
     """
     rows = list(rows)
     kept = list(columns)
@@ -167,7 +173,7 @@ def table_that_fits(
 
 
 def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[Cell]]) -> Table:
-    """A table whose cells are printed as they are: square brackets in a name are not read as markup."""
+    """Build a table whose cells are printed literally, so that square brackets are not read as markup."""
     table = Table(
         title=Text(title, style="bold"), title_justify="left", box=SIMPLE_HEAD, padding=(0, 0), show_edge=False
     )
@@ -189,7 +195,7 @@ FIRST_TO_GO = ("loss", "kB/s\ndown", "kB/s\nup", "peers", "failed", "ex-\nchange
 
 
 def _cells(row: NodeHistory) -> list[Cell]:
-    """A row's cells, one for each of COLUMNS."""
+    """Return a row's cells, one for each of COLUMNS."""
     figures = row.figures
     state = "cut off" if figures.get("cut_off_from") and row.end not in GONE else row.state
     return [
@@ -242,7 +248,7 @@ class SwarmConsole:
             self._has_suggested_scaling = True
             self.say(SCALING_SUGGESTION)
         if self._live is not None and event["event"] == "status":
-            # Not earlier: the table hides the cursor, and a signal could have ended the process without restoring it.
+            # Started late: the table hides the cursor, and an earlier signal could exit without restoring it.
             self._live.start()
         if self._live is None and event["event"] == "status" and time.perf_counter() >= self._line_at:
             self._line_at = time.perf_counter() + self.line_every_s
@@ -253,7 +259,7 @@ class SwarmConsole:
         self.say(self.line())
 
     def line(self) -> str:
-        """The progress in one plain line."""
+        """Format the progress as one line."""
         return self.view.line()
 
     def say(self, line: str) -> None:
@@ -271,7 +277,7 @@ class SwarmConsole:
             width = min(78, self.console.width - 1)
             self.console.print(f"{line:<{width}.{width}}", end="\r", markup=False, highlight=False)
         elif done == 0:
-            self._line_at = time.perf_counter() + PATIENCE_S  # loading them is no news
+            self._line_at = time.perf_counter() + PATIENCE_S  # stay quiet if the kernels just load from the cache
         elif line and time.perf_counter() >= self._line_at:
             self._line_at = time.perf_counter() + self.line_every_s
             self.say(line)
@@ -289,7 +295,7 @@ class NodeConsole(SwarmConsole):
 
     def __init__(self, console: Console | None = None) -> None:
         super().__init__("this node", console)
-        self._has_begun = False  # to train
+        self._has_begun = False
 
     def on_event(self, event: Event) -> None:
         self._has_begun |= event["event"] in ("training", "paused", "state_received")
@@ -319,7 +325,7 @@ class NodeConsole(SwarmConsole):
 
 
 def _with(event: Event, words: str, reason: str = "why") -> str:
-    """The words, followed by the event's reason where it has one."""
+    """Append the event's reason to the message, if it has one."""
     return f"{words}: {event[reason]}" if event.get(reason) else words
 
 
@@ -332,7 +338,7 @@ def _address(event: Event) -> str:
 
 
 def _by_class(event: Event) -> str:
-    """Where each member holds out samples of its own: the accuracy of each class, the lowest first."""
+    """Format the per-class accuracies, lowest first, of a run whose members have their own held-out samples."""
     counts = event.get("by_class")
     if not isinstance(counts, dict):
         return ""
@@ -348,7 +354,7 @@ def _by_class(event: Event) -> str:
 
 
 def _left_out(event: Event) -> str:
-    """What a result's accuracy leaves out, and in further lines why."""
+    """Format the caveats of a result's accuracy, with one more line for each kind of untested class."""
     note = accuracy_note(event)
     untested = event.get("untested", {}) if event.get("accuracy_of") == "common_model" else {}
     untested = {} if event.get("from_class_sums") else untested

@@ -1,4 +1,4 @@
-"""Draws contact sheets: images in rows, to look at before trusting any number."""
+"""Draws contact sheets: grids of sample images for checking a data set by eye."""
 
 from __future__ import annotations
 
@@ -11,19 +11,20 @@ from PIL import Image, ImageDraw
 from gossip.ui.fonts import Writer
 
 COLUMNS = 12
-TILE = 64  # pixels, at least
+TILE = 64  # minimum size in pixels
 GAP, MARGIN = 4, 12
 PAPER, INK = "white", "#222222"
 ROWS_MAX = 200
-CAPTIONED_COLUMNS, CAPTIONED_TILE = 6, 150  # pixels, so that a caption has room
+CAPTIONED_COLUMNS = 6
+CAPTIONED_TILE = 150  # pixels; wide enough for a caption
 LINE = 17  # pixels from one line of a caption to the next
-NAME_SIZE, CAPTION_SIZE = 16, 13  # pixels, of the letters
+NAME_SIZE, CAPTION_SIZE = 16, 13  # font sizes in pixels
 
 
 def few_of_each(
     parts: Iterable[tuple[NDArray[np.uint8], NDArray[np.uint16]]], classes: int, columns: int = COLUMNS
 ) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
-    """As many images of each class as a sheet shows, and their labels. No more parts are read than that takes."""
+    """Return the first `columns` images of each class and their labels, reading no more parts than needed."""
     found = np.zeros(classes, np.int64)
     images, labels = [], []
     for some, their_labels in parts:
@@ -38,15 +39,17 @@ def few_of_each(
 
 
 def legible(classes: Sequence[str], writer: Writer | None = None) -> tuple[list[str], str]:
-    """(what a sheet calls the classes, a line for the terminal that explains it, or "").
+    """Prefix a number to each class name that this machine's fonts cannot draw.
 
-    A name for whose letters this machine has no font gets a number before it.
+    Returns:
+        The labels for the sheet, and a message that explains the numbers, or "" if there are none.
     """
     writer = writer or Writer(NAME_SIZE)
     numbers = {name: f"#{number}" for number, name in enumerate(classes, 1) if not writer.can_write(name)}
     told = ", ".join(f"{number} is {name}" for name, number in [*numbers.items()][:ROWS_MAX])
     advice = "this machine has no font for some letters (the Noto fonts have most scripts), so in the picture"
-    return [f"{numbers[name]} {name}" if name in numbers else name for name in classes], told and f"{advice} {told}"
+    labels = [f"{numbers[name]} {name}" if name in numbers else name for name in classes]
+    return labels, f"{advice} {told}" if told else ""
 
 
 def contact_sheet(
@@ -56,7 +59,15 @@ def contact_sheet(
     columns: int = COLUMNS,
     counts: Sequence[int] = (),
 ) -> Image.Image:
-    """The first images of each class. images: uint8[n, height, width, 1 or 3]. counts: of each class, if not these."""
+    """Draw the first images of each class, one class per row.
+
+    Args:
+        images: uint8[n, height, width, 1 or 3].
+        labels: The class index of each image.
+        classes: The class names.
+        columns: The number of images per class.
+        counts: The class sizes to print. Defaults to the counts in `labels`.
+    """
     counts = counts or np.bincount(labels, minlength=len(classes)).tolist()
     scale = max(1, -(-TILE // max(images.shape[1:3])))
     height, width = images.shape[1] * scale, images.shape[2] * scale
@@ -77,7 +88,12 @@ def contact_sheet(
 
 
 def captioned(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]) -> Image.Image:
-    """Images with some lines below each. images: uint8[n, height, width, 1 or 3]. captions: equally many lines each."""
+    """Draw a grid of images with a caption below each.
+
+    Args:
+        images: uint8[n, height, width, 1 or 3].
+        captions: The lines of text for each image.
+    """
     side, lines = CAPTIONED_TILE, max(map(len, captions), default=0)
     columns = max(1, min(CAPTIONED_COLUMNS, len(images)))
     rows = -(-len(images) // columns)
@@ -97,7 +113,7 @@ def captioned(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]) -> I
 
 
 def _fitting(text: str, writer: Writer, width: int) -> str:
-    """A text's end, if there is no room for all of it: the end of a path tells more than its begin."""
+    """Truncate text from the left until it fits, since the end of a path is its most informative part."""
     text = " ".join(text.split())[-200:]
     shown = text
     while writer.width(shown) > width:

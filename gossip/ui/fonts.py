@@ -17,15 +17,21 @@ from gossip.platforms.folders import FONTS
 
 Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 
-FIRST = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")  # each has many scripts
+# Tried first, because each covers many scripts.
+FIRST = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")
 STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")  # tried last
-NEVER = "lastresort"  # macOS's font of boxes
-NO_LETTER = "\U0010ffff"  # drawn as a font draws what it does not have
+NEVER = "lastresort"  # macOS's fallback font, which draws only boxes
+NO_LETTER = "\U0010ffff"  # no font has this character, so it shows a font's missing-glyph box
 UNKNOWN = "?"
 
 
 class Writer:
-    """Measures and draws lines of text. size: in pixels. folders: of font files, searched only beyond ASCII."""
+    """Measures and draws lines of text.
+
+    Args:
+        size: The font size in pixels.
+        folders: The folders with font files. They are searched only for non-ASCII text.
+    """
 
     def __init__(self, size: int, folders: Sequence[str] = FONTS) -> None:
         self._size, self._folders = size, folders
@@ -33,11 +39,11 @@ class Writer:
         self._file, self._is_in, self._font = cache(self._find_file), cache(self._has_letter), cache(self._load_font)
 
     def can_write(self, text: str) -> bool:
-        """Whether there is a font for each letter. Others are drawn as question marks."""
+        """Return whether every character has a font. Those without one are drawn as question marks."""
         return all(letter.isascii() or self._file(letter) for letter in _cleaned(text))
 
     def width(self, text: str) -> float:
-        """In pixels."""
+        """Return the width of the text in pixels."""
         return sum(font.getlength(run) for run, font in self._runs(text))
 
     def write(self, pen: ImageDraw.ImageDraw, left: float, baseline: float, text: str, colour: str) -> None:
@@ -46,7 +52,7 @@ class Writer:
             left += font.getlength(run)
 
     def _runs(self, text: str) -> Iterator[tuple[str, Font]]:
-        """The text in pieces of one font each. A font is kept while it has the letters, so that words look even."""
+        """Split text into segments of one font each, changing fonts only when needed so that words look uniform."""
         text = "".join(letter if self.can_write(letter) else UNKNOWN for letter in _cleaned(text))
         file, run = next((self._file(letter) for letter in text if not letter.isascii()), None), ""
         for letter in text:
@@ -71,7 +77,7 @@ class Writer:
     def _load_font(self, file: Path) -> ImageFont.FreeTypeFont | None:
         try:
             return ImageFont.truetype(file, self._size)
-        except OSError:  # damaged, or of bitmaps in other sizes, as emoji are
+        except OSError:  # damaged, or a bitmap font that lacks this size, such as an emoji font
             return None
 
     @cached_property
@@ -91,13 +97,16 @@ class Writer:
 
 
 def _cleaned(text: str) -> str:
-    """On one line, without characters that are not drawn."""
+    """Join the text into one line and remove invisible characters."""
     text = unicodedata.normalize("NFC", " ".join(text.split()))
     return "".join(letter for letter in text if unicodedata.category(letter) not in ("Cc", "Cf"))
 
 
 def _has_glyph(font: ImageFont.FreeTypeFont, letter: str) -> bool:
-    """Without shaping, which would move a missing accent's box or put a dotted circle below it."""
+    """Return whether the font has a glyph for the character.
+
+    Text shaping is disabled, because it would move a missing accent's box or add a dotted circle to it.
+    """
     plain = font.font_variant(layout_engine=ImageFont.Layout.BASIC)
     own, missing = plain.getmask(letter), plain.getmask(NO_LETTER)
     return (own.size, bytes(own)) != (missing.size, bytes(missing))

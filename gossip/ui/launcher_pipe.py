@@ -37,7 +37,7 @@ class FollowedConsole:
         self._pipe.finish(self._waiting)
 
     def say(self, line: str) -> None:
-        """Nothing: the launcher reads events only."""
+        """Do nothing, because the launcher reads only events."""
 
     def on_ticket(self, ticket: str) -> None:
         self.on_event({"event": "ticket", "node": "", "ticket": ticket})
@@ -46,7 +46,7 @@ class FollowedConsole:
         self.on_event({"t": time.time(), "event": "notice", "node": "", "line": line})
 
     def on_warm_up(self, done: int, total: int, name: str) -> None:
-        """Nothing: the launcher has compiled the kernels, and has shown the progress."""
+        """Do nothing, because the launcher has already compiled the kernels."""
 
     def on_event(self, event: Event) -> None:
         name = event["event"]
@@ -63,7 +63,7 @@ class FollowedConsole:
         self._push()
 
     def _push(self) -> bool:
-        """Write the buffered events. False where the pipe is full."""
+        """Write the buffered events. Returns False if the pipe is full."""
         while self._waiting:
             try:
                 del self._waiting[: self._pipe.write(self._waiting)]

@@ -1,7 +1,4 @@
-"""Plots a learning-rate range test as SVG: the loss over a rate that grew until training diverged.
-
-Plain data in, one string out.
-"""
+"""Plots a learning-rate range test as SVG: the loss against a rate that grew until training diverged."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from gossip.ui import svg as draw
 
 WIDTH, HEIGHT = 760, 470
 LEFT, RIGHT, TOP, BOTTOM = 68, WIDTH - 28, 112, HEIGHT - 68
-WORDS_WIDTH = 120  # room for the name of a mark
+WORDS_WIDTH = 120  # pixels reserved for a marker's label
 LOSS, GOOD, BAD = draw.COLOURS[0], draw.COLOURS[2], draw.COLOURS[1]
 
 
@@ -26,9 +23,16 @@ def rate_picture(
     suggested: float | None = None,
     diverged_at: float | None = None,
 ) -> str:
-    """A complete SVG document. rates: increasing, above 0.
+    """Return the plot as an SVG document. Losses that are non-finite or too high for the panel are omitted.
 
-    Losses that are not finite, or too high for the panel, are left out.
+    Args:
+        rates: The learning rates, positive and increasing.
+        losses: The loss at each rate, drawn as dots.
+        smoothed: The smoothed loss at each rate, drawn as a line.
+        title: The heading.
+        subtitle: The line below the heading.
+        suggested: The suggested rate to mark, if any.
+        diverged_at: The rate at which training diverged, if any.
     """
     x = draw.Scale(math.log10(rates[0]), math.log10(max(rates[-1], 1.01 * rates[0])), LEFT, RIGHT)
     finite = [loss for loss in smoothed if math.isfinite(loss)]
@@ -53,13 +57,15 @@ def rate_picture(
 
 
 def _mark(x: draw.Scale, rate: float | None, words: str, colour: str, dash: str, anchor: str) -> Iterator[str]:
-    """A vertical line at a rate, with its name above the panel.
+    """Draw a vertical line at a learning rate, with a label above the panel.
 
-    anchor: "end" puts the name to the left of the line, "start" to the right; near the panel's edges the side with room
-    is taken.
+    The anchor "end" puts the label left of the line, and "start" right of it. Near an edge, the side with room is used.
     """
     if rate is not None:
         at = min(max(x(math.log10(rate)), x.start), x.stop)
-        anchor = "end" if at > RIGHT - WORDS_WIDTH else "start" if at < LEFT + WORDS_WIDTH else anchor
+        if at > RIGHT - WORDS_WIDTH:
+            anchor = "end"
+        elif at < LEFT + WORDS_WIDTH:
+            anchor = "start"
         yield draw.rule(at, TOP, at, BOTTOM, colour, dash)
         yield draw.text(at, TOP - 6, f"{words} {rate:.2g}", colour, anchor=anchor, weight=600)

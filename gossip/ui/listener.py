@@ -1,4 +1,4 @@
-"""Consoles for programs: they print nothing, and report progress to a function."""
+"""Consoles for the Python API. They print nothing, and report progress to a callback."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ from gossip.ui.simulation_console import LoopsView, SimulationConsole
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The progress of a swarm. As a string it is one line for a person."""
+    """The progress of a swarm. `str()` formats it as one line."""
 
-    share: float  # of the run, 0 to 1
-    accuracy: float | None  # the worst training node's, on a part of the held-out samples; None before any evaluation
+    share: float  # the completed fraction of the run, 0 to 1
+    # The lowest accuracy of any training node on a held-out subset, or None before the first evaluation.
+    accuracy: float | None
     text: str = field(repr=False)
-    is_local: bool = False  # the accuracy is that of members' own copies on their own samples, not the common model's
-    loss: float | None = None  # the worst member's on held-out samples, in `gossip.torch.simulate`
+    # Whether the accuracy is of each member's own model on its own samples, not of the common model.
+    is_local: bool = False
+    loss: float | None = None  # the highest held-out loss of any member; only in `gossip.torch.simulate`
 
     def __str__(self) -> str:
         return self.text
@@ -40,7 +42,7 @@ class Listener(SwarmConsole):
         self._on_progress = on_progress
 
     def say(self, line: str) -> None:
-        """Nothing: lines for people are not reported."""
+        """Do nothing, because text messages are not passed to the callback."""
 
     def show(self) -> None:
         if self._on_progress is not None:
@@ -50,7 +52,7 @@ class Listener(SwarmConsole):
 
 
 class MemberListener(Listener):
-    """The same for one member of a swarm. on_ticket: called with what others need to join."""
+    """The listener for a single member. Calls `on_ticket` with the ticket that others need to join."""
 
     def __init__(
         self, title: str, on_progress: OnProgress | None, on_ticket: Callable[[str], object] = lambda text: None
@@ -63,10 +65,10 @@ class MemberListener(Listener):
 
 
 class SimulationListener(Listener, SimulationConsole):
-    """The same for a simulated swarm, with its virtual time."""
+    """The listener for a simulated swarm, which also reports the virtual time."""
 
 
 class LoopsListener(SimulationListener):
-    """The same for simulated loops of a user."""
+    """The listener for a simulation of users' training loops."""
 
     view_of = LoopsView

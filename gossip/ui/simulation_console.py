@@ -13,20 +13,20 @@ from rich.text import Text
 from gossip.spec.units import duration
 from gossip.ui.console import SwarmConsole, SwarmView, share
 
-ROWS_MAX = 16  # nodes; above this, one line for the whole swarm replaces the table
+ROWS_MAX = 16  # with more nodes than this, one summary line replaces the table
 
 
 class SimulationView(SwarmView):
-    """The swarm's progress, and a table with a row per node where there are few."""
+    """Shows the swarm's progress, and for a small swarm also a table of its nodes."""
 
     now: Callable[[], float] = staticmethod(lambda: 0.0)  # the simulation's clock, in virtual seconds
 
     def begin(self) -> None:
-        """The simulation starts now. The time spent on preparing it does not count."""
+        """Restart the timer, so that the time spent preparing the simulation does not count."""
         self._began = time.perf_counter()
 
     def how_far(self) -> str:
-        """The progress as text: "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
+        """Format the progress, as in "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
         passed_s = time.perf_counter() - self._began
         left = ""
         if self.progress > 0.01:
@@ -47,7 +47,7 @@ class SimulationView(SwarmView):
 
 
 class LoopsView(SimulationView):
-    """The same for users' loops. They count steps, and measure a loss, an accuracy or both."""
+    """The view for users' training loops, which count steps and report a loss, an accuracy or both."""
 
     unit = "steps"
 
@@ -67,7 +67,7 @@ class LoopsView(SimulationView):
         return "  ".join(parts) or "not evaluated yet"
 
     def _measured(self, figure: str) -> list[float]:
-        """Also of nodes that have finished, so that the last line shows the result."""
+        """Return a metric's value for each node. Finished nodes count too, so the last line shows the result."""
         rows = [*self.training, *(row for row in self.rows.values() if row.end == "finished")]
         return [row.figures[figure] for row in rows if figure in row.figures]
 
