@@ -48,14 +48,16 @@ class SweepConsole:
         """Print what will be trained, and how it will be evaluated."""
         base, trials = sweep.folder.base, len(sweep.trials)
         experiment = base.shared()
-        learnt, held_out = samples_to_learn(experiment), validation_size(experiment)
-        done = f": {sweep.ended} of {trials} trials are done already" if sweep.ended else ""
-        self.say(f"folder {sweep.folder.path}{done}")
+        train_size, validation_samples = samples_to_learn(experiment), validation_size(experiment)
+        resume_note = f": {sweep.ended} of {trials} trials are done already" if sweep.ended else ""
+        self.say(f"folder {sweep.folder.path}{resume_note}")
         self.say(
-            f"{counted(trials, 'trial')}, {sweep.pool.size} at a time: each trains on {learnt:,} of "
+            f"{counted(trials, 'trial')}, {sweep.pool.size} at a time: each trains on {train_size:,} of "
             f"{experiment.recipe.train_samples:,} training samples, until it has seen {base.budget_of(experiment):,}"
         )
-        self.say(f"validated on {held_out:,} other training samples, the same for all trials; the test set is not used")
+        self.say(
+            f"validated on {validation_samples:,} other training samples, the same for all trials; the test set is not used"
+        )
         if experiment.train.class_weights == "balanced":
             self.say(
                 "the classes are weighted: where they are skewed, each accuracy is the balanced one, the mean over them"
@@ -77,10 +79,10 @@ class SweepConsole:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         if self._sweep is None:
             return
-        fits = max(5, shutil.get_terminal_size().lines - ROWS_LIVE_SPARE)
+        max_rows = max(5, shutil.get_terminal_size().lines - ROWS_LIVE_SPARE)
         rows = [row for row in self._sweep.standings() if row.state != "waiting"]
         running = [row for row in rows if row.state == "running"]
-        best = [row for row in rows if row.state != "running"][: max(1, fits - len(running))]
+        best = [row for row in rows if row.state != "running"][: max(1, max_rows - len(running))]
         title = (
             f"{self._sweep.ended} of {len(self._sweep.trials)} trials; Ctrl-C stops, the same command continues later"
         )
@@ -107,8 +109,8 @@ def one_line(trial: Progress, with_seed: bool) -> str:
     """Format an ended trial as one line: its hyperparameters and its accuracy, or why it ended early."""
     accuracy = f"{trial.accuracies[-1]:.2%}" if trial.accuracies and trial.state == "finished" else trial.state
     seed = f", seed {trial.seed}" if with_seed else ""
-    why = f" ({trial.why})" if trial.why else ""
-    return f"trial {trial.number}, {values_of(trial.point)}{seed}: {accuracy}{why}"
+    reason = f" ({trial.why})" if trial.why else ""
+    return f"trial {trial.number}, {values_of(trial.point)}{seed}: {accuracy}{reason}"
 
 
 def how_far(trial: Progress) -> str:
@@ -132,10 +134,10 @@ def shown(value: Any) -> str:
 
 def _table(rows: Sequence[Row], title: str, console: Console, width: int) -> RenderableType:
     keys = list(dict.fromkeys(key for row in rows for key in row.point))
-    swept = [short(key).replace("_", "_\n", 1) for key in keys]
-    columns = ["trial", *swept, "accu-\nracy", "loss", "samples", "s", "end"]
-    first_to_go = ("s", "samples", "loss")
-    return table_that_fits(title, columns, [_cells(row, keys) for row in rows], first_to_go, console, width)
+    key_columns = [short(key).replace("_", "_\n", 1) for key in keys]
+    columns = ["trial", *key_columns, "accu-\nracy", "loss", "samples", "s", "end"]
+    drop_order = ("s", "samples", "loss")
+    return table_that_fits(title, columns, [_cells(row, keys) for row in rows], drop_order, console, width)
 
 
 def _cells(row: Row, keys: Sequence[str]) -> list[Cell]:

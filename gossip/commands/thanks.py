@@ -37,21 +37,23 @@ def thanks(run: str, out: Path | None) -> None:
     from gossip.ui.streams import printable
 
     folder = RunFolder.open(run)
-    helped = helped_in(folder)
+    contributors = helped_in(folder)
     if out is not None:
         with writing_to(out, "choose another file"):
-            out.write_text(_page(folder.name, helped), encoding="utf-8")
-    if not helped:
+            out.write_text(_page(folder.name, contributors), encoding="utf-8")
+    if not contributors:
         click.echo("nobody yet, as far as others vouch for it")
     else:
         click.echo(f"{'samples':>15}  {'exchanges':>9}  {'hours':>7}  key       name")
-    for each in helped:
-        exchanges, samples, seconds = each.work
-        name = printable(each.name) + (" (yours)" if each.is_own else "")
-        click.echo(f"{samples:>15,}  {exchanges:>9,}  {seconds / 3600:>7,.1f}  {each.key.hex()[:8]}  {name.strip()}")
+    for contributor in contributors:
+        exchanges, samples, seconds = contributor.work
+        name = printable(contributor.name) + (" (yours)" if contributor.is_own else "")
+        click.echo(
+            f"{samples:>15,}  {exchanges:>9,}  {seconds / 3600:>7,.1f}  {contributor.key.hex()[:8]}  {name.strip()}"
+        )
     if any(map(running_pid, (folder.path, *folder.path.glob("nodes/*/")))):
         click.echo("the run goes on: the latest work is not counted yet", err=True)
-    print_json({"run": str(folder.path), "helpers": [_as_json(each) for each in helped]})
+    print_json({"run": str(folder.path), "helpers": [_as_json(contributor) for contributor in contributors]})
 
 
 def helped_in(run: RunFolder) -> list[Helped]:
@@ -78,20 +80,25 @@ def helped_in(run: RunFolder) -> list[Helped]:
     return who_helped(records, audits.unsound | banned, audits.sound)
 
 
-def _as_json(each: Helped) -> dict[str, Any]:
-    return {"key": each.key.hex(), "name": each.name, "is_own": each.is_own, **each.work._asdict()}
+def _as_json(contributor: Helped) -> dict[str, Any]:
+    return {
+        "key": contributor.key.hex(),
+        "name": contributor.name,
+        "is_own": contributor.is_own,
+        **contributor.work._asdict(),
+    }
 
 
-def _page(run: str, helped: list[Helped]) -> str:
+def _page(run: str, contributors: list[Helped]) -> str:
     """Return the list of contributors as a Markdown page."""
-    lines = [f"# Thanks\n\nThese people's machines have trained {_marked(run)}:\n"]
-    for each in helped:
-        exchanges, samples, seconds = each.work
-        name = _marked(each.name) or "somebody"
+    lines = [f"# Thanks\n\nThese people's machines have trained {_escape_markdown(run)}:\n"]
+    for contributor in contributors:
+        exchanges, samples, seconds = contributor.work
+        name = _escape_markdown(contributor.name) or "somebody"
         work = f"{samples:,} samples, {exchanges:,} exchanges, {seconds / 3600:,.1f} hours"
-        lines.append(f"- **{name}** ({each.key.hex()[:8]}): {work}")
+        lines.append(f"- **{name}** ({contributor.key.hex()[:8]}): {work}")
     return "\n".join(lines) + "\n"
 
 
-def _marked(name: str) -> str:
+def _escape_markdown(name: str) -> str:
     return name if PLAIN_NAME.fullmatch(name) or not name else f"`{name.replace('`', chr(39))}`"

@@ -46,19 +46,23 @@ def ticket(run: str, valid_s: float) -> None:
             f"{folder.path}: knows no member that accepts connections, so a ticket would have no "
             "address; start a node that listens (--listen)"
         )
-    minted = ticket_of(folder, endpoints, valid_s, time.time())
-    until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(minted.expiry))
-    click.echo(f"gossip node --join {minted.text()}")
+    new_ticket = ticket_of(folder, endpoints, valid_s, time.time())
+    until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(new_ticket.expiry))
+    click.echo(f"gossip node --join {new_ticket.text()}")
     addresses = [address for address, _ in endpoints]
-    places = dict.fromkeys(described(address) for several in addresses for address in several.split(","))
-    click.echo(f"valid until {until}; connects to {', '.join(places)}", err=True)
+    descriptions = dict.fromkeys(
+        described(address) for address_list in addresses for address in address_list.split(",")
+    )
+    click.echo(f"valid until {until}; connects to {', '.join(descriptions)}", err=True)
     if note := ticket_note(addresses):
         click.echo(note, err=True)
     elif are_for_one_network(addresses[:1]):
-        ways_in = ", ".join(described(each) for each in addresses if not are_for_one_network([each]))
-        click.echo(f"from outside the local network, it works only while a member runs at {ways_in}", err=True)
+        public_addresses = ", ".join(
+            described(endpoint) for endpoint in addresses if not are_for_one_network([endpoint])
+        )
+        click.echo(f"from outside the local network, it works only while a member runs at {public_addresses}", err=True)
     result = folder.notes().get("result") or {}
     if "nodes" in result or result.get("outcome") in COMPLETED:
         click.echo("this run has ended here, so the ticket works only while another member is running", err=True)
     # "doors" lists the addresses that the ticket connects to.
-    print_json({"ticket": minted.text(), "expires": minted.expiry, "doors": addresses})
+    print_json({"ticket": new_ticket.text(), "expires": new_ticket.expiry, "doors": addresses})

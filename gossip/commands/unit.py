@@ -44,16 +44,16 @@ def unit(
     if ticket == "-":
         ticket = sys.stdin.read(8192).strip()
     if ticket or what.endswith(".toml"):
-        words = [what] if what else []
-        words += ["--run-dir", run_dir] if run_dir else []
-        words += ["--listen", listen] if listen else []
-        words += [word for point in meet for word in ("--meet", point)]
+        node_args = [what] if what else []
+        node_args += ["--run-dir", run_dir] if run_dir else []
+        node_args += ["--listen", listen] if listen else []
+        node_args += [word for point in meet for word in ("--meet", point)]
         if open_port is not None:
-            words.append("--open-port" if open_port else "--no-open-port")
-        started = start_detached(words, ticket)
-        for notice in started.notices:
+            node_args.append("--open-port" if open_port else "--no-open-port")
+        node = start_detached(node_args, ticket)
+        for notice in node.notices:
             click.echo(notice, err=True)
-        run = RunFolder(started.run)
+        run = RunFolder(node.run)
         unit_text(run)  # validate now, so that an error does not leave the node stopped
         with contextlib.redirect_stdout(sys.stderr):  # standard output is for the unit alone
             stop_here(str(run.path), STOP_PATIENCE_S, kill=False)

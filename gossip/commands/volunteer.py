@@ -43,7 +43,7 @@ RESTART_S = 60
 @flag("--install", "Do this from now on whenever you are logged in.", name="is_installed")
 @flag("--remove", "Undo --install.", name="is_removed")
 @json_flag("Print a JSON object whenever something changes.")
-def volunteer(address: str, is_installed: bool, is_removed: bool, **given: Any) -> None:
+def volunteer(address: str, is_installed: bool, is_removed: bool, **option_values: Any) -> None:
     """Lend this machine to a run that needs help.
 
     ADDRESS is that of a directory, https://..., where people list open runs. gossip picks one that this machine
@@ -71,10 +71,10 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **given: Any) 
         address = sys.stdin.read(8192).strip()
     if is_directory(address) and Path(address).is_dir():
         address = str(Path(address).absolute())  # a service begins in another folder
-    if not address and (any(given.values()) or given["open_port"] is False):
+    if not address and (any(option_values.values()) or option_values["open_port"] is False):
         raise click.UsageError("these options go with ADDRESS or a TICKET: gossip volunteer https://HOST/ ...")
     settings = (
-        Settings(address=address, **{name: value for name, value in given.items() if value})
+        Settings(address=address, **{name: value for name, value in option_values.items() if value})
         if address
         else kept_settings(folder)
     )
@@ -117,8 +117,8 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
 
     limits = settings.limits()
     try:
-        for made in (folder, folder / "runs"):
-            made.mkdir(parents=True, exist_ok=True, mode=0o700)
+        for directory in (folder, folder / "runs"):
+            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = RunLock.take(folder)
     except BlockingIOError as error:
         stop = "gossip volunteer --remove" if IS_WINDOWS else "systemctl --user stop gossip-volunteer.service"
