@@ -35,7 +35,7 @@ PANEL_LEFTS = (68, 596)
 LEGEND_TOP = PANEL_TOP + PANEL_HEIGHT + 72
 LEGEND_LINE = 22
 LEGEND_ENTRIES_MAX = 24
-GATHERED_POINTS = 60  # per curve of `summary_curves`
+SUMMARY_POINTS = 60  # per curve of `summary_curves`
 POINTS_MAX = 400  # per curve: about as many as a panel is wide in pixels
 CHARACTER_WIDTH = 6.9  # estimate for the 12-pixel text, on the generous side, because fonts are not measured
 MARKS = {
@@ -64,8 +64,8 @@ def accuracy_picture(
         alone: The accuracy of a node that trains alone, drawn as a dotted line.
         counts_steps: Whether the points count steps instead of samples, as in users' training loops.
     """
-    curves = [_Drawn(curve, number) for number, curve in enumerate(history)]
-    points = [point for drawn in curves for point in drawn.points]
+    curves = [_Series(curve, number) for number, curve in enumerate(history)]
+    points = [point for series in curves for point in series.points]
     references = [level for level in (target, alone) if level is not None]
     accuracy_low = _floor(min([accuracy for _, _, accuracy in points] + references, default=0.0))
     legend, legend_height = _legend(curves)
@@ -83,12 +83,12 @@ def accuracy_picture(
         y_ticks = {value: f"{100 * value:.0f} %" for value in draw.ticks(y.low, y.high, 5)}
         body += draw.axes(x, y, x_ticks, y_ticks, label)
         body.append(draw.text(left, PANEL_TOP - 14, "test accuracy", weight=600))
-        for drawn in curves:
-            body += drawn.line(x, y, column)
+        for series in curves:
+            body += series.line(x, y, column)
         body += _reference(x, y, target, "target", "7 4", x.stop - 4)
         body += _reference(x, y, alone, "alone", "2 4", x.stop - 110)  # further left, in case the two lines are close
-        for drawn in curves:  # after all lines, so that marks lie on top
-            body += drawn.marks(x, y, column)
+        for series in curves:  # after all lines, so that marks lie on top
+            body += series.marks(x, y, column)
         if not points:
             body.append(
                 draw.text((x.start + x.stop) / 2, PANEL_TOP + 150, "nothing measured yet", draw.SOFT, anchor="middle")
@@ -104,22 +104,22 @@ def gathered(curves: Sequence[Curve]) -> list[Curve]:
     last = max(curve.points[-1][0] for curve in curves)
     levels: dict[str, list[tuple[int, int, float]]] = {"the best": [], "the middle one": [], "the worst": []}
     sent = 0
-    for samples in (last * number // GATHERED_POINTS for number in range(1, GATHERED_POINTS + 1)):
-        known = [[point for point in curve.points if point[0] <= samples][-1:] for curve in curves]
-        found = sorted((point for (point,) in filter(None, known)), key=lambda point: -point[2])
-        for points, place in zip(levels.values(), (0, len(found) // 2, -1), strict=True):
-            if found:
-                sent = max(sent, sorted(point[1] for point in found)[len(found) // 2])
-                points.append((samples, sent, found[place][2]))
+    for samples in (last * number // SUMMARY_POINTS for number in range(1, SUMMARY_POINTS + 1)):
+        latest_points = [[point for point in curve.points if point[0] <= samples][-1:] for curve in curves]
+        ranked_points = sorted((point for (point,) in filter(None, latest_points)), key=lambda point: -point[2])
+        for points, rank in zip(levels.values(), (0, len(ranked_points) // 2, -1), strict=True):
+            if ranked_points:
+                sent = max(sent, sorted(point[1] for point in ranked_points)[len(ranked_points) // 2])
+                points.append((samples, sent, ranked_points[rank][2]))
     return [Curve(f"{name} of {len(curves)}", points) for name, points in levels.items()]
 
 
-class _Drawn:
+class _Series:
     """A curve with its colour and dash pattern. It draws itself onto the scales it is given."""
 
     def __init__(self, curve: Curve, number: int) -> None:
-        use, colour = divmod(number, len(draw.COLOURS))
-        self.curve, self.colour, self.dash = curve, draw.COLOURS[colour], DASHES[use % len(DASHES)]
+        cycle, colour = divmod(number, len(draw.COLOURS))
+        self.curve, self.colour, self.dash = curve, draw.COLOURS[colour], DASHES[cycle % len(DASHES)]
         self.points = [point for point in curve.points if 0 <= point[2] <= 1]  # leaves out nan, too
 
     def line(self, x: draw.Scale, y: draw.Scale, column: int) -> Iterator[str]:
@@ -145,17 +145,17 @@ def _reference(
         yield draw.text(label_end, y(value) + 15, f"{name} {_percent(value)}", draw.SOFT, anchor="end")
 
 
-def _legend(curves: Sequence[_Drawn]) -> tuple[list[str], int]:
+def _legend(curves: Sequence[_Series]) -> tuple[list[str], int]:
     """Return the legend's SVG elements and height. It lists the nodes, then the markers in use."""
     entries = []
-    for drawn in curves[:LEGEND_ENTRIES_MAX]:
-        last = f"  {_percent(drawn.points[-1][2])}" if drawn.points else ""
-        swatch = f'<path d="M 0 -4 H 22" stroke="{drawn.colour}" stroke-width="3"{draw.dashed(drawn.dash)}/>'
-        entries.append((swatch, _short(drawn.curve.name) + last))
+    for series in curves[:LEGEND_ENTRIES_MAX]:
+        last = f"  {_percent(series.points[-1][2])}" if series.points else ""
+        swatch = f'<path d="M 0 -4 H 22" stroke="{series.colour}" stroke-width="3"{draw.dashed(series.dash)}/>'
+        entries.append((swatch, _short(series.curve.name) + last))
     if len(curves) > LEGEND_ENTRIES_MAX:
         entries.append(("", f"and {len(curves) - LEGEND_ENTRIES_MAX} more"))
-    used = {drawn.curve.end for drawn in curves} | {"joined" for drawn in curves if drawn.curve.joined}
-    marks = [(_mark(kind, 11, -4, draw.SOFT), text) for kind, (_, text) in MARKS.items() if kind in used]
+    used_marks = {series.curve.end for series in curves} | {"joined" for series in curves if series.curve.joined}
+    marks = [(_mark(kind, 11, -4, draw.SOFT), text) for kind, (_, text) in MARKS.items() if kind in used_marks]
     parts: list[str] = []
     lines = 0
     for group in (entries, marks):
@@ -173,14 +173,14 @@ def _legend(curves: Sequence[_Drawn]) -> tuple[list[str], int]:
 def _mark(kind: str, x: float, y: float, colour: str) -> str:
     """Draw a marker, outlined in the background colour so that it stands out from the lines."""
     outline, _ = MARKS[kind]
-    at = f'transform="translate({x:.1f} {y:.1f})"'
+    transform = f'transform="translate({x:.1f} {y:.1f})"'
     if kind == "killed":
         strokes = ((draw.PAPER, 6), (colour, 2.6))
         return "".join(
-            f'<path d="{outline}" {at} fill="none" stroke="{stroke}" stroke-width="{width}" stroke-linecap="round"/>'
+            f'<path d="{outline}" {transform} fill="none" stroke="{stroke}" stroke-width="{width}" stroke-linecap="round"/>'
             for stroke, width in strokes
         )
-    return f'<path d="{outline}" {at} fill="{colour}" stroke="{draw.PAPER}" stroke-width="1.6"/>'
+    return f'<path d="{outline}" {transform} fill="{colour}" stroke="{draw.PAPER}" stroke-width="1.6"/>'
 
 
 # -- Numbers -------------------------------------------------------------------------------------------------

@@ -66,8 +66,8 @@ class SwarmView:
         if event["node"] not in self.rows:
             self.rows[event["node"]] = NodeHistory(event["node"])
         self.rows[event["node"]].on_event(event)
-        before = 0.0 if event["event"] == "rolled_back" else self.progress
-        self.progress = max(before, event.get("progress", 0.0))
+        previous_progress = 0.0 if event["event"] == "rolled_back" else self.progress
+        self.progress = max(previous_progress, event.get("progress", 0.0))
 
     def note(self, text: str) -> None:
         self.notes = [*self.notes[-3:], text]
@@ -100,9 +100,9 @@ class SwarmView:
 
     def accuracy_text(self, accuracy: float | None) -> str:
         """Format an accuracy for the progress line."""
-        is_own = self.is_of_own_copies and accuracy is not None
+        is_local = self.is_of_own_copies and accuracy is not None
         return (
-            f"local accuracy {share(accuracy)} (own copies, own samples)" if is_own else f"accuracy {share(accuracy)}"
+            f"local accuracy {share(accuracy)} (own copies, own samples)" if is_local else f"accuracy {share(accuracy)}"
         )
 
     @property
@@ -116,18 +116,18 @@ class SwarmView:
 
     def line(self) -> str:
         """Format the state of the whole swarm as one line."""
-        live = self.training
-        per_s = sum(row.figures.get("samples_per_s", 0.0) for row in live)
-        up = sum(row.per_s("bytes_sent") for row in live)
+        training_nodes = self.training
+        per_s = sum(row.figures.get("samples_per_s", 0.0) for row in training_nodes)
+        upload_rate = sum(row.per_s("bytes_sent") for row in training_nodes)
         return (
-            f"{self.progress:4.0%}  {counted(len(live), 'node')} training  {self.worst_text()}  "
-            f"{rate(per_s)} {self.unit}/s  {up / 1000:,.0f} kB/s sent"
+            f"{self.progress:4.0%}  {counted(len(training_nodes), 'node')} training  {self.worst_text()}  "
+            f"{rate(per_s)} {self.unit}/s  {upload_rate / 1000:,.0f} kB/s sent"
         )
 
 
-def counted(number: int, thing: str) -> str:
+def counted(number: int, noun: str) -> str:
     """Format a count with its noun: "1 node", "2 nodes"."""
-    return f"{number:,} {thing}" if number == 1 else f"{number:,} {thing}s"
+    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def rate(per_s: float) -> str:
@@ -148,7 +148,7 @@ def table_that_fits(
     title: str,
     columns: Sequence[str],
     rows: Iterable[Sequence[Cell]],
-    first_to_go: Sequence[str],
+    drop_order: Sequence[str],
     console: Console,
     width: int,
 ) -> Table:
@@ -163,10 +163,10 @@ def table_that_fits(
         width: The available width in characters.
     """
     rows = list(rows)
-    kept = list(columns)
-    for name in ("", *first_to_go):
-        kept = [column for column in kept if column != name]
-        table = _table(title, kept, [[row[columns.index(column)] for column in kept] for row in rows])
+    kept_columns = list(columns)
+    for name in ("", *drop_order):
+        kept_columns = [column for column in kept_columns if column != name]
+        table = _table(title, kept_columns, [[row[columns.index(column)] for column in kept_columns] for row in rows])
         if console.measure(table, options=console.options.update(width=10_000)).maximum <= width:
             break
     return table
@@ -178,9 +178,9 @@ def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[Cell]]) -
         title=Text(title, style="bold"), title_justify="left", box=SIMPLE_HEAD, padding=(0, 0), show_edge=False
     )
     for name in columns:
-        is_word = name in WORDS
+        is_text = name in WORDS
         table.add_column(
-            Text(name), justify="left" if is_word else "right", no_wrap=True, style="bold" if name == "node" else ""
+            Text(name), justify="left" if is_text else "right", no_wrap=True, style="bold" if name == "node" else ""
         )
     for row in rows:
         table.add_row(*(Text(printable(cell)) if isinstance(cell, str) else cell for cell in row))
@@ -196,20 +196,20 @@ FIRST_TO_GO = ("loss", "kB/s\ndown", "kB/s\nup", "peers", "failed", "ex-\nchange
 
 def _cells(row: NodeHistory) -> list[Cell]:
     """Return a row's cells, one for each of COLUMNS."""
-    figures = row.figures
-    state = "cut off" if figures.get("cut_off_from") and row.end not in GONE else row.state
+    metrics = row.figures
+    state = "cut off" if metrics.get("cut_off_from") and row.end not in GONE else row.state
     return [
         row.name,
         Text(state, style=COLOURS.get(state, "red")),
-        f"{figures.get('step', 0):,}",
-        f"{figures['loss']:.3f}" if "loss" in figures else "-",
-        share(figures.get("accuracy")),
-        rate(figures.get("samples_per_s", 0.0)),
+        f"{metrics.get('step', 0):,}",
+        f"{metrics['loss']:.3f}" if "loss" in metrics else "-",
+        share(metrics.get("accuracy")),
+        rate(metrics.get("samples_per_s", 0.0)),
         _kilobytes(row.per_s("bytes_sent")),
         _kilobytes(row.per_s("bytes_received")),
-        str(figures.get("links", 0)),
-        f"{figures.get('exchanges', 0):,}",
-        f"{figures.get('exchanges_failed', 0):,}",
+        str(metrics.get("links", 0)),
+        f"{metrics.get('exchanges', 0):,}",
+        f"{metrics.get('exchanges_failed', 0):,}",
     ]
 
 
@@ -230,7 +230,7 @@ class SwarmConsole:
         self._live = Live(self.view, console=self.console, refresh_per_second=4) if is_live else None
         self._line_at = 0.0
         self._has_suggested_scaling = False
-        self._said_once: set[str] = set()
+        self._printed_findings: set[str] = set()
 
     def __enter__(self) -> Self:
         return self
@@ -241,8 +241,8 @@ class SwarmConsole:
 
     def on_event(self, event: Event) -> None:
         self.view.on_event(event)
-        if event["event"] == "finding" and event.get("kind") not in self._said_once:
-            self._said_once.update(kind for kind in FOUND_BY_ALL if kind == event.get("kind"))
+        if event["event"] == "finding" and event.get("kind") not in self._printed_findings:
+            self._printed_findings.update(kind for kind in FOUND_BY_ALL if kind == event.get("kind"))
             self.say(f"{event['node']}: {finding_line(event)}")
         if event["event"] == "scaling_suggested" and not self._has_suggested_scaling:
             self._has_suggested_scaling = True
@@ -295,13 +295,15 @@ class NodeConsole(SwarmConsole):
 
     def __init__(self, console: Console | None = None) -> None:
         super().__init__("this node", console)
-        self._has_begun = False
+        self._has_started_training = False
 
     def on_event(self, event: Event) -> None:
-        self._has_begun |= event["event"] in ("training", "paused", "state_received")
+        self._has_started_training |= event["event"] in ("training", "paused", "state_received")
         super().on_event(event)
         if event["event"] == "finished" and not has_model(event):
-            self.note("it did not train a single step" if self._has_begun else "it never got the swarm's state")
+            self.note(
+                "it did not train a single step" if self._has_started_training else "it never got the swarm's state"
+            )
             return
         note = NODE_NOTES.get(event["event"], lambda _: "")(event)
         if note:
@@ -311,22 +313,22 @@ class NodeConsole(SwarmConsole):
 
     def line(self) -> str:
         (row,) = self.view.rows.values()
-        lost = row.figures.get("cut_off_from")
-        company = (
-            f"cut off from {counted(lost, 'member')}"
-            if lost
+        unreachable_count = row.figures.get("cut_off_from")
+        members_text = (
+            f"cut off from {counted(unreachable_count, 'member')}"
+            if unreachable_count
             else f"of {counted(row.figures.get('members', 1), 'member')}"
         )
         return (
-            f"{self.view.progress:4.0%}  {company}  "
+            f"{self.view.progress:4.0%}  {members_text}  "
             f"{self.view.accuracy_text(row.figures.get('accuracy'))}  "
             f"{rate(row.figures.get('samples_per_s', 0.0))} samples/s  {row.per_s('bytes_sent') / 1000:,.0f} kB/s sent"
         )
 
 
-def _with(event: Event, words: str, reason: str = "why") -> str:
+def _with_reason(event: Event, message: str, reason_key: str = "why") -> str:
     """Append the event's reason to the message, if it has one."""
-    return f"{words}: {event[reason]}" if event.get(reason) else words
+    return f"{message}: {event[reason_key]}" if event.get(reason_key) else message
 
 
 def _peer(event: Event) -> str:
@@ -342,27 +344,29 @@ def _by_class(event: Event) -> str:
     counts = event.get("by_class")
     if not isinstance(counts, dict):
         return ""
-    shares = sorted((each["right"] / each["samples"], name) for name, each in counts.items())
-    shown = ", ".join(f"{name} {accuracy:.0%}" for accuracy, name in shares[:CLASSES_SHOWN])
-    is_whole = not any(each["samples"] for each in event.get("untested", {}).values())
-    whose = "all members" if is_whole else "the members that stayed"
+    accuracies = sorted((count["right"] / count["samples"], name) for name, count in counts.items())
+    listing = ", ".join(f"{name} {accuracy:.0%}" for accuracy, name in accuracies[:CLASSES_SHOWN])
+    covers_all_members = not any(count["samples"] for count in event.get("untested", {}).values())
+    source = "all members" if covers_all_members else "the members that stayed"
     if event.get("from_class_sums") or event.get("accuracy_of") == "own_copy":
-        whose = "this member"
+        source = "this member"
     elif "epsilon" in event:
-        whose = "this member and any without --epsilon"
-    return f" of {whose}: {shown}{' ...' if len(shares) > CLASSES_SHOWN else ''}"
+        source = "this member and any without --epsilon"
+    return f" of {source}: {listing}{' ...' if len(accuracies) > CLASSES_SHOWN else ''}"
 
 
-def _left_out(event: Event) -> str:
+def _accuracy_caveats(event: Event) -> str:
     """Format the caveats of a result's accuracy, with one more line for each kind of untested class."""
     note = accuracy_note(event)
     untested = event.get("untested", {}) if event.get("accuracy_of") == "common_model" else {}
     untested = {} if event.get("from_class_sums") else untested
     lines = [f"; {note}" if note else ""]
-    if gone := [f"{name} ({each['samples']:,})" for name, each in untested.items() if each["samples"]]:
-        lines.append(f"held-out samples on members that left or did not answer: {some_of(gone)}")
-    if unknown := [name for name, each in untested.items() if not each["samples"]]:
-        lines.append(f"no member reported held-out samples of {some_of(unknown)}: the model may never have seen any")
+    if lost_classes := [f"{name} ({count['samples']:,})" for name, count in untested.items() if count["samples"]]:
+        lines.append(f"held-out samples on members that left or did not answer: {some_of(lost_classes)}")
+    if unreported_classes := [name for name, count in untested.items() if not count["samples"]]:
+        lines.append(
+            f"no member reported held-out samples of {some_of(unreported_classes)}: the model may never have seen any"
+        )
         lines[-1] += ", unless a member with --epsilon has some"
     return "\n  ".join(lines)
 
@@ -384,21 +388,23 @@ TROUBLES: dict[str, Callable[[Event], str]] = {
         "trying to reach them"
     ),
     "reconnected": lambda e: f"linked with another member again, after {e.get('after_s', 0.0):.0f} s alone",
-    "meeting_point_lost": lambda e: _with(
+    "meeting_point_lost": lambda e: _with_reason(
         e, f"nobody can join through the meeting point {e.get('point', '-')} until it is reached again"
     ),
     "meeting_point_back": lambda e: f"waiting at the meeting point {e.get('point', '-')} again",
-    "checkpoint_refused": lambda e: _with(e, "a checkpoint cannot be used, going back to the one before"),
-    "checkpoint_failed": lambda e: _with(e, "no checkpoint could be written, training goes on and the last one stays"),
-    "backup_failed": lambda e: _with(e, "no backup could be made, training goes on"),
-    "backup_given_up": lambda e: _with(
+    "checkpoint_refused": lambda e: _with_reason(e, "a checkpoint cannot be used, going back to the one before"),
+    "checkpoint_failed": lambda e: _with_reason(
+        e, "no checkpoint could be written, training goes on and the last one stays"
+    ),
+    "backup_failed": lambda e: _with_reason(e, "no backup could be made, training goes on"),
+    "backup_given_up": lambda e: _with_reason(
         e, f"the last backup was not finished, the run itself is in {e.get('run', 'its folder')}"
     ),
 }
 # Event -> message, "" for none. Fields may be missing, as in events of another version: that must not stop a node.
 NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "started": lambda e: f"{e.get('key', 'it')} listens at {_address(e) or '-'}, shard {e.get('shard', '-')}",
-    "started_from": lambda e: _with(
+    "started_from": lambda e: _with_reason(
         e,
         (
             f"starts from {e.get('file') or '-'}, {e.get('frozen', 0):,} parameters frozen, newly "
@@ -423,14 +429,14 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "donor_doubted": lambda e: f"the model is less accurate than members say: asking others than {_peer(e)}",
     "state_received": lambda e: f"state received from {', '.join(e.get('donors') or ['the swarm'])}",
     "member_alive": lambda e: f"{_peer(e)} is here",
-    "member_dead": lambda e: _with(e, f"{_peer(e)} is dead"),
+    "member_dead": lambda e: _with_reason(e, f"{_peer(e)} is dead"),
     "member_left": lambda e: f"{_peer(e)} {'is banned' if 'banned' in e.get('why', '') else 'said goodbye'}",
     "link_refused": lambda e: (
         ""
         if e.get("is_known") or e.get("is_expected")
-        else _with(e, f"no link with {_peer(e)} at {_address(e) or 'an unknown address'}", "reason")
+        else _with_reason(e, f"no link with {_peer(e)} at {_address(e) or 'an unknown address'}", "reason")
     ),
-    "peer_cut_off": lambda e: _with(e, f"{_peer(e)} is cut off for {e.get('refused_s', 0.0):.0f} s"),
+    "peer_cut_off": lambda e: _with_reason(e, f"{_peer(e)} is cut off for {e.get('refused_s', 0.0):.0f} s"),
     "command": command_note,
     "partition_suspected": lambda e: (
         f"{counted(e.get('lost', 0), 'member')} lost at once, perhaps by a network split; looking for them"
@@ -447,19 +453,19 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "address_changed": lambda e: (
         f"this machine's address has changed: telling the others {_address(e) or 'its new address'}"
     ),
-    "same_key_elsewhere": lambda e: _with(e, f"{_peer(e)} keeps connecting from two places", "advice"),
+    "same_key_elsewhere": lambda e: _with_reason(e, f"{_peer(e)} keeps connecting from two places", "advice"),
     "disk_limit": lambda e: (
         f"data_disk is full with {counted(e.get('held', 0), 'chunk')} of the data; {e.get('missing', 0):,} are left out"
     ),
-    "chunk_failed": lambda e: _with(e, f"chunk {e.get('chunk', '-')} of the data is asked for again"),
+    "chunk_failed": lambda e: _with_reason(e, f"chunk {e.get('chunk', '-')} of the data is asked for again"),
     "far_behind": lambda e: "the swarm is far ahead: taking its state",
     "replacing_model": lambda e: "the others ignore this member: taking their model",
     "accepted_again": accepted_again_line,
     **TROUBLES,
-    "leaving": lambda e: _with(e, "leaving"),
+    "leaving": lambda e: _with_reason(e, "leaving"),
     "shared_received": lambda e: f"{e.get('bytes', 0) / 1000:,.0f} kB of samples that another member shares",
     "finished": lambda e: (
         f"accuracy {e.get('accuracy', 0.0):.2%} on {e.get('looked_at', 0):,} held-out samples"
-        f"{_by_class(e)}{_left_out(e)}"
+        f"{_by_class(e)}{_accuracy_caveats(e)}"
     ),
 }

@@ -13,11 +13,11 @@ from gossip.ui.fonts import Writer
 COLUMNS = 12
 TILE = 64  # minimum size in pixels
 GAP, MARGIN = 4, 12
-PAPER, INK = "white", "#222222"
+BACKGROUND, TEXT_COLOUR = "white", "#222222"
 ROWS_MAX = 200
 CAPTIONED_COLUMNS = 6
 CAPTIONED_TILE = 150  # pixels; wide enough for a caption
-LINE = 17  # pixels from one line of a caption to the next
+LINE_HEIGHT = 17  # pixels from one line of a caption to the next
 NAME_SIZE, CAPTION_SIZE = 16, 13  # font sizes in pixels
 
 
@@ -25,15 +25,15 @@ def few_of_each(
     parts: Iterable[tuple[NDArray[np.uint8], NDArray[np.uint16]]], classes: int, columns: int = COLUMNS
 ) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
     """Return the first `columns` images of each class and their labels, reading no more parts than needed."""
-    found = np.zeros(classes, np.int64)
+    counts_by_class = np.zeros(classes, np.int64)
     images, labels = [], []
-    for some, their_labels in parts:
-        for label in np.flatnonzero(found < columns):
-            chosen = np.flatnonzero(their_labels == label)[: columns - found[label]]
-            found[label] += len(chosen)
-            images.append(some[chosen])
-            labels.append(their_labels[chosen])
-        if found.min() >= columns:
+    for part_images, part_labels in parts:
+        for label in np.flatnonzero(counts_by_class < columns):
+            indices = np.flatnonzero(part_labels == label)[: columns - counts_by_class[label]]
+            counts_by_class[label] += len(indices)
+            images.append(part_images[indices])
+            labels.append(part_labels[indices])
+        if counts_by_class.min() >= columns:
             break
     return np.concatenate(images), np.concatenate(labels)
 
@@ -46,10 +46,10 @@ def legible(classes: Sequence[str], writer: Writer | None = None) -> tuple[list[
     """
     writer = writer or Writer(NAME_SIZE)
     numbers = {name: f"#{number}" for number, name in enumerate(classes, 1) if not writer.can_write(name)}
-    told = ", ".join(f"{number} is {name}" for name, number in [*numbers.items()][:ROWS_MAX])
+    legend = ", ".join(f"{number} is {name}" for name, number in [*numbers.items()][:ROWS_MAX])
     advice = "this machine has no font for some letters (the Noto fonts have most scripts), so in the picture"
     labels = [f"{numbers[name]} {name}" if name in numbers else name for name in classes]
-    return labels, f"{advice} {told}" if told else ""
+    return labels, f"{advice} {legend}" if legend else ""
 
 
 def contact_sheet(
@@ -73,17 +73,17 @@ def contact_sheet(
     height, width = images.shape[1] * scale, images.shape[2] * scale
     writer = Writer(NAME_SIZE)
     names = [f"{name[:40]} ({count:,})" for name, count in zip(classes[:ROWS_MAX], counts, strict=False)]
-    text = max(int(writer.width(name)) for name in names) + MARGIN
-    size = (MARGIN + text + columns * (width + GAP) + MARGIN, MARGIN + len(names) * (height + GAP) + MARGIN)
-    sheet = Image.new("RGB", size, PAPER)
+    label_width = max(int(writer.width(name)) for name in names) + MARGIN
+    size = (MARGIN + label_width + columns * (width + GAP) + MARGIN, MARGIN + len(names) * (height + GAP) + MARGIN)
+    sheet = Image.new("RGB", size, BACKGROUND)
     pen = ImageDraw.Draw(sheet)
     for row, name in enumerate(names):
         top = MARGIN + row * (height + GAP)
-        writer.write(pen, MARGIN, top + height // 2 + NAME_SIZE // 3, name, INK)
+        writer.write(pen, MARGIN, top + height // 2 + NAME_SIZE // 3, name, TEXT_COLOUR)
         for column, number in enumerate(np.flatnonzero(labels == row)[:columns]):
             tile = Image.fromarray(images[number].squeeze(-1) if images.shape[3] == 1 else images[number])
-            place = MARGIN + text + column * (width + GAP), top
-            sheet.paste(tile.resize((width, height), Image.Resampling.NEAREST), place)
+            position = MARGIN + label_width + column * (width + GAP), top
+            sheet.paste(tile.resize((width, height), Image.Resampling.NEAREST), position)
     return sheet
 
 
@@ -97,8 +97,8 @@ def captioned(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]) -> I
     side, lines = CAPTIONED_TILE, max(map(len, captions), default=0)
     columns = max(1, min(CAPTIONED_COLUMNS, len(images)))
     rows = -(-len(images) // columns)
-    step_x, step_y = side + 2 * GAP + MARGIN, side + lines * LINE + 2 * MARGIN
-    sheet = Image.new("RGB", (MARGIN + columns * step_x, MARGIN + max(1, rows) * step_y), PAPER)
+    step_x, step_y = side + 2 * GAP + MARGIN, side + lines * LINE_HEIGHT + 2 * MARGIN
+    sheet = Image.new("RGB", (MARGIN + columns * step_x, MARGIN + max(1, rows) * step_y), BACKGROUND)
     pen, writer = ImageDraw.Draw(sheet), Writer(CAPTION_SIZE)
     for number, (image, caption) in enumerate(zip(images, captions, strict=True)):
         left, top = MARGIN + number % columns * step_x, MARGIN + number // columns * step_y
@@ -107,16 +107,16 @@ def captioned(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]) -> I
         tile = Image.fromarray(image.squeeze(-1) if image.shape[2] == 1 else image)
         sheet.paste(tile.resize(size, Image.Resampling.NEAREST), (left, top))
         for line, text in enumerate(caption):
-            baseline = top + side + GAP + CAPTION_SIZE + line * LINE
-            writer.write(pen, left, baseline, _fitting(text, writer, step_x - GAP), INK)
+            baseline = top + side + GAP + CAPTION_SIZE + line * LINE_HEIGHT
+            writer.write(pen, left, baseline, _truncate_left(text, writer, step_x - GAP), TEXT_COLOUR)
     return sheet
 
 
-def _fitting(text: str, writer: Writer, width: int) -> str:
+def _truncate_left(text: str, writer: Writer, width: int) -> str:
     """Truncate text from the left until it fits, since the end of a path is its most informative part."""
     text = " ".join(text.split())[-200:]
-    shown = text
-    while writer.width(shown) > width:
+    truncated = text
+    while writer.width(truncated) > width:
         text = text[1:]
-        shown = f"...{text}"
-    return shown
+        truncated = f"...{text}"
+    return truncated

@@ -18,10 +18,10 @@ from gossip.platforms.folders import FONTS
 Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 
 # Tried first, because each covers many scripts.
-FIRST = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")
+PREFERRED_FONTS = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")
 STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")  # tried last
-NEVER = "lastresort"  # macOS's fallback font, which draws only boxes
-NO_LETTER = "\U0010ffff"  # no font has this character, so it shows a font's missing-glyph box
+EXCLUDED_FONT = "lastresort"  # macOS's fallback font, which draws only boxes
+MISSING_CHARACTER = "\U0010ffff"  # no font has this character, so it shows a font's missing-glyph box
 UNKNOWN = "?"
 
 
@@ -35,8 +35,8 @@ class Writer:
 
     def __init__(self, size: int, folders: Sequence[str] = FONTS) -> None:
         self._size, self._folders = size, folders
-        self._own = ImageFont.load_default(size=size)
-        self._file, self._is_in, self._font = cache(self._find_file), cache(self._has_letter), cache(self._load_font)
+        self._default_font = ImageFont.load_default(size=size)
+        self._file, self._covers, self._font = cache(self._find_file), cache(self._has_letter), cache(self._load_font)
 
     def can_write(self, text: str) -> bool:
         """Return whether every character has a font. Those without one are drawn as question marks."""
@@ -56,16 +56,16 @@ class Writer:
         text = "".join(letter if self.can_write(letter) else UNKNOWN for letter in _cleaned(text))
         file, run = next((self._file(letter) for letter in text if not letter.isascii()), None), ""
         for letter in text:
-            if not (self._is_in(file, letter) if file else letter.isascii()):
-                yield run, (file and self._font(file)) or self._own
+            if not (self._covers(file, letter) if file else letter.isascii()):
+                yield run, (file and self._font(file)) or self._default_font
                 file, run = None if letter.isascii() else self._file(letter), ""
             run += letter
-        yield run, (file and self._font(file)) or self._own
+        yield run, (file and self._font(file)) or self._default_font
 
     def _find_file(self, letter: str) -> Path | None:
         if unicodedata.bidirectional(letter) in ("R", "AL") and not features.check("raqm"):
             return None  # without libraqm, Pillow would write Arabic and Hebrew from left to right
-        return next((file for file in self._files if self._is_in(file, letter)), None)
+        return next((file for file in self._files if self._covers(file, letter)), None)
 
     def _has_letter(self, file: Path, letter: str) -> bool:
         font = self._font(file)
@@ -84,16 +84,16 @@ class Writer:
     def _files(self) -> list[Path]:
         def rank(file: Path) -> tuple[bool, bool, str]:
             name = file.name.lower()
-            return not name.startswith(FIRST), any(style in name for style in STYLES), name
+            return not name.startswith(PREFERRED_FONTS), any(style in name for style in STYLES), name
 
-        found = (
-            Path(place, name)
+        font_files = (
+            Path(directory, name)
             for folder in self._folders
-            for place, _, names in os.walk(os.path.expanduser(folder))  # noqa: PTH111 - Path's raises without a home
+            for directory, _, names in os.walk(os.path.expanduser(folder))  # noqa: PTH111 - Path's raises without a home
             for name in names
-            if name.lower().endswith((".ttf", ".otf", ".ttc")) and NEVER not in name.lower()
+            if name.lower().endswith((".ttf", ".otf", ".ttc")) and EXCLUDED_FONT not in name.lower()
         )
-        return sorted(found, key=rank)
+        return sorted(font_files, key=rank)
 
 
 def _cleaned(text: str) -> str:
@@ -108,5 +108,5 @@ def _has_glyph(font: ImageFont.FreeTypeFont, letter: str) -> bool:
     Text shaping is disabled, because it would move a missing accent's box or add a dotted circle to it.
     """
     plain = font.font_variant(layout_engine=ImageFont.Layout.BASIC)
-    own, missing = plain.getmask(letter), plain.getmask(NO_LETTER)
-    return (own.size, bytes(own)) != (missing.size, bytes(missing))
+    glyph, missing = plain.getmask(letter), plain.getmask(MISSING_CHARACTER)
+    return (glyph.size, bytes(glyph)) != (missing.size, bytes(missing))

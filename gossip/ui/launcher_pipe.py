@@ -25,7 +25,7 @@ class FollowedConsole:
 
     def __init__(self, fd: int = 1) -> None:
         self._fd = fd
-        self._waiting = bytearray()  # the rest of a line, and buffered events
+        self._buffer = bytearray()  # the rest of a line, and buffered events
         self._missed = 0
 
     def __enter__(self) -> FollowedConsole:
@@ -34,7 +34,7 @@ class FollowedConsole:
 
     def __exit__(self, *_: object) -> None:
         """Send the buffered events. The node has ended, so it may wait for the launcher now."""
-        self._pipe.finish(self._waiting)
+        self._pipe.finish(self._buffer)
 
     def say(self, line: str) -> None:
         """Do nothing, because the launcher reads only events."""
@@ -52,23 +52,23 @@ class FollowedConsole:
         name = event["event"]
         if name in TOO_MANY_TO_FOLLOW:
             return
-        is_free = self._push()
-        if not is_free and (name not in MUST_ARRIVE or len(self._waiting) > WAITING_BYTES_MAX):
+        is_flushed = self._flush()
+        if not is_flushed and (name not in MUST_ARRIVE or len(self._buffer) > WAITING_BYTES_MAX):
             self._missed += 1
             return
         if self._missed:
             event = event | {"missed": self._missed}
             self._missed = 0
-        self._waiting += strict_json(event).encode() + b"\n"
-        self._push()
+        self._buffer += strict_json(event).encode() + b"\n"
+        self._flush()
 
-    def _push(self) -> bool:
+    def _flush(self) -> bool:
         """Write the buffered events. Returns False if the pipe is full."""
-        while self._waiting:
+        while self._buffer:
             try:
-                del self._waiting[: self._pipe.write(self._waiting)]
+                del self._buffer[: self._pipe.write(self._buffer)]
             except BlockingIOError:
                 return False
             except ConnectionError:
-                self._waiting.clear()  # the launcher has ended; this node ends too, because its standard input closes
+                self._buffer.clear()  # the launcher has ended; this node ends too, because its standard input closes
         return True

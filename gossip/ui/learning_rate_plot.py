@@ -9,8 +9,8 @@ from gossip.ui import svg as draw
 
 WIDTH, HEIGHT = 760, 470
 LEFT, RIGHT, TOP, BOTTOM = 68, WIDTH - 28, 112, HEIGHT - 68
-WORDS_WIDTH = 120  # pixels reserved for a marker's label
-LOSS, GOOD, BAD = draw.COLOURS[0], draw.COLOURS[2], draw.COLOURS[1]
+LABEL_WIDTH = 120  # pixels reserved for a marker's label
+LOSS_COLOUR, SUGGESTED_COLOUR, DIVERGED_COLOUR = draw.COLOURS[0], draw.COLOURS[2], draw.COLOURS[1]
 
 
 def rate_picture(
@@ -48,24 +48,27 @@ def rate_picture(
     body = [
         *draw.axes(x, y, {power: f"{10.0**power:g}" for power in powers}, y_ticks, "learning rate"),
         draw.text(LEFT, TOP - 20, "training loss", weight=600),
-        *(f'<circle cx="{cx:.1f}" cy="{cy:.1f}" r="1.6" fill="{LOSS}" opacity="0.3"/>' for cx, cy in pixels(losses)),
-        draw.polyline(pixels(smoothed), LOSS, 2),
-        *_mark(x, suggested, "suggested", GOOD, "", "end"),
-        *_mark(x, diverged_at, "diverges", BAD, "6 4", "start"),
+        *(
+            f'<circle cx="{cx:.1f}" cy="{cy:.1f}" r="1.6" fill="{LOSS_COLOUR}" opacity="0.3"/>'
+            for cx, cy in pixels(losses)
+        ),
+        draw.polyline(pixels(smoothed), LOSS_COLOUR, 2),
+        *_mark(x, suggested, "suggested", SUGGESTED_COLOUR, "", "end"),
+        *_mark(x, diverged_at, "diverges", DIVERGED_COLOUR, "6 4", "start"),
     ]
     return draw.document(WIDTH, HEIGHT, title, subtitle, body)
 
 
-def _mark(x: draw.Scale, rate: float | None, words: str, colour: str, dash: str, anchor: str) -> Iterator[str]:
+def _mark(x: draw.Scale, rate: float | None, label: str, colour: str, dash: str, anchor: str) -> Iterator[str]:
     """Draw a vertical line at a learning rate, with a label above the panel.
 
     The anchor "end" puts the label left of the line, and "start" right of it. Near an edge, the side with room is used.
     """
     if rate is not None:
-        at = min(max(x(math.log10(rate)), x.start), x.stop)
-        if at > RIGHT - WORDS_WIDTH:
+        position = min(max(x(math.log10(rate)), x.start), x.stop)
+        if position > RIGHT - LABEL_WIDTH:
             anchor = "end"
-        elif at < LEFT + WORDS_WIDTH:
+        elif position < LEFT + LABEL_WIDTH:
             anchor = "start"
-        yield draw.rule(at, TOP, at, BOTTOM, colour, dash)
-        yield draw.text(at, TOP - 6, f"{words} {rate:.2g}", colour, anchor=anchor, weight=600)
+        yield draw.rule(position, TOP, position, BOTTOM, colour, dash)
+        yield draw.text(position, TOP - 6, f"{label} {rate:.2g}", colour, anchor=anchor, weight=600)

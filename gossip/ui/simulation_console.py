@@ -27,11 +27,13 @@ class SimulationView(SwarmView):
 
     def how_far(self) -> str:
         """Format the progress, as in "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
-        passed_s = time.perf_counter() - self._began
-        left = ""
+        elapsed_s = time.perf_counter() - self._began
+        remaining_text = ""
         if self.progress > 0.01:
-            left = f"; about {duration(passed_s * (1 - self.progress) / self.progress)} left"
-        return f"{self.progress:.0%}, {duration(self.now())} of the swarm's time in {duration(passed_s)}{left}"
+            remaining_text = f"; about {duration(elapsed_s * (1 - self.progress) / self.progress)} left"
+        return (
+            f"{self.progress:.0%}, {duration(self.now())} of the swarm's time in {duration(elapsed_s)}{remaining_text}"
+        )
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         if len(self.rows) <= ROWS_MAX:
@@ -53,11 +55,11 @@ class LoopsView(SimulationView):
 
     @property
     def loss_max(self) -> float | None:
-        return max(self._measured("held_out_loss"), default=None)
+        return max(self._metric_values("held_out_loss"), default=None)
 
     @property
     def accuracy_min(self) -> float | None:
-        return min(self._measured("accuracy"), default=None)
+        return min(self._metric_values("accuracy"), default=None)
 
     def worst_text(self) -> str:
         loss, accuracy = self.loss_max, self.accuracy_min
@@ -66,10 +68,10 @@ class LoopsView(SimulationView):
             parts.append(f"worst accuracy {share(accuracy)}")
         return "  ".join(parts) or "not evaluated yet"
 
-    def _measured(self, figure: str) -> list[float]:
+    def _metric_values(self, metric: str) -> list[float]:
         """Return a metric's value for each node. Finished nodes count too, so the last line shows the result."""
         rows = [*self.training, *(row for row in self.rows.values() if row.end == "finished")]
-        return [row.figures[figure] for row in rows if figure in row.figures]
+        return [row.figures[metric] for row in rows if metric in row.figures]
 
 
 class SimulationConsole(SwarmConsole):
