@@ -14,6 +14,7 @@ from gossip.protocol.interface.routes import meeting_point_of
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, counted, printable, rate, share, table_that_fits
 
+# "life" is a node's incarnation number, and "heard" the time since the last news of it.
 COLUMNS = (
     "node", "name", "state", "step", "loss", "accu-\nracy", "samples\n/s", "peers", "re-\nlayed", "MB\nsent",
     "MB re-\nceived", "life", "heard", "version", "address",
@@ -25,9 +26,9 @@ FIRST_TO_GO = (
 
 
 class StatusTable:
-    """A report as a table that fits the terminal. note: a line below it, unless the run is over.
+    """Renders a status report as a table that fits the terminal, followed by `note` unless the run is over.
 
-    Print it with crop=False: the title may hold a path, and stays in one line so that this can be copied.
+    Print it with crop=False: the title may hold a path, which must stay on one line so that it can be copied.
     """
 
     def __init__(self, report: Report, note: str = "") -> None:
@@ -42,7 +43,8 @@ class StatusTable:
         filled = [n for n, column in enumerate(COLUMNS) if _is_shown(column, self._report["nodes"])]
         columns, rows = [COLUMNS[n] for n in filled], [[row[n] for n in filled] for row in rows]
         speed = {"samples\n/s": f"{self._report['swarm'].get('unit', 'samples')}\n/s"}
-        heads, first_to_go = ([speed.get(name, name) for name in names] for names in (columns, FIRST_TO_GO))
+        heads = [speed.get(name, name) for name in columns]
+        first_to_go = [speed.get(name, name) for name in FIRST_TO_GO]
         yield table_that_fits("", heads, rows, first_to_go, console, options.max_width)
         yield from (Text("  " + printable(line)) for line in more)
         if self._note and "is over" not in title:
@@ -50,7 +52,7 @@ class StatusTable:
 
 
 def headlines(report: Report) -> list[str]:
-    """Lines about the whole swarm; the first one is the table's title."""
+    """Return the summary lines about the whole swarm. The first is the table's title."""
     swarm = report["swarm"]
     if report["when"] == "past":
         return _past_lines(report)
@@ -97,7 +99,8 @@ def _link_notes(nodes: list[Report]) -> Iterator[str]:
         yield f"{UNHEARD}: no news of these members arrives, so they are not counted"
     if relayed := [f"{n['relayed_links']} of {n['links']} at {n['name']}" for n in living if n.get("relayed_links")]:
         has_others = any(node["links"] > node.get("relayed_links", 0) for node in living)
-        yield f"links: relayed by a meeting point: {some_of(relayed)}{'; all others direct' * has_others}"
+        suffix = "; all others direct" if has_others else ""
+        yield f"links: relayed by a meeting point: {some_of(relayed)}{suffix}"
     elif any(node["links"] for node in living):
         yield "links: all direct"
 
@@ -111,13 +114,13 @@ def _version_notes(nodes: list[Report]) -> Iterator[str]:
 
 
 def _is_shown(column: str, nodes: list[Report]) -> bool:
-    """Names, versions and relayed links get a column only if there is at least one."""
+    """Return whether to show a column. Name, version and relayed links are hidden if no node has a value."""
     key = {"name": "chosen_name", "version": "version", "re-\nlayed": "relayed_links"}.get(column)
     return key is None or any(node.get(key) for node in nodes)
 
 
 def _past_lines(report: Report) -> list[str]:
-    """The same lines for a swarm that does not answer, from the run's folder."""
+    """Return the summary lines for an unreachable swarm, from the run's folder."""
     swarm = report["swarm"]
     states = {node["state"] for node in report["nodes"]}
     how_it_is = "does not answer"
@@ -132,16 +135,17 @@ def _past_lines(report: Report) -> list[str]:
     result = swarm["result"] or {}
     accuracy = accuracy_of(result)
     how = f", {result['outcome']}: {result['why']}" if result.get("outcome") and result.get("why") else ""
+    note = accuracy_note(result) or swarm.get("accuracy_note")
     return [
         f"PAST: {swarm['experiment']} {how_it_is}; this is what {report['run']} says",
         f"last event {when}; {swarm['progress']:.1%} done{how}"
         + (f", accuracy {accuracy:.1%}" if accuracy is not None else ""),
-        *([f"accuracy: {note}"] if (note := accuracy_note(result) or swarm.get("accuracy_note")) else []),
+        *([f"accuracy: {note}"] if note else []),
     ]
 
 
 def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
-    """A row's cells, one for each of COLUMNS."""
+    """Return a row's cells, one for each of COLUMNS."""
     state = (
         node["state"] if node["state"] in ("suspect", "dead", "left", UNHEARD) or not node["phase"] else node["phase"]
     )
@@ -157,7 +161,14 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         state = "ignored"
     accuracy, loss, heard_s = node["accuracy"], node["loss"], node["heard_s"]
     address = node["address"].partition(",")[0]
-    has_loss = loss is not None and (loss != 0 or when == "past")  # members tell each other 0 where there is none
+    has_loss = loss is not None and (loss != 0 or when == "past")  # members send 0 when they have no loss
+    if heard_s is None:
+        last_heard = "-"
+    elif heard_s < 2 and when == "now":
+        last_heard = "now"
+    else:
+        last_heard = duration(heard_s)
+    meeting_point = meeting_point_of(address)
     return [
         node["name"],
         node.get("chosen_name") or ("-" if node.get("version") else "?"),
@@ -171,7 +182,7 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         f"{node['bytes_sent'] / 1e6:,.1f}",
         f"{node['bytes_received'] / 1e6:,.1f}",
         str(node["incarnation"]),
-        "-" if heard_s is None else "now" if heard_s < 2 and when == "now" else duration(heard_s),
+        last_heard,
         node.get("version") or "?",
-        f"waits at {point}" if (point := meeting_point_of(address)) else address or "-",
+        f"waits at {meeting_point}" if meeting_point else address or "-",
     ]

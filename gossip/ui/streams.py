@@ -27,10 +27,10 @@ _ASCII = "gossip_ascii"
 
 
 class _Output(io.FileIO):
-    """An output stream. A failed write ends the command, unless a node, a swarm or a sweep is under way.
+    """An output stream on which a failed write ends the command, unless a node, swarm or sweep is running.
 
-    These handle SIGINT, by which they are recognised. They go on, and the output is lost. This matters for
-    `gossip node ... | tee log`: Ctrl-C ends `tee` as well, while the node still has to save its model.
+    Those are recognised by their custom SIGINT handler. They keep running, and their output is lost. This matters for
+    `gossip node ... | tee log`: Ctrl-C also ends `tee`, while the node still has to save its model.
     """
 
     def write(self, data: Any, /) -> int:
@@ -42,7 +42,7 @@ class _Output(io.FileIO):
                 signal.SIG_IGN,
                 signal.default_int_handler,
             )
-            # Later output is discarded. Not so for a full disk during a run: it may have room again.
+            # Discard all later output, except for a full disk during a run, where space may be freed.
             if is_broken_pipe(error) or not is_under_way:
                 redirect_to_null(self.fileno())
             if is_under_way:
@@ -55,9 +55,9 @@ class _Output(io.FileIO):
 
 
 def prepare() -> None:
-    """Let any text be printed from now on.
+    """Wrap standard output and error so that any text can be printed.
 
-    Characters that a stream cannot encode are replaced by plain ones, or by their code.
+    Characters that a stream cannot encode are replaced by ASCII look-alikes or escape sequences.
     """
     codecs.register_error(_ERRORS, _replacement)
     codecs.register(_ascii_by_another_name)
@@ -67,7 +67,7 @@ def prepare() -> None:
             if IS_WINDOWS and stream.isatty():  # only Python's own stream writes Unicode to a console
                 stream.reconfigure(errors=_ERRORS)
                 continue
-            if IS_WINDOWS and not os.environ.get("PYTHONIOENCODING"):  # no legacy code page has every name's letters
+            if IS_WINDOWS and not os.environ.get("PYTHONIOENCODING"):  # legacy code pages cannot encode all names
                 stream.reconfigure(encoding="utf-8")
             output = io.BufferedWriter(_Output(stream.fileno(), "w", closefd=False))
             is_ascii = codecs.lookup(stream.encoding).name == "ascii"
@@ -76,14 +76,14 @@ def prepare() -> None:
             setattr(sys, name, io.TextIOWrapper(output, encoding, _ERRORS, line_buffering=True))
     if isinstance(sys.stdin, io.TextIOWrapper):
         sys.stdin.reconfigure(errors="replace")  # tickets are read from it, and the text around them may be anything
-    if os.environ.get("COLUMNS") == "0":  # as some terminals and programs say that they do not know
+    if os.environ.get("COLUMNS") == "0":  # some terminals and programs use 0 for an unknown width
         del os.environ["COLUMNS"]
     if os.environ.get("TERM", "").lower() in ("dumb", "unknown") and "COLUMNS" in os.environ:
         os.environ.setdefault("LINES", "25")  # on such a terminal rich uses COLUMNS only if LINES is set, too
 
 
 def printable(text: str) -> str:
-    """Text from other nodes or files, made safe to print: control characters become question marks."""
+    """Make untrusted text safe to print by replacing control characters with question marks."""
     return "".join(
         "?" if unicodedata.category(character) in ("Cc", "Cs") and character not in "\n\t" else character
         for character in text
@@ -91,14 +91,14 @@ def printable(text: str) -> str:
 
 
 def _replacement(error: UnicodeError) -> tuple[str, int]:
-    """The replacement for characters that cannot be encoded, for `codecs.register_error`."""
+    """Replace characters that cannot be encoded. This is a handler for `codecs.register_error`."""
     assert isinstance(error, UnicodeEncodeError)
     characters = error.object[error.start : error.end]
     return "".join(_PLAIN.get(character) or ascii(character)[1:-1] for character in characters), error.end
 
 
 def _ascii_by_another_name(name: str) -> codecs.CodecInfo | None:
-    """ASCII under the name _ASCII. click takes the name "ascii" for a mistake, and would write UTF-8 to the stream."""
+    """Provide the ASCII codec under an alias. click treats "ascii" as a misconfiguration and writes UTF-8."""
     if name != _ASCII:
         return None
     known = codecs.lookup("ascii")

@@ -1,7 +1,7 @@
-"""Building blocks of all plots, as SVG text: scales, ticks, lines and labels.
+"""Building blocks for plots, as SVG strings: scales, ticks, lines and labels.
 
-Plain data in, strings out. Labels may come from peers, and are escaped. A picture has its own background, so it looks
-the same on a light and on a dark page.
+Labels may come from peers, so they are escaped. A plot has its own background, so it looks the same on light and dark
+pages.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Scale(NamedTuple):
 
 
 def document(width: int, height: int, title: str, subtitle: str, body: Sequence[str]) -> str:
-    """A complete SVG document with a background and a heading."""
+    """Return a complete SVG document with a background and a heading."""
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" '
         f'role="img" font-family="{FONTS}">'
@@ -42,7 +42,7 @@ def document(width: int, height: int, title: str, subtitle: str, body: Sequence[
 
 
 def axes(x: Scale, y: Scale, x_ticks: Mapping[float, str], y_ticks: Mapping[float, str], x_name: str) -> Iterator[str]:
-    """Grid lines, the x axis with its name, and the labels of the ticks, which are given by value."""
+    """Draw the grid lines, the x axis and the ticks. `x_ticks` and `y_ticks` map values to labels."""
     for value, label in y_ticks.items():
         yield rule(x.start, y(value), x.stop, y(value), RULE)
         yield text(x.start - 10, y(value) + 4, label, SOFT, anchor="end")
@@ -54,7 +54,7 @@ def axes(x: Scale, y: Scale, x_ticks: Mapping[float, str], y_ticks: Mapping[floa
 
 
 def ticks(low: float, high: float, wanted: int) -> Iterable[float]:
-    """About `wanted` round numbers from low to high, 1, 2 or 5 times a power of ten apart."""
+    """Return about `tick_count` round values from low to high, spaced 1, 2 or 5 times a power of ten."""
     rough = (high - low) / wanted
     power = 10.0 ** math.floor(math.log10(rough))
     step = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= rough * 0.999)
@@ -63,7 +63,7 @@ def ticks(low: float, high: float, wanted: int) -> Iterable[float]:
 
 
 def count(value: float) -> str:
-    """A number as short text: 1500000 as "1.5 M"."""
+    """Abbreviate a number, for example 1500000 as "1.5 M"."""
     for size, unit in ((1e12, " T"), (1e9, " G"), (1e6, " M"), (1e3, " k")):
         if value >= size:
             return f"{value / size:.4g}{unit}"
@@ -71,14 +71,14 @@ def count(value: float) -> str:
 
 
 def safe(text: str) -> str:
-    """Text for XML: escaped, and without control characters, which SVG does not allow."""
+    """Escape text for XML and remove control characters, which SVG does not allow."""
     return escape("".join(character for character in text if character.isprintable()))
 
 
 def text(
     x: float, y: float, text: str, colour: str = INK, size: int = 12, anchor: str = "start", weight: int = 400
 ) -> str:
-    """A line of text with a rim in the background's colour, so that it is readable where a curve passes below it."""
+    """Draw text, outlined in the background colour so that it is readable on top of a curve."""
     return (
         f'<text x="{x:.1f}" y="{y:.1f}" fill="{colour}" font-size="{size}" font-weight="{weight}" '
         f'text-anchor="{anchor}" xml:space="preserve" paint-order="stroke" stroke="{PAPER}" stroke-width="3">'
@@ -87,6 +87,7 @@ def text(
 
 
 def rule(x1: float, y1: float, x2: float, y2: float, colour: str, dash: str = "") -> str:
+    """Draw a straight line."""
     ends = f'x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}"'
     return f'<line {ends} stroke="{colour}" stroke-width="1"{dashed(dash)}/>'
 
