@@ -1,1 +1,1 @@
-"""Small helpers that know nothing of training or of the swarm."""
+"""Small helpers that are independent of training and networking."""

@@ -18,10 +18,17 @@ NO_SYNC = (errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENO
 
 
 def write_atomically(path: Path, data: bytes | bytearray, mode: int = 0o666, *, durable: bool = True) -> None:
-    """Replace a file in one step, and create its folder if needed. Raises OSError, and leaves no temporary file behind.
+    """Replace a file atomically, creating its folder if needed.
 
-    mode: permissions, less the process's umask. durable: wait until the file is on the disk, so that a power failure
-    leaves the old one or the new one. A file that can be made again, such as a cache entry, need not wait.
+    Args:
+        path: The file to write.
+        data: Its new content.
+        mode: Its permissions, before the umask is applied.
+        durable: Sync to disk, so that a power failure leaves either the old or the new file. Files that can be
+            regenerated, such as cache entries, do not need this.
+
+    Raises:
+        OSError: If writing fails. No temporary file is left behind.
     """
     write_parts_atomically(path, (data,), mode=mode, durable=durable)
 
@@ -34,13 +41,21 @@ def write_parts_atomically(
     *,
     durable: bool = True,
 ) -> None:
-    """`write_atomically` for a file of several parts, none of which is copied.
+    """Write several buffers to a file atomically, without joining them in memory.
 
-    beginning: called once they are written; its result overwrites the first bytes of the file.
+    Args:
+        path: The file to write.
+        parts: The buffers, in order.
+        beginning: Called after the parts are written. It returns a header that overwrites the file's first bytes.
+        mode: See `write_atomically`.
+        durable: See `write_atomically`.
+
+    Raises:
+        OSError: If writing fails.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
-    # A random number, because containers that share a folder can have the same process id. Not mkstemp, because no
-    # other user could read its file.
+    # The suffix is random because containers that share a folder can have the same process id. mkstemp is avoided
+    # because other users could not read its file.
     temporary = long_path(path.with_name(f".{path.name}.{secrets.randbits(48)}"))
     try:
         with open_new(temporary, mode) as file:
@@ -60,7 +75,7 @@ def write_parts_atomically(
 
 
 def is_temporary(path: Path) -> bool:
-    """Whether this is the name of a file that is being written, or whose writer was killed."""
+    """Return whether the path names a temporary file of an unfinished or interrupted atomic write."""
     return re.fullmatch(r"\..+\.\d+", path.name) is not None
 
 
@@ -82,7 +97,7 @@ def sync(fd: int) -> None:
 def _sync_folder(path: Path) -> None:
     try:
         folder = open_descriptor(path, os.O_RDONLY)
-    except PermissionError:  # a folder may be writable and not readable, and Windows opens none
+    except PermissionError:  # a folder may be writable but not readable, and Windows cannot open folders
         return
     try:
         sync(folder)

@@ -13,7 +13,7 @@ FOREIGN_FILES = ("hooks.py", "registry.py")
 
 
 def refuse_foreign_files(folder: Path) -> None:
-    """Raises ImportError, one sentence, where files of the other package lie among ours."""
+    """Raise ImportError if `folder` contains files of the unrelated `gossip` package."""
     for name in FOREIGN_FILES:
         if (folder / name).exists():
             raise ImportError(

@@ -1,4 +1,4 @@
-"""Changes fields of nested frozen dataclasses by their dotted names, as analysis scripts take them from options."""
+"""Overrides fields of nested frozen dataclasses by dotted name, for the options of analysis scripts."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ Config = TypeVar("Config")
 
 
 def with_overrides(config: Config, overrides: Mapping[str, Any]) -> Config:
-    """A copy of `config` with other values, such as {"trust.length_ratio_max": 2.0}.
+    """Return a copy of `config` with overrides such as {"trust.length_ratio_max": 2.0} applied.
 
-    Raises SpecError for a name that is no field, or a value of another kind than the field's.
+    Raises:
+        SpecError: If a name is not a field, or a value has the wrong type.
     """
     known = list(_names(config))
     for name, value in overrides.items():
@@ -30,7 +31,7 @@ def with_overrides(config: Config, overrides: Mapping[str, Any]) -> Config:
 
 
 def parse_overrides(assignments: Iterable[str]) -> dict[str, Any]:
-    """From texts such as "trust.length_ratio_max=2". A value is a Python literal, or inf. Raises SpecError."""
+    """Parse NAME=VALUE strings whose values are Python literals or inf. Raises SpecError if one is invalid."""
     overrides = {}
     for assignment in assignments:
         name, _, text = (part.strip() for part in assignment.partition("="))
@@ -44,7 +45,10 @@ def parse_overrides(assignments: Iterable[str]) -> dict[str, Any]:
 def _names(config: Any) -> Iterator[str]:
     for field in fields(config):
         value = getattr(config, field.name)
-        yield from (f"{field.name}.{name}" for name in _names(value)) if is_dataclass(value) else [field.name]
+        if is_dataclass(value):
+            yield from (f"{field.name}.{name}" for name in _names(value))
+        else:
+            yield field.name
 
 
 def _with(config: Any, path: list[str], value: Any, name: str) -> Any:

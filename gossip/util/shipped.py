@@ -8,7 +8,7 @@ PACKAGE = Path(__file__).resolve().parents[1]
 
 
 def shipped_folder(name: str, in_checkout: str) -> Path:
-    """The folder `name` inside the package, else `in_checkout`. Wheels have the first: setup.py puts it there.
+    """Return the package's folder `name`, which setup.py adds to wheels, or else `in_checkout` in the repository.
 
     The package is tried first: next to an installed package, a folder such as `datasets` belongs to another project.
     """
@@ -17,10 +17,10 @@ def shipped_folder(name: str, in_checkout: str) -> Path:
 
 
 def recipe_folder() -> Path:
-    """Holds NAME.toml for each data set that is known by name."""
+    """Return the folder with a NAME.toml for each built-in data set."""
     return shipped_folder("_datasets", "datasets")
 
 
 def experiment_folder() -> Path:
-    """Holds NAME.toml for each experiment that is known by name."""
+    """Return the folder with a NAME.toml for each built-in experiment."""
     return shipped_folder("_experiments", "deploy/experiments")

@@ -1,7 +1,7 @@
 """Decodes text files as editors, spreadsheets and mail programs save them, and repairs TOML that was pasted from them.
 
-All text files that users give us are read through this module. It knows bytes and strings only; the caller knows what a
-file means, and reports the errors.
+All of the user's text files are read through this module. It works on bytes and strings only, so callers interpret
+the content and report errors.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ import unicodedata
 from collections.abc import Sequence
 from typing import Any, Literal
 
-TEXT_BYTES_MAX = 1 << 20  # of an experiment file or a hostfile; readers check it
-DEPTH_MAX = 64  # of tables and lists within each other; a person's file has 3
-KEY_PARTS_MAX = 64  # of a key such as train.batch
+TEXT_BYTES_MAX = 1 << 20  # size limit for experiment files and hostfiles, enforced by their readers
+DEPTH_MAX = 64  # limit on the nesting of tables and lists; typical files reach 3
+KEY_PARTS_MAX = 64  # limit on the parts of a dotted key such as train.batch
 
-# UTF-32 before UTF-16: the longer mark begins with the shorter one.
+# UTF-32 comes before UTF-16, because its byte-order mark begins with UTF-16's.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
@@ -26,21 +26,22 @@ _MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-# Characters that web pages and word processors put in the place of TOML's own, and the replacement: other spaces,
-# characters without width, hyphens and minus signs. Quotation marks are in _TOML.
+# ASCII replacements for what web pages and word processors insert: special spaces, zero-width characters, hyphens and
+# minus signs. _TOML handles quotation marks.
 _PLAIN = (
     dict.fromkeys("\u00a0\u2002\u2003\u2007\u2009\u202f\u3000", " ")
     | dict.fromkeys("\u00ad\u200b\u200c\u200d\u200e\u200f\u2060\ufeff", "")
     | dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-")
 )
-# More accents than a letter has, and perhaps other signs. Halfwidth katakana marks are letters, and become accents.
+# Matches implausibly long sequences of combining marks or symbols. Halfwidth katakana marks are listed separately,
+# because they count as letters but normalise to combining marks.
 _ACCENTS = re.compile(r"(?:[^\w\s\x00-\x7f]|[\uff9e\uff9f]){31,}")
-# Strings and comments. What is not closed is matched all the same: else the pattern would seek its end from each mark.
+# Matches strings and comments. Unclosed strings match too, or each quote would start a new search to the end.
 _QUOTED = r"""\"\"\"(?:\\.|[^\\])*?(?:\"\"\"|\\?\Z) | \'\'\'.*?(?:\'\'\'|\Z) | "(?:\\.|[^"\\\n])*"? | \#[^\n]*"""
 _TOML = re.compile(
     rf"""
     {_QUOTED} | '[^'\n]*'
-    | [“”„‟«»](?P<double>[^“”„‟«»"\n]*)[“”„‟«»"]                                            # strings in other marks
+    | [“”„‟«»](?P<double>[^“”„‟«»"\n]*)[“”„‟«»"]                                            # typographic quotes
     | [‘’‚‛](?P<single>[^‘’‚‛'\n]*)[‘’‚‛']
     | [^\x00-\x7f]
     """,
@@ -58,10 +59,12 @@ _MISTAKES = (
 
 
 def decode(data: bytes) -> str:
-    """The text of a file, with lines ended by "\\n".
+    """Decode a text file and convert its line ends to LF.
 
-    Reads UTF-8, UTF-16 and UTF-32 by their byte-order mark, and UTF-8 and UTF-16 without one. Raises ValueError with a
-    clause that goes after the file's name: the line that is in another encoding, and what to do.
+    Recognises UTF-8, UTF-16 and UTF-32 by their byte-order mark, and UTF-8 and UTF-16 without one.
+
+    Raises:
+        ValueError: If the encoding is wrong. The message names the line, and is meant to follow the file's name.
     """
     encoding, mark = next(((name, mark) for mark, name in _MARKS if data.startswith(mark)), ("utf-8", b""))
     if not mark and b"\0" in data[:2]:  # the first character is ASCII, so one of its two bytes in UTF-16 is 0
@@ -79,7 +82,7 @@ def _with_plain_ends(text: str) -> str:
 
 
 def normalised(form: Literal["NFC", "NFKC", "NFKD"], text: str) -> str:
-    """As unicodedata.normalize, which takes the square of the time for many accents in a row; such are left out."""
+    """Normalise Unicode text. Very long sequences of accents are dropped, since they take quadratic time."""
     if text.isascii():
         return text
     return unicodedata.normalize(form, _ACCENTS.sub(_without_accents, text))
@@ -95,7 +98,7 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def parse_json(text: str | bytes) -> Any:
-    """As json.loads, but raises ValueError, and not RecursionError, where lists and objects nest too deeply."""
+    """Parse JSON like json.loads, but raise ValueError instead of RecursionError for deep nesting."""
     try:
         return json.loads(text)
     except RecursionError as error:
@@ -103,9 +106,12 @@ def parse_json(text: str | bytes) -> Any:
 
 
 def plain_toml(text: str) -> str:
-    """`text` if tomllib accepts it, else `text` with plain spaces, hyphens and quotation marks.
+    """Return valid TOML unchanged, and otherwise replace typographic spaces, hyphens and quotes with ASCII.
 
-    Strings and comments keep their content. Raises tomllib.TOMLDecodeError with the line, and what is wrong there.
+    The content of strings and comments is preserved.
+
+    Raises:
+        tomllib.TOMLDecodeError: If the text is still invalid. The message names the line and the likely mistake.
     """
     _refuse_deep(text)
     try:
@@ -122,14 +128,17 @@ def plain_toml(text: str) -> str:
 
 
 def _refuse_deep(text: str) -> None:
-    """Raises tomllib.TOMLDecodeError for what no person writes.
+    """Raise tomllib.TOMLDecodeError if the nesting is too deep or a dotted key is too long.
 
-    For each bracket that is open, tomllib needs some of Python's stack, and for long keys the square of their time.
+    tomllib recurses for each open bracket, and takes quadratic time for long keys.
     """
     depth, parts = 0, 1
     for found in _STRUCTURE.finditer(text):
         sign = found[0]
-        depth += (sign in "[{") - (sign in "]}")
+        if sign in "[{":
+            depth += 1
+        elif sign in "]}":
+            depth -= 1
         if sign == ".":
             parts += 1
         elif sign[0] not in "\"'":
@@ -140,7 +149,7 @@ def _refuse_deep(text: str) -> None:
 
 
 def _loads(text: str) -> dict[str, Any]:
-    """As tomllib.loads, which raises plain ValueError for a number with more digits than Python takes."""
+    """Call tomllib.loads, converting the plain ValueError for an oversized integer to TOMLDecodeError."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError:
@@ -150,7 +159,7 @@ def _loads(text: str) -> dict[str, Any]:
 
 
 def _plain(found: re.Match[str]) -> str:
-    """The replacement for a match of _TOML: a string, a comment or a character beyond ASCII."""
+    """Return the replacement for a match of _TOML: a string, a comment or a non-ASCII character."""
     if found["double"] is not None:
         return f'"{found["double"]}"'
     if found["single"] is not None:
@@ -159,13 +168,13 @@ def _plain(found: re.Match[str]) -> str:
 
 
 def _hint(text: str, error: str) -> str:
-    """The hint for the line that a TOML error names, if it is a common mistake."""
+    """Return a hint if the line that a TOML error names contains a common mistake, or else ""."""
     found = re.search(r"\(at line (\d+)", error)
     line = text.split("\n")[int(found[1]) - 1] if found else ""
     return next((f"; {words}" for mistake, words in _MISTAKES if mistake.match(line)), "")
 
 
 def first_of(names: Sequence[str], count: int) -> str:
-    """The first `count` names with commas between, and how many more there are."""
+    """Join the first `count` names with commas, and say how many more there are."""
     more = len(names) - count
     return ", ".join(names[:count]) + (f" and {more:,} more" if more > 0 else "")

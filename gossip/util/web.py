@@ -1,4 +1,4 @@
-"""Makes HTTP requests through the proxy that the environment names, and says which one that was, for error messages."""
+"""An HTTP client that uses the proxy from the environment, and can name that proxy in error messages."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ _HOST_AND_PORT = re.compile(r"([\w.-]+|\[[0-9a-fA-F:.]+\])(:\d+)?")
 
 
 class WebClient:
-    """urllib, except that this machine is reached without a proxy, and that a POST follows 307 and 308."""
+    """A urllib opener that bypasses the proxy for localhost, and repeats a POST after a 307 or 308 redirect."""
 
     def __init__(self) -> None:
         self._proxies = _Proxies(_proxies())
         self._opener = urllib.request.build_opener(self._proxies, _Redirects())
 
     def open(self, request: urllib.request.Request, timeout_s: float) -> HTTPResponse:
-        """Raises what `urlopen` raises. timeout_s: for one connect or read."""
+        """Send a request like `urlopen`, with the same errors. The timeout applies to each connect or read."""
         response: HTTPResponse = self._opener.open(request, timeout=timeout_s)
         return response
 
     @property
     def proxy_note(self) -> str:
-        """The end of an error message about the last request; "" if that used no proxy."""
+        """A suffix for error messages that names the last request's proxy, or "" if it used none."""
         used = self._proxies.used
         return used and f"; the request went through {used}: check it, or add the host to no_proxy"
 
 
 def proxy_for(scheme: str) -> str:
-    """The proxy for "http" or "https" in words, without its user and password; "" where none is set."""
+    """Describe the proxy for "http" or "https" without its credentials, or return "" if none is set."""
     proxy = _proxies().get(scheme)
     if not proxy:
         return ""
@@ -45,13 +45,16 @@ def proxy_for(scheme: str) -> str:
 
 
 def _proxies() -> dict[str, str]:
-    """By scheme. As in curl and huggingface_hub, all_proxy serves a scheme that has none; urllib ignores it."""
+    """Return the proxies by scheme. Unlike urllib, but like curl and huggingface_hub, fall back to all_proxy."""
     named = urllib.request.getproxies()
     return {scheme: proxy for scheme in ("http", "https") if (proxy := named.get(scheme) or named.get("all"))}
 
 
 def _split(proxy: str) -> tuple[str, str, str]:
-    """(SCHEME://, USER:PASSWORD, HOST:PORT), each "" if missing. A malformed host is "": it may be a password."""
+    """Split a proxy URL into (SCHEME://, USER:PASSWORD, HOST:PORT), with "" for missing parts.
+
+    A malformed host is also returned as "", because it might be part of a password.
+    """
     scheme = re.match(r"(\w+://)?", proxy.strip())
     assert scheme is not None
     credentials, _, rest = scheme.string[scheme.end() :].rpartition("@")
@@ -68,10 +71,10 @@ def _is_this_machine(host: str) -> bool:
 
 
 class _Proxies(urllib.request.ProxyHandler):
-    used = ""  # by the last request, in words
+    used = ""  # a description of the last request's proxy
 
     def proxy_open(self, req: urllib.request.Request, proxy: str, type: str) -> Any:
-        if req.has_proxy():  # urllib opens a request again where the proxy has another scheme
+        if req.has_proxy():  # urllib reopens the request if the proxy has a different scheme
             return None
         # To a proxy, localhost is the proxy's own machine.
         if _is_this_machine(urlsplit(req.full_url).hostname or "") or urllib.request.proxy_bypass(req.host):
@@ -95,7 +98,7 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
     def redirect_request(
         self, req: urllib.request.Request, fp: IO[bytes], code: int, msg: str, headers: HTTPMessage, newurl: str
     ) -> urllib.request.Request | None:
-        """307 and 308 ask for the same request at another address (RFC 9110, 15.4); urllib does that only for GET."""
+        """Follow a redirect. 307 and 308 keep the request's body (RFC 9110, 15.4), which urllib does not support."""
         is_safe = urlsplit(newurl).scheme in ("https", urlsplit(req.full_url).scheme)
         if req.data is not None and code in (307, 308) and is_safe:
             new = urllib.request.Request(newurl, req.data, req.headers)
@@ -104,5 +107,6 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
             if found is None:
                 return None
             new = found
-        new.remove_header("Proxy-authorization")  # urllib would send it on, also to a host that is reached directly
+        # Urllib would forward it, even to a host that is reached without the proxy.
+        new.remove_header("Proxy-authorization")
         return new
