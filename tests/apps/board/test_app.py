@@ -1,4 +1,4 @@
-"""The board's answers: who gets them, what they say, and what a run's files may hold."""
+"""Tests the board's HTTP API and run monitor: access control, responses, and damaged run files."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def write_run(folder: Path, name: str, *events: dict[str, Any], **notes: Any) ->
     run.mkdir(parents=True)
     lines = [json.dumps({"t": time.time(), "node": "n0", **event}, separators=(",", ":")) for event in events]
     (run / "events.jsonl").write_text("\n".join(lines) + "\n")
-    # Last: events long after a result would mean a restart.
+    # Written last, because events much newer than the result would look like a restart.
     (run / "run.json").write_text(json.dumps({"spec": {"train": {"learning_rate": 0.1}}, **notes}))
     return run
 
@@ -55,7 +55,7 @@ def page(tmp_path: Path) -> TestClient:
 
 
 def test_only_the_key_opens_it(tmp_path: Path) -> None:
-    """Also to guess it one letter at a time, or with a page of another site, gets nobody in."""
+    """Requests without the right key are refused, and so are changes from another site's page."""
     write_run(tmp_path, "a", status())
     client = TestClient(application(tmp_path, KEY), base_url="http://localhost:7780")
     assert client.get("/api/runs").status_code == 401
@@ -70,7 +70,7 @@ def test_only_the_key_opens_it(tmp_path: Path) -> None:
     assert client.post("/api/mark", json={"id": "a", "note": "x"}, headers={HEADER: "1"}).status_code == 200
     headers = client.get("/page/board.js").headers
     assert "frame-ancestors 'none'" in headers["content-security-policy"]
-    assert headers["cache-control"] == "no-cache", "an old script would meet a new server"
+    assert headers["cache-control"] == "no-cache", "scripts must not be cached across upgrades"
 
 
 def test_the_key_stays_the_same(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_runs_are_listed_with_their_state(page: TestClient, tmp_path: Path) -> N
 
 
 def test_a_job_began_when_it_did(page: TestClient, tmp_path: Path) -> None:
-    """Its run.json is written once more at the end, and has no spec.toml beside it."""
+    """File times would be wrong: a job's run.json is rewritten at the end, and it has no spec.toml."""
     write_run(
         tmp_path, "a", {"t": 1_300.0, **status()}, job={"command": "true", "began": 1_000.0}, result={"status": 0}
     )
@@ -100,7 +100,7 @@ def test_a_job_began_when_it_did(page: TestClient, tmp_path: Path) -> None:
 
 
 def test_one_run(page: TestClient, tmp_path: Path) -> None:
-    """Its whole state, and then only what is new."""
+    """With `since`, only newer points and events are returned."""
     finding = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", "try": "c"}
     run = write_run(tmp_path, "a", {"event": "started", "key": "aa"}, status(), finding)
     state = page.get("/api/run", params={"id": "a"}).json()
@@ -113,7 +113,7 @@ def test_one_run(page: TestClient, tmp_path: Path) -> None:
 
 
 def test_a_run_that_is_over_trains_nothing(page: TestClient, tmp_path: Path) -> None:
-    """Programs read its rate all the same."""
+    """API clients still read the rate after the run has ended."""
     over = {"outcome": "finished", "steps": 10, "accuracy": 0.9}
     write_run(tmp_path, "a", status(samples_per_s=9.0), {"event": "finished", **over}, result=over)
     state = page.get("/api/run", params={"id": "a"}).json()
@@ -125,7 +125,7 @@ def test_a_run_that_is_over_trains_nothing(page: TestClient, tmp_path: Path) -> 
 
 
 def test_links_are_between_the_living(page: TestClient, tmp_path: Path) -> None:
-    """Peers are named by their keys, which only their first event tells."""
+    """Link events identify peers by key. Only a node's first event maps its key to its name."""
     nodes = [{"node": name, "event": "started", "key": key} for name, key in (("n0", "aa"), ("n1", "bb"))]
     up = [{"node": name, "event": "link_up", "peer": peer} for name, peer in (("n0", "bb"), ("n1", "aa"))]
     run = write_run(tmp_path, "a", *nodes, *up, status(node="n0"), status(node="n1"))
@@ -156,7 +156,7 @@ def test_notes_and_tags_stay_text(page: TestClient, tmp_path: Path) -> None:
 
 
 def test_the_page_is_small_and_whole() -> None:
-    """150 kB in all, and nothing from other servers."""
+    """The page's files total under 150 kB, and load nothing from other servers."""
     files = [path for path in PAGE.iterdir() if path.is_file()]
     assert sum(path.stat().st_size for path in files) < 150_000
     for path in files:
@@ -175,7 +175,7 @@ def test_the_page_is_small_and_whole() -> None:
 
 @pytest.mark.slow
 def test_a_long_log_is_read_in_part(tmp_path: Path) -> None:
-    """Some of its statuses, and everything else that matters."""
+    """Only some statuses are kept, but no important event is lost."""
     lines = [json.dumps({"t": float(number), "node": f"n{number % 5}", **status(step=number)}, separators=(",", ":"))
              for number in range(WHOLE_BYTES // 100)]  # fmt: skip
     lines[40_000] = '{"t":40000.0,"node":"n3","event":"killed"}'
@@ -189,7 +189,7 @@ def test_a_long_log_is_read_in_part(tmp_path: Path) -> None:
 
 
 def test_strange_runs_hide_no_others(page: TestClient, tmp_path: Path) -> None:
-    """One that has told nothing yet, one that is gone, one whose notes are no notes, one that was not evaluated yet."""
+    """Covers runs that have no events, are deleted, have invalid metadata, or are not evaluated yet."""
     write_run(tmp_path, "new").joinpath("events.jsonl").unlink()
     write_run(tmp_path, "odd", result=5, spec=[1], job="x")
     write_run(tmp_path, "a", status(accuracy=-1.0))
@@ -201,7 +201,7 @@ def test_strange_runs_hide_no_others(page: TestClient, tmp_path: Path) -> None:
 
 
 def test_news_go_on_where_a_connection_was_lost(tmp_path: Path) -> None:
-    """The browser then asks with its old address: the same points again would double the curves."""
+    """A browser reconnects with its original URL, so using `since` alone would duplicate points."""
     write_run(tmp_path, "a", *({"t": float(t), **status(step=t)} for t in (1, 2, 3)))
     live = next(route.endpoint for route in Board(tmp_path).routes if getattr(route, "path", "") == "/api/live")
 
@@ -218,7 +218,7 @@ def test_news_go_on_where_a_connection_was_lost(tmp_path: Path) -> None:
 
 
 def test_a_full_log_is_read_to_its_end(tmp_path: Path) -> None:
-    """It is replaced while nobody looks, and the new one repeats how its nodes began, also those killed since."""
+    """The log rotates between two reads, and the new file repeats the start events, even of killed nodes."""
     path, older = tmp_path / "events.jsonl", tmp_path / "events.1.jsonl"
     started = '{"t":1.0,"node":"n0","event":"started"}\n'
     path.write_text(started)
@@ -237,7 +237,7 @@ def test_a_full_log_is_read_to_its_end(tmp_path: Path) -> None:
 
 
 def test_a_job_begins_again(page: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing schedules any more once all jobs are over, so the board sees to it that something does."""
+    """The scheduler exits after the last job, so the board has to start it again."""
     begun: list[bool] = []
     monkeypatch.setenv("GOSSIP_QUEUE", str(tmp_path / "queue.sqlite"))
     monkeypatch.setattr("gossip.apps.board.app.ensure", lambda: begun.append(True))
@@ -252,7 +252,7 @@ def test_a_job_begins_again(page: TestClient, tmp_path: Path, monkeypatch: pytes
 
 
 def test_people_are_told(tmp_path: Path) -> None:
-    """Of findings, of nodes that are gone for long, and of the end; each once."""
+    """Findings, long-silent nodes and the end of the run each cause one notification."""
     told: list[str] = []
     watch = Watch(tmp_path, lambda title, text: told.append(title))
     run = write_run(tmp_path, "a", {"event": "started"}, status())
@@ -272,7 +272,7 @@ def test_people_are_told(tmp_path: Path) -> None:
 
 
 def test_the_watch_misses_nothing_when_the_clock_is_set_back(tmp_path: Path) -> None:
-    """Nor does it call a node silent whose events carry an earlier time."""
+    """Events with an earlier timestamp are still reported, and their node does not count as silent."""
     told: list[str] = []
     watch = Watch(tmp_path, lambda title, text: told.append(title))
     run = write_run(tmp_path, "a", {"event": "started"}, status())
@@ -292,7 +292,7 @@ def test_a_message_that_fails_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_a_run_that_was_sick_before_the_watch_began(tmp_path: Path) -> None:
-    """Its last certain finding counts, unless its owner has done something about it."""
+    """The last certain finding is reported, unless the owner has sent a command since."""
     sick = {"event": "finding", "saw": "a", "means": "b", "try": "c", "is_certain": True}
     guess = {"event": "finding", "saw": "a", "means": "b", "try": "c"}
     write_run(tmp_path, "sick", {"event": "started"}, sick, guess, status())
@@ -305,7 +305,7 @@ def test_a_run_that_was_sick_before_the_watch_began(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_messages_go_where_apprise_sends_them() -> None:
-    """Here to a web server of this test, as JSON."""
+    """The notification goes as JSON to a local web server."""
     told: list[dict[str, Any]] = []
 
     class Server(BaseHTTPRequestHandler):
@@ -329,7 +329,7 @@ def test_messages_go_where_apprise_sends_them() -> None:
 
 
 def test_a_run_that_is_over_has_no_forecast(page: TestClient, tmp_path: Path) -> None:
-    """Nor does it train, whatever its nodes said last: a killed one logs no end, and a job may print nothing."""
+    """The nodes' last events can mislead: a killed node logs no end, and a job may print nothing."""
     nodes = status(samples_per_s=90.0), {"event": "killed"}, status(node="n1", samples_per_s=80.0)
     write_run(tmp_path, "a", *nodes, result={"accuracy_mean": 0.9})
     run = page.get("/api/run", params={"id": "a"}).json()
@@ -343,7 +343,7 @@ def test_a_run_that_is_over_has_no_forecast(page: TestClient, tmp_path: Path) ->
 
 
 def test_it_shows_what_a_volunteer_does(page: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only while that runs: a killed one leaves its last line behind."""
+    """A killed volunteer leaves its last status line behind, which must not be shown."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     state_folder().mkdir(parents=True)
     write_notice(state_folder(), 'training "Bears"')

@@ -1,4 +1,4 @@
-"""A run's curves in other programs, written by their own packages. Skipped where one is not installed."""
+"""Tests exports to TensorBoard, MLflow and W&B with their real packages, which are skipped if missing."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def told(first: int, end: int, node: str = "n0") -> list[dict[str, Any]]:
 
 
 def go_on(run: Path, *events: dict[str, Any]) -> None:
-    """As if it had trained on."""
+    """Append events to the run's log, as if training had continued."""
     with (run / "events.jsonl").open("a") as file:
         for event in events:
             file.write(json.dumps({"t": time.time(), **event}, separators=(",", ":")) + "\n")
 
 
 def in_tensorboard(folder: Path) -> tuple[dict[str, list[int]], dict[str, Any]]:
-    """Steps by name, in the order of the files; and the settings."""
+    """Return the exported steps by metric name, in file order, and the exported settings."""
     from tensorboard.backend.event_processing.event_file_loader import EventFileLoader
     from tensorboard.plugins.hparams.metadata import parse_session_start_info_plugin_data
 
@@ -50,7 +50,7 @@ def in_tensorboard(folder: Path) -> tuple[dict[str, list[int]], dict[str, Any]]:
         for event in EventFileLoader(str(path)).Load():
             for value in event.summary.value:
                 if value.tag.startswith("_hparams_"):
-                    assert not settings, "they are told once"
+                    assert not settings, "the settings must be exported only once"
                     found = parse_session_start_info_plugin_data(value.metadata.plugin_data.content)
                     settings = {name: each.number_value for name, each in found.hparams.items()}
                 else:
@@ -59,7 +59,7 @@ def in_tensorboard(folder: Path) -> tuple[dict[str, list[int]], dict[str, Any]]:
 
 
 def test_tensorboard_gets_each_point_once(run: Path, tmp_path: Path) -> None:
-    """However often a run is copied: while it trains, after a copy that was cut off, and when other nodes have come."""
+    """Covers exports during training, after an interrupted export, and after more nodes have joined."""
     pytest.importorskip("tensorboard")
     place = tmp_path / "tb"
     for _ in range(2):
@@ -75,7 +75,7 @@ def test_tensorboard_gets_each_point_once(run: Path, tmp_path: Path) -> None:
     send(run, "tensorboard", str(place))
     assert in_tensorboard(place / "a")[0] == {"loss": [*range(2 * STEPS + 1)], "loss/n1": [0, 1, 2]}
     send(run, "tensorboard", str(tmp_path / "other"))
-    assert in_tensorboard(tmp_path / "other/a")[0].keys() == {"loss/n0", "loss/n1"}, "each place has all of it"
+    assert in_tensorboard(tmp_path / "other/a")[0].keys() == {"loss/n0", "loss/n1"}, "each export is complete"
 
 
 def test_a_later_run_of_the_same_name_is_another(run: Path, tmp_path: Path) -> None:
@@ -90,9 +90,9 @@ def test_a_later_run_of_the_same_name_is_another(run: Path, tmp_path: Path) -> N
 
 
 def test_mlflow(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same run each time, with each point once."""
+    """Repeated exports update the same MLflow run."""
     mlflow = pytest.importorskip("mlflow")
-    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")  # the database needs more than its small package has
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")  # the database store needs more than mlflow-skinny provides
     place = (tmp_path / "mlruns").as_uri()
     number = send(run, "mlflow", place).split()[1]
     go_on(run, *told(STEPS, STEPS + 5))
@@ -108,7 +108,7 @@ def test_mlflow(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_weights_and_biases(run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where nobody is logged in it stays on this machine. A later copy takes the place of the one before."""
+    """Without a login, the export stays in an offline folder."""
     pytest.importorskip("wandb")
     monkeypatch.setenv("WANDB_MODE", "offline")
     for _ in range(2):

@@ -1,4 +1,4 @@
-"""The page in Debian's Chromium: each view, a drawn digit, two browsers, and a server that goes and comes back."""
+"""Tests the board in Debian's Chromium: its views, drawing a digit, two browsers, and a server restart."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @contextlib.contextmanager
 def served(runs: Path, port: int) -> Iterator[str]:
-    """The address of a board."""
+    """Start a board and yield its URL."""
     command = [sys.executable, "-m", "gossip", "board", str(runs), "--port", str(port)]
     own = os.environ | {"GOSSIP_QUEUE": str(runs / "queue.sqlite")}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=own) as process:
@@ -99,13 +99,13 @@ def free_port() -> int:
 
 
 def test_every_view(address: str, browser: Any) -> None:
-    """On a phone and on a desk: no view is wider than its window, and nothing fails."""
+    """At phone and desktop widths, no view overflows the window or raises a script error."""
     for width in (390, 1440):
         page = browser.new_context(viewport={"width": width, "height": 800}).new_page()
         errors: list[str] = []
         page.on("pageerror", lambda error, errors=errors: errors.append(str(error)))
         page.goto(address)
-        page.wait_for_selector("text=<b>demo")  # a name that looks like HTML is text
+        page.wait_for_selector("text=<b>demo")  # a name that looks like HTML must be shown literally
         page.locator("tbody input[type=checkbox]").first.click()
         page.wait_for_selector(".uplot")
         page.click("text=<b>demo")
@@ -119,7 +119,7 @@ def test_every_view(address: str, browser: Any) -> None:
 
 
 def test_the_page_of_a_directory(browser: Any) -> None:
-    """Its own script runs, and gives a command that is safe to copy, whatever the link that led there."""
+    """The page's script must produce a command that is safe to paste, even from a crafted URL."""
     view, failed = browser.new_page(), []
     view.on("console", lambda message: failed.append(message.text))
     shown = directory_page([entry(title="<img src=x onerror=alert(1)>")], now=entry().made)
@@ -127,7 +127,7 @@ def test_the_page_of_a_directory(browser: Any) -> None:
     view.goto("http://localhost/it's;id/?key=a'b&more=$(id)#here")
     assert view.inner_text(".command code") == "gossip volunteer 'http://localhost/it%27s;id/?key=a%27b'"
     assert view.inner_text("article h2") == "<img src=x onerror=alert(1)>"
-    assert view.evaluate("getComputedStyle(document.querySelector('article')).display") == "flex", "its style counts"
+    assert view.evaluate("getComputedStyle(document.querySelector('article')).display") == "flex", "its CSS applies"
     assert failed == []
 
 
@@ -157,7 +157,7 @@ def stroke(page: Any) -> str:
 
 
 def test_two_browsers_and_a_restart(runs: Path, browser: Any) -> None:
-    """What one changes the other sees. While the server is gone both say so, and then go on by themselves."""
+    """A tag saved in one browser appears in the other. The page reports a lost server, and reconnects."""
     port = free_port()
     pages = [browser.new_context().new_page() for _ in range(2)]
     with served(runs, port) as address:
@@ -175,7 +175,7 @@ def test_two_browsers_and_a_restart(runs: Path, browser: Any) -> None:
 
 
 def test_by_keyboard_while_figures_change(runs: Path, browser: Any) -> None:
-    """New figures neither take the focus away nor close a choice; runs are sorted by any setting."""
+    """Updates must not steal the focus or close a drop-down. Runs can be sorted by any setting."""
     other = runs / "other"
     other.mkdir()
     (other / "run.json").write_text(json.dumps({"spec": {"train": {"batch": 7}}}))
@@ -200,7 +200,7 @@ def test_by_keyboard_while_figures_change(runs: Path, browser: Any) -> None:
 
 
 def test_the_last_click_counts(address: str, browser: Any) -> None:
-    """A view that has taken long to load does not push away the one that somebody has gone on to."""
+    """The user has navigated elsewhere by the time the first view's data arrives."""
     page = browser.new_page()
     page.goto(address)
     held: list[Any] = []
@@ -216,7 +216,7 @@ def test_the_last_click_counts(address: str, browser: Any) -> None:
 
 
 def test_a_node_that_died_counts_while_it_lived(browser: Any) -> None:
-    """In the curve of a whole run: its last accuracy does not pull down the end, and what it has sent stays sent."""
+    """A dead node's last accuracy must not lower the rest of the run's curve."""
     page = browser.new_page()
     for name in ("parts.js", "runs.js"):
         page.add_script_tag(path=PAGE / name)
@@ -231,7 +231,7 @@ def test_a_node_that_died_counts_while_it_lived(browser: Any) -> None:
 
 @pytest.mark.parametrize("preset", ["mlp2", "lenet", "cifar", "resnet20"])
 def test_models_see_the_same_in_the_browser(preset: str, browser: Any, tmp_path: Path) -> None:
-    """Every kind of layer: the numbers of the page's JavaScript are those of the kernels."""
+    """The presets together cover every kind of layer."""
     shape = (32, 32, 3) if preset in ("cifar", "resnet20") else (28, 28, 1)
     layers = resolve_layers(preset_layers(preset), shape, 10)
     model = build_model(layers, [0.4] * shape[2], [0.3] * shape[2])
@@ -253,7 +253,7 @@ def test_models_see_the_same_in_the_browser(preset: str, browser: Any, tmp_path:
 
 
 def test_a_dropped_picture_is_seen_as_by_predict(runs: Path, address: str, browser: Any, tmp_path: Path) -> None:
-    """Also on the saved page, which refuses a file that a browser would read otherwise."""
+    """This also holds for the saved page, which rejects files that a browser would decode differently."""
     image = Image.new("RGBA", (300, 120))
     ImageDraw.Draw(image).line((90, 20, 110, 100), fill="navy", width=12)
     image.save(tmp_path / "a.png")
@@ -275,7 +275,7 @@ def test_a_dropped_picture_is_seen_as_by_predict(runs: Path, address: str, brows
 
 
 def dropped(page: Any, picture: Path) -> tuple[str, str]:
-    """The first guess for a picture file, and its share."""
+    """Upload a picture, and return the top prediction and its probability."""
     page.wait_for_selector(".pad")
     page.click("text=Clear")
     page.set_input_files("input[type=file]", picture)
@@ -284,7 +284,7 @@ def dropped(page: Any, picture: Path) -> tuple[str, str]:
 
 
 def test_what_a_model_gets_wrong(runs: Path, browser: Any, tmp_path: Path) -> None:
-    """Its pictures are drawn, and the names of files and classes stay text, however much they look like HTML."""
+    """File and class names that look like HTML must be shown literally."""
     for number in range(60):
         path = tmp_path / "pictures" / ("<b>cat", "<i>dog")[number % 2] / f"<u>{number}.png"
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -309,13 +309,13 @@ def test_what_a_model_gets_wrong(runs: Path, browser: Any, tmp_path: Path) -> No
 
 
 def test_a_model_with_a_backbone(browser: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The page asks again while the weights are loading, and then agrees with predict. Mistakes show real photos."""
+    """The page polls while the weights load, then agrees with predict. Mistakes show the original photos."""
     install(monkeypatch, tmp_path)
     run = run_of_photos(tmp_path)
     client = TestClient(application(tmp_path, "key"), base_url="http://localhost:7780")
     client.get("/?key=key")
 
-    def answer(route: Any) -> None:  # in this process, which alone has the backbone
+    def answer(route: Any) -> None:  # served in this process, the only one with the test backbone
         asked = route.request
         if "api/live" in asked.url:
             return route.abort()
@@ -348,7 +348,7 @@ def test_a_model_with_a_backbone(browser: Any, tmp_path: Path, monkeypatch: pyte
 
 
 def test_a_model_of_a_table_is_no_canvas(runs: Path, browser: Any, tmp_path: Path) -> None:
-    """It takes the numbers of a row instead, and says nothing before there is one."""
+    """No prediction is shown until a row has been entered."""
     rows = [f"{1.5**number:.3f},{'xyz'[number % 3]},{'ab'[number % 2]}" for number in range(40)]
     (tmp_path / "t.csv").write_text("\n".join(["pressure,ward,label", *rows]))
     wanted = experiment_for(tmp_path / "t.csv", nodes=1)
