@@ -19,7 +19,7 @@ COLUMNS = (
     "node", "name", "state", "step", "loss", "accu-\nracy", "samples\n/s", "peers", "re-\nlayed", "MB\nsent",
     "MB re-\nceived", "life", "heard", "version", "address",
 )  # fmt: skip
-FIRST_TO_GO = (
+COLUMN_DROP_ORDER = (
     "life", "MB re-\nceived", "MB\nsent", "heard", "loss", "peers", "re-\nlayed", "address", "samples\n/s", "step",
     "version", "name",
 )  # fmt: skip
@@ -36,17 +36,17 @@ class StatusTable:
         self._note = note
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
-        title, *more = headlines(self._report)
+        title, *detail_lines = headlines(self._report)
         banned = [node["key"] for node in self._report["swarm"].get("banned", ())]
         rows = [_cells(node, self._report["when"], node["key"] in banned) for node in self._report["nodes"]]
         yield Text(printable(title), style="bold", overflow="ignore")
-        filled = [n for n, column in enumerate(COLUMNS) if _is_shown(column, self._report["nodes"])]
-        columns, rows = [COLUMNS[n] for n in filled], [[row[n] for n in filled] for row in rows]
-        speed = {"samples\n/s": f"{self._report['swarm'].get('unit', 'samples')}\n/s"}
-        heads = [speed.get(name, name) for name in columns]
-        first_to_go = [speed.get(name, name) for name in FIRST_TO_GO]
-        yield table_that_fits("", heads, rows, first_to_go, console, options.max_width)
-        yield from (Text("  " + printable(line)) for line in more)
+        shown_indices = [n for n, column in enumerate(COLUMNS) if _is_shown(column, self._report["nodes"])]
+        columns, rows = [COLUMNS[n] for n in shown_indices], [[row[n] for n in shown_indices] for row in rows]
+        renamed_headers = {"samples\n/s": f"{self._report['swarm'].get('unit', 'samples')}\n/s"}
+        headers = [renamed_headers.get(name, name) for name in columns]
+        drop_order = [renamed_headers.get(name, name) for name in COLUMN_DROP_ORDER]
+        yield table_that_fits("", headers, rows, drop_order, console, options.max_width)
+        yield from (Text("  " + printable(line)) for line in detail_lines)
         if self._note and "is over" not in title:
             yield Text("  " + printable(self._note), style="dim")
 
@@ -58,12 +58,12 @@ def headlines(report: Report) -> list[str]:
         return _past_lines(report)
     time_s, unit = swarm.get("time_s"), swarm.get("unit", "samples")
     is_timed = time_s is not None and swarm["run_s"] / time_s >= swarm["samples"] / swarm["samples_total"]
-    of = f"of {duration(time_s)}" if is_timed else f"of {swarm['samples_total']:,} {unit}"
-    ends = "" if swarm["ends_in_s"] is None else f", about {duration(swarm['ends_in_s'])} left"
+    length_text = f"of {duration(time_s)}" if is_timed else f"of {swarm['samples_total']:,} {unit}"
+    remaining_text = "" if swarm["ends_in_s"] is None else f", about {duration(swarm['ends_in_s'])} left"
     return [
         f"{swarm['experiment']}: {counted(swarm['members'], 'member')}, {swarm['training']} training, "
         f"running for {duration(swarm['run_s'])}",
-        f"{swarm['progress']:.1%} {of}, {rate(swarm['samples_per_s'])} {unit}/s{ends}",
+        f"{swarm['progress']:.1%} {length_text}, {rate(swarm['samples_per_s'])} {unit}/s{remaining_text}",
         *_swarm_notes(swarm),
         *_ignored_notes(report["nodes"]),
         *_link_notes(report["nodes"]),
@@ -72,8 +72,8 @@ def headlines(report: Report) -> list[str]:
 
 
 def _swarm_notes(swarm: Report) -> Iterator[str]:
-    if wants := swarm["owner_wants"]:
-        yield "set by the owner: " + ", ".join(f"{name} {value}" for name, value in wants.items())
+    if owner_settings := swarm["owner_wants"]:
+        yield "set by the owner: " + ", ".join(f"{name} {value}" for name, value in owner_settings.items())
     if banned := swarm.get("banned"):
         yield "banned by the owner: " + ", ".join(node["name"] for node in banned)
     if note := accuracy_note(swarm):
@@ -83,25 +83,27 @@ def _swarm_notes(swarm: Report) -> Iterator[str]:
 
 
 def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
-    living = [node for node in nodes if node["state"] in ("alive", "suspect")]
-    ignoring = [node for node in living if node.get("ignores")]
-    for node in living:
-        if names := [other["name"] for other in ignoring if node["key"][:8] in other["ignores"]]:
+    live_nodes = [node for node in nodes if node["state"] in ("alive", "suspect")]
+    ignoring_nodes = [node for node in live_nodes if node.get("ignores")]
+    for node in live_nodes:
+        if names := [other["name"] for other in ignoring_nodes if node["key"][:8] in other["ignores"]]:
             yield f"{node['name']} is ignored by {some_of(names)}: its model is far from theirs"
 
 
 def _link_notes(nodes: list[Report]) -> Iterator[str]:
-    living = [node for node in nodes if node["state"] in ("alive", "suspect")]
-    for node in living:
-        if lost := node.get("cut_off_from"):
-            yield f"{node['name']} is cut off from {counted(lost, 'member')}: its model is not the swarm's"
+    live_nodes = [node for node in nodes if node["state"] in ("alive", "suspect")]
+    for node in live_nodes:
+        if unreachable_count := node.get("cut_off_from"):
+            yield f"{node['name']} is cut off from {counted(unreachable_count, 'member')}: its model is not the swarm's"
     if any(node["state"] == UNHEARD for node in nodes):
         yield f"{UNHEARD}: no news of these members arrives, so they are not counted"
-    if relayed := [f"{n['relayed_links']} of {n['links']} at {n['name']}" for n in living if n.get("relayed_links")]:
-        has_others = any(node["links"] > node.get("relayed_links", 0) for node in living)
-        suffix = "; all others direct" if has_others else ""
+    if relayed := [
+        f"{n['relayed_links']} of {n['links']} at {n['name']}" for n in live_nodes if n.get("relayed_links")
+    ]:
+        has_direct_links = any(node["links"] > node.get("relayed_links", 0) for node in live_nodes)
+        suffix = "; all others direct" if has_direct_links else ""
         yield f"links: relayed by a meeting point: {some_of(relayed)}{suffix}"
-    elif any(node["links"] for node in living):
+    elif any(node["links"] for node in live_nodes):
         yield "links: all direct"
 
 
@@ -123,22 +125,24 @@ def _past_lines(report: Report) -> list[str]:
     """Return the summary lines for an unreachable swarm, from the run's folder."""
     swarm = report["swarm"]
     states = {node["state"] for node in report["nodes"]}
-    how_it_is = "does not answer"
+    state_text = "does not answer"
     if states and states <= set(ENDS):
-        how_it_is = "is over" if states & {*COMPLETED} else "has stopped"
+        state_text = "is over" if states & {*COMPLETED} else "has stopped"
         if all(node.get("cut_off_from") for node in report["nodes"]):
-            how_it_is += " here, cut off from the swarm"
-    at = swarm["last_event"]
+            state_text += " here, cut off from the swarm"
+    last_event_at = swarm["last_event"]
     when = (
-        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(at))}, {duration(time.time() - at)} ago" if at else "never"
+        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(last_event_at))}, {duration(time.time() - last_event_at)} ago"
+        if last_event_at
+        else "never"
     )
     result = swarm["result"] or {}
     accuracy = accuracy_of(result)
-    how = f", {result['outcome']}: {result['why']}" if result.get("outcome") and result.get("why") else ""
+    outcome_text = f", {result['outcome']}: {result['why']}" if result.get("outcome") and result.get("why") else ""
     note = accuracy_note(result) or swarm.get("accuracy_note")
     return [
-        f"PAST: {swarm['experiment']} {how_it_is}; this is what {report['run']} says",
-        f"last event {when}; {swarm['progress']:.1%} done{how}"
+        f"PAST: {swarm['experiment']} {state_text}; this is what {report['run']} says",
+        f"last event {when}; {swarm['progress']:.1%} done{outcome_text}"
         + (f", accuracy {accuracy:.1%}" if accuracy is not None else ""),
         *([f"accuracy: {note}"] if note else []),
     ]

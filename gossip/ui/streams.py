@@ -21,7 +21,7 @@ from gossip.platforms import IS_WINDOWS
 from gossip.platforms.pipes import is_broken_pipe, redirect_to_null
 
 # Replacements for characters that gossip and rich print, each of the same width, so that tables stay aligned.
-_PLAIN = dict(zip("·…±×–—‘’“”", "..~x--''\"\"", strict=True))
+_ASCII_LOOKALIKES = dict(zip("·…±×–—‘’“”", "..~x--''\"\"", strict=True))
 _ERRORS = "gossip_plain"
 _ASCII = "gossip_ascii"
 
@@ -37,15 +37,15 @@ class _Output(io.FileIO):
         try:
             return super().write(data)
         except OSError as error:
-            is_under_way = signal.getsignal(signal.SIGINT) not in (
+            is_run_active = signal.getsignal(signal.SIGINT) not in (
                 signal.SIG_DFL,
                 signal.SIG_IGN,
                 signal.default_int_handler,
             )
             # Discard all later output, except for a full disk during a run, where space may be freed.
-            if is_broken_pipe(error) or not is_under_way:
+            if is_broken_pipe(error) or not is_run_active:
                 redirect_to_null(self.fileno())
-            if is_under_way:
+            if is_run_active:
                 return len(data)
             if is_broken_pipe(error):
                 raise BrokenPipeError(errno.EPIPE, "Broken pipe") from None  # click and rich then end without a message
@@ -60,7 +60,7 @@ def prepare() -> None:
     Characters that a stream cannot encode are replaced by ASCII look-alikes or escape sequences.
     """
     codecs.register_error(_ERRORS, _replacement)
-    codecs.register(_ascii_by_another_name)
+    codecs.register(_find_ascii_alias)
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         with contextlib.suppress(AttributeError, OSError, ValueError):  # the stream is closed, or has no file
@@ -94,18 +94,18 @@ def _replacement(error: UnicodeError) -> tuple[str, int]:
     """Replace characters that cannot be encoded. This is a handler for `codecs.register_error`."""
     assert isinstance(error, UnicodeEncodeError)
     characters = error.object[error.start : error.end]
-    return "".join(_PLAIN.get(character) or ascii(character)[1:-1] for character in characters), error.end
+    return "".join(_ASCII_LOOKALIKES.get(character) or ascii(character)[1:-1] for character in characters), error.end
 
 
-def _ascii_by_another_name(name: str) -> codecs.CodecInfo | None:
+def _find_ascii_alias(name: str) -> codecs.CodecInfo | None:
     """Provide the ASCII codec under an alias. click treats "ascii" as a misconfiguration and writes UTF-8."""
     if name != _ASCII:
         return None
-    known = codecs.lookup("ascii")
+    codec = codecs.lookup("ascii")
     return codecs.CodecInfo(
-        known.encode,
-        known.decode,
-        incrementalencoder=known.incrementalencoder,
-        incrementaldecoder=known.incrementaldecoder,
+        codec.encode,
+        codec.decode,
+        incrementalencoder=codec.incrementalencoder,
+        incrementaldecoder=codec.incrementaldecoder,
         name=_ASCII,
     )

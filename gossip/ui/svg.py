@@ -36,9 +36,9 @@ def document(width: int, height: int, title: str, subtitle: str, body: Sequence[
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" '
         f'role="img" font-family="{FONTS}">'
     )
-    paper = f'<rect width="{width}" height="{height}" rx="10" fill="{PAPER}"/>'
+    background = f'<rect width="{width}" height="{height}" rx="10" fill="{PAPER}"/>'
     heading = text(28, 40, title, size=20, weight=600), text(28, 63, subtitle, SOFT, size=13)
-    return "\n".join([head, f"<title>{safe(title)}</title>", paper, *heading, *body, "</svg>"]) + "\n"
+    return "\n".join([head, f"<title>{safe(title)}</title>", background, *heading, *body, "</svg>"]) + "\n"
 
 
 def axes(x: Scale, y: Scale, x_ticks: Mapping[float, str], y_ticks: Mapping[float, str], x_name: str) -> Iterator[str]:
@@ -53,11 +53,11 @@ def axes(x: Scale, y: Scale, x_ticks: Mapping[float, str], y_ticks: Mapping[floa
     yield text(x.stop, y.start + 42, x_name, anchor="end", weight=600)
 
 
-def ticks(low: float, high: float, wanted: int) -> Iterable[float]:
+def ticks(low: float, high: float, tick_count: int) -> Iterable[float]:
     """Return about `tick_count` round values from low to high, spaced 1, 2 or 5 times a power of ten."""
-    rough = (high - low) / wanted
-    power = 10.0 ** math.floor(math.log10(rough))
-    step = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= rough * 0.999)
+    raw_step = (high - low) / tick_count
+    power = 10.0 ** math.floor(math.log10(raw_step))
+    step = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= raw_step * 0.999)
     first, last = math.ceil(low / step - 1e-9), math.floor(high / step + 1e-9)
     return [number * step for number in range(first, last + 1)]
 
