@@ -20,13 +20,16 @@ def with_overrides(config: Config, overrides: Mapping[str, Any]) -> Config:
     Raises:
         SpecError: If a name is not a field, or a value has the wrong type.
     """
-    known = list(_names(config))
+    valid_names = list(_names(config))
     for name, value in overrides.items():
-        if name not in known:
-            last = name.rpartition(".")[2]
-            near = max(known, key=lambda each: difflib.SequenceMatcher(None, last, each.rpartition(".")[2]).ratio())
-            raise SpecError(f"{name}: no such setting; the most similar one is {near}")
-        config = _with(config, name.split("."), value, name)
+        if name not in valid_names:
+            leaf = name.rpartition(".")[2]
+            closest = max(
+                valid_names,
+                key=lambda candidate: difflib.SequenceMatcher(None, leaf, candidate.rpartition(".")[2]).ratio(),
+            )
+            raise SpecError(f"{name}: no such setting; the most similar one is {closest}")
+        config = _replace_nested(config, name.split("."), value, name)
     return config
 
 
@@ -51,12 +54,12 @@ def _names(config: Any) -> Iterator[str]:
             yield field.name
 
 
-def _with(config: Any, path: list[str], value: Any, name: str) -> Any:
+def _replace_nested(config: Any, path: list[str], value: Any, name: str) -> Any:
     first, *rest = path
-    before = getattr(config, first)
-    if not rest and _kind(value) is not _kind(before):
-        raise SpecError(f"{name} = {value!r}: expected a value such as {first} = {before!r}")
-    return replace(config, **{first: _with(before, rest, value, name) if rest else value})
+    current = getattr(config, first)
+    if not rest and _kind(value) is not _kind(current):
+        raise SpecError(f"{name} = {value!r}: expected a value such as {first} = {current!r}")
+    return replace(config, **{first: _replace_nested(current, rest, value, name) if rest else value})
 
 
 def _kind(value: Any) -> type:

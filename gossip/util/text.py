@@ -19,7 +19,7 @@ DEPTH_MAX = 64  # limit on the nesting of tables and lists; typical files reach 
 KEY_PARTS_MAX = 64  # limit on the parts of a dotted key such as train.batch
 
 # UTF-32 comes before UTF-16, because its byte-order mark begins with UTF-16's.
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -28,7 +28,7 @@ _MARKS = (
 )
 # ASCII replacements for what web pages and word processors insert: special spaces, zero-width characters, hyphens and
 # minus signs. _TOML handles quotation marks.
-_PLAIN = (
+_ASCII_REPLACEMENTS = (
     dict.fromkeys("\u00a0\u2002\u2003\u2007\u2009\u202f\u3000", " ")
     | dict.fromkeys("\u00ad\u200b\u200c\u200d\u200e\u200f\u2060\ufeff", "")
     | dict.fromkeys("\u2010\u2011\u2012\u2013\u2212", "-")
@@ -66,18 +66,18 @@ def decode(data: bytes) -> str:
     Raises:
         ValueError: If the encoding is wrong. The message names the line, and is meant to follow the file's name.
     """
-    encoding, mark = next(((name, mark) for mark, name in _MARKS if data.startswith(mark)), ("utf-8", b""))
+    encoding, mark = next(((name, mark) for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), ("utf-8", b""))
     if not mark and b"\0" in data[:2]:  # the first character is ASCII, so one of its two bytes in UTF-16 is 0
         encoding = "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
     data = data[len(mark) :]
     try:
-        return _with_plain_ends(data.decode(encoding))
+        return _normalise_newlines(data.decode(encoding))
     except UnicodeDecodeError as error:
-        line = _with_plain_ends(data[: error.start].decode(encoding)).count("\n") + 1
+        line = _normalise_newlines(data[: error.start].decode(encoding)).count("\n") + 1
         raise ValueError(f"line {line} is not in {encoding[:6].upper()}; save the file as UTF-8") from error
 
 
-def _with_plain_ends(text: str) -> str:
+def _normalise_newlines(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -88,8 +88,10 @@ def normalised(form: Literal["NFC", "NFKC", "NFKD"], text: str) -> str:
     return unicodedata.normalize(form, _ACCENTS.sub(_without_accents, text))
 
 
-def _without_accents(found: re.Match[str]) -> str:
-    return "".join(sign for sign in found[0] if not unicodedata.combining(sign) and sign not in "\uff9e\uff9f")
+def _without_accents(match: re.Match[str]) -> str:
+    return "".join(
+        character for character in match[0] if not unicodedata.combining(character) and character not in "\uff9e\uff9f"
+    )
 
 
 def parse_toml(text: str) -> dict[str, Any]:
@@ -113,12 +115,12 @@ def plain_toml(text: str) -> str:
     Raises:
         tomllib.TOMLDecodeError: If the text is still invalid. The message names the line and the likely mistake.
     """
-    _refuse_deep(text)
+    _check_nesting(text)
     try:
         _loads(text)
         return text
     except tomllib.TOMLDecodeError:
-        plain = _TOML.sub(_plain, text)
+        plain = _TOML.sub(_replace_match, text)
     try:
         _loads(plain)
         return plain
@@ -127,25 +129,25 @@ def plain_toml(text: str) -> str:
         raise
 
 
-def _refuse_deep(text: str) -> None:
+def _check_nesting(text: str) -> None:
     """Raise tomllib.TOMLDecodeError if the nesting is too deep or a dotted key is too long.
 
     tomllib recurses for each open bracket, and takes quadratic time for long keys.
     """
     depth, parts = 0, 1
-    for found in _STRUCTURE.finditer(text):
-        sign = found[0]
-        if sign in "[{":
+    for match in _STRUCTURE.finditer(text):
+        token = match[0]
+        if token in "[{":
             depth += 1
-        elif sign in "]}":
+        elif token in "]}":
             depth -= 1
-        if sign == ".":
+        if token == ".":
             parts += 1
-        elif sign[0] not in "\"'":
+        elif token[0] not in "\"'":
             parts = 1
         if depth > DEPTH_MAX or parts > KEY_PARTS_MAX:
-            what = f"lists and tables more than {DEPTH_MAX} deep" if depth > DEPTH_MAX else f"a key of {parts} parts"
-            raise tomllib.TOMLDecodeError(f"{what} (at line {text.count(chr(10), 0, found.start()) + 1})")
+            problem = f"lists and tables more than {DEPTH_MAX} deep" if depth > DEPTH_MAX else f"a key of {parts} parts"
+            raise tomllib.TOMLDecodeError(f"{problem} (at line {text.count(chr(10), 0, match.start()) + 1})")
 
 
 def _loads(text: str) -> dict[str, Any]:
@@ -158,23 +160,23 @@ def _loads(text: str) -> dict[str, Any]:
         raise tomllib.TOMLDecodeError(f"{str(error).partition(';')[0]}") from error
 
 
-def _plain(found: re.Match[str]) -> str:
+def _replace_match(match: re.Match[str]) -> str:
     """Return the replacement for a match of _TOML: a string, a comment or a non-ASCII character."""
-    if found["double"] is not None:
-        return f'"{found["double"]}"'
-    if found["single"] is not None:
-        return f"'{found['single']}'"
-    return _PLAIN.get(found[0], found[0])
+    if match["double"] is not None:
+        return f'"{match["double"]}"'
+    if match["single"] is not None:
+        return f"'{match['single']}'"
+    return _ASCII_REPLACEMENTS.get(match[0], match[0])
 
 
 def _hint(text: str, error: str) -> str:
     """Return a hint if the line that a TOML error names contains a common mistake, or else ""."""
-    found = re.search(r"\(at line (\d+)", error)
-    line = text.split("\n")[int(found[1]) - 1] if found else ""
-    return next((f"; {words}" for mistake, words in _MISTAKES if mistake.match(line)), "")
+    match = re.search(r"\(at line (\d+)", error)
+    line = text.split("\n")[int(match[1]) - 1] if match else ""
+    return next((f"; {hint}" for mistake, hint in _MISTAKES if mistake.match(line)), "")
 
 
 def first_of(names: Sequence[str], count: int) -> str:
     """Join the first `count` names with commas, and say how many more there are."""
-    more = len(names) - count
-    return ", ".join(names[:count]) + (f" and {more:,} more" if more > 0 else "")
+    omitted = len(names) - count
+    return ", ".join(names[:count]) + (f" and {omitted:,} more" if omitted > 0 else "")

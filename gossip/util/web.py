@@ -29,8 +29,8 @@ class WebClient:
     @property
     def proxy_note(self) -> str:
         """A suffix for error messages that names the last request's proxy, or "" if it used none."""
-        used = self._proxies.used
-        return used and f"; the request went through {used}: check it, or add the host to no_proxy"
+        last_proxy = self._proxies.last_proxy
+        return last_proxy and f"; the request went through {last_proxy}: check it, or add the host to no_proxy"
 
 
 def proxy_for(scheme: str) -> str:
@@ -46,8 +46,8 @@ def proxy_for(scheme: str) -> str:
 
 def _proxies() -> dict[str, str]:
     """Return the proxies by scheme. Unlike urllib, but like curl and huggingface_hub, fall back to all_proxy."""
-    named = urllib.request.getproxies()
-    return {scheme: proxy for scheme in ("http", "https") if (proxy := named.get(scheme) or named.get("all"))}
+    configured = urllib.request.getproxies()
+    return {scheme: proxy for scheme in ("http", "https") if (proxy := configured.get(scheme) or configured.get("all"))}
 
 
 def _split(proxy: str) -> tuple[str, str, str]:
@@ -71,7 +71,7 @@ def _is_this_machine(host: str) -> bool:
 
 
 class _Proxies(urllib.request.ProxyHandler):
-    used = ""  # a description of the last request's proxy
+    last_proxy = ""  # a description of the last request's proxy
 
     def proxy_open(self, req: urllib.request.Request, proxy: str, type: str) -> Any:
         if req.has_proxy():  # urllib reopens the request if the proxy has a different scheme
@@ -79,7 +79,7 @@ class _Proxies(urllib.request.ProxyHandler):
         # To a proxy, localhost is the proxy's own machine.
         if _is_this_machine(urlsplit(req.full_url).hostname or "") or urllib.request.proxy_bypass(req.host):
             return None
-        self.used = proxy_for(type)
+        self.last_proxy = proxy_for(type)
         scheme, credentials, host = _split(proxy)
         if not host:  # urllib's own error would quote the password
             raise urllib.error.URLError("the proxy's address is malformed; expected http://HOST:PORT")
@@ -88,7 +88,7 @@ class _Proxies(urllib.request.ProxyHandler):
         return super().proxy_open(req, f"{scheme}{credentials and quote(credentials, safe=':%') + '@'}{host}", type)
 
     def http_request(self, request: urllib.request.Request) -> urllib.request.Request:
-        self.used = ""  # a redirect may lead to a host that has another proxy, or none
+        self.last_proxy = ""  # a redirect may lead to a host that has another proxy, or none
         return request
 
     https_request = http_request
@@ -101,12 +101,12 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
         """Follow a redirect. 307 and 308 keep the request's body (RFC 9110, 15.4), which urllib does not support."""
         is_safe = urlsplit(newurl).scheme in ("https", urlsplit(req.full_url).scheme)
         if req.data is not None and code in (307, 308) and is_safe:
-            new = urllib.request.Request(newurl, req.data, req.headers)
+            redirected = urllib.request.Request(newurl, req.data, req.headers)
         else:
-            found = super().redirect_request(req, fp, code, msg, headers, newurl)
-            if found is None:
+            default_request = super().redirect_request(req, fp, code, msg, headers, newurl)
+            if default_request is None:
                 return None
-            new = found
+            redirected = default_request
         # Urllib would forward it, even to a host that is reached without the proxy.
-        new.remove_header("Proxy-authorization")
-        return new
+        redirected.remove_header("Proxy-authorization")
+        return redirected
