@@ -33,28 +33,28 @@ pytestmark = pytest.mark.usefixtures("runs_stay_alive")
 KEY = "k" * 32
 
 
-def write_run(folder: Path, name: str, *events: dict[str, Any], **notes: Any) -> Path:
+def write_run(folder: Path, name: str, *events: dict[str, Any], **metadata: Any) -> Path:
     run = folder / name
     run.mkdir(parents=True)
     lines = [json.dumps({"t": time.time(), "node": "n0", **event}, separators=(",", ":")) for event in events]
     (run / "events.jsonl").write_text("\n".join(lines) + "\n")
     # Written last, because events much newer than the result would look like a restart.
-    (run / "run.json").write_text(json.dumps({"spec": {"train": {"learning_rate": 0.1}}, **notes}))
+    (run / "run.json").write_text(json.dumps({"spec": {"train": {"learning_rate": 0.1}}, **metadata}))
     return run
 
 
-def status(**more: Any) -> dict[str, Any]:
-    return {"event": "status", "phase": "training", "step": 10, "loss": 0.5, "accuracy": 0.9, "progress": 0.5, **more}
+def status(**fields: Any) -> dict[str, Any]:
+    return {"event": "status", "phase": "training", "step": 10, "loss": 0.5, "accuracy": 0.9, "progress": 0.5, **fields}
 
 
 @pytest.fixture
-def page(tmp_path: Path) -> TestClient:
+def client(tmp_path: Path) -> TestClient:
     client = TestClient(application(tmp_path, KEY), base_url="http://localhost:7780")
     assert client.get(f"/?key={KEY}").status_code == 200  # the cookie is kept from now on
     return client
 
 
-def test_only_the_key_opens_it(tmp_path: Path) -> None:
+def test_board_requires_key_and_csrf_header(tmp_path: Path) -> None:
     """Requests without the right key are refused, and so are changes from another site's page."""
     write_run(tmp_path, "a", status())
     client = TestClient(application(tmp_path, KEY), base_url="http://localhost:7780")
@@ -62,9 +62,9 @@ def test_only_the_key_opens_it(tmp_path: Path) -> None:
     assert client.get("/").status_code == 401
     assert client.get("/page/board.js").status_code == 401
     assert client.get("/?key=wrong").status_code == 403
-    answer = client.get(f"/?key={KEY}", follow_redirects=False)
-    assert answer.headers["location"] == "/", "the key does not stay in the address"
-    assert all(word in answer.headers["set-cookie"].lower() for word in ("httponly", "samesite=lax"))
+    response = client.get(f"/?key={KEY}", follow_redirects=False)
+    assert response.headers["location"] == "/", "the key does not stay in the address"
+    assert all(word in response.headers["set-cookie"].lower() for word in ("httponly", "samesite=lax"))
     assert client.get("/api/runs").json()["runs"][0]["id"] == "a"
     assert client.post("/api/mark", json={"id": "a", "note": "x"}).status_code == 403
     assert client.post("/api/mark", json={"id": "a", "note": "x"}, headers={HEADER: "1"}).status_code == 200
@@ -73,50 +73,50 @@ def test_only_the_key_opens_it(tmp_path: Path) -> None:
     assert headers["cache-control"] == "no-cache", "scripts must not be cached across upgrades"
 
 
-def test_the_key_stays_the_same(tmp_path: Path) -> None:
+def test_board_key_is_stable_and_private(tmp_path: Path) -> None:
     assert board_key(tmp_path) == board_key(tmp_path)
     assert is_private(tmp_path / ".board.key")
 
 
-def test_runs_are_listed_with_their_state(page: TestClient, tmp_path: Path) -> None:
+def test_runs_are_listed_with_their_state(client: TestClient, tmp_path: Path) -> None:
     write_run(tmp_path, "under way", status())
     write_run(tmp_path, "over", status(), result={"outcome": "finished", "accuracy": 0.97})
     write_run(tmp_path, "deep/er", {"t": 5.0, **status()})
     write_run(tmp_path, "broken").joinpath("run.json").write_text("{")
-    rows = {row["id"]: row for row in page.get("/api/runs").json()["runs"]}
+    rows = {row["id"]: row for row in client.get("/api/runs").json()["runs"]}
     assert rows["under way"]["state"] == "running" and rows["under way"]["progress"] == 0.5
     assert rows["over"]["state"] == "finished" and rows["over"]["accuracy"] == 0.97
     assert rows["over"]["settings"] == {"train.learning_rate": 0.1}
     assert {"deep/er", "broken"} <= set(rows)
 
 
-def test_a_job_began_when_it_did(page: TestClient, tmp_path: Path) -> None:
+def test_job_start_time_comes_from_job_metadata(client: TestClient, tmp_path: Path) -> None:
     """File times would be wrong: a job's run.json is rewritten at the end, and it has no spec.toml."""
     write_run(
         tmp_path, "a", {"t": 1_300.0, **status()}, job={"command": "true", "began": 1_000.0}, result={"status": 0}
     )
-    (row,) = page.get("/api/runs").json()["runs"]
+    (row,) = client.get("/api/runs").json()["runs"]
     assert row["began"] == 1_000.0 and row["seconds"] > 0
 
 
-def test_one_run(page: TestClient, tmp_path: Path) -> None:
+def test_run_endpoint_returns_full_state_then_updates(client: TestClient, tmp_path: Path) -> None:
     """With `since`, only newer points and events are returned."""
     finding = {"event": "finding", "kind": "no progress", "saw": "a", "means": "b", "try": "c"}
     run = write_run(tmp_path, "a", {"event": "started", "key": "aa"}, status(), finding)
-    state = page.get("/api/run", params={"id": "a"}).json()
+    state = client.get("/api/run", params={"id": "a"}).json()
     assert state["nodes"][0]["step"] == 10 and state["moments"][-1]["saw"] == "a"
     assert {curve["figure"] for curve in state["curves"]} == {"loss"}
     with (run / "events.jsonl").open("a") as file:
         file.write(json.dumps({"t": time.time() + 1, "node": "n0", **status(step=20)}) + "\n")
-    news = page.get("/api/run", params={"id": "a", "since": state["last"]}).json()
-    assert news["curves"][0]["step"] == [20] and news["moments"] == []
+    update = client.get("/api/run", params={"id": "a", "since": state["last"]}).json()
+    assert update["curves"][0]["step"] == [20] and update["moments"] == []
 
 
-def test_a_run_that_is_over_trains_nothing(page: TestClient, tmp_path: Path) -> None:
+def test_finished_run_reports_zero_throughput(client: TestClient, tmp_path: Path) -> None:
     """API clients still read the rate after the run has ended."""
-    over = {"outcome": "finished", "steps": 10, "accuracy": 0.9}
-    write_run(tmp_path, "a", status(samples_per_s=9.0), {"event": "finished", **over}, result=over)
-    state = page.get("/api/run", params={"id": "a"}).json()
+    result = {"outcome": "finished", "steps": 10, "accuracy": 0.9}
+    write_run(tmp_path, "a", status(samples_per_s=9.0), {"event": "finished", **result}, result=result)
+    state = client.get("/api/run", params={"id": "a"}).json()
     assert (state["state"], state["figures"]["samples_per_s"], state["nodes"][0]["samples_per_s"]) == (
         "finished",
         0,
@@ -124,38 +124,38 @@ def test_a_run_that_is_over_trains_nothing(page: TestClient, tmp_path: Path) -> 
     )
 
 
-def test_links_are_between_the_living(page: TestClient, tmp_path: Path) -> None:
+def test_links_use_node_names_and_are_cleared_for_killed_node(client: TestClient, tmp_path: Path) -> None:
     """Link events identify peers by key. Only a node's first event maps its key to its name."""
     nodes = [{"node": name, "event": "started", "key": key} for name, key in (("n0", "aa"), ("n1", "bb"))]
-    up = [{"node": name, "event": "link_up", "peer": peer} for name, peer in (("n0", "bb"), ("n1", "aa"))]
-    run = write_run(tmp_path, "a", *nodes, *up, status(node="n0"), status(node="n1"))
-    assert [node["links"] for node in page.get("/api/run", params={"id": "a"}).json()["nodes"]] == [["n1"], ["n0"]]
+    link_events = [{"node": name, "event": "link_up", "peer": peer} for name, peer in (("n0", "bb"), ("n1", "aa"))]
+    run = write_run(tmp_path, "a", *nodes, *link_events, status(node="n0"), status(node="n1"))
+    assert [node["links"] for node in client.get("/api/run", params={"id": "a"}).json()["nodes"]] == [["n1"], ["n0"]]
     with (run / "events.jsonl").open("a") as file:
         file.write(json.dumps({"t": time.time(), "node": "n1", "event": "killed"}) + "\n")
-    assert page.get("/api/run", params={"id": "a"}).json()["nodes"][1]["links"] == []
+    assert client.get("/api/run", params={"id": "a"}).json()["nodes"][1]["links"] == []
 
 
 @pytest.mark.posix("symbolic links")
-def test_only_runs_of_the_folder_are_shown(page: TestClient, tmp_path: Path) -> None:
+def test_only_runs_of_the_folder_are_shown(client: TestClient, tmp_path: Path) -> None:
     write_run(tmp_path.parent, f"{tmp_path.name}-other", status())
     for name in (f"../{tmp_path.name}-other", "/etc", "", "no", "a\0b"):
-        answer = page.get("/api/run", params={"id": name})
-        assert answer.status_code == 400 and "no run there" in answer.json()["error"]
+        response = client.get("/api/run", params={"id": name})
+        assert response.status_code == 400 and "no run there" in response.json()["error"]
     elsewhere = write_run(tmp_path.parent, f"{tmp_path.name}-disk", status())
     (tmp_path / "linked").symlink_to(elsewhere)
-    [row] = page.get("/api/runs").json()["runs"]
-    assert page.get("/api/run", params={"id": row["id"]}).status_code == 200, "what is listed can be opened"
+    [row] = client.get("/api/runs").json()["runs"]
+    assert client.get("/api/run", params={"id": row["id"]}).status_code == 200, "what is listed can be opened"
 
 
-def test_notes_and_tags_stay_text(page: TestClient, tmp_path: Path) -> None:
+def test_notes_and_tags_are_stored_verbatim(client: TestClient, tmp_path: Path) -> None:
     run = write_run(tmp_path, "a", status())
-    said = {"id": "a", "note": "<script>alert(1)</script>", "tags": ["best", "<b>"], "if_sick": "halve"}
-    assert page.post("/api/mark", json=said, headers={HEADER: "1"}).json()["tags"] == ["best", "<b>"]
-    assert json.loads((run / "board.json").read_text())["note"] == said["note"]
-    assert page.post("/api/mark", content=b"no json", headers={HEADER: "1"}).status_code == 400
+    annotations = {"id": "a", "note": "<script>alert(1)</script>", "tags": ["best", "<b>"], "if_sick": "halve"}
+    assert client.post("/api/mark", json=annotations, headers={HEADER: "1"}).json()["tags"] == ["best", "<b>"]
+    assert json.loads((run / "board.json").read_text())["note"] == annotations["note"]
+    assert client.post("/api/mark", content=b"no json", headers={HEADER: "1"}).status_code == 400
 
 
-def test_the_page_is_small_and_whole() -> None:
+def test_page_is_small_and_self_contained() -> None:
     """The page's files total under 150 kB, and load nothing from other servers."""
     files = [path for path in PAGE.iterdir() if path.is_file()]
     assert sum(path.stat().st_size for path in files) < 150_000
@@ -174,10 +174,10 @@ def test_the_page_is_small_and_whole() -> None:
 
 
 @pytest.mark.slow
-def test_a_long_log_is_read_in_part(tmp_path: Path) -> None:
+def test_long_event_log_is_downsampled(tmp_path: Path) -> None:
     """Only some statuses are kept, but no important event is lost."""
-    lines = [json.dumps({"t": float(number), "node": f"n{number % 5}", **status(step=number)}, separators=(",", ":"))
-             for number in range(WHOLE_BYTES // 100)]  # fmt: skip
+    lines = [json.dumps({"t": float(index), "node": f"n{index % 5}", **status(step=index)}, separators=(",", ":"))
+             for index in range(WHOLE_BYTES // 100)]  # fmt: skip
     lines[40_000] = '{"t":40000.0,"node":"n3","event":"killed"}'
     path = tmp_path / "events.jsonl"
     path.write_text("\n".join(lines) + "\nhalf a li")
@@ -188,36 +188,36 @@ def test_a_long_log_is_read_in_part(tmp_path: Path) -> None:
     assert log.last > 0.99 * len(lines)
 
 
-def test_strange_runs_hide_no_others(page: TestClient, tmp_path: Path) -> None:
+def test_malformed_runs_do_not_break_the_listing(client: TestClient, tmp_path: Path) -> None:
     """Covers runs that have no events, are deleted, have invalid metadata, or are not evaluated yet."""
     write_run(tmp_path, "new").joinpath("events.jsonl").unlink()
     write_run(tmp_path, "odd", result=5, spec=[1], job="x")
     write_run(tmp_path, "a", status(accuracy=-1.0))
-    assert {row["id"] for row in page.get("/api/runs").json()["runs"]} == {"new", "odd", "a"}
-    assert page.get("/api/run", params={"id": "new"}).json()["nodes"] == []
-    assert page.get("/api/run", params={"id": "a"}).json()["nodes"][0]["accuracy"] is None
-    found = page.get("/api/compare", params={"ids": "gone|new|a"}).json()
-    assert found["gone"] == found["new"] == [] and found["a"][0]["figure"] == "loss"
+    assert {row["id"] for row in client.get("/api/runs").json()["runs"]} == {"new", "odd", "a"}
+    assert client.get("/api/run", params={"id": "new"}).json()["nodes"] == []
+    assert client.get("/api/run", params={"id": "a"}).json()["nodes"][0]["accuracy"] is None
+    curves = client.get("/api/compare", params={"ids": "gone|new|a"}).json()
+    assert curves["gone"] == curves["new"] == [] and curves["a"][0]["figure"] == "loss"
 
 
-def test_news_go_on_where_a_connection_was_lost(tmp_path: Path) -> None:
+def test_event_stream_resumes_from_last_event_id(tmp_path: Path) -> None:
     """A browser reconnects with its original URL, so using `since` alone would duplicate points."""
     write_run(tmp_path, "a", *({"t": float(t), **status(step=t)} for t in (1, 2, 3)))
     live = next(route.endpoint for route in Board(tmp_path).routes if getattr(route, "path", "") == "/api/live")
 
-    async def nothing() -> dict[str, str]:
+    async def receive() -> dict[str, str]:
         return {"type": "http.request"}
 
-    async def first_news(*headers: tuple[bytes, bytes]) -> str:
+    async def first_message(*headers: tuple[bytes, bytes]) -> str:
         scope = {"type": "http", "method": "GET", "query_string": b"id=a&since=1", "headers": headers}
-        return str(await anext((await live(Request(scope, nothing))).body_iterator))
+        return str(await anext((await live(Request(scope, receive))).body_iterator))
 
-    news = asyncio.run(first_news())
-    assert news.startswith("id: 3.0\n") and '"step":[2,3]' in news
-    assert '"step":[3]' in asyncio.run(first_news((b"last-event-id", b"2.0")))
+    message = asyncio.run(first_message())
+    assert message.startswith("id: 3.0\n") and '"step":[2,3]' in message
+    assert '"step":[3]' in asyncio.run(first_message((b"last-event-id", b"2.0")))
 
 
-def test_a_full_log_is_read_to_its_end(tmp_path: Path) -> None:
+def test_history_follows_log_rotation(tmp_path: Path) -> None:
     """The log rotates between two reads, and the new file repeats the start events, even of killed nodes."""
     path, older = tmp_path / "events.jsonl", tmp_path / "events.1.jsonl"
     started = '{"t":1.0,"node":"n0","event":"started"}\n'
@@ -236,25 +236,27 @@ def test_a_full_log_is_read_to_its_end(tmp_path: Path) -> None:
     assert list(log.nodes) == ["n1"]
 
 
-def test_a_job_begins_again(page: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requeueing_a_job_restarts_the_scheduler(
+    client: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The scheduler exits after the last job, so the board has to start it again."""
-    begun: list[bool] = []
+    scheduler_starts: list[bool] = []
     monkeypatch.setenv("GOSSIP_QUEUE", str(tmp_path / "queue.sqlite"))
-    monkeypatch.setattr("gossip.apps.board.app.ensure", lambda: begun.append(True))
+    monkeypatch.setattr("gossip.apps.board.app.ensure", lambda: scheduler_starts.append(True))
     with Store() as store:
-        number = store.add(["true"], folder="/", cores=1, run=str(tmp_path / "a"))
-        store.cancel(number)
-    [job] = page.get("/api/queue").json()["jobs"]
+        job_id = store.add(["true"], folder="/", cores=1, run=str(tmp_path / "a"))
+        store.cancel(job_id)
+    [job] = client.get("/api/queue").json()["jobs"]
     assert (job["state"], job["view"]) == ("cancelled", "a")
-    [job] = page.post("/api/job", json={"id": number, "do": "again"}, headers={HEADER: "1"}).json()["jobs"]
-    assert job["state"] == "waiting" and begun
-    assert page.post("/api/job", json={"id": number, "do": "burn"}, headers={HEADER: "1"}).status_code == 400
+    [job] = client.post("/api/job", json={"id": job_id, "do": "again"}, headers={HEADER: "1"}).json()["jobs"]
+    assert job["state"] == "waiting" and scheduler_starts
+    assert client.post("/api/job", json={"id": job_id, "do": "burn"}, headers={HEADER: "1"}).status_code == 400
 
 
-def test_people_are_told(tmp_path: Path) -> None:
+def test_watch_notifies_once_per_event(tmp_path: Path) -> None:
     """Findings, long-silent nodes and the end of the run each cause one notification."""
-    told: list[str] = []
-    watch = Watch(tmp_path, lambda title, text: told.append(title))
+    notifications: list[str] = []
+    watch = Watch(tmp_path, lambda title, text: notifications.append(title))
     run = write_run(tmp_path, "a", {"event": "started"}, status())
     watch.poll(time.time())
     with (run / "events.jsonl").open("a") as file:
@@ -262,55 +264,57 @@ def test_people_are_told(tmp_path: Path) -> None:
         file.write(json.dumps({"t": time.time() + 1, "node": "n0", **finding}) + "\n")
     watch.poll(time.time())
     watch.poll(time.time())
-    assert told == ["a: training may be going wrong"]
+    assert notifications == ["a: training may be going wrong"]
     watch.poll(time.time() + 1_000)
     (run / "run.json").write_text(json.dumps({"result": {"outcome": "finished"}}))
     watch.poll(time.time())
     watch.poll(time.time())
-    assert told[1:] == ["a: n0 is silent", "a: finished"]
+    assert notifications[1:] == ["a: n0 is silent", "a: finished"]
     mark(run, tags=["x"])
 
 
 def test_the_watch_misses_nothing_when_the_clock_is_set_back(tmp_path: Path) -> None:
     """Events with an earlier timestamp are still reported, and their node does not count as silent."""
-    told: list[str] = []
-    watch = Watch(tmp_path, lambda title, text: told.append(title))
+    notifications: list[str] = []
+    watch = Watch(tmp_path, lambda title, text: notifications.append(title))
     run = write_run(tmp_path, "a", {"event": "started"}, status())
     watch.poll(time.time())
     with (run / "events.jsonl").open("a") as file:
         for event in ({"event": "finding", "saw": "a", "means": "b", "try": "c"}, status()):
             file.write(json.dumps(event | {"t": time.time() - 3_600, "node": "n0"}) + "\n")
     watch.poll(time.time())
-    assert told == ["a: training may be going wrong"]
+    assert notifications == ["a: training may be going wrong"]
 
 
-def test_a_message_that_fails_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notification_error_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("apprise.Apprise.notify", lambda *_, **__: False)
     monkeypatch.setenv("https_proxy", "http://user:hunter2@proxy.invalid:3128")
     with pytest.raises(GossipError, match=r"(?i)the proxy proxy.invalid:3128 \(from https_proxy\)"):
         by_apprise(["jsons://chat.invalid"])("title", "text")
 
 
-def test_a_run_that_was_sick_before_the_watch_began(tmp_path: Path) -> None:
+def test_watch_reports_finding_from_before_first_poll(tmp_path: Path) -> None:
     """The last certain finding is reported, unless the owner has sent a command since."""
-    sick = {"event": "finding", "saw": "a", "means": "b", "try": "c", "is_certain": True}
-    guess = {"event": "finding", "saw": "a", "means": "b", "try": "c"}
-    write_run(tmp_path, "sick", {"event": "started"}, sick, guess, status())
-    write_run(tmp_path, "treated", {"event": "started"}, sick, {"event": "command", "name": "set lr"}, status())
-    write_run(tmp_path, "doubtful", {"event": "started"}, guess, status())
-    told: list[str] = []
-    Watch(tmp_path, lambda title, text: told.append(title)).poll(time.time())
-    assert told == ["sick: training may be going wrong"]
+    certain_finding = {"event": "finding", "saw": "a", "means": "b", "try": "c", "is_certain": True}
+    uncertain_finding = {"event": "finding", "saw": "a", "means": "b", "try": "c"}
+    write_run(tmp_path, "sick", {"event": "started"}, certain_finding, uncertain_finding, status())
+    write_run(
+        tmp_path, "treated", {"event": "started"}, certain_finding, {"event": "command", "name": "set lr"}, status()
+    )
+    write_run(tmp_path, "doubtful", {"event": "started"}, uncertain_finding, status())
+    notifications: list[str] = []
+    Watch(tmp_path, lambda title, text: notifications.append(title)).poll(time.time())
+    assert notifications == ["sick: training may be going wrong"]
 
 
 @pytest.mark.slow
-def test_messages_go_where_apprise_sends_them() -> None:
+def test_apprise_notifier_delivers_and_reports_errors() -> None:
     """The notification goes as JSON to a local web server."""
-    told: list[dict[str, Any]] = []
+    notifications: list[dict[str, Any]] = []
 
     class Server(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            told.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            notifications.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
             self.send_response(200)
             self.end_headers()
 
@@ -321,35 +325,39 @@ def test_messages_go_where_apprise_sends_them() -> None:
         address = f"json://127.0.0.1:{server.server_port}"
         by_apprise([address])("a: finished", "accuracy 97.0%")
         server.shutdown()
-    assert [(each["title"], each["message"]) for each in told] == [("a: finished", "accuracy 97.0%")]
+    assert [(notification["title"], notification["message"]) for notification in notifications] == [
+        ("a: finished", "accuracy 97.0%")
+    ]
     with pytest.raises(GossipError, match=r"json://\.\.\. did not accept the message"):  # the server is gone
         by_apprise([address])("a: finished", "accuracy 97.0%")
     with pytest.raises(SpecError, match=r"--tell pigeon://\.\.\.: no address that Apprise knows"):
         by_apprise(["pigeon://secret@home"])
 
 
-def test_a_run_that_is_over_has_no_forecast(page: TestClient, tmp_path: Path) -> None:
+def test_a_run_that_is_over_has_no_forecast(client: TestClient, tmp_path: Path) -> None:
     """The nodes' last events can mislead: a killed node logs no end, and a job may print nothing."""
     nodes = status(samples_per_s=90.0), {"event": "killed"}, status(node="n1", samples_per_s=80.0)
     write_run(tmp_path, "a", *nodes, result={"accuracy_mean": 0.9})
-    run = page.get("/api/run", params={"id": "a"}).json()
+    run = client.get("/api/run", params={"id": "a"}).json()
     assert (run["state"], run["forecast"], run["figures"]["progress"]) == ("finished", None, 0.5)
     assert run["figures"]["samples_per_s"] == 0.0
     assert [(node["state"], node["samples_per_s"]) for node in run["nodes"]] == [("killed", None), ("finished", None)]
     job = {"job": {"command": "true", "began": 5.0}, "result": {"outcome": "failed", "why": "cancelled"}}
     write_run(tmp_path, "b", {"event": "started"}, **job)
-    run = page.get("/api/run", params={"id": "b"}).json()
+    run = client.get("/api/run", params={"id": "b"}).json()
     assert (run["state"], run["nodes"][0]["state"]) == ("cancelled", "cancelled")
 
 
-def test_it_shows_what_a_volunteer_does(page: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_board_shows_status_of_running_volunteer(
+    client: TestClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A killed volunteer leaves its last status line behind, which must not be shown."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     state_folder().mkdir(parents=True)
     write_notice(state_folder(), 'training "Bears"')
     with PidFile(state_folder()):
-        assert page.get("/api/runs").json()["volunteer"] == 'training "Bears"'
-    assert page.get("/api/runs").json()["volunteer"] == ""
+        assert client.get("/api/runs").json()["volunteer"] == 'training "Bears"'
+    assert client.get("/api/runs").json()["volunteer"] == ""
 
 
 @pytest.mark.parametrize(
@@ -359,8 +367,8 @@ def test_the_printed_address_is_a_url_with_ipv6_too(host: str, shown: str) -> No
     assert page_url(host, 7780, "k") == f"http://{shown}:7780/?key=k"
 
 
-def test_a_pytorch_loop_counts_steps(page: TestClient, tmp_path: Path) -> None:
+def test_a_pytorch_loop_counts_steps(client: TestClient, tmp_path: Path) -> None:
     loop, built_in = {"model": {"torch": ["weight 4"]}}, {"model": {"preset": "mlp"}, "data": {"recipe": "mnist"}}
     for name, table in (("steps", loop), ("samples", built_in)):
         RunFolder.create(from_table({"name": name, "train": {"samples": 500, "batch": 1}, **table}), tmp_path / name)
-        assert page.get("/api/run", params={"id": name}).json()["unit"] == name
+        assert client.get("/api/run", params={"id": name}).json()["unit"] == name

@@ -58,11 +58,11 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @contextlib.contextmanager
-def served(runs: Path, port: int) -> Iterator[str]:
+def serve_board(runs: Path, port: int) -> Iterator[str]:
     """Start a board and yield its URL."""
     command = [sys.executable, "-m", "gossip", "board", str(runs), "--port", str(port)]
-    own = os.environ | {"GOSSIP_QUEUE": str(runs / "queue.sqlite")}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=own) as process:
+    env = os.environ | {"GOSSIP_QUEUE": str(runs / "queue.sqlite")}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=env) as process:
         assert process.stdout is not None
         try:
             yield process.stdout.readline().strip()
@@ -73,20 +73,20 @@ def served(runs: Path, port: int) -> Iterator[str]:
 @pytest.fixture(scope="module")
 def address(runs: Path) -> Iterator[str]:
     """One board for the tests that neither restart it nor add runs."""
-    with served(runs, free_port()) as found:
-        yield found
+    with serve_board(runs, free_port()) as url:
+        yield url
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
-    with playwright.sync_playwright() as found:
-        made = found.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
-        yield made
-        made.close()
+    with playwright.sync_playwright() as driver:
+        chromium = driver.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        yield chromium
+        chromium.close()
 
 
 @pytest.fixture(autouse=True)
-def closed_pages(browser: Any) -> Iterator[None]:
+def close_pages(browser: Any) -> Iterator[None]:
     """Pages left open would go on polling the board during later tests."""
     yield
     for context in browser.contexts:
@@ -98,7 +98,7 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def test_every_view(address: str, browser: Any) -> None:
+def test_every_view_renders_without_errors(address: str, browser: Any) -> None:
     """At phone and desktop widths, no view overflows the window or raises a script error."""
     for width in (390, 1440):
         page = browser.new_context(viewport={"width": width, "height": 800}).new_page()
@@ -118,20 +118,20 @@ def test_every_view(address: str, browser: Any) -> None:
         assert errors == []
 
 
-def test_the_page_of_a_directory(browser: Any) -> None:
+def test_directory_page_escapes_untrusted_text(browser: Any) -> None:
     """The page's script must produce a command that is safe to paste, even from a crafted URL."""
-    view, failed = browser.new_page(), []
-    view.on("console", lambda message: failed.append(message.text))
-    shown = directory_page([entry(title="<img src=x onerror=alert(1)>")], now=entry().made)
-    view.route("**/*", lambda route: route.fulfill(body=shown, content_type="text/html"))
-    view.goto("http://localhost/it's;id/?key=a'b&more=$(id)#here")
-    assert view.inner_text(".command code") == "gossip volunteer 'http://localhost/it%27s;id/?key=a%27b'"
-    assert view.inner_text("article h2") == "<img src=x onerror=alert(1)>"
-    assert view.evaluate("getComputedStyle(document.querySelector('article')).display") == "flex", "its CSS applies"
-    assert failed == []
+    page, console_messages = browser.new_page(), []
+    page.on("console", lambda message: console_messages.append(message.text))
+    html = directory_page([entry(title="<img src=x onerror=alert(1)>")], now=entry().made)
+    page.route("**/*", lambda route: route.fulfill(body=html, content_type="text/html"))
+    page.goto("http://localhost/it's;id/?key=a'b&more=$(id)#here")
+    assert page.inner_text(".command code") == "gossip volunteer 'http://localhost/it%27s;id/?key=a%27b'"
+    assert page.inner_text("article h2") == "<img src=x onerror=alert(1)>"
+    assert page.evaluate("getComputedStyle(document.querySelector('article')).display") == "flex", "its CSS applies"
+    assert console_messages == []
 
 
-def test_a_drawn_one(address: str, browser: Any, tmp_path: Path) -> None:
+def test_drawn_digit_is_classified(address: str, browser: Any, tmp_path: Path) -> None:
     """A stroke downwards is a 1, on the board and in the saved page, which needs no server."""
     page = browser.new_context(accept_downloads=True).new_page()
     page.goto(address)
@@ -156,11 +156,11 @@ def stroke(page: Any) -> str:
     return str(page.wait_for_selector(".guess span").inner_text())
 
 
-def test_two_browsers_and_a_restart(runs: Path, browser: Any) -> None:
+def test_browsers_share_changes_and_reconnect_after_restart(runs: Path, browser: Any) -> None:
     """A tag saved in one browser appears in the other. The page reports a lost server, and reconnects."""
     port = free_port()
     pages = [browser.new_context().new_page() for _ in range(2)]
-    with served(runs, port) as address:
+    with serve_board(runs, port) as address:
         for page in pages:
             page.goto(address)
             page.click("text=<b>demo")
@@ -170,16 +170,16 @@ def test_two_browsers_and_a_restart(runs: Path, browser: Any) -> None:
         pages[1].click("nav >> text=Runs")
         pages[1].wait_for_selector(".tag >> text=<i>")
     pages[1].wait_for_selector("text=no connection")
-    with served(runs, port):
+    with serve_board(runs, port):
         pages[1].wait_for_selector("#link:empty", state="attached")
 
 
-def test_by_keyboard_while_figures_change(runs: Path, browser: Any) -> None:
+def test_live_updates_keep_keyboard_focus(runs: Path, browser: Any) -> None:
     """Updates must not steal the focus or close a drop-down. Runs can be sorted by any setting."""
     other = runs / "other"
     other.mkdir()
     (other / "run.json").write_text(json.dumps({"spec": {"train": {"batch": 7}}}))
-    with served(runs, free_port()) as address:
+    with serve_board(runs, free_port()) as address:
         page = browser.new_page()
         page.goto(address)
         page.select_option("select >> nth=0", "train.batch")
@@ -199,23 +199,23 @@ def test_by_keyboard_while_figures_change(runs: Path, browser: Any) -> None:
     shutil.rmtree(other)
 
 
-def test_the_last_click_counts(address: str, browser: Any) -> None:
+def test_slow_view_does_not_replace_a_newer_one(address: str, browser: Any) -> None:
     """The user has navigated elsewhere by the time the first view's data arrives."""
     page = browser.new_page()
     page.goto(address)
-    held: list[Any] = []
-    page.route("**/api/run?*", held.append)
+    delayed_routes: list[Any] = []
+    page.route("**/api/run?*", delayed_routes.append)
     with page.expect_request("**/api/run?*"):
         page.click("text=<b>demo")
     page.click("nav >> text=Queue")
     page.wait_for_selector("h1 >> text=Queue")
     with page.expect_response("**/api/run?*"):
-        held[0].continue_()
+        delayed_routes[0].continue_()
     page.wait_for_timeout(200)
     assert page.locator("h1").inner_text() == "Queue"
 
 
-def test_a_node_that_died_counts_while_it_lived(browser: Any) -> None:
+def test_mean_curve_drops_dead_node_but_keeps_its_bytes(browser: Any) -> None:
     """A dead node's last accuracy must not lower the rest of the run's curve."""
     page = browser.new_page()
     for name in ("parts.js", "runs.js"):
@@ -230,102 +230,104 @@ def test_a_node_that_died_counts_while_it_lived(browser: Any) -> None:
 
 
 @pytest.mark.parametrize("preset", ["mlp2", "lenet", "cifar", "resnet20"])
-def test_models_see_the_same_in_the_browser(preset: str, browser: Any, tmp_path: Path) -> None:
+def test_browser_inference_matches_kernels(preset: str, browser: Any, tmp_path: Path) -> None:
     """The presets together cover every kind of layer."""
     shape = (32, 32, 3) if preset in ("cifar", "resnet20") else (28, 28, 1)
     layers = resolve_layers(preset_layers(preset), shape, 10)
     model = build_model(layers, [0.4] * shape[2], [0.3] * shape[2])
-    draw = np.random.default_rng(1)
+    rng = np.random.default_rng(1)
     x = model.init(1)
-    x += 0.02 * draw.standard_normal(x.size, np.float32)
+    x += 0.02 * rng.standard_normal(x.size, np.float32)
     path = tmp_path / "model.safetensors"
     classes = [str(number) for number in range(10)]
     path.write_bytes(portable.pack(layers, classes, [0.4] * shape[2], [0.3] * shape[2], x, b""))
-    image = draw.integers(0, 255, shape, np.uint8)
+    image = rng.integers(0, 255, shape, np.uint8)
     _, [expected] = open_model(path).predict(image)
     page = browser.new_page()
     page.add_script_tag(path=PAGE / "network.js")
-    found = page.evaluate(
+    probabilities = page.evaluate(
         "([model, pixels]) => Network.open(model)(pixels)",
         [json.loads(json.dumps(for_browser(path))), image.ravel().tolist()],
     )
-    assert found == pytest.approx(expected.tolist(), abs=2e-3)
+    assert probabilities == pytest.approx(expected.tolist(), abs=2e-3)
 
 
-def test_a_dropped_picture_is_seen_as_by_predict(runs: Path, address: str, browser: Any, tmp_path: Path) -> None:
+def test_uploaded_picture_gives_same_result_as_predict(runs: Path, address: str, browser: Any, tmp_path: Path) -> None:
     """This also holds for the saved page, which rejects files that a browser would decode differently."""
     image = Image.new("RGBA", (300, 120))
     ImageDraw.Draw(image).line((90, 20, 110, 100), fill="navy", width=12)
     image.save(tmp_path / "a.png")
     Image.fromarray(np.asarray(image.getchannel("A")).astype(np.uint16) * 16).save(tmp_path / "deep.png")
-    [told] = open_model(runs / "<b>demo").predict(tmp_path / "a.png")[1]
+    [expected] = open_model(runs / "<b>demo").predict(tmp_path / "a.png")[1]
     page = browser.new_context(accept_downloads=True).new_page()
     page.goto(address)
     page.click("text=Draw")
     for name in ("a.png", "deep.png"):
-        assert dropped(page, tmp_path / name) == ("1", f"{100 * told[1]:.0f} %")
+        assert upload_picture(page, tmp_path / name) == ("1", f"{100 * expected[1]:.0f} %")
     with page.expect_download() as download:
         page.click("text=Save this page")
     download.value.save_as(tmp_path / "draw.html")
     page = browser.new_context(offline=True).new_page()
     page.goto((tmp_path / "draw.html").as_uri())
-    assert dropped(page, tmp_path / "a.png") == ("1", f"{100 * told[1]:.0f} %")
+    assert upload_picture(page, tmp_path / "a.png") == ("1", f"{100 * expected[1]:.0f} %")
     page.set_input_files("input[type=file]", tmp_path / "deep.png")
     page.wait_for_selector("text=This browser cannot read that file as gossip does")
 
 
-def dropped(page: Any, picture: Path) -> tuple[str, str]:
+def upload_picture(page: Any, picture: Path) -> tuple[str, str]:
     """Upload a picture, and return the top prediction and its probability."""
     page.wait_for_selector(".pad")
     page.click("text=Clear")
     page.set_input_files("input[type=file]", picture)
-    label, share = page.wait_for_selector(".guess").inner_text().split("\n")
-    return label, share
+    label, probability = page.wait_for_selector(".guess").inner_text().split("\n")
+    return label, probability
 
 
-def test_what_a_model_gets_wrong(runs: Path, browser: Any, tmp_path: Path) -> None:
+def test_mistakes_view_draws_pictures_and_escapes_names(runs: Path, browser: Any, tmp_path: Path) -> None:
     """File and class names that look like HTML must be shown literally."""
     for number in range(60):
         path = tmp_path / "pictures" / ("<b>cat", "<i>dog")[number % 2] / f"<u>{number}.png"
         path.parent.mkdir(parents=True, exist_ok=True)
         Image.new("RGB", (12, 12), (4 * number, 99, 0)).save(path)
-    wanted = experiment_for(tmp_path / "pictures", nodes=1)
-    run = RunFolder.create(wanted, runs / "pictures")
-    model = model_of(wanted)
-    run.save_model(model, model.init(1), wanted)
-    with served(runs, free_port()) as address:
+    experiment = experiment_for(tmp_path / "pictures", nodes=1)
+    run = RunFolder.create(experiment, runs / "pictures")
+    model = model_of(experiment)
+    run.save_model(model, model.init(1), experiment)
+    with serve_board(runs, free_port()) as address:
         for width in (390, 1440):
             page = browser.new_context(viewport={"width": width, "height": 800}).new_page()
             page.goto(address)
             page.click("tbody >> text=pictures")
             page.wait_for_selector(".pictures canvas", timeout=60_000)
-            label, answer, _, name = page.locator(".pictures figure").first.inner_text().split("\n")
-            assert {label, answer.removeprefix("taken for ")} == {"<b>cat", "<i>dog"} and name.startswith("<u>")
+            label, prediction, _, name = page.locator(".pictures figure").first.inner_text().split("\n")
+            assert {label, prediction.removeprefix("taken for ")} == {"<b>cat", "<i>dog"} and name.startswith("<u>")
             assert page.locator(".confusion tbody tr").count() == 2
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"too wide at {width}"
-            drawn = "canvas => canvas.getContext('2d').getImageData(5, 5, 1, 1).data[1]"
-            assert page.locator(".pictures canvas").first.evaluate(drawn) == 99
+            read_green_pixel = "canvas => canvas.getContext('2d').getImageData(5, 5, 1, 1).data[1]"
+            assert page.locator(".pictures canvas").first.evaluate(read_green_pixel) == 99
     shutil.rmtree(run.path)
 
 
-def test_a_model_with_a_backbone(browser: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backbone_model_classifies_uploaded_photo(
+    browser: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The page polls while the weights load, then agrees with predict. Mistakes show the original photos."""
     install(monkeypatch, tmp_path)
     run = run_of_photos(tmp_path)
     client = TestClient(application(tmp_path, "key"), base_url="http://localhost:7780")
     client.get("/?key=key")
 
-    def answer(route: Any) -> None:  # served in this process, the only one with the test backbone
-        asked = route.request
-        if "api/live" in asked.url:
+    def handle_route(route: Any) -> None:  # served in this process, the only one with the test backbone
+        request = route.request
+        if "api/live" in request.url:
             return route.abort()
-        if "api/mistakes" in asked.url:
+        if "api/mistakes" in request.url:
             return route.fulfill(json=examined(run.path))
-        found = client.request(asked.method, asked.url, content=asked.post_data_buffer, headers={HEADER: "1"})
-        return route.fulfill(body=found.content, content_type=found.headers["content-type"])
+        response = client.request(request.method, request.url, content=request.post_data_buffer, headers={HEADER: "1"})
+        return route.fulfill(body=response.content, content_type=response.headers["content-type"])
 
     page = browser.new_context(accept_downloads=True).new_page()
-    page.route("http://localhost:7780/**", answer)
+    page.route("http://localhost:7780/**", handle_route)
     page.goto("http://localhost:7780/#/run?id=run")
     red, green = page.wait_for_selector(".pictures canvas").evaluate(
         "canvas => [...canvas.getContext('2d').getImageData(9, 9, 1, 1).data.slice(0, 2)]"
@@ -339,26 +341,26 @@ def test_a_model_with_a_backbone(browser: Any, tmp_path: Path, monkeypatch: pyte
     page.set_input_files("input[type=file]", {"name": "a.jpg", "mimeType": "image/jpeg", "buffer": photo.read_bytes()})
     page.wait_for_selector("text=Loading the backbone tiny")
     may_load.set()
-    told = open_model(run.path).predict(photo)[1].max()
-    assert page.wait_for_selector(".guess").inner_text().split("\n") == ["blue", f"{100 * told:.0f} %"]
+    expected = open_model(run.path).predict(photo)[1].max()
+    assert page.wait_for_selector(".guess").inner_text().split("\n") == ["blue", f"{100 * expected:.0f} %"]
     (tmp_path / "draw.html").write_bytes(client.get("/draw.html?id=run").content)
     page.goto((tmp_path / "draw.html").as_uri())
     page.set_input_files("input[type=file]", photo)
     page.wait_for_selector("text=does not contain the pretrained network")
 
 
-def test_a_model_of_a_table_is_no_canvas(runs: Path, browser: Any, tmp_path: Path) -> None:
+def test_tabular_model_shows_input_fields_instead_of_canvas(runs: Path, browser: Any, tmp_path: Path) -> None:
     """No prediction is shown until a row has been entered."""
     rows = [f"{1.5**number:.3f},{'xyz'[number % 3]},{'ab'[number % 2]}" for number in range(40)]
     (tmp_path / "t.csv").write_text("\n".join(["pressure,ward,label", *rows]))
-    wanted = experiment_for(tmp_path / "t.csv", nodes=1)
-    run = RunFolder.create(wanted, runs / "table")
-    model = model_of(wanted)
-    run.save_model(model, model.init(1), wanted)
+    experiment = experiment_for(tmp_path / "t.csv", nodes=1)
+    run = RunFolder.create(experiment, runs / "table")
+    model = model_of(experiment)
+    run.save_model(model, model.init(1), experiment)
     trained = open_model(run.path)
     assert [name for name, _, _ in trained.columns] == ["pressure", "log(pressure)", *(f"ward = {w}" for w in "xyz")]
-    _, [told] = trained.predict([[12.5, "y"]])
-    with served(runs, free_port()) as address:
+    _, [expected] = trained.predict([[12.5, "y"]])
+    with serve_board(runs, free_port()) as address:
         page = browser.new_page()
         page.goto(address)
         page.click("tbody >> text=table")
@@ -369,6 +371,6 @@ def test_a_model_of_a_table_is_no_canvas(runs: Path, browser: Any, tmp_path: Pat
         page.wait_for_selector("text=Expected numbers")
         page.get_by_label("pressure").fill("12,5")
         page.get_by_label("ward").select_option("y")
-        shown = dict(guess.split("\n") for guess in page.locator(".guess").all_inner_texts())
-    assert shown == {label: f"{100 * share:.0f} %" for label, share in zip("ab", told, strict=True)}
+        displayed = dict(guess.split("\n") for guess in page.locator(".guess").all_inner_texts())
+    assert displayed == {label: f"{100 * probability:.0f} %" for label, probability in zip("ab", expected, strict=True)}
     shutil.rmtree(run.path)
