@@ -1,4 +1,4 @@
-"""What a run's page says of its mistakes: from the newest model, and only where the held-out samples are."""
+"""Tests the board's report of misclassified samples, which uses the newest model and only local data."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PATIENCE_S = 60.0
 
 
 def run_of(experiment: Experiment, folder: Path) -> RunFolder:
-    """With a model that nobody trained."""
+    """Create a run with an untrained model."""
     run, recipe = RunFolder.create(experiment, folder), experiment.recipe
     model = build_model(experiment.layers, recipe.mean, recipe.std)
     run.save_model(model, model.init(4), experiment)
@@ -35,7 +35,7 @@ def run(tmp_path: Path) -> RunFolder:
 
 
 def wait_for_answer(examiner: Examiner, run: Path) -> dict[str, Any]:
-    """What it says once it is done."""
+    """Poll until the evaluation has finished, and return its report."""
     until = time.perf_counter() + PATIENCE_S
     while (found := examiner.poll(run, is_under_way=True))["is_working"]:
         assert time.perf_counter() < until
@@ -44,7 +44,7 @@ def wait_for_answer(examiner: Examiner, run: Path) -> dict[str, Any]:
 
 
 def test_a_model_is_examined_once_however_often_pages_ask(run: RunFolder, tmp_path: Path) -> None:
-    """Each question of a page that waited began another process, until the machine stood still."""
+    """A subprocess for each poll would overload the machine."""
     asked: list[Path] = []
     may_end = threading.Event()
 
@@ -67,7 +67,7 @@ def test_a_model_is_examined_once_however_often_pages_ask(run: RunFolder, tmp_pa
 
 @pytest.mark.slow
 def test_a_page_gets_its_answer_from_another_process(run: RunFolder) -> None:
-    """The first poll begins the work, and later ones find it done."""
+    """The first poll starts the evaluation, and later polls return its cached report."""
     examiner = Examiner()
     assert examiner.poll(run.path, is_under_way=False) == {"is_working": True}
     found = wait_for_answer(examiner, run.path)
@@ -77,7 +77,7 @@ def test_a_page_gets_its_answer_from_another_process(run: RunFolder) -> None:
 
 
 def test_the_newest_checkpoint_counts_while_a_run_goes_on(run: RunFolder) -> None:
-    """Also that of a node of `gossip train`; before the first one there is nothing to evaluate."""
+    """Checkpoints in the node folders of `gossip train` count too. Without any, there is nothing to evaluate."""
     x = run.load_model(build_model(run.experiment().layers, (0.5,), (1.0,)))
     run.model.unlink()
     assert Examiner().poll(run.path, is_under_way=True) == {"is_working": False, "said": mistakes.NOT_YET}
@@ -88,7 +88,7 @@ def test_the_newest_checkpoint_counts_while_a_run_goes_on(run: RunFolder) -> Non
 
 
 def test_data_of_another_machine_are_neither_shown_nor_fetched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """MNIST could be downloaded, which nobody asks for by looking at a page."""
+    """MNIST could be downloaded, but viewing a page must not trigger that."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
     monkeypatch.delenv("GOSSIP_DATA", raising=False)
     run = run_of(from_table({"data": {"recipe": "mnist"}, "model": {"preset": "mlp"}}), tmp_path / "run")
@@ -108,7 +108,7 @@ def test_jobs_of_other_programs_have_nothing_to_show(tmp_path: Path) -> None:
 
 
 def test_the_most_frequent_confusions_come_first() -> None:
-    """For a hundred classes nobody could read the whole table."""
+    """With a hundred classes, the full confusion matrix would be unreadable."""
     confusion = np.diag(np.full(100, 50))
     confusion[3, 7], confusion[7, 3] = 9, 12
     assert most_confused(confusion, [f"c{number}" for number in range(100)]) == [

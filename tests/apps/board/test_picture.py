@@ -1,4 +1,4 @@
-"""One way from a picture to what a model reads: gossip predict, the board's server, and the page's own JavaScript."""
+"""Tests that `gossip predict`, the board's server and the page's JavaScript preprocess images identically."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def saved(image: Image.Image, kind: str = "png", **options: Any) -> bytes:
 
 
 def pictures() -> dict[str, bytes]:
-    """Drawings and photos such as people drop on a page."""
+    """Return typical drawings and photos that users upload, by description."""
     wide = Image.new("RGB", (200, 100), "white")
     ImageDraw.Draw(wide).ellipse((90, 20, 150, 80), outline="navy", width=6)
     clear = Image.new("RGBA", (150, 190))
@@ -67,11 +67,11 @@ def pictures() -> dict[str, bytes]:
     exif[274] = 6
     return {
         "wide, on white": saved(wide),
-        "on nothing": saved(clear),
-        "white on nothing": saved(white),
-        "of few colours": saved(wide.quantize(5)),
+        "black on transparent": saved(clear),
+        "white on transparent": saved(white),
+        "palette": saved(wide.quantize(5)),
         "a photo": saved(photo, quality=95),
-        "a turned photo": saved(photo, "jpeg", quality=95, exif=exif),
+        "a rotated photo": saved(photo, "jpeg", quality=95, exif=exif),
         "grey": saved(wide.convert("L")),
         "a thin line": saved(wide.crop((0, 45, 200, 47))),
     }
@@ -81,7 +81,7 @@ def pictures() -> dict[str, bytes]:
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("fit", FITS)
 def test_the_saved_page_reads_files_as_python_does(page: Any, shape: tuple[int, int, int], fit: Fit) -> None:
-    """It has no server to ask."""
+    """The saved page has no server, so it preprocesses images in JavaScript."""
     for name, content in pictures().items():
         pixels = read_image(content, shape, fit=fit)
         expected = 255 - pixels if fit == "digit" and is_dark_on_light(pixels) else pixels
@@ -98,7 +98,7 @@ def test_the_saved_page_reads_files_as_python_does(page: Any, shape: tuple[int, 
 
 
 def trained(folder: Path, recipe: str, shape: tuple[int, int, int]) -> Path:
-    """A run with a model of random numbers, as if trained on a recipe's images."""
+    """Create a run for the recipe with a randomly initialised model."""
     found = find_recipe(recipe)
     wanted = from_table({"name": "a", "data": {"recipe": recipe}, "model": {"layers": ["dense classes"]}})
     run = RunFolder.create(wanted, folder / "a")
@@ -108,7 +108,7 @@ def trained(folder: Path, recipe: str, shape: tuple[int, int, int]) -> Path:
 
 
 def test_the_board_prepares_a_file_as_predict_does(tmp_path: Path) -> None:
-    """Whatever the file: also of 16 bits, of CMYK, and a whole film."""
+    """Includes 16-bit, CMYK and animated images."""
     run = trained(tmp_path, "glyphs", (28, 28, 1))
     client = TestClient(application(tmp_path, KEY), base_url="http://localhost:7780")
     client.get(f"/?key={KEY}")
@@ -117,7 +117,7 @@ def test_the_board_prepares_a_file_as_predict_does(tmp_path: Path) -> None:
     files = pictures() | {
         "16 bits": saved(deep),
         "CMYK": saved(Image.new("CMYK", (90, 50), (10, 200, 30, 40)), "jpeg"),
-        "a film": saved(film[0], "gif", save_all=True, append_images=film[1:]),
+        "animated": saved(film[0], "gif", save_all=True, append_images=film[1:]),
         "TIFF": saved(deep, "tiff"),
     }
     model = open_model(run)
@@ -131,11 +131,11 @@ def test_the_board_prepares_a_file_as_predict_does(tmp_path: Path) -> None:
         assert model.predict(path)[1][0].tolist() == pytest.approx(list(expected.values())), name
     answer = client.post("/api/picture", params={"id": ["a", "b"]}, content=b"no picture", headers={HEADER: "1"}).json()
     assert "not a readable picture" in answer["a"]["error"] and "no run there" in answer["b"]["error"]
-    assert client.post("/api/picture", params={"id": "a"}, content=content).status_code == 403, "as for all that works"
+    assert client.post("/api/picture", params={"id": "a"}, content=content).status_code == 403, "no CSRF header"
 
 
 def test_a_small_digit_in_a_corner_is_seen(tmp_path: Path) -> None:
-    """On the page it was moved to the middle, and the same picture saved as a file was not."""
+    """A digit in an image file must be centred just like one drawn on the page."""
     corner, middle = Image.new("L", (280, 280), 255), Image.new("L", (280, 280))
     for image, at, ink in ((corner, 30, 0), (middle, 120, 255)):
         ImageDraw.Draw(image).line((at, at, at + 30, at + 60), fill=ink, width=8)
@@ -151,7 +151,7 @@ def test_a_small_digit_in_a_corner_is_seen(tmp_path: Path) -> None:
 
 
 def test_a_model_of_a_table_is_asked_for_numbers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has no answer to a picture, and the page gets the names of its columns."""
+    """The page needs the column names to show input fields."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     rows = [f"{10 * number % 70},{number},{'ab'[number % 2]}" for number in range(40)]
     (tmp_path / "t.csv").write_text("\n".join(["pressure,age,label", *rows]))
@@ -169,4 +169,4 @@ def test_a_model_of_a_table_is_asked_for_numbers(tmp_path: Path, monkeypatch: py
     sent = for_browser(run.path)
     assert sent["is_of_table"] and [name for name, _, _ in sent["columns"]] == ["pressure", "age"]
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "elsewhere"))
-    assert for_browser(run.path) == sent, "the model's file names them"
+    assert for_browser(run.path) == sent, "the column names must come from the model file"
