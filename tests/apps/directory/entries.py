@@ -1,4 +1,4 @@
-"""Entries of made-up runs, signed by owners whose keys are known."""
+"""Builds directory entries for tests, signed with fixed keys."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def experiment() -> str:
 
 
 def entry(now: float = NOW, **changes: Any) -> Entry:
-    """Made at `now`, for an hour. changes: fields with other values."""
+    """Return an entry that is created at `now` and valid for an hour. `changes` override its fields."""
     said: dict[str, Any] = {
         "id": "", "title": "Camera traps", "description": "Foxes & hares", "ticket": "ABC", "memory_bytes": 10**9,
         "disk_bytes": 10**8, "members": 3, "until": None, "swarm": "ab" * 8, "made": now, "expires": now + HOUR,
@@ -33,7 +33,7 @@ def entry(now: float = NOW, **changes: Any) -> Entry:
 
 
 def said(made: Entry, key: OwnerKey = KEY) -> dict[str, Any]:
-    """The signed entry as an object."""
+    """Sign an entry and return it as a decoded JSON object."""
     return json.loads(text(made, key))
 
 
@@ -42,6 +42,6 @@ def text(made: Entry, key: OwnerKey = KEY) -> bytes:
 
 
 def fill(folder: Path, *entries: Entry) -> None:
-    """Put entries of different swarms into a folder."""
+    """Sign the entries and write each to a file in the folder."""
     for number, each in enumerate(entries):
         (folder / f"{number}.json").write_bytes(text(each))

@@ -1,4 +1,4 @@
-"""A served directory: its answers are those that openapi.json describes, quick, and free of others' markup."""
+"""Tests that the directory server conforms to openapi.json and escapes untrusted text."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def served(folder: Path, key: str = "") -> TestClient:
 
 
 def as_described(client: TestClient, method: str, route: str, status: int, **given: Any) -> Any:
-    """The answer, once it is known to be one that the OpenAPI file names for this request."""
+    """Send a request, validate the response against the OpenAPI schema, and return its JSON."""
     answer = client.request(method, route.format(**given.pop("path", {})), **given)
     assert answer.status_code == status, answer.text
     described = API["paths"][route][method]
@@ -40,16 +40,16 @@ def as_described(client: TestClient, method: str, route: str, status: int, **giv
 
 
 def test_the_server_is_as_described(tmp_path: Path) -> None:
-    """Every route of the OpenAPI file, and no other; each with every status that it names."""
+    """Exercises every documented route with every documented status, and nothing else."""
     now = time.time()
     fill(tmp_path, entry(now, swarm="01" * 8, members=1, memory_bytes=9 * 10**9), entry(now, swarm="02" * 8))
     client, asked = served(tmp_path), set()
 
     def ask(method: str, route: str, status: int, **given: Any) -> Any:
         asked.add((route, method, str(status)))
-        return as_described(given.pop("at", client), method, route, status, **given)
+        return as_described(given.pop("via", client), method, route, status, **given)
 
-    large, small = (id_of(KEY.public, each * 8) for each in ("01", "02"))
+    large, small = (id_of(KEY.public, byte * 8) for byte in ("01", "02"))
     assert {each["id"] for each in ask("get", "/list", 200)} == {large, small}
     assert ask("get", "/default", 200)["id"] == large
     assert ask("get", "/default", 200, params={"memory": "4GB", "disk": "10GB", "hours": "2"})["id"] == small
@@ -88,14 +88,19 @@ def test_the_server_is_as_described(tmp_path: Path) -> None:
         for method in methods:
             ask(method, path, 401, at=closed, path={"id": small}, params={"key": "wrong"})
     assert len(ask("get", "/list", 200, at=closed, params={"key": "secret"})) == 3
-    described = {(p, m, s) for p, each in API["paths"].items() for m, one in each.items() for s in one["responses"]}
-    assert asked == described
+    documented = {
+        (route, method, status)
+        for route, operations in API["paths"].items()
+        for method, operation in operations.items()
+        for status in operation["responses"]
+    }
+    assert asked == documented
     assert client.get("/openapi.json").json() == API
     assert client.get("/none").json() == {"error": "Not Found; a directory's address is that of its page"}
 
 
 def test_the_page_shows_no_markup_of_others() -> None:
-    """Whatever an owner writes is text. Were it not, the page would still run no script but its own."""
+    """The Content-Security-Policy is a second defence, which allows only the page's own script."""
     bad = "</h2><script>alert(1)</script><img src=x onerror=alert(1)> ' \" &amp;"
     shown = page([entry(title=bad, description=f"{bad}\n{bad}")], now=entry().made)
     assert shown.count("<script") == 1 and "<img" not in shown
@@ -112,7 +117,7 @@ def test_a_page_has_some_of_many(count: int) -> None:
 
 
 def test_a_removed_training_stays_away(tmp_path: Path) -> None:
-    """Also where somebody sends a copy of its entry, and after a restart."""
+    """Resending the earlier entry must fail, and the removal must survive a restart."""
     client, now = served(tmp_path), time.time()
     for sent, status in ((entry(now), 201), (entry(now + 1, expires=REMOVED), 201), (entry(now), 400)):
         assert client.post("/list", content=text(sent)).status_code == status
@@ -120,7 +125,7 @@ def test_a_removed_training_stays_away(tmp_path: Path) -> None:
 
 
 def test_the_page_tells_the_speed_where_it_is_known() -> None:
-    """People want to know what it costs their connection."""
+    """Volunteers want to know how much traffic a run causes."""
     shown = page([entry(samples_per_s=32_000, upload_bytes_per_s=1e5)], now=entry().made)
     assert "32,000 samples a second and sends 360 MB an hour" in shown
     assert "typical member" not in page([entry()], now=entry().made)

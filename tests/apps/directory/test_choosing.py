@@ -1,4 +1,4 @@
-"""Which run a machine helps most."""
+"""Tests the choice of the run that a machine helps most."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from gossip.apps.directory.choosing import best, hours_saved
 
 
 def test_help_is_what_it_spares_the_others() -> None:
-    """A lone member with 2 hours to go is done after 1 with us; four with 10 hours are spared a quarter of ours."""
+    """Helping one member halves its 2 remaining hours. Giving 2 hours to four members saves each half an hour."""
     assert hours_saved(entry(members=1, until=NOW + 2 * HOUR), NOW, hours=5) == 1
     assert hours_saved(entry(members=4, until=NOW + 10 * HOUR), NOW, hours=2) == 0.5
     assert hours_saved(entry(members=4, until=None), NOW, hours=2) == 0.5

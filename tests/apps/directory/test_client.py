@@ -1,4 +1,4 @@
-"""The client of a directory on the web: what it reads, what it sends, and what it says where that fails."""
+"""Tests the directory client: reading and sending entries, and its error messages."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from gossip.errors import NetworkError, SpecError
 
 @contextlib.contextmanager
 def served(folder: Path, key: str = "") -> Iterator[str]:
-    """The address of a directory on this machine."""
+    """Start a local directory server and yield its URL."""
     store = EntryStore(folder)
     store.rescan(time.time())
     server = uvicorn.Server(uvicorn.Config(application(store, key), log_level="error"))
@@ -42,7 +42,7 @@ def served(folder: Path, key: str = "") -> Iterator[str]:
 
 
 def test_a_directory_on_the_web(tmp_path: Path) -> None:
-    """Entries go in and out; a key may be in the address or beside it."""
+    """The access key may be part of the URL or a separate argument."""
     fill(tmp_path, entry(time.time()))
     with served(tmp_path, "secret") as address:
         assert [each.title for each in trainings(f"{address}/?key=secret")] == ["Camera traps"]
@@ -55,7 +55,7 @@ def test_a_directory_on_the_web(tmp_path: Path) -> None:
 
 
 def test_an_answer_comes_at_once(tmp_path: Path) -> None:
-    """Its head and its body are sent one after the other, and the second must not wait for the client (40 ms)."""
+    """Headers and body are sent separately, and the body must not wait 40 ms for the client's acknowledgement."""
     took = []
     with served(tmp_path) as address:
         connection = http.client.HTTPConnection(urlsplit(address).netloc)
@@ -69,7 +69,7 @@ def test_an_answer_comes_at_once(tmp_path: Path) -> None:
 
 
 def test_plain_files_on_any_web_server(tmp_path: Path) -> None:
-    """Which knows nothing of runs, and takes no entries."""
+    """The files are served by an ordinary web server."""
     now = time.time()
     fill(tmp_path, entry(now))
     store = EntryStore(tmp_path)
@@ -84,7 +84,7 @@ def test_plain_files_on_any_web_server(tmp_path: Path) -> None:
 
 @contextlib.contextmanager
 def running(server: HTTPServer) -> Iterator[str]:
-    """The address of a web server on this machine."""
+    """Run a web server in a thread and yield its URL."""
     with server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
@@ -97,11 +97,11 @@ def running(server: HTTPServer) -> Iterator[str]:
 
 class Files(SimpleHTTPRequestHandler):
     def log_message(self, *words: object) -> None:
-        """Nothing: the test reads what the client says."""
+        """Suppress the request log."""
 
 
 class Elsewhere(BaseHTTPRequestHandler):
-    """A web server that is no directory: it sends everybody to its home page."""
+    """A web server that is not a directory, and redirects every request to its home page."""
 
     def do_GET(self) -> None:
         self.send_response(302 if self.path != "/home" else 200)
@@ -113,7 +113,7 @@ class Elsewhere(BaseHTTPRequestHandler):
     do_POST = do_GET
 
     def log_message(self, *words: object) -> None:
-        """Nothing: the test reads what the client says."""
+        """Suppress the request log."""
 
 
 def test_what_is_no_directory_says_so(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ def test_what_is_no_directory_says_so(tmp_path: Path) -> None:
 
 
 def answering(status: int, body: bytes = b"", **headers: str) -> HTTPServer:
-    """A web server, or a proxy, that has one answer for everything."""
+    """Return a web server or proxy that gives the same response to every request."""
 
     class Handler(Elsewhere):
         def do_GET(self) -> None:
@@ -152,7 +152,7 @@ PACKED = gzip.compress(b"[" + b" " * 1000 + b"]")
 
 @pytest.mark.parametrize("body", [PACKED[:10] + b"\xff" * 20, PACKED[:-12], b"[]"], ids=["garbled", "cut", "plain"])
 def test_a_damaged_answer_is_an_ordinary_error(body: bytes) -> None:
-    """Any other exception would end a volunteer."""
+    """Any other exception would crash `gossip volunteer`."""
     with (
         running(answering(200, body, Content_Encoding="gzip")) as address,
         pytest.raises(NetworkError, match="damaged"),
@@ -170,7 +170,7 @@ def test_an_entry_follows_a_redirect(tmp_path: Path, status: int) -> None:
 
 @pytest.mark.parametrize(("scheme", "status"), [("http", 503), ("http", 200), ("https", 407)])
 def test_errors_name_the_proxy(scheme: str, status: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whether it refuses, or answers with a page of its own."""
+    """The proxy is named both when it refuses and when it returns its own page."""
     with running(answering(status, b"<h1>Blocked</h1>")) as proxy:
         monkeypatch.setenv(f"{scheme}_proxy", proxy.replace("://", "://user:hunter2@"))
         address = f"{scheme}://directory.invalid"

@@ -1,4 +1,4 @@
-"""Where members can be reached."""
+"""Tests the addresses that members report to a directory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from gossip.protocol.interface.routes import through
 
 
 def test_only_the_latest_are_kept() -> None:
-    """Anybody may report, and members go without a word."""
+    """Anybody may report addresses, and members can leave without notice."""
     contacts, many = Contacts(), [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
     contacts.add("a", many, now=0.0)
     assert contacts.of("a", 1.0) == many[-CONTACTS_MAX:]
@@ -17,7 +17,7 @@ def test_only_the_latest_are_kept() -> None:
 
 
 def test_addresses_that_strangers_cannot_dial() -> None:
-    """An owner who publishes only such ones is told so."""
+    """Publishing uses this to warn an owner whose addresses are all private."""
     assert all(map(is_local, ("127.0.0.1:1", "192.168.1.4:1", "[fd00::1]:1", "laptop:1", "laptop.local:1")))
     assert not is_local("host.example:7700")
     assert is_local(through("192.168.1.4:7701")) and is_local(through("[fd00::1]:7701"))

@@ -1,4 +1,4 @@
-"""Entries of a directory: a copy is as good as the original, and nothing else is."""
+"""Tests that directory entries are accepted only as their owner signed them."""
 
 from __future__ import annotations
 

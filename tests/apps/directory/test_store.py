@@ -1,4 +1,4 @@
-"""A folder of entries, and how it is read: as a folder, as plain files, and while it changes."""
+"""Tests reading a folder of entries, exporting it as a static site, and following its changes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossip.errors import PeerError, SpecError
 
 
 def test_a_folder_is_a_directory(tmp_path: Path) -> None:
-    """Bad entries are left out and named; of two copies the later one counts."""
+    """Each skipped entry is reported. Of two entries for one run, the newer wins."""
     now = time.time()
     fill(tmp_path, entry(now), entry(now + 1, title="Later"))
     (tmp_path / "old.json").write_bytes(text(entry(now - 2 * HOUR), OTHER))
@@ -29,7 +29,7 @@ def test_a_folder_is_a_directory(tmp_path: Path) -> None:
 
 
 def test_plain_files_are_as_good_as_the_folder(tmp_path: Path) -> None:
-    """Also a copy of a copy."""
+    """An export can itself be read and exported again."""
     now = time.time()
     for source, copy in (("a", "b"), ("b", "c")):
         (tmp_path / source).mkdir(exist_ok=True)
@@ -57,7 +57,7 @@ def test_what_changes_is_read_again(tmp_path: Path) -> None:
 
 
 def test_an_earlier_entry_does_not_come_back(tmp_path: Path) -> None:
-    """Anybody can keep an old one and send it again: it may name members that are gone."""
+    """Anybody could replay an old entry, which may name members that have left."""
     store = EntryStore(tmp_path)
     store.add(said(entry(NOW + 1, title="New")), NOW)
     with pytest.raises(PeerError, match="old: a later one"):
@@ -68,11 +68,12 @@ def test_an_earlier_entry_does_not_come_back(tmp_path: Path) -> None:
 
 
 def test_what_was_taken_back_stays_away(tmp_path: Path) -> None:
-    """Its owner has published it once more, for a minute; the entry before that would be valid for an hour."""
+    """The newer entry is valid for a minute, while the older one would be valid for an hour."""
     store, before = EntryStore(tmp_path), entry(NOW)
     store.add(said(before), NOW)
     store.add(said(entry(NOW + 1, expires=NOW + 60)), NOW)
-    for each in (store, again := EntryStore(tmp_path)):
+    again = EntryStore(tmp_path)
+    for each in (store, again):
         each.rescan(NOW + 90)
         with pytest.raises(PeerError, match="old: a later one"):
             each.add(said(before), NOW + 90)
