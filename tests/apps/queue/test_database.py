@@ -1,4 +1,4 @@
-"""The queue's file: on which file systems it works, and what happens to one that an earlier version made."""
+"""Tests the queue's database on limited file systems, and with files from earlier versions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def add(path: Path, command: str = "true") -> int:
 
 
 def test_it_has_no_log_that_network_file_systems_cannot_share(tmp_path: Path) -> None:
-    """A write-ahead log needs memory that all processes share, through a file."""
+    """A write-ahead log needs shared memory, which network file systems cannot provide."""
     path = tmp_path / "50% of #1?" / "queue.sqlite"
     with Store(path) as store:
         store.add(["true"], folder="/", cores=1)
@@ -44,7 +44,7 @@ def test_it_has_no_log_that_network_file_systems_cannot_share(tmp_path: Path) ->
 
 
 def test_an_earlier_versions_file_is_whole(tmp_path: Path) -> None:
-    """While one of its processes has the file open, both go on with the log. The next to open it ends that."""
+    """The write-ahead log stays while an old process has the file open, and is switched off afterwards."""
     path = tmp_path / "queue.sqlite"
     old = opened_by_an_earlier_version(path)
     insert = "insert into jobs (name, command, folder, cores, added) values ('old', '[\"old\"]', '/', 1, 0)"
@@ -62,7 +62,7 @@ def test_an_earlier_versions_file_is_whole(tmp_path: Path) -> None:
 
 
 def test_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lustre may be mounted so. Ours keep the processes of this machine apart."""
+    """Lustre can be mounted without locks. Our own lock then serialises this machine's processes."""
     fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
 
     def refuse(*_: Any) -> None:
@@ -78,7 +78,7 @@ def test_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_to_open_it_ends_no_lock(tmp_path: Path) -> None:
-    """A process that closes a file loses all its locks there, also those of its other threads (fcntl(2))."""
+    """Closing a file releases all of a process's locks on it, including other threads' (fcntl(2))."""
     path = tmp_path / "queue.sqlite"
     add(path)
     with contextlib.closing(sqlite3.connect(path, isolation_level=None)) as db:

@@ -1,4 +1,4 @@
-"""Figures in what other people's training commands print, as these commands really print them."""
+"""Tests parsing metrics from the output formats of common training programs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gossip.apps.queue.figures import all_figures, finite
 
 
 @pytest.mark.parametrize(
-    ("line", "found"),
+    ("line", "expected"),
     [
         ("loss=0.31", {"loss": 0.31}),
         ("step 20 loss=1.5e-3 acc: 91.2%", {"step": 20, "loss": 0.0015, "accuracy": 0.912}),
@@ -34,7 +34,7 @@ from gossip.apps.queue.figures import all_figures, finite
         ("version=1.2.3", {}),
         ("", {}),
         ("{broken", {}),
-        # A count of a whole, and what could mean two things.
+        # Fractions and ambiguous values.
         (
             "Test set: Average loss: 0.1600, Accuracy: 9826/10000 (98%)",
             {"held_out_loss": 0.16, "accuracy": 0.9826},
@@ -47,7 +47,7 @@ from gossip.apps.queue.figures import all_figures, finite
         ("accuracy: 0,98, loss: 0,31", {}),
         ("step 10,000 loss: 0.31", {"step": 10_000, "loss": 0.31}),
         ("loss of packets: 3 %, loss: 5 %", {}),
-        # Other losses, and those of other moments, are no points of the loss.
+        # Other losses, such as the best so far, must not be taken for the training loss.
         ("best val loss: 0.31", {"best_val_loss": 0.31}),
         ("[D loss: 0.31] [G loss: 4.5]", {"d_loss": 0.31, "g_loss": 4.5}),
         ("train loss: 0.31 | val loss: 0.4", {"loss": 0.31, "held_out_loss": 0.4}),
@@ -80,7 +80,7 @@ def test_a_line(line: str, found: dict[str, float]) -> None:
 
 
 def test_a_loss_that_is_no_number() -> None:
-    """It is no point of a curve, but the end of a run."""
+    """A non-finite loss cannot be plotted, but is kept because it shows that the run has failed."""
 
     def is_not_finite(line: str) -> bool:
         return not math.isfinite(all_figures(line).get("loss", 0.0))
@@ -98,13 +98,13 @@ def test_a_loss_that_is_no_number() -> None:
 
 
 def test_a_heading_says_which_samples_are_meant() -> None:
-    """As in PyTorch's quickstart."""
+    """This is the format of PyTorch's quickstart tutorial."""
     found = all_figures(" Accuracy: 70.1%, Avg loss: 0.8123 ", "Test Error: ")
     assert found == pytest.approx({"accuracy": 0.701, "held_out_loss": 0.8123})
 
 
 def test_a_long_line_takes_no_longer_than_its_length() -> None:
-    """Progress bars and dumped arrays are lines of any length; the longest that is read has 64 kB."""
+    """Progress bars and printed arrays produce very long lines. The queue parses up to 64 kB of each."""
     for part in ("a ", "loss ", "loss=", "acc=1/", "val loss: 0.1 ", "1,234,", "=", "loss=" + "1" * 500, "nan "):
         line, began = (part * 65_536)[:65_536], time.process_time()
         all_figures(line, line)

@@ -1,4 +1,4 @@
-"""What other people's programs print is called sick only where no healthy one prints such."""
+"""Tests that failures are detected from printed losses, without false alarms for healthy programs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossip.apps.queue.printed_losses import PrintedLosses
 
 
 def kinds(lines: Iterable[str]) -> list[str]:
-    """The kinds of findings that a program's output leads to, read as the queue reads it."""
+    """Feed a program's output to the monitor as the queue does, and return the kinds of its findings."""
     watch, found = PrintedLosses(), []
     for number, line in enumerate(lines):
         figures = all_figures(line)
@@ -52,12 +52,12 @@ def resumed_language_model(draw: random.Random) -> Iterator[str]:
 
 
 def fine_tuned(draw: random.Random) -> Iterator[str]:
-    """Begins near its best, and each batch is a little different."""
+    """Print a noisy loss that starts near its minimum."""
     yield from (f"step={step} loss={0.05 * draw.lognormvariate(0, 0.7):.5f}" for step in range(2_000))
 
 
 def sum_of_an_epoch(draw: random.Random) -> Iterator[str]:
-    """A postfix that adds up the losses of an epoch, as many first programs have it."""
+    """Print the running sum of each epoch's losses, as many beginners' progress bars do."""
     for _ in range(3):
         total = 0.0
         for loss in falling(900, draw):
@@ -66,18 +66,18 @@ def sum_of_an_epoch(draw: random.Random) -> Iterator[str]:
 
 
 def negative(draw: random.Random) -> Iterator[str]:
-    """A log-likelihood, as a flow's or a mixture's."""
+    """Print a negative loss, like the log-likelihood loss of a flow or a mixture model."""
     yield from (f"step={step} loss={-step / 100 + draw.gauss(0, 0.3):.3f}" for step in range(2_000))
 
 
 def harder_data(draw: random.Random) -> Iterator[str]:
-    """Digits first, then a hundred kinds of things; and a second phase that levels off."""
+    """Print three phases: 10 classes, then 100 classes, then a plateau."""
     losses = [*falling(400, draw), *falling(400, draw, 4.6), *(1.5 + draw.gauss(0, 0.1) for _ in range(400))]
     yield from (f"step={step} loss={loss:.4f}" for step, loss in enumerate(losses))
 
 
 def search(draw: random.Random) -> Iterator[str]:
-    """Tries learning rates, the last ones far too high."""
+    """Print a learning-rate search whose last rates are far too high."""
     for rate in (0.001, 0.01, 0.1, 1.0):
         losses = falling(300, draw) if rate < 0.1 else [2.3 + draw.gauss(0, 0.2) for _ in range(300)]
         yield from (f"lr={rate} step {step} loss {loss:.3f}" for step, loss in enumerate(losses))
@@ -88,7 +88,7 @@ def episodes(draw: random.Random) -> Iterator[str]:
 
 
 def reinforcement(draw: random.Random) -> Iterator[str]:
-    """Its errors grow with what it earns."""
+    """Print a loss that grows with the reward."""
     yield from (f"step {step} reward: {step / 10} loss: {0.01 + step / 100}" for step in range(2_000))
 
 
@@ -101,7 +101,7 @@ def best_so_far(draw: random.Random) -> Iterator[str]:
 
 
 def mixed_precision(draw: random.Random) -> Iterator[str]:
-    """Its scale is found by trying: some losses are infinite, and their steps skipped."""
+    """Print a few infinite losses, as dynamic loss scaling produces when it skips steps."""
     for step, loss in enumerate(falling(400, draw)):
         yield f"step {step} loss {'inf' if step in (0, 1, 200) else loss}"
 
@@ -121,11 +121,11 @@ def test_a_healthy_program(program: Callable[[random.Random], Iterator[str]], se
 def test_a_loss_that_stays_no_number() -> None:
     lines = [f"step={step} loss={2.3 if step < 20 else math.nan} accuracy=0.1" for step in range(900)]
     assert kinds(lines) == ["not finite"]
-    assert kinds(["loss=0.3", "loss=nan"]) == ["not finite"], "the last one, and the program ended"
+    assert kinds(["loss=0.3", "loss=nan"]) == ["not finite"], "a single NaN counts if it is the final loss"
 
 
 def test_a_training_that_comes_apart() -> None:
-    """It explodes, early or late, and stays there."""
+    """The loss explodes early or late in the run, and does not recover."""
     good = falling(400, random.Random(1))
     for healthy in (10, 400):
         assert kinds(f"loss={loss}" for loss in [*good[:healthy], *[900.0] * 300]) == ["loss above its start"]
@@ -138,6 +138,6 @@ def test_words_in_a_warning_excuse_no_explosion() -> None:
 
 
 def test_hugging_face_prints_0_for_a_loss_that_is_no_number() -> None:
-    """Its gradient says so."""
+    """Hugging Face prints 0 for a NaN loss, so only the gradient norm reveals it."""
     lines = [{"loss": 0.0 if step > 50 else 2.0, "grad_norm": math.nan if step > 50 else 1.0} for step in range(100)]
     assert kinds(map(str, lines)) == ["not finite"]

@@ -1,4 +1,4 @@
-"""The queue: what runs when, what is refused, and what happens to jobs that were cut off."""
+"""Tests the queue's scheduling order, its resource limits, and recovery from interruptions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MACHINE = Capacity(cores=4, memory=8 << 30, gpus=2)
 
 
 class Played:
-    """A queue whose jobs are ended by the test, not by processes."""
+    """A real store and scheduler without job processes. The test ends the jobs itself."""
 
     def __init__(self, folder: Path) -> None:
         self.store = Store(folder / "queue.sqlite")
@@ -36,6 +36,7 @@ class Played:
         return os.getpid()
 
     def states(self, *numbers: int) -> list[str]:
+        """Poll the scheduler once, and return the states of the jobs."""
         self.scheduler.poll()
         return [self.store.job(number).state for number in numbers]
 
@@ -46,7 +47,7 @@ def played(tmp_path: Path) -> Played:
 
 
 def test_jobs_share_the_machine(played: Played) -> None:
-    """As many run as fit. A large one waits for room, and smaller ones behind it do not take that."""
+    """Otherwise a stream of small jobs could starve a large one."""
     first, large, small = played.add(cores=3), played.add(cores=4), played.add(cores=1)
     assert played.states(first, large, small) == [RUNNING, WAITING, WAITING]
     played.store.end(first, DONE, 0)
@@ -59,7 +60,7 @@ def test_higher_priorities_run_first(played: Played) -> None:
 
 
 def test_a_job_waits_for_others(played: Played) -> None:
-    """Those behind it need not. Where one that it needs fails, it can never run."""
+    """Later jobs may overtake it. If a dependency fails, the job becomes impossible."""
     first = played.add()
     second, third = played.add(after=[first]), played.add()
     assert played.states(second, third) == [WAITING, RUNNING]
@@ -77,7 +78,7 @@ def test_every_job_has_its_own_cards(played: Played) -> None:
 
 
 def test_a_job_elsewhere_takes_nothing_here(played: Played) -> None:
-    """A large one that waits for room here does not hold it back, and a host has as many jobs at once as slots."""
+    """A waiting local job does not block remote ones, and a host runs one job per slot."""
     played.states(played.add(cores=4))
     large, *others = played.add(cores=4), *(played.add(place="lab1 slots=2", cores=9, gpus=2) for _ in range(3))
     assert played.states(large, *others) == [WAITING, RUNNING, RUNNING, WAITING]
@@ -86,7 +87,7 @@ def test_a_job_elsewhere_takes_nothing_here(played: Played) -> None:
 
 
 def test_a_job_waits_for_free_disk(played: Played) -> None:
-    """Other jobs may free it. Those behind it need not wait."""
+    """Later jobs may overtake it, since they might free the space."""
     disk = shutil.disk_usage("/")
     job, other = played.add(disk=disk.free + (disk.total - disk.free) // 2), played.add()
     assert played.states(job, other) == [WAITING, RUNNING]
@@ -108,7 +109,7 @@ def test_a_job_that_fails_is_tried_again(played: Played) -> None:
 
 
 def test_a_job_that_was_cut_off_is_named(played: Played) -> None:
-    """Its number belongs to another process by now."""
+    """After a reboot, the supervisor's pid belongs to another process."""
     job = played.add()
     played.store.claim(job)
     played.store.begin(job, os.getpid(), "another boot 1.00", "")
@@ -118,7 +119,7 @@ def test_a_job_that_was_cut_off_is_named(played: Played) -> None:
 
 
 def test_what_was_cut_off_here_may_still_run_elsewhere(played: Played, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A host ends it by itself after a while. Only then is it tried again, and a cancelled one over."""
+    """Its command may run until the host ends it. Only then is the job retried, or its cancellation completed."""
     job, cancelled = (played.add(place=place, retries=1) for place in ("lab1", "lab2"))
     for number in (job, cancelled):
         played.store.claim(number)
@@ -141,7 +142,7 @@ def test_a_claimed_job_that_never_began_waits_again(played: Played) -> None:
 
 
 def test_a_job_begins_once(played: Played) -> None:
-    """Two supervisors may meet, one of them started before a scheduler was killed."""
+    """A job can have two supervisors if the scheduler was killed after starting the first."""
     job = played.add()
     played.store.claim(job)
     assert [played.store.begin(job, 1, "", "") for _ in range(2)] == [True, False]
@@ -156,7 +157,7 @@ def test_a_cancelled_job_does_not_begin(played: Played) -> None:
 
 
 def test_a_cancelled_job_takes_room_until_it_has_ended(played: Played) -> None:
-    """It may still save something. Queued again meanwhile, it does not run twice at a time."""
+    """It may still be saving. If it is requeued meanwhile, the two copies must not overlap."""
     job, other = played.add(cores=4), played.add(cores=4)
     assert played.states(job) == [RUNNING]
     played.store.cancel(job)
@@ -176,7 +177,7 @@ def test_only_a_waiting_job_is_moved(played: Played) -> None:
 
 
 def test_what_a_job_was_given_stays_secret(played: Played) -> None:
-    """Its environment holds passwords: neither the board shows it, nor may others read the file."""
+    """The environment may hold passwords, so it is hidden from the board and from other users."""
     job = played.add(environment={"TOKEN": "hidden"})
     assert "hidden" not in str(played.store.job(job).shown())
     assert played.store.environment(job) == {"TOKEN": "hidden"}
@@ -191,7 +192,7 @@ def test_a_file_that_is_no_queue_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_long_chain_costs_little(played: Played) -> None:
-    """The scheduler polls twice a second, also where each job waits for the one before."""
+    """The scheduler polls twice a second, even if each job depends on the previous one."""
     before = played.add(cores=4)
     for _ in range(300):
         before = played.add(after=[before])
@@ -202,7 +203,7 @@ def test_a_long_chain_costs_little(played: Played) -> None:
 
 
 def test_a_queue_that_waits_is_left_alone(played: Played, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With 10,000 jobs in it the scheduler once took half a core, for days."""
+    """Scanning 10,000 jobs at every poll would take half a core."""
     scans: list[bool] = []
     jobs = Store.jobs
     monkeypatch.setattr(Store, "jobs", lambda store, is_open=False: scans.append(is_open) or jobs(store, is_open))
@@ -210,14 +211,14 @@ def test_a_queue_that_waits_is_left_alone(played: Played, monkeypatch: pytest.Mo
     assert played.scheduler.poll() and played.scheduler.poll()
     scans.clear()
     assert played.scheduler.poll() and not scans
-    with Store(played.store.path) as other:  # another process's
+    with Store(played.store.path) as other:  # stands in for another process
         other.end(first, DONE, 0)
     assert played.scheduler.poll() and scans
     assert played.store.job(first + 1).state == RUNNING
 
 
 def test_what_no_job_tells_wakes_the_scheduler_too(played: Played, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A supervisor that is gone, and room on a disk."""
+    """Neither of these changes the database."""
     running, waiting = played.add(cores=4), played.add(cores=4, disk=1000)
     free = [500]
     usage = namedtuple("usage", "total free")
@@ -231,7 +232,7 @@ def test_what_no_job_tells_wakes_the_scheduler_too(played: Played, monkeypatch: 
 
 
 def test_a_job_that_has_not_changed_is_not_read_again(played: Played) -> None:
-    """After each change all open jobs are listed."""
+    """All open jobs are listed after every change, so unchanged ones come from a cache."""
     one, other = played.add(), played.add()
     before = {job.id: job for job in played.store.jobs(is_open=True)}
     played.store.set_priority(other, 3)

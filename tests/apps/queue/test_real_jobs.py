@@ -1,4 +1,4 @@
-"""Real commands in the queue, on a machine that is switched off again and again."""
+"""Tests the queue with real commands, including simulated shutdowns and power cuts."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def text_of(path: Path) -> str:
 
 
 def wait(folder: Path, within_s: float) -> dict[int, str]:
-    """Until no job waits or runs. Returns the states."""
+    """Wait until all jobs have ended, and return their states by id."""
     with Store(folder / "queue.sqlite") as store:
         wait_until(lambda: all(job.state in OVER for job in store.jobs()), within_s, "all jobs have ended")
         return {job.id: job.state for job in store.jobs()}
 
 
 def test_any_command_gets_curves(tmp_path: Path) -> None:
-    """What it prints is kept, its figures become events, and its end is told."""
+    """The output is logged, its metrics become events, and the final state is recorded."""
     added = gossip(tmp_path, "add", "--name", "one", "--cores", "1", "--", "sh", "-c", "echo loss=0.5; echo loss=0.25")
     assert added.returncode == 0 and added.stdout.startswith("job 1; "), added.stderr
     assert "it wants 10000 cores" in gossip(tmp_path, "add", "--cores", "10000", "--", "true").stderr
@@ -58,8 +58,8 @@ def test_any_command_gets_curves(tmp_path: Path) -> None:
 
 
 def test_a_job_runs_as_it_was_added(tmp_path: Path) -> None:
-    """With the variables of its own terminal, also where another one has started the queue; and in its folder."""
-    (tmp_path / "random.py").write_text("raise SystemExit('this is no file of ours')")
+    """This holds even if the scheduler was started from another terminal."""
+    (tmp_path / "random.py").write_text("raise SystemExit('the standard library was shadowed')")
     (tmp_path / "below").mkdir()
     added = gossip(tmp_path, "add", "--cores", "1", 'echo "$MINE in $PWD"; sleep 1', MINE="one")
     assert added.returncode == 0, added.stderr
@@ -70,7 +70,7 @@ def test_a_job_runs_as_it_was_added(tmp_path: Path) -> None:
 
 
 def test_what_a_job_leaves_running_ends_with_it(tmp_path: Path) -> None:
-    """One holds its output, one does not: neither may take the cores that the next job counts on."""
+    """One child keeps the output pipe open and one does not. Neither may use the next job's cores."""
     command = "sleep 600 & echo $! > held; sleep 600 > /dev/null 2>&1 & echo $! > silent; echo done"
     gossip(tmp_path, "add", command)
     assert wait(tmp_path, 30.0) == {1: "done"}
@@ -79,7 +79,7 @@ def test_what_a_job_leaves_running_ends_with_it(tmp_path: Path) -> None:
 
 
 def test_a_cancelled_job_may_save_something(tmp_path: Path) -> None:
-    """Its shell ends at once, what that has started later. When the job is over, nothing of it runs any more."""
+    """The shell exits immediately and its child later. The job ends only when both have."""
     saves = "trap 'sleep 1.5; echo saved >> log; exit' TERM; touch ready; while true; do sleep 0.1; done"
     gossip(tmp_path, "add", "--name", "two", f'sh -c "{saves}" > /dev/null 2>&1; echo over')
     wait_until((tmp_path / "ready").exists, 30.0, "it runs")
@@ -91,7 +91,7 @@ def test_a_cancelled_job_may_save_something(tmp_path: Path) -> None:
 
 
 def test_a_machine_that_shuts_down_interrupts(tmp_path: Path) -> None:
-    """It asks every process to end: the command may save something, and is tried again after the reboot."""
+    """A shutdown sends SIGTERM. The command can save its state, and is retried afterwards."""
     command = (
         "if [ -e saved ]; then exit; fi; trap 'touch saved; exit' TERM; touch ready; while true; do sleep 0.1; done"
     )
@@ -104,7 +104,7 @@ def test_a_machine_that_shuts_down_interrupts(tmp_path: Path) -> None:
 
 
 def test_a_program_of_an_earlier_version_starts_the_scheduler(tmp_path: Path) -> None:
-    """A board that outlives an upgrade does, by the module's old name."""
+    """A board that keeps running through an upgrade uses that name."""
     with Store(tmp_path / "queue.sqlite") as store:
         store.add(["true"], folder=str(tmp_path), cores=1)
     command = [sys.executable, "-P", "-c", START, str(PACKAGE.parent), "gossip.queue.scheduler"]
@@ -113,7 +113,7 @@ def test_a_program_of_an_earlier_version_starts_the_scheduler(tmp_path: Path) ->
 
 
 def test_what_cannot_be_started_is_named(tmp_path: Path) -> None:
-    """The folder is not made anew where it is gone."""
+    """A job's deleted folder must not be recreated."""
     (tmp_path / "gone").mkdir()
     added = gossip(tmp_path, "add", "--cores", "1", "no-such-program", "--name", "is its own option")
     assert "there is no program 'no-such-program' here yet" in added.stderr
@@ -147,7 +147,7 @@ sys.exit(3)
 
 
 def test_any_output_is_taken(tmp_path: Path) -> None:
-    """A progress bar, megabytes that are no text, and a last line without an end."""
+    """The output has a progress bar, megabytes of binary data, and a last line without a newline."""
     gossip(tmp_path, "add", "--name", "noisy", "--", sys.executable, "-c", NOISY)
     assert wait(tmp_path, 60.0) == {1: "failed"}
     with Store(tmp_path / "queue.sqlite") as store:
@@ -161,7 +161,7 @@ def test_any_output_is_taken(tmp_path: Path) -> None:
 
 
 def test_many_terminals_at_once(tmp_path: Path) -> None:
-    """The first to come makes the queue's file, and one of them begins to work on it."""
+    """Six commands race to create the queue's file and to start the scheduler."""
     with ThreadPoolExecutor(6) as pool:
         added = list(pool.map(lambda _: gossip(tmp_path, "add", "--cores", "1", "echo x >> ran"), range(6)))
     assert [each.stderr for each in added] == [""] * 6
@@ -170,7 +170,7 @@ def test_many_terminals_at_once(tmp_path: Path) -> None:
 
 
 def test_a_machine_that_is_cut_off_loses_no_job(tmp_path: Path) -> None:
-    """20 jobs, and power cuts at 5 drawn moments: each job runs once, or is named as interrupted."""
+    """With 20 jobs and 5 power cuts at random times, each job runs once or is marked as interrupted."""
     seed = 1
     draw = random.Random(seed)
     with Store(tmp_path / "queue.sqlite") as store:
@@ -182,7 +182,7 @@ def test_a_machine_that_is_cut_off_loses_no_job(tmp_path: Path) -> None:
         ran = text_of(tmp_path / "ran")
         command = [sys.executable, "-m", "gossip", "queue", "run"]
         scheduler = subprocess.Popen(command, cwd=tmp_path, env=own, start_new_session=True)
-        while text_of(tmp_path / "ran") == ran and scheduler.poll() is None:  # so that each cut finds it at work
+        while text_of(tmp_path / "ran") == ran and scheduler.poll() is None:  # cut only once jobs are running
             time.sleep(0.01)
         time.sleep(draw.uniform(0.0, 0.6))
         switch_off(tmp_path)
@@ -197,9 +197,9 @@ def test_a_machine_that_is_cut_off_loses_no_job(tmp_path: Path) -> None:
 
 
 def switch_off(folder: Path) -> None:
-    """Kill at once whatever belongs to this queue, as a power cut does."""
+    """Kill all of this queue's processes at once, as a power cut would."""
     mark = f"GOSSIP_QUEUE={folder}".encode()
-    for _ in range(3):  # one of them may have just started another
+    for _ in range(3):  # a process may have just started another
         for process in psutil.process_iter():
             with contextlib.suppress(OSError, psutil.Error):
                 if process.pid != os.getpid() and mark in Path(f"/proc/{process.pid}/environ").read_bytes():
@@ -208,7 +208,7 @@ def switch_off(folder: Path) -> None:
 
 @pytest.mark.parametrize("is_made_again", [False, True])
 def test_a_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) -> None:
-    """Any `gossip queue` makes a new file of the same name, which is not the one that these processes have open."""
+    """Any `gossip queue` recreates the file, but the running processes still have the deleted one open."""
     path = tmp_path / "state" / "queue.sqlite"
     gossip(tmp_path, "add", "until [ -e end ]; do sleep 0.1; done", GOSSIP_QUEUE=str(path))
     with Store(path) as store:
