@@ -18,10 +18,10 @@ from gossip.models.model import build_model
 from gossip.runs import RunFolder
 from gossip.spec import Experiment, from_table
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
-def run_of(experiment: Experiment, folder: Path) -> RunFolder:
+def make_run(experiment: Experiment, folder: Path) -> RunFolder:
     """Create a run with an untrained model."""
     run, recipe = RunFolder.create(experiment, folder), experiment.recipe
     model = build_model(experiment.layers, recipe.mean, recipe.std)
@@ -31,52 +31,54 @@ def run_of(experiment: Experiment, folder: Path) -> RunFolder:
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunFolder:
-    return run_of(from_table({"data": {"recipe": "glyphs"}, "model": {"layers": ["dense classes"]}}), tmp_path / "run")
+    return make_run(
+        from_table({"data": {"recipe": "glyphs"}, "model": {"layers": ["dense classes"]}}), tmp_path / "run"
+    )
 
 
-def wait_for_answer(examiner: Examiner, run: Path) -> dict[str, Any]:
+def wait_for_report(examiner: Examiner, run: Path) -> dict[str, Any]:
     """Poll until the evaluation has finished, and return its report."""
-    until = time.perf_counter() + PATIENCE_S
-    while (found := examiner.poll(run, is_under_way=True))["is_working"]:
-        assert time.perf_counter() < until
+    deadline = time.perf_counter() + TIMEOUT_S
+    while (report := examiner.poll(run, is_under_way=True))["is_working"]:
+        assert time.perf_counter() < deadline
         time.sleep(0.05)
-    return found
+    return report
 
 
-def test_a_model_is_examined_once_however_often_pages_ask(run: RunFolder, tmp_path: Path) -> None:
+def test_repeated_polls_start_only_one_evaluation(run: RunFolder, tmp_path: Path) -> None:
     """A subprocess for each poll would overload the machine."""
-    asked: list[Path] = []
+    evaluated_runs: list[Path] = []
     may_end = threading.Event()
 
-    def ask(path: Path) -> dict[str, Any]:
-        asked.append(path)
-        assert may_end.wait(PATIENCE_S)
+    def evaluate(path: Path) -> dict[str, Any]:
+        evaluated_runs.append(path)
+        assert may_end.wait(TIMEOUT_S)
         return {"said": path.name}
 
-    other = run_of(run.experiment(), tmp_path / "other")
-    examiner = Examiner(ask)
+    other_run = make_run(run.experiment(), tmp_path / "other")
+    examiner = Examiner(evaluate)
     for _ in range(50):
-        for path in (run.path, other.path):
+        for path in (run.path, other_run.path):
             assert examiner.poll(path, is_under_way=True) == {"is_working": True}
     assert sum(thread.name == "examiner" for thread in threading.enumerate()) == 1
     may_end.set()
     for _ in range(2):
-        assert [wait_for_answer(examiner, path)["said"] for path in (run.path, other.path)] == ["run", "other"]
-    assert asked == [run.path, other.path]
+        assert [wait_for_report(examiner, path)["said"] for path in (run.path, other_run.path)] == ["run", "other"]
+    assert evaluated_runs == [run.path, other_run.path]
 
 
 @pytest.mark.slow
-def test_a_page_gets_its_answer_from_another_process(run: RunFolder) -> None:
+def test_examiner_evaluates_in_a_subprocess(run: RunFolder) -> None:
     """The first poll starts the evaluation, and later polls return its cached report."""
     examiner = Examiner()
     assert examiner.poll(run.path, is_under_way=False) == {"is_working": True}
-    found = wait_for_answer(examiner, run.path)
-    assert len(found["mistakes"]) == mistakes.SHOWN and found["step"] is None
-    assert sum(map(sum, found["confusion"])) == found["samples"] == find_recipe("glyphs").test_samples
-    assert examiner.poll(run.path, is_under_way=False) == found
+    report = wait_for_report(examiner, run.path)
+    assert len(report["mistakes"]) == mistakes.SHOWN and report["step"] is None
+    assert sum(map(sum, report["confusion"])) == report["samples"] == find_recipe("glyphs").test_samples
+    assert examiner.poll(run.path, is_under_way=False) == report
 
 
-def test_the_newest_checkpoint_counts_while_a_run_goes_on(run: RunFolder) -> None:
+def test_active_run_is_evaluated_from_newest_checkpoint(run: RunFolder) -> None:
     """Checkpoints in the node folders of `gossip train` count too. Without any, there is nothing to evaluate."""
     x = run.load_model(build_model(run.experiment().layers, (0.5,), (1.0,)))
     run.model.unlink()
@@ -87,22 +89,22 @@ def test_the_newest_checkpoint_counts_while_a_run_goes_on(run: RunFolder) -> Non
     assert examined(run.path)["step"] == 70
 
 
-def test_data_of_another_machine_are_neither_shown_nor_fetched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_does_not_download_missing_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """MNIST could be downloaded, but viewing a page must not trigger that."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
     monkeypatch.delenv("GOSSIP_DATA", raising=False)
-    run = run_of(from_table({"data": {"recipe": "mnist"}, "model": {"preset": "mlp"}}), tmp_path / "run")
+    run = make_run(from_table({"data": {"recipe": "mnist"}, "model": {"preset": "mlp"}}), tmp_path / "run")
     assert examined(run.path) == {"said": mistakes.NOT_HERE}
     assert not (tmp_path / "empty").exists()
 
 
 @pytest.mark.slow
-def test_a_damaged_model_is_said_to_be_one(run: RunFolder) -> None:
+def test_damaged_model_is_reported(run: RunFolder) -> None:
     run.model.write_bytes(run.model.read_bytes()[:-9])
-    assert "truncated" in wait_for_answer(Examiner(), run.path)["said"]
+    assert "truncated" in wait_for_report(Examiner(), run.path)["said"]
 
 
-def test_jobs_of_other_programs_have_nothing_to_show(tmp_path: Path) -> None:
+def test_external_job_has_no_report(tmp_path: Path) -> None:
     (tmp_path / "run.json").write_text(json.dumps({"job": {"command": "true"}}))
     assert Examiner().poll(tmp_path, is_under_way=True) == {"is_working": False, "said": ""}
 
