@@ -23,25 +23,25 @@ def experiment() -> str:
 
 def entry(now: float = NOW, **changes: Any) -> Entry:
     """Return an entry that is created at `now` and valid for an hour. `changes` override its fields."""
-    said: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "id": "", "title": "Camera traps", "description": "Foxes & hares", "ticket": "ABC", "memory_bytes": 10**9,
         "disk_bytes": 10**8, "members": 3, "until": None, "swarm": "ab" * 8, "made": now, "expires": now + HOUR,
         "accuracy": 0.5, "curve": ((0, 0.1), (60, 0.5)), "parameters": 1000, "samples": 500, "classes": 10,
         "dataset": (DataFile(url="", file_name="traps.zip", dataset_name="traps", size=99),),
     }  # fmt: skip
-    return Entry(**said | changes)
+    return Entry(**defaults | changes)
 
 
-def said(made: Entry, key: OwnerKey = KEY) -> dict[str, Any]:
+def said(unsigned_entry: Entry, key: OwnerKey = KEY) -> dict[str, Any]:
     """Sign an entry and return it as a decoded JSON object."""
-    return json.loads(text(made, key))
+    return json.loads(text(unsigned_entry, key))
 
 
-def text(made: Entry, key: OwnerKey = KEY) -> bytes:
-    return signed(made, json.loads(experiment()), key)
+def text(unsigned_entry: Entry, key: OwnerKey = KEY) -> bytes:
+    return signed(unsigned_entry, json.loads(experiment()), key)
 
 
 def fill(folder: Path, *entries: Entry) -> None:
     """Sign the entries and write each to a file in the folder."""
-    for number, each in enumerate(entries):
-        (folder / f"{number}.json").write_bytes(text(each))
+    for number, unsigned_entry in enumerate(entries):
+        (folder / f"{number}.json").write_bytes(text(unsigned_entry))

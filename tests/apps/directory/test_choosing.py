@@ -7,7 +7,7 @@ from entries import HOUR, NOW, entry
 from gossip.apps.directory.choosing import best, hours_saved
 
 
-def test_help_is_what_it_spares_the_others() -> None:
+def test_hours_saved_divides_help_among_members() -> None:
     """Helping one member halves its 2 remaining hours. Giving 2 hours to four members saves each half an hour."""
     assert hours_saved(entry(members=1, until=NOW + 2 * HOUR), NOW, hours=5) == 1
     assert hours_saved(entry(members=4, until=NOW + 10 * HOUR), NOW, hours=2) == 0.5
@@ -15,14 +15,14 @@ def test_help_is_what_it_spares_the_others() -> None:
     assert hours_saved(entry(members=1, until=NOW - 1), NOW, hours=5) == 0
 
 
-def test_only_what_fits_is_chosen() -> None:
+def test_best_run_fits_the_machine() -> None:
     small = entry(id="a", members=9)
     large = entry(id="b", members=1, memory_bytes=8 * 10**9)
-    own = entry(id="c", members=1, needs_own_data=True)
-    over = entry(id="d", members=1, until=NOW)
-    there = [small, large, own, over]
-    assert best(there, NOW) is large
-    assert best(there, NOW, memory_bytes=4e9) is small
-    assert best(there, NOW, disk_bytes=1e6) is None
-    assert best(there, NOW + HOUR) is None, "all entries have expired"
+    needs_data = entry(id="c", members=1, needs_own_data=True)
+    finished = entry(id="d", members=1, until=NOW)
+    entries = [small, large, needs_data, finished]
+    assert best(entries, NOW) is large
+    assert best(entries, NOW, memory_bytes=4e9) is small
+    assert best(entries, NOW, disk_bytes=1e6) is None
+    assert best(entries, NOW + HOUR) is None, "all entries have expired"
     assert best([], NOW) is None

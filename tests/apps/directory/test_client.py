@@ -26,64 +26,64 @@ from gossip.errors import NetworkError, SpecError
 
 
 @contextlib.contextmanager
-def served(folder: Path, key: str = "") -> Iterator[str]:
+def serve_directory(folder: Path, key: str = "") -> Iterator[str]:
     """Start a local directory server and yield its URL."""
     store = EntryStore(folder)
     store.rescan(time.time())
     server = uvicorn.Server(uvicorn.Config(application(store, key), log_level="error"))
-    with listener("127.0.0.1", 0) as open_port:
-        thread = threading.Thread(target=server.run, kwargs={"sockets": [open_port]})
+    with listener("127.0.0.1", 0) as server_socket:
+        thread = threading.Thread(target=server.run, kwargs={"sockets": [server_socket]})
         thread.start()
         try:
-            yield f"http://127.0.0.1:{open_port.getsockname()[1]}"
+            yield f"http://127.0.0.1:{server_socket.getsockname()[1]}"
         finally:
             server.should_exit = True
             thread.join()
 
 
-def test_a_directory_on_the_web(tmp_path: Path) -> None:
+def test_client_sends_and_lists_entries_with_a_key(tmp_path: Path) -> None:
     """The access key may be part of the URL or a separate argument."""
     fill(tmp_path, entry(time.time()))
-    with served(tmp_path, "secret") as address:
-        assert [each.title for each in trainings(f"{address}/?key=secret")] == ["Camera traps"]
+    with serve_directory(tmp_path, "secret") as address:
+        assert [run.title for run in trainings(f"{address}/?key=secret")] == ["Camera traps"]
         send(address, text(entry(time.time(), title="Another"), OTHER), key="secret")
-        assert {each.title for each in trainings(address, key="secret")} == {"Camera traps", "Another"}
+        assert {run.title for run in trainings(address, key="secret")} == {"Camera traps", "Another"}
         with pytest.raises(NetworkError, match="wants its key"):
             trainings(address)
         with pytest.raises(NetworkError, match="old: its owner has not refreshed it"):
             send(f"{address}/?key=secret", text(entry(0.0)))
 
 
-def test_an_answer_comes_at_once(tmp_path: Path) -> None:
+def test_response_is_not_held_back_by_delayed_ack(tmp_path: Path) -> None:
     """Headers and body are sent separately, and the body must not wait 40 ms for the client's acknowledgement."""
-    took = []
-    with served(tmp_path) as address:
+    durations = []
+    with serve_directory(tmp_path) as address:
         connection = http.client.HTTPConnection(urlsplit(address).netloc)
         for _ in range(20):
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             connection.request("GET", "/list")
             assert connection.getresponse().read() == b"[]"
-            took.append(time.perf_counter() - began)
+            durations.append(time.perf_counter() - started_at)
         connection.close()
-    assert min(took) < 0.03, took
+    assert min(durations) < 0.03, durations
 
 
-def test_plain_files_on_any_web_server(tmp_path: Path) -> None:
+def test_static_site_is_readable_but_rejects_entries(tmp_path: Path) -> None:
     """The files are served by an ordinary web server."""
     now = time.time()
     fill(tmp_path, entry(now))
     store = EntryStore(tmp_path)
     store.rescan(now)
     write(store.entries, tmp_path / "site", now)
-    with running(HTTPServer(("127.0.0.1", 0), partial(Files, directory=str(tmp_path / "site")))) as address:
-        for way in ("", "/", "/index.html"):
-            assert [each.title for each in trainings(address + way)] == ["Camera traps"]
+    with serve(HTTPServer(("127.0.0.1", 0), partial(QuietFileHandler, directory=str(tmp_path / "site")))) as address:
+        for suffix in ("", "/", "/index.html"):
+            assert [run.title for run in trainings(address + suffix)] == ["Camera traps"]
         with pytest.raises(NetworkError, match=r"answers 501 .*; is this a directory's address"):
             send(address, text(entry(now)))
 
 
 @contextlib.contextmanager
-def running(server: HTTPServer) -> Iterator[str]:
+def serve(server: HTTPServer) -> Iterator[str]:
     """Run a web server in a thread and yield its URL."""
     with server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
@@ -95,12 +95,12 @@ def running(server: HTTPServer) -> Iterator[str]:
             thread.join()
 
 
-class Files(SimpleHTTPRequestHandler):
-    def log_message(self, *words: object) -> None:
+class QuietFileHandler(SimpleHTTPRequestHandler):
+    def log_message(self, *args: object) -> None:
         """Suppress the request log."""
 
 
-class Elsewhere(BaseHTTPRequestHandler):
+class RedirectingHandler(BaseHTTPRequestHandler):
     """A web server that is not a directory, and redirects every request to its home page."""
 
     def do_GET(self) -> None:
@@ -112,12 +112,12 @@ class Elsewhere(BaseHTTPRequestHandler):
 
     do_POST = do_GET
 
-    def log_message(self, *words: object) -> None:
+    def log_message(self, *args: object) -> None:
         """Suppress the request log."""
 
 
-def test_what_is_no_directory_says_so(tmp_path: Path) -> None:
-    with running(HTTPServer(("127.0.0.1", 0), Elsewhere)) as home:
+def test_wrong_address_gives_a_clear_error(tmp_path: Path) -> None:
+    with serve(HTTPServer(("127.0.0.1", 0), RedirectingHandler)) as home:
         address = f"{home}/?key=secret"
         with pytest.raises(NetworkError, match="no list of runs") as refusal:
             trainings(address)
@@ -130,10 +130,10 @@ def test_what_is_no_directory_says_so(tmp_path: Path) -> None:
         trainings("localhost:8080")
 
 
-def answering(status: int, body: bytes = b"", **headers: str) -> HTTPServer:
+def fixed_response_server(status: int, body: bytes = b"", **headers: str) -> HTTPServer:
     """Return a web server or proxy that gives the same response to every request."""
 
-    class Handler(Elsewhere):
+    class Handler(RedirectingHandler):
         def do_GET(self) -> None:
             self.rfile.read(int(self.headers["Content-Length"] or 0))
             self.send_response(status)
@@ -147,14 +147,14 @@ def answering(status: int, body: bytes = b"", **headers: str) -> HTTPServer:
     return HTTPServer(("127.0.0.1", 0), Handler)
 
 
-PACKED = gzip.compress(b"[" + b" " * 1000 + b"]")
+GZIPPED = gzip.compress(b"[" + b" " * 1000 + b"]")
 
 
-@pytest.mark.parametrize("body", [PACKED[:10] + b"\xff" * 20, PACKED[:-12], b"[]"], ids=["garbled", "cut", "plain"])
-def test_a_damaged_answer_is_an_ordinary_error(body: bytes) -> None:
+@pytest.mark.parametrize("body", [GZIPPED[:10] + b"\xff" * 20, GZIPPED[:-12], b"[]"], ids=["garbled", "cut", "plain"])
+def test_damaged_response_raises_network_error(body: bytes) -> None:
     """Any other exception would crash `gossip volunteer`."""
     with (
-        running(answering(200, body, Content_Encoding="gzip")) as address,
+        serve(fixed_response_server(200, body, Content_Encoding="gzip")) as address,
         pytest.raises(NetworkError, match="damaged"),
     ):
         trainings(address)
@@ -163,20 +163,23 @@ def test_a_damaged_answer_is_an_ordinary_error(body: bytes) -> None:
 @pytest.mark.parametrize("status", [307, 308])
 def test_an_entry_follows_a_redirect(tmp_path: Path, status: int) -> None:
     """Caddy and others redirect from http to https with 308."""
-    with served(tmp_path) as address, running(answering(status, Location=f"{address}/list")) as old:
-        send(old, text(entry(time.time())))
-        assert [each.title for each in trainings(old)] == ["Camera traps"]
+    with (
+        serve_directory(tmp_path) as address,
+        serve(fixed_response_server(status, Location=f"{address}/list")) as old_address,
+    ):
+        send(old_address, text(entry(time.time())))
+        assert [run.title for run in trainings(old_address)] == ["Camera traps"]
 
 
 @pytest.mark.parametrize(("scheme", "status"), [("http", 503), ("http", 200), ("https", 407)])
 def test_errors_name_the_proxy(scheme: str, status: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The proxy is named both when it refuses and when it returns its own page."""
-    with running(answering(status, b"<h1>Blocked</h1>")) as proxy:
+    with serve(fixed_response_server(status, b"<h1>Blocked</h1>")) as proxy:
         monkeypatch.setenv(f"{scheme}_proxy", proxy.replace("://", "://user:hunter2@"))
         address = f"{scheme}://directory.invalid"
-        for ask in (trainings, partial(send, entry=b"{}"), partial(contacts, run_id="1")):
+        for request in (trainings, partial(send, entry=b"{}"), partial(contacts, run_id="1")):
             with pytest.raises(NetworkError) as error:
-                ask(address)
+                request(address)
             assert f"the proxy {urlsplit(proxy).netloc} (from {scheme}_proxy)" in str(error.value).lower()
             assert "hunter2" not in str(error.value)
 
@@ -186,7 +189,7 @@ def test_errors_name_the_proxy(scheme: str, status: int, monkeypatch: pytest.Mon
 )
 def test_no_error_shows_the_password_of_a_proxy(proxy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """urllib quotes an address that it cannot parse."""
-    with running(answering(503)) as address:
+    with serve(fixed_response_server(503)) as address:
         monkeypatch.setenv("http_proxy", proxy.format(urlsplit(address).netloc))
         with pytest.raises(NetworkError, match=r"(?i)http_proxy") as error:
             trainings("http://directory.invalid")
@@ -194,7 +197,7 @@ def test_no_error_shows_the_password_of_a_proxy(proxy: str, monkeypatch: pytest.
 
 
 def test_a_directory_on_this_machine_needs_no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
-    with running(answering(503)) as proxy, running(answering(200, b"[]")) as address:
+    with serve(fixed_response_server(503)) as proxy, serve(fixed_response_server(200, b"[]")) as address:
         monkeypatch.setenv("http_proxy", proxy)
         monkeypatch.setenv("no_proxy", "")
         monkeypatch.setattr("urllib.request._opener", None)  # urlopen reads the environment only once

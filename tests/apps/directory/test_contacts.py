@@ -7,16 +7,16 @@ from gossip.apps.directory.publishing import is_local
 from gossip.protocol.interface.routes import through
 
 
-def test_only_the_latest_are_kept() -> None:
+def test_contacts_are_capped_and_expire() -> None:
     """Anybody may report addresses, and members can leave without notice."""
-    contacts, many = Contacts(), [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
-    contacts.add("a", many, now=0.0)
-    assert contacts.of("a", 1.0) == many[-CONTACTS_MAX:]
-    contacts.add("a", [many[-3]], now=10.0)
-    assert contacts.of("a", KEPT_S) == [many[-3]]
+    contacts, reported = Contacts(), [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
+    contacts.add("a", reported, now=0.0)
+    assert contacts.of("a", 1.0) == reported[-CONTACTS_MAX:]
+    contacts.add("a", [reported[-3]], now=10.0)
+    assert contacts.of("a", KEPT_S) == [reported[-3]]
 
 
-def test_addresses_that_strangers_cannot_dial() -> None:
+def test_is_local_detects_private_addresses() -> None:
     """Publishing uses this to warn an owner whose addresses are all private."""
     assert all(map(is_local, ("127.0.0.1:1", "192.168.1.4:1", "[fd00::1]:1", "laptop:1", "laptop.local:1")))
     assert not is_local("host.example:7700")

@@ -11,34 +11,34 @@ from gossip.apps.directory.entry import VALID_MAX_S, id_of, read_entry, refuse_e
 from gossip.errors import PeerError
 
 
-def test_an_entry_comes_back_as_it_was_signed() -> None:
-    found = read_entry(said(entry()), NOW)
-    assert found.id == id_of(KEY.public, "ab" * 8) and found.owner == KEY.public
-    assert (found.title, found.memory_bytes, found.until) == ("Camera traps", 10**9, None)
+def test_signed_entry_round_trips() -> None:
+    parsed = read_entry(said(entry()), NOW)
+    assert parsed.id == id_of(KEY.public, "ab" * 8) and parsed.owner == KEY.public
+    assert (parsed.title, parsed.memory_bytes, parsed.until) == ("Camera traps", 10**9, None)
 
 
-GOOD, THEIRS = said(entry()), said(entry(title="Mine"), OTHER)
+VALID, OTHER_OWNERS = said(entry()), said(entry(title="Mine"), OTHER)
 
 
 @pytest.mark.parametrize(
     ("code", "given", "after_s"),
     [
-        ("changed", GOOD | {"title": "Buy my coins"}, 0),
-        ("changed", GOOD | {"needs": GOOD["needs"] | {"memory": 1}}, 0),
-        ("changed", GOOD | {"signature": THEIRS["signature"]}, 0),
-        ("changed", GOOD | {"more": 1}, 0),
-        ("forged", THEIRS | {"id": GOOD["id"]}, 0),
-        ("forged", GOOD | {"owner": OTHER.public}, 0),
-        ("old", GOOD, HOUR),
+        ("changed", VALID | {"title": "Buy my coins"}, 0),
+        ("changed", VALID | {"needs": VALID["needs"] | {"memory": 1}}, 0),
+        ("changed", VALID | {"signature": OTHER_OWNERS["signature"]}, 0),
+        ("changed", VALID | {"more": 1}, 0),
+        ("forged", OTHER_OWNERS | {"id": VALID["id"]}, 0),
+        ("forged", VALID | {"owner": OTHER.public}, 0),
+        ("old", VALID, HOUR),
         ("unreadable", said(entry(title="\x1b[2J")), 0),
         ("unreadable", said(entry(expires=NOW + 2 * VALID_MAX_S)), 0),
-        ("unreadable", GOOD | {"needs": 5}, 0),
-        ("unreadable", GOOD | {"signature": "?"}, 0),
-        ("unreadable", GOOD | {"description": "x" * 200_000}, 0),
+        ("unreadable", VALID | {"needs": 5}, 0),
+        ("unreadable", VALID | {"signature": "?"}, 0),
+        ("unreadable", VALID | {"description": "x" * 200_000}, 0),
         ("unreadable", {}, 0),
     ],
 )
-def test_what_its_owner_has_not_signed_is_refused_by_name(code: str, given: dict[str, Any], after_s: float) -> None:
+def test_invalid_entry_is_rejected_with_error_code(code: str, document: dict[str, Any], after_s: float) -> None:
     with pytest.raises(PeerError) as refusal:
-        refuse_expired(read_entry(given, NOW + after_s), NOW + after_s)
+        refuse_expired(read_entry(document, NOW + after_s), NOW + after_s)
     assert refusal.value.code == code, refusal.value
