@@ -10,5 +10,5 @@ from gossip.apps.queue.backends import Slurm
 def test_slurm_starts_one_copy() -> None:
     """srun(1): with --cpus-per-task alone, "as many tasks will be allocated per node as possible"."""
     job = SimpleNamespace(name="a", id=1, added=0.0, cores=2, memory=0, gpus=0, limit_s=0, command=["true"])
-    words = Slurm().command_line(job)
-    assert {"--nodes=1", "--ntasks=1", "--cpus-per-task=2"} <= set(words[: words.index("--")])
+    argv = Slurm().command_line(job)
+    assert {"--nodes=1", "--ntasks=1", "--cpus-per-task=2"} <= set(argv[: argv.index("--")])

@@ -17,12 +17,12 @@ import pytest
 from gossip.apps.queue.store import SCHEMA, WAITING, Store
 
 
-def journal_of(path: Path) -> str:
+def journal_mode(path: Path) -> str:
     with contextlib.closing(sqlite3.connect(path)) as db:
         return db.execute("pragma journal_mode").fetchone()[0]
 
 
-def opened_by_an_earlier_version(path: Path) -> sqlite3.Connection:
+def open_in_wal_mode(path: Path) -> sqlite3.Connection:
     db = sqlite3.connect(path, timeout=10, isolation_level=None)
     assert db.execute("pragma journal_mode = wal").fetchone() == ("wal",)
     db.executescript(SCHEMA)
@@ -34,34 +34,34 @@ def add(path: Path, command: str = "true") -> int:
         return store.add([command], folder="/", cores=1)
 
 
-def test_it_has_no_log_that_network_file_systems_cannot_share(tmp_path: Path) -> None:
+def test_database_uses_no_write_ahead_log(tmp_path: Path) -> None:
     """A write-ahead log needs shared memory, which network file systems cannot provide."""
     path = tmp_path / "50% of #1?" / "queue.sqlite"
     with Store(path) as store:
         store.add(["true"], folder="/", cores=1)
         assert not list(path.parent.glob("*-wal")) and not list(path.parent.glob("*-shm"))
-    assert journal_of(path) != "wal"
+    assert journal_mode(path) != "wal"
 
 
-def test_an_earlier_versions_file_is_whole(tmp_path: Path) -> None:
+def test_wal_database_of_earlier_version_loses_no_jobs(tmp_path: Path) -> None:
     """The write-ahead log stays while an old process has the file open, and is switched off afterwards."""
     path = tmp_path / "queue.sqlite"
-    old = opened_by_an_earlier_version(path)
+    old_connection = open_in_wal_mode(path)
     insert = "insert into jobs (name, command, folder, cores, added) values ('old', '[\"old\"]', '/', 1, 0)"
-    old.execute(insert)
-    assert add(path) == 2 and journal_of(path) == "wal"
-    old.execute(insert)
-    assert [row[0] for row in old.execute("select id from jobs order by id")] == [1, 2, 3]
-    old.close()
-    assert add(path) == 4 and journal_of(path) != "wal"
+    old_connection.execute(insert)
+    assert add(path) == 2 and journal_mode(path) == "wal"
+    old_connection.execute(insert)
+    assert [row[0] for row in old_connection.execute("select id from jobs order by id")] == [1, 2, 3]
+    old_connection.close()
+    assert add(path) == 4 and journal_mode(path) != "wal"
     with Store(path) as store:
-        back = opened_by_an_earlier_version(path)  # another terminal still has that version
-        back.execute(insert)
+        second_old_connection = open_in_wal_mode(path)  # another terminal still has that version
+        second_old_connection.execute(insert)
         assert [(job.id, job.state) for job in store.jobs()] == [(number, WAITING) for number in range(1, 6)]
-        back.close()
+        second_old_connection.close()
 
 
-def test_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_writes_work_without_file_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Lustre can be mounted without locks. Our own lock then serialises this machine's processes."""
     fcntl = pytest.importorskip("fcntl", reason="needs POSIX")
 
@@ -77,7 +77,7 @@ def test_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyP
         assert db.execute("pragma integrity_check").fetchone() == ("ok",)
 
 
-def test_to_open_it_ends_no_lock(tmp_path: Path) -> None:
+def test_opening_the_store_keeps_existing_locks(tmp_path: Path) -> None:
     """Closing a file releases all of a process's locks on it, including other threads' (fcntl(2))."""
     path = tmp_path / "queue.sqlite"
     add(path)
@@ -85,7 +85,7 @@ def test_to_open_it_ends_no_lock(tmp_path: Path) -> None:
         db.execute("begin immediate")
         with Store(path) as store:
             assert len(store.jobs()) == 1
-        other = f"import sqlite3; sqlite3.connect({str(path)!r}, timeout=0).execute('begin immediate')"
-        found = subprocess.run([sys.executable, "-c", other], capture_output=True, text=True, check=False)
-        assert "database is locked" in found.stderr
+        script = f"import sqlite3; sqlite3.connect({str(path)!r}, timeout=0).execute('begin immediate')"
+        result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
+        assert "database is locked" in result.stderr
         db.execute("rollback")

@@ -75,37 +75,42 @@ from gossip.apps.queue.figures import all_figures, finite
         ('{"loss": 1' + "0" * 400 + "}", {}),
     ],
 )
-def test_a_line(line: str, found: dict[str, float]) -> None:
-    assert finite(all_figures(line)) == pytest.approx(found)
+def test_metrics_are_parsed_from_line(line: str, expected: dict[str, float]) -> None:
+    assert finite(all_figures(line)) == pytest.approx(expected)
 
 
-def test_a_loss_that_is_no_number() -> None:
+def test_only_the_training_loss_may_be_non_finite() -> None:
     """A non-finite loss cannot be plotted, but is kept because it shows that the run has failed."""
 
     def is_not_finite(line: str) -> bool:
         return not math.isfinite(all_figures(line).get("loss", 0.0))
 
-    lost = "loss: nan", "step 3 train_loss=inf", "{'loss': nan, 'step': 3}", "loss tensor(nan, device='cuda:0')"
-    assert all(map(is_not_finite, lost))
-    others = (
+    non_finite_lines = (
+        "loss: nan",
+        "step 3 train_loss=inf",
+        "{'loss': nan, 'step': 3}",
+        "loss tensor(nan, device='cuda:0')",
+    )
+    assert all(map(is_not_finite, non_finite_lines))
+    other_loss_lines = (
         "best val loss: inf",
         "aux_loss: nan (disabled)",
         "val_loss=nan",
         "best_loss=inf",
         "[D loss: nan] [G loss: 1]",
     )
-    assert not any(map(is_not_finite, ("loss: 0.3", "information on the loss: nancy", "lossinfo", *others)))
+    assert not any(map(is_not_finite, ("loss: 0.3", "information on the loss: nancy", "lossinfo", *other_loss_lines)))
 
 
-def test_a_heading_says_which_samples_are_meant() -> None:
+def test_heading_selects_the_data_split() -> None:
     """This is the format of PyTorch's quickstart tutorial."""
-    found = all_figures(" Accuracy: 70.1%, Avg loss: 0.8123 ", "Test Error: ")
-    assert found == pytest.approx({"accuracy": 0.701, "held_out_loss": 0.8123})
+    metrics = all_figures(" Accuracy: 70.1%, Avg loss: 0.8123 ", "Test Error: ")
+    assert metrics == pytest.approx({"accuracy": 0.701, "held_out_loss": 0.8123})
 
 
-def test_a_long_line_takes_no_longer_than_its_length() -> None:
+def test_parsing_a_long_line_takes_linear_time() -> None:
     """Progress bars and printed arrays produce very long lines. The queue parses up to 64 kB of each."""
     for part in ("a ", "loss ", "loss=", "acc=1/", "val loss: 0.1 ", "1,234,", "=", "loss=" + "1" * 500, "nan "):
-        line, began = (part * 65_536)[:65_536], time.process_time()
+        line, started_at = (part * 65_536)[:65_536], time.process_time()
         all_figures(line, line)
-        assert time.process_time() - began < 2.0, part
+        assert time.process_time() - started_at < 2.0, part

@@ -27,13 +27,13 @@ from gossip.util.shipped import PACKAGE
 pytestmark = pytest.mark.slow
 
 
-def gossip(folder: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    own = os.environ | {"GOSSIP_QUEUE": str(folder / "queue.sqlite")} | variables
-    command = [sys.executable, "-P", "-m", "gossip", "queue", *words]
-    return subprocess.run(command, cwd=folder, env=own, capture_output=True, text=True, check=False, timeout=120)
+def gossip(folder: Path, *args: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    env = os.environ | {"GOSSIP_QUEUE": str(folder / "queue.sqlite")} | variables
+    command = [sys.executable, "-P", "-m", "gossip", "queue", *args]
+    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False, timeout=120)
 
 
-def text_of(path: Path) -> str:
+def read_if_exists(path: Path) -> str:
     return path.read_text() if path.exists() else ""
 
 
@@ -44,10 +44,12 @@ def wait(folder: Path, within_s: float) -> dict[int, str]:
         return {job.id: job.state for job in store.jobs()}
 
 
-def test_any_command_gets_curves(tmp_path: Path) -> None:
+def test_job_output_is_saved_and_parsed(tmp_path: Path) -> None:
     """The output is logged, its metrics become events, and the final state is recorded."""
-    added = gossip(tmp_path, "add", "--name", "one", "--cores", "1", "--", "sh", "-c", "echo loss=0.5; echo loss=0.25")
-    assert added.returncode == 0 and added.stdout.startswith("job 1; "), added.stderr
+    add_result = gossip(
+        tmp_path, "add", "--name", "one", "--cores", "1", "--", "sh", "-c", "echo loss=0.5; echo loss=0.25"
+    )
+    assert add_result.returncode == 0 and add_result.stdout.startswith("job 1; "), add_result.stderr
     assert "it wants 10000 cores" in gossip(tmp_path, "add", "--cores", "10000", "--", "true").stderr
     gossip(tmp_path, "add", "--limit", "1s", "--", "sleep", "60")
     assert wait(tmp_path, 30.0) == {1: "done", 2: "cancelled", 3: "failed"}
@@ -57,19 +59,19 @@ def test_any_command_gets_curves(tmp_path: Path) -> None:
     assert "it took longer than 1 s" in gossip(tmp_path).stdout.replace("\n", " ").replace("  ", " ")
 
 
-def test_a_job_runs_as_it_was_added(tmp_path: Path) -> None:
+def test_job_keeps_its_environment_and_folder(tmp_path: Path) -> None:
     """This holds even if the scheduler was started from another terminal."""
     (tmp_path / "random.py").write_text("raise SystemExit('the standard library was shadowed')")
     (tmp_path / "below").mkdir()
-    added = gossip(tmp_path, "add", "--cores", "1", 'echo "$MINE in $PWD"; sleep 1', MINE="one")
-    assert added.returncode == 0, added.stderr
+    add_result = gossip(tmp_path, "add", "--cores", "1", 'echo "$MINE in $PWD"; sleep 1', MINE="one")
+    assert add_result.returncode == 0, add_result.stderr
     gossip(tmp_path, "add", "--cores", "1", "--folder", "below", 'echo "$MINE in $PWD"', MINE="two")
     assert wait(tmp_path, 30.0) == {1: "done", 2: "done"}
     assert gossip(tmp_path, "log", "1").stdout == f"one in {tmp_path}\n"
     assert gossip(tmp_path, "log", "2").stdout == f"two in {tmp_path}/below\n"
 
 
-def test_what_a_job_leaves_running_ends_with_it(tmp_path: Path) -> None:
+def test_leftover_child_processes_end_with_the_job(tmp_path: Path) -> None:
     """One child keeps the output pipe open and one does not. Neither may use the next job's cores."""
     command = "sleep 600 & echo $! > held; sleep 600 > /dev/null 2>&1 & echo $! > silent; echo done"
     gossip(tmp_path, "add", command)
@@ -78,19 +80,19 @@ def test_what_a_job_leaves_running_ends_with_it(tmp_path: Path) -> None:
     wait_until(lambda: not any(map(is_running, pids)), 10.0, "both have ended")
 
 
-def test_a_cancelled_job_may_save_something(tmp_path: Path) -> None:
+def test_cancelled_job_gets_time_to_save(tmp_path: Path) -> None:
     """The shell exits immediately and its child later. The job ends only when both have."""
-    saves = "trap 'sleep 1.5; echo saved >> log; exit' TERM; touch ready; while true; do sleep 0.1; done"
-    gossip(tmp_path, "add", "--name", "two", f'sh -c "{saves}" > /dev/null 2>&1; echo over')
+    save_on_term = "trap 'sleep 1.5; echo saved >> log; exit' TERM; touch ready; while true; do sleep 0.1; done"
+    gossip(tmp_path, "add", "--name", "two", f'sh -c "{save_on_term}" > /dev/null 2>&1; echo over')
     wait_until((tmp_path / "ready").exists, 30.0, "it runs")
     assert gossip(tmp_path, "cancel", "1").stdout == "job 1: cancelled\n"
     with Store(tmp_path / "queue.sqlite") as store:
         wait_until(lambda: store.job(1).pid == 0, 30.0, "it has ended")
-    assert text_of(tmp_path / "log") == "saved\n"
-    assert json.loads(text_of(tmp_path / "runs/two/run.json"))["result"]["outcome"] == "cancelled"
+    assert read_if_exists(tmp_path / "log") == "saved\n"
+    assert json.loads(read_if_exists(tmp_path / "runs/two/run.json"))["result"]["outcome"] == "cancelled"
 
 
-def test_a_machine_that_shuts_down_interrupts(tmp_path: Path) -> None:
+def test_shutdown_interrupts_and_retries_the_job(tmp_path: Path) -> None:
     """A shutdown sends SIGTERM. The command can save its state, and is retried afterwards."""
     command = (
         "if [ -e saved ]; then exit; fi; trap 'touch saved; exit' TERM; touch ready; while true; do sleep 0.1; done"
@@ -103,7 +105,7 @@ def test_a_machine_that_shuts_down_interrupts(tmp_path: Path) -> None:
         assert store.job(1).tries == 2 and (tmp_path / "saved").exists()
 
 
-def test_a_program_of_an_earlier_version_starts_the_scheduler(tmp_path: Path) -> None:
+def test_scheduler_starts_under_its_old_module_name(tmp_path: Path) -> None:
     """A board that keeps running through an upgrade uses that name."""
     with Store(tmp_path / "queue.sqlite") as store:
         store.add(["true"], folder=str(tmp_path), cores=1)
@@ -112,11 +114,11 @@ def test_a_program_of_an_earlier_version_starts_the_scheduler(tmp_path: Path) ->
     assert wait(tmp_path, 30.0) == {1: "done"}
 
 
-def test_what_cannot_be_started_is_named(tmp_path: Path) -> None:
+def test_start_failures_are_reported_with_a_reason(tmp_path: Path) -> None:
     """A job's deleted folder must not be recreated."""
     (tmp_path / "gone").mkdir()
-    added = gossip(tmp_path, "add", "--cores", "1", "no-such-program", "--name", "is its own option")
-    assert "there is no program 'no-such-program' here yet" in added.stderr
+    add_result = gossip(tmp_path, "add", "--cores", "1", "no-such-program", "--name", "is its own option")
+    assert "there is no program 'no-such-program' here yet" in add_result.stderr
     assert gossip(tmp_path, "add", " ").stderr == "gossip: expected a command\n"
     gossip(tmp_path, "add", "--cores", "1", os.fsdecode(b"caf\xe9"))
     with Store(tmp_path / "queue.sqlite") as store:
@@ -146,7 +148,7 @@ sys.exit(3)
 """
 
 
-def test_any_output_is_taken(tmp_path: Path) -> None:
+def test_binary_and_high_volume_output_is_handled(tmp_path: Path) -> None:
     """The output has a progress bar, megabytes of binary data, and a last line without a newline."""
     gossip(tmp_path, "add", "--name", "noisy", "--", sys.executable, "-c", NOISY)
     assert wait(tmp_path, 60.0) == {1: "failed"}
@@ -160,40 +162,42 @@ def test_any_output_is_taken(tmp_path: Path) -> None:
     assert [event["kind"] for event in events if event["event"] == "finding"] == ["not finite"]
 
 
-def test_many_terminals_at_once(tmp_path: Path) -> None:
+def test_concurrent_adds_each_run_once(tmp_path: Path) -> None:
     """Six commands race to create the queue's file and to start the scheduler."""
     with ThreadPoolExecutor(6) as pool:
-        added = list(pool.map(lambda _: gossip(tmp_path, "add", "--cores", "1", "echo x >> ran"), range(6)))
-    assert [each.stderr for each in added] == [""] * 6
+        add_result = list(pool.map(lambda _: gossip(tmp_path, "add", "--cores", "1", "echo x >> ran"), range(6)))
+    assert [result.stderr for result in add_result] == [""] * 6
     assert set(wait(tmp_path, 60.0).values()) == {"done"}
     assert (tmp_path / "ran").read_text() == "x\n" * 6
 
 
-def test_a_machine_that_is_cut_off_loses_no_job(tmp_path: Path) -> None:
+def test_power_cuts_lose_no_job(tmp_path: Path) -> None:
     """With 20 jobs and 5 power cuts at random times, each job runs once or is marked as interrupted."""
     seed = 1
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     with Store(tmp_path / "queue.sqlite") as store:
         for number in range(1, 21):
             command = ["sh", "-c", f"echo {number} >> ran; sleep 0.05"]
             assert store.add(command, folder=str(tmp_path), cores=1, name="job") == number
-    own = os.environ | {"GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}
+    env = os.environ | {"GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}
     for _ in range(5):
-        ran = text_of(tmp_path / "ran")
+        executions = read_if_exists(tmp_path / "ran")
         command = [sys.executable, "-m", "gossip", "queue", "run"]
-        scheduler = subprocess.Popen(command, cwd=tmp_path, env=own, start_new_session=True)
-        while text_of(tmp_path / "ran") == ran and scheduler.poll() is None:  # cut only once jobs are running
+        scheduler = subprocess.Popen(command, cwd=tmp_path, env=env, start_new_session=True)
+        while (
+            read_if_exists(tmp_path / "ran") == executions and scheduler.poll() is None
+        ):  # cut only once jobs are running
             time.sleep(0.01)
-        time.sleep(draw.uniform(0.0, 0.6))
+        time.sleep(rng.uniform(0.0, 0.6))
         switch_off(tmp_path)
         scheduler.wait()
     gossip(tmp_path, "run")
     states = wait(tmp_path, 120.0)
-    ran = Counter(map(int, (tmp_path / "ran").read_text().split()))
-    assert max(ran.values()) == 1, f"seed {seed}: {ran.most_common(3)} ran twice"
+    executions = Counter(map(int, (tmp_path / "ran").read_text().split()))
+    assert max(executions.values()) == 1, f"seed {seed}: {executions.most_common(3)} ran twice"
     for number, state in states.items():
         assert state in (DONE, INTERRUPTED), f"seed {seed}: job {number} is {state}"
-        assert state == INTERRUPTED or ran[number] == 1, f"seed {seed}: job {number} is done, but never ran"
+        assert state == INTERRUPTED or executions[number] == 1, f"seed {seed}: job {number} is done, but never ran"
 
 
 def switch_off(folder: Path) -> None:
@@ -220,7 +224,7 @@ def test_a_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) 
         shutil.rmtree(path.parent)
         with Store(path) if is_made_again else contextlib.nullcontext():
             (tmp_path / "end").touch()
-        wait_until(lambda: not any(is_running(each.pid) for each in processes), 10.0, "both processes have ended")
+        wait_until(lambda: not any(is_running(process.pid) for process in processes), 10.0, "both processes have ended")
     finally:
         for process in processes:
             with contextlib.suppress(psutil.NoSuchProcess):
