@@ -1,4 +1,4 @@
-"""Jobs on other machines: one with a real sshd, and a real Slurm cluster, both in network namespaces."""
+"""Tests remote jobs against a real sshd and a real Slurm cluster, both in network namespaces."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Queue:
         self._variables = os.environ | {"GOSSIP_QUEUE": str(folder / "queue.sqlite")} | variables
 
     def __call__(self, *words: str, within: tuple[str, ...] = ()) -> str:
-        """within: the command that calls it."""
+        """Run `gossip queue` with the arguments, under the command `wrapper` if given, and return its output."""
         command = [*self._machine.prefix, *within, sys.executable, "-P", "-m", "gossip", "queue", *words]
         found = subprocess.run(
             command, cwd=self.folder, env=self._variables, capture_output=True, text=True, check=False, timeout=120
@@ -41,7 +41,7 @@ class Queue:
             return {job.id: job for job in store.jobs()}
 
     def wait_for_end(self, number: int) -> None:
-        """Of its command: a cancelled one may still save something."""
+        """Wait until the job's command has exited, which may be later than its cancellation."""
         poll(lambda: self.jobs()[number].pid == 0, f"the command of job {number} has ended")
 
     def wait_for(self, states: dict[int, str]) -> None:
@@ -60,8 +60,7 @@ SAVES = (
 
 
 def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
-    """One job after the other there; its figures arrive here. A job ends there when it is cancelled, and when the
-    connection is lost, each time after it has saved."""
+    """Metrics reach the local run. A remote job saves and ends when it is cancelled or the connection drops."""
     if SSHD is None:
         pytest.skip("needs sshd (openssh-server)")
     Path("/run/sshd").mkdir(exist_ok=True)  # where sshd gives its privileges up
@@ -95,7 +94,7 @@ def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
             queue(*there, f"cd; exec >/dev/null 2>&1; {SAVES}")  # output to a closed connection would be SIGPIPE
             wait_until((host.home / "pid").exists, 60.0, "the third job runs there")
             pid = int((host.home / "pid").read_text())
-            host.end_sshd()  # a connection that goes silent instead: tests/process/test_remote_process.py
+            host.end_sshd()  # tests/process/test_remote_process.py covers a connection that goes silent
             poll(lambda: not is_running(pid), "the third job has ended there")
             assert (host.home / "log").read_text() == "saved\n" * 2
             queue.wait_for({3: "failed", 2: "cancelled", 1: "failed"})
@@ -104,7 +103,7 @@ def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
 
 
 def test_a_cluster(tmp_path: Path) -> None:
-    """A job of Slurm ends with ours: when it is cancelled, and when this machine has lost it."""
+    """Covers both cancellation and the death of the local supervisor."""
     with machines(2) as (login, node), slurm(tmp_path / "slurm", login, [node]) as cluster:
         folder = tmp_path / "work"
         folder.mkdir()
@@ -127,7 +126,7 @@ def test_a_cluster(tmp_path: Path) -> None:
 
 
 def test_a_job_that_was_added_within_a_clusters_job(tmp_path: Path) -> None:
-    """Slurm runs it as a job of its own. Here it sees nothing of the one that is over; one that runs is still its."""
+    """A Slurm job gets its own allocation, and a local job does not see the variables of an ended one."""
     with machines(2) as (login, node), slurm(tmp_path / "slurm", login, [node]) as cluster:
         folder = tmp_path / "work"
         folder.mkdir()

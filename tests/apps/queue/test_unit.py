@@ -1,4 +1,4 @@
-"""The unit that goes on with the queue after a reboot: read by systemd itself, where it is installed."""
+"""Tests the systemd unit that resumes the queue after a reboot."""
 
 from __future__ import annotations
 
