@@ -1,4 +1,4 @@
-"""A trial is given up for being worse than most, late enough to know, and with the reason in words."""
+"""Tests the median rule that stops poor trials early."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ from hypothesis import strategies as st
 
 from gossip.apps.sweep.early_stopping import EVALUATIONS, FIRST_JUDGED, OTHERS_MIN, why_give_up
 
-OTHERS = [
-    [0.1 * k + 0.01 * n for n in range(EVALUATIONS)] for k in range(1, 6)
-]  # after 4: 0.13, 0.23, 0.33, 0.43, 0.53
+# At the fourth evaluation, these curves are at 0.13, 0.23, 0.33, 0.43 and 0.53.
+OTHERS = [[0.1 * k + 0.01 * n for n in range(EVALUATIONS)] for k in range(1, 6)]
 
 
 def test_the_reason_says_what_was_compared() -> None:
@@ -24,7 +23,7 @@ def test_its_best_counts_not_its_last() -> None:
 
 
 def test_others_count_as_they_were_then() -> None:
-    """Who is at the end now was not better at a third; who is not there yet says nothing."""
+    """Later results of other trials are ignored, and so are trials that have not got this far."""
     late = [[0.1] * 4 + [0.9] * 8] * 5
     assert why_give_up([0.2] * 4, late) == ""
     assert why_give_up([0.2] * 4, [accuracies[:3] for accuracies in OTHERS]) == ""
@@ -45,7 +44,7 @@ def test_a_median_of_a_few_is_chance() -> None:
     st.integers(4, 11),
 )
 def test_the_best_is_never_given_up_and_at_most_half_are(trials: list[list[float]], evaluations: int) -> None:
-    """Judged all at the same evaluation."""
+    """All trials are compared at the same evaluation."""
     given_up = [
         bool(why_give_up(own[:evaluations], [other for k, other in enumerate(trials) if k != number]))
         for number, own in enumerate(trials)

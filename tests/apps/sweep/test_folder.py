@@ -1,4 +1,4 @@
-"""What a sweep keeps: every trial that ended, whatever ended the sweep; and never two sweeps in one."""
+"""Tests that a sweep's folder keeps every ended trial across crashes, and never mixes two sweeps."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def base(tmp_path: Path, text: str = TEXT, samples: int = 0) -> Base:
 
 
 def test_what_ended_is_there_again_and_half_a_line_is_not(tmp_path: Path) -> None:
-    """Killed while it wrote: that trial is trained again, and the line after it is whole."""
+    """After a crash during a write, that trial is repeated and the next record starts on a new line."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
     folder.keep(POINTS)
     folder.add(progress_of(RECORD))
@@ -51,7 +51,7 @@ def test_a_wider_sweep_adds_rows_and_changes_no_number(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("text", "samples"), [(TEXT.replace("mlp", "lenet"), 0), (TEXT, 5000)])
 def test_another_sweep_is_refused(tmp_path: Path, text: str, samples: int) -> None:
-    """One table of trials that trained on different things would lie."""
+    """Trials of different experiments are not comparable, so they must not share a table."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
     folder.keep(POINTS)
     folder.close()
@@ -61,7 +61,7 @@ def test_another_sweep_is_refused(tmp_path: Path, text: str, samples: int) -> No
 
 
 def test_a_sweep_whose_recipe_has_changed_is_another(tmp_path: Path) -> None:
-    """The file of the experiment is the same to the letter; what it names is not."""
+    """The experiment file is unchanged, but the recipe that it refers to is not."""
     recipe = tmp_path / "own.toml"
     glyphs = (Path(__file__).parents[3] / "datasets" / "glyphs.toml").read_text()
     recipe.write_text(glyphs)
@@ -91,7 +91,7 @@ def test_what_is_no_sweep_is_named(tmp_path: Path, content: str | None) -> None:
 
 
 def test_every_row_has_its_first_seed_before_any_has_its_second() -> None:
-    """The table says something early."""
+    """This gives every row a first result early."""
     trials = trials_of(list(enumerate(POINTS, 1)), first_seed=2**32 - 1, seeds=2)
     assert [(trial.number, trial.seed) for trial in trials] == [(1, 2**32 - 1), (2, 2**32 - 1), (1, 0), (2, 0)]
 

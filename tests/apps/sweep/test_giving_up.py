@@ -1,4 +1,4 @@
-"""A sweep that gives trials up compares them with all others, not with those that are left."""
+"""Tests that early stopping compares a trial with all others, not only with the survivors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TRIALS = 100
 
 
 def test_half_of_many_trials_finish(tmp_path: Path) -> None:
-    """One after the other, none ever overtaking another. With the median of survivors, a quarter did."""
+    """Trials run one at a time with flat curves. The median of survivors alone would let only a quarter finish."""
     rates = [number / TRIALS for number in range(TRIALS)]
     random.Random(1).shuffle(rates)
     base = Base('[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n', tmp_path / "small.toml", {}, 0)

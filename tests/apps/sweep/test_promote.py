@@ -1,4 +1,4 @@
-"""The best as an experiment file: the author's own file with other values, or at least the same experiment."""
+"""Tests writing a trial's hyperparameters into the experiment file, preserving comments where possible."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_values_change_and_comments_stay(tmp_path: Path) -> None:
     assert new == {'batch = 64   # "as # usual"', "  learning_rate=0.03", "momentum = 0.5", 'scaling = "members"'}
     experiment = parse(text, tmp_path / "best.toml")
     assert (experiment.train.batch, experiment.train.momentum, experiment.seed) == (64, 0.5, 3)
-    assert experiment.data.sample == ""  # the sweep's, not the experiment's
+    assert experiment.data.sample == ""  # the sweep's --sample is not copied
 
 
 def test_a_file_that_says_how_it_scales_keeps_that(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_a_section_that_is_missing_is_added(tmp_path: Path) -> None:
 )
 @pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
 def test_files_as_people_save_them_keep_their_comments(tmp_path: Path, text: str, encoding: str, newline: str) -> None:
-    """Read as a sweep reads them. One key is changed, one is added, one replaces another, and a section is new."""
+    """One key is changed, one is added, one replaces another, and one needs a new section."""
     (tmp_path / "mine.toml").write_text(text, encoding=encoding, newline=newline)
     base = read_sweep(tmp_path / "mine.toml", ("train.batch=8",), {}).base
     point = {"train.batch": 8, "train.momentum": 0.5, "model.layers": ["dense 10"], "data.sample": "5%"}
@@ -121,7 +121,7 @@ def test_a_recipe_beside_the_file_is_found_from_elsewhere(tmp_path: Path) -> Non
 
 
 def test_a_model_to_begin_with_is_found_from_elsewhere(tmp_path: Path) -> None:
-    """Whether the file names it or the sweep chose it."""
+    """The path may come from the file or from the sweep's grid."""
     for folder in ("here", "there"):
         (tmp_path / folder).mkdir()
     layers = resolve_layers(preset_layers("mlp"), (28, 28, 1), 10)
@@ -142,7 +142,7 @@ values = st.integers(-9, 9) | st.text(max_size=9) | st.lists(st.text(max_size=5)
 
 @given(st.dictionaries(st.sampled_from(["a", "b.x", "b.y", "c.z"]), values), values, st.text("# \t'\"", max_size=6))
 def test_what_is_edited_reads_as_it_was_meant(changes: dict[str, Any], old: Any, comment: str) -> None:
-    """Whatever the values, and whatever a comment looks like."""
+    """This must hold for arbitrary values and comments."""
     text = f"a = {json.dumps(old, ensure_ascii=False)} #{comment}\n# [b]\n[b]\nx = 1 #{comment}\n[c] #{comment}\n"
     if any(ord(sign) < 32 or ord(sign) == 127 or 0xD800 <= ord(sign) <= 0xDFFF for sign in str(old)):
         return

@@ -1,4 +1,4 @@
-"""Who is best, and what stands below."""
+"""Tests the ranking of a sweep's trials."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def trial(number: int, state: str, *accuracies: float, seed: int = 1, why: str =
 
 
 def test_finished_ones_come_first_by_accuracy_and_lost_ones_last() -> None:
-    """A trial that stopped at a high accuracy was not judged by the whole validation part."""
+    """A stopped trial ranks lower despite a high accuracy, which was measured on only part of the validation set."""
     trials = [
         trial(1, "diverged", 0.1),
         trial(2, "finished", 0.5, 0.8),
@@ -29,7 +29,7 @@ def test_finished_ones_come_first_by_accuracy_and_lost_ones_last() -> None:
 
 
 def test_seeds_make_one_row_that_is_as_good_as_its_worst_end() -> None:
-    """A rate that diverges with one seed of three is no rate to promote."""
+    """A learning rate that diverges with any seed should not be promoted."""
     good, bad = ranking(
         ROWS[:2],
         [

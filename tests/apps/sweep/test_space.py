@@ -1,4 +1,4 @@
-"""What a sweep tries: read as it was meant, complete, and refused with the nearest key where it is mistyped."""
+"""Tests parsing a sweep's search space, its error messages, and grid and random search."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossip.errors import SpecError
 
 
 @pytest.mark.parametrize(
-    ("word", "values"),
+    ("argument", "values"),
     [
         ("train.learning_rate=0.03,0.1, .3,1e-3", [0.03, 0.1, 0.3, 1e-3]),
         ("train.batch=32,64,auto", [32, 64, "auto"]),
@@ -31,7 +31,7 @@ def test_values_are_read_as_they_are_typed(word: str, values: list[object]) -> N
 
 
 def test_a_sweep_file_says_the_same() -> None:
-    """Its keys are nested, as TOML writes dots."""
+    """TOML turns dotted keys into nested tables."""
     table = {"train": {"learning_rate": "1e-3..1", "batch": [32, "auto"]}, "data": {"sample": ["5%"]}}
     assert read_table(table, "s.toml") == {
         "train.learning_rate": Range(1e-3, 1.0, False),
@@ -41,7 +41,7 @@ def test_a_sweep_file_says_the_same() -> None:
 
 
 @pytest.mark.parametrize(
-    ("word", "said"),
+    ("argument", "message"),
     [
         ("train.learning_rat=1", "did you mean train.learning_rate?"),
         ("learning_rate=1", "did you mean train.learning_rate?"),
@@ -93,7 +93,7 @@ def test_a_grid_takes_no_range_and_has_an_end() -> None:
 @pytest.mark.slow
 @given(st.integers(0, 2**32 - 1), st.integers(1, 20), st.integers(1, 20))
 def test_more_draws_begin_with_the_same_ones(seed: int, few: int, more: int) -> None:
-    """So that a sweep can be widened without training anything twice."""
+    """This lets a random search be extended without repeating trials."""
     choices = read_words(["train.learning_rate=1e-3..1", "train.batch=16..256", "train.momentum=0,0.9"])
     points = draw(choices, few + more, seed)
     assert draw(choices, few, seed) == points[:few] and len(points) == few + more
@@ -102,7 +102,7 @@ def test_more_draws_begin_with_the_same_ones(seed: int, few: int, more: int) -> 
 
 
 def test_draws_are_even_in_logs() -> None:
-    """A decade is a decade: about as many below the middle one as above."""
+    """About half of the values should lie below the range's geometric mean."""
     points = draw(read_words(["train.learning_rate=1e-4..1"]), 400, seed=1)
     below = sum(math.log10(point["train.learning_rate"]) < -2 for point in points)
     assert 160 < below < 240

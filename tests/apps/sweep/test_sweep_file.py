@@ -1,4 +1,4 @@
-"""What is asked for is checked whole, before anything is trained."""
+"""Tests that a sweep's file and options are fully validated before training starts."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_a_sweep_file_and_options_that_win(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "options", "said"),
+    ("grid", "options", "message"),
     [
         ((), {}, "nothing to sweep over"),
         (("train.batch=32,x",), {}, "train.batch = 'x': expected a whole number"),
@@ -59,7 +59,7 @@ def test_a_value_of_the_wrong_kind_is_the_files_own_error(
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "said"),
+    ("old", "new", "message"),
     [
         ("seeds = 2", "seed = 2", "did you mean seeds?"),
         ("seeds = 2", "seeds = 0", "expected a whole number from 1 to 100"),
@@ -79,7 +79,7 @@ def test_a_mistake_in_a_sweep_file_is_named(tmp_path: Path, old: str, new: str, 
 
 
 def test_the_grid_may_give_what_the_file_needs_to_be_whole(tmp_path: Path) -> None:
-    """AdamW has no default rate: that is what somebody sweeps for."""
+    """AdamW has no default learning rate, so the experiment is valid only with the grid's value."""
     (tmp_path / "adam.toml").write_text(SPEC + '[train]\noptimizer = "adamw"\n')
     orders = read_sweep(tmp_path / "adam.toml", ("train.learning_rate=0.001,0.01",), {})
     assert [orders.base.experiment(point).train.learning_rate for point in orders.points] == [0.001, 0.01]

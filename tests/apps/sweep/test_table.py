@@ -1,4 +1,4 @@
-"""The table says who is best, with which values, and why some were given up, on narrow screens too."""
+"""Tests a sweep's results table and progress lines, including on narrow terminals."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def shown(width: int) -> str:
 
 @pytest.mark.parametrize("width", [100, 50])
 def test_the_best_is_on_top_and_reasons_are_below(width: int) -> None:
-    """A row may lack a key: a wider sweep has other keys than the one before."""
+    """A row may lack a key, because an extended sweep can vary different keys."""
     lines = shown(width).splitlines()
     best, other = (next(k for k, line in enumerate(lines) if value in line) for value in ("0.003", " mlp"))
     assert best < other and "97.00% ±1.41" in lines[best] and "finished" in lines[best] and " - " in lines[best]
@@ -41,7 +41,7 @@ def test_the_best_is_on_top_and_reasons_are_below(width: int) -> None:
 
 
 def test_a_line_for_each_trial() -> None:
-    """Where there is no terminal."""
+    """These lines replace the table when there is no terminal."""
     assert one_line(TRIALS[1], with_seed=True) == "trial 2, learning_rate = 0.003, batch = 64, seed 1: 96.00%"
     assert one_line(TRIALS[0], with_seed=False).startswith("trial 1, learning_rate = 0.1, preset = mlp: stopped (61.2%")
     assert how_far(TRIALS[1]) == "trial 2 at 17% with 96.0%"

@@ -1,4 +1,4 @@
-"""One trial: judged by training samples nobody trains on, as long as the file asks for, and a row however it ends."""
+"""Tests a single trial: its validation split, its sample budget, and its possible outcomes."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ def experiment(tmp_path: Path, **changes: object) -> Experiment:
 
 @pytest.fixture(scope="module")
 def dataset() -> Dataset:
-    """The glyphs."""
+    """Load the synthetic glyphs data set."""
     return load_dataset(find_recipe("glyphs"))
 
 
 def test_validation_is_a_tenth_of_every_class_and_nobody_learns_it(tmp_path: Path, dataset: Dataset) -> None:
-    """Whatever a trial samples or draws."""
+    """This must hold for any data.sample and seed."""
     base = experiment(tmp_path)
     found = split(base, dataset)
     assert len(found.dataset.test_labels) == validation_size(base) == GLYPHS // 10
@@ -58,14 +58,14 @@ def test_a_trials_images_are_shifted_over_the_same_colour(tmp_path: Path, datase
 
 
 def test_trials_with_other_seeds_train_on_the_same_samples(tmp_path: Path, dataset: Dataset) -> None:
-    """Seeds show what the start and the order do, not what the samples do."""
+    """Seeds should vary the initialisation and the batch order, not the training set."""
     found = split(experiment(tmp_path), dataset)
     learnt = [indices_to_learn(experiment(tmp_path, data__sample=500, seed=seed), found, 1) for seed in (1, 2)]
     assert np.array_equal(*learnt)
 
 
 def test_a_trial_runs_as_many_epochs_as_the_file_asks_for(tmp_path: Path) -> None:
-    """A tenth of the data takes a tenth of the time; a sample that is written in the file was meant for its length."""
+    """The budget shrinks with the sweep's data.sample, but not with one that the file itself sets."""
     whole = experiment(tmp_path)
     assert budget(whole, whole) == 120_000 * 9 // 10
     assert budget(experiment(tmp_path, data__sample="10%"), whole) == 10_800
@@ -97,7 +97,7 @@ def test_a_budget_of_one_step_is_evaluated_once(tmp_path: Path, dataset: Dataset
 
 
 def test_a_trial_that_diverges_is_a_row(tmp_path: Path, dataset: Dataset) -> None:
-    """It is an answer like any other: this rate is too high."""
+    """Divergence is a valid result, not an error: the learning rate is too high."""
     base = experiment(tmp_path, train__learning_rate=100, model__preset="lenet", train__warmup=0)
     outcome = run_trial(trainer_of(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: False)
     assert outcome.end == "diverged" and 0 < outcome.samples < 120_000
