@@ -1,4 +1,4 @@
-"""A machine as a volunteer sees it: files in a folder, and buses that answer what a test says."""
+"""Fakes of a volunteer's machine for tests: /dev and /sys in a folder, and D-Bus with canned replies."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from gossip.identity.owner import OwnerKey
 
 
 def nobody(*_: str) -> Any:
-    """A machine without D-Bus."""
+    """Fail like a D-Bus call on a machine without a bus."""
     raise FileNotFoundError
 
 
 def bus(**answers: Any) -> Callable[..., Any]:
-    """A bus that replies by the name of the method or property."""
+    """Return a fake bus that looks up its replies by the name of the method or property."""
 
     def ask(service: str, path: str, method: str, *texts: str) -> Any:
         name = (texts or (method,))[-1].rpartition(".")[2]
@@ -30,7 +30,7 @@ def bus(**answers: Any) -> Callable[..., Any]:
 
 
 def terminal(root: Path, name: str, used_s_ago: float, now: float | None = None) -> None:
-    """Somebody has typed there; what programs print says nothing of a person."""
+    """Simulate terminal input `used_s_ago` seconds ago, and program output just now, which must be ignored."""
     now = time.time() if now is None else now
     path = root / "dev" / name
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -39,7 +39,7 @@ def terminal(root: Path, name: str, used_s_ago: float, now: float | None = None)
 
 
 def supply(root: Path, name: str, **properties: str) -> None:
-    """A battery or a charger, as sysfs describes it."""
+    """Create the sysfs files of a battery or charger."""
     folder = root / "sys/class/power_supply" / name
     folder.mkdir(parents=True, exist_ok=True)
     for key, value in properties.items():
@@ -47,7 +47,7 @@ def supply(root: Path, name: str, **properties: str) -> None:
 
 
 def publish(directory: Path, ticket: str, **changes: Any) -> None:
-    """Add a run to a directory, as an owner signs it."""
+    """Add a signed entry for a run to a directory."""
     known = {"id": "0" * 32, "title": "a run", "description": "", "ticket": ticket, "members": 3, "until": None}
     known |= {"memory_bytes": 1, "disk_bytes": 2, "expires": time.time() + 3600} | changes
     key = OwnerKey.new()

@@ -1,4 +1,4 @@
-"""`gossip volunteer` as somebody types it, up to where it would begin to work."""
+"""Tests the options and installation of `gossip volunteer`, without starting to train."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from gossip.runs.folder import RunLock
 
 @pytest.fixture(autouse=True)
 def sysctls(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A kernel that allows user namespaces, whatever this machine's does."""
+    """Fake a kernel that allows user namespaces, independent of this machine's."""
     folder = tmp_path_factory.mktemp("sysctls")
     (folder / "kernel").mkdir()
     monkeypatch.setattr("gossip.deploy.systemd.SYSCTLS", folder)
@@ -32,7 +32,7 @@ def sysctls(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Monkey
 
 
 class Home:
-    """A user's folders, and a machine whose other programs are out of reach."""
+    """An isolated home folder without access to D-Bus."""
 
     def __init__(self, path: Path) -> None:
         self.state, self.units = path / "state/gossip/volunteer", path / "config/systemd/user"
@@ -45,12 +45,12 @@ class Home:
             "DBUS_SESSION_BUS_ADDRESS": f"unix:path={path}/no-bus",
         }
 
-    def type(self, *words: str, given: str = "") -> Result:
-        return CliRunner().invoke(cli, ["volunteer", *words], env=self.environment, input=given)
+    def type(self, *words: str, stdin: str = "") -> Result:
+        return CliRunner().invoke(cli, ["volunteer", *words], env=self.environment, input=stdin)
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("args", "error"),
     [
         ((), "expected the address of a directory of runs, https://..., or a ticket"),
         (("localhost:8080",), "an address that begins with http://"),
@@ -66,7 +66,7 @@ class Home:
     ],
 )
 def test_a_mistake_gets_one_clear_line(tmp_path: Path, words: tuple[str, ...], error: str) -> None:
-    """Before anything is asked of the network; and --install does not hide it in a log."""
+    """The error comes before any network access, and with --install before anything is installed."""
     for more in ((), ("--install",)):
         found = Home(tmp_path).type(*words, *more).exception
         assert isinstance(found, GossipError) and error in str(found)
@@ -80,7 +80,7 @@ def test_options_without_an_address_are_a_mistake(tmp_path: Path) -> None:
 
 
 def test_only_one_volunteer_runs_on_a_machine(tmp_path: Path) -> None:
-    """Two would share a cap that each counts alone."""
+    """Two volunteers would each count their traffic against the full cap."""
     home = Home(tmp_path)
     home.state.mkdir(parents=True)
     lock = RunLock.take(home.state)
@@ -91,10 +91,10 @@ def test_only_one_volunteer_runs_on_a_machine(tmp_path: Path) -> None:
 
 @pytest.mark.posix("systemd")
 def test_installed_it_begins_at_each_login(tmp_path: Path) -> None:
-    """The ticket is a password: it is in no unit, and only its owner can read it."""
+    """The ticket is a secret, so it must not appear in the unit and only the user may read it."""
     home = Home(tmp_path)
     ticket = mint(bytes(32), [("127.0.0.1:7700", bytes(32))], now=time.time()).text()
-    result = home.type("-", "--when", "idle", "--hours", "22-7", "--install", given=ticket + "\n")
+    result = home.type("-", "--when", "idle", "--hours", "22-7", "--install", stdin=ticket + "\n")
     assert result.exit_code == 0, result.output
     unit, link = home.units / VOLUNTEER_UNIT, home.units / "default.target.wants" / VOLUNTEER_UNIT
     assert link.resolve() == unit and "-m gossip volunteer\n" in unit.read_text()
@@ -110,7 +110,7 @@ def test_installed_it_begins_at_each_login(tmp_path: Path) -> None:
 
 
 def test_meeting_points_and_the_open_port_reach_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From the command line, and from the settings of the installed service."""
+    """The options must arrive both from the command line and from the installed settings."""
     given = []
     monkeypatch.setattr("gossip.apps.volunteer.supervisor.Supervisor.run", lambda it: given.append(it.launch.options))
     words = (str(tmp_path), "--meet", "a.example,b.example:9", "--open-port")
@@ -120,7 +120,7 @@ def test_meeting_points_and_the_open_port_reach_the_node(tmp_path: Path, monkeyp
 
 
 def test_a_folder_is_found_from_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A service begins in the home."""
+    """The service starts in the home folder, where a relative path would be wrong."""
     (tmp_path / "public").mkdir()
     monkeypatch.chdir(tmp_path)
     home = Home(tmp_path)
@@ -146,7 +146,7 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
 
 
 def installed(home: Home, *words: str) -> tuple[list[str], str]:
-    """The lines of the unit, and what was printed."""
+    """Install the service, and return the lines of its unit and the command's output."""
     result = home.type("https://host.example/", "--install", *words)
     assert result.exit_code == 0, result.output
     return (home.units / VOLUNTEER_UNIT).read_text().splitlines(), result.output
@@ -154,7 +154,7 @@ def installed(home: Home, *words: str) -> tuple[list[str], str]:
 
 @pytest.mark.posix("systemd")
 def test_installed_it_can_take_a_key_from_an_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also from one that is made later. The sandbox lets it write only to the folders that the unit lists."""
+    """The identity may be created later, and the sandbox allows writing only to folders that the unit lists."""
     home = Home(tmp_path)
     lines, _ = installed(home)
     (writable,) = [line.partition("=")[2].split() for line in lines if line.startswith("ReadWritePaths=")]
@@ -178,7 +178,7 @@ def test_installed_it_has_the_priority_that_was_asked_for(tmp_path: Path) -> Non
 @pytest.mark.parametrize("is_restricted", [False, True])
 @pytest.mark.posix("systemd")
 def test_the_unit_starts_where_users_get_no_namespaces(tmp_path: Path, sysctls: Path, is_restricted: bool) -> None:
-    """As on Ubuntu 24.04. The user is told what that costs."""
+    """Ubuntu 24.04 restricts user namespaces. The user is warned about the weaker sandbox."""
     (sysctls / "kernel/apparmor_restrict_unprivileged_userns").write_text(f"{is_restricted:d}\n")
     lines, output = installed(Home(tmp_path))
     assert any(line.startswith(("Private", "Protect", "ReadWrite", "Inaccessible")) for line in lines) != is_restricted
@@ -188,14 +188,14 @@ def test_the_unit_starts_where_users_get_no_namespaces(tmp_path: Path, sysctls: 
 
 @pytest.mark.posix("systemd")
 def test_a_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
-    """Everybody can read a unit. But without the proxy, the service may reach no directory."""
+    """Units are world-readable. The user is warned instead, since the service may need the proxy."""
     home = Home(tmp_path)
     home.environment["https_proxy"] = "http://user:hunter2@proxy.invalid:3128"
     lines, output = installed(home)
     assert "the proxy proxy.invalid:3128" in output and "hunter2" not in output + "".join(lines)
 
 
-@pytest.mark.parametrize("words", [("volunteer", "https://host.example/"), ("queue", "unit"), ("unit", "new.toml")])
+@pytest.mark.parametrize("args", [("volunteer", "https://host.example/"), ("queue", "unit"), ("unit", "new.toml")])
 @pytest.mark.posix("systemd")
 def test_nothing_is_installed_on_macos(tmp_path: Path, words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.platforms.NAME", "macOS")

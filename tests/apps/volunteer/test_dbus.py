@@ -54,7 +54,7 @@ def test_calls_on_a_real_bus(address: str) -> None:
 
 
 def test_a_missing_bus_is_an_os_error(tmp_path: Path) -> None:
-    """Most servers and containers."""
+    """Most servers and containers have no bus."""
     for address in (f"unix:path={tmp_path}/none", "autolaunch:scope=x", "unix:", ""):
         with pytest.raises(OSError):
             Bus(address)(SERVICE, PATH, f"{SERVICE}.ListNames")
@@ -84,7 +84,7 @@ def test_a_metered_connection_is_read_from_a_service(address: str) -> None:
 @pytest.mark.parametrize("greeting", [b"", b"OK 1234\r\n", b"REJECTED EXTERNAL\r\n"], ids=["mute", "hung", "refusing"])
 @pytest.mark.posix("Unix sockets")
 def test_an_unusable_bus_is_given_up_for_a_while(tmp_path: Path, greeting: bytes) -> None:
-    """The supervisor must go on watching for key presses. jeepney alone would wait forever after the login."""
+    """The supervisor must keep watching for key presses, but jeepney would wait forever after authentication."""
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "bus"))
         server.listen()
@@ -100,4 +100,4 @@ def test_an_unusable_bus_is_given_up_for_a_while(tmp_path: Path, greeting: bytes
         for expected in ("no reply over D-Bus", "a moment ago"):
             with pytest.raises(OSError, match=expected):
                 bus(SERVICE, PATH, f"{SERVICE}.ListNames")
-        thread.join()  # so the socket was closed
+        thread.join()  # returns only if the client has closed its socket

@@ -1,4 +1,4 @@
-"""Hours of the day."""
+"""Tests parsing and matching the daily time window of --hours."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def at(hour: int, minute: int = 0) -> datetime:
 
 
 def test_at_night() -> None:
-    """Over midnight."""
+    """The end of the window is earlier than its start."""
     night = hours_of("22-7")
     assert [hour for hour in range(24) if night.holds(at(hour))] == [0, 1, 2, 3, 4, 5, 6, 22, 23]
 

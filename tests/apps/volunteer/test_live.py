@@ -38,7 +38,7 @@ Start = Callable[..., GossipProcess]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """start(*words) runs `gossip *words` on a machine whose other programs are out of reach."""
+    """Yield a function that starts `gossip` processes with an isolated state folder and no D-Bus."""
     processes: list[GossipProcess] = []
     out_of_reach = f"unix:path={tmp_path}/no-bus"
     home = {"XDG_STATE_HOME": str(tmp_path / "state"), "XDG_RUNTIME_DIR": str(tmp_path)}
@@ -56,7 +56,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 def begin(
     start: Start, tmp_path: Path, name: str = "owner", listen: str = LOOPBACK, prefix: tuple[str, ...] = ()
 ) -> str:
-    """Somebody's run, with one member. Returns a ticket."""
+    """Start a run with one member, and return a ticket for it."""
     spec = tmp_path / f"{name}.toml"
     spec.write_text(spec_text())
     node = start("node", spec, "--listen", listen, "--run-dir", tmp_path / name, name=name, prefix=(*prefix, *PACED))
@@ -64,13 +64,13 @@ def begin(
 
 
 def statuses(volunteer: GossipProcess) -> list[dict[str, Any]]:
-    """What it has told with --json."""
+    """Return the statuses that the volunteer has printed with --json."""
     lines = volunteer.out.read_text().splitlines(keepends=True)
     return [json.loads(line) for line in lines if line.endswith("\n")]
 
 
 def wait_for_work(volunteer: GossipProcess, title: str = "", within_s: float = 60.0) -> dict[str, Any]:
-    """The first status that counts an exchange, in the run of this title or at any."""
+    """Wait for the first status with an exchange, in the run with this title if one is given."""
 
     def poll() -> dict[str, Any] | None:
         assert volunteer.process.poll() is None, volunteer.story()
@@ -133,7 +133,7 @@ def test_a_volunteer_gets_features_and_needs_no_weights(start: Start, tmp_path: 
 
 
 def test_a_node_reports_its_traffic_without_events(start: Start, tmp_path: Path) -> None:
-    """It writes none while it downloads data. Here they are never read."""
+    """A node writes no events while it downloads data. This test simulates that by never reading them."""
     run, traffic_log = OpenRun(id="run", title="", ticket=begin(start, tmp_path)), TrafficLog(tmp_path / "traffic.json")
     processes, launch = AttachedProcesses(), Launch(("--listen", LOOPBACK), False, PACED)
     try:
@@ -144,14 +144,14 @@ def test_a_node_reports_its_traffic_without_events(start: Start, tmp_path: Path)
 
 
 class Person:
-    """Sits at the machine and plays a story of steps: (condition, what to do once it holds)."""
+    """A user who performs a script of (condition, action) steps. Also serves as the supervisor's console."""
 
-    def __init__(self, *story: tuple[Callable[[Supervisor], Any], Callable[[Supervisor], Any]]) -> None:
-        self.story, self.shown = list(story), list[VolunteerStatus]()
+    def __init__(self, *script: tuple[Callable[[Supervisor], Any], Callable[[Supervisor], Any]]) -> None:
+        self.script, self.shown = list(script), list[VolunteerStatus]()
 
     def poll(self, supervisor: Supervisor) -> None:
-        if self.story and self.story[0][0](supervisor):
-            self.story.pop(0)[1](supervisor)
+        if self.script and self.script[0][0](supervisor):
+            self.script.pop(0)[1](supervisor)
 
     def show(self, status: VolunteerStatus) -> None:
         self.shown.append(status)
@@ -186,7 +186,7 @@ def test_a_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_
         traffic_log, launch = TrafficLog(tmp_path / "traffic.json"), Launch(("--listen", LOOPBACK), False, PACED)
         policy = PausePolicy(Limits(only_idle=True), traffic_log, tmp_path, tmp_path, (nobody, nobody), person.say)
         Supervisor(ticket, store, policy, traffic_log, person, launch=launch, on_round=person.poll).run()
-        assert not person.story and person.shown[-1].state == "over"
+        assert not person.script and person.shown[-1].state == "over"
 
     terminal(tmp_path, "pts/0", 900)
     store = RunStore(tmp_path / "runs")
@@ -199,12 +199,12 @@ def test_a_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_
             (has_exchanged, lambda supervisor: start("stop", "--run", tmp_path / "owner", "--yes", name="stop")),
         )
     )
-    supervise(Person())  # started again, it has nothing to do
+    supervise(Person())  # after a restart, the run is known to be over
 
 
 @pytest.mark.root
 def test_a_cap_is_not_exceeded_by_more_than_one_percent(start: Start, tmp_path: Path) -> None:
-    """As the network device counts it, packet headers included."""
+    """Traffic is measured at the network interface, including packet headers."""
     cap = 5_000_000
     with two_machines() as (here, there):
         ticket = begin(start, tmp_path, listen=f"tcp://{here.ip}:7700", prefix=here.prefix)
@@ -220,5 +220,5 @@ def test_a_cap_is_not_exceeded_by_more_than_one_percent(start: Start, tmp_path: 
         passed = there.ip_bytes() - before
         told = statuses(volunteer)[-1]
     print(f"{passed:,} bytes on the wire, {told['bytes_sent'] + told['bytes_received']:,} counted, {cap:,} allowed")
-    assert 0 < passed <= 1.01 * cap  # it stops three seconds' worth before, however much that is on this machine
+    assert 0 < passed <= 1.01 * cap  # the node stops 3 s of traffic early, an amount that depends on the machine
     assert 0.95 * passed < told["bytes_sent"] + told["bytes_received"] < 1.5 * passed

@@ -1,4 +1,4 @@
-"""When a volunteer pauses, and what it says then."""
+"""Tests when a volunteer pauses, and the reason that it gives."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Machine:
 
 @pytest.mark.posix("/dev and /sys")
 def test_what_cannot_be_known_is_said_once(tmp_path: Path) -> None:
-    """With what to do about it; and then the volunteer trains."""
+    """Each warning includes advice, and does not stop the volunteer from training."""
     machine = Machine(tmp_path, only_idle=True)
     assert machine.pause() is None and machine.pause() is None
     assert [line.partition(":")[0] for line in machine.said] == [
@@ -42,7 +42,7 @@ def test_what_cannot_be_known_is_said_once(tmp_path: Path) -> None:
 
 @pytest.mark.posix("/dev and /sys")
 def test_a_key_press_ends_it_for_five_minutes(tmp_path: Path) -> None:
-    """By the terminals, and by the desktop."""
+    """Input can come from a terminal or from the desktop."""
     terminal(tmp_path, "pts/0", 400, NOW.timestamp())
     machine = Machine(tmp_path, only_idle=True, session=bus(GetIdletime=400_000))
     assert machine.pause() is None
@@ -71,9 +71,9 @@ def test_hours(tmp_path: Path) -> None:
     assert machine.pause(NOW.replace(hour=23)) is None
 
 
-@pytest.mark.parametrize("per_s", [0, 10_000, 1_000_000])
+@pytest.mark.parametrize("bytes_per_s", [0, 10_000, 1_000_000])
 def test_a_cap_is_never_passed_by_more_than_a_hundredth(tmp_path: Path, per_s: float) -> None:
-    """A node tells once a second what has passed, and needs two to leave: at any speed that is foreseen."""
+    """A node reports its traffic once a second and takes two seconds to leave. The margin must cover that."""
     cap = cap_of("100MB/month")
     machine = Machine(tmp_path, traffic=cap)
     step = int(per_s or 50_000)
@@ -83,9 +83,9 @@ def test_a_cap_is_never_passed_by_more_than_a_hundredth(tmp_path: Path, per_s: f
     machine.traffic_log.add(Used(0, int(2 * per_s)), NOW.date())  # while it leaves
     assert 0.95 * cap.bytes < machine.traffic_log.of("month", NOW.date()).both <= 1.01 * cap.bytes
     machine.traffic_log.write()
-    assert machine.pause(is_running=False) == pause, "nor does it begin again for the little that is left"
+    assert machine.pause(is_running=False) == pause, "too little is left to start a node again"
     assert machine.pause(datetime(2027, 1, 1), is_running=False) is None
-    assert Machine(tmp_path, traffic=cap).pause(is_running=False), "nor after a restart"
+    assert Machine(tmp_path, traffic=cap).pause(is_running=False), "the pause must survive a restart"
 
 
 def test_a_cap_that_was_reached_on_a_wrong_date_ends_with_that_date(tmp_path: Path) -> None:

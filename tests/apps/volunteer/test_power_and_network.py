@@ -1,4 +1,4 @@
-"""Battery, metered connections and saturated ones."""
+"""Tests the detection of battery power, metered connections and saturated connections."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ from gossip.apps.volunteer.power_and_network import is_full, is_metered, on_batt
 
 @pytest.mark.posix("/sys")
 def test_a_laptop_on_its_battery(tmp_path: Path) -> None:
-    """Plugged in or not; and a mouse whose own battery is in use says nothing."""
+    """A wireless mouse's battery must be ignored."""
     assert on_battery(tmp_path) is None
     supply(tmp_path, "hidpp_battery_0", type="Battery", scope="Device", status="Discharging")
     assert on_battery(tmp_path) is False
     supply(tmp_path, "BAT0", type="Battery", status="Discharging")
     supply(tmp_path, "AC", type="Mains", online="0")
     assert on_battery(tmp_path) is True
-    supply(tmp_path, "AC", type="Mains", online="1")  # it may lose charge even so, under load
+    supply(tmp_path, "AC", type="Mains", online="1")  # under load, a battery can discharge while plugged in
     assert on_battery(tmp_path) is False
 
 
 def test_network_manager_knows_phones() -> None:
-    """NMMetered: yes, no, and a guess for each."""
+    """The NMMetered values are unknown, yes, no, guessed yes and guessed no."""
     assert [is_metered(bus(Metered=value)) for value in range(5)] == [None, True, False, True, False]
     assert is_metered(nobody) is None
 
 
 def test_a_connection_that_other_traffic_saturates() -> None:
-    """What a node says of its packets: they wait for half a second before they leave."""
+    """The connection is saturated if five reports in a row show a queueing delay of half a second."""
     assert is_full([0.7] * 5)
-    assert not is_full([0.12] * 5)  # its own queue
+    assert not is_full([0.12] * 5)  # the delay that the node itself causes
     assert not is_full([0.0, 0.0, 0.7, 0.7, 0.7])  # one late answer
     assert not is_full([0.7])
 
 
 def test_a_mac_on_its_battery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has no /sys. One without a battery is always plugged in."""
+    """macOS has no /sys. A Mac without a battery counts as plugged in."""
     monkeypatch.setattr(sys, "platform", "darwin")
     batteries = iter([SimpleNamespace(power_plugged=False), SimpleNamespace(power_plugged=True), None])
     monkeypatch.setattr(psutil, "sensors_battery", lambda: next(batteries))
