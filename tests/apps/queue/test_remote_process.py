@@ -27,39 +27,39 @@ class Queue:
         self._machine, self.folder = machine, folder
         self._variables = os.environ | {"GOSSIP_QUEUE": str(folder / "queue.sqlite")} | variables
 
-    def __call__(self, *words: str, within: tuple[str, ...] = ()) -> str:
+    def __call__(self, *args: str, wrapper: tuple[str, ...] = ()) -> str:
         """Run `gossip queue` with the arguments, under the command `wrapper` if given, and return its output."""
-        command = [*self._machine.prefix, *within, sys.executable, "-P", "-m", "gossip", "queue", *words]
-        found = subprocess.run(
+        command = [*self._machine.prefix, *wrapper, sys.executable, "-P", "-m", "gossip", "queue", *args]
+        result = subprocess.run(
             command, cwd=self.folder, env=self._variables, capture_output=True, text=True, check=False, timeout=120
         )
-        assert found.returncode == 0, found.stderr
-        return found.stdout
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def jobs(self) -> dict[int, Job]:
         with Store(self.folder / "queue.sqlite") as store:
             return {job.id: job for job in store.jobs()}
 
-    def wait_for_end(self, number: int) -> None:
+    def wait_for_end(self, job_id: int) -> None:
         """Wait until the job's command has exited, which may be later than its cancellation."""
-        poll(lambda: self.jobs()[number].pid == 0, f"the command of job {number} has ended")
+        poll(lambda: self.jobs()[job_id].pid == 0, f"the command of job {job_id} has ended")
 
     def wait_for(self, states: dict[int, str]) -> None:
         try:
-            poll(lambda: {number: job.state for number, job in self.jobs().items()} == states, f"jobs are {states}")
+            poll(lambda: {job_id: job.state for job_id, job in self.jobs().items()} == states, f"jobs are {states}")
         except BaseException:
             print(*self.jobs().values(), sep="\n")
             raise
 
 
 # A program that saves when it is asked to end, started by a shell that does not wait for it.
-SAVES = (
+SAVE_ON_TERM = (
     'sh -c \'trap "sleep 1; echo saved >> log; exit" TERM; echo $$ > pid.new; mv pid.new pid; '
     "while true; do sleep 0.1; done'; echo over"
 )
 
 
-def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
+def test_ssh_jobs_run_in_order_and_save_before_ending(tmp_path: Path) -> None:
     """Metrics reach the local run. A remote job saves and ends when it is cancelled or the connection drops."""
     if SSHD is None:
         pytest.skip("needs sshd (openssh-server)")
@@ -77,9 +77,9 @@ def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
         try:
             host.wait_for_sshd()
             queue = Queue(user, tmp_path, PATH=f"{tmp_path}/bin:{os.environ['PATH']}")
-            there = ("add", "--on", f"root@{host.ip}")
-            queue(*there, "--name", "one", "--folder", "~/my work", "--", "sh", "-c", "echo loss=0.5; pwd; exit 3")
-            queue(*there, f"cd; echo step=7 loss=0.25; {SAVES}")
+            add_remote = ("add", "--on", f"root@{host.ip}")
+            queue(*add_remote, "--name", "one", "--folder", "~/my work", "--", "sh", "-c", "echo loss=0.5; pwd; exit 3")
+            queue(*add_remote, f"cd; echo step=7 loss=0.25; {SAVE_ON_TERM}")
             wait_until((host.home / "pid").exists, 60.0, "the second job runs there")
             assert [job["state"] for job in json.loads(queue("--json"))["jobs"]] == ["running", "failed"]
             assert f"{host.home}/my work" in queue("log", "1")
@@ -91,7 +91,9 @@ def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
             assert not is_running(pid) and (host.home / "log").read_text() == "saved\n"
 
             (host.home / "pid").unlink()
-            queue(*there, f"cd; exec >/dev/null 2>&1; {SAVES}")  # output to a closed connection would be SIGPIPE
+            queue(
+                *add_remote, f"cd; exec >/dev/null 2>&1; {SAVE_ON_TERM}"
+            )  # output to a closed connection would be SIGPIPE
             wait_until((host.home / "pid").exists, 60.0, "the third job runs there")
             pid = int((host.home / "pid").read_text())
             host.end_sshd()  # tests/process/test_remote_process.py covers a connection that goes silent
@@ -102,20 +104,20 @@ def test_a_host_that_ssh_reaches(tmp_path: Path) -> None:
             host.end_sshd()
 
 
-def test_a_cluster(tmp_path: Path) -> None:
+def test_slurm_job_ends_with_the_queue_job(tmp_path: Path) -> None:
     """Covers both cancellation and the death of the local supervisor."""
     with machines(2) as (login, node), slurm(tmp_path / "slurm", login, [node]) as cluster:
         folder = tmp_path / "work"
         folder.mkdir()
         queue = Queue(login, folder, SLURM_CONF=str(cluster.configuration))
-        there = ("add", "--on", "slurm", "--cores")
-        queue(*there, "2", "--name", "one", "echo loss=0.5 on $SLURM_CPUS_PER_TASK in $PWD")
+        add_remote = ("add", "--on", "slurm", "--cores")
+        queue(*add_remote, "2", "--name", "one", "echo loss=0.5 on $SLURM_CPUS_PER_TASK in $PWD")
         queue.wait_for({1: "done"})
         assert queue("log", "1").splitlines()[-1] == f"loss=0.5 on 2 in {folder}"  # srun may have said that it waits
         assert '"loss":0.5' in (folder / "runs/one/events.jsonl").read_text()
 
-        queue(*there, "1", SAVES)
-        queue(*there, "1", "sleep 600")
+        queue(*add_remote, "1", SAVE_ON_TERM)
+        queue(*add_remote, "1", "sleep 600")
         poll(lambda: (folder / "pid").exists() and cluster.jobs() == ["RUNNING"] * 2, "both run")
         queue("cancel", "2")
         queue.wait_for_end(2)
@@ -125,20 +127,20 @@ def test_a_cluster(tmp_path: Path) -> None:
         poll(lambda: cluster.jobs() == [], "nothing is left there")
 
 
-def test_a_job_that_was_added_within_a_clusters_job(tmp_path: Path) -> None:
+def test_job_added_inside_slurm_allocation_does_not_inherit_it(tmp_path: Path) -> None:
     """A Slurm job gets its own allocation, and a local job does not see the variables of an ended one."""
     with machines(2) as (login, node), slurm(tmp_path / "slurm", login, [node]) as cluster:
         folder = tmp_path / "work"
         folder.mkdir()
         queue = Queue(login, folder, SLURM_CONF=str(cluster.configuration), SLURM_PARTITION="cpu")
-        within = ("salloc", "--quiet", "--ntasks=1", "--job-name=outer")
-        tell = "echo ${SLURM_JOB_ID:-none} ${SLURM_JOB_NAME:-none} $SLURM_PARTITION"
-        queue("add", "--on", "slurm", tell, within=within)
-        queue("add", "--cores", "1", f"while ! [ -e go ]; do sleep 0.1; done; {tell}", within=within)
-        queue("add", "--after", "2", tell, within=within)
+        wrapper = ("salloc", "--quiet", "--ntasks=1", "--job-name=outer")
+        print_variables = "echo ${SLURM_JOB_ID:-none} ${SLURM_JOB_NAME:-none} $SLURM_PARTITION"
+        queue("add", "--on", "slurm", print_variables, wrapper=wrapper)
+        queue("add", "--cores", "1", f"while ! [ -e go ]; do sleep 0.1; done; {print_variables}", wrapper=wrapper)
+        queue("add", "--after", "2", print_variables, wrapper=wrapper)
         queue.wait_for({1: "done", 2: "running", 3: "waiting"})
         (folder / "go").touch()
         queue.wait_for({1: "done", 2: "done", 3: "done"})
-        number, name, partition = queue("log", "1").splitlines()[-1].split()  # before it, srun may say that it waits
-        assert int(number) > 1 and name != "outer" and partition == "cpu"
+        job_id, name, partition = queue("log", "1").splitlines()[-1].split()  # before it, srun may say that it waits
+        assert int(job_id) > 1 and name != "outer" and partition == "cpu"
         assert queue("log", "3") == "none none cpu\n"

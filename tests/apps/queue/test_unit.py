@@ -15,7 +15,7 @@ from gossip.deploy.systemd import QUEUE_UNIT, queue_unit_text
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs a POSIX system with systemd-analyze")
-def test_systemd_understands_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unit_passes_systemd_analyze(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_QUEUE", str(tmp_path / 'a folder, "50%" of it $HOME' / "queue.sqlite"))
     path = tmp_path / QUEUE_UNIT
     path.write_text(queue_unit_text())
@@ -31,7 +31,7 @@ def test_systemd_understands_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert (verified.returncode, verified.stderr) == (0, "")
 
 
-def test_installed_it_lies_where_the_users_systemd_looks(tmp_path: Path) -> None:
+def test_install_writes_unit_to_user_config(tmp_path: Path) -> None:
     environment = {"XDG_CONFIG_HOME": str(tmp_path), "GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}
     result = CliRunner().invoke(cli, ["queue", "unit", "--install"], env=environment)
     assert result.exit_code == 0, result.output
