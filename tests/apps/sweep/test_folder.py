@@ -22,7 +22,7 @@ def base(tmp_path: Path, text: str = TEXT, samples: int = 0) -> Base:
     return Base(text, tmp_path / "small.toml", {"data.sample": "10%"}, samples)
 
 
-def test_what_ended_is_there_again_and_half_a_line_is_not(tmp_path: Path) -> None:
+def test_reopening_keeps_records_and_skips_a_torn_line(tmp_path: Path) -> None:
     """After a crash during a write, that trial is repeated and the next record starts on a new line."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
     folder.keep(POINTS)
@@ -31,21 +31,21 @@ def test_what_ended_is_there_again_and_half_a_line_is_not(tmp_path: Path) -> Non
     assert json.loads((tmp_path / "s" / "trials.jsonl").read_text()) == RECORD
     with (tmp_path / "s" / "trials.jsonl").open("a") as file:
         file.write('{"trial": 2, "point": {"train.ba')
-    again = open_folder(tmp_path / "s", base(tmp_path))
-    assert list(again.records) == [Trial(1, POINTS[0], 1).key]
-    again.add(progress_of(RECORD | {"trial": 2, "point": POINTS[1]}))
-    again.close()
+    reopened = open_folder(tmp_path / "s", base(tmp_path))
+    assert list(reopened.records) == [Trial(1, POINTS[0], 1).key]
+    reopened.add(progress_of(RECORD | {"trial": 2, "point": POINTS[1]}))
+    reopened.close()
     assert len(read_folder(tmp_path / "s").records) == 2
 
 
-def test_a_wider_sweep_adds_rows_and_changes_no_number(tmp_path: Path) -> None:
+def test_extending_a_sweep_keeps_row_numbers(tmp_path: Path) -> None:
     """Somebody may have written down that trial 2 was good."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
     assert folder.keep(POINTS) == [(1, POINTS[0]), (2, POINTS[1])]
     folder.close()
-    again = open_folder(tmp_path / "s", base(tmp_path))
-    assert again.keep([{"train.batch": 8}, POINTS[1]]) == [(2, POINTS[1]), (3, {"train.batch": 8})]
-    again.close()
+    reopened = open_folder(tmp_path / "s", base(tmp_path))
+    assert reopened.keep([{"train.batch": 8}, POINTS[1]]) == [(2, POINTS[1]), (3, {"train.batch": 8})]
+    reopened.close()
     assert read_folder(tmp_path / "s").base.text == TEXT
 
 
@@ -60,7 +60,7 @@ def test_another_sweep_is_refused(tmp_path: Path, text: str, samples: int) -> No
     open_folder(tmp_path / "s", base(tmp_path, "# a new comment\n" + TEXT)).close()
 
 
-def test_a_sweep_whose_recipe_has_changed_is_another(tmp_path: Path) -> None:
+def test_changed_recipe_counts_as_a_different_sweep(tmp_path: Path) -> None:
     """The experiment file is unchanged, but the recipe that it refers to is not."""
     recipe = tmp_path / "own.toml"
     glyphs = (Path(__file__).parents[3] / "datasets" / "glyphs.toml").read_text()
@@ -74,7 +74,7 @@ def test_a_sweep_whose_recipe_has_changed_is_another(tmp_path: Path) -> None:
         open_folder(tmp_path / "s", base(tmp_path, text))
 
 
-def test_two_do_not_sweep_in_one_folder(tmp_path: Path) -> None:
+def test_open_folder_is_exclusive(tmp_path: Path) -> None:
     folder = open_folder(tmp_path / "s", base(tmp_path))
     with pytest.raises(SpecError, match="another process sweeps in this folder"):
         open_folder(tmp_path / "s", base(tmp_path))
@@ -83,7 +83,7 @@ def test_two_do_not_sweep_in_one_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [None, "", "[]", '{"rows": 5}', "{"])
-def test_what_is_no_sweep_is_named(tmp_path: Path, content: str | None) -> None:
+def test_read_folder_rejects_missing_or_damaged_file(tmp_path: Path, content: str | None) -> None:
     if content is not None:
         (tmp_path / "sweep.json").write_text(content)
     with pytest.raises(SpecError, match=r"no sweep there|cannot be read"):
@@ -96,14 +96,14 @@ def test_every_row_has_its_first_seed_before_any_has_its_second() -> None:
     assert [(trial.number, trial.seed) for trial in trials] == [(1, 2**32 - 1), (2, 2**32 - 1), (1, 0), (2, 0)]
 
 
-def test_a_sweep_begun_before_scaling_existed_is_promoted_without_it_even_after_more_trials(tmp_path: Path) -> None:
+def test_legacy_sweep_never_gains_adds_scaling(tmp_path: Path) -> None:
     folder = open_folder(tmp_path / "s", base(tmp_path))
     folder.keep(POINTS)
     folder.close()
     assert read_folder(tmp_path / "s").adds_scaling
     saved = json.loads((tmp_path / "s" / "sweep.json").read_text())
     (tmp_path / "s" / "sweep.json").write_text(json.dumps({key: saved[key] for key in ("identity", "base", "rows")}))
-    again = open_folder(tmp_path / "s", base(tmp_path))
-    again.keep([{"train.batch": 8}])
-    again.close()
+    reopened = open_folder(tmp_path / "s", base(tmp_path))
+    reopened.keep([{"train.batch": 8}])
+    reopened.close()
     assert not read_folder(tmp_path / "s").adds_scaling

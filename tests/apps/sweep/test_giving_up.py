@@ -24,12 +24,12 @@ def test_half_of_many_trials_finish(tmp_path: Path) -> None:
     rows = folder.keep([{"train.learning_rate": rate} for rate in rates])
     trials = trials_of(rows, 1, 1)
     sweep = Sweep(folder, rows, trials, Pool({}, 1, tmp_path), stop_early=True)
-    ends = []
+    outcomes = []
     for trial in trials:
-        said = {"key": trial.key, "accuracy": trial.point["train.learning_rate"], "loss": 1.0, "samples": 1}
+        message = {"key": trial.key, "accuracy": trial.point["train.learning_rate"], "loss": 1.0, "samples": 1}
         sweep._progress[trial.key] = progress = Progress(trial.number, trial.point, trial.seed)
         while len(progress.accuracies) < EVALUATIONS and not progress.why:
-            sweep._on_message(trial, said)
-        ends.append("stopped" if progress.why else "finished")
-        sweep._on_message(trial, {"end": ends[-1], "samples": 1, "seconds": 1.0})
-    assert ends.count("finished") >= 0.45 * TRIALS
+            sweep._on_message(trial, message)
+        outcomes.append("stopped" if progress.why else "finished")
+        sweep._on_message(trial, {"end": outcomes[-1], "samples": 1, "seconds": 1.0})
+    assert outcomes.count("finished") >= 0.45 * TRIALS

@@ -44,37 +44,42 @@ blocks = 0.25
 """
 
 
-def written(tmp_path: Path, text: str, point: dict[str, Any]) -> tuple[str, bool]:
+def promote(tmp_path: Path, text: str, point: dict[str, Any]) -> tuple[str, bool]:
     base = Base(text, tmp_path / "mine.toml", {"data.sample": "10%"})
     return promoted(base, point, tmp_path / "best.toml", adds_scaling=True)
 
 
 def test_values_change_and_comments_stay(tmp_path: Path) -> None:
     point = {"train.batch": 64, "train.learning_rate": 0.03, "train.momentum": 0.5}
-    text, has_comments = written(tmp_path, TEXT, point)
+    text, has_comments = promote(tmp_path, TEXT, point)
     assert has_comments
-    gone, new = (set(a.splitlines()) - set(b.splitlines()) for a, b in ((TEXT, text), (text, TEXT)))
-    assert gone == {'batch = 32   # "as # usual"', "  learning_rate=0.1"}
-    assert new == {'batch = 64   # "as # usual"', "  learning_rate=0.03", "momentum = 0.5", 'scaling = "members"'}
+    removed_lines, added_lines = (set(a.splitlines()) - set(b.splitlines()) for a, b in ((TEXT, text), (text, TEXT)))
+    assert removed_lines == {'batch = 32   # "as # usual"', "  learning_rate=0.1"}
+    assert added_lines == {
+        'batch = 64   # "as # usual"',
+        "  learning_rate=0.03",
+        "momentum = 0.5",
+        'scaling = "members"',
+    }
     experiment = parse(text, tmp_path / "best.toml")
     assert (experiment.train.batch, experiment.train.momentum, experiment.seed) == (64, 0.5, 3)
     assert experiment.data.sample == ""  # the sweep's --sample is not copied
 
 
-def test_a_file_that_says_how_it_scales_keeps_that(tmp_path: Path) -> None:
-    text, _ = written(tmp_path, '[model]\npreset = "mlp"\n[train]\nscaling = "none"', {"train.batch": 8})
+def test_promotion_keeps_explicit_scaling(tmp_path: Path) -> None:
+    text, _ = promote(tmp_path, '[model]\npreset = "mlp"\n[train]\nscaling = "none"', {"train.batch": 8})
     assert parse(text, tmp_path / "x.toml").train.scaling == "none"
 
 
-def test_layers_make_way_for_a_preset_and_lists_for_lists(tmp_path: Path) -> None:
-    text, has_comments = written(tmp_path, TEXT, {"model.preset": "lenet"})
+def test_promoted_preset_or_layers_replace_existing_layers(tmp_path: Path) -> None:
+    text, has_comments = promote(tmp_path, TEXT, {"model.preset": "lenet"})
     assert has_comments and "dense 64" not in text and parse(text, tmp_path / "x.toml").model.preset == "lenet"
-    text, has_comments = written(tmp_path, TEXT, {"model.layers": ["dense 7", "relu", "dense 10"]})
+    text, has_comments = promote(tmp_path, TEXT, {"model.layers": ["dense 7", "relu", "dense 10"]})
     assert has_comments and parse(text, tmp_path / "x.toml").model.layers[0] == "dense 7"
 
 
 def test_a_section_that_is_missing_is_added(tmp_path: Path) -> None:
-    text, has_comments = written(tmp_path, '[model]\npreset = "mlp"  # small', {"train.batch": 8, "data.sample": "5%"})
+    text, has_comments = promote(tmp_path, '[model]\npreset = "mlp"  # small', {"train.batch": 8, "data.sample": "5%"})
     assert has_comments and "# small" in text
     experiment = parse(text, tmp_path / "x.toml")
     assert (experiment.train.batch, experiment.data.sample) == (8, "5%")
@@ -91,24 +96,24 @@ def test_a_section_that_is_missing_is_added(tmp_path: Path) -> None:
     ids=["dotted keys", "inline tables", "quoted keys", "sections"],
 )
 @pytest.mark.parametrize(("encoding", "newline"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")])
-def test_files_as_people_save_them_keep_their_comments(tmp_path: Path, text: str, encoding: str, newline: str) -> None:
+def test_comments_survive_any_toml_layout_and_encoding(tmp_path: Path, text: str, encoding: str, newline: str) -> None:
     """One key is changed, one is added, one replaces another, and one needs a new section."""
     (tmp_path / "mine.toml").write_text(text, encoding=encoding, newline=newline)
     base = read_sweep(tmp_path / "mine.toml", ("train.batch=8",), {}).base
     point = {"train.batch": 8, "train.momentum": 0.5, "model.layers": ["dense 10"], "data.sample": "5%"}
-    new, has_comments = promoted(base, point, tmp_path / "mine.toml")
-    assert has_comments and "# mine" in new and "\r" not in new
-    assert parse(new, base.path) == parse(text, base.path, point)
+    new_text, has_comments = promoted(base, point, tmp_path / "mine.toml")
+    assert has_comments and "# mine" in new_text and "\r" not in new_text
+    assert parse(new_text, base.path) == parse(text, base.path, point)
 
 
-def test_a_wrong_edit_is_never_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incorrect_edit_falls_back_to_a_generated_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The experiment is then written out in full, without comments."""
     monkeypatch.setattr("gossip.apps.sweep.promote.edited", lambda text, changes: text)
-    text, has_comments = written(tmp_path, TEXT, {"train.batch": 8})
+    text, has_comments = promote(tmp_path, TEXT, {"train.batch": 8})
     assert not has_comments and parse(text, tmp_path / "x.toml").train.batch == 8
 
 
-def test_a_recipe_beside_the_file_is_found_from_elsewhere(tmp_path: Path) -> None:
+def test_recipe_path_is_made_relative_to_the_output(tmp_path: Path) -> None:
     (tmp_path / "here").mkdir()
     (tmp_path / "there").mkdir()
     recipe = (Path(__file__).parents[3] / "datasets" / "glyphs.toml").read_text()
@@ -120,14 +125,14 @@ def test_a_recipe_beside_the_file_is_found_from_elsewhere(tmp_path: Path) -> Non
     assert has_comments and "# ours" in text and load(out).recipe.name == "glyphs"
 
 
-def test_a_model_to_begin_with_is_found_from_elsewhere(tmp_path: Path) -> None:
+def test_init_path_is_made_relative_to_the_output(tmp_path: Path) -> None:
     """The path may come from the file or from the sweep's grid."""
     for folder in ("here", "there"):
         (tmp_path / folder).mkdir()
     layers = resolve_layers(preset_layers("mlp"), (28, 28, 1), 10)
-    numbers = np.zeros(list(layout_of(layers).values())[-1].end, np.float32)
+    weights = np.zeros(list(layout_of(layers).values())[-1].end, np.float32)
     for seed, name in enumerate(("a", "b")):
-        content = pack(layers, [f"class {n}" for n in range(10)], (0.2,), (1.0,), numbers + seed)
+        content = pack(layers, [f"class {n}" for n in range(10)], (0.2,), (1.0,), weights + seed)
         (tmp_path / "here" / f"{name}.safetensors").write_bytes(content)
     base = Base('[model]\npreset = "mlp"\ninit = "a.safetensors"  # ours\n', tmp_path / "here" / "mine.toml")
     out = tmp_path / "there" / "best.toml"
@@ -141,10 +146,10 @@ values = st.integers(-9, 9) | st.text(max_size=9) | st.lists(st.text(max_size=5)
 
 
 @given(st.dictionaries(st.sampled_from(["a", "b.x", "b.y", "c.z"]), values), values, st.text("# \t'\"", max_size=6))
-def test_what_is_edited_reads_as_it_was_meant(changes: dict[str, Any], old: Any, comment: str) -> None:
+def test_edited_toml_parses_to_the_expected_values(changes: dict[str, Any], old: Any, comment: str) -> None:
     """This must hold for arbitrary values and comments."""
     text = f"a = {json.dumps(old, ensure_ascii=False)} #{comment}\n# [b]\n[b]\nx = 1 #{comment}\n[c] #{comment}\n"
-    if any(ord(sign) < 32 or ord(sign) == 127 or 0xD800 <= ord(sign) <= 0xDFFF for sign in str(old)):
+    if any(ord(char) < 32 or ord(char) == 127 or 0xD800 <= ord(char) <= 0xDFFF for char in str(old)):
         return
     try:
         expected = tomllib.loads(text)

@@ -13,7 +13,7 @@ def trial(number: int, state: str, *accuracies: float, seed: int = 1, why: str =
     return Progress(number, {"train.batch": number}, seed, state, why, list(accuracies), 0.5, 100, 1.0)
 
 
-def test_finished_ones_come_first_by_accuracy_and_lost_ones_last() -> None:
+def test_ranking_sorts_by_state_then_accuracy() -> None:
     """A stopped trial ranks lower despite a high accuracy, which was measured on only part of the validation set."""
     trials = [
         trial(1, "diverged", 0.1),
@@ -23,12 +23,12 @@ def test_finished_ones_come_first_by_accuracy_and_lost_ones_last() -> None:
         trial(5, "finished", 0.9),
         trial(6, "failed"),
     ]
-    found = ranking(ROWS, trials)
-    assert [row.number for row in found] == [5, 2, 3, 4, 7, 1, 6]
-    assert found[1].accuracy == 0.8 and found[5].accuracy is None
+    rows = ranking(ROWS, trials)
+    assert [row.number for row in rows] == [5, 2, 3, 4, 7, 1, 6]
+    assert rows[1].accuracy == 0.8 and rows[5].accuracy is None
 
 
-def test_seeds_make_one_row_that_is_as_good_as_its_worst_end() -> None:
+def test_row_averages_seeds_and_takes_the_worst_state() -> None:
     """A learning rate that diverges with any seed should not be promoted."""
     good, bad = ranking(
         ROWS[:2],
@@ -44,6 +44,6 @@ def test_seeds_make_one_row_that_is_as_good_as_its_worst_end() -> None:
     assert (bad.state, bad.accuracy, bad.why) == ("diverged", None, "nan")
 
 
-def test_a_record_is_the_trial() -> None:
-    done = trial(3, "stopped", 0.1, 0.2, why="worse")
-    assert progress_of(done.record()) == done
+def test_trial_record_round_trips() -> None:
+    progress = trial(3, "stopped", 0.1, 0.2, why="worse")
+    assert progress_of(progress.record()) == progress

@@ -26,11 +26,11 @@ from gossip.errors import SpecError
         ("train.batch=32", [32]),
     ],
 )
-def test_values_are_read_as_they_are_typed(word: str, values: list[object]) -> None:
-    assert list(read_words([word]).values()) == [values]
+def test_grid_argument_values_are_parsed(argument: str, values: list[object]) -> None:
+    assert list(read_words([argument]).values()) == [values]
 
 
-def test_a_sweep_file_says_the_same() -> None:
+def test_grid_table_is_parsed() -> None:
     """TOML turns dotted keys into nested tables."""
     table = {"train": {"learning_rate": "1e-3..1", "batch": [32, "auto"]}, "data": {"sample": ["5%"]}}
     assert read_table(table, "s.toml") == {
@@ -61,10 +61,10 @@ def test_a_sweep_file_says_the_same() -> None:
         ("train.batch=1-2..9", "expected two numbers"),
     ],
 )
-def test_a_mistake_is_named_with_what_was_meant(word: str, said: str) -> None:
+def test_invalid_grid_argument_gives_a_helpful_error(argument: str, message: str) -> None:
     with pytest.raises(SpecError) as error:
-        read_words([word])
-    assert said in str(error.value)
+        read_words([argument])
+    assert message in str(error.value)
 
 
 def test_a_key_given_twice_is_refused() -> None:
@@ -73,7 +73,7 @@ def test_a_key_given_twice_is_refused() -> None:
         read_words(["train.batch=1", "train.batch=2"])
 
 
-def test_every_key_of_the_file_is_known_or_refused_for_a_reason() -> None:
+def test_sweepable_and_unsweepable_keys_are_disjoint() -> None:
     assert {"train.learning_rate", "train.momentum", "model.preset", "data.sample"} <= set(known_keys())
     assert not set(known_keys()) & set(REFUSED)
 
@@ -83,7 +83,7 @@ def test_a_grid_is_every_combination_once() -> None:
     assert [tuple(point.values()) for point in points] == [(32, 0.1), (32, 0.2), (64, 0.1), (64, 0.2)]
 
 
-def test_a_grid_takes_no_range_and_has_an_end() -> None:
+def test_grid_rejects_ranges_and_too_many_points() -> None:
     with pytest.raises(SpecError, match="works only with --random N"):
         grid(read_words(["train.learning_rate=1e-3..1"]))
     with pytest.raises(SpecError, match=f"at most {POINTS_MAX:,}"):
@@ -92,21 +92,21 @@ def test_a_grid_takes_no_range_and_has_an_end() -> None:
 
 @pytest.mark.slow
 @given(st.integers(0, 2**32 - 1), st.integers(1, 20), st.integers(1, 20))
-def test_more_draws_begin_with_the_same_ones(seed: int, few: int, more: int) -> None:
+def test_larger_draw_extends_the_smaller_one(seed: int, count: int, extra: int) -> None:
     """This lets a random search be extended without repeating trials."""
     choices = read_words(["train.learning_rate=1e-3..1", "train.batch=16..256", "train.momentum=0,0.9"])
-    points = draw(choices, few + more, seed)
-    assert draw(choices, few, seed) == points[:few] and len(points) == few + more
+    points = draw(choices, count + extra, seed)
+    assert draw(choices, count, seed) == points[:count] and len(points) == count + extra
     assert all(1e-3 <= point["train.learning_rate"] <= 1 and 16 <= point["train.batch"] <= 256 for point in points)
     assert all(isinstance(point["train.batch"], int) for point in points)
 
 
-def test_draws_are_even_in_logs() -> None:
+def test_ranges_are_sampled_log_uniformly() -> None:
     """About half of the values should lie below the range's geometric mean."""
     points = draw(read_words(["train.learning_rate=1e-4..1"]), 400, seed=1)
     below = sum(math.log10(point["train.learning_rate"]) < -2 for point in points)
     assert 160 < below < 240
 
 
-def test_draws_from_lists_end_where_there_are_no_more() -> None:
+def test_draw_stops_when_combinations_are_exhausted() -> None:
     assert len(draw(read_words(["train.batch=16,32", "train.momentum=0,0.9"]), 50, seed=3)) == 4

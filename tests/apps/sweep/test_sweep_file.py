@@ -21,17 +21,17 @@ train.batch = [32]
 """
 
 
-def read(tmp_path: Path, *words: str, sweep: str = "", **options: Any) -> SweepRequest:
+def read(tmp_path: Path, *grid: str, sweep: str = "", **options: Any) -> SweepRequest:
     (tmp_path / "small.toml").write_text(SPEC)
     (tmp_path / "sweeps").mkdir(exist_ok=True)
     (tmp_path / "sweeps" / "s.toml").write_text(sweep)
-    return read_sweep(tmp_path / ("sweeps/s.toml" if sweep else "small.toml"), words, options)
+    return read_sweep(tmp_path / ("sweeps/s.toml" if sweep else "small.toml"), grid, options)
 
 
-def test_a_sweep_file_and_options_that_win(tmp_path: Path) -> None:
-    orders = read(tmp_path, sweep=SWEEP)
-    assert len(orders.points) == 2 and orders.seeds == 2 and orders.seed == 4
-    assert orders.base.shared().data.sample == "10%"
+def test_options_override_the_sweep_file(tmp_path: Path) -> None:
+    request = read(tmp_path, sweep=SWEEP)
+    assert len(request.points) == 2 and request.seeds == 2 and request.seed == 4
+    assert request.base.shared().data.sample == "10%"
     wider = read(tmp_path, "train.batch=16,64", sweep=SWEEP, seeds=1, sample=500, stop_early=True)
     assert len(wider.points) == 4 and (wider.seeds, wider.stop_early) == (1, True)
     assert wider.base.shared().data.sample == 500
@@ -50,12 +50,12 @@ def test_a_sweep_file_and_options_that_win(tmp_path: Path) -> None:
         (("train.batch=32",), {"sample": "0%"}, "data.sample = '0%'"),
     ],
 )
-def test_a_value_of_the_wrong_kind_is_the_files_own_error(
-    tmp_path: Path, words: tuple[str, ...], options: dict[str, Any], said: str
+def test_invalid_grid_value_raises_spec_error(
+    tmp_path: Path, grid: tuple[str, ...], options: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(SpecError) as error:
-        read(tmp_path, *words, **options)
-    assert said in str(error.value)
+        read(tmp_path, *grid, **options)
+    assert message in str(error.value)
 
 
 @pytest.mark.parametrize(
@@ -72,16 +72,16 @@ def test_a_value_of_the_wrong_kind_is_the_files_own_error(
         ("[grid]", "[grid", "not valid TOML"),
     ],
 )
-def test_a_mistake_in_a_sweep_file_is_named(tmp_path: Path, old: str, new: str, said: str) -> None:
+def test_invalid_sweep_file_raises_spec_error(tmp_path: Path, old: str, new: str, message: str) -> None:
     with pytest.raises(SpecError) as error:
         read(tmp_path, sweep=SWEEP.replace(old, new))
-    assert said in str(error.value)
+    assert message in str(error.value)
 
 
-def test_the_grid_may_give_what_the_file_needs_to_be_whole(tmp_path: Path) -> None:
+def test_grid_can_supply_a_required_key(tmp_path: Path) -> None:
     """AdamW has no default learning rate, so the experiment is valid only with the grid's value."""
     (tmp_path / "adam.toml").write_text(SPEC + '[train]\noptimizer = "adamw"\n')
-    orders = read_sweep(tmp_path / "adam.toml", ("train.learning_rate=0.001,0.01",), {})
-    assert [orders.base.experiment(point).train.learning_rate for point in orders.points] == [0.001, 0.01]
+    request = read_sweep(tmp_path / "adam.toml", ("train.learning_rate=0.001,0.01",), {})
+    assert [request.base.experiment(point).train.learning_rate for point in request.points] == [0.001, 0.01]
     other = read_sweep(tmp_path / "adam.toml", ("train.learning_rate=0.1",), {})
-    assert other.base.identity() == orders.base.identity()
+    assert other.base.identity() == request.base.identity()

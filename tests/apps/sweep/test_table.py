@@ -23,7 +23,7 @@ TRIALS = [
 ]
 
 
-def shown(width: int) -> str:
+def render_table(width: int) -> str:
     out = io.StringIO()
     console = SweepConsole(Console(file=out, width=width, highlight=False))
     console.show(ranking(ROWS, TRIALS), "small, best first")
@@ -33,14 +33,14 @@ def shown(width: int) -> str:
 @pytest.mark.parametrize("width", [100, 50])
 def test_the_best_is_on_top_and_reasons_are_below(width: int) -> None:
     """A row may lack a key, because an extended sweep can vary different keys."""
-    lines = shown(width).splitlines()
+    lines = render_table(width).splitlines()
     best, other = (next(k for k, line in enumerate(lines) if value in line) for value in ("0.003", " mlp"))
     assert best < other and "97.00% ±1.41" in lines[best] and "finished" in lines[best] and " - " in lines[best]
     assert lines[-1] == "trial 1 stopped: 61.2% after 33%, where the median of 5 was 88.0%"
     assert ("120,000" in lines[best]) == (width == 100)
 
 
-def test_a_line_for_each_trial() -> None:
+def test_trial_result_and_progress_are_formatted_as_lines() -> None:
     """These lines replace the table when there is no terminal."""
     assert one_line(TRIALS[1], with_seed=True) == "trial 2, learning_rate = 0.003, batch = 64, seed 1: 96.00%"
     assert one_line(TRIALS[0], with_seed=False).startswith("trial 1, learning_rate = 0.1, preset = mlp: stopped (61.2%")

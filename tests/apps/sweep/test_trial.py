@@ -23,7 +23,7 @@ from gossip.data.store import Dataset, load_dataset
 from gossip.errors import SpecError
 from gossip.spec import Experiment, load
 
-GLYPHS = 12_000
+GLYPH_COUNT = 12_000
 
 
 def experiment(tmp_path: Path, **changes: object) -> Experiment:
@@ -38,55 +38,55 @@ def dataset() -> Dataset:
     return load_dataset(find_recipe("glyphs"))
 
 
-def test_validation_is_a_tenth_of_every_class_and_nobody_learns_it(tmp_path: Path, dataset: Dataset) -> None:
+def test_validation_split_is_stratified_and_never_trained_on(tmp_path: Path, dataset: Dataset) -> None:
     """This must hold for any data.sample and seed."""
     base = experiment(tmp_path)
-    found = split(base, dataset)
-    assert len(found.dataset.test_labels) == validation_size(base) == GLYPHS // 10
-    held_out = np.setdiff1d(np.arange(GLYPHS), found.rest)
-    assert np.array_equal(found.dataset.test_images, dataset.train_images[held_out])
-    whole, part = np.bincount(dataset.train_labels), np.bincount(found.dataset.test_labels)
-    assert np.abs(part - whole / 10).max() <= 1
+    data_split = split(base, dataset)
+    assert len(data_split.dataset.test_labels) == validation_size(base) == GLYPH_COUNT // 10
+    held_out = np.setdiff1d(np.arange(GLYPH_COUNT), data_split.train_indices)
+    assert np.array_equal(data_split.dataset.test_images, dataset.train_images[held_out])
+    train_counts, validation_counts = np.bincount(dataset.train_labels), np.bincount(data_split.dataset.test_labels)
+    assert np.abs(validation_counts - train_counts / 10).max() <= 1
     for changes in ({}, {"data__sample": "10%"}, {"seed": 5, "data__sample": 600}):
         trial = experiment(tmp_path, **changes)
-        learnt = indices_to_learn(trial, found, base.seed)
-        assert len(learnt) == samples_to_learn(trial) and set(learnt) <= set(found.rest)
+        indices = indices_to_learn(trial, data_split, base.seed)
+        assert len(indices) == samples_to_learn(trial) and set(indices) <= set(data_split.train_indices)
 
 
-def test_a_trials_images_are_shifted_over_the_same_colour(tmp_path: Path, dataset: Dataset) -> None:
+def test_split_keeps_the_mean_used_for_augmentation_padding(tmp_path: Path, dataset: Dataset) -> None:
     assert dataset.mean and split(experiment(tmp_path), dataset).dataset.mean == dataset.mean
 
 
 def test_trials_with_other_seeds_train_on_the_same_samples(tmp_path: Path, dataset: Dataset) -> None:
     """Seeds should vary the initialisation and the batch order, not the training set."""
-    found = split(experiment(tmp_path), dataset)
-    learnt = [indices_to_learn(experiment(tmp_path, data__sample=500, seed=seed), found, 1) for seed in (1, 2)]
-    assert np.array_equal(*learnt)
+    data_split = split(experiment(tmp_path), dataset)
+    indices = [indices_to_learn(experiment(tmp_path, data__sample=500, seed=seed), data_split, 1) for seed in (1, 2)]
+    assert np.array_equal(*indices)
 
 
 def test_a_trial_runs_as_many_epochs_as_the_file_asks_for(tmp_path: Path) -> None:
     """The budget shrinks with the sweep's data.sample, but not with one that the file itself sets."""
-    whole = experiment(tmp_path)
-    assert budget(whole, whole) == 120_000 * 9 // 10
-    assert budget(experiment(tmp_path, data__sample="10%"), whole) == 10_800
+    full_experiment = experiment(tmp_path)
+    assert budget(full_experiment, full_experiment) == 120_000 * 9 // 10
+    assert budget(experiment(tmp_path, data__sample="10%"), full_experiment) == 10_800
     small = experiment(tmp_path, data__sample="10%")
     assert budget(small, small) == 108_000
 
 
 def test_a_trial_is_evaluated_twelve_times_and_last_on_all_samples(tmp_path: Path, dataset: Dataset) -> None:
     base = experiment(tmp_path, train__batch=50)
-    found = split(base, dataset)
+    data_split = split(base, dataset)
 
-    def play() -> tuple[list[TrialEvaluation], str, int]:
+    def train() -> tuple[list[TrialEvaluation], str, int]:
         evaluations: list[TrialEvaluation] = []
-        outcome = run_trial(trainer_of(base, found, 1), 12_010, evaluations.append, lambda: False)
+        outcome = run_trial(trainer_of(base, data_split, 1), 12_010, evaluations.append, lambda: False)
         return evaluations, outcome.end, outcome.samples
 
-    evaluations, end, samples = play()
+    evaluations, end, samples = train()
     assert (end, samples, len(evaluations)) == ("finished", 12_050, EVALUATIONS)
     assert [evaluation.is_last for evaluation in evaluations] == [False] * (EVALUATIONS - 1) + [True]
     assert evaluations[-1].accuracy > 0.7 and round(evaluations[-1].accuracy * 1200, 6).is_integer()
-    assert play() == (evaluations, end, samples)
+    assert train() == (evaluations, end, samples)
 
 
 def test_a_budget_of_one_step_is_evaluated_once(tmp_path: Path, dataset: Dataset) -> None:
@@ -96,17 +96,17 @@ def test_a_budget_of_one_step_is_evaluated_once(tmp_path: Path, dataset: Dataset
     assert [evaluation.is_last for evaluation in evaluations] == [True]
 
 
-def test_a_trial_that_diverges_is_a_row(tmp_path: Path, dataset: Dataset) -> None:
+def test_diverged_trial_returns_an_outcome(tmp_path: Path, dataset: Dataset) -> None:
     """Divergence is a valid result, not an error: the learning rate is too high."""
     base = experiment(tmp_path, train__learning_rate=100, model__preset="lenet", train__warmup=0)
     outcome = run_trial(trainer_of(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: False)
     assert outcome.end == "diverged" and 0 < outcome.samples < 120_000
 
 
-def test_a_trial_is_given_up_between_two_steps(tmp_path: Path, dataset: Dataset) -> None:
-    base, answers = experiment(tmp_path), iter([False, False, True])
+def test_trial_can_be_stopped_between_steps(tmp_path: Path, dataset: Dataset) -> None:
+    base, stop_flags = experiment(tmp_path), iter([False, False, True])
     outcome = run_trial(
-        trainer_of(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: next(answers)
+        trainer_of(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: next(stop_flags)
     )
     assert (outcome.end, outcome.samples) == ("stopped", 64)
 
