@@ -17,14 +17,14 @@ def nobody(*_: str) -> Any:
     raise FileNotFoundError
 
 
-def bus(**answers: Any) -> Callable[..., Any]:
+def bus(**replies: Any) -> Callable[..., Any]:
     """Return a fake bus that looks up its replies by the name of the method or property."""
 
-    def ask(service: str, path: str, method: str, *texts: str) -> Any:
-        name = (texts or (method,))[-1].rpartition(".")[2]
-        if name not in answers:
+    def ask(service: str, path: str, method: str, *args: str) -> Any:
+        name = (args or (method,))[-1].rpartition(".")[2]
+        if name not in replies:
             raise OSError("org.freedesktop.DBus.Error.ServiceUnknown")
-        return ("v", answers[name]) if texts else answers[name]  # a property comes with its signature
+        return ("v", replies[name]) if args else replies[name]  # a property comes with its signature
 
     return ask
 
@@ -48,7 +48,7 @@ def supply(root: Path, name: str, **properties: str) -> None:
 
 def publish(directory: Path, ticket: str, **changes: Any) -> None:
     """Add a signed entry for a run to a directory."""
-    known = {"id": "0" * 32, "title": "a run", "description": "", "ticket": ticket, "members": 3, "until": None}
-    known |= {"memory_bytes": 1, "disk_bytes": 2, "expires": time.time() + 3600} | changes
+    fields = {"id": "0" * 32, "title": "a run", "description": "", "ticket": ticket, "members": 3, "until": None}
+    fields |= {"memory_bytes": 1, "disk_bytes": 2, "expires": time.time() + 3600} | changes
     key = OwnerKey.new()
-    (directory / f"{key.public}.json").write_bytes(signed(Entry(**known), {}, key))
+    (directory / f"{key.public}.json").write_bytes(signed(Entry(**fields), {}, key))

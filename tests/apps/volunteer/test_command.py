@@ -45,8 +45,8 @@ class Home:
             "DBUS_SESSION_BUS_ADDRESS": f"unix:path={path}/no-bus",
         }
 
-    def type(self, *words: str, stdin: str = "") -> Result:
-        return CliRunner().invoke(cli, ["volunteer", *words], env=self.environment, input=stdin)
+    def invoke(self, *args: str, stdin: str = "") -> Result:
+        return CliRunner().invoke(cli, ["volunteer", *args], env=self.environment, input=stdin)
 
 
 @pytest.mark.parametrize(
@@ -65,17 +65,17 @@ class Home:
         (("https://host.example/", "--hours", "night"), "--hours 'night': expected two different times of day"),
     ],
 )
-def test_a_mistake_gets_one_clear_line(tmp_path: Path, words: tuple[str, ...], error: str) -> None:
+def test_invalid_option_gives_a_clear_error(tmp_path: Path, args: tuple[str, ...], error: str) -> None:
     """The error comes before any network access, and with --install before anything is installed."""
-    for more in ((), ("--install",)):
-        found = Home(tmp_path).type(*words, *more).exception
-        assert isinstance(found, GossipError) and error in str(found)
+    for extra_args in ((), ("--install",)):
+        exception = Home(tmp_path).invoke(*args, *extra_args).exception
+        assert isinstance(exception, GossipError) and error in str(exception)
         assert not (tmp_path / "config").exists()
 
 
 def test_options_without_an_address_are_a_mistake(tmp_path: Path) -> None:
     """They would look as if they changed what is installed."""
-    result = Home(tmp_path).type("--hours", "22-7")
+    result = Home(tmp_path).invoke("--hours", "22-7")
     assert result.exit_code == 2 and "these options go with ADDRESS or a TICKET" in result.output
 
 
@@ -84,17 +84,17 @@ def test_only_one_volunteer_runs_on_a_machine(tmp_path: Path) -> None:
     home = Home(tmp_path)
     home.state.mkdir(parents=True)
     lock = RunLock.take(home.state)
-    found = home.type("https://host.example/").exception
-    assert isinstance(found, GossipError) and "runs on this machine already; stop that one first" in str(found)
+    exception = home.invoke("https://host.example/").exception
+    assert isinstance(exception, GossipError) and "runs on this machine already; stop that one first" in str(exception)
     lock.release()
 
 
 @pytest.mark.posix("systemd")
-def test_installed_it_begins_at_each_login(tmp_path: Path) -> None:
+def test_install_enables_the_unit_and_remove_undoes_it(tmp_path: Path) -> None:
     """The ticket is a secret, so it must not appear in the unit and only the user may read it."""
     home = Home(tmp_path)
     ticket = mint(bytes(32), [("127.0.0.1:7700", bytes(32))], now=time.time()).text()
-    result = home.type("-", "--when", "idle", "--hours", "22-7", "--install", stdin=ticket + "\n")
+    result = home.invoke("-", "--when", "idle", "--hours", "22-7", "--install", stdin=ticket + "\n")
     assert result.exit_code == 0, result.output
     unit, link = home.units / VOLUNTEER_UNIT, home.units / "default.target.wants" / VOLUNTEER_UNIT
     assert link.resolve() == unit and "-m gossip volunteer\n" in unit.read_text()
@@ -104,34 +104,37 @@ def test_installed_it_begins_at_each_login(tmp_path: Path) -> None:
     assert str(home.state) in writable and all(Path(path).is_dir() for path in writable.split())
     settings = home.state / "settings.json"
     assert ticket in settings.read_text() and is_private(settings)
-    assert home.type("--remove").exit_code == 0
+    assert home.invoke("--remove").exit_code == 0
     assert not unit.exists() and not link.is_symlink() and not settings.exists()
-    assert "nothing was installed" in home.type("--remove").output
+    assert "nothing was installed" in home.invoke("--remove").output
 
 
 def test_meeting_points_and_the_open_port_reach_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The options must arrive both from the command line and from the installed settings."""
-    given = []
-    monkeypatch.setattr("gossip.apps.volunteer.supervisor.Supervisor.run", lambda it: given.append(it.launch.options))
-    words = (str(tmp_path), "--meet", "a.example,b.example:9", "--open-port")
-    for typed in (words, (*words, "--install"), ()):
-        assert Home(tmp_path).type(*typed).exit_code == 0
-    assert given == [("--open-port", "--meet", "a.example:7701", "--meet", "b.example:9")] * 2
+    node_options = []
+    monkeypatch.setattr(
+        "gossip.apps.volunteer.supervisor.Supervisor.run",
+        lambda supervisor: node_options.append(supervisor.launch.options),
+    )
+    args = (str(tmp_path), "--meet", "a.example,b.example:9", "--open-port")
+    for command_args in (args, (*args, "--install"), ()):
+        assert Home(tmp_path).invoke(*command_args).exit_code == 0
+    assert node_options == [("--open-port", "--meet", "a.example:7701", "--meet", "b.example:9")] * 2
 
 
-def test_a_folder_is_found_from_everywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_saves_an_absolute_directory_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The service starts in the home folder, where a relative path would be wrong."""
     (tmp_path / "public").mkdir()
     monkeypatch.chdir(tmp_path)
     home = Home(tmp_path)
-    assert home.type("public", "--install").exit_code == 0
+    assert home.invoke("public", "--install").exit_code == 0
     assert json.loads((home.state / "settings.json").read_text())["address"] == str(tmp_path / "public")
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs a POSIX system with systemd-analyze")
 def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     home = Home(tmp_path)
-    home.type("https://host.example/", "--install")
+    home.invoke("https://host.example/", "--install")
     (tmp_path / "runtime").mkdir()
     verified = subprocess.run(
         ["systemd-analyze", "verify", "--user", "--man=no", str(home.units / VOLUNTEER_UNIT)],
@@ -145,18 +148,18 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     assert (verified.returncode, verified.stderr) == (0, "")
 
 
-def installed(home: Home, *words: str) -> tuple[list[str], str]:
+def install(home: Home, *args: str) -> tuple[list[str], str]:
     """Install the service, and return the lines of its unit and the command's output."""
-    result = home.type("https://host.example/", "--install", *words)
+    result = home.invoke("https://host.example/", "--install", *args)
     assert result.exit_code == 0, result.output
     return (home.units / VOLUNTEER_UNIT).read_text().splitlines(), result.output
 
 
 @pytest.mark.posix("systemd")
-def test_installed_it_can_take_a_key_from_an_identity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unit_allows_writing_the_identity_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The identity may be created later, and the sandbox allows writing only to folders that the unit lists."""
     home = Home(tmp_path)
-    lines, _ = installed(home)
+    lines, _ = install(home)
     (writable,) = [line.partition("=")[2].split() for line in lines if line.startswith("ReadWritePaths=")]
     assert f"Environment=XDG_CONFIG_HOME={tmp_path}/config" in lines
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
@@ -167,20 +170,20 @@ def test_installed_it_can_take_a_key_from_an_identity(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.posix("systemd")
-def test_installed_it_has_the_priority_that_was_asked_for(tmp_path: Path) -> None:
+def test_unit_has_the_requested_priority(tmp_path: Path) -> None:
     """An idle unit yields only to the other units of its own slice, so it must be beside app.slice."""
-    lines, _ = installed(Home(tmp_path))
+    lines, _ = install(Home(tmp_path))
     assert "Slice=-.slice" in lines and [line for line in lines if "CPUWeight=" in line][-1] == "CPUWeight=idle"
-    lines, _ = installed(Home(tmp_path), "--priority", "normal")
+    lines, _ = install(Home(tmp_path), "--priority", "normal")
     assert not [line for line in lines if line.startswith(("Slice=", "CPUWeight=", "IOWeight="))]
 
 
 @pytest.mark.parametrize("is_restricted", [False, True])
 @pytest.mark.posix("systemd")
-def test_the_unit_starts_where_users_get_no_namespaces(tmp_path: Path, sysctls: Path, is_restricted: bool) -> None:
+def test_unit_omits_sandbox_without_user_namespaces(tmp_path: Path, sysctls: Path, is_restricted: bool) -> None:
     """Ubuntu 24.04 restricts user namespaces. The user is warned about the weaker sandbox."""
     (sysctls / "kernel/apparmor_restrict_unprivileged_userns").write_text(f"{is_restricted:d}\n")
-    lines, output = installed(Home(tmp_path))
+    lines, output = install(Home(tmp_path))
     assert any(line.startswith(("Private", "Protect", "ReadWrite", "Inaccessible")) for line in lines) != is_restricted
     assert "NoNewPrivileges=yes" in lines
     assert ("kernel.apparmor_restrict_unprivileged_userns=1" in output) == is_restricted
@@ -191,14 +194,14 @@ def test_a_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
     """Units are world-readable. The user is warned instead, since the service may need the proxy."""
     home = Home(tmp_path)
     home.environment["https_proxy"] = "http://user:hunter2@proxy.invalid:3128"
-    lines, output = installed(home)
+    lines, output = install(home)
     assert "the proxy proxy.invalid:3128" in output and "hunter2" not in output + "".join(lines)
 
 
 @pytest.mark.parametrize("args", [("volunteer", "https://host.example/"), ("queue", "unit"), ("unit", "new.toml")])
 @pytest.mark.posix("systemd")
-def test_nothing_is_installed_on_macos(tmp_path: Path, words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_installed_on_macos(tmp_path: Path, args: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.platforms.NAME", "macOS")
-    found = CliRunner().invoke(cli, [*words, "--install"], env=Home(tmp_path).environment).exception
-    assert isinstance(found, GossipError) and "needs Linux with systemd, and this is macOS" in str(found)
+    exception = CliRunner().invoke(cli, [*args, "--install"], env=Home(tmp_path).environment).exception
+    assert isinstance(exception, GossipError) and "needs Linux with systemd, and this is macOS" in str(exception)
     assert not list(tmp_path.iterdir())

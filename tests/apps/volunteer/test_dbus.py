@@ -40,7 +40,7 @@ def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         bus.terminate()
 
 
-def test_calls_on_a_real_bus(address: str) -> None:
+def test_bus_returns_values_from_a_real_daemon(address: str) -> None:
     """Booleans, lists, properties and dicts come back; an error reply leaves the connection usable."""
     bus = Bus(address)
     assert bus(SERVICE, PATH, f"{SERVICE}.NameHasOwner", SERVICE) is True
@@ -83,7 +83,7 @@ def test_a_metered_connection_is_read_from_a_service(address: str) -> None:
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("greeting", [b"", b"OK 1234\r\n", b"REJECTED EXTERNAL\r\n"], ids=["mute", "hung", "refusing"])
 @pytest.mark.posix("Unix sockets")
-def test_an_unusable_bus_is_given_up_for_a_while(tmp_path: Path, greeting: bytes) -> None:
+def test_unusable_bus_times_out_and_backs_off(tmp_path: Path, greeting: bytes) -> None:
     """The supervisor must keep watching for key presses, but jeepney would wait forever after authentication."""
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "bus"))

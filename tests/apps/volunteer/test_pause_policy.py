@@ -20,28 +20,30 @@ class Machine:
     """A machine whose owner has set limits."""
 
     def __init__(self, root: Path, *, system: Any = nobody, session: Any = nobody, **limits: Any) -> None:
-        self.traffic_log, self.said = TrafficLog(root / "traffic.json"), list[str]()
-        self.policy = PausePolicy(Limits(**limits), self.traffic_log, root, root, (system, session), self.said.append)
+        self.traffic_log, self.warnings = TrafficLog(root / "traffic.json"), list[str]()
+        self.policy = PausePolicy(
+            Limits(**limits), self.traffic_log, root, root, (system, session), self.warnings.append
+        )
 
-    def pause(self, now: datetime = NOW, per_s: float = 0.0, *, is_running: bool = True) -> Pause | None:
-        return self.policy.pause_reason(now, per_s, is_running=is_running)
+    def pause(self, now: datetime = NOW, bytes_per_s: float = 0.0, *, is_running: bool = True) -> Pause | None:
+        return self.policy.pause_reason(now, bytes_per_s, is_running=is_running)
 
 
 @pytest.mark.posix("/dev and /sys")
-def test_what_cannot_be_known_is_said_once(tmp_path: Path) -> None:
+def test_undetectable_conditions_warn_once(tmp_path: Path) -> None:
     """Each warning includes advice, and does not stop the volunteer from training."""
     machine = Machine(tmp_path, only_idle=True)
     assert machine.pause() is None and machine.pause() is None
-    assert [line.partition(":")[0] for line in machine.said] == [
+    assert [line.partition(":")[0] for line in machine.warnings] == [
         "this machine does not report whether it runs on battery",
         "this machine does not report whether its connection is metered",
         "this machine does not report when somebody uses its keyboard and mouse",
     ]
-    assert "--traffic" in machine.said[1]
+    assert "--traffic" in machine.warnings[1]
 
 
 @pytest.mark.posix("/dev and /sys")
-def test_a_key_press_ends_it_for_five_minutes(tmp_path: Path) -> None:
+def test_user_input_pauses_for_five_minutes(tmp_path: Path) -> None:
     """Input can come from a terminal or from the desktop."""
     terminal(tmp_path, "pts/0", 400, NOW.timestamp())
     machine = Machine(tmp_path, only_idle=True, session=bus(GetIdletime=400_000))
@@ -55,7 +57,7 @@ def test_a_key_press_ends_it_for_five_minutes(tmp_path: Path) -> None:
 
 
 @pytest.mark.posix("/dev and /sys")
-def test_battery_and_phone(tmp_path: Path) -> None:
+def test_battery_and_metered_connection_pause(tmp_path: Path) -> None:
     supply(tmp_path, "BAT0", type="Battery", status="Discharging")
     assert Machine(tmp_path).pause() == Pause("this machine is on battery", "you plug it in")
     supply(tmp_path, "BAT0", type="Battery", status="Charging")
@@ -65,22 +67,22 @@ def test_battery_and_phone(tmp_path: Path) -> None:
     )
 
 
-def test_hours(tmp_path: Path) -> None:
+def test_pauses_outside_allowed_hours(tmp_path: Path) -> None:
     machine = Machine(tmp_path, hours=hours_of("22-7"))
     assert machine.pause() == Pause("the time is not within --hours", "22:00")
     assert machine.pause(NOW.replace(hour=23)) is None
 
 
 @pytest.mark.parametrize("bytes_per_s", [0, 10_000, 1_000_000])
-def test_a_cap_is_never_passed_by_more_than_a_hundredth(tmp_path: Path, per_s: float) -> None:
+def test_traffic_cap_is_exceeded_by_at_most_one_percent(tmp_path: Path, bytes_per_s: float) -> None:
     """A node reports its traffic once a second and takes two seconds to leave. The margin must cover that."""
     cap = cap_of("100MB/month")
     machine = Machine(tmp_path, traffic=cap)
-    step = int(per_s or 50_000)
-    while (pause := machine.pause(per_s=per_s)) is None:
+    step = int(bytes_per_s or 50_000)
+    while (pause := machine.pause(bytes_per_s=bytes_per_s)) is None:
         machine.traffic_log.add(Used(step // 4, step - step // 4), NOW.date())
     assert pause == Pause("the traffic cap for the month is reached", "01 January")
-    machine.traffic_log.add(Used(0, int(2 * per_s)), NOW.date())  # while it leaves
+    machine.traffic_log.add(Used(0, int(2 * bytes_per_s)), NOW.date())  # while it leaves
     assert 0.95 * cap.bytes < machine.traffic_log.of("month", NOW.date()).both <= 1.01 * cap.bytes
     machine.traffic_log.write()
     assert machine.pause(is_running=False) == pause, "too little is left to start a node again"
@@ -88,7 +90,7 @@ def test_a_cap_is_never_passed_by_more_than_a_hundredth(tmp_path: Path, per_s: f
     assert Machine(tmp_path, traffic=cap).pause(is_running=False), "the pause must survive a restart"
 
 
-def test_a_cap_that_was_reached_on_a_wrong_date_ends_with_that_date(tmp_path: Path) -> None:
-    machine, wrong = Machine(tmp_path, traffic=cap_of("5MB/day")), NOW.replace(year=2036)
-    machine.traffic_log.add(Used(0, 5_000_000), wrong.date())
-    assert machine.pause(wrong) and machine.pause(NOW) is None
+def test_cap_pause_ends_when_a_wrong_date_is_corrected(tmp_path: Path) -> None:
+    machine, wrong_date = Machine(tmp_path, traffic=cap_of("5MB/day")), NOW.replace(year=2036)
+    machine.traffic_log.add(Used(0, 5_000_000), wrong_date.date())
+    assert machine.pause(wrong_date) and machine.pause(NOW) is None

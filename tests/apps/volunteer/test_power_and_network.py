@@ -14,7 +14,7 @@ from gossip.apps.volunteer.power_and_network import is_full, is_metered, on_batt
 
 
 @pytest.mark.posix("/sys")
-def test_a_laptop_on_its_battery(tmp_path: Path) -> None:
+def test_on_battery_reads_sysfs(tmp_path: Path) -> None:
     """A wireless mouse's battery must be ignored."""
     assert on_battery(tmp_path) is None
     supply(tmp_path, "hidpp_battery_0", type="Battery", scope="Device", status="Discharging")
@@ -26,13 +26,13 @@ def test_a_laptop_on_its_battery(tmp_path: Path) -> None:
     assert on_battery(tmp_path) is False
 
 
-def test_network_manager_knows_phones() -> None:
+def test_is_metered_maps_network_manager_values() -> None:
     """The NMMetered values are unknown, yes, no, guessed yes and guessed no."""
     assert [is_metered(bus(Metered=value)) for value in range(5)] == [None, True, False, True, False]
     assert is_metered(nobody) is None
 
 
-def test_a_connection_that_other_traffic_saturates() -> None:
+def test_saturation_needs_sustained_high_delay() -> None:
     """The connection is saturated if five reports in a row show a queueing delay of half a second."""
     assert is_full([0.7] * 5)
     assert not is_full([0.12] * 5)  # the delay that the node itself causes
@@ -40,7 +40,7 @@ def test_a_connection_that_other_traffic_saturates() -> None:
     assert not is_full([0.7])
 
 
-def test_a_mac_on_its_battery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_battery_uses_psutil_on_macos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """macOS has no /sys. A Mac without a battery counts as plugged in."""
     monkeypatch.setattr(sys, "platform", "darwin")
     batteries = iter([SimpleNamespace(power_plugged=False), SimpleNamespace(power_plugged=True), None])
