@@ -1,4 +1,4 @@
-"""Whether a person uses this machine: asked of files, of a bus, and of servers that the tests set up."""
+"""Tests the detection of user activity through terminals, D-Bus, X11 and Wayland."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ NOW = 1_800_000_000.0
 
 @pytest.mark.posix("terminals in /dev")
 def test_the_last_key_at_any_terminal_counts(tmp_path: Path) -> None:
-    """One may work over ssh while the screen is dark."""
+    """A user may work over ssh while the desktop is idle."""
     assert Terminals(tmp_path).since_input(NOW) is None
     terminal(tmp_path, "tty1", 9_000, NOW)
     terminal(tmp_path, "pts/0", 700, NOW)
     terminal(tmp_path, "pts/12", 2, NOW)
-    terminal(tmp_path, "pts/ptmx", 0, NOW)  # no terminal: each program that opens one reads it
+    terminal(tmp_path, "pts/ptmx", 0, NOW)  # not a terminal, but read by every program that opens one
     assert Terminals(tmp_path).since_input(NOW) == 2
 
 
@@ -73,19 +73,19 @@ def session(**properties: Any) -> Callable[..., Any]:
 
 
 def test_logind_is_believed_where_a_desktop_tells_it() -> None:
-    """BOINC never started on desktops that say nothing, or always did on those that do."""
+    """Misreading this hint made BOINC never start on some desktops, and always start on others."""
     idle_for_s, since_us = 60, int((NOW - 60) * 1e6)
     hint = session(Type="wayland", IdleHint=True, IdleSinceHint=since_us)
     assert since_idle_hint(hint, NOW) == IDLE_AFTER_S + idle_for_s
     assert since_idle_hint(session(Type="x11", IdleHint=False, IdleSinceHint=since_us), NOW) == 0
-    assert since_idle_hint(session(Type="x11", IdleHint=False, IdleSinceHint=0), NOW) is None  # it never has told
+    assert since_idle_hint(session(Type="x11", IdleHint=False, IdleSinceHint=0), NOW) is None  # hint never set
     assert since_idle_hint(session(Type="tty", IdleHint=False, IdleSinceHint=since_us), NOW) is None
     assert since_idle_hint(nobody, NOW) is None
 
 
 @pytest.mark.posix("terminals in /dev")
 def test_the_latest_input_counts(tmp_path: Path) -> None:
-    """A desktop that is idle for an hour, and somebody at a terminal; then the reverse."""
+    """First the terminal has the more recent input, then the desktop."""
     terminal(tmp_path, "pts/0", 30, NOW)
     presence = Presence(tmp_path, tmp_path, nobody, bus(GetIdletime=3_600_000))
     assert presence.since_input(NOW) == 30 and presence.sees_desktop
@@ -100,7 +100,7 @@ def test_the_latest_input_counts(tmp_path: Path) -> None:
 
 @pytest.fixture
 def x_display(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The folder of a server that asks for a password."""
+    """Start an X server that requires a cookie, and yield a folder with its socket."""
     if shutil.which("Xvfb") is None:
         pytest.skip("needs a POSIX system with Xvfb")
     fields = (b"", b"", b"MIT-MAGIC-COOKIE-1", bytes(range(16)))
@@ -117,7 +117,7 @@ def x_display(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
 
 
 def test_a_real_x_server_tells(x_display: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only to who knows its password."""
+    """It answers only clients with the right cookie."""
     since_s = since_x_input(x_display)
     assert since_s is not None and 0 <= since_s < 600
     monkeypatch.setenv("XAUTHORITY", str(x_display / "none"))
@@ -129,9 +129,11 @@ def test_a_real_x_server_tells(x_display: Path, monkeypatch: pytest.MonkeyPatch)
 def test_our_own_display_is_asked_first_and_a_refusal_is_not_the_end(
     tmp_path: Path, display: str, expected: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """:0 is somebody else's. A socket that a crashed compositor has left does not hide X either."""
+    """Display :0 refuses us. A dead Wayland socket must not disable the X11 query."""
     monkeypatch.setenv("DISPLAY", display)
-    monkeypatch.setattr("gossip.apps.volunteer.x11._ask", lambda server, cookie: int(server.getpeername()[-1]) or None)
+    monkeypatch.setattr(
+        "gossip.apps.volunteer.x11._query_idle_time", lambda server, cookie: int(server.getpeername()[-1]) or None
+    )
     monkeypatch.chdir(tmp_path)  # a socket's path has at most 107 bytes
     Path("tmp/.X11-unix").mkdir(parents=True)
     with contextlib.ExitStack() as stack:
@@ -157,14 +159,14 @@ def event(sender: int, opcode: int, body: bytes = b"") -> bytes:
 
 
 def known(name: int, interface: bytes) -> bytes:
-    """The event that names a global."""
+    """Encode the wl_registry event that announces a global."""
     text = interface + b"\0"
     return event(2, 0, struct.pack("=II", name, len(text)) + text + bytes(-len(text) % 4) + struct.pack("=I", 1))
 
 
 @pytest.mark.posix("Unix sockets")
 def test_a_compositor_says_when_nobody_is_there(tmp_path: Path) -> None:
-    """Its side is played here, message by message: wl_display, wl_registry, ext-idle-notify-v1."""
+    """The test acts as the compositor for wl_display, wl_registry and ext-idle-notify-v1."""
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "wayland-0"))
         server.listen()
@@ -194,7 +196,7 @@ def test_a_compositor_says_when_nobody_is_there(tmp_path: Path) -> None:
 @pytest.mark.parametrize("has_notifier", [True, False])
 @pytest.mark.posix("Unix sockets")
 def test_a_compositor_that_answers_late(tmp_path: Path, has_notifier: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At a login KWin's socket is there before KWin. Only one without the protocol is given up."""
+    """At login, KWin's socket exists before KWin answers. Only a compositor without the protocol is dropped."""
     monkeypatch.setattr("gossip.apps.volunteer.wayland.ANSWER_WITHIN_S", 0.01)
     path, notice = tmp_path / "wayland-0", IdleNotice(tmp_path, 300)
     with listening(path) as server:
@@ -203,7 +205,8 @@ def test_a_compositor_that_answers_late(tmp_path: Path, has_notifier: bool, monk
             later.setattr("gossip.apps.volunteer.wayland.START_S", -1.0)
             assert notice.since_input() is None
         with server.accept()[0] as compositor:
-            compositor.sendall(known(7, b"wl_seat") + known(9, b"ext_idle_notifier_v1") * has_notifier + event(3, 0))
+            notifier = known(9, b"ext_idle_notifier_v1") if has_notifier else b""
+            compositor.sendall(known(7, b"wl_seat") + notifier + event(3, 0))
             assert notice.since_input() == (0 if has_notifier else None)
             if has_notifier:
                 compositor.sendall(event(6, 0))

@@ -1,4 +1,4 @@
-"""The lowest priority, and a share of the cores."""
+"""Tests running a process at the lowest priority, and on a share of the cores."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossip.platforms.priority import CpuThrottle, give_time_to_leave, limit_cor
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_everybody_else_comes_first() -> None:
-    """For a process, and for what it starts."""
+    """The process's children inherit these settings."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         limit_cores(psutil.Process(process.pid), cores=0.5)
         set_lowest_priority(psutil.Process(process.pid))
@@ -31,20 +31,20 @@ def test_everybody_else_comes_first() -> None:
 
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs Linux with autogroups")
 def test_other_sessions_come_first() -> None:
-    """Their processes would get as much as ours otherwise, as they do again while it leaves."""
+    """Otherwise the node's session would get as much CPU time as any other session."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as process:
         set_lowest_priority(psutil.Process(process.pid))
         assert Path(f"/proc/{process.pid}/autogroup").read_text().split()[-2:] == ["nice", "19"]
         deadline = time.perf_counter() + 10
         while not Path(f"/proc/{process.pid}/autogroup").read_text().endswith("nice 0\n"):
             assert time.perf_counter() < deadline
-            give_time_to_leave(process.pid)  # without privileges, the kernel takes ten such changes a second
+            give_time_to_leave(process.pid)  # the kernel allows unprivileged users ten such changes a second
         process.communicate()
 
 
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs Linux with autogroups")
 def test_a_session_of_the_users_keeps_its_priority() -> None:
-    """Else all that the user runs in it would be slowed down. The file is empty in the session that init began."""
+    """Lowering it would slow all the user's programs in that session. The file is empty in init's session."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         file = Path(f"/proc/{process.pid}/autogroup")
         before = file.read_text()
@@ -54,7 +54,7 @@ def test_a_session_of_the_users_keeps_its_priority() -> None:
 
 
 class Process:
-    """One that is told when to stand still."""
+    """A fake process that records whether it is suspended."""
 
     is_suspended = False
 
@@ -67,7 +67,7 @@ class Process:
 
 @pytest.mark.parametrize("cores", [0.1, 0.5, 1.5])
 def test_a_part_of_a_core(cores: float) -> None:
-    """Exactly, and never still for more than a second: other members would take it for dead."""
+    """No suspension may exceed a second, or peers would consider the node dead."""
     process = Process()
     share = CpuThrottle(cast(psutil.Process, process), cores)
     now = ran = 100.3
@@ -82,6 +82,6 @@ def test_a_part_of_a_core(cores: float) -> None:
 
 
 def test_whole_cores_need_no_care() -> None:
-    """The kernel holds it to them."""
+    """CPU affinity already enforces a whole number of cores."""
     process = Process()
     assert CpuThrottle(cast(psutil.Process, process), 2.0).poll(0.9) == math.inf and not process.is_suspended

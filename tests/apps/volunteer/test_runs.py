@@ -1,4 +1,4 @@
-"""Which run a machine helps, and what it remembers."""
+"""Tests how a volunteer lists, chooses and remembers runs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def ticket(key: int = 1) -> str:
 
 
 def test_the_one_that_it_helps_most_and_has_room_for() -> None:
-    """But what was begun is gone on with."""
+    """A run that was joined before takes precedence."""
     assert choose([BIRDS, BEARS], [], memory=2_000, disk=5_000) == BEARS
     assert choose([BIRDS, BEARS], [], memory=1_999, disk=5_000) == BIRDS
     assert choose([BIRDS, BEARS], [], memory=2_000, disk=4_999) == BIRDS
@@ -38,7 +38,7 @@ def test_who_has_no_room_is_told_what_to_free() -> None:
 
 
 def test_a_directory_lists_what_strangers_can_help(tmp_path: Path) -> None:
-    """Not where everybody brings data; and one owner's broken ticket spoils nothing."""
+    """Runs that need the member's own data are skipped, and so are entries with a broken ticket."""
     publish(tmp_path, ticket(1), title="Bears")
     publish(tmp_path, ticket(2), needs_own_data=True)
     publish(tmp_path, "ABCDEFG")
@@ -48,7 +48,7 @@ def test_a_directory_lists_what_strangers_can_help(tmp_path: Path) -> None:
 
 
 def test_a_ticket_with_many_members_is_no_folder(tmp_path: Path) -> None:
-    """Its name would be too long for one."""
+    """The ticket is longer than a file name may be."""
     seeds = [(f"10.0.0.{number}:7700", bytes(32)) for number in range(8)]
     long = mint(bytes(32), seeds, now=time.time()).text()
     assert len(long) > 400 and offered(long)[0].ticket == long
@@ -63,10 +63,10 @@ def test_what_is_no_address_is_refused_in_one_line(tmp_path: Path) -> None:
 
 
 def test_it_remembers_what_it_joined_and_where_it_found_it(tmp_path: Path) -> None:
-    """The ticket is a password, and stays in the run's own folder."""
+    """The ticket is a secret, so it is not saved with the metadata."""
     folder = RunStore(tmp_path)
     folder.keep(replace(BIRDS, ticket=ticket()), "https://here/")
-    assert folder.begun("https://here/") == []  # the node never got in
+    assert folder.begun("https://here/") == []  # the node has not joined yet
     folder.path_of(BIRDS).mkdir()
     (folder.path_of(BIRDS) / "run.json").touch()
     assert folder.begun("https://here/") == [BIRDS] and folder.begun("https://there/") == []

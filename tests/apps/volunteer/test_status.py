@@ -1,4 +1,4 @@
-"""The line that a volunteer shows, and the objects that programs get."""
+"""Tests a volunteer's status line and its JSON output."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_hundreds_of_megabytes_have_no_decimals() -> None:
 
 
 def test_a_log_gets_a_line_where_the_work_changes(capsys: pytest.CaptureFixture[str]) -> None:
-    """Not for each sample."""
+    """A changing sample count alone must not add lines."""
     console = StatusConsole(as_json=False)
     for samples in range(0, 100_000, 1_000):
         console.show(VolunteerStatus(state="training", title="Bears\x1b[2J", members=2, samples=samples))

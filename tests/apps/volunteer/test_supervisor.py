@@ -1,4 +1,4 @@
-"""What the supervisor does when its node ends. A shell script stands in for the node."""
+"""Tests how the volunteer's supervisor reacts to its node. A small script stands in for the node."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def quick_polls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Scenario:
-    """A machine that has joined the one run of a directory before."""
+    """A volunteer that has previously joined a directory's only run. Also serves as the supervisor's console."""
 
     def __init__(self, home: Path, experiment_sha256: str = "") -> None:
         self.home, self.public, self.folder = home, home / "public", RunStore(home / "runs")
         self.said, self.shown = list[str](), list[VolunteerStatus]()
         ticket = mint(bytes(32), [("127.0.0.1:7700", bytes(32))], now=time.time())
         self.public.mkdir()
-        publish(self.public, ticket.text(), title="Bears", until=1.0)  # overdue, which keeps nobody away
+        publish(self.public, ticket.text(), title="Bears", until=1.0)  # an overdue run can still be joined
         run = OpenRun(id=ticket.swarm_id.hex(), title="Bears", experiment_sha256=experiment_sha256)
         self.run = RunFolder.create(load("mnist-mlp"), self.folder.path_of(run)).path
         self.folder.keep(run, str(self.public))
@@ -63,7 +63,10 @@ class Scenario:
         until: Callable[[Supervisor], object] | None = None,
         has_lowest_priority: bool = False,
     ) -> None:
-        """Each node says `events`, and runs `then`. By default until the volunteer pauses."""
+        """Run the supervisor with fake nodes that print `events` and then execute the code in `then`.
+
+        It stops when `until` is true, or by default when the volunteer pauses.
+        """
         lines = "\n".join(json.dumps({"t": 1.0, "node": "node"} | event) for event in events)
         node = (sys.executable, "-I", "-S", "-uc", f"import sys; print(sys.argv[1]); {then}", lines)
         launch = Launch(has_lowest_priority=has_lowest_priority, prefix=node)
@@ -82,7 +85,7 @@ class Scenario:
 
 
 def test_a_banned_volunteer_does_not_try_again(tmp_path: Path) -> None:
-    """Nor after a restart."""
+    """The ban is remembered across restarts."""
     scenario = Scenario(tmp_path)
     for _ in range(2):
         scenario.play({"event": "finished", "outcome": "left", "why": BANNED})
@@ -90,7 +93,7 @@ def test_a_banned_volunteer_does_not_try_again(tmp_path: Path) -> None:
 
 
 def test_a_node_that_fails_after_joining_is_not_restarted_without_end(tmp_path: Path) -> None:
-    """Each start costs a model's worth of traffic."""
+    """Every start downloads the whole model again."""
     scenario = Scenario(tmp_path)
     scenario.play(STATUS, then="sys.exit(1)")
     assert len(scenario.said) == 2
@@ -113,7 +116,7 @@ def test_the_volunteer_hears_of_the_router_and_of_meeting_points(tmp_path: Path)
 
 
 def test_a_run_is_tried_again_without_its_directory(tmp_path: Path) -> None:
-    """Its members may well go on."""
+    """The run's members may still be training."""
     scenario = Scenario(tmp_path)
     scenario.public.rename(tmp_path / "gone")
     scenario.play(STATUS, then="sys.exit(1)")
@@ -121,7 +124,7 @@ def test_a_run_is_tried_again_without_its_directory(tmp_path: Path) -> None:
 
 
 def test_only_the_published_experiment_is_trained(tmp_path: Path) -> None:
-    """Anybody can report an address at which another one is handed out."""
+    """Anybody can report the address of a node that hands out a different experiment."""
     scenario = Scenario(tmp_path, experiment_sha256="0" * 64)
     scenario.play({"event": "started"}, then="sys.stdin.read()", until=lambda supervisor: scenario.said)
     assert scenario.said[0] == f'"Bears": {WRONG_EXPERIMENT}' and not (scenario.run / "run.json").exists()
@@ -137,7 +140,7 @@ def test_a_paused_run_is_called_so(tmp_path: Path) -> None:
 
 
 def test_it_pauses_on_a_connection_that_stays_saturated(tmp_path: Path) -> None:
-    """By the node's regular reports, whether or not its pace changes."""
+    """Saturation is read from the regular status reports, whether or not the exchange rate changes."""
     scenario = Scenario(tmp_path)
     scenario.play(*[STATUS | {"queue_s": 0.8}] * 5, then="sys.stdin.read()")
     assert scenario.shown[-1].why == "the connection is saturated"
@@ -145,7 +148,7 @@ def test_it_pauses_on_a_connection_that_stays_saturated(tmp_path: Path) -> None:
 
 @pytest.mark.posix("nice")
 def test_its_node_comes_after_all_other_programs(tmp_path: Path) -> None:
-    """The tests with real nodes cannot show that: beside other tests such a node gets no time at all."""
+    """Tests with real nodes cannot cover this, because other tests would starve such a node."""
     policies = []
 
     def note(supervisor: Supervisor) -> bool:
@@ -161,7 +164,7 @@ def test_a_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """killpg raises PermissionError there."""
-    killpg = os.killpg
+    killpg = os.killpg  # on macOS, this raises PermissionError for a zombie
 
     def as_on_macos(group: int, number: int) -> None:
         killpg(group, number)
@@ -174,7 +177,7 @@ def test_a_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(
 
 
 def find_no_work(home: Path, address: str, *changes: Callable[[], object]) -> list[VolunteerStatus]:
-    """What a volunteer shows at an empty directory, with one of these changes after each poll."""
+    """Run a volunteer on an empty directory, calling one of `changes` after each poll. Returns its statuses."""
     scenario, traffic_log, left = Scenario(home), TrafficLog(home / "traffic.json"), list(changes)
     policy = PausePolicy(Limits(), traffic_log, home, home, (nobody, nobody), scenario.say)
 
@@ -187,7 +190,7 @@ def find_no_work(home: Path, address: str, *changes: Callable[[], object]) -> li
 
 @pytest.mark.posix("tzset")
 def test_a_wait_lasts_ten_minutes_whatever_the_local_time_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is not cut short by a later local time, and its end is shown in the time zone that holds now."""
+    """A change of time zone does not shorten the wait, whose end is shown in the current zone."""
     (tmp_path / "empty").mkdir()
     try:
         with monkeypatch.context() as zone:
@@ -204,7 +207,7 @@ def test_a_wait_lasts_ten_minutes_whatever_the_local_time_does(tmp_path: Path, m
 
 
 def test_a_directory_costs_what_it_has_sent(tmp_path: Path) -> None:
-    """Network devices would not tell: they count other programs too, a VPN's bytes twice, and may vanish."""
+    """Interface counters are unsuitable: they include other programs, count VPN traffic twice, and can vanish."""
     (tmp_path / "list").write_text("[" + " " * 1_000_000 + "]")
     with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(tmp_path))) as server:
         thread = threading.Thread(target=server.handle_request)

@@ -1,4 +1,4 @@
-"""Caps, and what is counted towards them."""
+"""Tests traffic caps, and the counting of traffic against them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_anything_else_is_refused_in_one_line(text: str) -> None:
 
 
 def test_it_counts_over_restarts(tmp_path: Path) -> None:
-    """A month's cap would be worth nothing if each reboot began a new one."""
+    """A monthly cap would be useless if every reboot reset the count."""
     traffic_log = TrafficLog(tmp_path / "traffic.json")
     traffic_log.add(Used(100, 20), date(2026, 11, 30))
     traffic_log.add(Used(1, 2), TODAY.replace(day=1))
@@ -50,7 +50,7 @@ def status(t: float, sent: int, received: int) -> dict[str, Any]:
 
 
 def test_what_a_node_says_is_counted_once(tmp_path: Path) -> None:
-    """It tells sums; and begins anew when its owner takes the swarm back."""
+    """A node reports running totals, which restart from zero after a rollback."""
     meter = Meter(tmp_path / "run")
     assert meter.on_event(status(1, 100, 1_000)) == Used(100, 1_000)
     assert meter.on_event(status(2, 150, 5_000)) == Used(50, 4_000)
@@ -61,7 +61,7 @@ def test_what_a_node_says_is_counted_once(tmp_path: Path) -> None:
 
 
 def test_a_download_before_the_first_report_is_counted(tmp_path: Path) -> None:
-    """Else a data set of gigabytes, begun each evening and never finished, would cost nothing."""
+    """Otherwise a large download that is restarted every evening would never count against the cap."""
     meter, totals = Meter(tmp_path / "run"), [0, 0]
     with EarlyTraffic(tmp_path / "run").reporting(lambda: tuple(totals)):
         assert meter.poll() == Used()
@@ -80,13 +80,13 @@ def test_a_node_that_leaves_while_it_downloads_is_counted_to_its_end(tmp_path: P
 
 
 def test_a_negative_count_does_not_raise_the_cap(tmp_path: Path) -> None:
-    """Version 0.3.0 stored one when a VPN's device vanished."""
+    """Version 0.3.0 stored a negative count when a VPN interface disappeared."""
     (tmp_path / "traffic.json").write_text('{"2026-12-23": [5, -7999999000], "2026-12-24": [1, 2]}')
     assert TrafficLog(tmp_path / "traffic.json").of("month", TODAY) == Used(6, 2)
 
 
 def test_a_clock_that_is_set_back_is_no_burst_of_traffic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ten times the rate would count as a reached cap, for the rest of the month."""
+    """A tenfold overestimate could trigger the cap for the rest of the month."""
     meter = Meter(tmp_path / "run")
     for second, unix_s in enumerate((5_000, 5_001, 1_402)):
         monkeypatch.setattr("time.perf_counter", lambda second=second: float(second))
