@@ -1,6 +1,6 @@
-"""What a user changes between two starts is applied, or refused with a command that applies it.
+"""Tests that a change of options or data between two starts is applied, or refused with a command that works.
 
-The commands run in this process, up to the moment when training would begin.
+The commands run in this process, and are stopped just before training would begin.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ HERE = "tcp://127.0.0.1:0"
 
 
 class BeganError(Exception):
-    """Carries what training would have begun with."""
+    """Raised instead of training, with the settings that training would have used."""
 
 
 @pytest.fixture(autouse=True)
 def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two folders of pictures and a table. Nothing is dialled, and no router is asked."""
+    """Create two folders of pictures and a table, and stub out training, peers and the router."""
 
     def node(live: Any, options: Any, data: Any, *_: Any) -> None:
         facts = {"experiment": live.entry.experiment, "run": live.folder.name, "address": live.transport.address}
@@ -85,11 +85,12 @@ def ticket(key: bytes = b"k") -> str:
 
 
 def start(command: str) -> Any:
-    """What training would begin with, and `said`. Raises what the command does."""
+    """Run a command, and return the settings that training would use, plus its `output`. Errors propagate."""
     if "TICKET" in command and not Path("first").exists():
         start("node garden --classes blue --run-dir first")
     words = shlex.split(command.replace("OTHER_TICKET", ticket(b"o")).replace("TICKET", ticket()))
-    words += ["--listen", HERE] * (words[0] == "node" and "--listen" not in words)
+    if words[0] == "node" and "--listen" not in words:
+        words += ["--listen", HERE]
     result = CliRunner().invoke(cli, words, standalone_mode=False)
     if not isinstance(result.exception, BeganError):
         raise result.exception or AssertionError(result.output)
@@ -103,12 +104,15 @@ def call(function: Callable[..., object], *arguments: Any, **options: Any) -> An
 
 
 def advice(text: object) -> str:
-    """The last command in a message."""
+    """Extract the last command that a message suggests."""
     return str(text).rpartition(": gossip ")[2]
 
 
 class Change(NamedTuple):
-    """`first` runs, and then again with `added`. If that is refused, `holds` is true of the command in the error."""
+    """A test case that runs the command `first`, and then runs it again with the options `added`.
+
+    `check` must be true for the second start or, if that is refused, for the command that its error suggests.
+    """
 
     first: str
     added: str
@@ -169,7 +173,7 @@ CHANGES = [
     Change("train garden", "--init trained", lambda now: now.experiment.model.init_sha256),
     Change("train garden.toml", "--data-dir yard", lambda now: now.experiment.node.data_dir == "yard"),
 ]
-OF_ONE_PROCESS = {"--json", "--stay", "--detach"}  # how it prints and ends; no run keeps them
+OF_ONE_PROCESS = {"--json", "--stay", "--detach"}  # these affect only the current process, and are not saved in the run
 
 
 @pytest.mark.parametrize(
@@ -206,7 +210,7 @@ def test_data_cannot_be_named_twice(command: str) -> None:
         start(f"{command} garden --data-dir yard")
 
 
-@pytest.mark.parametrize("again", ["node garden", "node --run-dir runs/garden", "node runs/garden/spec.toml --fresh"])
+@pytest.mark.parametrize("restart", ["node garden", "node --run-dir runs/garden", "node runs/garden/spec.toml --fresh"])
 def test_a_private_member_stays_private(again: str) -> None:
     before = start(f"node {PRIVATE}").data.shared
     assert start(again).data.shared == start(again).data.shared == before != ()
@@ -217,7 +221,7 @@ def test_a_private_member_stays_private(again: str) -> None:
 @pytest.mark.parametrize(
     ("command", "error"),
     [
-        *((f"node t.csv --epsilon {each}", "expected a positive number") for each in ("0", "-1", "nan", "inf")),
+        *((f"node t.csv --epsilon {value}", "expected a positive number") for value in ("0", "-1", "nan", "inf")),
         ("train t.csv --epsilon 8 --delta 1", "expected a probability"),
         ("train t.csv --delta 1e-6", "add --epsilon"),
         ("node t.csv --epsilon 8 --share 1%", "leave one of them out"),

@@ -1,4 +1,4 @@
-"""`gossip data` and `gossip train FOLDER`: what a person types, reads and finds afterwards."""
+"""Tests the output and files of `gossip data` and `gossip train FOLDER`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossip.platforms import shell
 
 @pytest.fixture
 def pictures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Squares and discs of many sizes, in a folder each; the working folder is beside it."""
+    """Create an image folder of squares and discs, and change to an empty working folder beside it."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     (tmp_path / "here").mkdir()
     monkeypatch.chdir(tmp_path / "here")
@@ -40,7 +40,7 @@ def run(*words: object, status: int = 0) -> Result:
 
 def test_look_tells_what_is_there(pictures: Path) -> None:
     (pictures / "disc" / "broken.png").write_bytes(b"x")
-    for _ in range(2):  # the second time it is known, and says the same
+    for _ in range(2):  # the second call uses the cache, and must report the same
         result = run("data", "look", pictures, "--json")
         told = json.loads(result.stdout.splitlines()[-1])
         assert told["classes"] == {"disc": 32, "square": 32} and told["held_out"] == {"disc": 8, "square": 8}
@@ -63,7 +63,7 @@ def test_prepare_verify_and_go_on(pictures: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "message"),
     [
         (["--size", "big"], "expected pixels up to 1024"),
         (["--size", "9999"], "expected pixels up to 1024"),

@@ -1,4 +1,4 @@
-"""gossip lr-find, as somebody types it."""
+"""Tests the `gossip lr-find` command."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ def test_it_suggests_a_rate_says_why_and_draws(tmp_path: Path) -> None:
     assert f"learning_rate = {told['learning_rate']:.2g}   # {told['reason']}" in result.stdout
     assert (tmp_path / "new" / "small.svg").read_text().startswith("<svg")
     again = json.loads(find(tmp_path, "--sample", "2000", "--json").stdout.splitlines()[-1])
-    assert again == told  # the seed decides
+    assert again == told  # the result is deterministic
 
 
 def test_where_nothing_is_learnt_it_says_so_and_fails(tmp_path: Path) -> None:
-    """Rates far too low: a script must not go on with a made-up one."""
+    """All rates are far too low. The command must fail, so that a script does not use an arbitrary rate."""
     result = find(tmp_path, "--to", "1e-4", "--steps", "40")
     assert isinstance(result.exception, GossipError) and "the loss never fell" in str(result.exception)
     assert (tmp_path / "new" / "small.svg").exists()
 
 
-@pytest.mark.parametrize("words", [("--sample", "0%"), ("--to", "1e-6"), ("--steps", "3"), ("--sample", "200%")])
+@pytest.mark.parametrize("args", [("--sample", "0%"), ("--to", "1e-6"), ("--steps", "3"), ("--sample", "200%")])
 def test_mistakes_are_named_before_anything_is_trained(tmp_path: Path, words: tuple[str, str]) -> None:
     result = find(tmp_path, *words)
     assert result.exit_code != 0 and not (tmp_path / "new").exists()
@@ -46,7 +46,7 @@ def test_mistakes_are_named_before_anything_is_trained(tmp_path: Path, words: tu
 
 @pytest.mark.parametrize("optimizer", ["sgd", "nesterov", "adamw"])
 def test_every_optimizer_has_a_rate(tmp_path: Path, optimizer: str) -> None:
-    """AdamW's file is not even whole without one."""
+    """AdamW has no default learning rate, so its file is incomplete until lr-find supplies one."""
     (tmp_path / "o.toml").write_text(SPEC + f'[train]\noptimizer = "{optimizer}"\n')
     words = ["lr-find", str(tmp_path / "o.toml"), "--picture", str(tmp_path / "o.svg"), "--json"]
     told = json.loads(CliRunner().invoke(cli, words).stdout.splitlines()[-1])

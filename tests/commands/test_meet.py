@@ -1,4 +1,4 @@
-"""`gossip meet`, the meeting point of `gossip directory`, and the files in deploy/ that start one."""
+"""Tests `gossip meet`, the meeting point of `gossip directory`, and the files in deploy/ that start one."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_counters_are_printed_only_when_they_have_changed(capsys: pytest.Capture
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("args", "error"),
     [
         ("meet --host 127.0.0.1 --relay-rate 20", "'20': expected a number and a unit"),
         ("meet --host 127.0.0.1 --relay-per-day much", "or 0 for no relay"),

@@ -1,4 +1,4 @@
-"""Lines and progress, as all commands print them."""
+"""Tests the helpers with which commands print lines and progress."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_progress_without_a_terminal_is_lines(
 
 @pytest.mark.posix("escape sequences for the cursor")
 def test_the_bar_leaves_the_cursor_visible(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """Ctrl-C ends the process at once, so nobody could show it again."""
+    """Ctrl-C ends the process immediately, so a hidden cursor would never be restored."""
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     with output.progress("steps") as report:

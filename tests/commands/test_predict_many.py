@@ -1,4 +1,4 @@
-"""gossip predict with a table or a folder, and a table's model from Python."""
+"""Tests `gossip predict` on tables and folders, and tabular models through the Python API."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.commands.test_evaluate import DIGIT, gossip, result
 
 @pytest.fixture
 def of_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
-    """A model that tells "low" from "high" pressure, whatever the age."""
+    """Create a run whose model classifies pressure as "low" or "high", and ignores age."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     rows = [f"{n},{n * 7 % 40},{'low' if n < 20 else 'high'}" for n in range(40)]
     (tmp_path / "t.csv").write_text("\n".join(["pressure,age,label", *rows]))
@@ -37,7 +37,7 @@ def of_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
 
 
 def test_new_rows_of_a_table(of_table: RunFolder, tmp_path: Path) -> None:
-    """Columns are found by name, in any order and among others; a missing cell is no reason to refuse a row."""
+    """Columns are matched by name, extra columns are ignored, and missing cells are tolerated."""
     new = tmp_path / "new.csv"
     new.write_text("name,age,Pressure\n=1+1,3,2.5\nAnn,,38\n")
     answers = result("predict", of_table.path, new, "--out", tmp_path / "answers.csv")["answers"]
@@ -69,7 +69,7 @@ def test_rows_unlike_the_training_data_are_counted_and_marked(of_table: RunFolde
 
 
 def test_a_model_of_pixels_still_gets_clipped_rows(of_table: RunFolder, tmp_path: Path) -> None:
-    """Earlier versions wrote those. They in turn must refuse a model of features, which has a format of its own."""
+    """Earlier versions stored table rows as pixels. Feature models have a new format, which those versions reject."""
     found, old = read(of_table.model), tmp_path / "old.safetensors"
     old.write_bytes(pack(found.layers, found.classes, found.mean, found.std, found.x / 9, columns=found.columns))
     assert b"gossip-2" in old.read_bytes() and b"gossip-3" in of_table.model.read_bytes()
@@ -80,7 +80,7 @@ def test_a_model_of_pixels_still_gets_clipped_rows(of_table: RunFolder, tmp_path
 
 
 @pytest.mark.parametrize(
-    ("rows", "said"),
+    ("rows", "message"),
     [
         ("name,age\nAnn,3\n", "no column 'pressure', from which the model learnt; it has name, age"),
         ("age,pressure\n3,much\n", "'pressure' holds words; expected numbers"),
@@ -97,7 +97,7 @@ def test_other_columns_are_refused(of_table: RunFolder, tmp_path: Path, rows: st
 def test_the_file_alone_answers_for_new_rows(
     of_table: RunFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a machine that has neither the run nor the prepared data."""
+    """Neither the run nor the prepared data is available on this machine."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "elsewhere"))
     alone = shutil.copy(of_table.model, tmp_path / "sent.safetensors")
     (tmp_path / "new.csv").write_text("age,pressure\n3,2\n3,37\n")
@@ -114,7 +114,7 @@ def without_columns(run: RunFolder) -> None:
 
 
 def test_a_file_of_an_earlier_version(of_table: RunFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It does not tell the columns: these are found where the prepared data are."""
+    """Model files of earlier versions do not store the column names."""
     without_columns(of_table)
     (tmp_path / "new.csv").write_text("age,pressure\n3,2\n")
     assert result("predict", of_table.path, tmp_path / "new.csv")["answers"][0]["class"] == "low"

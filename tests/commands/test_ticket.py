@@ -1,4 +1,4 @@
-"""A ticket made from a run's folder alone."""
+"""Tests `gossip ticket`, which needs only a run's folder."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-ma
 
 
 def test_a_run_folder_lets_others_in(tmp_path: Path) -> None:
-    """Its own node first, then whom it knew last; as long as asked for."""
+    """The run's own node comes first, followed by the last known members."""
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     write_swarm_file(
         run.path,
