@@ -30,7 +30,7 @@ NOW = 1_800_000_000.0
 
 
 @pytest.mark.posix("terminals in /dev")
-def test_the_last_key_at_any_terminal_counts(tmp_path: Path) -> None:
+def test_idle_time_uses_the_most_recent_terminal(tmp_path: Path) -> None:
     """A user may work over ssh while the desktop is idle."""
     assert Terminals(tmp_path).since_input(NOW) is None
     terminal(tmp_path, "tty1", 9_000, NOW)
@@ -42,18 +42,16 @@ def test_the_last_key_at_any_terminal_counts(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("jump_s", [-3_600, 3_600])
 @pytest.mark.posix("terminals in /dev")
-def test_idle_time_does_not_follow_a_clock_that_is_set(
-    tmp_path: Path, jump_s: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_idle_time_ignores_wall_clock_changes(tmp_path: Path, jump_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal(tmp_path, "pts/0", 10, NOW)
     presence = Presence(tmp_path, tmp_path, nobody, nobody)
-    for passed_s, now in ((0.0, NOW), (100.0, NOW + 100 + jump_s)):
-        monkeypatch.setattr("time.perf_counter", lambda passed_s=passed_s: passed_s)
-        assert presence.since_input(now) == 10 + passed_s
+    for elapsed_s, now in ((0.0, NOW), (100.0, NOW + 100 + jump_s)):
+        monkeypatch.setattr("time.perf_counter", lambda elapsed_s=elapsed_s: elapsed_s)
+        assert presence.since_input(now) == 10 + elapsed_s
 
 
 @pytest.mark.posix("terminals in /dev")
-def test_a_mac_tells_of_its_terminals_and_its_keyboard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_macos_idle_time_uses_terminals_and_ioreg(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal(tmp_path, "ttys003", 40, NOW)
     terminal(tmp_path, "ttys0", 0, NOW)  # an old kind of device, which no terminal program uses
     assert Presence(tmp_path, tmp_path, nobody, nobody).since_input(NOW) == 40
@@ -63,7 +61,7 @@ def test_a_mac_tells_of_its_terminals_and_its_keyboard(tmp_path: Path, monkeypat
     assert presence.since_input(NOW) == 4.5 and presence.sees_desktop
 
 
-def test_gnome_tells_milliseconds() -> None:
+def test_gnome_idle_time_is_converted_from_milliseconds() -> None:
     assert since_gnome_input(bus(GetIdletime=301_500)) == 301.5
     assert since_gnome_input(nobody) is None
 
@@ -72,7 +70,7 @@ def session(**properties: Any) -> Callable[..., Any]:
     return bus(ListSessions=[("2", 1000, "ada", "seat0", "/org/freedesktop/login1/session/_32")], **properties)
 
 
-def test_logind_is_believed_where_a_desktop_tells_it() -> None:
+def test_logind_hint_is_used_only_if_the_desktop_sets_it() -> None:
     """Misreading this hint made BOINC never start on some desktops, and always start on others."""
     idle_for_s, since_us = 60, int((NOW - 60) * 1e6)
     hint = session(Type="wayland", IdleHint=True, IdleSinceHint=since_us)
@@ -84,7 +82,7 @@ def test_logind_is_believed_where_a_desktop_tells_it() -> None:
 
 
 @pytest.mark.posix("terminals in /dev")
-def test_the_latest_input_counts(tmp_path: Path) -> None:
+def test_presence_uses_the_most_recent_source(tmp_path: Path) -> None:
     """First the terminal has the more recent input, then the desktop."""
     terminal(tmp_path, "pts/0", 30, NOW)
     presence = Presence(tmp_path, tmp_path, nobody, bus(GetIdletime=3_600_000))
@@ -105,7 +103,7 @@ def x_display(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
         pytest.skip("needs a POSIX system with Xvfb")
     fields = (b"", b"", b"MIT-MAGIC-COOKIE-1", bytes(range(16)))
     authority = tmp_path / "authority"
-    authority.write_bytes(b"\xff\xff" + b"".join(struct.pack(">H", len(each)) + each for each in fields))
+    authority.write_bytes(b"\xff\xff" + b"".join(struct.pack(">H", len(field)) + field for field in fields))
     monkeypatch.setenv("XAUTHORITY", str(authority))
     command = ["Xvfb", "-displayfd", "1", "-auth", str(authority), "-nolisten", "tcp", "-screen", "0", "64x64x8"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as server:
@@ -116,17 +114,17 @@ def x_display(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
         server.terminate()
 
 
-def test_a_real_x_server_tells(x_display: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_x_server_reports_idle_time(x_display: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It answers only clients with the right cookie."""
-    since_s = since_x_input(x_display)
-    assert since_s is not None and 0 <= since_s < 600
+    idle_s = since_x_input(x_display)
+    assert idle_s is not None and 0 <= idle_s < 600
     monkeypatch.setenv("XAUTHORITY", str(x_display / "none"))
     assert since_x_input(x_display) is None
 
 
 @pytest.mark.parametrize(("display", "expected"), [("", 1.0), (":2.0", 2.0), (":0", 1.0), ("host:2", 1.0)])
 @pytest.mark.posix("Unix sockets")
-def test_our_own_display_is_asked_first_and_a_refusal_is_not_the_end(
+def test_x11_tries_own_display_first_then_others(
     tmp_path: Path, display: str, expected: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Display :0 refuses us. A dead Wayland socket must not disable the X11 query."""
@@ -158,66 +156,73 @@ def event(sender: int, opcode: int, body: bytes = b"") -> bytes:
     return struct.pack("=II", sender, (8 + len(body)) << 16 | opcode) + body
 
 
-def known(name: int, interface: bytes) -> bytes:
+def global_event(name: int, interface: bytes) -> bytes:
     """Encode the wl_registry event that announces a global."""
     text = interface + b"\0"
     return event(2, 0, struct.pack("=II", name, len(text)) + text + bytes(-len(text) % 4) + struct.pack("=I", 1))
 
 
 @pytest.mark.posix("Unix sockets")
-def test_a_compositor_says_when_nobody_is_there(tmp_path: Path) -> None:
+def test_wayland_monitor_follows_idle_notifications(tmp_path: Path) -> None:
     """The test acts as the compositor for wl_display, wl_registry and ext-idle-notify-v1."""
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "wayland-0"))
         server.listen()
-        notice = IdleNotice(tmp_path, 300)
-        answers = known(1, b"wl_compositor") + known(7, b"wl_seat") + known(9, b"ext_idle_notifier_v1") + event(3, 0)
+        monitor = IdleNotice(tmp_path, 300)
+        answers = (
+            global_event(1, b"wl_compositor")
+            + global_event(7, b"wl_seat")
+            + global_event(9, b"ext_idle_notifier_v1")
+            + event(3, 0)
+        )
         accepted: list[socket.socket] = []
 
-        def play() -> None:
+        def serve() -> None:
             accepted.append(server.accept()[0])
             accepted[0].sendall(answers)
 
-        thread = threading.Thread(target=play)
+        thread = threading.Thread(target=serve)
         thread.start()
-        assert notice.since_input() == 0
+        assert monitor.since_input() == 0
         thread.join()
         (compositor,) = accepted
         compositor.sendall(event(6, 0))
-        assert notice.since_input() == 300
+        assert monitor.since_input() == 300
         compositor.sendall(event(6, 1))
-        assert notice.since_input() == 0
-        asked = compositor.recv(4096)
-        assert asked.endswith(event(5, 1, struct.pack("=III", 6, 300_000, 4)))
+        assert monitor.since_input() == 0
+        requests = compositor.recv(4096)
+        assert requests.endswith(event(5, 1, struct.pack("=III", 6, 300_000, 4)))
         compositor.close()
-        assert notice.since_input() is None
+        assert monitor.since_input() is None
 
 
 @pytest.mark.parametrize("has_notifier", [True, False])
 @pytest.mark.posix("Unix sockets")
-def test_a_compositor_that_answers_late(tmp_path: Path, has_notifier: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wayland_monitor_waits_for_a_slow_compositor(
+    tmp_path: Path, has_notifier: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """At login, KWin's socket exists before KWin answers. Only a compositor without the protocol is dropped."""
     monkeypatch.setattr("gossip.apps.volunteer.wayland.ANSWER_WITHIN_S", 0.01)
-    path, notice = tmp_path / "wayland-0", IdleNotice(tmp_path, 300)
+    path, monitor = tmp_path / "wayland-0", IdleNotice(tmp_path, 300)
     with listening(path) as server:
-        assert notice.since_input() == 0 and notice.since_input() == 0
-        with monkeypatch.context() as later:
-            later.setattr("gossip.apps.volunteer.wayland.START_S", -1.0)
-            assert notice.since_input() is None
+        assert monitor.since_input() == 0 and monitor.since_input() == 0
+        with monkeypatch.context() as patch:
+            patch.setattr("gossip.apps.volunteer.wayland.START_S", -1.0)
+            assert monitor.since_input() is None
         with server.accept()[0] as compositor:
-            notifier = known(9, b"ext_idle_notifier_v1") if has_notifier else b""
-            compositor.sendall(known(7, b"wl_seat") + notifier + event(3, 0))
-            assert notice.since_input() == (0 if has_notifier else None)
+            notifier = global_event(9, b"ext_idle_notifier_v1") if has_notifier else b""
+            compositor.sendall(global_event(7, b"wl_seat") + notifier + event(3, 0))
+            assert monitor.since_input() == (0 if has_notifier else None)
             if has_notifier:
                 compositor.sendall(event(6, 0))
-            assert notice.since_input() == (300 if has_notifier else None) and notice.has_compositor
+            assert monitor.since_input() == (300 if has_notifier else None) and monitor.has_compositor
     path.unlink()
     with listening(path):
         os.utime(path, (NOW, NOW))
-        notice.since_input()  # finds the old connection closed
-        assert notice.since_input() == 0
-        notice._close()
+        monitor.since_input()  # finds the old connection closed
+        assert monitor.since_input() == 0
+        monitor._close()
 
 
-def test_without_a_compositor_there_is_no_answer(tmp_path: Path) -> None:
+def test_wayland_monitor_returns_none_without_compositor(tmp_path: Path) -> None:
     assert IdleNotice(tmp_path, 300).since_input() is None

@@ -17,7 +17,7 @@ from gossip.platforms.priority import CpuThrottle, give_time_to_leave, limit_cor
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_everybody_else_comes_first() -> None:
+def test_lowest_priority_sets_nice_scheduler_and_io_class() -> None:
     """The process's children inherit these settings."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         limit_cores(psutil.Process(process.pid), cores=0.5)
@@ -30,7 +30,7 @@ def test_everybody_else_comes_first() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs Linux with autogroups")
-def test_other_sessions_come_first() -> None:
+def test_lowest_priority_lowers_the_autogroup_until_leaving() -> None:
     """Otherwise the node's session would get as much CPU time as any other session."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as process:
         set_lowest_priority(psutil.Process(process.pid))
@@ -43,7 +43,7 @@ def test_other_sessions_come_first() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs Linux with autogroups")
-def test_a_session_of_the_users_keeps_its_priority() -> None:
+def test_shared_session_keeps_its_autogroup_priority() -> None:
     """Lowering it would slow all the user's programs in that session. The file is empty in init's session."""
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         file = Path(f"/proc/{process.pid}/autogroup")
@@ -66,22 +66,22 @@ class Process:
 
 
 @pytest.mark.parametrize("cores", [0.1, 0.5, 1.5])
-def test_a_part_of_a_core(cores: float) -> None:
+def test_throttle_enforces_fractional_cores(cores: float) -> None:
     """No suspension may exceed a second, or peers would consider the node dead."""
     process = Process()
-    share = CpuThrottle(cast(psutil.Process, process), cores)
-    now = ran = 100.3
+    throttle = CpuThrottle(cast(psutil.Process, process), cores)
+    now = running_clock = 100.3
     while now < 200.3:
-        due_s = share.poll(now)
+        due_s = throttle.poll(now)
         assert 0.001 <= due_s <= 1
         now += due_s
-        ran += 0.0 if process.is_suspended else due_s
-    assert (ran - 100.3) / (now - 100.3) == pytest.approx(cores / math.ceil(cores), abs=0.01)
-    share.end()
+        running_clock += 0.0 if process.is_suspended else due_s
+    assert (running_clock - 100.3) / (now - 100.3) == pytest.approx(cores / math.ceil(cores), abs=0.01)
+    throttle.end()
     assert not process.is_suspended
 
 
-def test_whole_cores_need_no_care() -> None:
+def test_throttle_is_inactive_for_whole_cores() -> None:
     """CPU affinity already enforces a whole number of cores."""
     process = Process()
     assert CpuThrottle(cast(psutil.Process, process), 2.0).poll(0.9) == math.inf and not process.is_suspended

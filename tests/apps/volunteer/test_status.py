@@ -14,7 +14,7 @@ BEARS = VolunteerStatus(
 )
 
 
-def test_it_says_what_for_whom_and_how_much() -> None:
+def test_status_line_shows_run_contribution_and_traffic() -> None:
     assert BEARS.line() == (
         'training "Bears" with 12 others; added 48,000 samples and 310 exchanges; sent 41 MB this month'
     )
@@ -25,7 +25,7 @@ def test_it_says_what_for_whom_and_how_much() -> None:
     assert VolunteerStatus().line() == "searching for a run that this machine can help"
 
 
-def test_figures_change_now_and_then() -> None:
+def test_counts_are_rounded_to_two_digits() -> None:
     assert [rounded(number) for number in (0, 0.4, 7, 99.6, 101, 149, 47_960, 1_250_000)] == [
         0, 0, 7, 100, 100, 150, 48_000, 1_200_000,
     ]  # fmt: skip
@@ -35,7 +35,7 @@ def test_hundreds_of_megabytes_have_no_decimals() -> None:
     assert VolunteerStatus(bytes_sent=1_234_000_000).line().endswith("sent 1,200 MB this month")
 
 
-def test_a_log_gets_a_line_where_the_work_changes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_log_gets_one_line_per_state_change(capsys: pytest.CaptureFixture[str]) -> None:
     """A changing sample count alone must not add lines."""
     console = StatusConsole(as_json=False)
     for samples in range(0, 100_000, 1_000):
@@ -43,13 +43,14 @@ def test_a_log_gets_a_line_where_the_work_changes(capsys: pytest.CaptureFixture[
     console.show(VolunteerStatus(state="resting", why="it is late", until="22:00"))
     console.say("a message")
     console.close()
-    shown = capsys.readouterr()
+    captured = capsys.readouterr()
     assert (
-        shown.out == 'training "Bears?[2J" with 1 other\nrests until 22:00: it is late\n' and shown.err == "a message\n"
+        captured.out == 'training "Bears?[2J" with 1 other\nrests until 22:00: it is late\n'
+        and captured.err == "a message\n"
     )
 
 
-def test_programs_get_exact_figures(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_has_exact_counts(capsys: pytest.CaptureFixture[str]) -> None:
     console = StatusConsole(as_json=True)
     for _ in range(3):
         console.show(BEARS)

@@ -42,7 +42,7 @@ class Scenario:
 
     def __init__(self, home: Path, experiment_sha256: str = "") -> None:
         self.home, self.public, self.folder = home, home / "public", RunStore(home / "runs")
-        self.said, self.shown = list[str](), list[VolunteerStatus]()
+        self.messages, self.statuses = list[str](), list[VolunteerStatus]()
         ticket = mint(bytes(32), [("127.0.0.1:7700", bytes(32))], now=time.time())
         self.public.mkdir()
         publish(self.public, ticket.text(), title="Bears", until=1.0)  # an overdue run can still be joined
@@ -51,12 +51,12 @@ class Scenario:
         self.folder.keep(run, str(self.public))
 
     def show(self, status: VolunteerStatus) -> None:
-        self.shown.append(status)
+        self.statuses.append(status)
 
     def say(self, line: str) -> None:
-        self.said.append(line)
+        self.messages.append(line)
 
-    def play(
+    def supervise(
         self,
         *events: dict[str, Any],
         then: str = "",
@@ -70,15 +70,15 @@ class Scenario:
         lines = "\n".join(json.dumps({"t": 1.0, "node": "node"} | event) for event in events)
         node = (sys.executable, "-I", "-S", "-uc", f"import sys; print(sys.argv[1]); {then}", lines)
         launch = Launch(has_lowest_priority=has_lowest_priority, prefix=node)
-        traffic_log, began = TrafficLog(self.home / "traffic.json"), time.perf_counter()
+        traffic_log, started_at = TrafficLog(self.home / "traffic.json"), time.perf_counter()
         (self.home / "sys/class/power_supply").mkdir(parents=True, exist_ok=True)
         policy = PausePolicy(
             Limits(traffic=Cap(1e9, "day")), traffic_log, self.home, self.home, (nobody, nobody), self.say
         )
 
         def poll(supervisor: Supervisor) -> None:
-            assert time.perf_counter() < began + patient(30.0), self.said
-            if until(supervisor) if until else self.shown[-1].state == "resting":
+            assert time.perf_counter() < started_at + patient(30.0), self.messages
+            if until(supervisor) if until else self.statuses[-1].state == "resting":
                 supervisor.end()
 
         Supervisor(str(self.public), self.folder, policy, traffic_log, self, launch=launch, on_round=poll).run()
@@ -88,74 +88,79 @@ def test_a_banned_volunteer_does_not_try_again(tmp_path: Path) -> None:
     """The ban is remembered across restarts."""
     scenario = Scenario(tmp_path)
     for _ in range(2):
-        scenario.play({"event": "finished", "outcome": "left", "why": BANNED})
-    assert scenario.said == [f'"Bears": {BANNED}']
+        scenario.supervise({"event": "finished", "outcome": "left", "why": BANNED})
+    assert scenario.messages == [f'"Bears": {BANNED}']
 
 
-def test_a_node_that_fails_after_joining_is_not_restarted_without_end(tmp_path: Path) -> None:
+def test_failing_node_is_retried_with_backoff(tmp_path: Path) -> None:
     """Every start downloads the whole model again."""
     scenario = Scenario(tmp_path)
-    scenario.play(STATUS, then="sys.exit(1)")
-    assert len(scenario.said) == 2
+    scenario.supervise(STATUS, then="sys.exit(1)")
+    assert len(scenario.messages) == 2
 
 
-def test_options_that_the_volunteer_has_dropped_are_not_kept_by_its_node(tmp_path: Path) -> None:
+def test_saved_network_options_are_reset_before_start(tmp_path: Path) -> None:
     scenario = Scenario(tmp_path)
     RunFolder(scenario.run).note(node={"meet": ["a.example:7701"], "open_port": True, "listen": "tcp://*:4567"})
-    scenario.play(then="sys.stdin.read()", until=lambda supervisor: supervisor.node)
+    scenario.supervise(then="sys.stdin.read()", until=lambda supervisor: supervisor.node)
     assert RunFolder(scenario.run).notes()["node"] == {"meet": [], "open_port": None, "listen": "tcp://*:4567"}
 
 
-def test_the_volunteer_hears_of_the_router_and_of_meeting_points(tmp_path: Path) -> None:
+def test_router_and_meeting_point_notices_are_shown(tmp_path: Path) -> None:
     scenario = Scenario(tmp_path)
-    lost = {"event": "meeting_point_lost", "point": "a:1", "why": "no answer"}
-    scenario.play(
-        {"event": "notice", "line": "opened port"}, lost, then="sys.stdin.read()", until=lambda _: scenario.said[1:]
+    lost_event = {"event": "meeting_point_lost", "point": "a:1", "why": "no answer"}
+    scenario.supervise(
+        {"event": "notice", "line": "opened port"},
+        lost_event,
+        then="sys.stdin.read()",
+        until=lambda _: scenario.messages[1:],
     )
-    assert scenario.said[:2] == ["opened port", "the meeting point a:1 cannot be reached: no answer"]
+    assert scenario.messages[:2] == ["opened port", "the meeting point a:1 cannot be reached: no answer"]
 
 
 def test_a_run_is_tried_again_without_its_directory(tmp_path: Path) -> None:
     """The run's members may still be training."""
     scenario = Scenario(tmp_path)
     scenario.public.rename(tmp_path / "gone")
-    scenario.play(STATUS, then="sys.exit(1)")
-    assert len(scenario.said) == 2
+    scenario.supervise(STATUS, then="sys.exit(1)")
+    assert len(scenario.messages) == 2
 
 
 def test_only_the_published_experiment_is_trained(tmp_path: Path) -> None:
     """Anybody can report the address of a node that hands out a different experiment."""
     scenario = Scenario(tmp_path, experiment_sha256="0" * 64)
-    scenario.play({"event": "started"}, then="sys.stdin.read()", until=lambda supervisor: scenario.said)
-    assert scenario.said[0] == f'"Bears": {WRONG_EXPERIMENT}' and not (scenario.run / "run.json").exists()
+    scenario.supervise({"event": "started"}, then="sys.stdin.read()", until=lambda supervisor: scenario.messages)
+    assert scenario.messages[0] == f'"Bears": {WRONG_EXPERIMENT}' and not (scenario.run / "run.json").exists()
 
 
-def test_a_paused_run_is_called_so(tmp_path: Path) -> None:
+def test_status_shows_pause_by_owner(tmp_path: Path) -> None:
     """The status line must not say that it trains."""
     scenario = Scenario(tmp_path)
-    scenario.play(
-        STATUS | {"phase": "paused"}, then="sys.stdin.read()", until=lambda supervisor: scenario.shown[-1].members
+    scenario.supervise(
+        STATUS | {"phase": "paused"}, then="sys.stdin.read()", until=lambda supervisor: scenario.statuses[-1].members
     )
-    assert 'waiting: the owner has paused "Bears"' in [status.line() for status in scenario.shown]
+    assert 'waiting: the owner has paused "Bears"' in [status.line() for status in scenario.statuses]
 
 
-def test_it_pauses_on_a_connection_that_stays_saturated(tmp_path: Path) -> None:
+def test_saturated_connection_pauses_the_volunteer(tmp_path: Path) -> None:
     """Saturation is read from the regular status reports, whether or not the exchange rate changes."""
     scenario = Scenario(tmp_path)
-    scenario.play(*[STATUS | {"queue_s": 0.8}] * 5, then="sys.stdin.read()")
-    assert scenario.shown[-1].why == "the connection is saturated"
+    scenario.supervise(*[STATUS | {"queue_s": 0.8}] * 5, then="sys.stdin.read()")
+    assert scenario.statuses[-1].why == "the connection is saturated"
 
 
 @pytest.mark.posix("nice")
-def test_its_node_comes_after_all_other_programs(tmp_path: Path) -> None:
+def test_node_runs_at_idle_priority_by_default(tmp_path: Path) -> None:
     """Tests with real nodes cannot cover this, because other tests would starve such a node."""
     policies = []
 
-    def note(supervisor: Supervisor) -> bool:
+    def record_policy(supervisor: Supervisor) -> bool:
         policies.append(os.sched_getscheduler(supervisor.node.pid))
         return True
 
-    Scenario(tmp_path).play(then="sys.stdin.read()", until=note, has_lowest_priority=Launch().has_lowest_priority)
+    Scenario(tmp_path).supervise(
+        then="sys.stdin.read()", until=record_policy, has_lowest_priority=Launch().has_lowest_priority
+    )
     assert policies[0] == os.SCHED_IDLE
 
 
@@ -172,41 +177,41 @@ def test_a_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(
 
     monkeypatch.setattr(os, "killpg", as_on_macos)
     scenario = Scenario(tmp_path)
-    scenario.play(then="sys.stdin.read()", until=lambda supervisor: True)
-    assert scenario.shown[-1].state == "leaving"
+    scenario.supervise(then="sys.stdin.read()", until=lambda supervisor: True)
+    assert scenario.statuses[-1].state == "leaving"
 
 
 def find_no_work(home: Path, address: str, *changes: Callable[[], object]) -> list[VolunteerStatus]:
     """Run a volunteer on an empty directory, calling one of `changes` after each poll. Returns its statuses."""
-    scenario, traffic_log, left = Scenario(home), TrafficLog(home / "traffic.json"), list(changes)
+    scenario, traffic_log, pending = Scenario(home), TrafficLog(home / "traffic.json"), list(changes)
     policy = PausePolicy(Limits(), traffic_log, home, home, (nobody, nobody), scenario.say)
 
     def poll(supervisor: Supervisor) -> None:
-        (left.pop(0) if left else supervisor.end)()
+        (pending.pop(0) if pending else supervisor.end)()
 
     Supervisor(address, scenario.folder, policy, traffic_log, scenario, launch=Launch(), on_round=poll).run()
-    return scenario.shown
+    return scenario.statuses
 
 
 @pytest.mark.posix("tzset")
-def test_a_wait_lasts_ten_minutes_whatever_the_local_time_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_delay_is_independent_of_time_zone_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A change of time zone does not shorten the wait, whose end is shown in the current zone."""
     (tmp_path / "empty").mkdir()
     try:
         with monkeypatch.context() as zone:
             zone.setenv("TZ", "UTC0")
-            began = time.time()
-            moves = [partial(zone.setenv, "TZ", name) for name in ("EAST-5", "WEST+5")]
-            shown = find_no_work(tmp_path, str(tmp_path / "empty"), *moves)
+            started_at = time.time()
+            zone_changes = [partial(zone.setenv, "TZ", name) for name in ("EAST-5", "WEST+5")]
+            statuses = find_no_work(tmp_path, str(tmp_path / "empty"), *zone_changes)
     finally:
         time.tzset()
-    assert [status.state for status in shown] == ["looking", "resting", "resting", "resting"]
-    for status, hours in zip(shown[1:], (0, 5, -5), strict=True):
-        ends = range(int(began + RETRY_S) - 1, int(time.time() + RETRY_S) + 2)
+    assert [status.state for status in statuses] == ["looking", "resting", "resting", "resting"]
+    for status, hours in zip(statuses[1:], (0, 5, -5), strict=True):
+        ends = range(int(started_at + RETRY_S) - 1, int(time.time() + RETRY_S) + 2)
         assert status.until in {time.strftime("%H:%M", time.gmtime(end + 3600 * hours)) for end in ends}
 
 
-def test_a_directory_costs_what_it_has_sent(tmp_path: Path) -> None:
+def test_directory_download_counts_as_traffic(tmp_path: Path) -> None:
     """Interface counters are unsuitable: they include other programs, count VPN traffic twice, and can vanish."""
     (tmp_path / "list").write_text("[" + " " * 1_000_000 + "]")
     with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(tmp_path))) as server:

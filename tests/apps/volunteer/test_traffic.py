@@ -16,7 +16,7 @@ from gossip.runs.early_traffic import EarlyTraffic
 TODAY = date(2026, 12, 24)
 
 
-def test_caps_as_people_write_them() -> None:
+def test_cap_parsing_and_period_boundaries() -> None:
     assert cap_of("5GB/month") == cap_of(" 5 gb / month ") == cap_of("5GB") == Cap(5e9, "month")
     assert cap_of("200MB/day") == Cap(200e6, "day")
     assert Cap(1, "month").next_begin(TODAY) == datetime(2027, 1, 1)
@@ -25,21 +25,21 @@ def test_caps_as_people_write_them() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "5", "0GB/month", "5GB/year", "GB", "5GB/month/day", "-5GB"])
-def test_anything_else_is_refused_in_one_line(text: str) -> None:
-    with pytest.raises(SpecError, match="expected a size for each month or day") as refused:
+def test_invalid_cap_raises_spec_error(text: str) -> None:
+    with pytest.raises(SpecError, match="expected a size for each month or day") as error:
         cap_of(text)
-    assert repr(text) in str(refused.value)
+    assert repr(text) in str(error.value)
 
 
-def test_it_counts_over_restarts(tmp_path: Path) -> None:
+def test_traffic_log_persists_across_restarts(tmp_path: Path) -> None:
     """A monthly cap would be useless if every reboot reset the count."""
     traffic_log = TrafficLog(tmp_path / "traffic.json")
     traffic_log.add(Used(100, 20), date(2026, 11, 30))
     traffic_log.add(Used(1, 2), TODAY.replace(day=1))
     traffic_log.add(Used(10, 20), TODAY)
     traffic_log.write()
-    again = TrafficLog(tmp_path / "traffic.json")
-    assert again.of("month", TODAY) == Used(11, 22) and again.of("day", TODAY) == Used(10, 20)
+    reloaded = TrafficLog(tmp_path / "traffic.json")
+    assert reloaded.of("month", TODAY) == Used(11, 22) and reloaded.of("day", TODAY) == Used(10, 20)
     (tmp_path / "traffic.json").write_text('{"2026-12-24": "much"}')
     assert TrafficLog(tmp_path / "traffic.json").of("month", TODAY) == Used()
     assert (tmp_path / "traffic.damaged").exists()
@@ -49,7 +49,7 @@ def status(t: float, sent: int, received: int) -> dict[str, Any]:
     return {"t": t, "node": "node", "event": "status", "line_sent": sent, "line_received": received}
 
 
-def test_what_a_node_says_is_counted_once(tmp_path: Path) -> None:
+def test_meter_converts_totals_to_increments(tmp_path: Path) -> None:
     """A node reports running totals, which restart from zero after a rollback."""
     meter = Meter(tmp_path / "run")
     assert meter.on_event(status(1, 100, 1_000)) == Used(100, 1_000)
@@ -72,7 +72,7 @@ def test_a_download_before_the_first_report_is_counted(tmp_path: Path) -> None:
     assert meter.close() == Used() and not list(tmp_path.iterdir())
 
 
-def test_a_node_that_leaves_while_it_downloads_is_counted_to_its_end(tmp_path: Path) -> None:
+def test_meter_counts_an_interrupted_download(tmp_path: Path) -> None:
     meter = Meter(tmp_path / "run")
     with EarlyTraffic(tmp_path / "run").reporting(lambda: (1, 9_000)):
         pass
@@ -85,7 +85,7 @@ def test_a_negative_count_does_not_raise_the_cap(tmp_path: Path) -> None:
     assert TrafficLog(tmp_path / "traffic.json").of("month", TODAY) == Used(6, 2)
 
 
-def test_a_clock_that_is_set_back_is_no_burst_of_traffic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_meter_rate_ignores_clock_set_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A tenfold overestimate could trigger the cap for the rest of the month."""
     meter = Meter(tmp_path / "run")
     for second, unix_s in enumerate((5_000, 5_001, 1_402)):
