@@ -32,34 +32,34 @@ def pictures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "my shapes"
 
 
-def run(*words: object, status: int = 0) -> Result:
-    result = CliRunner().invoke(cli, list(map(str, words)))
+def run(*args: object, status: int = 0) -> Result:
+    result = CliRunner().invoke(cli, list(map(str, args)))
     assert result.exit_code == status, result.output + str(result.exception)
     return result
 
 
-def test_look_tells_what_is_there(pictures: Path) -> None:
+def test_data_look_reports_classes_and_writes_contact_sheet(pictures: Path) -> None:
     (pictures / "disc" / "broken.png").write_bytes(b"x")
     for _ in range(2):  # the second call uses the cache, and must report the same
         result = run("data", "look", pictures, "--json")
-        told = json.loads(result.stdout.splitlines()[-1])
-        assert told["classes"] == {"disc": 32, "square": 32} and told["held_out"] == {"disc": 8, "square": 8}
-        assert told["shape"] == [12, 12, 1]
+        report = json.loads(result.stdout.splitlines()[-1])
+        assert report["classes"] == {"disc": 32, "square": 32} and report["held_out"] == {"disc": 8, "square": 8}
+        assert report["shape"] == [12, 12, 1]
         assert "cannot be read, left out: 1 (disc/broken.png" in result.stdout
     with Image.open("my-shapes-classes.png") as sheet:
         assert sheet.width > 12 * 64 and sheet.height > 2 * 64
     assert not list(pictures.glob("*.png")), "nothing is written beside the pictures"
 
 
-def test_prepare_verify_and_go_on(pictures: Path) -> None:
-    words = ("data", "prepare", pictures, "--size", "8x10", "--colour", "--held-out", "25%", "--json", "--out")
-    told = [json.loads(run(*words, name).stdout.splitlines()[-1]) for name in ("one", "two")]
-    assert told[0]["manifest_sha256"] == told[1]["manifest_sha256"]
-    assert (told[0]["shape"], told[0]["test_samples"]) == ([8, 10, 3], 20)
+def test_prepare_is_reproducible_and_verify_detects_damage(pictures: Path) -> None:
+    args = ("data", "prepare", pictures, "--size", "8x10", "--colour", "--held-out", "25%", "--json", "--out")
+    reports = [json.loads(run(*args, name).stdout.splitlines()[-1]) for name in ("one", "two")]
+    assert reports[0]["manifest_sha256"] == reports[1]["manifest_sha256"]
+    assert (reports[0]["shape"], reports[0]["test_samples"]) == ([8, 10, 3], 20)
     assert "every chunk is as it was" in run("data", "verify", "one").stdout
     (Path("one") / "chunks" / "00000.bin").write_bytes(b"")
-    refused = run("data", "verify", "one", status=1)
-    assert isinstance(refused.exception, GossipError) and "00000.bin" in str(refused.exception)
+    failure = run("data", "verify", "one", status=1)
+    assert isinstance(failure.exception, GossipError) and "00000.bin" in str(failure.exception)
 
 
 @pytest.mark.parametrize(
@@ -70,17 +70,17 @@ def test_prepare_verify_and_go_on(pictures: Path) -> None:
         (["--held-out", "all"], "expected a share such as 10%"),
     ],
 )
-def test_wishes_that_cannot_be(pictures: Path, words: list[str], said: str) -> None:
-    assert said in run("data", "prepare", pictures, "--out", "x", *words, status=2).output
+def test_prepare_rejects_invalid_options(pictures: Path, args: list[str], message: str) -> None:
+    assert message in run("data", "prepare", pictures, "--out", "x", *args, status=2).output
 
 
-def test_from_python_nothing_is_written_but_the_cache(pictures: Path) -> None:
-    made = experiment(pictures, {"train.batch": 16}, nodes=2)
-    assert (made.name, made.data.shards, made.train.batch) == ("my-shapes", 2, 16)
-    assert made.recipe.classes == ("disc", "square") and not list(Path().iterdir())
+def test_python_api_writes_only_to_the_cache(pictures: Path) -> None:
+    spec = experiment(pictures, {"train.batch": 16}, nodes=2)
+    assert (spec.name, spec.data.shards, spec.train.batch) == ("my-shapes", 2, 16)
+    assert spec.recipe.classes == ("disc", "square") and not list(Path().iterdir())
 
 
-def test_options_for_data_go_with_data() -> None:
+def test_label_option_requires_data() -> None:
     assert "--label and --init work only with DATA" in run("train", "mnist-mlp", "--label", "x", status=2).output
 
 

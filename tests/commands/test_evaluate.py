@@ -39,111 +39,113 @@ def run(tmp_path: Path) -> RunFolder:
     return run
 
 
-def gossip(*words: str | Path) -> Result:
-    return CliRunner().invoke(cli, [str(word) for word in words])
+def gossip(*args: str | Path) -> Result:
+    return CliRunner().invoke(cli, [str(arg) for arg in args])
 
 
-def result(*words: str | Path) -> dict[str, Any]:
-    ran = gossip(*words, "--json")
-    assert ran.exit_code == 0, ran
-    return json.loads(ran.output.splitlines()[-1])
+def result(*args: str | Path) -> dict[str, Any]:
+    invocation = gossip(*args, "--json")
+    assert invocation.exit_code == 0, invocation
+    return json.loads(invocation.output.splitlines()[-1])
 
 
-def test_a_bare_file_is_as_good_as_its_run(run: RunFolder, tmp_path: Path) -> None:
+def test_standalone_model_file_gives_same_results_as_its_run(run: RunFolder, tmp_path: Path) -> None:
     """The model file may be all that was copied to this machine."""
-    bare = run.model.rename(tmp_path / "elsewhere.safetensors")
-    run.model.write_bytes(bare.read_bytes())
-    judged, seen = result("eval", bare), result("predict", bare, DIGIT)
-    assert judged["samples"] == RECIPE.test_samples and seen["run"] == str(bare)
-    assert judged | {"run": ""} == result("eval", run.path) | {"run": ""}
-    assert seen | {"run": ""} == result("predict", run.path, DIGIT) | {"run": ""}
-    assert sum(seen["probabilities"].values()) == pytest.approx(1, abs=1e-5)
+    model_file = run.model.rename(tmp_path / "elsewhere.safetensors")
+    run.model.write_bytes(model_file.read_bytes())
+    evaluation, prediction = result("eval", model_file), result("predict", model_file, DIGIT)
+    assert evaluation["samples"] == RECIPE.test_samples and prediction["run"] == str(model_file)
+    assert evaluation | {"run": ""} == result("eval", run.path) | {"run": ""}
+    assert prediction | {"run": ""} == result("predict", run.path, DIGIT) | {"run": ""}
+    assert sum(prediction["probabilities"].values()) == pytest.approx(1, abs=1e-5)
 
 
-def test_a_file_that_does_not_say_what_it_learnt_from_is_judged_by_a_recipe(tmp_path: Path) -> None:
+def test_model_without_a_recipe_needs_the_recipe_option(tmp_path: Path) -> None:
     layers = resolve_layers(("dense classes",), RECIPE.shape, 10)
     x = build_model(layers, RECIPE.mean, RECIPE.std).init(1)
-    bare = tmp_path / "bare.safetensors"
-    bare.write_bytes(pack(layers, RECIPE.classes, RECIPE.mean, RECIPE.std, x))
-    assert "choose a data set with --recipe" in str(gossip("eval", bare).exception)
-    assert 0 <= result("eval", bare, "--recipe", "glyphs")["accuracy"] < 0.5
-    assert set(result("predict", bare, DIGIT)["probabilities"]) == set(RECIPE.classes)
+    model_file = tmp_path / "bare.safetensors"
+    model_file.write_bytes(pack(layers, RECIPE.classes, RECIPE.mean, RECIPE.std, x))
+    assert "choose a data set with --recipe" in str(gossip("eval", model_file).exception)
+    assert 0 <= result("eval", model_file, "--recipe", "glyphs")["accuracy"] < 0.5
+    assert set(result("predict", model_file, DIGIT)["probabilities"]) == set(RECIPE.classes)
 
 
-def test_classes_are_told_by_name_whatever_their_order(run: RunFolder, tmp_path: Path) -> None:
+def test_eval_matches_classes_by_name(run: RunFolder, tmp_path: Path) -> None:
     """Matching by index would give a wrong accuracy for reordered classes. Unknown classes are an error."""
     glyphs = recipe_to_toml(RECIPE)
     assert '["0", "1", ' in glyphs
     (tmp_path / "turned.toml").write_text(glyphs.replace('["0", "1", ', '["1", "0", '))
-    usual, turned = (result("eval", run.path, "--recipe", name) for name in ("glyphs", tmp_path / "turned.toml"))
-    assert turned["classes"] == usual["classes"]
-    rows = [turned["confusion"][place] for place in (1, 0, *range(2, 10))]  # this recipe labels the zeros "1"
-    assert rows == usual["confusion"]
+    original, reordered = (result("eval", run.path, "--recipe", name) for name in ("glyphs", tmp_path / "turned.toml"))
+    assert reordered["classes"] == original["classes"]
+    rows = [reordered["confusion"][index] for index in (1, 0, *range(2, 10))]  # this recipe labels the zeros "1"
+    assert rows == original["confusion"]
     (tmp_path / "letters.toml").write_text(glyphs.replace('["0", "1", ', '["a", "b", '))
-    why = str(gossip("eval", run.path, "--recipe", tmp_path / "letters.toml").exception)
-    assert "the model knows the classes 0, 1, 2, 3, 4 ..., recipe glyphs has a, b, 2, 3, 4 ..." in why
+    error = str(gossip("eval", run.path, "--recipe", tmp_path / "letters.toml").exception)
+    assert "the model knows the classes 0, 1, 2, 3, 4 ..., recipe glyphs has a, b, 2, 3, 4 ..." in error
 
 
 def test_a_recipe_of_other_images_is_refused(tmp_path: Path) -> None:
     layers = resolve_layers(("dense classes",), (8, 8, 1), 2)
     x = build_model(layers, (0.5,), (1,)).init(1)
-    bare = tmp_path / "bare.safetensors"
-    bare.write_bytes(pack(layers, ("a", "b"), (0.5,), (1,), x))
-    why = str(gossip("eval", bare, "--recipe", "glyphs").exception)
-    assert "the model is for images of 8x8x1 in 2 classes, recipe glyphs has images of 28x28x1 in 10 classes" in why
+    model_file = tmp_path / "bare.safetensors"
+    model_file.write_bytes(pack(layers, ("a", "b"), (0.5,), (1,), x))
+    error = str(gossip("eval", model_file, "--recipe", "glyphs").exception)
+    assert "the model is for images of 8x8x1 in 2 classes, recipe glyphs has images of 28x28x1 in 10 classes" in error
 
 
-def drawn(path: Path, ink: int, ground: int) -> Path:
+def save_stroke(path: Path, ink: int, background: int) -> Path:
     """Save an image of a vertical stroke, and return its path."""
-    pixels = np.full((28, 28), ground, np.uint8)
+    pixels = np.full((28, 28), background, np.uint8)
     pixels[5:23, 12:15] = ink
     Image.fromarray(pixels).save(path)
     return path
 
 
-def test_a_digit_on_paper_is_swapped_for_a_digit_model_and_said_to_be(run: RunFolder, tmp_path: Path) -> None:
+def test_predict_inverts_dark_digit_for_a_digit_model(run: RunFolder, tmp_path: Path) -> None:
     """The glyphs data set is generated by gossip, so it is known to be light on dark."""
-    light, dark = drawn(tmp_path / "light.png", 255, 0), drawn(tmp_path / "dark.png", 0, 255)
+    light, dark = save_stroke(tmp_path / "light.png", 255, 0), save_stroke(tmp_path / "dark.png", 0, 255)
     assert "the picture was inverted" in gossip("predict", run.path, dark).output
     assert "swapped" not in gossip("predict", run.path, light).output
-    seen, swapped = result("predict", run.path, light), result("predict", run.path, dark)
-    assert (seen["inverted"], swapped["inverted"]) == (False, True)
-    assert seen["probabilities"] == swapped["probabilities"]
-    as_it_is = result("predict", run.path, dark, "--no-invert")
-    assert not as_it_is["inverted"] and as_it_is["probabilities"] != seen["probabilities"]
-    assert result("predict", run.path, light, "--invert")["probabilities"] == as_it_is["probabilities"]
+    prediction, inverted = result("predict", run.path, light), result("predict", run.path, dark)
+    assert (prediction["inverted"], inverted["inverted"]) == (False, True)
+    assert prediction["probabilities"] == inverted["probabilities"]
+    not_inverted = result("predict", run.path, dark, "--no-invert")
+    assert not not_inverted["inverted"] and not_inverted["probabilities"] != prediction["probabilities"]
+    assert result("predict", run.path, light, "--invert")["probabilities"] == not_inverted["probabilities"]
 
 
 @pytest.mark.parametrize(("mean", "advice"), [(0.9, False), (0.1, True)])
-def test_any_other_model_gets_the_picture_as_it_is(tmp_path: Path, mean: float, advice: bool) -> None:
+def test_predict_does_not_invert_for_other_models(tmp_path: Path, mean: float, advice: bool) -> None:
     """Such a model may be trained on dark ink. The recipe's mean brightness is used only for a hint."""
     layers = resolve_layers(("dense classes",), RECIPE.shape, 2)
     model = build_model(layers, (mean,), (1,))
     x = model.init(1)
-    bare = tmp_path / "shapes.safetensors"
-    bare.write_bytes(pack(layers, ("bar", "ring"), (mean,), (1,), x))
-    page = drawn(tmp_path / "page.png", 0, 255)
+    model_file = tmp_path / "shapes.safetensors"
+    model_file.write_bytes(pack(layers, ("bar", "ring"), (mean,), (1,), x))
+    page = save_stroke(tmp_path / "page.png", 0, 255)
     loss = model.evaluate(x, read_image(page, RECIPE.shape)[np.newaxis], np.zeros(1, np.uint8)).loss
-    seen = result("predict", bare, page)
-    assert not seen["inverted"] and seen["probabilities"]["bar"] == pytest.approx(np.exp(-loss))
-    assert ("try --invert" in gossip("predict", bare, page).output) == advice
+    prediction = result("predict", model_file, page)
+    assert not prediction["inverted"] and prediction["probabilities"]["bar"] == pytest.approx(np.exp(-loss))
+    assert ("try --invert" in gossip("predict", model_file, page).output) == advice
 
 
-def test_the_surest_mistakes_are_shown(run: RunFolder, tmp_path: Path) -> None:
+def test_eval_lists_the_most_confident_mistakes(run: RunFolder, tmp_path: Path) -> None:
     """The terminal shows ten, the JSON a hundred, the PNG a selection, and the CSV all of them."""
-    told = result("eval", run.path, "--mistakes", tmp_path / "wrong.csv")
-    shares = [mistake["probability"] for mistake in told["mistakes"]]
-    assert len(shares) == 100 and shares == sorted(shares, reverse=True)
-    first = told["mistakes"][0]
+    report = result("eval", run.path, "--mistakes", tmp_path / "wrong.csv")
+    confidences = [mistake["probability"] for mistake in report["mistakes"]]
+    assert len(confidences) == 100 and confidences == sorted(confidences, reverse=True)
+    first = report["mistakes"][0]
     images = load_dataset(RECIPE, parts=("test",)).test_images
     answer, probabilities = open_model(run.path).predict(images[first["sample"]])
     assert answer == [first["answer"]] != [first["class"]] and first["name"] == "", "glyphs have no names"
-    assert probabilities.max() == pytest.approx(shares[0], abs=1e-5)
+    assert probabilities.max() == pytest.approx(confidences[0], abs=1e-5)
     head, *rows = (tmp_path / "wrong.csv").read_text().splitlines()
     assert head == "sample,name,class,taken for,probability"
-    assert len(rows) == told["samples"] - sum(row[place] for place, row in enumerate(told["confusion"]))
-    ran = gossip("eval", run.path, "--mistakes", tmp_path / "wrong.png")
-    assert f"sample {first['sample']}" in ran.output and ran.output.splitlines()[-1].startswith("accuracy")
+    assert len(rows) == report["samples"] - sum(row[index] for index, row in enumerate(report["confusion"]))
+    invocation = gossip("eval", run.path, "--mistakes", tmp_path / "wrong.png")
+    assert f"sample {first['sample']}" in invocation.output and invocation.output.splitlines()[-1].startswith(
+        "accuracy"
+    )
     with Image.open(tmp_path / "wrong.png") as picture:
         assert picture.width > 600
     for name in ("wrong.txt", "wrong"):
@@ -152,7 +154,7 @@ def test_the_surest_mistakes_are_shown(run: RunFolder, tmp_path: Path) -> None:
         )
 
 
-def test_a_model_of_a_table_is_evaluated_on_another_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eval_uses_the_given_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Falling back to the model's own held-out rows would report a misleading accuracy."""
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     (tmp_path / "t.data").write_text("".join(f"{n * 7 % 50}, {n % 3}.5, {'<>'[n % 2]}5K\n" for n in range(50)))
@@ -161,12 +163,12 @@ def test_a_model_of_a_table_is_evaluated_on_another_one(tmp_path: Path, monkeypa
     run = RunFolder.create(experiment, tmp_path / "run")
     model = build_model(experiment.layers, experiment.recipe.mean, experiment.recipe.std)
     run.save_model(model, model.init(4), experiment)
-    judged = result("eval", run.path, "--data-dir", tmp_path / "t.test")
-    assert judged["classes"] == ["<5K", ">5K"] and [*map(sum, judged["confusion"])] == [5, 7]
+    evaluation = result("eval", run.path, "--data-dir", tmp_path / "t.test")
+    assert evaluation["classes"] == ["<5K", ">5K"] and [*map(sum, evaluation["confusion"])] == [5, 7]
     assert "does not know, left out: 1 (5K.)" in gossip("eval", run.path, "--data-dir", tmp_path / "t.test").output
 
 
-def test_a_swarms_model_says_what_it_leaves_out_of_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eval_of_swarm_model_reports_skipped_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "cache"))
     for name, classes in (("own.csv", ("well", "sick")), ("new.csv", ("well", "ill"))):
         rows = "".join(f"{n * 7 % 50},{n}.5,{classes[n % 2]}\n" for n in range(60))
@@ -175,5 +177,5 @@ def test_a_swarms_model_says_what_it_leaves_out_of_a_table(tmp_path: Path, monke
     run = RunFolder.create(experiment, tmp_path / "run")
     model = build_model(experiment.layers, experiment.recipe.mean, experiment.recipe.std)
     run.save_model(model, model.init(4), experiment)
-    said = gossip("eval", run.path, "--data-dir", tmp_path / "new.csv").output
-    assert "only the part that a member holds out counts" in said and "left out: 30 (ill)" in said
+    output = gossip("eval", run.path, "--data-dir", tmp_path / "new.csv").output
+    assert "only the part that a member holds out counts" in output and "left out: 30 (ill)" in output

@@ -26,8 +26,8 @@ DEPLOY = Path(__file__).parents[2] / "deploy"
 
 
 @contextlib.contextmanager
-def started(*words: str) -> Iterator[subprocess.Popen[str]]:
-    with subprocess.Popen([sys.executable, "-m", "gossip", *words], stdout=subprocess.PIPE, text=True) as process:
+def start_gossip(*args: str) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen([sys.executable, "-m", "gossip", *args], stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
         finally:
@@ -35,7 +35,7 @@ def started(*words: str) -> Iterator[subprocess.Popen[str]]:
 
 
 @contextlib.contextmanager
-def waiting_at(port: int) -> Iterator[None]:
+def registered_at(port: int) -> Iterator[None]:
     woken = threading.Event()
     session = MeetingSession(f"127.0.0.1:{port}", KeyPair.new(), wake=woken.set, registers=True)
     with contextlib.closing(session):
@@ -46,9 +46,9 @@ def waiting_at(port: int) -> Iterator[None]:
 
 @pytest.mark.posix("SIGTERM")
 def test_the_command_serves_without_numpy_and_ends_cleanly_on_sigterm() -> None:
-    with started("meet", "--host", "127.0.0.1", "--port", "0") as process:
+    with start_gossip("meet", "--host", "127.0.0.1", "--port", "0") as process:
         assert process.stdout is not None
-        with waiting_at(int(re.findall(r"port (\d+)", process.stdout.readline())[0])):
+        with registered_at(int(re.findall(r"port (\d+)", process.stdout.readline())[0])):
             if (maps := Path(f"/proc/{process.pid}/maps")).exists():
                 assert "numpy" not in maps.read_text()
             process.send_signal(signal.SIGTERM)
@@ -60,23 +60,23 @@ def test_the_command_serves_without_numpy_and_ends_cleanly_on_sigterm() -> None:
 
 @pytest.mark.slow
 def test_a_directory_runs_a_meeting_point(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
-        web, port = one.getsockname()[1], other.getsockname()[1]
-    words = f"--port {web} --meet-port {port} --meet-host 127.0.0.1 --relay-rate 1MB/s --relay-per-day 2GB".split()
-    with started("directory", str(tmp_path), *words) as process:
+    with socket.create_server(("127.0.0.1", 0)) as web_socket, socket.create_server(("127.0.0.1", 0)) as meet_socket:
+        web_port, port = web_socket.getsockname()[1], meet_socket.getsockname()[1]
+    args = f"--port {web_port} --meet-port {port} --meet-host 127.0.0.1 --relay-rate 1MB/s --relay-per-day 2GB".split()
+    with start_gossip("directory", str(tmp_path), *args) as process:
         assert process.stdout is not None
         lines = [process.stdout.readline().strip() for _ in range(4)]
-        assert lines[:2] == [f"http://localhost:{web}/", f"meeting point on port {port} (127.0.0.1)"]
+        assert lines[:2] == [f"http://localhost:{web_port}/", f"meeting point on port {port} (127.0.0.1)"]
         assert lines[3] == "relays up to 8 mbit/s a link, and 2 GB a day in all"
-        with waiting_at(port):
+        with registered_at(port):
             process.terminate()
             process.wait(30)
 
 
 def test_counters_are_printed_only_when_they_have_changed(capsys: pytest.CaptureFixture[str]) -> None:
-    with meet.meeting_point(0, "127.0.0.1", None, 0.0) as point, waiting_at(point.port):
-        ends = iter([False, False, True])
-        meet.report_changes(point, lambda _: next(ends))
+    with meet.meeting_point(0, "127.0.0.1", None, 0.0) as point, registered_at(point.port):
+        stop_flags = iter([False, False, True])
+        meet.report_changes(point, lambda _: next(stop_flags))
         assert "relays nothing" in meet.introduction(point)
     [line] = capsys.readouterr().out.splitlines()
     assert "waiting 1" in line
@@ -92,17 +92,17 @@ def test_counters_are_printed_only_when_they_have_changed(capsys: pytest.Capture
         ("directory runs --meet-port 8080", "the directory's own port"),
     ],
 )
-def test_wrong_options_are_explained(words: str, error: str) -> None:
-    result = CliRunner().invoke(cli, words.split())
+def test_wrong_options_are_explained(args: str, error: str) -> None:
+    result = CliRunner().invoke(cli, args.split())
     assert (result.exit_code, error in result.output) == (2, True), result.output
 
 
-def test_the_unit_and_the_container_start_a_point_with_room_for_all_connections() -> None:
+def test_deploy_files_allow_enough_open_files() -> None:
     unit = configparser.ConfigParser()
     unit.read(DEPLOY / "gossip-meet.service")
     container = yaml.safe_load((DEPLOY / "compose-meet.yaml").read_text())["services"]["meet"]
-    name, *words = container["command"].split()
-    assert unit["Service"]["ExecStart"].split()[1:] == [name, *words]
-    assert cli.commands[name].make_context(name, words).params["port"] == 7701
+    name, *args = container["command"].split()
+    assert unit["Service"]["ExecStart"].split()[1:] == [name, *args]
+    assert cli.commands[name].make_context(name, args).params["port"] == 7701
     assert min(int(unit["Service"]["LimitNOFILE"]), container["ulimits"]["nofile"]) > meet.DEFAULTS.connections_max
     assert container["network_mode"] == "host"

@@ -9,12 +9,12 @@ from gossip.commands import output
 HIDE_CURSOR, SHOW_CURSOR = "\x1b[?25l", "\x1b[?25h"
 
 
-def test_a_line_cannot_steer_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_say_replaces_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     output.say("cat\x1b[2J.jpg", "", "dog.jpg")
     assert capsys.readouterr().out == "cat?[2J.jpg\ndog.jpg\n"
 
 
-def test_progress_without_a_terminal_is_lines(
+def test_progress_prints_lines_without_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(output, "LINE_EVERY_S", 0.0)
@@ -31,5 +31,5 @@ def test_the_bar_leaves_the_cursor_visible(monkeypatch: pytest.MonkeyPatch, caps
     monkeypatch.setenv("TERM", "xterm")
     with output.progress("steps") as report:
         report(1, 2, "loss 0.5")
-        shown = capsys.readouterr().err
-    assert "loss 0.5" in shown and shown.rfind(SHOW_CURSOR) > shown.rfind(HIDE_CURSOR)
+        stderr = capsys.readouterr().err
+    assert "loss 0.5" in stderr and stderr.rfind(SHOW_CURSOR) > stderr.rfind(HIDE_CURSOR)

@@ -17,7 +17,7 @@ from gossip.spec import load
 EXPERIMENT = load(Path(__file__).parents[2] / "deploy" / "experiments" / "two-machines.toml")
 
 
-def test_a_run_folder_lets_others_in(tmp_path: Path) -> None:
+def test_ticket_lists_known_members_and_expiry(tmp_path: Path) -> None:
     """The run's own node comes first, followed by the last known members."""
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     write_swarm_file(
@@ -33,26 +33,29 @@ def test_a_run_folder_lets_others_in(tmp_path: Path) -> None:
     )
     result = CliRunner().invoke(cli, ["ticket", str(run.path), "--valid", "3 days", "--json"])
     assert result.exit_code == 0, result.output
-    line, found = result.stdout.splitlines()
+    line, json_line = result.stdout.splitlines()
     ticket = parse_ticket(line.removeprefix("gossip node --join "))
     assert (
-        [address for address, _ in ticket.seeds] == ["192.0.2.1:7700", "192.0.2.2:7700"] == json.loads(found)["doors"]
+        [address for address, _ in ticket.seeds]
+        == ["192.0.2.1:7700", "192.0.2.2:7700"]
+        == json.loads(json_line)["doors"]
     )
     assert 3 * 86_400 - 60 < ticket.expiry - time.time() <= 3 * 86_400
 
 
-def test_a_folder_that_knows_nobody_says_so(tmp_path: Path) -> None:
+def test_ticket_fails_without_a_listening_member(tmp_path: Path) -> None:
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
     result = CliRunner().invoke(cli, ["ticket", str(run.path)])
     assert "knows no member that accepts connections" in str(result.exception)
 
 
-def test_among_many_homes_the_reachable_member_is_named_and_said_to_be_the_only_way_in(tmp_path: Path) -> None:
+def test_ticket_includes_and_names_the_only_public_address(tmp_path: Path) -> None:
     run = RunFolder.create(EXPERIMENT, tmp_path / "run")
-    homes = tuple(Endpoint("192.168.1.10:7700", f"{number:02}" * 32) for number in range(2, 14))
-    own = {"key": "01" * 32, "address": "192.168.1.20:7700", "seeds": (Endpoint("192.0.2.2:7700", "ff" * 32),)}
+    private_members = tuple(Endpoint("192.168.1.10:7700", f"{number:02}" * 32) for number in range(2, 14))
+    node_fields = {"key": "01" * 32, "address": "192.168.1.20:7700", "seeds": (Endpoint("192.0.2.2:7700", "ff" * 32),)}
     write_swarm_file(
-        run.path, SwarmFile(swarm_id="00" * 8, swarm_key="5a" * 32, spec_hash="00" * 8, members=homes, **own)
+        run.path,
+        SwarmFile(swarm_id="00" * 8, swarm_key="5a" * 32, spec_hash="00" * 8, members=private_members, **node_fields),
     )
     result = CliRunner().invoke(cli, ["ticket", str(run.path), "--json"])
     assert json.loads(result.stdout.splitlines()[-1])["doors"][:2] == ["192.168.1.20:7700", "192.0.2.2:7700"]
