@@ -1,4 +1,4 @@
-"""Every view says what an accuracy is of, and what it leaves out: with members' own data, or for a node cut off."""
+"""Tests that every view qualifies an accuracy that is local, omits classes, or comes from a disconnected node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The picture is well-formed whatever the run was, and shows what happened to whom."""
+"""Tests that the accuracy plot is valid SVG for any run, and marks when nodes join and end."""
 
 import math
 import xml.etree.ElementTree as ElementTree
@@ -18,7 +18,7 @@ def texts(picture: str) -> list[str]:
 
 
 def test_a_run_is_drawn_twice_with_its_numbers() -> None:
-    """Once over samples and once over bytes, with units, names and last accuracies."""
+    """One panel is over samples and one over bytes. Units, names and final accuracies are shown."""
     picture = accuracy_picture([Curve("north", POINTS), Curve("south", POINTS[:2])], "Demo", "mlp", 0.96, 0.31)
     shown = texts(picture)
     assert {"Demo", "mlp", "1 M", "1 MB", "target 96.0 %", "alone 31.0 %"} <= set(shown)
@@ -49,20 +49,20 @@ def test_joins_and_ends_are_marked_and_explained(end: str) -> None:
     st.text(max_size=40),
 )
 def test_no_run_breaks_the_picture(history: list[Curve], title: str) -> None:
-    """Names come from peers and accuracies may be nan: still well-formed XML with finite coordinates."""
+    """Names come from peers and accuracies may be NaN, but all coordinates must be finite."""
     picture = accuracy_picture(history, title, title)
     ElementTree.fromstring(picture.encode())
     assert not [word for word in picture.split('"')[1::2] if word in ("nan", "inf", "-inf")]
 
 
 def test_a_name_cannot_smuggle_markup() -> None:
-    """A peer's name is text."""
+    """A peer chooses its own name, which may contain markup."""
     picture = accuracy_picture([Curve("<script>&'\"", POINTS)], "<b>")
     assert "<script>" not in picture and "<b>" not in picture
 
 
 def test_a_long_run_and_a_large_swarm_stay_readable() -> None:
-    """Points are thinned to what can be seen, and the legend ends somewhere."""
+    """Curves are downsampled and the legend is truncated."""
     points = [(k, k, math.tanh(k / 10_000)) for k in range(20_000)]
     history = [Curve(f"node-{k}", points if k == 0 else POINTS) for k in range(LEGEND_ENTRIES_MAX + 5)]
     picture = accuracy_picture(history, "Many")

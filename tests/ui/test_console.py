@@ -1,4 +1,4 @@
-"""The live table and the plain lines, from events alone."""
+"""Tests the consoles that render events as a live table, as plain lines, or to a launcher's pipe."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def plain() -> tuple[SwarmConsole, io.StringIO]:
 
 
 def test_the_widest_table_fits_eighty_columns() -> None:
-    """Big numbers, every column: nothing is cut short."""
+    """Even with large numbers in every column, nothing is truncated."""
     console, _ = plain()
     console.on_event(status("n12", bytes_sent=0))
     console.on_event(status("n12", t=2.0, bytes_sent=12_345_678, bytes_received=12_345_678, phase="settling"))
@@ -62,7 +62,7 @@ def test_the_widest_table_fits_eighty_columns() -> None:
 
 
 def test_a_dumb_terminal_takes_lines() -> None:
-    """An editor's shell, or a serial console: nothing can be drawn over what stands there."""
+    """An editor's shell or a serial console cannot redraw earlier output."""
     out = io.StringIO()
     paper = Console(file=out, force_terminal=True, width=80, highlight=False, _environ={"TERM": "dumb"})
     with SwarmConsole("test", paper) as console:
@@ -76,19 +76,19 @@ def test_a_dumb_terminal_takes_lines() -> None:
 
 @pytest.mark.parametrize("width", [79, 70, 60, 50, 40, 30])
 def test_where_it_is_narrow_columns_go_and_digits_stay(width: int) -> None:
-    """ "2,3…" is a lie about a number; a column that is not there is none."""
+    """A truncated number misleads, while a missing column does not."""
     console, _ = plain()
     console.on_event(status("n12", bytes_sent=0))
     console.on_event(status("n12", t=2.0, bytes_sent=12_345_678, bytes_received=12_345_678, phase="settling"))
     text = drawn(console, width)
     assert "…" not in text
     assert max(map(len, text.splitlines())) <= width
-    assert ("12.346" in text) == (width == 79), "what fits stays, and the loss goes first"
+    assert ("12.346" in text) == (width == 79), "the loss column is dropped first"
     assert "100.0%" in text
 
 
 def test_what_is_in_a_name_is_taken_as_it_is() -> None:
-    """Square brackets are no markup, and nobody else's words steer this terminal."""
+    """Square brackets must not act as markup, and escape sequences must not reach the terminal."""
     console, out = plain()
     console.on_event(status("[/x]"))
     assert "[/x]" in drawn(console)
@@ -124,7 +124,7 @@ def test_progress_never_goes_back() -> None:
 
 
 def test_without_a_terminal_a_line_now_and_then() -> None:
-    """A log of a long run stays short: not every report is a line."""
+    """This keeps the log of a long run short."""
     console, out = plain()
     with console:
         for t in range(100):
@@ -161,7 +161,7 @@ def node_console() -> tuple[NodeConsole, io.StringIO]:
 
 
 def test_a_node_counts_the_members_it_sees_not_itself() -> None:
-    """One node's view of a swarm: nothing of worst and best, since it knows its own alone."""
+    """A single node knows only its own accuracy, so it cannot show the swarm's worst."""
     console, out = node_console()
     console.on_event(status("node", accuracy=0.568, samples_per_s=47_846.2, progress=0.39, members=2))
     assert out.getvalue() == " 39%  of 2 members  accuracy 56.8%  47,846 samples/s  0 kB/s sent\n"
@@ -171,7 +171,7 @@ def test_a_node_counts_the_members_it_sees_not_itself() -> None:
 
 
 def test_a_node_that_never_trained_claims_no_accuracy() -> None:
-    """Of its first random numbers a model reads one digit in ten: that is no result."""
+    """A randomly initialised model gets 10 % right, which is not a result."""
     console, out = node_console()
     end = finished("node", "left") | {"steps": 0, "accuracy": 0.0975, "looked_at": 2_000}
     console.on_event(status("node", phase="joining", accuracy=-1.0))
@@ -187,7 +187,7 @@ def test_a_node_that_never_trained_claims_no_accuracy() -> None:
 
 
 def test_everything_a_swarm_says_can_be_told() -> None:
-    """A kill, a goodbye, a joiner who hears of the dead second hand: a line for a person never stops a node."""
+    """The run has a crash, a clean exit and late joiners. A formatting error would crash a real node."""
     swarm = SimSwarm(4, SwarmSettings(samples_total=200_000))
     swarm.add("n0")
     for name in ("n1", "n2", "n3"):
@@ -198,7 +198,7 @@ def test_everything_a_swarm_says_can_be_told() -> None:
     swarm.run(8)
     swarm.add("n4", ("n0",))
     swarm.run(3)
-    swarm.add("n5", ("n1", "n4"))  # one of its doors is dead
+    swarm.add("n5", ("n1", "n4"))  # one of its two seed nodes is dead
     swarm.run(600, lambda: not swarm.alive())
     told = set()
     for node in swarm.nodes.values():
@@ -239,11 +239,11 @@ def test_the_launcher_is_sent_what_it_can_read_and_not_every_exchange() -> None:
 
 @pytest.mark.posix("pipes that do not block")
 def test_a_launcher_that_does_not_read_holds_up_no_node() -> None:
-    """Ctrl-Z of `gossip train`: statuses are dropped and counted; the ticket, findings, and how it ended, arrive."""
+    """If the launcher is suspended, statuses are dropped and counted, but essential events still arrive."""
     reader, writer = os.pipe()
     seen = b""
     with FollowedConsole(writer) as console:
-        for _ in range(2_000):  # some 600 kB; a pipe holds 64
+        for _ in range(2_000):  # about 600 kB, while a pipe holds 64 kB
             console.on_event(status())
         console.on_ticket("TICKET")
         console.on_event({"t": 8.0, "node": "n0", "event": "finding"})
@@ -286,5 +286,5 @@ def _read_some(reader: int) -> bytes:
 
 
 def test_a_slow_node_is_no_idle_one() -> None:
-    """With steps of a minute it has half a sample a second."""
+    """A node whose steps take a minute processes about half a sample per second."""
     assert [rate(per_s) for per_s in (0.0, 0.5333, 9.96, 12_345.6)] == ["0", "0.53", "10", "12,346"]

@@ -1,4 +1,4 @@
-"""Contact sheets: of a data set that is larger than memory, and of single pictures."""
+"""Tests contact sheets: sampling from large data sets, captions, and class names in any script."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gossip.ui.fonts import Writer
 
 
 def test_no_more_is_read_than_is_shown() -> None:
-    """Two of each class: they are complete after the second part of the data."""
+    """The first two parts already contain two images of each class."""
     read = []
 
     def parts() -> Iterator[tuple[np.ndarray, np.ndarray]]:
@@ -28,7 +28,7 @@ def test_no_more_is_read_than_is_shown() -> None:
 
 
 def test_captions_fit_below_their_pictures() -> None:
-    """A long path keeps its end, which tells the files apart; no picture at all is a sheet, too."""
+    """Long paths are truncated from the left, and an empty list still gives a valid sheet."""
     black = np.zeros((8, 4, 6, 3), np.uint8)
     sheet = np.asarray(captioned(black, [("a", "deep/er/" * 40 + f"{number}.png") for number in range(8)]))
     ink = (sheet < 128).all(axis=2)
@@ -38,7 +38,7 @@ def test_captions_fit_below_their_pictures() -> None:
 
 @pytest.mark.parametrize("names", ["éüñ", "яжю", "猫犬鳥", "किखग"])
 def test_names_of_any_script_can_be_told_apart(names: str) -> None:
-    """By their letters where this machine has a font for them, and else by their numbers."""
+    """Names are drawn with a matching font if this machine has one, and are numbered otherwise."""
     black = np.zeros((1, 8, 8, 1), np.uint8)
     shown, _ = legible([*names])
     assert len({contact_sheet(black, np.zeros(1, np.uint16), [name]).tobytes() for name in shown}) == len(names)

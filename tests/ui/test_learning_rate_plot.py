@@ -1,4 +1,4 @@
-"""The picture of a learning-rate test is well-formed whatever the losses were."""
+"""Tests that the plot of a learning-rate range test is valid SVG for any losses."""
 
 from __future__ import annotations
 

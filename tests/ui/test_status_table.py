@@ -1,4 +1,4 @@
-"""`gossip status` on narrow and wide terminals, and how long ago is said."""
+"""Tests the table and summary lines of `gossip status` on narrow and wide terminals."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ def drawn(report: dict[str, Any], width: int, note: str = "") -> list[str]:
 
 @pytest.mark.parametrize("width", [80, 120])
 def test_a_board_fits_and_cuts_no_number(width: int) -> None:
-    """Columns go, in the order of what one can do without; digits and addresses stay whole."""
+    """The least important columns are dropped, so that numbers and addresses stay complete."""
     lines = drawn(now(node("n0"), node("a-node-of-long-name", phase="paused")), width)
     assert all(len(line) <= width for line in lines)
     text = "\n".join(lines)
     for part in ("123,456", "12,346", "97.1%", "203.0.113.77:40075", "paused", "12.3% of 1,000,000,000 samples"):
         assert part in text
     assert "…" not in text
-    assert ("123.5" in text) == (width == 120), "megabytes go first"
+    assert ("123.5" in text) == (width == 120), "the traffic columns are dropped early"
 
 
 def test_the_swarm_in_two_lines() -> None:
@@ -92,7 +92,7 @@ def test_a_banned_node_is_marked_whatever_others_say_of_it() -> None:
 
 
 def test_the_past_is_marked_as_such() -> None:
-    """A table of a swarm that is gone must not look like one that lives."""
+    """The table of an unreachable swarm must not look like that of a live one."""
     swarm = {"experiment": "mnist-mlp", "result": None, "progress": 0.5, "last_event": 1_700_000_000.0}
     past = {"when": "past", "run": "runs/x", "swarm": swarm, "nodes": [node("n0"), node("n1", state="finished")]}
     text = "\n".join(drawn(past, 80, "no member answers: 127.0.0.1:1: UNREACHABLE"))

@@ -1,4 +1,4 @@
-"""Whatever standard output is, a command ends with what it did, and never in a traceback."""
+"""Tests that commands handle any standard output without a traceback: other encodings, closed pipes, full disks."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ def run(words: list[str], cwd: Path, **env: str) -> subprocess.CompletedProcess[
 
 
 def test_a_program_may_catch_what_a_command_prints(tmp_path: Path) -> None:
-    """In a notebook, or with redirect_stdout: its own stream stays, and is no file."""
-    words = "import contextlib, io; from gossip.ui import streams; mine = io.StringIO()\n"
+    """In a notebook or under redirect_stdout, the stream has no file descriptor."""
+    words = "import contextlib, io; from gossip.ui import streams; out = io.StringIO()\n"
     words += (
-        "with contextlib.redirect_stdout(mine): streams.prepare(); print('läuft')\nassert mine.getvalue() == 'läuft\\n'"
+        "with contextlib.redirect_stdout(out): streams.prepare(); print('läuft')\nassert out.getvalue() == 'läuft\\n'"
     )
     assert run([sys.executable, "-c", words], tmp_path).returncode == 0
 
@@ -47,7 +47,7 @@ def test_a_terminal_of_no_width_is_one_of_unknown_width(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "cp437", "ascii:strict"])
 def test_any_sign_goes_to_any_terminal(encoding: str, tmp_path: Path) -> None:
-    """A dash becomes a plain one, a letter its number, and a table keeps its shape."""
+    """Dashes become hyphens, other characters become escape sequences, and tables stay aligned."""
     spoken = run([sys.executable, "-c", SPEAK], tmp_path, PYTHONIOENCODING=encoding)
     assert spoken.returncode == 0, spoken.stderr.decode()
     text = spoken.stdout.decode(encoding.partition(":")[0])
@@ -62,7 +62,7 @@ def test_any_sign_goes_to_any_terminal(encoding: str, tmp_path: Path) -> None:
 
 @pytest.mark.posix("locales")
 def test_a_locale_without_any_signs_is_one_of_them(tmp_path: Path) -> None:
-    """As in cron, and in containers. Python makes UTF-8 of it, unless told not to."""
+    """The C locale is common in cron and containers. Python's coercion to UTF-8 is disabled here."""
     plain = {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0", "PYTHONIOENCODING": ""}
     (tmp_path / "speak.py").write_text(SPEAK, encoding="utf-8")
     spoken = run([sys.executable, "speak.py"], tmp_path, **plain, PYTHONPATH=str(CHECKOUT))
@@ -71,7 +71,7 @@ def test_a_locale_without_any_signs_is_one_of_them(tmp_path: Path) -> None:
 
 
 def test_the_scripts_take_any_terminal_too(tmp_path: Path) -> None:
-    """A run's name, or a line of a node's log."""
+    """They print run names and log lines, which may contain any character."""
     code = (
         "import sys; sys.path.insert(0, sys.argv[1]); from script import main_of; "
         "main_of(lambda **_: print('Büro – 1'))"
@@ -89,9 +89,9 @@ def test_utf_8_stays_as_it_is(tmp_path: Path) -> None:
     assert "±1…" in spoken
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here, which is a disk without room")
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full here, which simulates a full disk")
 def test_a_full_disk_is_named() -> None:
-    """Half a log is no success."""
+    """A command whose output was lost must not report success."""
     with Path("/dev/full").open("wb") as full:
         for words in (["--help"], ["status", "nothing", "--json"]):
             ended = subprocess.run([*GOSSIP, *words], stdout=full, stderr=subprocess.PIPE, timeout=60, check=False)
@@ -101,7 +101,7 @@ def test_a_full_disk_is_named() -> None:
 
 
 def test_a_reader_that_left_is_no_error_worth_a_word() -> None:
-    """As in `gossip --help | head -1`."""
+    """This happens in `gossip --help | head -1`."""
     reader, writer = os.pipe()
     os.close(reader)
     ended = subprocess.run([*GOSSIP, "--help"], stdout=writer, stderr=subprocess.PIPE, timeout=60, check=False)

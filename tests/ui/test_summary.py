@@ -1,4 +1,4 @@
-"""What a finished run shows of itself."""
+"""Tests the summary that is printed after a run."""
 
 from __future__ import annotations
 
@@ -84,13 +84,13 @@ def test_the_summary_tells_who_failed_and_why() -> None:
 
 
 def test_the_summary_says_where_the_mean_model_was_not_saved() -> None:
-    """Its accuracy stands in the line above, and is not that of the file."""
+    """Otherwise the printed accuracy of the mean model would be taken for that of the saved file."""
     assert "n1's is saved, not the mean" in printed(saved_instead={"node": "n1", "accuracy": 0.9})
     assert "saved" not in printed()
 
 
 def test_bytes_are_told_in_words_and_nothing_is_nothing() -> None:
-    """A run of one node sends nothing; of a killed one nobody knows of what kind its bytes were."""
+    """A single node sends nothing, and a killed node's traffic cannot be split by kind."""
     assert "s of training, nothing sent\n" in printed(bytes_by_kind={})
     text = printed(
         bytes_by_kind={"exchange": {"sent": 1_000_000}, "state": {"sent": 0}, "unsorted": {"sent": 3_210_000}}
