@@ -1,4 +1,4 @@
-"""Several writers of one file. A failing disk is tested in tests/test_observe.py and tests/runs/test_checkpoint.py."""
+"""Tests concurrent atomic writes. tests/test_observe.py and tests/runs/test_checkpoint.py cover disk failures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ def test_two_writers_with_one_process_id_do_not_share_a_temporary_file(tmp_path:
         yield b"first "
         write_atomically(path, b"second writer", durable=False)
         assert path.read_bytes() == b"second writer"
-        assert sorted(map(is_temporary, tmp_path.iterdir())) == [False, True], "a sweep would find the unfinished one"
+        assert sorted(map(is_temporary, tmp_path.iterdir())) == [False, True], (
+            "clean-up must recognise the partial file"
+        )
         yield b"writer"
 
     write_parts_atomically(path, interrupted_parts())

@@ -1,4 +1,4 @@
-"""Nodes of one machine share its cores without knowing each other."""
+"""Tests that independent nodes on one machine divide its cores among them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ needs_linux = pytest.mark.skipif(not Path("/proc/self/comm").exists(), reason="n
 
 @contextmanager
 def another_node(**environment: str) -> Iterator[subprocess.Popen[str]]:
-    """A process that counts as a node until it is killed."""
+    """Start a process that counts as a node until it is killed."""
     code = "import sys; from gossip.platforms.limits import Cores\n"
     code += "with Cores('auto', sys.argv[1]): print('here', flush=True); sys.stdin.read()"
     words = [sys.executable, "-c", code, NAME]
@@ -51,7 +51,7 @@ def test_a_node_alone_has_all_cores() -> None:
 
 @needs_linux
 def test_nodes_share() -> None:
-    """And who is killed gives its part back, even before its parent has asked for its exit status."""
+    """A killed node's cores become available even while it is still a zombie."""
     with Cores("auto", NAME) as mine, another_node() as second:
         assert mine.threads() == 3
         with another_node():
@@ -63,7 +63,7 @@ def test_nodes_share() -> None:
 
 @needs_linux
 def test_nodes_share_that_have_no_folder_in_common(tmp_path: Path) -> None:
-    """A systemd unit has a /tmp of its own, and a shell's XDG_RUNTIME_DIR goes with the login."""
+    """A systemd unit has a private /tmp, and XDG_RUNTIME_DIR disappears at logout."""
     (tmp_path / "runtime").mkdir()
     with (
         Cores("auto", NAME) as mine,
@@ -86,7 +86,7 @@ def test_more_nodes_than_cores_have_one_each(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.posix("process names")
 def test_without_proc_nodes_are_known_by_their_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on macOS, where each node would take all cores."""
+    """macOS has no /proc. Without this fallback, every node would use all cores."""
     commands = (["/env/Python", "-m", "gossip", "node"], ["python3", "/env/gossip", "node", "--join", "-"])
     others = (["python3", "-m", "gossip", "board"], ["time", "gossip", "node"], None)
     processes = [SimpleNamespace(pid=-1, info={"cmdline": words}) for words in (*commands, *others)]

@@ -1,4 +1,4 @@
-"""A container on a large machine: what counts is what it may use. Files as the kernel lays them out."""
+"""Tests that the available cores and memory respect cgroup limits, using fake /proc and /sys files."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OTHER = "22 28 0:21 / /sys rw,nosuid,nodev shared:7 - sysfs sysfs rw\n"
 
 
 def machine(root: Path, *, group: str, mounts: str, **files: str) -> Path:
-    """files: path below /sys/fs/cgroup, with __ for / and _dot_ for a dot."""
+    """Write a fake root. The keys of `files` are paths in /sys/fs/cgroup, with __ for / and _dot_ for a dot."""
     contents = {"proc/self/cgroup": group, "proc/self/mountinfo": OTHER + mounts}
     contents |= {f"sys/fs/cgroup/{name.replace('__', '/').replace('_dot_', '.')}": text for name, text in files.items()}
     for name, text in contents.items():
@@ -35,13 +35,13 @@ def _many_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     [("max", 64), ("50000", 1), ("100000", 1), ("140000", 1), ("150000", 2), ("250000", 3), ("10000000", 64)],
 )
 def test_a_fraction_of_a_core_is_rounded_to_the_nearest(tmp_path: Path, quota: str, cores: int) -> None:
-    """64 threads with the time of 1.5 cores would stand still for most of each period."""
+    """With a quota of 1.5 cores, 64 threads would be throttled for most of each period."""
     root = machine(tmp_path, group="0::/\n", mounts=MOUNT_2.format(top="/"), cpu_dot_max=f"{quota} 100000\n")
     assert available_cores(root) == cores
 
 
 def test_the_tightest_group_above_us_counts(tmp_path: Path) -> None:
-    """A service has no limit of its own, but its slice has."""
+    """The service's slice has tighter limits than the service itself."""
     root = machine(
         tmp_path,
         group="0::/user.slice/a.service\n",
@@ -58,9 +58,9 @@ def test_the_tightest_group_above_us_counts(tmp_path: Path) -> None:
     assert available_memory(root) == 500_000 - (300_000 - 50_000)
 
 
-@pytest.mark.parametrize("top", ["/", "/docker/ab12"], ids=["as the host sees it", "its own group alone"])
+@pytest.mark.parametrize("top", ["/", "/docker/ab12"], ids=["host mount", "container mount"])
 def test_version_1_of_control_groups(tmp_path: Path, top: str) -> None:
-    """/proc/self/cgroup names the host's path, below which a container's files do not lie."""
+    """/proc/self/cgroup gives the host's path, but a container may mount only its own group."""
     place = "docker__ab12__" if top == "/" else ""
     root = machine(
         tmp_path,
@@ -79,7 +79,7 @@ def test_version_1_of_control_groups(tmp_path: Path, top: str) -> None:
 
 
 def test_without_limits_the_machine_counts(tmp_path: Path) -> None:
-    """-1 and a number near 2^63 are how version 1 says "none"."""
+    """In cgroup v1, -1 and a number near 2^63 mean unlimited."""
     root = machine(
         tmp_path,
         group="4:memory:/\n2:cpu:/\n",

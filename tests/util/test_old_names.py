@@ -1,4 +1,4 @@
-"""Modules that moved are found by their old names too."""
+"""Tests that moved modules can still be imported by their old names."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RELEASED = Path(__file__).with_name("released_modules.txt").read_text(encoding="
 
 
 def test_every_module_of_a_released_version_can_be_imported() -> None:
-    """Fails where a file was moved or deleted without an entry in MOVED, or an entry in MOVED or RENAMED is stale."""
+    """Fails if a module was moved or deleted without an entry in MOVED, or if an entry in MOVED or RENAMED is stale."""
     lost = []
     for name in RELEASED:
         path = CHECKOUT / name.replace(".", "/")
@@ -33,7 +33,7 @@ def test_every_module_of_a_released_version_can_be_imported() -> None:
 
 
 def test_old_imports_give_what_they_gave() -> None:
-    """The very same objects: or a class would exist twice, and an `except` would miss the error that it names."""
+    """If a class existed twice, an `except` clause could miss the other copy."""
     from gossip.launcher import Launcher  # type: ignore[import-not-found]
     from gossip.protocol.pace import decide  # type: ignore[import-not-found]
     from gossip.story import Story  # type: ignore[import-not-found]

@@ -1,4 +1,4 @@
-"""Analysis scripts vary thresholds by name. A typing error must not pass for a setting that changes nothing."""
+"""Tests overriding settings by name. A misspelled name must raise an error instead of being ignored."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_nested_fields_are_changed_in_a_copy() -> None:
 
 
 @pytest.mark.parametrize(
-    ("assignment", "said"),
+    ("assignment", "message"),
     [
         ("inner.cuont=2", "most similar one is inner.count"),
         ("band=(1, 2)", "most similar one is inner.band"),

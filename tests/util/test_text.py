@@ -1,4 +1,4 @@
-"""Text files as people have them: whatever an editor, a mail or a web page made of one, it says the same."""
+"""Tests reading text files whose encoding or typography was changed by an editor, an email or a web page."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ spec = "test.toml"
 train.learning_rate = [0.03, 0.1]
 """
 ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
-# How a line of an experiment file comes out of an editor, a word processor or a browser.
+# (original, replacement) pairs: the changes that editors, word processors and browsers make.
 SPELLINGS = [
     ("\n", "\r\n"),
     ("\n", "\r"),
@@ -65,7 +65,7 @@ def test_an_experiment_as_pages_and_mails_spell_it(tmp_path: Path, old: str, new
 
 
 def test_what_strings_say_stays() -> None:
-    """Only the signs of TOML itself are repaired."""
+    """Only characters in TOML's own syntax are replaced."""
     text = 'a = “it\'s”\nb = \'x\u00a0“y”\'\nc = """\n– ‘z’\n"""  # “comment\n'
     assert parse_toml(text) == {"a": "it's", "b": "x\u00a0“y”", "c": "– ‘z’\n"}
 
@@ -81,7 +81,7 @@ def test_what_strings_say_stays() -> None:
     ],
 )
 def test_a_mistake_is_named_by_its_own_line(tmp_path: Path, old: str, new: str, expected: list[str]) -> None:
-    """Also below a line that was repaired."""
+    """This also holds if an earlier line was repaired."""
     path = tmp_path / "test.toml"
     for text in (SPEC, SPEC.replace("name =", "name\u00a0=")):
         path.write_text(text.replace(old, new), encoding="utf-8")
@@ -92,7 +92,7 @@ def test_a_mistake_is_named_by_its_own_line(tmp_path: Path, old: str, new: str, 
 
 
 def test_another_encoding_is_named_with_its_line(tmp_path: Path) -> None:
-    """Guessing it would be wrong now and then, and nobody would know."""
+    """Guessing the encoding would sometimes corrupt the text silently."""
     path = tmp_path / "test.toml"
     path.write_bytes(SPEC.encode("latin-1"))
     with pytest.raises(SpecError, match=r"test\.toml: .*line 3 is not in UTF-8; save the file as UTF-8"):
@@ -132,7 +132,7 @@ def test_a_swarm_file_that_an_editor_saved(tmp_path: Path) -> None:
 
 
 def test_what_nests_without_end_is_refused_by_its_line() -> None:
-    """A person's file has lists in lists in tables. For more, Python has no stack, or takes minutes."""
+    """Deep nesting would overflow Python's stack, and very long keys would take minutes to parse."""
     assert parse_toml("a.b = [[[[{c.d = 1}]]]] # [[[[")["a"]["b"][0][0][0][0]["c"]["d"] == 1
     for text, said in (
         (f"a = 1\nb = {'[' * 5_000}", r"lists and tables more than 64 deep \(at line 2\)"),
@@ -148,13 +148,13 @@ def test_what_nests_without_end_is_refused_by_its_line() -> None:
 
 
 def test_letters_keep_their_accents_and_no_more() -> None:
-    """unicodedata takes eleven seconds for 64,000 of them in a row."""
+    """unicodedata takes eleven seconds for 64,000 combining marks in a row."""
     assert normalised("NFC", "e\u0301" + "x" * 99) == "\u00e9" + "x" * 99
     assert normalised("NFC", "a" + "\u0301\u0316" * 60_000 + "b") == "ab"
 
 
 def test_an_error_is_one_line_whatever_it_quotes() -> None:
-    """The end stays, which says what was expected."""
+    """The end of the message is kept, because it says what was expected."""
     text = str(SpecError(f"a.toml: seed = '{'x' * 100_000}':\nexpected a whole number"))
     assert text.startswith("a.toml: seed = 'xx") and text.endswith("x': expected a whole number")
     assert len(text) < 1_100 and "\n" not in text
