@@ -27,7 +27,7 @@ RESULT = {
 }  # fmt: skip
 
 
-def printed(*events: Event, is_terminal: bool = False) -> str:
+def console_output(*events: Event, is_terminal: bool = False) -> str:
     out = io.StringIO()
     with NodeConsole(
         Console(file=out, width=120, force_terminal=is_terminal, force_interactive=is_terminal)
@@ -37,27 +37,30 @@ def printed(*events: Event, is_terminal: bool = False) -> str:
     return out.getvalue()
 
 
-def test_the_console_labels_the_accuracy_of_own_copies() -> None:
-    assert "local accuracy 98.9% (own copies, own samples)" in printed(STATUS)
-    assert OWN_COPIES in printed(STATUS, is_terminal=True)
-    assert "  accuracy 98.9%  " in printed({key: STATUS[key] for key in STATUS if key != "accuracy_of"})
+def test_console_labels_local_accuracy() -> None:
+    assert "local accuracy 98.9% (own copies, own samples)" in console_output(STATUS)
+    assert OWN_COPIES in console_output(STATUS, is_terminal=True)
+    assert "  accuracy 98.9%  " in console_output({key: STATUS[key] for key in STATUS if key != "accuracy_of"})
 
 
-def test_the_console_s_result_names_the_classes_that_were_not_tested() -> None:
-    first, gone, unknown = printed(RESULT).splitlines()
-    assert first.endswith("of the members that stayed: cat 100%; not tested: fox, owl")
-    assert gone.endswith("did not answer: fox (30)") and "no member reported held-out samples of owl" in unknown
+def test_console_result_names_untested_classes() -> None:
+    result_line, lost_line, unreported_line = console_output(RESULT).splitlines()
+    assert result_line.endswith("of the members that stayed: cat 100%; not tested: fox, owl")
+    assert (
+        lost_line.endswith("did not answer: fox (30)")
+        and "no member reported held-out samples of owl" in unreported_line
+    )
 
 
 @pytest.mark.parametrize(("events", "note"), [([STATUS], OWN_COPIES), ([STATUS, RESULT], "not tested: fox, owl")])
-def test_the_board_says_the_same(tmp_path: Path, events: list[Event], note: str) -> None:
-    (tmp_path / "events.jsonl").write_text("".join(json.dumps(each, separators=(",", ":")) + "\n" for each in events))
+def test_board_shows_the_accuracy_note(tmp_path: Path, events: list[Event], note: str) -> None:
+    (tmp_path / "events.jsonl").write_text("".join(json.dumps(event, separators=(",", ":")) + "\n" for event in events))
     state = OpenRuns().refresh(tmp_path)
     assert state["accuracy_note"] == read_row(tmp_path, "run")["accuracy_note"] == note
     assert not (state["forecast"] or {}).get("accuracy")
 
 
-def test_status_says_the_same() -> None:
+def test_status_shows_the_accuracy_note() -> None:
     swarm = {"experiment": "animals", "result": RESULT, "progress": 1.0, "last_event": None}
     assert "accuracy: not tested: fox, owl" in headlines({"when": "past", "run": "run", "swarm": swarm, "nodes": []})
 
@@ -68,10 +71,10 @@ def test_every_view_says_that_a_node_was_cut_off(tmp_path: Path) -> None:
     result |= {"cut_off_from": 6}
     events = [{"t": 0.5, "node": "n", "event": "cut_off", "members": 6}, status, result]
     note = "ended cut off from 6 members, so this is not the swarm's result"
-    at_once, progress, last = printed(*events).splitlines()
-    assert at_once.startswith("no link to any other member") and "  cut off from 6 members  " in progress
-    assert last.endswith(note) and "cut off" not in printed(result | {"cut_off_from": 0})
-    (tmp_path / "events.jsonl").write_text("".join(json.dumps(each, separators=(",", ":")) + "\n" for each in events))
+    warning, progress, final_line = console_output(*events).splitlines()
+    assert warning.startswith("no link to any other member") and "  cut off from 6 members  " in progress
+    assert final_line.endswith(note) and "cut off" not in console_output(result | {"cut_off_from": 0})
+    (tmp_path / "events.jsonl").write_text("".join(json.dumps(event, separators=(",", ":")) + "\n" for event in events))
     state = OpenRuns().refresh(tmp_path)
     assert state["accuracy_note"] == read_row(tmp_path, "run")["accuracy_note"] == note
     assert state["nodes"][0]["cut_off_from"] == 6 and state["moments"][0]["event"] == "cut_off"

@@ -17,12 +17,12 @@ def texts(picture: str) -> list[str]:
     return [element.text or "" for element in ElementTree.fromstring(picture).iter(f"{SVG}text")]
 
 
-def test_a_run_is_drawn_twice_with_its_numbers() -> None:
+def test_plot_has_two_panels_with_labels() -> None:
     """One panel is over samples and one over bytes. Units, names and final accuracies are shown."""
     picture = accuracy_picture([Curve("north", POINTS), Curve("south", POINTS[:2])], "Demo", "mlp", 0.96, 0.31)
-    shown = texts(picture)
-    assert {"Demo", "mlp", "1 M", "1 MB", "target 96.0 %", "alone 31.0 %"} <= set(shown)
-    assert "north  97.0 %" in shown and "south  80.0 %" in shown
+    labels = texts(picture)
+    assert {"Demo", "mlp", "1 M", "1 MB", "target 96.0 %", "alone 31.0 %"} <= set(labels)
+    assert "north  97.0 %" in labels and "south  80.0 %" in labels
     assert len(list(ElementTree.fromstring(picture).iter(f"{SVG}polyline"))) == 4
 
 
@@ -30,8 +30,8 @@ def test_a_run_is_drawn_twice_with_its_numbers() -> None:
 def test_joins_and_ends_are_marked_and_explained(end: str) -> None:
     """Only marks that occur are in the legend."""
     picture = accuracy_picture([Curve("late", POINTS, joined=True, end=end)], "Demo")
-    explained = {text for _, text in MARKS.values()} & set(texts(picture))
-    assert explained == {MARKS["joined"][1], MARKS[end][1]}
+    legend_entries = {text for _, text in MARKS.values()} & set(texts(picture))
+    assert legend_entries == {MARKS["joined"][1], MARKS[end][1]}
 
 
 @settings(max_examples=50)
@@ -48,14 +48,14 @@ def test_joins_and_ends_are_marked_and_explained(end: str) -> None:
     ),
     st.text(max_size=40),
 )
-def test_no_run_breaks_the_picture(history: list[Curve], title: str) -> None:
+def test_plot_is_valid_xml_for_any_curves(history: list[Curve], title: str) -> None:
     """Names come from peers and accuracies may be NaN, but all coordinates must be finite."""
     picture = accuracy_picture(history, title, title)
     ElementTree.fromstring(picture.encode())
     assert not [word for word in picture.split('"')[1::2] if word in ("nan", "inf", "-inf")]
 
 
-def test_a_name_cannot_smuggle_markup() -> None:
+def test_names_are_escaped() -> None:
     """A peer chooses its own name, which may contain markup."""
     picture = accuracy_picture([Curve("<script>&'\"", POINTS)], "<b>")
     assert "<script>" not in picture and "<b>" not in picture
@@ -69,6 +69,6 @@ def test_a_long_run_and_a_large_swarm_stay_readable() -> None:
     assert len(picture) < 100_000 and "and 5 more" in texts(picture)
 
 
-def test_nothing_measured_is_said() -> None:
+def test_empty_plot_shows_a_placeholder() -> None:
     """A run killed before its first evaluation still gets a picture."""
     assert "nothing measured yet" in texts(accuracy_picture([], "Empty"))

@@ -18,7 +18,7 @@ from gossip.ui.launcher_pipe import FollowedConsole
 
 
 def status(node: str = "n0", t: float = 1.0, **fields: Any) -> Event:
-    usual = {
+    defaults = {
         "phase": "training",
         "step": 123_456,
         "loss": 12.34567,
@@ -31,41 +31,41 @@ def status(node: str = "n0", t: float = 1.0, **fields: Any) -> Event:
         "exchanges_failed": 1_234,
         "progress": 0.5,
     }
-    return {"t": t, "node": node, "event": "status", **usual, **fields}
+    return {"t": t, "node": node, "event": "status", **defaults, **fields}
 
 
 def finished(node: str = "n0", outcome: str = "finished") -> Event:
     return {"t": 9.0, "node": node, "event": "finished", "outcome": outcome, "accuracy": 0.5, "steps": 9}
 
 
-def drawn(console: SwarmConsole, width: int = 80) -> str:
-    paper = Console(file=io.StringIO(), width=width, force_terminal=False)
-    paper.print(console.view)
-    return paper.file.getvalue()  # type: ignore[attr-defined]
+def render(console: SwarmConsole, width: int = 80) -> str:
+    terminal = Console(file=io.StringIO(), width=width, force_terminal=False)
+    terminal.print(console.view)
+    return terminal.file.getvalue()  # type: ignore[attr-defined]
 
 
-def plain() -> tuple[SwarmConsole, io.StringIO]:
+def plain_console() -> tuple[SwarmConsole, io.StringIO]:
     out = io.StringIO()
     return SwarmConsole("test", Console(file=out, width=80, highlight=False)), out
 
 
 def test_the_widest_table_fits_eighty_columns() -> None:
     """Even with large numbers in every column, nothing is truncated."""
-    console, _ = plain()
+    console, _ = plain_console()
     console.on_event(status("n12", bytes_sent=0))
     console.on_event(status("n12", t=2.0, bytes_sent=12_345_678, bytes_received=12_345_678, phase="settling"))
-    text = drawn(console)
+    text = render(console)
     assert "…" not in text
     assert max(map(len, text.splitlines())) <= 80
     for part in ("123,456", "12.346", "100.0%", "12,346", "settling", "1,234"):
         assert part in text
 
 
-def test_a_dumb_terminal_takes_lines() -> None:
+def test_dumb_terminal_gets_plain_lines() -> None:
     """An editor's shell or a serial console cannot redraw earlier output."""
     out = io.StringIO()
-    paper = Console(file=out, force_terminal=True, width=80, highlight=False, _environ={"TERM": "dumb"})
-    with SwarmConsole("test", paper) as console:
+    terminal = Console(file=out, force_terminal=True, width=80, highlight=False, _environ={"TERM": "dumb"})
+    with SwarmConsole("test", terminal) as console:
         console.on_warm_up(1, 9, "dense")
         console.on_event(status())
         console.note("n1 left")
@@ -75,29 +75,29 @@ def test_a_dumb_terminal_takes_lines() -> None:
 
 
 @pytest.mark.parametrize("width", [79, 70, 60, 50, 40, 30])
-def test_where_it_is_narrow_columns_go_and_digits_stay(width: int) -> None:
+def test_narrow_table_drops_columns_instead_of_digits(width: int) -> None:
     """A truncated number misleads, while a missing column does not."""
-    console, _ = plain()
+    console, _ = plain_console()
     console.on_event(status("n12", bytes_sent=0))
     console.on_event(status("n12", t=2.0, bytes_sent=12_345_678, bytes_received=12_345_678, phase="settling"))
-    text = drawn(console, width)
+    text = render(console, width)
     assert "…" not in text
     assert max(map(len, text.splitlines())) <= width
     assert ("12.346" in text) == (width == 79), "the loss column is dropped first"
     assert "100.0%" in text
 
 
-def test_what_is_in_a_name_is_taken_as_it_is() -> None:
+def test_names_are_printed_literally() -> None:
     """Square brackets must not act as markup, and escape sequences must not reach the terminal."""
-    console, out = plain()
+    console, out = plain_console()
     console.on_event(status("[/x]"))
-    assert "[/x]" in drawn(console)
+    assert "[/x]" in render(console)
     console.say("[bold]a \x1b[2J :smile: \ud800")
     assert out.getvalue().splitlines()[-1] == "[bold]a ?[2J :smile: ?"
 
 
 def test_rates_come_from_two_reports() -> None:
-    console, _ = plain()
+    console, _ = plain_console()
     console.on_event(status(t=1.0, bytes_sent=1_000, bytes_received=5_000))
     console.on_event(status(t=3.0, bytes_sent=5_000, bytes_received=6_000))
     row = console.view.rows["n0"]
@@ -107,25 +107,25 @@ def test_rates_come_from_two_reports() -> None:
 
 
 @pytest.mark.parametrize("end", ["killed", "failed"])
-def test_a_node_that_is_gone_says_so_and_does_nothing_any_more(end: str) -> None:
-    console, _ = plain()
+def test_ended_node_is_excluded_from_totals(end: str) -> None:
+    console, _ = plain_console()
     console.on_event(status())
     console.on_event({"t": 2.0, "node": "n0", "event": end})
-    assert end in drawn(console)
+    assert end in render(console)
     assert "0 nodes training" in console.view.line()
     assert " 0 samples/s" in console.view.line()
 
 
 def test_progress_never_goes_back() -> None:
-    console, _ = plain()
+    console, _ = plain_console()
     console.on_event(status("n0", progress=0.5))
     console.on_event(status("n1", progress=0.4))
     assert console.view.progress == 0.5
 
 
-def test_without_a_terminal_a_line_now_and_then() -> None:
+def test_plain_progress_lines_are_rate_limited() -> None:
     """This keeps the log of a long run short."""
-    console, out = plain()
+    console, out = plain_console()
     with console:
         for t in range(100):
             console.on_event(status(t=float(t)))
@@ -137,12 +137,12 @@ def test_without_a_terminal_a_line_now_and_then() -> None:
 
 
 def test_a_long_line_is_not_broken_so_that_it_can_be_copied() -> None:
-    console, out = plain()
+    console, out = plain_console()
     console.say("gossip node --join " + "A" * 300)
     assert out.getvalue().count("\n") == 1
 
 
-def test_a_node_tells_what_happens_to_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_node_console_prints_notes_for_events(capsys: pytest.CaptureFixture[str]) -> None:
     console = NodeConsole()
     console.on_event({"t": 1, "node": "node", "event": "member_dead", "peer": "abcd", "why": "no answer"})
     console.on_event({"t": 1, "node": "node", "event": "exchange_mixed", "id": 1})
@@ -160,7 +160,7 @@ def node_console() -> tuple[NodeConsole, io.StringIO]:
     return NodeConsole(Console(file=out, width=80, highlight=False)), out
 
 
-def test_a_node_counts_the_members_it_sees_not_itself() -> None:
+def test_node_line_shows_member_count_and_own_accuracy() -> None:
     """A single node knows only its own accuracy, so it cannot show the swarm's worst."""
     console, out = node_console()
     console.on_event(status("node", accuracy=0.568, samples_per_s=47_846.2, progress=0.39, members=2))
@@ -177,7 +177,7 @@ def test_a_node_that_never_trained_claims_no_accuracy() -> None:
     console.on_event(status("node", phase="joining", accuracy=-1.0))
     console.on_event(end)
     assert out.getvalue().splitlines()[-1] == "it never got the swarm's state"
-    assert "9.8%" not in drawn(console)
+    assert "9.8%" not in render(console)
     console, out = node_console()
     console.on_event({"t": 1.0, "node": "node", "event": "training", "progress": 0.0})
     console.on_event(end)
@@ -186,7 +186,7 @@ def test_a_node_that_never_trained_claims_no_accuracy() -> None:
     assert out.getvalue().splitlines()[-1] == "accuracy 9.75% on 2,000 held-out samples"
 
 
-def test_everything_a_swarm_says_can_be_told() -> None:
+def test_node_console_handles_every_event_of_a_simulated_swarm() -> None:
     """The run has a crash, a clean exit and late joiners. A formatting error would crash a real node."""
     swarm = SimSwarm(4, SwarmSettings(samples_total=200_000))
     swarm.add("n0")
@@ -200,22 +200,30 @@ def test_everything_a_swarm_says_can_be_told() -> None:
     swarm.run(3)
     swarm.add("n5", ("n1", "n4"))  # one of its two seed nodes is dead
     swarm.run(600, lambda: not swarm.alive())
-    told = set()
+    event_names = set()
     for node in swarm.nodes.values():
         console, _ = node_console()
         for t, name, fields in node.events:
             console.on_event({"t": t, "node": node.name, "event": name, **fields})
             if name in NODE_NOTES:
                 note = NODE_NOTES[name]({"t": t, "node": node.name, "event": name, **fields})
-                is_no_news = (name == "reachability" and not fields["code"]) or fields.get("is_known")
-                assert bool(note) != bool(is_no_news)
-            told.add(name)
-        drawn(console)
-    assert {"status", "training", "state_received", "member_alive", "member_dead", "member_left", "leaving"} <= told
+                expects_no_note = (name == "reachability" and not fields["code"]) or fields.get("is_known")
+                assert bool(note) != bool(expects_no_note)
+            event_names.add(name)
+        render(console)
+    assert {
+        "status",
+        "training",
+        "state_received",
+        "member_alive",
+        "member_dead",
+        "member_left",
+        "leaving",
+    } <= event_names
 
 
 @pytest.mark.parametrize("name", NODE_NOTES)
-def test_a_note_needs_no_field(name: str) -> None:
+def test_notes_tolerate_missing_event_fields(name: str) -> None:
     console, out = node_console()
     console.on_event({"t": 1.0, "node": "node", "event": name})
     line = out.getvalue().strip()
@@ -224,24 +232,24 @@ def test_a_note_needs_no_field(name: str) -> None:
 
 
 @pytest.mark.posix("pipes that do not block")
-def test_the_launcher_is_sent_what_it_can_read_and_not_every_exchange() -> None:
+def test_launcher_pipe_sends_json_without_exchange_events() -> None:
     reader, writer = os.pipe()
     with FollowedConsole(writer) as console:
         console.say("a line for a person")
         console.on_ticket("TICKET")
         console.on_event({"t": 1, "node": "n0", "event": "exchange_mixed"})
         console.on_event(status() | {"loss": math.nan})
-    lines = followed(reader, writer)
+    lines = read_events(reader, writer)
     assert [line["event"] for line in lines] == ["ticket", "status"]
     assert lines[0]["ticket"] == "TICKET"
     assert lines[1]["loss"] is None
 
 
 @pytest.mark.posix("pipes that do not block")
-def test_a_launcher_that_does_not_read_holds_up_no_node() -> None:
+def test_full_launcher_pipe_does_not_block_the_node() -> None:
     """If the launcher is suspended, statuses are dropped and counted, but essential events still arrive."""
     reader, writer = os.pipe()
-    seen = b""
+    received = b""
     with FollowedConsole(writer) as console:
         for _ in range(2_000):  # about 600 kB, while a pipe holds 64 kB
             console.on_event(status())
@@ -249,17 +257,17 @@ def test_a_launcher_that_does_not_read_holds_up_no_node() -> None:
         console.on_event({"t": 8.0, "node": "n0", "event": "finding"})
         console.on_event({"t": 9.0, "node": "n0", "event": "finished", "why": "x" * 10_000})
         os.set_blocking(reader, False)
-        seen += _read_some(reader)
+        received += _read_some(reader)
         console.on_event(status() | {"node": "after"})
-        seen += _read_some(reader)
-    lines = [json.loads(line) for line in (seen + _rest(reader, writer)).splitlines()]
+        received += _read_some(reader)
+    lines = [json.loads(line) for line in (received + _read_remaining(reader, writer)).splitlines()]
     names = [line["event"] for line in lines]
     assert names.count("ticket") == names.count("finding") == names.count("finished") == 1
     assert sum(line.get("missed", 0) for line in lines) + names.count("status") == 2_001
     assert lines[-1]["node"] == "after"
 
 
-def test_a_launcher_that_is_gone_is_nobodys_error() -> None:
+def test_closed_launcher_pipe_is_ignored() -> None:
     reader, writer = os.pipe()
     os.close(reader)
     with FollowedConsole(writer) as console:
@@ -267,11 +275,11 @@ def test_a_launcher_that_is_gone_is_nobodys_error() -> None:
     os.close(writer)
 
 
-def followed(reader: int, writer: int) -> list[Event]:
-    return [json.loads(line) for line in _rest(reader, writer).splitlines()]
+def read_events(reader: int, writer: int) -> list[Event]:
+    return [json.loads(line) for line in _read_remaining(reader, writer).splitlines()]
 
 
-def _rest(reader: int, writer: int) -> bytes:
+def _read_remaining(reader: int, writer: int) -> bytes:
     os.close(writer)
     os.set_blocking(reader, True)
     with os.fdopen(reader, "rb") as pipe:
@@ -285,6 +293,6 @@ def _read_some(reader: int) -> bytes:
         return b""
 
 
-def test_a_slow_node_is_no_idle_one() -> None:
+def test_small_rates_are_not_rounded_to_zero() -> None:
     """A node whose steps take a minute processes about half a sample per second."""
     assert [rate(per_s) for per_s in (0.0, 0.5333, 9.96, 12_345.6)] == ["0", "0.53", "10", "12,346"]

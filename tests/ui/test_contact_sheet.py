@@ -12,18 +12,18 @@ from gossip.ui.contact_sheet import captioned, contact_sheet, few_of_each, legib
 from gossip.ui.fonts import Writer
 
 
-def test_no_more_is_read_than_is_shown() -> None:
+def test_sampling_reads_only_the_parts_it_needs() -> None:
     """The first two parts already contain two images of each class."""
-    read = []
+    parts_read = []
 
     def parts() -> Iterator[tuple[np.ndarray, np.ndarray]]:
         for number in range(9):
-            read.append(number)
+            parts_read.append(number)
             labels = np.array([0, 1, 0, 0] if number == 0 else [1, 1, 2, 2], np.uint16)
             yield np.full((4, 1, 1, 1), number, np.uint8), labels
 
     images, labels = few_of_each(parts(), 3, columns=2)
-    assert read == [0, 1] and sorted(labels.tolist()) == [0, 0, 1, 1, 2, 2]
+    assert parts_read == [0, 1] and sorted(labels.tolist()) == [0, 0, 1, 1, 2, 2]
     assert images[labels == 1].ravel().tolist() == [0, 1]
 
 
@@ -40,9 +40,9 @@ def test_captions_fit_below_their_pictures() -> None:
 def test_names_of_any_script_can_be_told_apart(names: str) -> None:
     """Names are drawn with a matching font if this machine has one, and are numbered otherwise."""
     black = np.zeros((1, 8, 8, 1), np.uint8)
-    shown, _ = legible([*names])
-    assert len({contact_sheet(black, np.zeros(1, np.uint16), [name]).tobytes() for name in shown}) == len(names)
-    assert len({captioned(black, [[name]]).tobytes() for name in shown}) == len(names)
+    labels, _ = legible([*names])
+    assert len({contact_sheet(black, np.zeros(1, np.uint16), [name]).tobytes() for name in labels}) == len(names)
+    assert len({captioned(black, [[name]]).tobytes() for name in labels}) == len(names)
 
 
 def test_an_installed_font_is_used() -> None:
@@ -53,7 +53,7 @@ def test_an_installed_font_is_used() -> None:
     assert not dejavu.can_write("\u094d"), "a mark of Devanagari, whose empty box has no width"
 
 
-def test_without_a_font_the_terminal_says_which_class_is_which(tmp_path: Path) -> None:
+def test_names_without_a_font_are_numbered_with_a_legend(tmp_path: Path) -> None:
     (tmp_path / "damaged.ttf").write_bytes(b"no font")
-    shown, legend = legible(["cat", "猫", "犬"], Writer(16, [str(tmp_path)]))
-    assert shown == ["cat", "#2 猫", "#3 犬"] and legend.endswith(" #2 is 猫, #3 is 犬")
+    labels, legend = legible(["cat", "猫", "犬"], Writer(16, [str(tmp_path)]))
+    assert labels == ["cat", "#2 猫", "#3 犬"] and legend.endswith(" #2 is 猫, #3 is 犬")

@@ -14,8 +14,8 @@ SVG = "{http://www.w3.org/2000/svg}"
 
 def test_rates_are_marked() -> None:
     rates = [10.0**power for power in range(-5, 1)]
-    drawn = rate_picture(rates, [2.0] * 6, [2.0] * 6, "a <b>", suggested=0.01, diverged_at=1.0)
-    tree = ElementTree.fromstring(drawn)
+    svg = rate_picture(rates, [2.0] * 6, [2.0] * 6, "a <b>", suggested=0.01, diverged_at=1.0)
+    tree = ElementTree.fromstring(svg)
     texts = [element.text or "" for element in tree.iter(f"{SVG}text")]
     assert {"suggested 0.01", "diverges 1", "1e-05", "0.1", "a <b>"} <= set(texts)
     assert len(list(tree.iter(f"{SVG}circle"))) == 6
@@ -27,10 +27,12 @@ def test_rates_are_marked() -> None:
     st.none() | st.floats(1e-9, 1e9),
     st.none() | st.floats(1e-9, 1e9),
 )
-def test_no_losses_break_it(losses: list[tuple[float, float]], suggested: float | None, diverged: float | None) -> None:
+def test_plot_is_valid_xml_for_any_losses(
+    losses: list[tuple[float, float]], suggested: float | None, diverged: float | None
+) -> None:
     rates = [1e-5 * 1.1**step for step in range(len(losses))]
     raw, smoothed = zip(*losses, strict=True)
-    drawn = rate_picture(rates, raw, smoothed, "t", suggested=suggested, diverged_at=diverged)
-    words = drawn.replace(",", '"').replace(" ", '"').split('"')
-    assert ElementTree.fromstring(drawn) is not None
-    assert not {"nan", "inf", "-inf"} & set(words)
+    svg = rate_picture(rates, raw, smoothed, "t", suggested=suggested, diverged_at=diverged)
+    tokens = svg.replace(",", '"').replace(" ", '"').split('"')
+    assert ElementTree.fromstring(svg) is not None
+    assert not {"nan", "inf", "-inf"} & set(tokens)

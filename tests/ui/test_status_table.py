@@ -24,7 +24,7 @@ def node(name: str, **changes: Any) -> dict[str, Any]:
     } | changes  # fmt: skip
 
 
-def now(*nodes: dict[str, Any], **changes: Any) -> dict[str, Any]:
+def live_report(*nodes: dict[str, Any], **changes: Any) -> dict[str, Any]:
     swarm = {
         "experiment": "mnist-mlp",
         "members": len(nodes),
@@ -40,7 +40,7 @@ def now(*nodes: dict[str, Any], **changes: Any) -> dict[str, Any]:
     return {"when": "now", "swarm": swarm | changes, "nodes": list(nodes)}
 
 
-def drawn(report: dict[str, Any], width: int, note: str = "") -> list[str]:
+def render(report: dict[str, Any], width: int, note: str = "") -> list[str]:
     console = Console(width=width, force_terminal=False, highlight=False)
     with console.capture() as capture:
         console.print(StatusTable(report, note), crop=False)
@@ -48,9 +48,9 @@ def drawn(report: dict[str, Any], width: int, note: str = "") -> list[str]:
 
 
 @pytest.mark.parametrize("width", [80, 120])
-def test_a_board_fits_and_cuts_no_number(width: int) -> None:
+def test_status_table_fits_without_truncating_numbers(width: int) -> None:
     """The least important columns are dropped, so that numbers and addresses stay complete."""
-    lines = drawn(now(node("n0"), node("a-node-of-long-name", phase="paused")), width)
+    lines = render(live_report(node("n0"), node("a-node-of-long-name", phase="paused")), width)
     assert all(len(line) <= width for line in lines)
     text = "\n".join(lines)
     for part in ("123,456", "12,346", "97.1%", "203.0.113.77:40075", "paused", "12.3% of 1,000,000,000 samples"):
@@ -59,64 +59,64 @@ def test_a_board_fits_and_cuts_no_number(width: int) -> None:
     assert ("123.5" in text) == (width == 120), "the traffic columns are dropped early"
 
 
-def test_the_swarm_in_two_lines() -> None:
-    report = now(node("n0"), owner_wants={"lr": "0.01", "run": "pause"})
+def test_headlines_summarise_the_swarm() -> None:
+    report = live_report(node("n0"), owner_wants={"lr": "0.01", "run": "pause"})
     assert headlines(report) == [
         "mnist-mlp: 1 member, 1 training, running for 2 h 5 min",
         "12.3% of 1,000,000,000 samples, 98,765 samples/s, about 1 d 1 h left",
         "set by the owner: lr 0.01, run pause",
         "links: all direct",
     ]
-    assert "left" not in headlines(now(node("n0"), ends_in_s=None))[1]
+    assert "left" not in headlines(live_report(node("n0"), ends_in_s=None))[1]
 
 
 @pytest.mark.parametrize("width", [30, 120])
 def test_a_pytorch_loop_counts_steps(tmp_path: Path, width: int) -> None:
     """Only the loop knows how many samples a step has."""
     loop = from_table({"name": "loop", "model": {"torch": ["weight 4"]}, "train": {"samples": 500, "batch": 1}})
-    present = now(node("n0"), **_swarm([], loop, {}))
+    present = live_report(node("n0"), **_swarm([], loop, {}))
     assert headlines(present)[1] == "0.0% of 500 steps, 0 steps/s"
     past = report_past(RunFolder.create(loop, tmp_path / "run")) | {"run": "runs/loop", "nodes": [node("n0")]}
     for report in (present, past):
-        text = "\n".join(drawn(report, width))
+        text = "\n".join(render(report, width))
         assert "samples" not in text and ("12,346" in text) == (width == 120)
 
 
-def test_a_banned_node_is_marked_whatever_others_say_of_it() -> None:
+def test_banned_node_is_marked_despite_its_reported_state() -> None:
     """Members of an older version still see it train."""
     banned = node("n1", key="cd" * 32)
-    report = now(node("n0"), banned, banned=[{"key": banned["key"], "name": "n1"}])
+    report = live_report(node("n0"), banned, banned=[{"key": banned["key"], "name": "n1"}])
     assert "banned by the owner: n1" in headlines(report)
-    (row,) = (line for line in drawn(report, 120) if line.split()[:1] == ["n1"])
+    (row,) = (line for line in render(report, 120) if line.split()[:1] == ["n1"])
     assert row.split()[1] == "banned"
 
 
-def test_the_past_is_marked_as_such() -> None:
+def test_report_from_run_folder_is_marked_as_past() -> None:
     """The table of an unreachable swarm must not look like that of a live one."""
     swarm = {"experiment": "mnist-mlp", "result": None, "progress": 0.5, "last_event": 1_700_000_000.0}
     past = {"when": "past", "run": "runs/x", "swarm": swarm, "nodes": [node("n0"), node("n1", state="finished")]}
-    text = "\n".join(drawn(past, 80, "no member answers: 127.0.0.1:1: UNREACHABLE"))
+    text = "\n".join(render(past, 80, "no member answers: 127.0.0.1:1: UNREACHABLE"))
     assert "PAST: mnist-mlp does not answer; this is what runs/x says" in text
-    over = past | {"nodes": [node("n0", state="killed"), node("n1", state="finished")]}
-    assert headlines(over)[0].startswith("PAST: mnist-mlp is over;")
+    finished_report = past | {"nodes": [node("n0", state="killed"), node("n1", state="finished")]}
+    assert headlines(finished_report)[0].startswith("PAST: mnist-mlp is over;")
     assert "was training" in text and "finished" in text and "UNREACHABLE" in text
 
 
 def test_a_long_path_is_not_broken() -> None:
     swarm = {"experiment": "mnist-mlp", "result": None, "progress": 0.5, "last_event": 1_700_000_000.0}
     run = "runs/my experiments/" * 6
-    assert run in drawn({"when": "past", "run": run, "swarm": swarm, "nodes": [node("n0")]}, 80)[0]
+    assert run in render({"when": "past", "run": run, "swarm": swarm, "nodes": [node("n0")]}, 80)[0]
 
 
-def test_what_others_chose_cannot_steer_the_terminal() -> None:
-    text = "\n".join(drawn(now(node("[/x]\x1b[2J", address="\x1b[2J:1")), 120))
+def test_control_characters_from_peers_are_replaced() -> None:
+    text = "\n".join(render(live_report(node("[/x]\x1b[2J", address="\x1b[2J:1")), 120))
     assert "[/x]?[2J" in text and "\x1b" not in text
 
 
-def test_relayed_links_get_a_column_and_a_meeting_point_its_own_address() -> None:
-    far = node("n1", links=3, relayed_links=2, address=through("meet.example:7701"))
-    text = "\n".join(drawn(now(node("n0"), far), 140))
+def test_relayed_links_and_meeting_point_are_shown() -> None:
+    relayed_node = node("n1", links=3, relayed_links=2, address=through("meet.example:7701"))
+    text = "\n".join(render(live_report(node("n0"), relayed_node), 140))
     assert "layed" in text and "waits at meet.example:7701" in text and ".invalid" not in text
     assert "links: relayed by a meeting point: 2 of 3 at n1; all others direct" in text
-    assert "layed" not in "\n".join(drawn(now(node("n0")), 140))
-    assert "direct" not in "\n".join(drawn(now(node("n0", links=1, relayed_links=1)), 140))
+    assert "layed" not in "\n".join(render(live_report(node("n0")), 140))
+    assert "direct" not in "\n".join(render(live_report(node("n0", links=1, relayed_links=1)), 140))

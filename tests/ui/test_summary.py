@@ -13,16 +13,16 @@ from gossip.ui import summary
 from gossip.ui.console import SwarmConsole
 
 
-def test_a_curve_has_what_was_sent_by_the_time_of_each_evaluation() -> None:
-    node, late = NodeHistory("n0", 0, began_at=100.0), NodeHistory("n1", 0, began_at=100.0)
+def test_curve_has_bytes_sent_at_each_evaluation() -> None:
+    node, late_node = NodeHistory("n0", 0, began_at=100.0), NodeHistory("n1", 0, began_at=100.0)
     node.points = [
         {"swarm_samples": 300, "accuracy": 0.5, "bytes_sent": 2},
         {"swarm_samples": 500, "accuracy": 0.9, "bytes_sent": 7},
     ]
-    late.is_late = True
+    late_node.is_late = True
     assert summary._curve(node).points == [(300, 2, 0.5), (500, 7, 0.9)]
     assert not summary._curve(node).joined
-    assert summary._curve(late).joined
+    assert summary._curve(late_node).joined
 
 
 ROW = {
@@ -40,7 +40,7 @@ ROW = {
 }
 
 
-def printed(width: int = 80, **changes: Any) -> str:
+def render_summary(width: int = 80, **changes: Any) -> str:
     out = io.StringIO()
     result = {
         "name": "test",
@@ -61,7 +61,7 @@ def printed(width: int = 80, **changes: Any) -> str:
 
 
 def test_the_summary_fits_eighty_columns() -> None:
-    text = printed()
+    text = render_summary()
     assert "…" not in text
     assert [line for line in text.splitlines() if len(line) > 80] == []
     assert "never" in text
@@ -69,30 +69,30 @@ def test_the_summary_fits_eighty_columns() -> None:
 
 
 @pytest.mark.parametrize("width", [79, 60, 40])
-def test_a_narrow_summary_leaves_columns_out_and_no_digits(width: int) -> None:
-    text = printed(width)
+def test_narrow_summary_drops_columns_instead_of_digits(width: int) -> None:
+    text = render_summary(width)
     assert "…" not in text
     assert max(len(line) for line in text.splitlines() if line.startswith("n12")) <= width
     assert "100.0%" in text
 
 
-def test_the_summary_tells_who_failed_and_why() -> None:
-    ends = [ROW, ROW | {"id": "n1", "end": "failed", "why": "no room [/x]"}, ROW | {"id": "n2", "end": "killed"}]
-    text = printed(nodes=ends)
+def test_summary_lists_failed_nodes_with_reasons() -> None:
+    rows = [ROW, ROW | {"id": "n1", "end": "failed", "why": "no room [/x]"}, ROW | {"id": "n2", "end": "killed"}]
+    text = render_summary(nodes=rows)
     assert "1 of 3 nodes finished, 1 failed, 1 killed" in text
     assert "n1 failed: no room [/x]" in text
 
 
-def test_the_summary_says_where_the_mean_model_was_not_saved() -> None:
+def test_summary_notes_when_mean_model_was_not_saved() -> None:
     """Otherwise the printed accuracy of the mean model would be taken for that of the saved file."""
-    assert "n1's is saved, not the mean" in printed(saved_instead={"node": "n1", "accuracy": 0.9})
-    assert "saved" not in printed()
+    assert "n1's is saved, not the mean" in render_summary(saved_instead={"node": "n1", "accuracy": 0.9})
+    assert "saved" not in render_summary()
 
 
-def test_bytes_are_told_in_words_and_nothing_is_nothing() -> None:
+def test_summary_reports_traffic_by_kind() -> None:
     """A single node sends nothing, and a killed node's traffic cannot be split by kind."""
-    assert "s of training, nothing sent\n" in printed(bytes_by_kind={})
-    text = printed(
+    assert "s of training, nothing sent\n" in render_summary(bytes_by_kind={})
+    text = render_summary(
         bytes_by_kind={"exchange": {"sent": 1_000_000}, "state": {"sent": 0}, "unsorted": {"sent": 3_210_000}}
     )
     assert "4.21 MB sent in all:\n  exchange 1.00, of nodes killed or failed 3.21\n" in text
