@@ -12,12 +12,12 @@ from gossip.platforms.limits import available_cores, available_memory
 
 MOUNT_1 = "30 25 0:26 {top} /sys/fs/cgroup/{name} ro,nosuid shared:9 - cgroup cgroup rw,{name}\n"
 MOUNT_2 = "31 25 0:27 {top} /sys/fs/cgroup ro,nosuid - cgroup2 cgroup2 rw,nsdelegate\n"
-OTHER = "22 28 0:21 / /sys rw,nosuid,nodev shared:7 - sysfs sysfs rw\n"
+SYSFS_MOUNT = "22 28 0:21 / /sys rw,nosuid,nodev shared:7 - sysfs sysfs rw\n"
 
 
 def machine(root: Path, *, group: str, mounts: str, **files: str) -> Path:
     """Write a fake root. The keys of `files` are paths in /sys/fs/cgroup, with __ for / and _dot_ for a dot."""
-    contents = {"proc/self/cgroup": group, "proc/self/mountinfo": OTHER + mounts}
+    contents = {"proc/self/cgroup": group, "proc/self/mountinfo": SYSFS_MOUNT + mounts}
     contents |= {f"sys/fs/cgroup/{name.replace('__', '/').replace('_dot_', '.')}": text for name, text in files.items()}
     for name, text in contents.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -40,7 +40,7 @@ def test_a_fraction_of_a_core_is_rounded_to_the_nearest(tmp_path: Path, quota: s
     assert available_cores(root) == cores
 
 
-def test_the_tightest_group_above_us_counts(tmp_path: Path) -> None:
+def test_tightest_ancestor_cgroup_limit_applies(tmp_path: Path) -> None:
     """The service's slice has tighter limits than the service itself."""
     root = machine(
         tmp_path,
@@ -59,26 +59,26 @@ def test_the_tightest_group_above_us_counts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("top", ["/", "/docker/ab12"], ids=["host mount", "container mount"])
-def test_version_1_of_control_groups(tmp_path: Path, top: str) -> None:
+def test_cgroup_v1_limits_are_read(tmp_path: Path, top: str) -> None:
     """/proc/self/cgroup gives the host's path, but a container may mount only its own group."""
-    place = "docker__ab12__" if top == "/" else ""
+    prefix = "docker__ab12__" if top == "/" else ""
     root = machine(
         tmp_path,
         group="4:memory:/docker/ab12\n2:cpu,cpuacct:/docker/ab12\n1:name=systemd:/docker/ab12\n0::/\n",
         mounts=MOUNT_1.format(top=top, name="cpu,cpuacct") + MOUNT_1.format(top=top, name="memory"),
         **{
-            f"cpu,cpuacct__{place}cpu_dot_cfs_quota_us": "200000\n",
-            f"cpu,cpuacct__{place}cpu_dot_cfs_period_us": "100000\n",
-            f"memory__{place}memory_dot_limit_in_bytes": "700000\n",
-            f"memory__{place}memory_dot_usage_in_bytes": "400000\n",
-            f"memory__{place}memory_dot_stat": "inactive_file 1\ntotal_inactive_file 100000\n",
+            f"cpu,cpuacct__{prefix}cpu_dot_cfs_quota_us": "200000\n",
+            f"cpu,cpuacct__{prefix}cpu_dot_cfs_period_us": "100000\n",
+            f"memory__{prefix}memory_dot_limit_in_bytes": "700000\n",
+            f"memory__{prefix}memory_dot_usage_in_bytes": "400000\n",
+            f"memory__{prefix}memory_dot_stat": "inactive_file 1\ntotal_inactive_file 100000\n",
         },
     )
     assert available_cores(root) == 2
     assert available_memory(root) == 400_000
 
 
-def test_without_limits_the_machine_counts(tmp_path: Path) -> None:
+def test_unlimited_cgroup_gives_the_whole_machine(tmp_path: Path) -> None:
     """In cgroup v1, -1 and a number near 2^63 mean unlimited."""
     root = machine(
         tmp_path,
@@ -89,6 +89,6 @@ def test_without_limits_the_machine_counts(tmp_path: Path) -> None:
         memory__memory_dot_limit_in_bytes="9223372036854771712\n",
         memory__memory_dot_usage_in_bytes="5\n",
     )
-    for place in (root, tmp_path / "no Linux"):
-        assert available_cores(place) == 64
-        assert 0 < available_memory(place) <= psutil.virtual_memory().total
+    for fake_root in (root, tmp_path / "no Linux"):
+        assert available_cores(fake_root) == 64
+        assert 0 < available_memory(fake_root) <= psutil.virtual_memory().total

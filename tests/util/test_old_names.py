@@ -16,7 +16,7 @@ RELEASED = Path(__file__).with_name("released_modules.txt").read_text(encoding="
 
 def test_every_module_of_a_released_version_can_be_imported() -> None:
     """Fails if a module was moved or deleted without an entry in MOVED, or if an entry in MOVED or RENAMED is stale."""
-    lost = []
+    failures = []
     for name in RELEASED:
         path = CHECKOUT / name.replace(".", "/")
         is_in_place = path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
@@ -28,11 +28,11 @@ def test_every_module_of_a_released_version_can_be_imported() -> None:
         try:
             importlib.import_module(name)
         except (ImportError, AttributeError) as error:
-            lost.append(f"{name}: {error}")
-    assert not lost, "\n".join(lost)
+            failures.append(f"{name}: {error}")
+    assert not failures, "\n".join(failures)
 
 
-def test_old_imports_give_what_they_gave() -> None:
+def test_old_imports_return_the_same_objects() -> None:
     """If a class existed twice, an `except` clause could miss the other copy."""
     from gossip.launcher import Launcher  # type: ignore[import-not-found]
     from gossip.protocol.pace import decide  # type: ignore[import-not-found]

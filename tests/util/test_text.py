@@ -46,7 +46,7 @@ SPELLINGS = [
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_experiment_and_sweep_in_every_encoding_of_an_editor(tmp_path: Path, encoding: str) -> None:
+def test_experiment_and_sweep_load_in_every_encoding(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "plain.toml").write_text(SPEC, encoding="utf-8")
     (tmp_path / "test.toml").write_bytes(SPEC.encode(encoding))
     assert load(tmp_path / "test.toml").hash == load(tmp_path / "plain.toml").hash
@@ -57,14 +57,14 @@ def test_experiment_and_sweep_in_every_encoding_of_an_editor(tmp_path: Path, enc
 
 
 @pytest.mark.parametrize(("old", "new"), SPELLINGS)
-def test_an_experiment_as_pages_and_mails_spell_it(tmp_path: Path, old: str, new: str) -> None:
+def test_typographic_characters_are_repaired(tmp_path: Path, old: str, new: str) -> None:
     (tmp_path / "plain.toml").write_text(SPEC, encoding="utf-8")
     assert old in SPEC
     (tmp_path / "test.toml").write_bytes(SPEC.replace(old, new).encode())
     assert load(tmp_path / "test.toml").hash == load(tmp_path / "plain.toml").hash
 
 
-def test_what_strings_say_stays() -> None:
+def test_repair_preserves_string_content() -> None:
     """Only characters in TOML's own syntax are replaced."""
     text = 'a = “it\'s”\nb = \'x\u00a0“y”\'\nc = """\n– ‘z’\n"""  # “comment\n'
     assert parse_toml(text) == {"a": "it's", "b": "x\u00a0“y”", "c": "– ‘z’\n"}
@@ -80,7 +80,7 @@ def test_what_strings_say_stays() -> None:
         ("32", "True", ["line 8", "small letters"]),
     ],
 )
-def test_a_mistake_is_named_by_its_own_line(tmp_path: Path, old: str, new: str, expected: list[str]) -> None:
+def test_toml_error_names_the_line_and_mistake(tmp_path: Path, old: str, new: str, expected: list[str]) -> None:
     """This also holds if an earlier line was repaired."""
     path = tmp_path / "test.toml"
     for text in (SPEC, SPEC.replace("name =", "name\u00a0=")):
@@ -91,7 +91,7 @@ def test_a_mistake_is_named_by_its_own_line(tmp_path: Path, old: str, new: str, 
             assert part in str(raised.value)
 
 
-def test_another_encoding_is_named_with_its_line(tmp_path: Path) -> None:
+def test_unsupported_encoding_error_names_the_line(tmp_path: Path) -> None:
     """Guessing the encoding would sometimes corrupt the text silently."""
     path = tmp_path / "test.toml"
     path.write_bytes(SPEC.encode("latin-1"))
@@ -108,7 +108,7 @@ SECRET = bytes(range(32))
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-def test_a_key_file_that_went_through_a_mail(tmp_path: Path, encoding: str) -> None:
+def test_key_file_survives_email_formatting(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "test.key"
     create_secret(path, HEAD, SECRET)
     text = path.read_text(encoding="utf-8").strip()
@@ -122,7 +122,7 @@ def test_a_key_file_that_went_through_a_mail(tmp_path: Path, encoding: str) -> N
             read_secret(path, HEAD, "a key")
 
 
-def test_a_swarm_file_that_an_editor_saved(tmp_path: Path) -> None:
+def test_swarm_file_loads_in_every_encoding(tmp_path: Path) -> None:
     content = SwarmFile(swarm_id="00" * 8, swarm_key="11" * 32, spec_hash="22" * 8, key="33" * 32)
     write_swarm_file(tmp_path, content)
     text = (tmp_path / NAME).read_text(encoding="utf-8")
@@ -131,29 +131,29 @@ def test_a_swarm_file_that_an_editor_saved(tmp_path: Path) -> None:
         assert read_swarm_file(tmp_path) == content
 
 
-def test_what_nests_without_end_is_refused_by_its_line() -> None:
+def test_excessive_nesting_is_rejected() -> None:
     """Deep nesting would overflow Python's stack, and very long keys would take minutes to parse."""
     assert parse_toml("a.b = [[[[{c.d = 1}]]]] # [[[[")["a"]["b"][0][0][0][0]["c"]["d"] == 1
-    for text, said in (
+    for text, message in (
         (f"a = 1\nb = {'[' * 5_000}", r"lists and tables more than 64 deep \(at line 2\)"),
         (f"a = {'{b=' * 5_000}", "more than 64 deep"),
         (f"a = 1\n{'b.' * 60_000}c = 1", r"a key of 65 parts \(at line 2\)"),
         (f"a = {'9' * 5_000}", "4300 digits"),
     ):
-        with pytest.raises(tomllib.TOMLDecodeError, match=said):
+        with pytest.raises(tomllib.TOMLDecodeError, match=message):
             parse_toml(text)
     for text in ("[" * 100_000, '{"a":' * 100_000):
         with pytest.raises(ValueError, match="nest too deeply"):
             parse_json(text)
 
 
-def test_letters_keep_their_accents_and_no_more() -> None:
+def test_normalising_drops_only_excessive_accents() -> None:
     """unicodedata takes eleven seconds for 64,000 combining marks in a row."""
     assert normalised("NFC", "e\u0301" + "x" * 99) == "\u00e9" + "x" * 99
     assert normalised("NFC", "a" + "\u0301\u0316" * 60_000 + "b") == "ab"
 
 
-def test_an_error_is_one_line_whatever_it_quotes() -> None:
+def test_long_error_message_is_shortened_to_one_line() -> None:
     """The end of the message is kept, because it says what was expected."""
     text = str(SpecError(f"a.toml: seed = '{'x' * 100_000}':\nexpected a whole number"))
     assert text.startswith("a.toml: seed = 'xx") and text.endswith("x': expected a whole number")
