@@ -72,7 +72,7 @@ class Settings:
             raise SpecError(f"{name} {error}") from error
         return Limits(only_idle=self.when == "idle", share=share, traffic=traffic, hours=hours)
 
-    def keep(self, folder: Path) -> None:
+    def save(self, folder: Path) -> None:
         """Save the settings, readable only by the user because a ticket is a secret. Raises SpecError on failure."""
         path = folder / NAME
         with writing_to(path, "make room there"):
