@@ -1,5 +1,5 @@
 "use strict";
-// Fills in the page's own address, in quotes and without any: who follows a strange link may copy it into a shell.
+// Fills in the page's URL, quoted and escaped, because a user may paste a crafted link into a shell.
 const address = new URL(location.href), key = address.searchParams.get("key");
 address.hash = address.search = "";
 if (key) address.searchParams.set("key", key);

@@ -4,7 +4,7 @@
 const AXES = {step: "steps", t: "time", samples: "samples", bytes_sent: "bytes sent"};
 const FIGURES = {accuracy: "accuracy", loss: "loss", held_out_loss: "loss on held-out samples", own_accuracy: "accuracy on its own samples", samples_per_s: "samples per second"};
 
-/** Mean of each value and those before it, which weigh less the further back; weight 0 to 1. */
+/** Returns the debiased exponential moving average; weight is 0 to 1. */
 function smoothed(values, weight) {
   let mean = 0, total = 0;
   return values.map((value) => {
@@ -15,7 +15,7 @@ function smoothed(values, weight) {
   });
 }
 
-/** What uPlot draws: all x, then the y of each curve. */
+/** Returns uPlot's data: all x values, then the y values of each curve. */
 function table(curves, axis, smoothing) {
   const tables = curves.map(({curve, start}) => {
     const isCounted = axis === "step" && !curve.step.some(Boolean); // a command may print a loss and no step
@@ -26,7 +26,7 @@ function table(curves, axis, smoothing) {
   return tables.length === 1 ? tables[0] : uPlot.join(tables);
 }
 
-/** An empty chart for one figure of several curves. Returns its element, `set` for the numbers, and `end`. */
+/** Creates an empty chart for one metric. Returns its element, `set` to update it and `end` to destroy it. */
 function chart(title, curves, axis, isLogarithmic) {
   const card = element("div.card", {role: "img", "aria-label": `${title} over ${AXES[axis]}`});
   const probe = element("i", {style: "color: var(--soft); background: var(--rule); display: none"});
@@ -65,30 +65,30 @@ function chart(title, curves, axis, isLogarithmic) {
 }
 
 /**
- * Shows all figures of some curves in a place, a chart each. A chart that is there already only gets new numbers.
- * curves: [{label, curve}], curve as the server sends it; start: a time to count from; number: for the same colour in all.
+ * Shows one chart per metric in an element, updating the charts that already exist.
+ * curves: [{label, curve, start, number}], where start is the time origin and number selects the colour.
  */
 function drawCharts(place, curves, axis, smoothing, titles = FIGURES) {
-  const found = new Map();
-  for (const each of curves) {
-    if (each.curve.y.length) found.set(each.curve.figure, [...(found.get(each.curve.figure) || []), each]);
+  const byMetric = new Map();
+  for (const entry of curves) {
+    if (entry.curve.y.length) byMetric.set(entry.curve.figure, [...(byMetric.get(entry.curve.figure) || []), entry]);
   }
-  const order = Object.keys(FIGURES), known = place.charts || new Map();
-  const names = [...found.keys()].sort((a, b) => (order.indexOf(a) + 1 || 99) - (order.indexOf(b) + 1 || 99) || a.localeCompare(b));
+  const order = Object.keys(FIGURES), existing = place.charts || new Map();
+  const names = [...byMetric.keys()].sort((a, b) => (order.indexOf(a) + 1 || 99) - (order.indexOf(b) + 1 || 99) || a.localeCompare(b));
   place.charts = new Map(names.map((name) => {
-    const same = found.get(name);
-    const isLogarithmic = name.includes("loss") && same.every(({curve}) => curve.y.every((y) => y > 0));
-    const key = JSON.stringify([name, axis, isLogarithmic, same.map(({label}) => label)]);
-    const made = known.get(key) || chart(titles[name] || name, same, axis, isLogarithmic);
-    made.set(table(same, axis, smoothing));
-    return [key, made];
+    const series = byMetric.get(name);
+    const isLogarithmic = name.includes("loss") && series.every(({curve}) => curve.y.every((y) => y > 0));
+    const key = JSON.stringify([name, axis, isLogarithmic, series.map(({label}) => label)]);
+    const plot = existing.get(key) || chart(titles[name] || name, series, axis, isLogarithmic);
+    plot.set(table(series, axis, smoothing));
+    return [key, plot];
   }));
-  for (const [key, old] of known) if (!place.charts.has(key)) old.end();
+  for (const [key, old] of existing) if (!place.charts.has(key)) old.end();
   const cards = [...place.charts.values()].map(({card}) => card);
   if (cards.length !== place.children.length || cards.some((card, at) => card !== place.children[at])) place.replaceChildren(...cards);
 }
 
-/** Choice of axis and smoothing; change(axis, smoothing). */
+/** Creates the axis and smoothing controls, which call change(axis, smoothing). */
 function chartChoice(axis, smoothing, change) {
   const over = element("select", {onchange: () => change(over.value, +smooth.value)},
     Object.entries(AXES).map(([name, label]) => element("option", {value: name, selected: name === axis}, label)));

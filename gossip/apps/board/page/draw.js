@@ -4,24 +4,24 @@
 
 const Draw = {
   SIDE: 280,
-  SLOW_MS: 30, // a model that takes longer is asked at the end of a stroke only
-  COLUMNS_MAX: 200, // of a table, that a person may want to fill in
+  SLOW_MS: 30, // slower models run only at the end of a stroke
+  COLUMNS_MAX: 200, // tables with more columns get no input form
   HINT: "Draw here, or drop a picture. The arrow keys draw too; with Shift they only move the pen.",
-  RETRY_MS: 1000, // until the board is asked again, while it loads a backbone
+  RETRY_MS: 1000, // polling interval while the board loads a backbone
   PHOTO_HINT: "Drop a photo here, or open one.",
   NO_DRAWING: "It classifies photos, not drawings: drop one, or open one.",
   NO_BACKBONE: "This page does not contain the pretrained network that this model needs. Use the board, or gossip predict.",
   ROW_HINT: "Enter the numbers of a row. What is left empty counts as missing.",
-  ODD: "This browser cannot read that file as gossip does. The board can, and so can gossip predict.",
+  UNSUPPORTED: "This browser cannot read that file as gossip does. The board can, and so can gossip predict.",
 
   hint: (models) => [Draw.padHint(models.filter(Draw.isOfPictures)), models.some((model) => model.is_of_table) ? Draw.ROW_HINT : ""].filter(Boolean).join(" "),
   padHint: (models) => !models.length ? "" : models.every((model) => model.backbone) ? Draw.PHOTO_HINT : Draw.HINT,
   isOfPictures: (model) => !model.is_of_table && [1, 3].includes(model.shape[2]),
 
   /**
-   * models: as the server sends them. read(file, models): what each of them reads of a picture file, an array of pixels
-   * or an Error; by default this browser finds it out. For a model with a backbone, the array also has `features`, or
-   * `waiting`: why there are none yet. Returns `use`, for other models to classify the same picture.
+   * Shows the drawing pad. read(file, models) returns each model's input pixels or an Error, by default in this browser.
+   * For a model with a backbone, the pixel array also has `features`, or a `waiting` message.
+   * Returns `use`, which switches to other models and keeps the picture.
    */
   show(place, models, read = Draw.read) {
     const pad = Draw.pad(), answers = document.createElement("div"), rows = document.createElement("div"), desk = document.createElement("div");
@@ -37,41 +37,41 @@ const Draw = {
     desk.className = "desk";
     place.append(desk, rows);
     const context = pad.getContext("2d", {willReadFrequently: true});
-    let networks = [], last = null, isDrawn = false, given = null, took = 0, turns = 0, pen = [Draw.SIDE / 2, Draw.SIDE / 5];
+    let networks = [], last = null, isDrawn = false, uploaded = null, took = 0, generation = 0, pen = [Draw.SIDE / 2, Draw.SIDE / 5];
 
     const clear = (colour = "#000") => {
       context.fillStyle = colour;
       context.fillRect(0, 0, Draw.SIDE, Draw.SIDE);
       answers.replaceChildren();
-      [isDrawn, given] = [false, null];
-      turns++;
+      [isDrawn, uploaded] = [false, null];
+      generation++;
       pen = [Draw.SIDE / 2, Draw.SIDE / 5];
     };
     const guess = () => {
       if (!isDrawn) return;
-      const began = performance.now(), rgba = given ? null : context.getImageData(0, 0, Draw.SIDE, Draw.SIDE);
+      const began = performance.now(), rgba = uploaded ? null : context.getImageData(0, 0, Draw.SIDE, Draw.SIDE);
       answers.replaceChildren(...networks.map(([model, network], at) => {
-        if (model.backbone && !given) return Draw.card(model, Draw.NO_DRAWING);
-        const pixels = given ? given[at] : Picture.input(rgba, model), said = pixels instanceof Error ? pixels.message : pixels.waiting;
-        return said ? Draw.card(model, said) : Draw.answer(model, network(pixels.features || pixels), pixels);
+        if (model.backbone && !uploaded) return Draw.card(model, Draw.NO_DRAWING);
+        const pixels = uploaded ? uploaded[at] : Picture.input(rgba, model), message = pixels instanceof Error ? pixels.message : pixels.waiting;
+        return message ? Draw.card(model, message) : Draw.answer(model, network(pixels.features || pixels), pixels);
       }));
       took = performance.now() - began;
     };
-    const classify = async (picture) => { // a file, with the models that are there now
-      const turn = ++turns, seen = await Promise.resolve(read(picture, networks.map(([model]) => model))).catch((error) => error);
-      if (turn !== turns) return; // somebody draws again, or has dropped another one
-      [given, isDrawn] = [networks.map((_, at) => seen instanceof Error ? seen : seen[at]), true];
-      given.file = picture;
-      if (given.some((pixels) => pixels.waiting)) setTimeout(() => turn === turns && place.isConnected && classify(picture), Draw.RETRY_MS);
+    const classify = async (picture) => { // runs the current models on a file
+      const request = ++generation, inputs = await Promise.resolve(read(picture, networks.map(([model]) => model))).catch((error) => error);
+      if (request !== generation) return; // a newer drawing or file has replaced this one
+      [uploaded, isDrawn] = [networks.map((_, at) => inputs instanceof Error ? inputs : inputs[at]), true];
+      uploaded.file = picture;
+      if (uploaded.some((pixels) => pixels.waiting)) setTimeout(() => request === generation && place.isConnected && classify(picture), Draw.RETRY_MS);
       guess();
     };
-    const use = (others) => {
-      networks = others.filter(Draw.isOfPictures).map((model) => [model, Network.open(model)]);
+    const use = (newModels) => {
+      networks = newModels.filter(Draw.isOfPictures).map((model) => [model, Network.open(model)]);
       took = 0;
       pad.setAttribute("aria-label", Draw.padHint(networks.map(([model]) => model)) || Draw.HINT);
       desk.replaceChildren(...(networks.length ? [left, answers] : []));
-      Draw.keep(rows, others.filter((model) => model.is_of_table));
-      if (given) classify(given.file);
+      Draw.showForms(rows, newModels.filter((model) => model.is_of_table));
+      if (uploaded) classify(uploaded.file);
       else guess();
     };
     const spot = (event) => {
@@ -84,8 +84,8 @@ const Draw = {
       context.moveTo(...from);
       context.lineTo(to[0], to[1] + 0.01);
       context.stroke();
-      [isDrawn, given] = [true, null];
-      turns++;
+      [isDrawn, uploaded] = [true, null];
+      generation++;
       if (took < Draw.SLOW_MS) guess();
     };
     const stroke = (event) => {
@@ -97,23 +97,23 @@ const Draw = {
     pad.addEventListener("pointermove", (event) => last && stroke(event));
     for (const end of ["pointerup", "pointercancel"]) pad.addEventListener(end, () => { last = null; guess(); });
     pad.addEventListener("keydown", (event) => {
-      const way = {ArrowLeft: [-14, 0], ArrowRight: [14, 0], ArrowUp: [0, -14], ArrowDown: [0, 14]}[event.key];
-      if (!way) return;
+      const offset = {ArrowLeft: [-14, 0], ArrowRight: [14, 0], ArrowUp: [0, -14], ArrowDown: [0, 14]}[event.key];
+      if (!offset) return;
       event.preventDefault();
-      const now = pen.map((value, at) => Math.min(Draw.SIDE - 14, Math.max(14, value + way[at])));
+      const now = pen.map((value, at) => Math.min(Draw.SIDE - 14, Math.max(14, value + offset[at])));
       if (!event.shiftKey) line(pen, now);
       pen = now;
     });
     pad.addEventListener("keyup", guess);
     const open = async (picture) => {
       clear();
-      const image = await createImageBitmap(picture).catch(() => null); // TIFF, say: the board reads it all the same
+      const image = await createImageBitmap(picture).catch(() => null); // the server can still read formats such as TIFF
       if (image) Draw.fill(context, image);
       await classify(picture);
     };
     wipe.addEventListener("click", () => clear());
     file.addEventListener("change", () => { if (file.files[0]) open(file.files[0]); });
-    file.addEventListener("click", () => { file.value = ""; }); // the same one may come again
+    file.addEventListener("click", () => { file.value = ""; }); // allows choosing the same file again
     place.addEventListener("dragover", (event) => event.preventDefault()); // beside the pad too, or the browser would leave the page
     place.addEventListener("drop", (event) => { event.preventDefault(); if (networks.length && event.dataTransfer.files[0]) open(event.dataTransfer.files[0]); });
     clear();
@@ -150,11 +150,11 @@ const Draw = {
     context.putImageData(rgba, 0, 0);
   },
 
-  /** What each model reads of a picture file, as far as this browser reads files as gossip does. */
+  /** Converts an image file to each model's input, if this browser decodes it as gossip does. */
   async read(picture, models) {
     const image = Picture.isPlain(new Uint8Array(await picture.arrayBuffer()))
       && await createImageBitmap(picture, {colorSpaceConversion: "none", premultiplyAlpha: "none"}).catch(() => null);
-    if (!image) throw new Error(Draw.ODD);
+    if (!image) throw new Error(Draw.UNSUPPORTED);
     const context = new OffscreenCanvas(image.width, image.height).getContext("2d");
     context.drawImage(image, 0, 0);
     const rgba = context.getImageData(0, 0, image.width, image.height);
@@ -174,7 +174,7 @@ const Draw = {
     return card;
   },
 
-  /** pixels: what the model was given; shown beside its answer. */
+  /** Creates a card with a model's predictions and its input pixels. */
   answer(model, probabilities, pixels) {
     return Draw.card(model, Draw.beside(Draw.guesses(model, probabilities), Draw.seen(model, pixels)));
   },
@@ -208,13 +208,13 @@ const Draw = {
     return place;
   },
 
-  /** One form for each model of a table; those that are there already keep their numbers. */
-  keep(place, models) {
-    const known = new Map([...place.children].map((card) => [card.model, card]));
-    place.replaceChildren(...models.map((model) => known.get(model) || Draw.form(model)));
+  /** Shows a form for each tabular model. Existing forms keep their values. */
+  showForms(place, models) {
+    const cards = new Map([...place.children].map((card) => [card.model, card]));
+    place.replaceChildren(...models.map((model) => cards.get(model) || Draw.form(model)));
   },
 
-  /** Asks for the numbers of a row. */
+  /** Creates the input form for one table row. */
   form(model) {
     if (!model.columns.length || model.columns.length > Draw.COLUMNS_MAX) {
       const why = model.columns.length ? `${model.columns.length} columns are too many to fill in here` : "the names of its columns are not on this machine";
@@ -223,7 +223,7 @@ const Draw = {
     const network = Network.open(model), answer = document.createElement("div"), fields = document.createElement("div"), place = Draw.beside(answer);
     answer.setAttribute("aria-live", "polite");
     fields.className = "fields";
-    const columns = Draw.asked(model.columns), inputs = columns.map(({name, words, low, high}) => {
+    const columns = Draw.sourceColumns(model.columns), inputs = columns.map(({name, words, low, high}) => {
       const label = document.createElement("label"), input = document.createElement(words ? "select" : "input");
       if (words) input.append(...["", ...words].map((word) => new Option(word)));
       else [input.inputMode, input.placeholder] = ["decimal", `${+low.toPrecision(3)} to ${+high.toPrecision(3)}`];
@@ -235,9 +235,9 @@ const Draw = {
       const values = inputs.map((input, at) => input.value.trim() === "" ? null : columns[at].words ? input.value : Number(input.value.trim().replace(",", ".")));
       inputs.forEach((input, at) => input.setAttribute("aria-invalid", String(Number.isNaN(values[at]))));
       const row = new Map(columns.map(({name}, at) => [name, values[at]]));
-      const pixels = Draw.row(model, row), isAsked = values.some((value) => value !== null) && !values.some(Number.isNaN);
+      const pixels = Draw.row(model, row), isValid = values.some((value) => value !== null) && !values.some(Number.isNaN);
       place.replaceChildren(answer, Draw.seen(model, pixels));
-      answer.replaceChildren(...(isAsked ? [Draw.guesses(model, network(pixels))] : values.some(Number.isNaN) ? ["Expected numbers, such as 12.5."] : []));
+      answer.replaceChildren(...(isValid ? [Draw.guesses(model, network(pixels))] : values.some(Number.isNaN) ? ["Expected numbers, such as 12.5."] : []));
     };
     fields.addEventListener("input", change);
     change();
@@ -246,18 +246,18 @@ const Draw = {
     return card;
   },
 
-  /** The table's own columns, which the features are made of (gossip/data/sources/features.py). */
-  asked(features) {
-    const names = new Set(features.map(([name]) => name)), found = new Map();
+  /** Returns the table columns that the features derive from (gossip/data/sources/features.py). */
+  sourceColumns(features) {
+    const names = new Set(features.map(([name]) => name)), columns = new Map();
     for (const [feature, low, high] of features) {
       const {name, word} = Draw.origin(feature, names);
-      if (!found.has(name)) found.set(name, word === undefined ? {name, low, high} : {name, words: []});
-      if (word !== undefined && word !== "nothing") found.get(name).words.push(word);
+      if (!columns.has(name)) columns.set(name, word === undefined ? {name, low, high} : {name, words: []});
+      if (word !== undefined && word !== "nothing") columns.get(name).words.push(word);
     }
-    return [...found.values()];
+    return [...columns.values()];
   },
 
-  /** The column of a feature, and how its number is made: by a logarithm, or as 1 for one word. */
+  /** Returns a feature's source column, and `of`, which computes the feature from that column's value. */
   origin(feature, names) {
     const [, log, asinh, unit, missing] = feature.match(/^(?:log\((.+)\)|asinh\((.+) \/ ([^ ]+)\)|(.+) is missing)$/s) || [];
     if (names.has(log)) return {name: log, of: (value) => value === null ? null : Math.log(Math.max(value, 2.2250738585072014e-308))};
@@ -269,7 +269,7 @@ const Draw = {
     return {name: feature.slice(0, at), word, of: (value) => +((value ?? "nothing") === word)};
   },
 
-  /** A row as gossip/data/sources/scaling.py makes it, its range from 0 to 255. values: by column; null where one is missing. */
+  /** Scales a row to 0..255 like gossip/data/sources/scaling.py. values maps columns to values, or null if missing. */
   row({columns, reach, shape: [height, width]}, values) {
     const pixels = new (reach ? Float32Array : Uint8ClampedArray)(height * width); // the latter rounds halves as numpy does
     const names = new Set(columns.map(([name]) => name));

@@ -1,47 +1,47 @@
 "use strict";
-// What a run's newest model gets wrong on held-out samples: the classes it confuses, and its surest mistakes.
+// Shows the confusion matrix and most confident mistakes of a run's newest model.
 
-/** Asks for them as long as the page is open: a run under way has a newer model now and then. */
+/** Polls for the report while the page is open, since an active run saves newer models. */
 function mistakes(id) {
   const place = element("section");
-  let timer, isOver = false;
+  let timer, isClosed = false;
   async function load() {
     let wait = 30;
     try {
-      const found = document.hidden ? null : await ask(`api/mistakes?${query({id})}`);
-      if (found && !isOver) draw(found);
-      if (found?.is_working) wait = 1;
+      const report = document.hidden ? null : await ask(`api/mistakes?${query({id})}`);
+      if (report && !isClosed) draw(report);
+      if (report?.is_working) wait = 1;
     } catch { /* the page says already that the board does not answer */ }
-    if (!isOver) timer = setTimeout(load, 1000 * wait);
+    if (!isClosed) timer = setTimeout(load, 1000 * wait);
   }
-  function draw(found) {
-    const said = found.said || (found.mistakes ? "" : found.is_working ? "The model is tried on the held-out samples …" : "");
-    refresh(place, said || found.mistakes ? element("h2", {}, "What it gets wrong") : "", said ? element("p.soft", {role: "status"}, said) : "",
-      found.mistakes ? wrong(found) : "");
+  function draw(report) {
+    const message = report.said || (report.mistakes ? "" : report.is_working ? "The model is tried on the held-out samples …" : "");
+    refresh(place, message || report.mistakes ? element("h2", {}, "What it gets wrong") : "", message ? element("p.soft", {role: "status"}, message) : "",
+      report.mistakes ? reportView(report) : "");
   }
   load();
-  return {place, close: () => { isOver = true; clearTimeout(timer); }};
+  return {place, close: () => { isClosed = true; clearTimeout(timer); }};
 }
 
-function wrong(found) {
-  const count = found.samples.toLocaleString("en"), when = found.step === null ? "" : `, after ${found.step.toLocaleString("en")} steps`;
-  const summary = element("p.soft", {}, `${show.share(found.accuracy)} of ${count} held-out samples are right${when}.`, ofAll(found.of_all || [], found.accuracy_note));
-  if (!found.mistakes.length) return [summary];
+function reportView(report) {
+  const count = report.samples.toLocaleString("en"), when = report.step === null ? "" : `, after ${report.step.toLocaleString("en")} steps`;
+  const summary = element("p.soft", {}, `${show.share(report.accuracy)} of ${count} held-out samples are right${when}.`, swarmSummary(report.of_all || [], report.accuracy_note));
+  if (!report.mistakes.length) return [summary];
   return [summary, element("div.wrong", {},
-    element("div", {}, element("h3", {}, "Confused classes"), element("div.scroll", {}, found.confusion ? confusion(found) : pairs(found))),
-    element("div", {}, element("h3", {}, "Surest mistakes"), found.no_pictures ? element("p.soft", {}, found.no_pictures) : "",
-      found.is_of_table || found.no_pictures ? rows(found) : pictures(found)))];
+    element("div", {}, element("h3", {}, "Confused classes"), element("div.scroll", {}, report.confusion ? confusion(report) : pairs(report))),
+    element("div", {}, element("h3", {}, "Surest mistakes"), report.no_pictures ? element("p.soft", {}, report.no_pictures) : "",
+      report.is_of_table || report.no_pictures ? rows(report) : pictures(report)))];
 }
 
-/** Where the samples above are only this member's: what all members have counted. */
-function ofAll(counts, note) {
+/** Describes the accuracy over all members, if the samples above are only this member's. */
+function swarmSummary(counts, note) {
   if (!counts.length) return "";
   const sum = (column) => counts.reduce((total, row) => total + row[column], 0);
   const classes = counts.slice(0, 12).map(([name, right, samples]) => `${name} ${show.share(right / samples)}`).join(", ");
   return ` These are this member's own. Over the members' ${sum(2).toLocaleString("en")}: ${show.share(sum(1) / sum(2))} (${classes}${counts.length > 12 ? " …" : ""})${note ? `; ${note}` : ""}.`;
 }
 
-/** A row for each true class, a column for each answer. The more of a class go there, the stronger the colour. */
+/** Draws the confusion matrix: true classes as rows, predictions as columns, shaded by frequency. */
 function confusion({classes, confusion: counts}) {
   const cell = (count, total, isRight) => {
     const strength = count ? Math.round(5 + 75 * Math.sqrt(count / total)) : 0;
@@ -56,7 +56,7 @@ function confusion({classes, confusion: counts}) {
     })));
 }
 
-const pairs = (found) => element("table.pairs.left", {}, found.pairs.map(([label, answer, count, total]) => element("tr", {},
+const pairs = (report) => element("table.pairs.left", {}, report.pairs.map(([label, answer, count, total]) => element("tr", {},
   element("td", {}, element("b", {}, label), " taken for ", element("b", {}, answer)), element("td", {}, `${count} of ${total}`))));
 
 function pictures({mistakes, backbone, shape: [height, width, channels]}) {
@@ -70,7 +70,7 @@ function pictures({mistakes, backbone, shape: [height, width, channels]}) {
   }));
 }
 
-/** Of a table, each with the values that mislead the model; or of photos that are not on this machine. */
+/** Lists mistakes as text: table rows with their misleading values, or photos that are not on this machine. */
 const rows = ({mistakes, backbone}) => element("div.scroll", {}, element("table.left", {},
   element("tr", {}, [backbone ? "photo" : "row", "is", "taken for", "sure"].map((head) => element("th", {}, head))),
   mistakes.map((mistake) => {

@@ -1,21 +1,21 @@
 "use strict";
-// What all views use: elements, numbers as text, and requests. Text from runs is only ever set as text.
+// Helpers for all views: elements, formatting and requests. Text from runs is never treated as markup.
 
 const COLOURS = ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7b4fa3", "#6b7280"];
-const DASHES = [[], [8, 4], [2, 4], [10, 4, 2, 4]]; // for those who cannot tell the colours, and for more than eight
+const DASHES = [[], [8, 4], [2, 4], [10, 4, 2, 4]]; // for colour-blind users, and for more than eight curves
 
 /** element("p.soft", {title: "..."}, "text", child, ...); on...: a listener. */
-function element(kind, given = {}, ...children) {
+function element(kind, attributes = {}, ...children) {
   const [tag, ...classes] = kind.split(".");
-  const made = document.createElement(tag || "div");
-  made.className = classes.join(" ");
-  for (const [name, value] of Object.entries(given)) {
-    if (name.startsWith("on")) made.addEventListener(name.slice(2), value);
-    else if (name in made && typeof value !== "string") made[name] = value;
-    else made.setAttribute(name, value);
+  const node = document.createElement(tag || "div");
+  node.className = classes.join(" ");
+  for (const [name, value] of Object.entries(attributes)) {
+    if (name.startsWith("on")) node.addEventListener(name.slice(2), value);
+    else if (name in node && typeof value !== "string") node[name] = value;
+    else node.setAttribute(name, value);
   }
-  made.append(...children.flat().filter((child) => child !== null && child !== undefined && child !== ""));
-  return made;
+  node.append(...children.flat().filter((child) => child !== null && child !== undefined && child !== ""));
+  return node;
 }
 
 const show = {
@@ -35,38 +35,38 @@ const show = {
   date: (value) => value ? new Date(1000 * value).toLocaleString(undefined, {dateStyle: "medium", timeStyle: "short"}) : "–",
 };
 
-/** Shows these children in a place. What looks the same is left alone, and what had the focus has it again. */
+/** Replaces an element's children if they have changed, and restores the focus. */
 function refresh(place, ...children) {
-  const made = place.cloneNode(), named = (each) => each.name || each.getAttribute("href");
-  made.append(...element("div", {}, ...children).childNodes);
-  if (made.isEqualNode(place)) return;
+  const copy = place.cloneNode(), named = (node) => node.name || node.getAttribute("href");
+  copy.append(...element("div", {}, ...children).childNodes);
+  if (copy.isEqualNode(place)) return;
   const focused = place.contains(document.activeElement) && named(document.activeElement);
-  place.replaceChildren(...made.childNodes);
-  if (focused) [...place.querySelectorAll("a, button, input")].find((each) => named(each) === focused)?.focus({preventScroll: true});
+  place.replaceChildren(...copy.childNodes);
+  if (focused) [...place.querySelectorAll("a, button, input")].find((node) => named(node) === focused)?.focus({preventScroll: true});
 }
 
-/** Asks the server; with `body`, a file or plain data, it does something. Throws an Error with one sentence. */
+/** Fetches JSON from the server. A `body`, a file or plain data, makes it a POST. Throws an Error on failure. */
 async function ask(path, body) {
   const options = body === undefined ? {} : {method: "POST", body: body instanceof Blob ? body : JSON.stringify(body), headers: {"x-gossip-board": "1"}};
-  let answer;
+  let response;
   try {
-    answer = await fetch(path, options);
+    response = await fetch(path, options);
   } catch {
     connected(false);
     throw new Error("The board does not answer. The page will reconnect by itself.");
   }
   connected(true);
-  if (answer.status === 401 || answer.status === 403) throw new Error(await answer.text());
-  const found = await answer.json();
-  if (found.error) throw new Error(found.error);
-  return found;
+  if (response.status === 401 || response.status === 403) throw new Error(await response.text());
+  const result = await response.json();
+  if (result.error) throw new Error(result.error);
+  return result;
 }
 
-function connected(isThere) {
+function connected(isConnected) {
   const place = document.getElementById("link");
-  if (place) place.textContent = isThere ? "" : "no connection";
+  if (place) place.textContent = isConnected ? "" : "no connection";
 }
 
 const UNDER_WAY = ["running", "paused", "preparing"]; // states of runs
 const state = (name) => element(`span.state.${String(name).replace(/\W/g, "")}`, {}, String(name));
-const query = (given) => new URLSearchParams(given).toString();
+const query = (params) => new URLSearchParams(params).toString();

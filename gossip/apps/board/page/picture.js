@@ -1,11 +1,11 @@
 "use strict";
-// From a picture to what a model reads, number by number as gossip/data/images.py does it.
+// Converts a picture to a model's input, matching gossip/data/images.py pixel for pixel.
 // An image is {data, width, height, channels}, row by row, with 1 or 3 channels.
 
 const Picture = {
   DIGIT_SHARE: 20 / 28, DIGIT_CONTRAST: 16, CONTRAST_RATIO: 4,
 
-  /** rgba: of a canvas. Returns the pixels for a model, with dark and bright as it wants them. */
+  /** Returns a model's input for a canvas's RGBA data, inverted if the model expects light digits. */
   input(rgba, {shape: [height, width, channels], fit, is_light_on_dark: isOfDigits}) {
     const {data} = Picture.fitted(Picture.opaque(rgba, channels), width, height, fit);
     return isOfDigits && Picture.isDarkOnLight({data, width, height, channels}) ? data.map((value) => 255 - value) : data;
@@ -14,14 +14,14 @@ const Picture = {
   /** Transparency becomes white, or black where the drawing would hardly be seen on white. */
   opaque({data, width, height}, channels) {
     const on = (ground) => {
-      const found = new Uint8ClampedArray(width * height * channels);
+      const result = new Uint8ClampedArray(width * height * channels);
       for (let from = 0, to = 0; from < data.length; from += 4, to += channels) {
         const share = data[from + 3] / 255, rest = ground * (1 - share);
         const r = Math.round(data[from] * share + rest), g = Math.round(data[from + 1] * share + rest), b = Math.round(data[from + 2] * share + rest);
-        if (channels === 1) found[to] = (r * 19595 + g * 38470 + b * 7471 + 0x8000) >> 16;
-        else [found[to], found[to + 1], found[to + 2]] = [r, g, b];
+        if (channels === 1) result[to] = (r * 19595 + g * 38470 + b * 7471 + 0x8000) >> 16;
+        else [result[to], result[to + 1], result[to + 2]] = [r, g, b];
       }
-      return {data: found, width, height, channels};
+      return {data: result, width, height, channels};
     };
     const onWhite = on(255);
     if (data.every((value, at) => at % 4 !== 3 || value === 255)) return onWhite;
@@ -56,7 +56,7 @@ const Picture = {
     return image.data.reduce((sum, value, at) => sum + (value - ground[at % image.channels]) ** 3, 0) < 0;
   },
 
-  /** In another size, its proportions kept. */
+  /** Resizes an image, keeping its aspect ratio. */
   fitted(image, width, height, fit) {
     if (image.width === width && image.height === height) return image;
     if (fit === "crop") {
@@ -78,13 +78,13 @@ const Picture = {
     return Picture.placed(Picture.resized(image, w, h), Picture.round((width - w) / 2), Picture.round((height - h) / 2), width, height, ground);
   },
 
-  /** A drawing with its centre of mass in the middle; null where there is none, or where it goes on beyond the border. */
+  /** Centres a drawing by its centre of mass. Returns null if it is empty or touches the border. */
   centred(image, width, height) {
     const [ground] = Picture.ground(image), contrast = image.data.map((value) => Math.abs(value - ground));
-    const least = Math.max(Picture.DIGIT_CONTRAST, contrast.reduce((a, b) => Math.max(a, b), 0) >> 1);
+    const threshold = Math.max(Picture.DIGIT_CONTRAST, contrast.reduce((a, b) => Math.max(a, b), 0) >> 1);
     const counts = [new Array(image.width).fill(0), new Array(image.height).fill(0)];
     contrast.forEach((value, at) => {
-      if (value > least) { counts[0][at % image.width]++; counts[1][Math.floor(at / image.width)]++; }
+      if (value > threshold) { counts[0][at % image.width]++; counts[1][Math.floor(at / image.width)]++; }
     });
     if (!counts[0].some(Boolean) || counts.some((side) => side[0] || side.at(-1))) return null;
     const spans = counts.map((side) => [side.findIndex(Boolean), side.findLastIndex(Boolean) + 1]);
@@ -99,7 +99,7 @@ const Picture = {
     return Picture.placed(Picture.resized(image, ...small, box), ...place, width, height, [ground]);
   },
 
-  /** An image on a ground of another size. */
+  /** Pastes an image onto a plain background of the given size. */
   placed(image, left, top, width, height, ground) {
     const {channels} = image, data = new Uint8ClampedArray(width * height * channels).map((_, at) => ground[at % channels]);
     for (let y = 0; y < image.height; y++) for (let x = 0; x < image.width; x++) {
@@ -111,14 +111,14 @@ const Picture = {
     return {data, width, height, channels};
   },
 
-  /** Lanczos, as Pillow has it: rows first, rounded, then columns. box: left, top, right, bottom of the part to take. */
+  /** Resizes a box of the image with Pillow's Lanczos filter: rows first, rounded, then columns. */
   resized(image, width, height, [left, top, right, bottom] = [0, 0, image.width, image.height]) {
-    return Picture.turned(Picture.turned(image, width, left, right), height, top, bottom);
+    return Picture.resampleRows(Picture.resampleRows(image, width, left, right), height, top, bottom);
   },
 
-  /** Each row from `first` to `end` in `size` pixels. What were rows are columns then. */
-  turned({data, width, height, channels}, size, first, end) {
-    const scale = (end - first) / size, wide = Math.max(1, scale), found = new Uint8ClampedArray(size * height * channels);
+  /** Resamples each row from `first` to `end` to `size` pixels, and transposes the result. */
+  resampleRows({data, width, height, channels}, size, first, end) {
+    const scale = (end - first) / size, wide = Math.max(1, scale), result = new Uint8ClampedArray(size * height * channels);
     const sinc = (x) => x ? Math.sin(Math.PI * x) / (Math.PI * x) : 1;
     for (let to = 0; to < size; to++) {
       const centre = first + (to + 0.5) * scale;
@@ -131,13 +131,13 @@ const Picture = {
       for (let y = 0; y < height; y++) for (let channel = 0; channel < channels; channel++) {
         let sum = 0, place = (y * width + from) * channels + channel;
         for (let at = 0; at < weights.length; at++, place += channels) sum += weights[at] * data[place];
-        found[(to * height + y) * channels + channel] = Math.floor(sum / total + 0.5);
+        result[(to * height + y) * channels + channel] = Math.floor(sum / total + 0.5);
       }
     }
-    return {data: found, width: height, height: size, channels};
+    return {data: result, width: height, height: size, channels};
   },
 
-  /** To the nearest whole number, halves to the even one, as Python does. */
+  /** Rounds half to even, as Python does. */
   round: (value) => Math.abs(value % 1) === 0.5 ? 2 * Math.round(value / 2) : Math.round(value),
 
   /** Whether a browser reads these bytes as gossip does: not grey with 16 bits, nor CMYK. */

@@ -2,13 +2,13 @@
 // The jobs of the queue.
 
 async function queueView(view) {
-  const place = element("div.scroll"), said = element("p.bad", {role: "status"});
-  view.replaceChildren(element("h1", {}, "Queue"), element("p.soft", {}, "gossip queue add -- COMMAND adds a job."), said, place);
+  const place = element("div.scroll"), message = element("p.bad", {role: "status"});
+  view.replaceChildren(element("h1", {}, "Queue"), element("p.soft", {}, "gossip queue add -- COMMAND adds a job."), message, place);
   const change = async (job, body) => {
     try {
-      said.textContent = "";
+      message.textContent = "";
       draw(await ask("api/job", {id: job.id, ...body}));
-    } catch (error) { said.textContent = error.message; }
+    } catch (error) { message.textContent = error.message; }
   };
   function draw({jobs}) {
     refresh(place, jobs.length ? element("table.left", {},

@@ -1,7 +1,7 @@
 "use strict";
-// One run as it happens: its swarm, curves, findings, story, settings and logs.
+// The live view of one run: its swarm, curves, findings, events, settings and logs.
 
-const STORY = {accepted_again: "accepted again", replacing_model: "ignored, so it takes the others' model",
+const EVENT_LABELS = {accepted_again: "accepted again", replacing_model: "ignored, so it takes the others' model",
   started: "started", training: "trains", paused: "paused", resumed: "trains again", settling: "final averaging",
   killed: "was killed", finished: "ended", failed: "failed", command: "owner's command", far_behind: "had fallen behind",
   restored: "came back", member_dead: "found a member dead", partition_suspected: "sees a part of the swarm only",
@@ -10,31 +10,31 @@ const STORY = {accepted_again: "accepted again", replacing_model: "ignored, so i
 };
 const GONE = ["killed", "failed", "left", "stopped", "cancelled", "interrupted"]; // states of nodes that did not reach the end
 const FINDINGS_SHOWN = 10;
-const GROWN_MAX = 9000; // points of all nodes in a chart that grows: the page may stay open for days
+const LIVE_POINTS_MAX = 9000; // limit per chart over all nodes, since the page may stay open for days
 
-async function runView(view, given) {
-  const id = given.get("id");
+async function runView(view, params) {
+  const id = params.get("id");
   const run = await ask(`api/run?${query({id})}`);
   let [axis, smoothing] = ["step", 0], live = null;
   const places = Object.fromEntries(["facts", "findings", "swarm", "nodes", "story"].map((name) => [name, element("section")]));
-  const plots = element("div.charts"), controls = buttons(), wrong = mistakes(id);
+  const plots = element("div.charts"), controls = buttons(), mistakesView = mistakes(id);
   const choice = chartChoice(axis, smoothing, (over, smooth) => { [axis, smoothing] = [over, smooth]; drawCurves(); });
   view.replaceChildren(
     element("h1", {}, id), places.facts, controls, places.findings, places.swarm,
-    choice, plots, wrong.place,
+    choice, plots, mistakesView.place,
     element("h2", {}, "Nodes"), places.nodes, element("h2", {}, "What happened"), places.story, notes(), texts());
 
   function draw() {
-    const figures = run.figures, ahead = run.forecast, isOver = !UNDER_WAY.includes(run.state);
+    const figures = run.figures, forecast = run.forecast, isOver = !UNDER_WAY.includes(run.state);
     const fact = (label, value, more) => value === "–" ? "" : element("div", {title: more || ""}, element("b", {}, value), label);
     controls.hidden = isOver || !run.may_tell;
     refresh(places.facts, element("p", {}, state(run.state)), element("div.big", {},
       fact("accuracy", show.share(figures.accuracy)), fact("loss", show.number(figures.loss)),
       fact("done", show.share(figures.progress)), fact(`${run.unit}/s`, show.rate(sum("samples_per_s"))),
       fact("sent", show.bytes(sum("bytes_sent"))),
-      ahead && ahead.ends_in_s !== null ? fact("until the end", show.time(ahead.ends_in_s)) : "",
-      ahead && ahead.accuracy ? fact("expected final accuracy", `${show.share(ahead.accuracy[0])} to ${show.share(ahead.accuracy[2])}`, "eight of ten runs ended in this range") : "",
-      ahead && ahead.sent ? fact("sent by then", show.bytes(ahead.sent)) : "",
+      forecast && forecast.ends_in_s !== null ? fact("until the end", show.time(forecast.ends_in_s)) : "",
+      forecast && forecast.accuracy ? fact("expected final accuracy", `${show.share(forecast.accuracy[0])} to ${show.share(forecast.accuracy[2])}`, "eight of ten runs ended in this range") : "",
+      forecast && forecast.sent ? fact("sent by then", show.bytes(forecast.sent)) : "",
       isOver ? "" : fact(`load of ${run.machine.cores} cores`, run.machine.load.toFixed(1), "of the machine where the board runs"),
       isOver ? "" : fact("memory free", show.bytes(run.machine.free), "on the machine where the board runs")),
     run.accuracy_note ? element(run.accuracy_note.includes("cut off") ? "p.bad" : "p.soft", {}, `Accuracy: ${run.accuracy_note}.`) : "");
@@ -46,7 +46,7 @@ async function runView(view, given) {
     const story = run.moments.filter((event) => event.event !== "finding").slice(-60).reverse();
     refresh(places.story, element("div.tall", {}, element("table.left", {}, story.map((event) => element("tr", {},
       element("td", {}, moment(event.t)), element("td", {}, event.node),
-      element("td.name", {}, [STORY[event.event] || event.event, event.why || (event.event === "accepted_again" && event.peer) || (event.name ? `${event.name} ${event.value || ""}` : "")].filter(Boolean).join(": ")))))));
+      element("td.name", {}, [EVENT_LABELS[event.event] || event.event, event.why || (event.event === "accepted_again" && event.peer) || (event.name ? `${event.name} ${event.value || ""}` : "")].filter(Boolean).join(": ")))))));
     drawCurves();
   }
 
@@ -63,7 +63,7 @@ async function runView(view, given) {
 
   const finding = (event) => element("div.finding", {role: "alert"}, element("b", {}, `${event.node}: ${event.saw}`), element("p", {}, `${event.means}. Try: ${event.try}`));
 
-  /** The clock of simulated nodes begins at 0; a day counts where it is not today. */
+  /** Formats a timestamp, with the date unless it is today. Simulated clocks start at 0. */
   function moment(t) {
     if (t < 1e9) return show.time(t);
     const date = new Date(1000 * t);
@@ -76,45 +76,45 @@ async function runView(view, given) {
   };
 
   function buttons() {
-    const said = element("span.soft", {role: "status"});
-    const tell = async (command, value) => {
-      said.textContent = "asking the nodes …";
+    const message = element("span.soft", {role: "status"});
+    const sendCommand = async (command, value) => {
+      message.textContent = "asking the nodes …";
       try {
-        const told = await ask("api/tell", {id, command, value});
-        said.textContent = told.missing ? `${told.missing} of ${told.members} have not answered yet` : `all ${told.members} know it`;
-      } catch (error) { said.textContent = error.message; }
+        const result = await ask("api/tell", {id, command, value});
+        message.textContent = result.missing ? `${result.missing} of ${result.members} have not answered yet` : `all ${result.members} know it`;
+      } catch (error) { message.textContent = error.message; }
     };
     const rate = element("input", {type: "number", min: "0", step: "any", placeholder: "learning rate", "aria-label": "Learning rate", style: "width: 9rem"});
-    const remedy = element("select", {onchange: () => ask("api/mark", {id, if_sick: remedy.value}).catch((error) => { said.textContent = error.message; })},
+    const remedy = element("select", {onchange: () => ask("api/mark", {id, if_sick: remedy.value}).catch((error) => { message.textContent = error.message; })},
       [["tell", "tell me"], ["halve", "halve its rate"], ["stop", "stop it"]].map(([value, label]) => element("option", {value, selected: run.marks.if_sick === value}, label)));
     return element("div.row", {},
-      element("button", {onclick: () => tell("pause")}, "Pause"), element("button", {onclick: () => tell("resume")}, "Resume"),
-      rate, element("button", {onclick: () => rate.value && tell("set lr", rate.value)}, "Set"),
-      element("button", {onclick: () => confirm("End this run on all its nodes, for good?") && tell("stop")}, "End the run"),
-      element("label", {}, "if training goes wrong ", remedy), said);
+      element("button", {onclick: () => sendCommand("pause")}, "Pause"), element("button", {onclick: () => sendCommand("resume")}, "Resume"),
+      rate, element("button", {onclick: () => rate.value && sendCommand("set lr", rate.value)}, "Set"),
+      element("button", {onclick: () => confirm("End this run on all its nodes, for good?") && sendCommand("stop")}, "End the run"),
+      element("label", {}, "if training goes wrong ", remedy), message);
   }
 
   function notes() {
-    const said = element("span.soft", {role: "status"});
+    const message = element("span.soft", {role: "status"});
     const tags = element("input.grow", {value: run.marks.tags.join(", "), placeholder: "tags, with commas", "aria-label": "Tags"});
     const note = element("textarea.grow", {rows: "2", placeholder: "a note", "aria-label": "Note"});
     note.value = run.marks.note;
     const save = async () => {
       try {
         await ask("api/mark", {id, note: note.value, tags: tags.value.split(",").map((tag) => tag.trim()).filter(Boolean)});
-        said.textContent = "saved";
-      } catch (error) { said.textContent = error.message; }
+        message.textContent = "saved";
+      } catch (error) { message.textContent = error.message; }
     };
-    return element("section", {}, element("h2", {}, "Notes"), element("div.row", {}, tags, note, element("button", {onclick: save}, "Save"), said));
+    return element("section", {}, element("h2", {}, "Notes"), element("div.row", {}, tags, note, element("button", {onclick: save}, "Save"), message));
   }
 
   function texts() {
     const logs = element("div");
     const load = async () => {
-      let found;
-      try { found = await ask(`api/log?${query({id})}`); } catch (error) { logs.replaceChildren(element("p.bad", {role: "alert"}, error.message)); return; }
-      logs.replaceChildren(...Object.entries(found).flatMap(([name, text]) => [element("h2", {}, name), element("pre.card", {tabindex: "0"}, text)]));
-      if (!Object.keys(found).length) logs.replaceChildren(element("p.soft", {}, "Nothing was printed."));
+      let tails;
+      try { tails = await ask(`api/log?${query({id})}`); } catch (error) { logs.replaceChildren(element("p.bad", {role: "alert"}, error.message)); return; }
+      logs.replaceChildren(...Object.entries(tails).flatMap(([name, text]) => [element("h2", {}, name), element("pre.card", {tabindex: "0"}, text)]));
+      if (!Object.keys(tails).length) logs.replaceChildren(element("p.soft", {}, "Nothing was printed."));
     };
     return element("section", {}, run.spec ? [element("h2", {}, "Experiment"), element("pre.card", {tabindex: "0"}, run.spec)] : "",
       element("div.row", {}, element("button", {onclick: load}, "Show logs"),
@@ -132,24 +132,24 @@ async function runView(view, given) {
     live.onmessage = (message) => add(JSON.parse(message.data));
   }
 
-  function add(news) {
-    for (const curve of news.curves) {
-      const known = run.curves.find((each) => each.node === curve.node && each.figure === curve.figure);
-      if (!known) { run.curves.push(curve); continue; }
-      const isLong = known.y.length > Math.max(60, Math.min(1000, GROWN_MAX / run.nodes.length));
+  function add(update) {
+    for (const curve of update.curves) {
+      const existing = run.curves.find((other) => other.node === curve.node && other.figure === curve.figure);
+      if (!existing) { run.curves.push(curve); continue; }
+      const isLong = existing.y.length > Math.max(60, Math.min(1000, LIVE_POINTS_MAX / run.nodes.length));
       for (const name of ["t", "step", "samples", "bytes_sent", "y"]) {
-        known[name] = [...(isLong ? known[name].filter((_, at) => at % 2 === 0) : known[name]), ...curve[name]];
+        existing[name] = [...(isLong ? existing[name].filter((_, at) => at % 2 === 0) : existing[name]), ...curve[name]];
       }
     }
-    run.moments.push(...news.moments);
-    for (const name of ["state", "figures", "forecast", "machine", "nodes", "first", "last", "accuracy_note"]) run[name] = news[name];
+    run.moments.push(...update.moments);
+    for (const name of ["state", "figures", "forecast", "machine", "nodes", "first", "last", "accuracy_note"]) run[name] = update[name];
     draw();
   }
 
   draw();
   listen();
   document.addEventListener("visibilitychange", listen);
-  return {title: id, close: () => { document.removeEventListener("visibilitychange", listen); live?.close(); wrong.close(); }};
+  return {title: id, close: () => { document.removeEventListener("visibilitychange", listen); live?.close(); mistakesView.close(); }};
 }
 
 function nodeTable(nodes, unit) {
@@ -173,22 +173,22 @@ function linksCell({links, relayed, cut_off_from: lost}) {
     kinds.map(([kind, peers]) => `${peers.length} ${kind}`).join(", ") || "–");
 }
 
-/** Nodes in a circle, coloured by state; lines are links, as wide as what flows, and orange where they are relayed. */
+/** Draws the nodes in a circle, coloured by state. Link width shows traffic, and relayed links are orange. */
 function swarm(nodes) {
-  const space = "http://www.w3.org/2000/svg", few = nodes.slice(0, 64), isCrowded = few.length > 16;
-  const make = (tag, given, text) => {
-    const made = document.createElementNS(space, tag);
-    for (const [name, value] of Object.entries(given)) made.setAttribute(name, value);
-    if (text !== undefined) made.textContent = text;
-    return made;
+  const space = "http://www.w3.org/2000/svg", shownNodes = nodes.slice(0, 64), isCrowded = shownNodes.length > 16;
+  const make = (tag, attributes, text) => {
+    const shape = document.createElementNS(space, tag);
+    for (const [name, value] of Object.entries(attributes)) shape.setAttribute(name, value);
+    if (text !== undefined) shape.textContent = text;
+    return shape;
   };
-  const [width, height] = [Math.min(640, innerWidth - 22), 320], at = new Map(few.map((node, number) => {
-    const angle = 2 * Math.PI * number / few.length - Math.PI / 2;
+  const [width, height] = [Math.min(640, innerWidth - 22), 320], at = new Map(shownNodes.map((node, number) => {
+    const angle = 2 * Math.PI * number / shownNodes.length - Math.PI / 2;
     return [node.name, [width / 2 + (width / 2 - 60) * Math.cos(angle), height / 2 + 120 * Math.sin(angle)]];
   }));
   const picture = make("svg", {viewBox: `0 0 ${width} ${height}`, class: "swarm", role: "img", "aria-label": `${nodes.length} nodes and their links`});
   const drawn = new Set();
-  for (const node of few) {
+  for (const node of shownNodes) {
     const total = Object.values(node.sent_to).reduce((a, b) => a + b, 0);
     for (const peer of new Set([...node.links, ...Object.keys(node.sent_to)])) {
       const key = [node.name, peer].sort().join(" ");
@@ -202,7 +202,7 @@ function swarm(nodes) {
       picture.append(line);
     }
   }
-  for (const node of few) {
+  for (const node of shownNodes) {
     const [x, y] = at.get(node.name), isGone = GONE.includes(node.state);
     const colour = isGone ? "#6b7280" : node.state === "paused" ? "#e69f00" : node.state === "finished" ? "#009e73" : "#0072b2";
     const dot = make("circle", {cx: x, cy: y, r: isCrowded ? 6 : 11, fill: isGone ? "none" : colour, stroke: colour, "stroke-width": 2});

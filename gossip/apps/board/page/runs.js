@@ -1,5 +1,5 @@
 "use strict";
-// The table of all runs, and the comparison of some.
+// The table of all runs, and the comparison of selected ones.
 
 const COLUMNS = [
   ["id", "run"], ["state", "state"], ["accuracy", "accuracy", show.share], ["loss", "loss", show.number],
@@ -8,24 +8,24 @@ const COLUMNS = [
 ];
 const COMPARED_MAX = 20, SHOWN_MAX = 200;
 
-/** A figure of a run, or a setting by its whole name. */
+/** Returns a run's metric, or a setting by its full name. */
 const figure = (run, name) => run[name] ?? run.settings[name] ?? null;
 
 /** Whether a run fits words such as: resnet lr>0.01 tag:best state:finished. */
 function fits(run, words) {
   return words.every((word) => {
-    const [, asked, sign, value] = word.match(/^([\w.]+)(>=|<=|>|<|=|:)(.+)$/) || [];
-    if (!asked) return `${run.id} ${run.note} ${run.tags.join(" ")} ${run.command} ${run.state} ${JSON.stringify(run.settings)}`.toLowerCase().includes(word.toLowerCase());
-    if (asked === "tag") return run.tags.includes(value);
-    const name = asked === "lr" ? "learning_rate" : asked;
-    const found = figure(run, name) ?? figure(run, Object.keys(run.settings).find((each) => each.endsWith(`.${name}`)));
-    if (found === null) return false;
-    if (sign === ":" || sign === "=") return String(found).toLowerCase() === value.toLowerCase() || found === +value;
-    return sign[0] === ">" ? found > +value || (sign === ">=" && found === +value) : found < +value || (sign === "<=" && found === +value);
+    const [, field, sign, value] = word.match(/^([\w.]+)(>=|<=|>|<|=|:)(.+)$/) || [];
+    if (!field) return `${run.id} ${run.note} ${run.tags.join(" ")} ${run.command} ${run.state} ${JSON.stringify(run.settings)}`.toLowerCase().includes(word.toLowerCase());
+    if (field === "tag") return run.tags.includes(value);
+    const name = field === "lr" ? "learning_rate" : field;
+    const actual = figure(run, name) ?? figure(run, Object.keys(run.settings).find((key) => key.endsWith(`.${name}`)));
+    if (actual === null) return false;
+    if (sign === ":" || sign === "=") return String(actual).toLowerCase() === value.toLowerCase() || actual === +value;
+    return sign[0] === ">" ? actual > +value || (sign === ">=" && actual === +value) : actual < +value || (sign === "<=" && actual === +value);
   });
 }
 
-/** Numbers by size, words by the alphabet; runs without a value come last either way. */
+/** Sorts runs by a column, with missing values always last. */
 function inOrder(runs, name, isDown) {
   const compared = (x, y) => typeof x === "number" && typeof y === "number" ? x - y : String(x).localeCompare(String(y), "en", {numeric: true});
   return runs.map((run) => [figure(run, name), run])
@@ -33,20 +33,20 @@ function inOrder(runs, name, isDown) {
     .map(([, run]) => run);
 }
 
-async function runsView(view, given) {
-  const chosen = new Set((given.get("with") || "").split("|").filter(Boolean).slice(0, COMPARED_MAX));
-  let [sort, isDown] = [given.get("sort") || "began", given.get("up") !== "1"];
-  let axis = given.get("over") || "step", smoothing = +(given.get("smooth") || 0), runs = [], found = {};
-  const search = element("input.grow", {type: "search", placeholder: "search: resnet  lr>0.01  tag:best", "aria-label": "Search runs", value: given.get("q") || "", oninput: changed});
+async function runsView(view, params) {
+  const chosen = new Set((params.get("with") || "").split("|").filter(Boolean).slice(0, COMPARED_MAX));
+  let [sort, isDown] = [params.get("sort") || "began", params.get("up") !== "1"];
+  let axis = params.get("over") || "step", smoothing = +(params.get("smooth") || 0), runs = [], curvesByRun = {};
+  const search = element("input.grow", {type: "search", placeholder: "search: resnet  lr>0.01  tag:best", "aria-label": "Search runs", value: params.get("q") || "", oninput: changed});
   const order = element("select", {onchange: () => sortBy(order.value)});
   const link = element("button", {onclick: copy}, "Copy link to this view");
-  const place = element("div.scroll"), said = element("span", {role: "status"}), plots = element("div.charts"), differences = element("div");
+  const place = element("div.scroll"), message = element("span", {role: "status"}), plots = element("div.charts"), differences = element("div");
   const compared = element("section", {tabindex: "-1"}, element("h2", {}, "Compared"),
     chartChoice(axis, smoothing, (over, smooth) => { [axis, smoothing] = [over, smooth]; remember(); drawCompared(); }), plots, differences);
-  const bar = element("div.row.bar", {}, said,
+  const bar = element("div.row.bar", {}, message,
     element("button", {onclick: () => { compared.scrollIntoView(); compared.focus({preventScroll: true}); }}, "Show"), element("button", {onclick: chooseNone}, "Choose none"));
-  const lent = element("p.lent", {hidden: true});
-  view.replaceChildren(lent, element("div.row", {}, search, element("label", {}, "by ", order), link), place, bar, compared);
+  const volunteerLine = element("p.lent", {hidden: true});
+  view.replaceChildren(volunteerLine, element("div.row", {}, search, element("label", {}, "by ", order), link), place, bar, compared);
 
   async function copy() {
     try {
@@ -57,10 +57,10 @@ async function runsView(view, given) {
     }
   }
 
-  /** The address names what is shown. Only called when somebody changes that, never when new figures come. */
+  /** Stores the view's state in the URL. Called on user changes only, not on new data. */
   function remember() {
-    const asked = {q: search.value, sort, up: isDown ? "" : "1", with: [...chosen].join("|"), over: axis, smooth: smoothing || ""};
-    history.replaceState(null, "", `#/?${query(Object.fromEntries(Object.entries(asked).filter(([, value]) => value !== "")))}`);
+    const viewState = {q: search.value, sort, up: isDown ? "" : "1", with: [...chosen].join("|"), over: axis, smooth: smoothing || ""};
+    history.replaceState(null, "", `#/?${query(Object.fromEntries(Object.entries(viewState).filter(([, value]) => value !== "")))}`);
   }
 
   function changed() {
@@ -116,30 +116,30 @@ async function runsView(view, given) {
   async function compare() {
     const ids = [...chosen].join("|");
     bar.hidden = compared.hidden = !ids;
-    said.textContent = `${chosen.size} chosen${chosen.size < COMPARED_MAX ? "" : ", more cannot be compared"}`;
+    message.textContent = `${chosen.size} chosen${chosen.size < COMPARED_MAX ? "" : ", more cannot be compared"}`;
     try {
       const answer = ids ? await ask(`api/compare?${query({ids})}`) : {};
       if (ids !== [...chosen].join("|")) return; // one more was chosen meanwhile
-      found = answer;
-    } catch (error) { said.textContent = error.message; }
+      curvesByRun = answer;
+    } catch (error) { message.textContent = error.message; }
     drawCompared();
   }
 
   function drawCompared() {
-    drawCharts(plots, Object.entries(found).flatMap(([id, curves], number) => meanCurves(curves).map((curve) => ({label: id, curve, number}))), axis, smoothing);
-    const rows = runs.filter((run) => chosen.has(run.id)), told = (run, key) => key === "command" ? run.command : run.settings[key];
+    drawCharts(plots, Object.entries(curvesByRun).flatMap(([id, curves], number) => meanCurves(curves).map((curve) => ({label: id, curve, number}))), axis, smoothing);
+    const rows = runs.filter((run) => chosen.has(run.id)), setting = (run, key) => key === "command" ? run.command : run.settings[key];
     const keys = [...new Set(rows.flatMap((run) => Object.keys(run.settings))), "command"].sort()
-      .filter((key) => new Set(rows.map((run) => told(run, key))).size > 1);
+      .filter((key) => new Set(rows.map((run) => setting(run, key))).size > 1);
     refresh(differences, keys.length ? [element("h2", {}, "Where their settings differ"), element("div.scroll", {}, element("table.left", {},
       element("tr", {}, element("th", {}, ""), rows.map((run) => element("th", {}, run.id))),
-      keys.map((key) => element("tr", {}, element("th", {}, key), rows.map((run) => element("td", {}, String(told(run, key) ?? "–")))))))] : "");
+      keys.map((key) => element("tr", {}, element("th", {}, key), rows.map((run) => element("td", {}, String(setting(run, key) ?? "–")))))))] : "");
   }
 
   async function load() {
-    const told = await ask("api/runs");
-    runs = told.runs;
-    lent.hidden = !told.volunteer;
-    refresh(lent, element("b", {}, "gossip volunteer "), told.volunteer);
+    const listing = await ask("api/runs");
+    runs = listing.runs;
+    volunteerLine.hidden = !listing.volunteer;
+    refresh(volunteerLine, element("b", {}, "gossip volunteer "), listing.volunteer);
     draw();
     if (runs.some((run) => chosen.has(run.id) && UNDER_WAY.includes(run.state))) await compare();
   }
@@ -148,23 +148,23 @@ async function runsView(view, given) {
   return {every: 5, load: () => document.hidden ? null : load()};
 }
 
-/** The nodes of a run as one curve each figure: at each time the mean of those that were there. */
+/** Merges a run's nodes into one curve per metric, averaging the nodes active at each time. */
 function meanCurves(curves) {
-  const found = new Map();
-  for (const curve of curves) found.set(curve.figure, [...(found.get(curve.figure) || []), curve]);
-  return [...found.values()].map((same) => {
-    if (same.length === 1) return same[0];
-    const lasted = ({t}) => t.at(-1) - t[0], longest = same.reduce((a, b) => (lasted(b) > lasted(a) ? b : a));
-    const made = {figure: longest.figure, t: longest.t, step: [], samples: [], bytes_sent: [], y: []};
-    const near = lasted(longest) / 20, places = same.map(() => 0); // nodes are not evaluated at the same moment
+  const byMetric = new Map();
+  for (const curve of curves) byMetric.set(curve.figure, [...(byMetric.get(curve.figure) || []), curve]);
+  return [...byMetric.values()].map((series) => {
+    if (series.length === 1) return series[0];
+    const duration = ({t}) => t.at(-1) - t[0], longest = series.reduce((a, b) => (duration(b) > duration(a) ? b : a));
+    const mean = {figure: longest.figure, t: longest.t, step: [], samples: [], bytes_sent: [], y: []};
+    const tolerance = duration(longest) / 20, cursors = series.map(() => 0); // nodes are not evaluated at the same moment
     for (const t of longest.t) {
-      same.forEach((curve, at) => { while (places[at] < curve.t.length - 1 && curve.t[places[at]] < t) places[at]++; });
+      series.forEach((curve, at) => { while (cursors[at] < curve.t.length - 1 && curve.t[cursors[at]] < t) cursors[at]++; });
       const sum = (name, nodes) => nodes.reduce((total, [curve, at]) => total + curve[name][at], 0);
-      const all = same.map((curve, at) => [curve, places[at]]).filter(([curve]) => curve.t[0] <= t + near);
-      const there = all.filter(([curve]) => curve.t.at(-1) >= t - near);
-      for (const name of ["step", "y"]) made[name].push(sum(name, there) / there.length);
-      for (const name of ["samples", "bytes_sent"]) made[name].push(sum(name, all)); // also of those that are gone
+      const started = series.map((curve, at) => [curve, cursors[at]]).filter(([curve]) => curve.t[0] <= t + tolerance);
+      const active = started.filter(([curve]) => curve.t.at(-1) >= t - tolerance);
+      for (const name of ["step", "y"]) mean[name].push(sum(name, active) / active.length);
+      for (const name of ["samples", "bytes_sent"]) mean[name].push(sum(name, started)); // includes nodes that have ended
     }
-    return made;
+    return mean;
   });
 }
