@@ -17,7 +17,7 @@ from gossip.platforms.pipes import from_parent
 if TYPE_CHECKING:
     from gossip.deploy.background import DetachedConsole
 
-STOP_PATIENCE_S = 60.0  # default of --patience: how long a node may take to leave and save
+STOP_TIMEOUT_S = 60.0  # default of --patience: how long a node may take to leave and save
 NOT_PASSED_ON = ("detach", "detached", "follow", "ticket")  # parameters that --detach handles itself
 
 

@@ -46,8 +46,8 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
         from gossip.apps.board.app import application
     except ModuleNotFoundError as error:
         raise MissingExtraError(f"the board needs a web server: {install_extra('board')}") from error
-    from gossip.apps.board.watch import Watch, by_apprise
-    from gossip.apps.queue.scheduler import ensure
+    from gossip.apps.board.watch import Watch, apprise_notifier
+    from gossip.apps.queue.scheduler import ensure_scheduler
     from gossip.apps.volunteer.settings import state_folder
 
     if click.get_current_context().get_parameter_source("folder") == click.core.ParameterSource.DEFAULT:
@@ -55,8 +55,8 @@ def board(folder: Path, port: int, host: str, urls: tuple[str, ...], if_sick: st
     if not folder.is_dir():
         raise SpecError(f"{folder}: no such folder; expected one with runs in it, such as runs/ after gossip demo")
     key = board_key(folder)
-    watch = Watch(folder, by_apprise(urls) if urls else lambda title, text: None, if_sick)
-    ensure()
+    watch = Watch(folder, apprise_notifier(urls) if urls else lambda title, text: None, if_sick)
+    ensure_scheduler()
     config = uvicorn.Config(application(folder, key), log_level="error", timeout_graceful_shutdown=1)
     with listener(host, port) as server_socket:
         threading.Thread(target=watch.run, name="watch", daemon=True).start()

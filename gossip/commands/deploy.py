@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from gossip.spec import Experiment
 
 WATCH_EVERY_S = 2.0
-PATIENCE_S = 60.0  # how long `down` waits for a concurrent `up` to cancel itself
-MEASURED = "measured.json"  # in the deployment's state folder
+LOCK_TIMEOUT_S = 60.0  # how long `down` waits for a concurrent `up` to cancel itself
+MEASUREMENTS_FILE = "measured.json"  # in the deployment's state folder
 # Without listen=, a job script's first port is drawn from this range, so that two swarms on one machine rarely collide.
 # Linux uses the higher ports for outgoing connections.
 PORTS = range(20_000, 32_000)
@@ -108,7 +108,7 @@ def up(
     """
     from msgspec.structs import replace
 
-    from gossip.commands.renting import print_orders
+    from gossip.commands.renting import print_rent_commands
     from gossip.deploy.ssh.deployment import Options, StateFolder
     from gossip.deploy.ssh.hostfile import read_hostfile
     from gossip.spec.sections import NodeSpec
@@ -127,7 +127,7 @@ def up(
         experiment = experiments.ready(experiment)
     with state.alone():
         if dry_run:
-            print_orders(state, state.planned(state.owned(experiment), options, hosts))
+            print_rent_commands(state, state.planned(state.owned(experiment), options, hosts))
             return
         state.plan(experiment, options, hosts)
         _bring_up(state, yes)
@@ -283,7 +283,7 @@ def measure(name: str, megabytes: float) -> None:
         measurements = measuring.measure(int(1e6 * megabytes))
         measurements = msgspec.structs.replace(measurements, verdict=verdict(measurements))
         text = strict_json(msgspec.to_builtins(measurements), indent=1)
-        file = state.path / MEASURED
+        file = state.path / MEASUREMENTS_FILE
         write_atomically(file, f"{text}\n".encode())
     console.print(measured_table(measurements, console))
     plan_command = ["gossip", "plan", str(state.spec), "--measured", str(file)]
@@ -356,10 +356,10 @@ def down(name: str, purge: bool) -> None:
     `up` continues the run. Before rented machines are given back, the runs on them are copied to this machine, where
     `collect` finds the models.
     """
-    from gossip.commands.renting import give_back
+    from gossip.commands.renting import release_machines
 
     state = _state(name)
-    with state.going_down(), state.alone(PATIENCE_S):
+    with state.going_down(), state.alone(LOCK_TIMEOUT_S):
         operations = _open_operations(state)
         advice = (
             f"; when they are back, run down --purge again; to give up on them: rm -r {state.path}" if purge else ""
@@ -370,7 +370,7 @@ def down(name: str, purge: bool) -> None:
                 "; the rented machines are kept: run down again, or down --purge, which deletes them and the run"
             )
             operations.raise_failures(outcome, "saved", retry_advice, with_reasons=True)
-        give_back(operations)
+        release_machines(operations)
         if purge and not outcome.failures:
             shutil.rmtree(state.path, ignore_errors=True)
         operations.raise_failures(outcome, "reached", advice)

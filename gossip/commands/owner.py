@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossip.commands.background import STOP_PATIENCE_S, stop_here
+from gossip.commands.background import STOP_TIMEOUT_S, stop_here
 from gossip.commands.options import PATH, as_json, flag, option
 from gossip.commands.output import print_json
 from gossip.errors import SpecError
@@ -61,7 +61,7 @@ def resume(where: str, key_file: Path | None) -> None:
 @flag("--yes", "With --run: do not ask for confirmation.")
 @key_file
 @flag("--kill", "Kill the node if it has not stopped after --patience.")
-@option("--patience SECONDS", "How long to wait for the node to stop.", name="patience_s", default=STOP_PATIENCE_S)
+@option("--patience SECONDS", "How long to wait for the node to stop.", name="patience_s", default=STOP_TIMEOUT_S)
 @as_json
 def stop(here: str, where: str | None, yes: bool, key_file: Path | None, kill: bool, patience_s: float) -> None:
     """Stop a node on this machine, or end the whole run.

@@ -42,12 +42,12 @@ def queue(context: click.Context) -> None:
     """
     if context.invoked_subcommand is not None:
         return
-    from gossip.apps.queue.scheduler import ensure
+    from gossip.apps.queue.scheduler import ensure_scheduler
     from gossip.apps.queue.store import Store
 
-    ensure()
+    ensure_scheduler()
     with Store() as store:
-        jobs = [job.shown() for job in store.jobs()]
+        jobs = [job.to_dict() for job in store.jobs()]
     if wants_json():
         print_json({"jobs": jobs})
     elif not jobs:
@@ -93,11 +93,11 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
 
     Example: gossip queue add --cores 2 -- python train.py --lr 0.1
     """
-    from gossip.apps.queue.backends import place_of
-    from gossip.apps.queue.scheduler import Capacity, ensure, why_never
+    from gossip.apps.queue.backends import get_backend
+    from gossip.apps.queue.scheduler import Capacity, ensure_scheduler, unmet_requirement
     from gossip.apps.queue.store import Store
 
-    shares_file_system = place_of(place).has_our_folders
+    shares_file_system = get_backend(place).shares_file_system
     machine = Capacity.this()
     if name and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", name):
         raise click.BadParameter(f"{name!r}: expected letters, digits, '.', '_' or '-'", param_hint="--name")
@@ -122,10 +122,10 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
     with Store() as store:
         job_id = store.add(command, cores=cores, name=name or default_name, environment=os.environ, **fields)
         job = store.job(job_id)
-        if not place and (reason := why_never(job, machine)):
+        if not place and (reason := unmet_requirement(job, machine)):
             store.cancel(job_id)
             raise SpecError(f"this job can never run here: it {reason}")
-    ensure()
+    ensure_scheduler()
     if not place and "/" not in command[0] and not shutil.which(command[0]):
         click.echo(f"there is no program {command[0]!r} here yet", err=True)
     click.echo(f"job {job_id}; gossip queue shows how it goes, gossip queue log {job_id} what it prints")
@@ -146,12 +146,12 @@ def cancel(job: int) -> None:
 @click.argument("job", type=int)
 def again(job: int) -> None:
     """Put a finished job back into the queue."""
-    from gossip.apps.queue.scheduler import ensure
+    from gossip.apps.queue.scheduler import ensure_scheduler
     from gossip.apps.queue.store import Store
 
     with Store() as store:
-        store.again(job)
-    ensure()
+        store.requeue(job)
+    ensure_scheduler()
     click.echo(f"job {job} waits")
 
 

@@ -15,7 +15,7 @@ from gossip.errors import GossipError, SpecError
 from gossip.runs import RunFolder
 
 
-def print_orders(state: StateFolder, deployment: Deployment) -> None:
+def print_rent_commands(state: StateFolder, deployment: Deployment) -> None:
     """Print the commands that `up` would run to rent machines, one per line.
 
     Raises:
@@ -71,7 +71,7 @@ def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dic
     return unavailable
 
 
-def give_back(calls: Calls) -> None:
+def release_machines(calls: Calls) -> None:
     """Delete all rented machines and wait until they are gone. Raises GossipError if some remain."""
     state, deployment, console = calls.state, calls.deployment, calls.console
     if deployment.rented_at:

@@ -114,7 +114,7 @@ def run(
     from gossip.apps.sweep.pool import Pool
     from gossip.apps.sweep.sweep import Sweep
     from gossip.apps.sweep.sweep_file import read_sweep
-    from gossip.apps.sweep.trials import trials_of
+    from gossip.apps.sweep.trials import list_trials
     from gossip.commands.sweep_console import SweepConsole
     from gossip.data.store import load_dataset
     from gossip.ui.console import counted
@@ -136,8 +136,8 @@ def run(
             sweep_folder.records = {
                 key: record for key, record in sweep_folder.records.items() if record.state != "stopped"
             }
-        rows = sweep_folder.keep(request.points)
-        trials = trials_of(rows, request.seed, request.seeds)
+        rows = sweep_folder.add_points(request.points)
+        trials = list_trials(rows, request.seed, request.seeds)
         shared = {"base": base.to_json(), "data_dir": data_dir}
         with SweepConsole() as console:
             pool = Pool(shared, min(jobs, len(trials)), sweep_folder.path)
@@ -169,9 +169,9 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
     Trials run on one node, so OUT gets scaling = "members" unless the file has that key.
     """
     from gossip.apps.sweep.folder import read_folder
-    from gossip.apps.sweep.promote import promoted
+    from gossip.apps.sweep.promote import promoted_spec
     from gossip.apps.sweep.ranking import ranking
-    from gossip.commands.sweep_console import values_of
+    from gossip.commands.sweep_console import format_point
     from gossip.observe import write_atomically
 
     sweep_folder = read_folder(folder)
@@ -183,11 +183,11 @@ def promote(folder: Path, out: Path, trial: int | None) -> None:
         raise SpecError(f"--trial {trial}: this sweep has trials 1 to {len(rows)}")
     if out.exists():
         raise SpecError(f"{out}: exists already; choose another name, or remove it")
-    text, has_comments = promoted(sweep_folder.base, chosen_row.point, out, adds_scaling=sweep_folder.adds_scaling)
+    text, has_comments = promoted_spec(sweep_folder.base, chosen_row.point, out, adds_scaling=sweep_folder.adds_scaling)
     score = f"{chosen_row.accuracy:.2%} on validation samples" if chosen_row.accuracy is not None else chosen_row.state
-    header = f"# Trial {chosen_row.number} of {folder}: {values_of(chosen_row.point)}; {score}.\n"
+    header = f"# Trial {chosen_row.number} of {folder}: {format_point(chosen_row.point)}; {score}.\n"
     with writing_to(out, "choose another name"):
         write_atomically(out, (header + text).encode(errors="replace"))
-    click.echo(f"{out}: trial {chosen_row.number}, {values_of(chosen_row.point)} ({score})")
+    click.echo(f"{out}: trial {chosen_row.number}, {format_point(chosen_row.point)} ({score})")
     if not has_comments:
         click.echo("its comments could not be kept: the file's layout is unusual")

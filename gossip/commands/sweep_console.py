@@ -14,13 +14,13 @@ from rich.text import Text
 from gossip.apps.sweep.early_stopping import EVALUATIONS
 from gossip.apps.sweep.ranking import Progress, Row
 from gossip.apps.sweep.sweep import Sweep
-from gossip.apps.sweep.trial import samples_to_learn, validation_size
+from gossip.apps.sweep.trial import training_set_size, validation_size
 from gossip.platforms import shell
 from gossip.ui.console import Cell, counted, printable, table_that_fits
 
 COLOURS = {"finished": "", "stopped": "yellow", "running": "green", "waiting": "dim"}
 LINE_EVERY_S = 10.0  # interval between progress lines when there is no terminal
-ROWS_LIVE_SPARE = 8  # terminal lines reserved for everything but the live table's rows
+RESERVED_LINES = 8  # terminal lines reserved for everything but the live table's rows
 
 
 class SweepConsole:
@@ -48,12 +48,12 @@ class SweepConsole:
         """Print what will be trained, and how it will be evaluated."""
         base, trials = sweep.folder.base, len(sweep.trials)
         experiment = base.shared()
-        train_size, validation_samples = samples_to_learn(experiment), validation_size(experiment)
+        train_size, validation_samples = training_set_size(experiment), validation_size(experiment)
         resume_note = f": {sweep.ended} of {trials} trials are done already" if sweep.ended else ""
         self.say(f"folder {sweep.folder.path}{resume_note}")
         self.say(
             f"{counted(trials, 'trial')}, {sweep.pool.size} at a time: each trains on {train_size:,} of "
-            f"{experiment.recipe.train_samples:,} training samples, until it has seen {base.budget_of(experiment):,}"
+            f"{experiment.recipe.train_samples:,} training samples, until it has seen {base.sample_budget(experiment):,}"
         )
         self.say(
             f"validated on {validation_samples:,} other training samples, the same for all trials; the test set is not used"
@@ -71,15 +71,15 @@ class SweepConsole:
         elif ended is not None:
             self._line_at = time.perf_counter() + LINE_EVERY_S
             with_seed = len(sweep.trials) > len(sweep.rows)
-            self.say(f"{sweep.ended} of {len(sweep.trials)}: {one_line(ended, with_seed)}")
+            self.say(f"{sweep.ended} of {len(sweep.trials)}: {format_result(ended, with_seed)}")
         elif time.perf_counter() >= self._line_at:
             self._line_at = time.perf_counter() + LINE_EVERY_S
-            self.say(f"{sweep.ended} of {len(sweep.trials)}; {', '.join(map(how_far, sweep.running()))}")
+            self.say(f"{sweep.ended} of {len(sweep.trials)}; {', '.join(map(format_progress, sweep.running()))}")
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         if self._sweep is None:
             return
-        max_rows = max(5, shutil.get_terminal_size().lines - ROWS_LIVE_SPARE)
+        max_rows = max(5, shutil.get_terminal_size().lines - RESERVED_LINES)
         rows = [row for row in self._sweep.standings() if row.state != "waiting"]
         running = [row for row in rows if row.state == "running"]
         best = [row for row in rows if row.state != "running"][: max(1, max_rows - len(running))]
@@ -98,43 +98,43 @@ class SweepConsole:
     def show_best(self, sweep: Sweep) -> None:
         best = sweep.standings()[0]
         if best.state == "finished" and best.accuracy is not None:
-            self.say(f"best: trial {best.number}, {values_of(best.point)}: {best.accuracy:.2%}")
+            self.say(f"best: trial {best.number}, {format_point(best.point)}: {best.accuracy:.2%}")
             self.say(
                 f"save it as an experiment file with\n  gossip sweep promote {shell.quote(sweep.folder.path)} "
                 f"{sweep.folder.base.path.stem}-best.toml --trial {best.number}"
             )
 
 
-def one_line(trial: Progress, with_seed: bool) -> str:
+def format_result(trial: Progress, with_seed: bool) -> str:
     """Format an ended trial as one line: its hyperparameters and its accuracy, or why it ended early."""
     accuracy = f"{trial.accuracies[-1]:.2%}" if trial.accuracies and trial.state == "finished" else trial.state
     seed = f", seed {trial.seed}" if with_seed else ""
     reason = f" ({trial.why})" if trial.why else ""
-    return f"trial {trial.number}, {values_of(trial.point)}{seed}: {accuracy}{reason}"
+    return f"trial {trial.number}, {format_point(trial.point)}{seed}: {accuracy}{reason}"
 
 
-def how_far(trial: Progress) -> str:
+def format_progress(trial: Progress) -> str:
     """Format a running trial's progress and accuracy."""
     accuracy = f" with {trial.accuracies[-1]:.1%}" if trial.accuracies else ""
     return f"trial {trial.number} at {len(trial.accuracies) / EVALUATIONS:.0%}{accuracy}"
 
 
-def values_of(point: dict[str, Any]) -> str:
-    return ", ".join(f"{short(key)} = {shown(value)}" for key, value in point.items())
+def format_point(point: dict[str, Any]) -> str:
+    return ", ".join(f"{short_key(key)} = {format_value(value)}" for key, value in point.items())
 
 
-def short(key: str) -> str:
+def short_key(key: str) -> str:
     """Strip a key's section. The rest is unique among the keys that can be swept."""
     return key.rpartition(".")[2]
 
 
-def shown(value: Any) -> str:
+def format_value(value: Any) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def _table(rows: Sequence[Row], title: str, console: Console, width: int) -> RenderableType:
     keys = list(dict.fromkeys(key for row in rows for key in row.point))
-    key_columns = [short(key).replace("_", "_\n", 1) for key in keys]
+    key_columns = [short_key(key).replace("_", "_\n", 1) for key in keys]
     columns = ["trial", *key_columns, "accu-\nracy", "loss", "samples", "s", "end"]
     drop_order = ("s", "samples", "loss")
     return table_that_fits(title, columns, [_cells(row, keys) for row in rows], drop_order, console, width)
@@ -144,7 +144,7 @@ def _cells(row: Row, keys: Sequence[str]) -> list[Cell]:
     spread = f" ±{100 * row.spread:.2f}" if row.seeds > 1 else ""
     return [
         str(row.number),
-        *(shown(row.point[key]) if key in row.point else "-" for key in keys),
+        *(format_value(row.point[key]) if key in row.point else "-" for key in keys),
         f"{row.accuracy:.2%}{spread}" if row.accuracy is not None else "-",
         f"{row.loss:.3f}" if row.loss is not None else "-",
         f"{row.samples:,}",

@@ -37,7 +37,7 @@ def thanks(run: str, out: Path | None) -> None:
     from gossip.ui.streams import printable
 
     folder = RunFolder.open(run)
-    contributors = helped_in(folder)
+    contributors = run_contributors(folder)
     if out is not None:
         with writing_to(out, "choose another file"):
             out.write_text(_page(folder.name, contributors), encoding="utf-8")
@@ -56,7 +56,7 @@ def thanks(run: str, out: Path | None) -> None:
     print_json({"run": str(folder.path), "helpers": [_as_json(contributor) for contributor in contributors]})
 
 
-def helped_in(run: RunFolder) -> list[Helped]:
+def run_contributors(run: RunFolder) -> list[Helped]:
     """Return a run's contributors, from the records in its folder and its nodes' folders.
 
     Raises:

@@ -56,8 +56,8 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
     Example: gossip volunteer https://HOST/ --when idle --traffic 5GB/month
     """
     from gossip.apps.directory.client import existing_folder, is_url
-    from gossip.apps.volunteer.runs import is_directory, source_of
-    from gossip.apps.volunteer.settings import Settings, forget_settings, kept_settings, state_folder
+    from gossip.apps.volunteer.runs import is_directory, run_source_id
+    from gossip.apps.volunteer.settings import Settings, forget_settings, load_volunteer_settings, state_folder
 
     folder = state_folder()
     is_startup_app = IS_WINDOWS and sys.stdout is None and folder.is_dir()  # it has no console
@@ -76,11 +76,11 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
     settings = (
         Settings(address=address, **{name: value for name, value in option_values.items() if value})
         if address
-        else kept_settings(folder)
+        else load_volunteer_settings(folder)
     )
     if is_installed and is_directory(address) and not is_url(address):
         existing_folder(address)
-    source_of(settings.address)  # validate the address now, not when the machine first becomes idle
+    run_source_id(settings.address)  # validate the address now, not when the machine first becomes idle
     if is_installed:
         (_add_startup_app if IS_WINDOWS else _install)(settings, folder)
     elif is_startup_app:
@@ -91,10 +91,10 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **option_value
 
 def _supervise_while_installed(folder: Path) -> None:
     """Restart the supervisor after each failure, as systemd does on Linux. The network is often down at login."""
-    from gossip.apps.volunteer.settings import kept_settings
+    from gossip.apps.volunteer.settings import load_volunteer_settings
 
     while True:
-        settings = kept_settings(folder)  # raises after --remove
+        settings = load_volunteer_settings(folder)  # raises after --remove
         try:
             return _supervise(settings, folder, as_json=False)
         except GossipError as error:
@@ -147,7 +147,7 @@ def _install(settings: Settings, folder: Path) -> None:
 
     systemd.require_linux("leave --install out, and keep the command running in a terminal")
     settings.limits()  # validate now, so that errors reach the user instead of a log
-    settings.save(folder)
+    settings.keep(folder)
     unit = systemd.volunteer_unit_text(folder, has_lowest_priority=settings.priority != "normal")
     path = systemd.install(systemd.VOLUNTEER_UNIT, unit)
     systemd.enable(path)
@@ -172,7 +172,7 @@ def _add_startup_app(settings: Settings, folder: Path) -> None:
     from gossip.platforms.desktop import add_startup_app
 
     settings.limits()
-    settings.save(folder)
+    settings.keep(folder)
     try:
         add_startup_app(STARTUP_APP, ["-P", "-m", "gossip", "volunteer"])
     except OSError as error:

@@ -31,7 +31,7 @@ from gossip.protocol.interface.routes import described
 from gossip.ui.streams import printable
 
 JOIN_LINE = "gossip node --join "
-PATIENCE_S = 3.0  # kernel compilation is announced only if it takes longer than this
+COMPILE_NOTICE_DELAY_S = 3.0  # kernel compilation is announced only if it takes longer than this
 CLASSES_SHOWN = 12
 LINE_EVERY_S = 5.0  # between plain progress lines
 COLOURS = {
@@ -44,7 +44,7 @@ COLOURS = {
     "left": "blue",
 }
 
-FOUND_BY_ALL = ("too few steps", "link too slow")  # every node reports these, so each is printed once
+SWARM_WIDE_FINDINGS = ("too few steps", "link too slow")  # every node reports these, so each is printed once
 SCALING_SUGGESTION = (
     'tip: if learning_rate suits a single node, scaling = "members" under [train] reaches its accuracy sooner'
 )
@@ -74,13 +74,13 @@ class SwarmView:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         rows = [_cells(row) for row in self.rows.values()]
-        yield table_that_fits(self.title, COLUMNS, rows, FIRST_TO_GO, console, options.max_width)
+        yield table_that_fits(self.title, COLUMNS, rows, COLUMN_DROP_ORDER, console, options.max_width)
         text = f"{self.progress:4.0%} of the run, {time.perf_counter() - self._began:.0f} s"
         bar = Table.grid(padding=(0, 1))
         bar_width = min(40, max(4, options.max_width - len("swarm") - len(text) - 2))
         bar.add_row("swarm", ProgressBar(total=1.0, completed=self.progress, width=bar_width), text)
         yield bar
-        if self.is_of_own_copies:
+        if self.has_local_accuracies:
             yield Text(f"  accuracy: {OWN_COPIES}", style="dim")
         yield from (Text("  " + note, style="dim") for note in self.notes)
 
@@ -94,13 +94,13 @@ class SwarmView:
         return min((row.figures["accuracy"] for row in self.training if "accuracy" in row.figures), default=None)
 
     @property
-    def is_of_own_copies(self) -> bool:
+    def has_local_accuracies(self) -> bool:
         """Whether accuracies are local: each member's own model on its own samples, not yet the common model."""
         return any(row.figures.get("accuracy_of") == "own_copies" for row in self.rows.values())
 
     def accuracy_text(self, accuracy: float | None) -> str:
         """Format an accuracy for the progress line."""
-        is_local = self.is_of_own_copies and accuracy is not None
+        is_local = self.has_local_accuracies and accuracy is not None
         return (
             f"local accuracy {share(accuracy)} (own copies, own samples)" if is_local else f"accuracy {share(accuracy)}"
         )
@@ -141,7 +141,7 @@ def share(value: float | None) -> str:
 
 
 Cell = str | Text
-WORDS = ("host", "node", "name", "state", "end")  # left-aligned columns; the others hold numbers
+TEXT_COLUMNS = ("host", "node", "name", "state", "end")  # left-aligned columns; the others hold numbers
 
 
 def table_that_fits(
@@ -178,7 +178,7 @@ def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[Cell]]) -
         title=Text(title, style="bold"), title_justify="left", box=SIMPLE_HEAD, padding=(0, 0), show_edge=False
     )
     for name in columns:
-        is_text = name in WORDS
+        is_text = name in TEXT_COLUMNS
         table.add_column(
             Text(name), justify="left" if is_text else "right", no_wrap=True, style="bold" if name == "node" else ""
         )
@@ -191,7 +191,7 @@ COLUMNS = (
     "node", "state", "step", "loss", "accu-\nracy", "samples\n/s", "kB/s\nup", "kB/s\ndown", "peers", "ex-\nchanges",
     "failed",
 )  # fmt: skip
-FIRST_TO_GO = ("loss", "kB/s\ndown", "kB/s\nup", "peers", "failed", "ex-\nchanges", "samples\n/s", "step")
+COLUMN_DROP_ORDER = ("loss", "kB/s\ndown", "kB/s\nup", "peers", "failed", "ex-\nchanges", "samples\n/s", "step")
 
 
 def _cells(row: NodeHistory) -> list[Cell]:
@@ -221,10 +221,10 @@ class SwarmConsole:
     """Shows a swarm on standard output: a table, drawn four times a second, or a line every line_every_s."""
 
     line_every_s = LINE_EVERY_S
-    view_of: Callable[[str], SwarmView] = SwarmView
+    view_class: Callable[[str], SwarmView] = SwarmView
 
     def __init__(self, title: str, console: Console | None = None) -> None:
-        self.view = self.view_of(title)
+        self.view = self.view_class(title)
         self.console = console or Console(highlight=False)
         is_live = self.console.is_interactive  # false for a dumb terminal, which cannot overwrite lines
         self._live = Live(self.view, console=self.console, refresh_per_second=4) if is_live else None
@@ -242,7 +242,7 @@ class SwarmConsole:
     def on_event(self, event: Event) -> None:
         self.view.on_event(event)
         if event["event"] == "finding" and event.get("kind") not in self._printed_findings:
-            self._printed_findings.update(kind for kind in FOUND_BY_ALL if kind == event.get("kind"))
+            self._printed_findings.update(kind for kind in SWARM_WIDE_FINDINGS if kind == event.get("kind"))
             self.say(f"{event['node']}: {finding_line(event)}")
         if event["event"] == "scaling_suggested" and not self._has_suggested_scaling:
             self._has_suggested_scaling = True
@@ -277,7 +277,9 @@ class SwarmConsole:
             width = min(78, self.console.width - 1)
             self.console.print(f"{line:<{width}.{width}}", end="\r", markup=False, highlight=False)
         elif done == 0:
-            self._line_at = time.perf_counter() + PATIENCE_S  # stay quiet if the kernels just load from the cache
+            self._line_at = (
+                time.perf_counter() + COMPILE_NOTICE_DELAY_S
+            )  # stay quiet if the kernels just load from the cache
         elif line and time.perf_counter() >= self._line_at:
             self._line_at = time.perf_counter() + self.line_every_s
             self.say(line)

@@ -8,11 +8,11 @@ from gossip.observe import Event, strict_json
 from gossip.platforms.pipes import PipeWriter
 
 # Events that are never sent: there are hundreds a second. The node's own events.jsonl has them.
-TOO_MANY_TO_FOLLOW = ("exchange_mixed", "exchange_answered", "exchange_skipped")
+HIGH_RATE_EVENTS = ("exchange_mixed", "exchange_answered", "exchange_skipped")
 
 # Events that the launcher needs. They are buffered while the pipe is full, up to a limit. All others report progress,
 # and may be dropped, because newer ones follow.
-MUST_ARRIVE = ("ticket", "started", "ready", "training", "command", "evaluated", "finding", "finished")
+ESSENTIAL_EVENTS = ("ticket", "started", "ready", "training", "command", "evaluated", "finding", "finished")
 WAITING_BYTES_MAX = 1 << 20
 
 
@@ -50,10 +50,10 @@ class FollowedConsole:
 
     def on_event(self, event: Event) -> None:
         name = event["event"]
-        if name in TOO_MANY_TO_FOLLOW:
+        if name in HIGH_RATE_EVENTS:
             return
         is_flushed = self._flush()
-        if not is_flushed and (name not in MUST_ARRIVE or len(self._buffer) > WAITING_BYTES_MAX):
+        if not is_flushed and (name not in ESSENTIAL_EVENTS or len(self._buffer) > WAITING_BYTES_MAX):
             self._missed += 1
             return
         if self._missed:

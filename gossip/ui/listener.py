@@ -48,7 +48,9 @@ class Listener(SwarmConsole):
         if self._on_progress is not None:
             view = self.view
             text = self.line().strip()
-            self._on_progress(Progress(view.progress, view.accuracy_min, text, view.is_of_own_copies, view.loss_max))
+            self._on_progress(
+                Progress(view.progress, view.accuracy_min, text, view.has_local_accuracies, view.loss_max)
+            )
 
 
 class MemberListener(Listener):
@@ -71,4 +73,4 @@ class SimulationListener(Listener, SimulationConsole):
 class LoopsListener(SimulationListener):
     """The listener for a simulation of users' training loops."""
 
-    view_of = LoopsView
+    view_class = LoopsView

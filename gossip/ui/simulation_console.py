@@ -25,7 +25,7 @@ class SimulationView(SwarmView):
         """Restart the timer, so that the time spent preparing the simulation does not count."""
         self._began = time.perf_counter()
 
-    def how_far(self) -> str:
+    def progress_text(self) -> str:
         """Format the progress, as in "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
         elapsed_s = time.perf_counter() - self._began
         remaining_text = ""
@@ -40,7 +40,7 @@ class SimulationView(SwarmView):
             yield from list(super().__rich_console__(console, options))[:1]
         else:
             yield Text(self.line().strip())
-        text = self.how_far()
+        text = self.progress_text()
         bar = Table.grid(padding=(0, 1))
         width = min(40, max(4, options.max_width - len(text) - 1))
         bar.add_row(ProgressBar(total=1.0, completed=self.progress, width=width), text)
@@ -78,7 +78,7 @@ class SimulationConsole(SwarmConsole):
     """The console of a simulated swarm."""
 
     view: SimulationView
-    view_of = SimulationView
+    view_class = SimulationView
 
     def line(self) -> str:
-        return f"{self.view.how_far()}; {self.view.line().strip().partition('  ')[2]}"
+        return f"{self.view.progress_text()}; {self.view.line().strip().partition('  ')[2]}"

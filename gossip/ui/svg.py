@@ -38,7 +38,7 @@ def document(width: int, height: int, title: str, subtitle: str, body: Sequence[
     )
     background = f'<rect width="{width}" height="{height}" rx="10" fill="{PAPER}"/>'
     heading = text(28, 40, title, size=20, weight=600), text(28, 63, subtitle, SOFT, size=13)
-    return "\n".join([head, f"<title>{safe(title)}</title>", background, *heading, *body, "</svg>"]) + "\n"
+    return "\n".join([head, f"<title>{escape_text(title)}</title>", background, *heading, *body, "</svg>"]) + "\n"
 
 
 def axes(x: Scale, y: Scale, x_ticks: Mapping[float, str], y_ticks: Mapping[float, str], x_name: str) -> Iterator[str]:
@@ -70,7 +70,7 @@ def count(value: float) -> str:
     return f"{value:.4g}"
 
 
-def safe(text: str) -> str:
+def escape_text(text: str) -> str:
     """Escape text for XML and remove control characters, which SVG does not allow."""
     return escape("".join(character for character in text if character.isprintable()))
 
@@ -82,7 +82,7 @@ def text(
     return (
         f'<text x="{x:.1f}" y="{y:.1f}" fill="{colour}" font-size="{size}" font-weight="{weight}" '
         f'text-anchor="{anchor}" xml:space="preserve" paint-order="stroke" stroke="{PAPER}" stroke-width="3">'
-        f"{safe(text)}</text>"
+        f"{escape_text(text)}</text>"
     )
 
 

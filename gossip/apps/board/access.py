@@ -45,7 +45,7 @@ def board_key(folder: Path) -> str:
     return read_secret(path, KEY_FILE_PREFIX, "a board's key; delete it, and a new one is made").hex()[:32]
 
 
-class OnlyWithKey:
+class RequireKeyMiddleware:
     """ASGI middleware that rejects requests without the board's key."""
 
     def __init__(self, app: ASGIApp, key: str) -> None:

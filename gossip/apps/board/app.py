@@ -19,11 +19,11 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
 from gossip.apps.board import buttons, models
-from gossip.apps.board.access import OnlyWithKey
+from gossip.apps.board.access import RequireKeyMiddleware
 from gossip.apps.board.extractors import Extractors
 from gossip.apps.board.mistakes import Examiner
-from gossip.apps.board.run_state import UNDER_WAY, OpenRuns, log_texts, with_state
-from gossip.apps.queue.scheduler import ensure
+from gossip.apps.board.run_state import ACTIVE_STATES, OpenRuns, log_texts, with_state
+from gossip.apps.queue.scheduler import ensure_scheduler
 from gossip.apps.queue.store import Store, queue_file
 from gossip.apps.volunteer.notice import read_notice
 from gossip.apps.volunteer.settings import state_folder
@@ -109,11 +109,11 @@ class Board:
         return (log_texts(self._listing.folder / job) if job else {}) | log_texts(run)
 
     def _model(self, params: dict[str, Any]) -> Any:
-        return models.for_browser(self._folder(params))
+        return models.serialize_model(self._folder(params))
 
     def _mistakes(self, params: dict[str, Any]) -> Any:
         run = self._folder(params)
-        return self._examiner.poll(run, is_under_way=shown_state(self._listing.row(params["id"])) in UNDER_WAY)
+        return self._examiner.poll(run, is_under_way=shown_state(self._listing.row(params["id"])) in ACTIVE_STATES)
 
     def _annotate(self, params: dict[str, Any]) -> Any:
         """Store a run's tags, note and `if_sick`, the action to take if its training becomes unhealthy."""
@@ -136,7 +136,7 @@ class Board:
             return {"jobs": []}
         self._listing.rows()  # refreshes the mapping between jobs and runs
         with Store() as store:
-            return {"jobs": [job.shown() | {"view": self._run_id(job.run)} for job in store.jobs()]}
+            return {"jobs": [job.to_dict() | {"view": self._run_id(job.run)} for job in store.jobs()]}
 
     def _run_id(self, run: str) -> str:
         """Return the board's id for a job's run, or "" if the run is outside the board's folder."""
@@ -150,12 +150,12 @@ class Board:
             if params.get("do") == "cancel":
                 store.cancel(int(params["id"]))
             elif params.get("do") == "again":
-                store.again(int(params["id"]))
+                store.requeue(int(params["id"]))
             elif params.get("do") == "priority":
                 store.set_priority(int(params["id"]), int(params["value"]))
             else:
                 raise SpecError("expected cancel, again or priority")
-        ensure()  # the scheduler ends with the last job
+        ensure_scheduler()  # the scheduler ends with the last job
         return self._queue({})
 
     async def _live(self, request: Request) -> Response:
@@ -198,7 +198,7 @@ class Board:
 
     def _preprocess(self, name: str, picture: bytes) -> dict[str, Any]:
         try:
-            return models.seen(self._folder({"id": name}), picture, self._extractors)
+            return models.preprocess_picture(self._folder({"id": name}), picture, self._extractors)
         except GossipError as error:
             return {"error": str(error)}
 
@@ -206,7 +206,7 @@ class Board:
         """Return the drawing page with the requested models embedded, as one downloadable file."""
         names = request.query_params.getlist("id")[:COMPARED_MAX]
         try:
-            browser_models = [models.for_browser(self._folder({"id": name})) for name in names]
+            browser_models = [models.serialize_model(self._folder({"id": name})) for name in names]
         except GossipError as error:
             return PlainTextResponse(str(error), 400)
         headers = {"Content-Disposition": 'attachment; filename="draw.html"'}
@@ -246,4 +246,4 @@ def application(folder: Path, key: str) -> ASGIApp:
     """Build the board's ASGI application for the runs in `folder`, protected by `key`."""
     # Compressing a stream of events would hold them back.
     compress = Middleware(GZipMiddleware, minimum_size=2_000, compresslevel=4)
-    return Starlette(routes=Board(folder).routes, middleware=[Middleware(OnlyWithKey, key=key), compress])
+    return Starlette(routes=Board(folder).routes, middleware=[Middleware(RequireKeyMiddleware, key=key), compress])

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip.apps.board.run_state import UNDER_WAY, curves_of
+from gossip.apps.board.run_state import ACTIVE_STATES, node_curves
 from gossip.errors import GossipError, MissingExtraError, SpecError
 from gossip.history import POINTS_MAX, REAL_S, RunHistory
 from gossip.platforms import shell
@@ -103,7 +103,7 @@ def _points(log: RunHistory, last_exported: LastExported) -> Iterator[Point]:
     its names without that suffix.
     """
     for number, node in enumerate(log.nodes.values()):
-        for curve in curves_of(node, 0.0, 2 * POINTS_MAX):
+        for curve in node_curves(node, 0.0, 2 * POINTS_MAX):
             figure = curve["figure"]
             omit_node_name = len(log.nodes) == 1 or (number == 0 and figure in last_exported)
             for t, step, value in zip(curve["t"], curve["step"], curve["y"], strict=True):
@@ -191,7 +191,7 @@ def _to_mlflow(run: Run, destination: str) -> str:
     metrics = [Metric(point.name, point.value, point.ms, point.step) for point in run.new_points(last_exported)]
     # MLflow splits this into requests within the server's size limit.
     client.log_batch(mlflow_run.info.run_id, metrics, params)
-    if run.state not in UNDER_WAY:
+    if run.state not in ACTIVE_STATES:
         client.set_terminated(mlflow_run.info.run_id, MLFLOW_STATES.get(run.state, "KILLED"))
     return f"run {mlflow_run.info.run_id} of MLflow's experiment gossip"
 

@@ -19,7 +19,7 @@ class Extractors:
         self._lock = threading.Lock()
         self._loading: dict[Backbone, Future[Extractor]] = {}
 
-    def loaded(self, backbone: Backbone) -> Extractor | None:
+    def get_if_loaded(self, backbone: Backbone) -> Extractor | None:
         """Return the backbone's extractor, or None while it is still loading.
 
         Raises:

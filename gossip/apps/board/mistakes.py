@@ -25,14 +25,14 @@ from gossip.platforms.child_guard import ChildGuard
 from gossip.platforms.priority import lower_own_priority
 from gossip.runs import RunFolder
 
-SHOWN = 24
+MISTAKES_SHOWN = 24
 CLASSES_MAX = 15  # the page has room for a full confusion matrix up to this many classes
 PAIRS_SHOWN = 20  # with more classes, this many of the most confused pairs are listed instead
 SIDE_MAX = 96  # longest side of a thumbnail, in pixels
-KEPT = 50
-REST = 20  # wait this many times an evaluation's duration before the next one, to use at most 5 % of a core
-NOT_HERE = "What it gets wrong cannot be shown, because the held-out samples are not on this machine."
-NOT_YET = "What it gets wrong is shown here after the first checkpoint."
+CACHED_REPORTS_MAX = 50
+COOLDOWN_FACTOR = 20  # wait this many times an evaluation's duration before the next one, to use at most 5 % of a core
+NO_SAMPLES_MESSAGE = "What it gets wrong cannot be shown, because the held-out samples are not on this machine."
+NO_CHECKPOINT_MESSAGE = "What it gets wrong is shown here after the first checkpoint."
 
 ModelVersion = tuple[str, int]  # the path of a model file and its modification time in ns
 
@@ -67,7 +67,10 @@ class Examiner:
         """
         newest = newest_model(run)
         if newest is None:
-            return {"is_working": False, "said": NOT_YET if is_under_way and _uses_builtin_trainer(run) else ""}
+            return {
+                "is_working": False,
+                "said": NO_CHECKPOINT_MESSAGE if is_under_way and _uses_builtin_trainer(run) else "",
+            }
         version = str(newest), newest.stat().st_mtime_ns
         with self._lock:
             cached = self._reports.get(run)
@@ -88,8 +91,8 @@ class Examiner:
             ended = time.perf_counter()
             with self._lock:
                 self._reports.pop(run, None)
-                self._reports[run] = _CachedReport(version, report, ended + REST * (ended - began))
-                if len(self._reports) > KEPT:
+                self._reports[run] = _CachedReport(version, report, ended + COOLDOWN_FACTOR * (ended - began))
+                if len(self._reports) > CACHED_REPORTS_MAX:
                     del self._reports[next(iter(self._reports))]
                 del self._waiting[run]
                 if not self._waiting:
@@ -157,18 +160,18 @@ def examined(run: Path) -> dict[str, Any]:
 
     newest = newest_model(run)
     if newest is None:
-        raise SpecError(NOT_YET)
+        raise SpecError(NO_CHECKPOINT_MESSAGE)
     model = open_model(run) if newest.parent == run else open_checkpoint(run, newest)
     recipe = model.recipe
     assert recipe is not None  # an experiment has one
     recipe, data_dir = real_data(recipe, model.data_dir)
     # Viewing a page must not start a download.
     if any(find_here(recipe, file, data_dir) is None for file in recipe.files):
-        return {"said": NOT_HERE}
+        return {"said": NO_SAMPLES_MESSAGE}
     dataset = load_dataset(recipe, data_dir, parts=("test",), only_here=True)
     if not len(dataset.test_labels):
-        return {"said": NOT_HERE}
-    evaluation = examine(model, dataset, dataset.test_labels, SHOWN)
+        return {"said": NO_SAMPLES_MESSAGE}
+    evaluation = examine(model, dataset, dataset.test_labels, MISTAKES_SHOWN)
     height, width, channels = model.shape
     scale = min(1, SIDE_MAX / max(height, width))
     shape = max(1, round(height * scale)), max(1, round(width * scale)), channels

@@ -14,11 +14,11 @@ from gossip.observe import strict_json
 from gossip.runs.trained_model import open_model
 from gossip.util.table_scale import REACH
 
-SMALL = 500_000  # larger models are sent as float16
+FLOAT32_PARAMETERS_MAX = 500_000  # larger models are sent as float16
 SCRIPTS = ("network.js", "picture.js", "draw.js")  # the drawing page needs these
 
 
-def for_browser(run: Path) -> dict[str, Any]:
+def serialize_model(run: Path) -> dict[str, Any]:
     """Serialise the run's model for inference in the browser.
 
     A backbone is not included: the browser runs the layers on the features from `preprocess_picture`.
@@ -45,7 +45,7 @@ def for_browser(run: Path) -> dict[str, Any]:
         {name: getattr(layer, name) for name in layer_fields} | {"at": offsets.get(index, {})}
         for index, layer in enumerate(model_file.layers)
     ]
-    bits = 32 if offset <= SMALL else 16
+    bits = 32 if offset <= FLOAT32_PARAMETERS_MAX else 16
     weights = np.concatenate(arrays).astype(f"<f{bits // 8}")
     recipe = model.recipe
     return {
@@ -57,7 +57,7 @@ def for_browser(run: Path) -> dict[str, Any]:
         "mean": model_file.mean,
         "std": model_file.std,
         "layers": layers,
-        "is_light_on_dark": recipe is not None and not model.is_of_table and is_of_light_digits(model),
+        "is_light_on_dark": recipe is not None and not model.is_of_table and expects_light_digits(model),
         "is_of_table": model.is_of_table,
         "columns": model.columns,
         "reach": REACH if model_file.dtype == "float32" else 0,
@@ -66,7 +66,7 @@ def for_browser(run: Path) -> dict[str, Any]:
     }
 
 
-def seen(run: Path, picture: bytes, extractors: Extractors) -> dict[str, Any]:
+def preprocess_picture(run: Path, picture: bytes, extractors: Extractors) -> dict[str, Any]:
     """Convert an image file into the input of the run's model, as `gossip predict` does.
 
     Returns:
@@ -82,13 +82,13 @@ def seen(run: Path, picture: bytes, extractors: Extractors) -> dict[str, Any]:
     if not model.backbone:
         return result
     backbone = model.extractor.backbone
-    if extractor := extractors.loaded(backbone):
+    if extractor := extractors.get_if_loaded(backbone):
         return result | {"features": extractor.features(pixels).ravel().tolist()}
     activity = "Loading" if is_here(backbone) else "Downloading"
     return result | {"waiting": f"{activity} the backbone {backbone.name} ({backbone.bytes / 1e6:,.0f} MB) …"}
 
 
-def is_of_light_digits(model: Any) -> bool:
+def expects_light_digits(model: Any) -> bool:
     """Return whether the model is known to be trained on light digits on a dark background."""
     dark_stroke = np.full((*model.shape[:2], model.shape[2]), 255, np.uint8)
     dark_stroke[model.shape[0] // 3 : -model.shape[0] // 3, model.shape[1] // 2] = 0

@@ -28,7 +28,7 @@ NODE_METRICS = (
 )  # fmt: skip
 LOGS = ("output.log", "node.log", "stderr.log")  # written by a job, a background node and a launcher's node
 LOG_BYTES = 64 << 10
-UNDER_WAY = ("running", "paused", "preparing")
+ACTIVE_STATES = ("running", "paused", "preparing")
 STOPPED_NODE_FIELDS: dict[str, Any] = {"samples_per_s": None, "sent_per_s": 0.0, "links": [], "relayed": []}
 OPEN_MAX = 50  # runs whose events are kept in memory
 
@@ -61,7 +61,7 @@ def _state(log: RunHistory, since: float, is_iid: bool) -> dict[str, Any]:
         "forecast": forecast(log, is_iid),
         "machine": _machine(),
         "nodes": [_node(node, names) for node in nodes],
-        "curves": [curve for node in nodes for curve in curves_of(node, since, max_points)],
+        "curves": [curve for node in nodes for curve in node_curves(node, since, max_points)],
         "moments": [event for event in log.moments if event.get("t", 0.0) > since],
     }
 
@@ -71,7 +71,7 @@ def with_state(view: dict[str, Any], state: str, progress: float | None) -> dict
 
     The log alone does not reveal the state: a job may have printed nothing, and a killed node does not log its end.
     """
-    if state in UNDER_WAY:
+    if state in ACTIVE_STATES:
         return view | {"state": state}
     nodes = [node if node["state"] in ENDS else node | STOPPED_NODE_FIELDS | {"state": state} for node in view["nodes"]]
     return view | {
@@ -116,7 +116,7 @@ def _metrics(event: Event) -> Iterator[tuple[str, float]]:
             yield name, value
 
 
-def curves_of(node: NodeHistory, since: float, max_points: int) -> Iterator[dict[str, Any]]:
+def node_curves(node: NodeHistory, since: float, max_points: int) -> Iterator[dict[str, Any]]:
     """Yield one curve per metric, with the points later than `since`, downsampled to about `max_points`.
 
     A curve is {"node": name, "figure": metric name, "t": [...], "step": [...], ..., "y": [...]}.

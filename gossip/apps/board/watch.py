@@ -19,13 +19,13 @@ from gossip.runs.listing import Listing, marks
 from gossip.util.web import proxy_for
 
 POLL_EVERY_S = 5.0
-GONE_S = 300.0  # a node that is silent for this long is reported
-HALVES_MAX = 3  # times that an unhealthy run's learning rate is halved
+SILENCE_TIMEOUT_S = 300.0  # a node that is silent for this long is reported
+HALVINGS_MAX = 3  # times that an unhealthy run's learning rate is halved
 
-Tell = Callable[[str, str], None]  # takes a title and a body; may raise any error of the service's client
+Notifier = Callable[[str, str], None]  # takes a title and a body; may raise any error of the service's client
 
 
-def by_apprise(urls: Sequence[str]) -> Tell:
+def apprise_notifier(urls: Sequence[str]) -> Notifier:
     """Return a function that sends a notification to each of the Apprise URLs.
 
     Raises:
@@ -57,7 +57,7 @@ def by_apprise(urls: Sequence[str]) -> Tell:
 class Watch:
     """Reports training problems ("finding" events), failed or silent nodes, and the end of each run."""
 
-    def __init__(self, folder: Path, notify: Tell, if_sick: str = "tell") -> None:
+    def __init__(self, folder: Path, notify: Notifier, if_sick: str = "tell") -> None:
         """Create the monitor.
 
         Args:
@@ -136,7 +136,7 @@ class Watch:
             if action == "stop":
                 buttons.tell(run, "stop")
                 return "\nThe run was ended."
-            if self._halvings.get(name, 0) < HALVES_MAX:
+            if self._halvings.get(name, 0) < HALVINGS_MAX:
                 rate = _learning_rate(run) / 2
                 buttons.tell(run, "set lr", f"{rate:g}")
                 self._halvings[name] = self._halvings.get(name, 0) + 1
@@ -156,12 +156,12 @@ class Watch:
             elif self._last_status[key][0] != stamp:
                 self._last_status[key] = stamp, now
             silent_s = now - self._last_status[key][1]
-            if silent_s > GONE_S and key not in self._silent_nodes:
+            if silent_s > SILENCE_TIMEOUT_S and key not in self._silent_nodes:
                 self._silent_nodes.add(key)
                 self._try_notify(
                     f"{name}: {node.name} is silent", f"Nothing was heard of it for {silent_s / 60:.0f} minutes."
                 )
-            elif silent_s < GONE_S:
+            elif silent_s < SILENCE_TIMEOUT_S:
                 self._silent_nodes.discard(key)
 
     def _try_notify(self, title: str, text: str) -> None:

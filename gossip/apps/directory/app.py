@@ -25,12 +25,12 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
 from starlette.routing import Route
 
-from gossip.apps.directory.choosing import HOURS, best
+from gossip.apps.directory.choosing import DEFAULT_HELP_HOURS, best_run_to_help
 from gossip.apps.directory.contacts import Contacts, read_contacts
 from gossip.apps.directory.entry import ENTRY_BYTES_MAX
 from gossip.apps.directory.page import page
-from gossip.apps.directory.static import configuration_of
-from gossip.apps.directory.store import Entries, EntryStore, open_list
+from gossip.apps.directory.static import extract_experiment
+from gossip.apps.directory.store import Entries, EntryStore, open_entries_json
 from gossip.errors import GossipError, SpecError
 from gossip.observe import strict_json
 from gossip.spec.units import bytes_of
@@ -90,7 +90,7 @@ class Directory:
             ):
                 return cached
             began = time.perf_counter()
-            text = open_list(entries, now)
+            text = open_entries_json(entries, now)
             gzipped = gzip.compress(text, compresslevel=1)
             html = page([signed_entry.entry for signed_entry in entries.values()], now)
             hold_s = max(0.0, time.perf_counter() - began - QUICK_REBUILD_S) / REBUILD_TIME_SHARE
@@ -111,9 +111,11 @@ class Directory:
         """Return the run that a machine with the given resources would help most."""
         memory = _parameter(request, "memory", bytes_of, math.inf)
         disk = _parameter(request, "disk", bytes_of, math.inf)
-        hours = _parameter(request, "hours", _hours, HOURS)
+        hours = _parameter(request, "hours", _hours, DEFAULT_HELP_HOURS)
         entries = self._store.entries
-        best_entry = best((signed_entry.entry for signed_entry in entries.values()), time.time(), memory, disk, hours)
+        best_entry = best_run_to_help(
+            (signed_entry.entry for signed_entry in entries.values()), time.time(), memory, disk, hours
+        )
         if best_entry is None:
             raise HTTPException(404, "no open run here that such a machine could help; see /list for all")
         return _json(entries[best_entry.id].text)
@@ -130,10 +132,10 @@ class Directory:
                 self._contacts.add(name, read_contacts(await _body(request, "some members")), time.perf_counter())
             except ValueError as error:
                 raise HTTPException(400, f"no list of members: {error}") from error
-        return _json(msgspec.json.encode(self._contacts.of(name, time.perf_counter())))
+        return _json(msgspec.json.encode(self._contacts.for_run(name, time.perf_counter())))
 
     async def _configuration(self, request: Request) -> Response:
-        return _json(configuration_of(self._entry_json(request.path_params["id"])))
+        return _json(extract_experiment(self._entry_json(request.path_params["id"])))
 
     def _entry_json(self, name: str) -> bytes:
         signed_entry = self._store.entries.get(name)

@@ -8,15 +8,15 @@ from operator import attrgetter
 
 from gossip.apps.directory.entry import Entry
 
-HOURS = 24.0  # how long a machine is assumed to help by default
+DEFAULT_HELP_HOURS = 24.0  # how long a machine is assumed to help by default
 
 
-def best(
+def best_run_to_help(
     entries: Iterable[Entry],
     now: float,
     memory_bytes: float = math.inf,
     disk_bytes: float = math.inf,
-    hours: float = HOURS,
+    hours: float = DEFAULT_HELP_HOURS,
 ) -> Entry | None:
     """Return the run that this machine would shorten most, or None if it cannot help any.
 

@@ -21,7 +21,7 @@ import msgspec
 
 from gossip.apps.directory.contacts import Contact, read_contacts
 from gossip.apps.directory.entry import Entry
-from gossip.apps.directory.store import LIST, LIST_BYTES_MAX, EntryStore, sort_out
+from gossip.apps.directory.store import LIST, LIST_BYTES_MAX, EntryStore, verify_entries
 from gossip.errors import NetworkError, SpecError, cause
 from gossip.util.text import parse_json
 from gossip.util.web import WebClient
@@ -54,7 +54,7 @@ def trainings(
     """
     rejections, now = list[str](), time.time()
     if is_url(address):
-        entries = sort_out(_fetch_list(address, key, on_received), now, rejections)
+        entries = verify_entries(_fetch_list(address, key, on_received), now, rejections)
     else:
         store = EntryStore(existing_folder(address))
         rejections += store.rescan(now)

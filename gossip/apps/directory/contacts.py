@@ -16,7 +16,7 @@ from msgspec import Meta
 from gossip.spec.addresses import ADDRESS_EXPECTED, are_addresses
 
 REFRESH_S = 600.0  # how often members report their addresses, and owners republish their entries
-KEPT_S = 3 * REFRESH_S
+CONTACT_TTL_S = 3 * REFRESH_S
 CONTACTS_MAX = 16  # per run
 
 
@@ -58,7 +58,9 @@ class Contacts:
         older = [item for item in self._reported_at.get(run_id, {}).items() if item[0] not in new]
         self._reported_at[run_id] = dict([*older, *new.items()][-CONTACTS_MAX:])
 
-    def of(self, run_id: str, now: float) -> list[Contact]:
+    def for_run(self, run_id: str, now: float) -> list[Contact]:
         return [
-            contact for contact, reported_at in self._reported_at.get(run_id, {}).items() if now < reported_at + KEPT_S
+            contact
+            for contact, reported_at in self._reported_at.get(run_id, {}).items()
+            if now < reported_at + CONTACT_TTL_S
         ]

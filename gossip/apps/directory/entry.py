@@ -19,7 +19,7 @@ from gossip.identity.owner import OwnerKey, is_signed_entry
 ENTRY_BYTES_MAX = 128 << 10  # the experiment alone may have 48 kB
 TITLE_MAX, DESCRIPTION_MAX = 120, 2_000  # characters
 VALID_MAX_S = 31 * 86_400.0
-CLOCKS_DIFFER_S = 3_600.0  # the largest tolerated difference between two machines' clocks
+CLOCK_SKEW_MAX_S = 3_600.0  # the largest tolerated difference between two machines' clocks
 RATE_MAX = 1e12
 REMOVED = 0.0  # an entry with this `expires` withdraws the run's earlier entries
 POINTS_MAX = 60  # enough for a thumbnail of the accuracy curve
@@ -116,7 +116,7 @@ def read_entry(document: dict[str, Any], now: float) -> Entry:
         if len(content) > ENTRY_BYTES_MAX:
             raise ValueError(f"{len(content):,} bytes, expected {ENTRY_BYTES_MAX:,} at most")
         needs = {field: document["needs"][name] for name, field in NEEDS.items()}
-        sha256 = sha256_of(document["experiment"]) if document["experiment"] else ""
+        sha256 = experiment_digest(document["experiment"]) if document["experiment"] else ""
         entry = msgspec.convert(document | needs | {"experiment_sha256": sha256}, Entry)
         signature = bytes.fromhex(document["signature"])
     except KeyError as error:
@@ -127,12 +127,12 @@ def read_entry(document: dict[str, Any], now: float) -> Entry:
         raise PeerError("forged", "its id belongs to another owner's run")
     if not is_signed_entry(entry.owner, content, signature):
         raise PeerError("changed", "its owner has not signed it as it is now")
-    if entry.expires > now + VALID_MAX_S + CLOCKS_DIFFER_S:
+    if entry.expires > now + VALID_MAX_S + CLOCK_SKEW_MAX_S:
         raise PeerError("unreadable", "it would be valid for more than a month; is a clock wrong?")
     return entry
 
 
-def sha256_of(experiment: dict[str, Any]) -> str:
+def experiment_digest(experiment: dict[str, Any]) -> str:
     """Return the hex SHA-256 of an experiment, given in the form that members share."""
     return hashlib.sha256(as_json(experiment)).hexdigest()
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from html import escape
 from pathlib import Path
 
-from gossip.apps.directory.choosing import HOURS, hours_saved
+from gossip.apps.directory.choosing import DEFAULT_HELP_HOURS, hours_saved
 from gossip.apps.directory.entry import Entry
 from gossip.spec.units import duration
 
@@ -26,7 +26,8 @@ LEFT, TOP, BOTTOM = 38, 8, 16  # margins for its labels
 def page(entries: Iterable[Entry], now: float) -> str:
     """Return the HTML page of the open runs, starting with those that need help most."""
     open_runs = sorted(
-        (entry for entry in entries if entry.expires > now), key=lambda entry: -hours_saved(entry, now, HOURS)
+        (entry for entry in entries if entry.expires > now),
+        key=lambda entry: -hours_saved(entry, now, DEFAULT_HELP_HOURS),
     )
     hidden_count = len(open_runs) - SHOWN_MAX
     cards = "\n".join(_card(entry, now) for entry in open_runs[:SHOWN_MAX])

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from gossip.apps.directory.page import page
-from gossip.apps.directory.store import LIST, Entries, open_list
+from gossip.apps.directory.store import LIST, Entries, open_entries_json
 from gossip.errors import writing_to
 from gossip.observe import strict_json, write_atomically
 
@@ -22,9 +22,10 @@ def write(entries: Entries, folder: Path, now: float) -> int:
     """
     open_entries = {name: signed_entry for name, signed_entry in entries.items() if signed_entry.entry.expires > now}
     files = {
-        f"configuration/{name}.json": configuration_of(signed_entry.text) for name, signed_entry in open_entries.items()
+        f"configuration/{name}.json": extract_experiment(signed_entry.text)
+        for name, signed_entry in open_entries.items()
     }
-    files[LIST] = open_list(open_entries, now)
+    files[LIST] = open_entries_json(open_entries, now)
     files["index.html"] = page((signed_entry.entry for signed_entry in open_entries.values()), now).encode()
     for name, content in files.items():
         path = folder / name
@@ -34,6 +35,6 @@ def write(entries: Entries, folder: Path, now: float) -> int:
     return len(open_entries)
 
 
-def configuration_of(entry: bytes) -> bytes:
+def extract_experiment(entry: bytes) -> bytes:
     """Extract the experiment from an entry's JSON."""
     return strict_json(msgspec.json.decode(entry, type=dict)["experiment"]).encode()

@@ -85,7 +85,7 @@ class EntryStore:
         except (PermissionError, ValueError, RecursionError) as error:
             rejections.append(f"{file.name}: unreadable: {cause(error)}")
             return stamp, {}
-        return stamp, sort_out(document if isinstance(document, list) else [document], now, rejections, file.name)
+        return stamp, verify_entries(document if isinstance(document, list) else [document], now, rejections, file.name)
 
     def add(self, document: dict[str, Any], now: float) -> Entry:
         """Verify and store a submitted entry.
@@ -119,7 +119,7 @@ def _may_hold_entries(file: os.DirEntry[str]) -> bool:
     return has_entry_name and file.is_file()
 
 
-def sort_out(documents: list[dict[str, Any]], now: float, rejections: list[str], source: str = "") -> Entries:
+def verify_entries(documents: list[dict[str, Any]], now: float, rejections: list[str], source: str = "") -> Entries:
     """Return the correctly signed entries, keeping the latest of each run.
 
     Expired entries are included, so that an older but still valid entry cannot replace them.
@@ -142,7 +142,7 @@ def sort_out(documents: list[dict[str, Any]], now: float, rejections: list[str],
     return entries
 
 
-def open_list(entries: Entries, now: float) -> bytes:
+def open_entries_json(entries: Entries, now: float) -> bytes:
     """Return the entries that have not expired, as a JSON list."""
     return (
         b"["

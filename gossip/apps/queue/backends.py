@@ -25,14 +25,16 @@ POLL_EVERY_S = 1.0
 SSH_KEEPALIVE_OPTIONS = ("ServerAliveInterval=10", "ServerAliveCountMax=6")
 
 
-class Here:
+class LocalBackend:
     """Runs jobs on this machine. Also the base class of the other backends."""
 
     name = ""  # jobs whose backends have the same name share its capacity
     slots = 0  # limit on concurrent jobs; unused locally, where cores and memory set the limit
-    is_here = True  # whether jobs use this machine's cores and memory
-    has_our_folders = True  # whether jobs see this machine's file system
-    keeps_limits = False  # whether the backend applies the time limit itself, counted from the job's actual start
+    is_local = True  # whether jobs use this machine's cores and memory
+    shares_file_system = True  # whether jobs see this machine's file system
+    enforces_time_limit = (
+        False  # whether the backend applies the time limit itself, counted from the job's actual start
+    )
 
     def command_line(self, job: Job) -> list[str]:
         """Return the command line of the local process. That process and the job always end together."""
@@ -56,10 +58,10 @@ class Here:
         return True
 
 
-class Host(Here):
+class SshBackend(LocalBackend):
     """Runs jobs over ssh. The host ends a command itself if the connection drops (process/remote_process.py)."""
 
-    is_here = has_our_folders = False
+    is_local = shares_file_system = False
 
     def __init__(self, line: str) -> None:
         """Parse a hostfile line such as "lab1 slots=2". Raises SpecError if it is invalid."""
@@ -82,14 +84,14 @@ class Host(Here):
         return seconds > GONE_S
 
 
-class Slurm(Here):
+class SlurmBackend(LocalBackend):
     """Runs jobs on a Slurm cluster with srun. A job keeps running there if srun or this machine dies.
 
     With sbatch, we would have to follow an output file written by another machine, and get the exit status from Slurm's
     accounting, which many clusters lack.
     """
 
-    name, slots, is_here, keeps_limits = "slurm", SLURM_MAX, False, True
+    name, slots, is_local, enforces_time_limit = "slurm", SLURM_MAX, False, True
 
     def command_line(self, job: Job) -> list[str]:
         # Without --ntasks, srun starts as many copies as fit into what it is given: a whole core, or a whole node.
@@ -140,10 +142,10 @@ def _run_slurm_command(argv: list[str]) -> str:
     return ""
 
 
-PLACES: dict[str, Here] = {"": Here(), "slurm": Slurm()}
+BACKENDS: dict[str, LocalBackend] = {"": LocalBackend(), "slurm": SlurmBackend()}
 
 
 @functools.cache
-def place_of(text: str) -> Here:
+def get_backend(text: str) -> LocalBackend:
     """Return the backend for a job's `place`, a key of BACKENDS or a host. Raises SpecError if it is invalid."""
-    return PLACES.get(text) or Host(text)
+    return BACKENDS.get(text) or SshBackend(text)

@@ -58,7 +58,7 @@ class Database:
         with contextlib.suppress(sqlite3.OperationalError):
             self._db.execute("pragma journal_mode = truncate").fetchall()
 
-    def do(self, statement: str, values: Sequence[Any] = ()) -> QueryResult:
+    def execute(self, statement: str, values: Sequence[Any] = ()) -> QueryResult:
         """Execute one statement as a transaction. Raises sqlite3.Error on failure."""
         with self._exclusive():
             cursor = self._db.execute(statement, values)
@@ -66,7 +66,7 @@ class Database:
 
     def version(self) -> tuple[int, int]:
         """Return a value that changes whenever any process modifies the database. Reads at most one page."""
-        (data_version,) = self.do("pragma data_version").rows[0]
+        (data_version,) = self.execute("pragma data_version").rows[0]
         return data_version, self._db.total_changes
 
     def close(self) -> None:

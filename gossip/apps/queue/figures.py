@@ -66,7 +66,7 @@ _CONTEXT_CHARS = 60  # characters before a name that are searched
 _RESUME_WORDS = re.compile(r"\b(?:loading|loaded|resum\w+|restor\w+)\b", re.IGNORECASE)
 
 
-def all_figures(line: str, heading: str = "") -> dict[str, float]:
+def parse_metrics(line: str, heading: str = "") -> dict[str, float]:
     """Parse the metrics in one line of output.
 
     Args:
@@ -82,7 +82,7 @@ def all_figures(line: str, heading: str = "") -> dict[str, float]:
     return {} if _RESUME_WORDS.search(text) or _SUMMARY.match(text) else _deduplicate(_parse_text(text, heading))
 
 
-def finite(metrics: Mapping[str, float]) -> dict[str, float]:
+def plottable_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the finite metrics, or {} if only step, epoch and learning rate remain."""
     finite_values = {name: value for name, value in metrics.items() if math.isfinite(value)}
     return finite_values if set(finite_values) - {"step", "epoch", "learning_rate"} else {}

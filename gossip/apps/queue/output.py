@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from gossip.apps.queue.figures import all_figures, finite
+from gossip.apps.queue.figures import parse_metrics, plottable_metrics
 from gossip.apps.queue.printed_losses import PrintedLosses
 from gossip.observe import EventFile, EventLog, Silent, strict_json
 from gossip.training.loss_watch import Finding
@@ -19,7 +19,7 @@ OUTPUT_BYTES_MAX = 256 << 20  # further output is discarded
 LINE_BYTES_MAX = 64 << 10  # only this much of a line is searched for metrics
 # Rate limit for metric events. The burst keeps a short command's curves complete, and the rate keeps a command that
 # prints for days from filling the disk.
-AT_ONCE, PER_S = 1_000, 5
+EVENT_BURST, EVENTS_PER_S = 1_000, 5
 TOUCH_EVERY_S = 5.0  # the event log is touched this often, because a run with a stale log counts as stopped
 
 
@@ -81,9 +81,9 @@ class Output:
         if not line.strip():
             return
         self.last = line.strip()[:200]
-        parsed = all_figures(line, self._previous_line)
+        parsed = parse_metrics(line, self._previous_line)
         self._previous_line = line
-        metrics = finite(parsed)
+        metrics = plottable_metrics(parsed)
         self._newest_epoch = parsed.get("epoch", self._newest_epoch)  # the epoch may be printed on a separate line
         if not metrics and "loss" not in parsed:
             return
@@ -111,7 +111,7 @@ class Output:
 
     def _log_metrics(self, metrics: dict[str, float]) -> None:
         self._pending_event = {"t": round(time.time(), 4), "node": self._name, "event": "metrics", **metrics}
-        if self._events_written < AT_ONCE + PER_S * (time.perf_counter() - self._started_at):
+        if self._events_written < EVENT_BURST + EVENTS_PER_S * (time.perf_counter() - self._started_at):
             self._events_written += 1
             self._flush_pending()
 

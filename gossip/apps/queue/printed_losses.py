@@ -14,14 +14,14 @@ from collections.abc import Mapping
 
 from gossip.training.loss_watch import Finding, above_start, not_finite
 
-SMOOTH = 0.05  # weight of a new loss in the moving average: about the last 20 count
-FIRST = 5  # the mean of this many initial losses is the baseline
-LOST = 10  # consecutive non-finite losses that are reported; mixed precision causes a few
-STAYS = 100  # consecutive losses that must be too high, without falling, to be reported
+EMA_WEIGHT = 0.05  # weight of a new loss in the moving average: about the last 20 count
+BASELINE_LOSSES = 5  # the mean of this many initial losses is the baseline
+NON_FINITE_STREAK = 10  # consecutive non-finite losses that are reported; mixed precision causes a few
+HIGH_STREAK = 100  # consecutive losses that must be too high, without falling, to be reported
 # A loss has exploded if it goes from NORMAL_FACTOR to EXPLODED_FACTOR times the baseline within EXPLOSION_WINDOW
 # losses. Harder data starts at a few times the baseline, and a running sum over an epoch grows more slowly.
-USUAL, EXPLODED, WITHIN = 3.0, 30.0, 60
-FALLING = 0.95  # the loss is recovering if its average is below this fraction of the recent maximum
+NORMAL_FACTOR, EXPLODED_FACTOR, EXPLOSION_WINDOW = 3.0, 30.0, 60
+RECOVERY_RATIO = 0.95  # the loss is recovering if its average is below this fraction of the recent maximum
 # Recognises reinforcement learning, where the loss can grow with the reward.
 _MAY_RISE = re.compile(r"\b(?:episode|reward|return)s?\s*[:=]?\s*[-+]?\d", re.IGNORECASE)
 
@@ -31,9 +31,9 @@ class PrintedLosses:
 
     def __init__(self) -> None:
         self._count, self._mean, self._baseline = 0, 0.0, 0.0
-        self._high_means: deque[float] = deque(maxlen=STAYS)  # averages since the loss has been too high
+        self._high_means: deque[float] = deque(maxlen=HIGH_STREAK)  # averages since the loss has been too high
         self._non_finite: list[tuple[float, float]] = []  # steps and losses in a row that were not finite
-        self._last_normal_index = FIRST  # index of the last loss that was near the baseline
+        self._last_normal_index = BASELINE_LOSSES  # index of the last loss that was near the baseline
         self._may_rise = False
         self._reported_kinds: set[str] = set()
 
@@ -51,7 +51,7 @@ class PrintedLosses:
         loss = metrics["loss"]
         if not math.isfinite(loss):
             self._non_finite.append((step, loss))
-            return self._report_non_finite() if len(self._non_finite) == LOST else []
+            return self._report_non_finite() if len(self._non_finite) == NON_FINITE_STREAK else []
         self._non_finite.clear()
         return self._on_loss(int(step), loss)
 
@@ -66,20 +66,20 @@ class PrintedLosses:
     def _on_loss(self, step: int, loss: float) -> list[Finding]:
         self._may_rise |= loss < 0
         self._count += 1
-        if self._count <= FIRST:
+        if self._count <= BASELINE_LOSSES:
             self._mean += (loss - self._mean) / self._count
             self._baseline = self._mean
             return []
-        self._mean += SMOOTH * (loss - self._mean)
-        if self._mean <= USUAL * self._baseline:
+        self._mean += EMA_WEIGHT * (loss - self._mean)
+        if self._mean <= NORMAL_FACTOR * self._baseline:
             self._last_normal_index = self._count
-        if self._may_rise or self._mean <= EXPLODED * self._baseline:
+        if self._may_rise or self._mean <= EXPLODED_FACTOR * self._baseline:
             self._high_means.clear()
             return []
-        if not self._high_means and self._count > self._last_normal_index + WITHIN:
+        if not self._high_means and self._count > self._last_normal_index + EXPLOSION_WINDOW:
             return []
         self._high_means.append(self._mean)
-        if len(self._high_means) < STAYS or self._mean < FALLING * max(self._high_means):
+        if len(self._high_means) < HIGH_STREAK or self._mean < RECOVERY_RATIO * max(self._high_means):
             return []
         return self._report_once(above_start(step, self._mean, self._baseline))
 

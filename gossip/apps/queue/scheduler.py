@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gossip.apps.queue.backends import place_of
+from gossip.apps.queue.backends import get_backend
 from gossip.apps.queue.store import CLAIMED, CUT_OFF, DONE, INTERRUPTED, OVER, RUNNING, WAITING, Job, Store, queue_file
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.limits import available_cores, granted_memory
@@ -122,11 +122,11 @@ class Scheduler:
         for job in jobs:
             if job.state != WAITING or time.perf_counter() < self._starts_after or not self._is_ready(job, jobs_by_id):
                 continue
-            backend = place_of(job.place).name
+            backend = get_backend(job.place).name
             if backend in full_backends or not self._has_capacity(job, jobs_by_id):
                 full_backends.add(backend)
             elif self._store.claim(
-                job.id, self._free_gpus(jobs_by_id)[: job.gpus] if place_of(job.place).is_here else ()
+                job.id, self._free_gpus(jobs_by_id)[: job.gpus] if get_backend(job.place).is_local else ()
             ):
                 self._claims[job.id] = self._start(job)
                 jobs_by_id[job.id] = self._store.job(job.id)
@@ -163,9 +163,9 @@ class Scheduler:
         if now < poll_at:
             return False
         if since == now:
-            place_of(job.place).make_sure_it_ended(job)
+            get_backend(job.place).make_sure_it_ended(job)
         self._orphans[job.id] = since, time.perf_counter() + LOST_POLL_EVERY_S
-        if not place_of(job.place).has_ended(job, now - since):
+        if not get_backend(job.place).has_ended(job, now - since):
             return False
         del self._orphans[job.id]
         return True
@@ -179,8 +179,8 @@ class Scheduler:
         reason = ""
         if failed:
             reason = f"job {failed.id}, which must be done before, is {failed.state}"
-        elif place_of(job.place).is_here:
-            reason = why_never(job, self._machine)
+        elif get_backend(job.place).is_local:
+            reason = unmet_requirement(job, self._machine)
         if reason:
             self._store.refuse(job.id, reason)
             jobs[job.id] = self._store.job(job.id)
@@ -192,11 +192,13 @@ class Scheduler:
         return all(dependency.state == DONE for dependency in dependencies) and not _holds_resources(job)
 
     def _has_capacity(self, job: Job, jobs: dict[int, Job]) -> bool:
-        backend = place_of(job.place)
+        backend = get_backend(job.place)
         active_jobs = [
-            other for other in jobs.values() if _holds_resources(other) and place_of(other.place).name == backend.name
+            other
+            for other in jobs.values()
+            if _holds_resources(other) and get_backend(other.place).name == backend.name
         ]
-        if not backend.is_here:
+        if not backend.is_local:
             return len(active_jobs) < backend.slots
         return (
             sum(other.cores for other in active_jobs) + job.cores <= self._machine.cores
@@ -214,7 +216,7 @@ def _holds_resources(job: Job) -> bool:
 
     A cancelled job does until its command has ended, and a remote command can outlive its supervisor.
     """
-    is_ending = job.pid != 0 and not place_of(job.place).is_here
+    is_ending = job.pid != 0 and not get_backend(job.place).is_local
     return job.state in (CLAIMED, RUNNING) or is_ending or is_alive(job.pid, job.process)
 
 
@@ -224,7 +226,7 @@ def _is_open(job: Job) -> bool:
 
 def _job_disk_bytes(job: Job, statistic: str) -> float:
     """Return the "total" or "free" bytes of the job's disk, or infinity if that is unknown or irrelevant."""
-    return _disk_bytes(job.folder, statistic) if job.disk and place_of(job.place).has_our_folders else math.inf
+    return _disk_bytes(job.folder, statistic) if job.disk and get_backend(job.place).shares_file_system else math.inf
 
 
 def _disk_bytes(folder: str, statistic: str) -> float:
@@ -233,7 +235,7 @@ def _disk_bytes(folder: str, statistic: str) -> float:
     return math.inf
 
 
-def why_never(job: Job, machine: Capacity) -> str:
+def unmet_requirement(job: Job, machine: Capacity) -> str:
     """Return the reason why this machine can never run the job, or "" if it can."""
     if job.cores > machine.cores:
         return f"wants {job.cores} cores, this machine has {machine.cores}"
@@ -302,13 +304,13 @@ def run_here(stays: bool = False) -> bool:
                 lock.release()
             # Check again: a job that was added while we held the lock did not start another scheduler.
             if store.is_deleted():
-                ensure()  # for a new queue of the same name
+                ensure_scheduler()  # for a new queue of the same name
                 return True
             if not _has_work(store):
                 return True
 
 
-def ensure() -> None:
+def ensure_scheduler() -> None:
     """Start a scheduler in the background, if there is something to do and none runs."""
     if not queue_file().exists() or is_running():
         return

@@ -25,7 +25,7 @@ WAITING, CLAIMED, RUNNING = "waiting", "claimed", "running"
 DONE, FAILED, INTERRUPTED, CANCELLED, IMPOSSIBLE = "done", "failed", "interrupted", "cancelled", "impossible"
 OVER = (DONE, FAILED, INTERRUPTED, CANCELLED, IMPOSSIBLE)
 CUT_OFF = "the machine or its supervisor was stopped while it ran"
-BY_REQUEST = "cancelled"
+CANCELLED_REASON = "cancelled"
 
 SCHEMA = """
 create table if not exists jobs (
@@ -75,7 +75,7 @@ class Job:
     process: str  # a token that distinguishes the supervisor from a later process with the same pid
     run: str  # the folder with its output
 
-    def shown(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Return the job as a dict, for --json and the board."""
         return asdict(self) | {"command": shlex.join(self.command)}
 
@@ -168,18 +168,18 @@ class Store:
         }
         names = ", ".join(values)
         placeholders = ", ".join("?" * len(values))
-        return self._db.do(f"insert into jobs ({names}) values ({placeholders})", list(values.values())).last_id
+        return self._db.execute(f"insert into jobs ({names}) values ({placeholders})", list(values.values())).last_id
 
     def _store_environment(self, environment: Mapping[str, str]) -> str:
         """Store an environment under its hash, since most jobs share one, and return the hash."""
         text = json.dumps(dict(environment), sort_keys=True)
         name = hashlib.sha256(text.encode()).hexdigest()
-        self._db.do("insert or ignore into environments values (?, ?)", [name, text])
+        self._db.execute("insert or ignore into environments values (?, ?)", [name, text])
         return name
 
     def environment(self, job_id: int) -> dict[str, str] | None:
         """Return a job's environment variables. They are kept out of Job, which every user of the board can see."""
-        rows = self._db.do(
+        rows = self._db.execute(
             "select variables from environments, jobs where hash = environment and id = ?", [job_id]
         ).rows
         return json.loads(rows[0][0]) if rows else None
@@ -190,7 +190,7 @@ class Store:
         Args:
             is_open: List only unfinished jobs, their dependencies, and jobs whose command is still shutting down.
         """
-        rows = self._db.do(f"select {COLUMNS} from jobs {OPEN_JOBS_FILTER if is_open else ''}").rows
+        rows = self._db.execute(f"select {COLUMNS} from jobs {OPEN_JOBS_FILTER if is_open else ''}").rows
         return sorted(self._parse_cached(rows) if is_open else map(_job, rows), key=_sort_key)
 
     def _parse_cached(self, rows: list[sqlite3.Row]) -> list[Job]:
@@ -207,7 +207,7 @@ class Store:
 
     def job(self, job_id: int) -> Job:
         """Return the job with this id, or raise SpecError."""
-        rows = self._db.do(f"select {COLUMNS} from jobs where id = ?", [job_id]).rows
+        rows = self._db.execute(f"select {COLUMNS} from jobs where id = ?", [job_id]).rows
         if not rows:
             raise SpecError(f"job {job_id}: no such job; gossip queue lists them")
         return _job(rows[0])
@@ -215,10 +215,10 @@ class Store:
     def cancel(self, job_id: int) -> str:
         """Take a job out of the queue; its supervisor ends it if it runs. Returns the state that it had."""
         previous_state = self.job(job_id).state
-        self._change(job_id, (WAITING, CLAIMED, RUNNING), state=CANCELLED, ended=time.time(), why=BY_REQUEST)
+        self._change(job_id, (WAITING, CLAIMED, RUNNING), state=CANCELLED, ended=time.time(), why=CANCELLED_REASON)
         return previous_state
 
-    def again(self, job_id: int) -> None:
+    def requeue(self, job_id: int) -> None:
         """Requeue a job. Raises SpecError if it has not ended."""
         state = self.job(job_id).state
         if not self._change(job_id, OVER, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
@@ -274,7 +274,7 @@ class Store:
         assignments = ", ".join(f"{name} = ?" for name in values)
         placeholders = ", ".join("?" * len(states))
         update = f"update jobs set {assignments} where id = ? and state in ({placeholders})"
-        return self._db.do(update, [*values.values(), job_id, *states]).changed == 1
+        return self._db.execute(update, [*values.values(), job_id, *states]).changed == 1
 
 
 def _sort_key(job: Job) -> tuple[int, float, int]:

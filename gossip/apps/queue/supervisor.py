@@ -20,9 +20,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from gossip.apps.queue.backends import place_of
+from gossip.apps.queue.backends import get_backend
 from gossip.apps.queue.output import Output
-from gossip.apps.queue.store import BY_REQUEST, CANCELLED, CUT_OFF, DONE, FAILED, INTERRUPTED, RUNNING, Job, Store
+from gossip.apps.queue.store import CANCELLED, CANCELLED_REASON, CUT_OFF, DONE, FAILED, INTERRUPTED, RUNNING, Job, Store
 from gossip.errors import SpecError, cause
 from gossip.observe import strict_json, write_atomically
 from gossip.platforms.child_guard import NOT_FOUND, ChildGuard
@@ -49,13 +49,15 @@ def main() -> None:
         if not has_begun:
             return
         job = store.job(job.id)  # reload the fields that `begin` has changed
-        note(run, job, None)
+        write_run_metadata(run, job, None)
         try:
             state, status, reason = _run(store, job, run)
         except OSError as error:  # for example, the job's folder is gone or the command line is too long
             path_note = f": {error.filename}" if error.filename else ""
             state, status, reason = FAILED, None, f"it could not be started ({cause(error)}{path_note})"
-        note(run, job, {"outcome": "finished" if state == DONE else state, "why": reason, "status": status})
+        write_run_metadata(
+            run, job, {"outcome": "finished" if state == DONE else state, "why": reason, "status": status}
+        )
         while not store.is_deleted():
             try:
                 store.end(job.id, state, status, reason)
@@ -77,7 +79,7 @@ def new_folder(job: Job, fallback: Path) -> Path:
     raise SpecError(f"{fallback}: no folder can be made there")
 
 
-def note(run: Path, job: Job, result: dict[str, Any] | None) -> None:
+def write_run_metadata(run: Path, job: Job, result: dict[str, Any] | None) -> None:
     """Write run.json, which marks the folder as a run. Errors are ignored, so a full disk does not end the job."""
     job_info = {name: getattr(job, name) for name in ("id", "folder", "place", "began")}
     job_info["command"] = shlex.join(job.command)
@@ -88,8 +90,8 @@ def note(run: Path, job: Job, result: dict[str, Any] | None) -> None:
 
 def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     """Run the command to its end. Returns (state, exit status, reason). Raises OSError where it cannot be started."""
-    backend = place_of(job.place)
-    folder = job.folder if backend.has_our_folders and job.folder else None
+    backend = get_backend(job.place)
+    folder = job.folder if backend.shares_file_system and job.folder else None
     with ChildGuard() as guard, contextlib.closing(Output(run, job.name)) as output:
         process = guard.start(backend.command_line(job), keeps_output=True, cwd=folder, env=_environment(store, job))
         reason = _follow(store, job, guard, process, output)
@@ -99,7 +101,7 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     )  # the command received the signal too, so its exit status is meaningless
     if reason:
         backend.make_sure_it_ended(job, after_grace=True)
-        return {CUT_OFF: INTERRUPTED, BY_REQUEST: CANCELLED}.get(reason, FAILED), None, reason
+        return {CUT_OFF: INTERRUPTED, CANCELLED_REASON: CANCELLED}.get(reason, FAILED), None, reason
     if status == NOT_FOUND and output.last.startswith("cannot be run"):
         return FAILED, status, f"{job.command[0]}: {output.last}"
     return (DONE, status, "") if status == 0 else (FAILED, status, f"exit status {status}: {output.last}".rstrip(": "))
@@ -122,7 +124,7 @@ def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen
         if process.poll() is not None:  # the command has exited, but a child still holds the pipe open
             deadline = min(deadline, now + LEFTOVER_GRACE_S)
         elif reason := _termination_reason(store, job, now - began):
-            deadline = now + place_of(job.place).ask_to_end(job, process)
+            deadline = now + get_backend(job.place).ask_to_end(job, process)
     process.wait()
     if not reason and _is_group_alive(process.pid):
         guard.ask_to_end(process)
@@ -153,23 +155,23 @@ def _environment(store: Store, job: Job) -> dict[str, str]:
 
     Jobs over ssh use this process's environment instead, because the saved ssh agent may be gone.
     """
-    backend = place_of(job.place)
-    saved_env = store.environment(job.id) if backend.has_our_folders else None
+    backend = get_backend(job.place)
+    saved_env = store.environment(job.id) if backend.shares_file_system else None
     overrides = {"PYTHONUNBUFFERED": "1"}  # what is printed should be seen at once
     if job.cards:
         overrides["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, job.cards))
     base_env = dict(os.environ) if saved_env is None else saved_env
-    return without_lost_ones(base_env, is_elsewhere=not backend.is_here) | overrides
+    return without_lost_ones(base_env, is_elsewhere=not backend.is_local) | overrides
 
 
 def _termination_reason(store: Store, job: Job, seconds: float) -> str:
     """Return the reason to terminate a running job, or "" if it should continue."""
     with contextlib.suppress(sqlite3.OperationalError):  # if the database is locked, the next poll tries again
         if store.job(job.id).state != RUNNING:
-            return BY_REQUEST
+            return CANCELLED_REASON
     if _signals:
         return CUT_OFF
-    if job.limit_s and seconds > job.limit_s and not place_of(job.place).keeps_limits:
+    if job.limit_s and seconds > job.limit_s and not get_backend(job.place).enforces_time_limit:
         return f"it took longer than {job.limit_s:g} s"
     return ""
 

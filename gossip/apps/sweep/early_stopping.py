@@ -11,11 +11,11 @@ import statistics
 from collections.abc import Iterable, Sequence
 
 EVALUATIONS = 12  # evaluations per trial, evenly spaced; the last one is at its end
-FIRST_JUDGED = EVALUATIONS // 3  # the first evaluation after which a trial may be stopped
+EVALUATIONS_MIN = EVALUATIONS // 3  # the first evaluation after which a trial may be stopped
 OTHERS_MIN = 4  # other trials needed for a meaningful median
 
 
-def why_give_up(curve: Sequence[float], other_curves: Iterable[Sequence[float]]) -> str:
+def early_stop_reason(curve: Sequence[float], other_curves: Iterable[Sequence[float]]) -> str:
     """Return the reason to stop a trial now, or "" if it should continue.
 
     Args:
@@ -23,7 +23,7 @@ def why_give_up(curve: Sequence[float], other_curves: Iterable[Sequence[float]])
         other_curves: The accuracies of trials with other hyperparameters, of any length.
     """
     evaluations = len(curve)
-    if not FIRST_JUDGED <= evaluations < EVALUATIONS:
+    if not EVALUATIONS_MIN <= evaluations < EVALUATIONS:
         return ""
     other_bests = [max(accuracies[:evaluations]) for accuracies in other_curves if len(accuracies) >= evaluations]
     if len(other_bests) < OTHERS_MIN:

@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
-from gossip.apps.sweep.ranking import Progress, progress_of
+from gossip.apps.sweep.ranking import Progress, progress_from_record
 from gossip.apps.sweep.space import Point
-from gossip.apps.sweep.trials import Base, base_from_json, key_of
+from gossip.apps.sweep.trials import Base, base_from_json, trial_key
 from gossip.errors import SpecError, cause, writing_to
 from gossip.observe import strict_json, sync, write_atomically
 from gossip.runs import RunLock
@@ -36,7 +36,7 @@ class SweepFolder:
     # Whether promotion adds train.scaling; False for sweeps begun before 0.4.0, to keep their output unchanged.
     adds_scaling: bool = True
 
-    def keep(self, points: list[Point]) -> list[tuple[int, Point]]:
+    def add_points(self, points: list[Point]) -> list[tuple[int, Point]]:
         """Add a row for each new point, save the sweep, and return the rows of `points`.
 
         Raises:
@@ -61,7 +61,7 @@ class SweepFolder:
             file.write(strict_json(trial.record()).encode() + b"\n")
             file.flush()
             sync(file.fileno())
-        self.records[key_of(trial.point, trial.seed)] = trial
+        self.records[trial_key(trial.point, trial.seed)] = trial
 
     def close(self) -> None:
         if self._lock is not None:
@@ -117,8 +117,8 @@ def _read_records(path: Path) -> dict[str, Progress]:
     records = {}
     for line in path.read_bytes().splitlines() if path.exists() else []:
         with contextlib.suppress(ValueError, msgspec.ValidationError):
-            trial = progress_of(parse_json(line))
-            records[key_of(trial.point, trial.seed)] = trial
+            trial = progress_from_record(parse_json(line))
+            records[trial_key(trial.point, trial.seed)] = trial
     return records
 
 

@@ -59,7 +59,7 @@ class Pool:
         worker.trial = trial
         worker.send(asdict(trial))
 
-    def give_up(self, trial: Trial) -> None:
+    def stop_trial(self, trial: Trial) -> None:
         """Stop a trial before its next step. Nothing happens if it has ended."""
         for worker in self._workers.values():
             if worker.trial == trial:

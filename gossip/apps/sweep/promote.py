@@ -20,7 +20,7 @@ from gossip.spec.experiment import INSTEAD_OF
 PATHS = (("data", "recipe"), ("model", "init"))  # keys whose values are paths relative to the experiment file
 
 
-def promoted(base: Base, point: Point, out: Path, *, adds_scaling: bool = False) -> tuple[str, bool]:
+def promoted_spec(base: Base, point: Point, out: Path, *, adds_scaling: bool = False) -> tuple[str, bool]:
     """Return the experiment file with a trial's hyperparameters filled in.
 
     Args:
@@ -51,7 +51,7 @@ def promoted(base: Base, point: Point, out: Path, *, adds_scaling: bool = False)
         _set(table, key, value)
     # Experiments are read with tomllib. If it reads tomlkit's output differently, drop the comments instead.
     with contextlib.suppress(TOMLKitError, tomllib.TOMLDecodeError):
-        text = edited(base.text, changes)
+        text = edit_toml(base.text, changes)
         if tomllib.loads(text) == table:
             parse(text, out)
             return text, True
@@ -59,7 +59,7 @@ def promoted(base: Base, point: Point, out: Path, *, adds_scaling: bool = False)
     return experiment.to_toml(changes.get("data.recipe", ""), changes.get("model.init", "")), False
 
 
-def edited(text: str, changes: Mapping[str, Any]) -> str:
+def edit_toml(text: str, changes: Mapping[str, Any]) -> str:
     """Set dotted keys such as "train.batch" in TOML text, keeping comments and layout. Line ends become LF.
 
     Raises:

@@ -37,7 +37,7 @@ class Progress(msgspec.Struct, rename={"number": "trial", "state": "end", "accur
         return msgspec.to_builtins(self) | {"accuracy": self.accuracies[-1] if self.accuracies else None}
 
 
-def progress_of(record: Mapping[str, Any]) -> Progress:
+def progress_from_record(record: Mapping[str, Any]) -> Progress:
     """Parse a record from trials.jsonl. Raises msgspec.ValidationError if it is malformed."""
     return msgspec.convert(record, Progress)
 

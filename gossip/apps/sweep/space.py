@@ -28,7 +28,7 @@ DIGITS = 3  # significant digits of drawn numbers; more would be meaningless, an
 _NO_EFFECT = "changes nothing there"
 # Keys that cannot be swept, and why. A trial is one node that trains alone, on all shards, for a fixed number of
 # samples.
-REFUSED = {
+UNSWEEPABLE_KEYS = {
     "seed": "give --seeds N to train every trial with N seeds",
     "name": _NO_EFFECT,
     "owner": _NO_EFFECT,
@@ -44,7 +44,7 @@ REFUSED = {
     "train.early_stop_after": "a trial ends after its samples, or early with --stop-early",
     "train.plateau": "a trial ends after its samples, or early with --stop-early",
 }
-REFUSED_SECTIONS = ("exchange", "node")
+UNSWEEPABLE_SECTIONS = ("exchange", "node")
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,16 +146,16 @@ def _read_range(key: str, low: str, high: str) -> Range:
 def known_keys() -> list[str]:
     """Return every key that a sweep may change."""
     keys = [f"{name}.{key}" for name, kind in SECTIONS.items() for key in get_type_hints(kind)]
-    return [key for key in keys if key not in REFUSED and key.split(".")[0] not in REFUSED_SECTIONS]
+    return [key for key in keys if key not in UNSWEEPABLE_KEYS and key.split(".")[0] not in UNSWEEPABLE_SECTIONS]
 
 
 def _check_key(key: str, source: str = "--grid") -> None:
     if key in (valid_keys := known_keys()):
         return
-    if key in REFUSED:
-        raise SpecError(f"{source}: {key} cannot be swept: {REFUSED[key]}")
+    if key in UNSWEEPABLE_KEYS:
+        raise SpecError(f"{source}: {key} cannot be swept: {UNSWEEPABLE_KEYS[key]}")
     section, _, name = key.partition(".")
-    if section in REFUSED_SECTIONS and name in get_type_hints(SECTIONS[section]):
+    if section in UNSWEEPABLE_SECTIONS and name in get_type_hints(SECTIONS[section]):
         raise SpecError(f"{source}: {key} cannot be swept: a trial trains one node alone, so it {_NO_EFFECT}")
     by_name = {known_key.partition(".")[2]: known_key for known_key in valid_keys}
     suggestions = difflib.get_close_matches(key, valid_keys, n=1, cutoff=0.6)

@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from gossip.apps.sweep.early_stopping import EVALUATIONS, why_give_up
+from gossip.apps.sweep.early_stopping import EVALUATIONS, early_stop_reason
 from gossip.apps.sweep.folder import SweepFolder
 from gossip.apps.sweep.pool import Pool
 from gossip.apps.sweep.ranking import Progress, Row, ranking
-from gossip.apps.sweep.trial import samples_to_learn, validation_size
+from gossip.apps.sweep.trial import training_set_size, validation_size
 from gossip.apps.sweep.trials import Trial
 from gossip.platforms.signals import on_signals
 
@@ -71,8 +71,8 @@ class Sweep:
             "best": rows[0].number if rows[0].state == "finished" else None,
             "rows": [asdict(row) for row in rows],
             "validation_samples": validation_size(experiment),
-            "training_samples": samples_to_learn(experiment),
-            "samples": self.folder.base.budget_of(experiment),
+            "training_samples": training_set_size(experiment),
+            "samples": self.folder.base.sample_budget(experiment),
         }
 
     def run(self) -> None:
@@ -103,9 +103,9 @@ class Sweep:
         progress.accuracies.append(message["accuracy"])
         progress.loss, progress.samples = message["loss"], message["samples"]
         if self.stop_early and not progress.why:
-            progress.why = why_give_up(progress.accuracies, self._other_curves(trial))
+            progress.why = early_stop_reason(progress.accuracies, self._other_curves(trial))
             if progress.why:
-                self.pool.give_up(trial)
+                self.pool.stop_trial(trial)
         self.on_change(self, None)
 
     def _other_curves(self, trial: Trial) -> Iterator[list[float]]:

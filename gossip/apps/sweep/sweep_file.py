@@ -21,7 +21,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from gossip.apps.sweep.promote import edited
+from gossip.apps.sweep.promote import edit_toml
 from gossip.apps.sweep.space import Choices, Point, draw, grid, read_table, read_words
 from gossip.apps.sweep.trials import Base, check_points
 from gossip.data.sample import SAMPLE_EXPECTED
@@ -94,7 +94,7 @@ def read_sweep(
         model_changes = {key: value for key, value in points[0].items() if key.startswith("model.")}
         experiment = parse(text, path, model_changes | {"model.backbone": backbone})
         note = experiment.note
-        text = experiment.to_toml() if note else edited(text, {"model.backbone": experiment.model.backbone})
+        text = experiment.to_toml() if note else edit_toml(text, {"model.backbone": experiment.model.backbone})
     base = Base(text, path, changes, settings.get("samples", 0), points[0])
     check_points(base, points)
     return SweepRequest(

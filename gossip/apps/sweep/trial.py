@@ -84,7 +84,7 @@ def split(experiment: Experiment, dataset: Dataset) -> Split:
     return Split(Dataset(dataset.train_images, labels, images, labels[held_out], dataset.mean), train_indices)
 
 
-def samples_to_learn(experiment: Experiment) -> int:
+def training_set_size(experiment: Experiment) -> int:
     """Return the size of a trial's training set: data.sample of what the validation split leaves.
 
     Raises:
@@ -103,18 +103,18 @@ def budget(experiment: Experiment, original: Experiment) -> int:
     """
     recipe = original.recipe
     original_size = original.sample.size(recipe.train_samples, len(recipe.classes))
-    return max(1, round(experiment.train.samples * samples_to_learn(experiment) / original_size))
+    return max(1, round(experiment.train.samples * training_set_size(experiment) / original_size))
 
 
-def indices_to_learn(experiment: Experiment, data_split: Split, seed: int) -> NDArray[np.int64]:
+def training_set_indices(experiment: Experiment, data_split: Split, seed: int) -> NDArray[np.int64]:
     """Return the indices of a trial's training set. `seed` draws data.sample, and is the same for all trials."""
     labels = data_split.dataset.train_labels[data_split.train_indices]
     return data_split.train_indices[experiment.sample.take(labels, len(experiment.recipe.classes), seed)]
 
 
-def trainer_of(experiment: Experiment, data_split: Split, seed: int) -> Trainer:
+def build_trial_trainer(experiment: Experiment, data_split: Split, seed: int) -> Trainer:
     """Build the trainer for a trial. `seed` draws data.sample, and is the same for all trials."""
-    return lone_trainer(experiment, data_split.dataset, indices_to_learn(experiment, data_split, seed))
+    return lone_trainer(experiment, data_split.dataset, training_set_indices(experiment, data_split, seed))
 
 
 def run_trial(

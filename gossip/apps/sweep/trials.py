@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from gossip.apps.sweep.space import Point
-from gossip.apps.sweep.trial import budget, samples_to_learn
+from gossip.apps.sweep.trial import budget, training_set_size
 from gossip.errors import SpecError
 from gossip.spec import Experiment, parse
 from gossip.util.text import parse_toml
@@ -55,7 +55,7 @@ class Base:
         feature_experiment = compute_features(self.experiment({**self.first, **all_data}))
         return replace(self, changes={**self.changes, "data.recipe": feature_experiment.data.recipe, "data.sample": ""})
 
-    def budget_of(self, experiment: Experiment) -> int:
+    def sample_budget(self, experiment: Experiment) -> int:
         """Return the total number of samples that a trial processes."""
         return self.samples or budget(experiment, self._original_experiment())
 
@@ -92,10 +92,10 @@ class Trial:
     @property
     def key(self) -> str:
         """Identifies the trial in the sweep's folder: the same whenever the command runs."""
-        return key_of(self.point, self.seed)
+        return trial_key(self.point, self.seed)
 
 
-def key_of(point: Mapping[str, Any], seed: int) -> str:
+def trial_key(point: Mapping[str, Any], seed: int) -> str:
     return json.dumps([point, seed], sort_keys=True)
 
 
@@ -104,13 +104,13 @@ def check_points(base: Base, points: list[Point]) -> None:
     for point in points:
         experiment = base.experiment(point)
         try:
-            samples_to_learn(experiment)
+            training_set_size(experiment)
         except SpecError as error:
             raise SpecError(
                 f"{base.path}: data.sample = {experiment.data.sample!r}, less validation: {error}"
             ) from error
 
 
-def trials_of(rows: list[tuple[int, Point]], first_seed: int, seeds: int) -> list[Trial]:
+def list_trials(rows: list[tuple[int, Point]], first_seed: int, seeds: int) -> list[Trial]:
     """List all trials seed by seed, so that every row gets a first result early."""
     return [Trial(number, point, (first_seed + k) % 2**32) for k in range(seeds) for number, point in rows]

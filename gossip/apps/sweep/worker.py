@@ -16,7 +16,7 @@ import traceback
 from dataclasses import asdict
 from typing import Any, BinaryIO
 
-from gossip.apps.sweep.trial import Outcome, Split, TrialEvaluation, run_trial, split, trainer_of
+from gossip.apps.sweep.trial import Outcome, Split, TrialEvaluation, build_trial_trainer, run_trial, split
 from gossip.apps.sweep.trials import Base, Trial, base_from_json
 from gossip.data.store import load_dataset
 from gossip.errors import GossipError
@@ -56,14 +56,14 @@ def _serve() -> None:
 
 def _train(base: Base, trial: Trial, data_split: Split, stop_keys: list[str]) -> None:
     experiment = base.experiment(trial.point, trial.seed)
-    trainer = trainer_of(experiment, data_split, base.shared().seed)
+    trainer = build_trial_trainer(experiment, data_split, base.shared().seed)
     # Taken from the shared experiment, so that all trials are ranked by the same metric.
     is_balanced = base.shared().train.class_weights == "balanced"
 
     def report(result: TrialEvaluation | Outcome) -> None:
         _send(trial, asdict(result))
 
-    report(run_trial(trainer, base.budget_of(experiment), report, lambda: trial.key in stop_keys, is_balanced))
+    report(run_trial(trainer, base.sample_budget(experiment), report, lambda: trial.key in stop_keys, is_balanced))
 
 
 def _send(trial: Trial, message: dict[str, Any]) -> None:

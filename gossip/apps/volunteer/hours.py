@@ -19,14 +19,14 @@ class Hours(NamedTuple):
     begin: time
     end: time
 
-    def holds(self, now: datetime) -> bool:
+    def contains(self, now: datetime) -> bool:
         """Return whether the local time `now` is within the window."""
         if self.begin < self.end:
             return self.begin <= now.time() < self.end
         return now.time() >= self.begin or now.time() < self.end
 
 
-def hours_of(text: str) -> Hours:
+def parse_hours(text: str) -> Hours:
     """Parse a time window such as "22-7" or "18:30-23". Raises SpecError if it is invalid."""
     match = re.fullmatch(rf"\s*{_TIME}\s*[-–]\s*{_TIME}\s*", text, re.ASCII)
     if match is not None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import psutil
 
-from gossip.apps.volunteer.power_and_network import FULL_REPORTS
+from gossip.apps.volunteer.power_and_network import SATURATED_REPORTS
 from gossip.apps.volunteer.runs import OpenRun
 from gossip.apps.volunteer.status import State
 from gossip.apps.volunteer.traffic import Meter, TrafficLog
@@ -25,11 +25,11 @@ from gossip.process.attached import AttachedProcesses, tell
 from gossip.process.processes import error_in, last_lines
 
 LEAVE_WITHIN_S = 15.0  # a node needs 2 s plus the time to save its model; killing it loses a minute's work
-GOODBYE_S = 0.5  # time for a finished node to send its last messages
-ALONE_S = 600.0  # a node without any peer for this long gives up on the run
+EXIT_GRACE_S = 0.5  # time for a finished node to send its last messages
+ALONE_TIMEOUT_S = 600.0  # a node without any peer for this long gives up on the run
 # The shorter timeout for a node that resumes without a ticket, since its run may have ended or moved meanwhile.
-UNMET_S = 30.0
-FINISHED_BEFORE = 3  # the node's exit status if the run in its folder has already finished
+FIRST_PEER_TIMEOUT_S = 30.0
+EXIT_ALREADY_FINISHED = 3  # the node's exit status if the run in its folder has already finished
 
 
 class Launch(NamedTuple):
@@ -71,9 +71,11 @@ class NodeProcess:
         self.is_training = False
         self.is_paused = False  # by the run's owner
         self.began_at = time.perf_counter()
-        self.queues_s = deque[float](maxlen=FULL_REPORTS)  # queueing delay of our connection, in its latest reports
-        self._alone_timeout_s = ALONE_S if use_long_timeout else UNMET_S
-        self.why_left = ""  # "" until it is asked to leave
+        self.queue_delays_s = deque[float](
+            maxlen=SATURATED_REPORTS
+        )  # queueing delay of our connection, in its latest reports
+        self._alone_timeout_s = ALONE_TIMEOUT_S if use_long_timeout else FIRST_PEER_TIMEOUT_S
+        self.leave_reason = ""  # "" until it is asked to leave
         self.result: Event = {}
         self._peer_seen_at = 0.0  # when it last knew of another member
         self._log, self._traffic_log, self._kill_at = run_dir.with_suffix(".log"), traffic_log, 0.0
@@ -98,9 +100,9 @@ class NodeProcess:
             case "status":
                 self.is_training = event["phase"] in ("training", "settling", "paused")
                 self.is_paused = event["phase"] == "paused"
-                self.queues_s.append(event.get("queue_s", 0.0))
+                self.queue_delays_s.append(event.get("queue_s", 0.0))
                 if event["members"] > 1:
-                    self._alone_timeout_s = ALONE_S
+                    self._alone_timeout_s = ALONE_TIMEOUT_S
                 if event["members"] > 1 or not self.members:
                     self._peer_seen_at = time.perf_counter()
                 self.samples, self.members = event["samples"], event["members"]
@@ -108,12 +110,12 @@ class NodeProcess:
             case "finished":
                 # Everything is saved, so do not wait for Python's shutdown, which can take seconds on a busy machine.
                 self.result = event
-                self._kill_at = min(self._kill_at, time.perf_counter() + GOODBYE_S)
+                self._kill_at = min(self._kill_at, time.perf_counter() + EXIT_GRACE_S)
 
     def poll(self) -> None:
         """Count the node's traffic, and kill the node if it leaves too slowly. Call several times a second."""
         self._traffic_log.add(self.meter.poll(), date.today())
-        if self.why_left and time.perf_counter() > self._kill_at:
+        if self.leave_reason and time.perf_counter() > self._kill_at:
             self._process.kill()
 
     def on_exit(self) -> None:
@@ -125,8 +127,8 @@ class NodeProcess:
 
     def leave(self, reason: str) -> None:
         """Ask the node to save and leave, and set a deadline for killing it. Further calls do nothing."""
-        if not self.why_left:
-            self.why_left, self._kill_at = reason, time.perf_counter() + LEAVE_WITHIN_S
+        if not self.leave_reason:
+            self.leave_reason, self._kill_at = reason, time.perf_counter() + LEAVE_WITHIN_S
             self._throttle.end()
             give_time_to_leave(self.pid)
             with contextlib.suppress(PermissionError):  # on macOS, if it has just ended
@@ -134,7 +136,7 @@ class NodeProcess:
 
     @property
     def state(self) -> State:
-        if self.why_left:
+        if self.leave_reason:
             return "leaving"
         if self.is_paused:
             return "paused"
@@ -148,7 +150,7 @@ class NodeProcess:
     @property
     def is_over(self) -> bool:
         """Whether the run has reached its end; known once the process has ended."""
-        return self.result.get("outcome") in COMPLETED or self._process.returncode == FINISHED_BEFORE
+        return self.result.get("outcome") in COMPLETED or self._process.returncode == EXIT_ALREADY_FINISHED
 
     def exit_reason(self) -> str:
         """Return one sentence that explains why the node exited on its own."""

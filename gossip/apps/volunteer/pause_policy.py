@@ -12,7 +12,7 @@ from gossip.apps.volunteer.dbus import Call
 from gossip.apps.volunteer.hours import Hours
 from gossip.apps.volunteer.power_and_network import is_metered, on_battery
 from gossip.apps.volunteer.presence import IDLE_AFTER_S, Presence
-from gossip.apps.volunteer.traffic import BEGIN, SPARE, STOP_S, Cap, TrafficLog
+from gossip.apps.volunteer.traffic import LEAVING_TRAFFIC_S, RUNNING_MARGIN, START_MARGIN, Cap, TrafficLog
 
 
 class Pause(NamedTuple):
@@ -78,7 +78,7 @@ class PausePolicy:
 
     def _check_hours(self, now: datetime) -> Pause | None:
         hours = self._limits.hours
-        if hours is None or hours.holds(now):
+        if hours is None or hours.contains(now):
             return None
         return Pause("the time is not within --hours", f"{hours.begin:%H:%M}")
 
@@ -86,9 +86,11 @@ class PausePolicy:
         cap = self._limits.traffic
         if cap is None:
             return None
-        reserve_bytes = max(bytes_per_s * STOP_S, cap.bytes * (SPARE if is_running else BEGIN))
-        period_end = cap.next_begin(now.date())
-        if self._traffic_log.of(cap.period, now.date()).both + reserve_bytes >= cap.bytes:
+        reserve_bytes = max(
+            bytes_per_s * LEAVING_TRAFFIC_S, cap.bytes * (RUNNING_MARGIN if is_running else START_MARGIN)
+        )
+        period_end = cap.next_period_start(now.date())
+        if self._traffic_log.usage(cap.period, now.date()).total + reserve_bytes >= cap.bytes:
             self._capped_until = period_end
         if self._capped_until != period_end:  # != also ends the pause if a wrong clock was set back
             return None

@@ -18,10 +18,10 @@ NETWORK_MANAGER = "org.freedesktop.NetworkManager"
 METERED = {1: True, 2: False, 3: True, 4: False}  # yes, no, and two guesses (NMMetered); 0 is unknown
 # The queueing delay at which our connection counts as saturated. A node keeps its own queue at a quarter of this, so
 # the rest must be other traffic.
-FULL_S = 0.5
+SATURATED_DELAY_S = 0.5
 # The number of consecutive reports, one a second, that must show this delay. A single late answer from a busy peer
 # affects three (see queueing_delay.py).
-FULL_REPORTS = 5
+SATURATED_REPORTS = 5
 
 
 def on_battery(root: Path) -> bool | None:
@@ -50,9 +50,9 @@ def is_metered(call: Call) -> bool | None:
         return is_marked_metered()
 
 
-def is_full(queue_delays_s: Sequence[float]) -> bool:
+def is_saturated(queue_delays_s: Sequence[float]) -> bool:
     """Return whether the latest queueing delays show that other traffic saturates our connection."""
-    return len(queue_delays_s) >= FULL_REPORTS and min(queue_delays_s) >= FULL_S
+    return len(queue_delays_s) >= SATURATED_REPORTS and min(queue_delays_s) >= SATURATED_DELAY_S
 
 
 def _read_attribute(path: Path) -> str:

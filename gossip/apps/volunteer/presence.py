@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from gossip.apps.volunteer.dbus import Call, get
-from gossip.apps.volunteer.wayland import IdleNotice
+from gossip.apps.volunteer.wayland import WaylandIdleMonitor
 from gossip.apps.volunteer.x11 import since_x_input
 from gossip.platforms.desktop import since_system_input
 
@@ -92,7 +92,7 @@ class Presence:
         """
         self._root, self._system, self._session = root, system, session
         self._terminals = Terminals(root)
-        self._wayland = IdleNotice(runtime, IDLE_AFTER_S)
+        self._wayland = WaylandIdleMonitor(runtime, IDLE_AFTER_S)
         self.sees_desktop = False  # whether any source reports keyboard and mouse input
 
     def since_input(self, now: float) -> float | None:

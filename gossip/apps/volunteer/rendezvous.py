@@ -9,7 +9,7 @@ from pathlib import Path
 
 from gossip.apps.directory.client import contacts, is_url
 from gossip.apps.directory.contacts import Contact
-from gossip.apps.directory.entry import sha256_of
+from gossip.apps.directory.entry import experiment_digest
 from gossip.apps.volunteer.runs import OpenRun
 from gossip.errors import GossipError
 from gossip.net.tickets import SEEDS_MAX, parse_ticket
@@ -27,7 +27,7 @@ def report(address: str, key: str, run: OpenRun, run_dir: Path) -> None:
             contacts(address, run.entry_id, key, [Contact(swarm.address, swarm.key)])
 
 
-def by_other_members(address: str, key: str, run: OpenRun) -> OpenRun:
+def with_reported_contacts(address: str, key: str, run: OpenRun) -> OpenRun:
     """Return the run with a ticket for the members that recently reported their address, if there are any."""
     try:
         members = contacts(address, run.entry_id, key) if is_url(address) else []
@@ -43,11 +43,11 @@ def by_other_members(address: str, key: str, run: OpenRun) -> OpenRun:
     return replace(run, ticket=replace(parse_ticket(run.ticket), seeds=seeds).text())
 
 
-def is_as_published(run: OpenRun, run_dir: Path) -> bool:
+def has_published_experiment(run: OpenRun, run_dir: Path) -> bool:
     """Return whether the node received the experiment that the owner signed. A member could send another."""
     if not run.experiment_sha256:
         return True
     try:
-        return sha256_of(parse_json(RunFolder(run_dir).experiment().canonical())) == run.experiment_sha256
+        return experiment_digest(parse_json(RunFolder(run_dir).experiment().canonical())) == run.experiment_sha256
     except GossipError:
         return True  # the node reports a damaged folder itself

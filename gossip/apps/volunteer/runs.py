@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from gossip.apps.directory.choosing import HOURS, hours_saved
+from gossip.apps.directory.choosing import DEFAULT_HELP_HOURS, hours_saved
 from gossip.apps.directory.client import trainings
 from gossip.errors import NetworkError, SpecError, writing_to
 from gossip.net.tickets import parse_ticket
@@ -42,7 +42,7 @@ class OpenRun:
     is_over: bool = False  # the run has ended, or its owner has banned this machine
 
 
-def offered(
+def available_runs(
     address: str,
     key: str = "",
     say: Callable[[str], None] | None = None,
@@ -66,7 +66,7 @@ def offered(
         return [OpenRun(id=swarm, title=f"swarm {swarm[:8]}", ticket=address)]
     runs, now = [], time.time()
     for entry in trainings(address, key, say, on_received=on_received):
-        saving = hours_saved(entry, now, HOURS)
+        saving = hours_saved(entry, now, DEFAULT_HELP_HOURS)
         with contextlib.suppress(NetworkError):  # skip an entry with a damaged ticket
             if not entry.needs_own_data:  # overdue runs are included, since losing members can delay a run
                 metadata = {name: getattr(entry, name) for name in ("title", "ticket", "memory_bytes", "disk_bytes")}
@@ -81,7 +81,7 @@ def is_directory(address: str) -> bool:
     return re.fullmatch(r"\S*[./:]\S*", address) is not None or (0 < len(address) < NAME_MAX and Path(address).is_dir())
 
 
-def source_of(address: str) -> str:
+def run_source_id(address: str) -> str:
     """Identify a source of runs without revealing secrets: a directory's address, or a ticket's swarm id."""
     return address.partition("?")[0] if is_directory(address) else parse_ticket(address).swarm_id.hex()
 
@@ -102,7 +102,7 @@ def choose(candidates: Iterable[OpenRun], joined_runs: Iterable[OpenRun], memory
     return max(fitting, key=lambda run: (run.id in joined_ids, run.hours_saved), default=None)
 
 
-def room_missing(runs: Iterable[OpenRun], memory: int, disk: int) -> str:
+def describe_shortfall(runs: Iterable[OpenRun], memory: int, disk: int) -> str:
     """Return advice on how much memory or disk space to free for the run that comes closest to fitting."""
     smallest = min(runs, key=lambda run: max(run.memory_bytes - memory, 0) + max(run.disk_bytes - disk, 0))
     shortfalls = {"memory": smallest.memory_bytes - memory, "disk space": smallest.disk_bytes - disk}
@@ -115,22 +115,22 @@ class RunStore:
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def path_of(self, run: OpenRun) -> Path:
+    def run_path(self, run: OpenRun) -> Path:
         return self.path / run.id
 
     def show_title(self, run: OpenRun) -> None:
         """Save the run's title as its note on the board, where its name is only an id."""
         with contextlib.suppress(OSError):
-            if not marks(self.path_of(run)).get("note"):
-                mark(self.path_of(run), note=run.title)
+            if not marks(self.run_path(run)).get("note"):
+                mark(self.run_path(run), note=run.title)
 
     def forget_unless_trained(self, run: OpenRun) -> None:
-        if not RunFolder(self.path_of(run)).checkpoints.paths():
-            shutil.rmtree(self.path_of(run), ignore_errors=True)
+        if not RunFolder(self.run_path(run)).checkpoints.paths():
+            shutil.rmtree(self.run_path(run), ignore_errors=True)
 
-    def forget_ways_in(self, run: OpenRun) -> None:
+    def reset_network_options(self, run: OpenRun) -> None:
         """Clear the node's saved --meet, --open-port and --listen, so that the volunteer's current options apply."""
-        folder = RunFolder(self.path_of(run))
+        folder = RunFolder(self.run_path(run))
         with contextlib.suppress(SpecError):  # the node reports a damaged folder itself
             if self.has_joined(run) and (node_options := folder.notes().get("node")):
                 listen = node_options.get("listen", "")  # keep the port, because peers know it
@@ -138,7 +138,7 @@ class RunStore:
                 folder.note(node=node_options | {"meet": [], "open_port": None, "listen": listen})
 
     def has_joined(self, run: OpenRun) -> bool:
-        return (self.path_of(run) / "run.json").is_file()
+        return (self.run_path(run) / "run.json").is_file()
 
     def keep(self, run: OpenRun, source: str, *, is_over: bool = False) -> None:
         """Save a run's metadata. The ticket is omitted: it is a secret, and resuming needs only the run's folder.
@@ -156,7 +156,7 @@ class RunStore:
         with writing_to(path, "make room there"):
             write_atomically(path, strict_json(metadata).encode(), mode=0o600)
 
-    def begun(self, source: str) -> list[OpenRun]:
+    def joined_runs(self, source: str) -> list[OpenRun]:
         """Return the runs from this source that this machine has joined before, latest first."""
         runs = []
         for path in sorted(self.path.glob("*.json"), key=lambda path: path.stat().st_mtime, reverse=True):

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from gossip.apps.volunteer.hours import hours_of
+from gossip.apps.volunteer.hours import parse_hours
 from gossip.apps.volunteer.pause_policy import Limits
-from gossip.apps.volunteer.traffic import CAP_MIN, cap_of
+from gossip.apps.volunteer.traffic import CAP_MIN, parse_traffic_cap
 from gossip.errors import SpecError, writing_to
 from gossip.observe import strict_json, write_atomically
 from gossip.platforms.folders import user_state
@@ -58,7 +58,7 @@ class Settings:
             if not share:
                 raise SpecError(f"{self.cpu!r}: expected {SHARE_EXPECTED}, and more than 0")
             name = "--traffic"
-            traffic = cap_of(self.traffic) if self.traffic else None
+            traffic = parse_traffic_cap(self.traffic) if self.traffic else None
             if traffic is not None and traffic.bytes < CAP_MIN:
                 raise SpecError(f"{self.traffic!r}: joining alone can take more; expected {CAP_MIN / 1e6:g}MB at least")
             name = "--listen"
@@ -67,19 +67,19 @@ class Settings:
             if typed_endpoint(self.listen) == NONE and (self.open_port or set(self.meet) - {NONE}):
                 raise SpecError("none: --meet and --open-port need a node that listens; leave one of them out")
             name = "--hours"
-            hours = hours_of(self.hours) if self.hours else None
+            hours = parse_hours(self.hours) if self.hours else None
         except SpecError as error:
             raise SpecError(f"{name} {error}") from error
         return Limits(only_idle=self.when == "idle", share=share, traffic=traffic, hours=hours)
 
-    def save(self, folder: Path) -> None:
+    def keep(self, folder: Path) -> None:
         """Save the settings, readable only by the user because a ticket is a secret. Raises SpecError on failure."""
         path = folder / NAME
         with writing_to(path, "make room there"):
             write_atomically(path, strict_json(asdict(self), indent=1).encode(), mode=0o600)
 
 
-def kept_settings(folder: Path) -> Settings:
+def load_volunteer_settings(folder: Path) -> Settings:
     """Load the saved settings. Raises SpecError if they are missing or unreadable."""
     try:
         return Settings(**json.loads((folder / NAME).read_text(encoding="utf-8")))

@@ -44,7 +44,9 @@ class VolunteerStatus:
             case "joining":
                 return f'joining "{self.title}"'
             case "training":
-                return f'training "{self.title}" ' + (f"with {counted(peers, 'other')}" if peers > 0 else "alone")
+                return f'training "{self.title}" ' + (
+                    f"with {format_rounded_count(peers, 'other')}" if peers > 0 else "alone"
+                )
             case "paused":
                 return f'waiting: the owner has paused "{self.title}"'
             case "leaving":
@@ -58,16 +60,20 @@ class VolunteerStatus:
         if not self.samples:
             return ""
         run_suffix = "" if self.state in ("training", "paused", "over") else f' to "{self.title}"'
-        return f"added {counted(self.samples, 'sample')} and {counted(self.exchanges, 'exchange')}{run_suffix}"
+        return f"added {format_rounded_count(self.samples, 'sample')} and {format_rounded_count(self.exchanges, 'exchange')}{run_suffix}"
 
     def _traffic_text(self) -> str:
-        return f"sent {rounded(self.bytes_sent / MEGABYTE):,} MB this month" if self.bytes_sent >= MEGABYTE else ""
+        return (
+            f"sent {round_to_two_digits(self.bytes_sent / MEGABYTE):,} MB this month"
+            if self.bytes_sent >= MEGABYTE
+            else ""
+        )
 
 
-def rounded(number: float) -> int:
+def round_to_two_digits(number: float) -> int:
     """Round to two significant digits, for example 47,950 to 48,000."""
     return round(float(f"{number:.2g}") if number >= 100 else number)
 
 
-def counted(number: int, noun: str) -> str:
-    return f"{rounded(number):,} {noun}{'' if number == 1 else 's'}"
+def format_rounded_count(number: int, noun: str) -> str:
+    return f"{round_to_two_digits(number):,} {noun}{'' if number == 1 else 's'}"

@@ -15,11 +15,19 @@ from gossip.apps.directory.contacts import REFRESH_S
 from gossip.apps.volunteer.console import StatusConsole
 from gossip.apps.volunteer.node_process import Launch, NodeProcess
 from gossip.apps.volunteer.pause_policy import Pause, PausePolicy
-from gossip.apps.volunteer.power_and_network import is_full
-from gossip.apps.volunteer.rendezvous import by_other_members, is_as_published, report
-from gossip.apps.volunteer.runs import OpenRun, RunStore, choose, is_directory, offered, room_missing, source_of
+from gossip.apps.volunteer.power_and_network import is_saturated
+from gossip.apps.volunteer.rendezvous import has_published_experiment, report, with_reported_contacts
+from gossip.apps.volunteer.runs import (
+    OpenRun,
+    RunStore,
+    available_runs,
+    choose,
+    describe_shortfall,
+    is_directory,
+    run_source_id,
+)
 from gossip.apps.volunteer.status import State, VolunteerStatus
-from gossip.apps.volunteer.traffic import TrafficLog, Used
+from gossip.apps.volunteer.traffic import ByteCounts, TrafficLog
 from gossip.errors import GossipError
 from gossip.history import Event, parse_event
 from gossip.platforms.desktop import reload_time_zone
@@ -35,9 +43,9 @@ BACKOFF_S, BACKOFF_MAX_S = 60.0, 3600.0  # before a run that failed is tried aga
 UNLISTED_TRIES = 12  # these retries span hours, after which an unlisted run has probably ended
 WRONG_EXPERIMENT = "a member has sent an experiment other than the published one"
 REPORT_AFTER_S = 20.0  # delay before the first address report; by then the node knows whether it is reachable
-REPORT_BYTES = Used(3_000, 12_000)  # a generous estimate for one directory request with its TLS handshake
+REPORT_BYTES = ByteCounts(3_000, 12_000)  # a generous estimate for one directory request with its TLS handshake
 HEADERS_SHARE = 0.05  # overhead of a download for packet headers, and at most the same for acknowledgements
-SLOW_S = 60.0  # if joining takes longer than this, the user is told why
+SLOW_START_S = 60.0  # if joining takes longer than this, the user is told why
 NO_PAUSE = Pause("", "")
 
 
@@ -109,7 +117,7 @@ class Supervisor:
             self._show("resting", pause)
 
     def _explain_slow_start(self, node: NodeProcess) -> None:
-        if not (self._has_explained or node.members) and time.perf_counter() > node.began_at + SLOW_S:
+        if not (self._has_explained or node.members) and time.perf_counter() > node.began_at + SLOW_START_S:
             self._has_explained = True
             hint = ""
             if self.launch.has_lowest_priority:
@@ -121,11 +129,11 @@ class Supervisor:
         if node.is_training and node.members > 1 and is_url(self.address) and time.perf_counter() >= self._report_at:
             self._report_at = time.perf_counter() + REFRESH_S
             self.traffic_log.add(REPORT_BYTES, date.today())
-            args = self.address, self.key, node.run, self.store.path_of(node.run)
+            args = self.address, self.key, node.run, self.store.run_path(node.run)
             threading.Thread(target=report, args=args, name="report", daemon=True).start()
 
     def _pause_reason(self, now: datetime) -> Pause | None:
-        bytes_per_s = self.node.meter.per_s() if self.node else 0.0
+        bytes_per_s = self.node.meter.bytes_per_s() if self.node else 0.0
         return self.policy.pause_reason(now, bytes_per_s, is_running=self.node is not None) or self._backoff()
 
     def _backoff(self) -> Pause | None:
@@ -139,8 +147,8 @@ class Supervisor:
 
     def _show(self, state: State, pause: Pause = NO_PAUSE) -> None:
         """Show the state, with the counts of the current node, or else of the previous one."""
-        sent, received = self.traffic_log.of("month", date.today())
-        reason = self.node.why_left if self.node else pause.why
+        sent, received = self.traffic_log.usage("month", date.today())
+        reason = self.node.leave_reason if self.node else pause.why
         status = VolunteerStatus(state=state, bytes_sent=sent, bytes_received=received, why=reason, until=pause.until)
         if node := self.node or self._previous_node:
             status = replace(
@@ -155,15 +163,15 @@ class Supervisor:
         run = self._choose_run()
         if run is None:
             return
-        self.store.keep(run, source_of(self.address))
-        self.store.forget_ways_in(run)
+        self.store.keep(run, run_source_id(self.address))
+        self.store.reset_network_options(run)
         is_patient = bool(run.ticket) or run.id in self._failures
-        run_dir = self.store.path_of(run)
+        run_dir = self.store.run_path(run)
         self.node = NodeProcess(run, self._processes, run_dir, self.traffic_log, self.launch, is_patient)
 
     def _choose_run(self) -> OpenRun | None:
         """Return a previously joined run, which needs no directory, or else the directory's best run."""
-        joined_runs = self.store.begun(source_of(self.address))
+        joined_runs = self.store.joined_runs(run_source_id(self.address))
         resumable = [run for run in joined_runs if not run.is_over and run.id not in self._failures]
         if resumable:
             return resumable[0]
@@ -171,7 +179,7 @@ class Supervisor:
             self._show("looking")
         received: list[int] = []
         try:
-            listed_runs = offered(self.address, self.key, self.console.say, received.append)
+            listed_runs = available_runs(self.address, self.key, self.console.say, received.append)
         except GossipError as error:
             if not (joined_runs or self._has_read_directory):
                 raise
@@ -192,12 +200,12 @@ class Supervisor:
             # Alternate between the ticket's addresses and the reported ones, so that bad addresses in either cannot
             # lock us out.
             use_reported_contacts = self._failures.get(run.id, (0, 0.0))[0] % 2 == 1
-            return by_other_members(self.address, self.key, run) if use_reported_contacts else run
+            return with_reported_contacts(self.address, self.key, run) if use_reported_contacts else run
         listed_ids = {candidate.id for candidate in listed_runs}
         if run := self._retry_unlisted([candidate for candidate in joined_runs if candidate.id not in listed_ids]):
             return run
         if ready_runs:
-            self._wait(f"there is no room for any of {len(ready_runs)}: {room_missing(ready_runs, *free_bytes)}")
+            self._wait(f"there is no room for any of {len(ready_runs)}: {describe_shortfall(ready_runs, *free_bytes)}")
         elif unfinished_runs:
             next_s = min(self._failures[candidate.id][1] for candidate in unfinished_runs) - now
             self._wait("no open run can be joined now", min(RETRY_S, next_s))
@@ -212,7 +220,7 @@ class Supervisor:
     def _count_download(self, size: int) -> None:
         if size:
             headers = round(size * HEADERS_SHARE)
-            self.traffic_log.add(REPORT_BYTES.and_also(Used(headers, size + headers)), date.today())
+            self.traffic_log.add(REPORT_BYTES.plus(ByteCounts(headers, size + headers)), date.today())
 
     def _retry_unlisted(self, joined_runs: list[OpenRun]) -> OpenRun | None:
         """Return a joined run that is due for a retry. It may still be running although no directory lists it."""
@@ -242,13 +250,13 @@ class Supervisor:
             self._report_at = time.perf_counter() + REPORT_AFTER_S
         elif event["event"] == "started":
             self.store.show_title(self.node.run)
-            if not is_as_published(self.node.run, self.store.path_of(self.node.run)):
+            if not has_published_experiment(self.node.run, self.store.run_path(self.node.run)):
                 self.node.leave(WRONG_EXPERIMENT)
         elif event["event"] == "notice":
             self.console.say(event["line"])
         elif event["event"] == "meeting_point_lost":
             self.console.say(f"the meeting point {event['point']} cannot be reached: {event['why']}")
-        elif is_full(self.node.queues_s):
+        elif is_saturated(self.node.queue_delays_s):
             self._wait("the connection is saturated")
 
     def _on_exit(self) -> None:
@@ -256,25 +264,25 @@ class Supervisor:
         node, self.node = self.node, None
         self._previous_node = node
         node.on_exit()
-        if node.why_left == WRONG_EXPERIMENT:
+        if node.leave_reason == WRONG_EXPERIMENT:
             self.store.forget_unless_trained(node.run)
             self._on_failure(node)
         elif node.result.get("why") == BANNED:
             if not is_directory(self.address):
                 raise GossipError(f"{BANNED}; this machine can help other runs")
-            self.store.keep(node.run, source_of(self.address), is_over=True)
+            self.store.keep(node.run, run_source_id(self.address), is_over=True)
             self.console.say(f'"{node.run.title}": {BANNED}')
         elif node.is_over:
-            self.store.keep(node.run, source_of(self.address), is_over=True)
+            self.store.keep(node.run, run_source_id(self.address), is_over=True)
             self._show("over")
-        elif node.why_left in ("", ALONE):
+        elif node.leave_reason in ("", ALONE):
             self._on_failure(node)
         elif node.members > 1:
             self._failures.pop(node.run.id, None)
 
     def _on_failure(self, node: NodeProcess) -> None:
         """Schedule a retry with a new ticket and exponential back-off, after the node failed or found no peers."""
-        reason = node.why_left or node.exit_reason()
+        reason = node.leave_reason or node.exit_reason()
         if not is_directory(self.address) and not node.is_training and not self.store.has_joined(node.run):
             raise GossipError(reason)
         if time.perf_counter() > node.began_at + BACKOFF_MAX_S:  # it ran for a long time, so the backoff starts over

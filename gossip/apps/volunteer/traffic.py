@@ -19,11 +19,11 @@ from gossip.runs.early_traffic import EarlyTraffic
 from gossip.spec.units import bytes_of
 
 EXPECTED = 'a size for each month or day, such as "5GB/month" or "200MB/day"'
-STOP_S = 3.0  # seconds of traffic that a node may still cause while it leaves
-SPARE = 0.002  # share of a cap that is kept as a margin
-BEGIN = 0.02  # share of a cap that must be left to start a node; with less, joining alone could use it up
+LEAVING_TRAFFIC_S = 3.0  # seconds of traffic that a node may still cause while it leaves
+RUNNING_MARGIN = 0.002  # share of a cap that is kept as a margin
+START_MARGIN = 0.02  # share of a cap that must be left to start a node; with less, joining alone could use it up
 CAP_MIN = 5e6  # bytes
-KEPT_DAYS = 62
+RETENTION_DAYS = 62
 WRITE_EVERY_S = 10.0
 UNWRITTEN_MAX = 10_000_000  # at most this many counted bytes are lost in a power cut
 
@@ -34,13 +34,13 @@ class Cap(NamedTuple):
     bytes: float
     period: Literal["month", "day"]
 
-    def next_begin(self, today: date) -> datetime:
+    def next_period_start(self, today: date) -> datetime:
         """Return the start of the next period."""
         last = today if self.period == "day" else today.replace(day=calendar.monthrange(today.year, today.month)[1])
         return datetime.combine(last + timedelta(days=1), datetime.min.time())
 
 
-def cap_of(text: str) -> Cap:
+def parse_traffic_cap(text: str) -> Cap:
     """Parse a traffic cap such as "5GB/month". Raises SpecError if it is invalid."""
     size, _, period = text.partition("/")
     if period.strip() in ("", "month", "day"):
@@ -49,18 +49,18 @@ def cap_of(text: str) -> Cap:
     raise SpecError(f"{text!r}: expected {EXPECTED}")
 
 
-class Used(NamedTuple):
+class ByteCounts(NamedTuple):
     """Bytes on the wire, packet headers included."""
 
     sent: int = 0
     received: int = 0
 
     @property
-    def both(self) -> int:
+    def total(self) -> int:
         return self.sent + self.received
 
-    def and_also(self, other: Used) -> Used:
-        return Used(self.sent + other.sent, self.received + other.received)
+    def plus(self, other: ByteCounts) -> ByteCounts:
+        return ByteCounts(self.sent + other.sent, self.received + other.received)
 
 
 class TrafficLog:
@@ -69,11 +69,11 @@ class TrafficLog:
     def __init__(self, path: Path) -> None:
         """Load the log. A damaged file is renamed, and an unreadable one raises SpecError."""
         self._path, self._write_at, self._unwritten = path, 0.0, 0
-        self._days: dict[str, Used] = {}
+        self._days: dict[str, ByteCounts] = {}
         try:
             saved_days = json.loads(path.read_text(encoding="utf-8"))
             self._days = {  # version 0.3.0 may have left a negative count
-                str(date.fromisoformat(day)): Used(max(0, int(sent)), max(0, int(received)))
+                str(date.fromisoformat(day)): ByteCounts(max(0, int(sent)), max(0, int(received)))
                 for day, (sent, received) in saved_days.items()
             }
         except FileNotFoundError:
@@ -83,24 +83,24 @@ class TrafficLog:
         except (ValueError, TypeError, AttributeError):
             path.replace(path.with_suffix(".damaged"))
 
-    def add(self, traffic: Used, today: date) -> None:
-        if not traffic.both:
+    def add(self, traffic: ByteCounts, today: date) -> None:
+        if not traffic.total:
             return
-        self._days[str(today)] = self._days.get(str(today), Used()).and_also(traffic)
-        self._unwritten += traffic.both
+        self._days[str(today)] = self._days.get(str(today), ByteCounts()).plus(traffic)
+        self._unwritten += traffic.total
         if time.perf_counter() >= self._write_at or self._unwritten >= UNWRITTEN_MAX:
             self.write()
 
-    def of(self, period: Literal["month", "day"], today: date) -> Used:
+    def usage(self, period: Literal["month", "day"], today: date) -> ByteCounts:
         """Return the traffic of the current month or day."""
         date_prefix = str(today)[: 7 if period == "month" else 10]
         days = [traffic for day, traffic in self._days.items() if day.startswith(date_prefix)]
-        return Used(sum(traffic.sent for traffic in days), sum(traffic.received for traffic in days))
+        return ByteCounts(sum(traffic.sent for traffic in days), sum(traffic.received for traffic in days))
 
     def write(self) -> None:
         """Save the log. If that fails, for example on a full disk, counting continues in memory."""
         self._write_at, self._unwritten = time.perf_counter() + WRITE_EVERY_S, 0
-        self._days = dict(sorted(self._days.items())[-KEPT_DAYS:])
+        self._days = dict(sorted(self._days.items())[-RETENTION_DAYS:])
         with contextlib.suppress(OSError):
             write_atomically(self._path, strict_json(self._days).encode(), mode=0o600)
 
@@ -112,37 +112,37 @@ class Meter:
         """Create the meter for the node in `run_dir`, before that node starts."""
         self._early = EarlyTraffic(run_dir)
         self._early.request()
-        self._counted, self._has_status = Used(), False
+        self._counted, self._has_status = ByteCounts(), False
         self._recent: deque[tuple[float, float, int]] = deque(maxlen=5)  # (unix time, monotonic time, new bytes)
 
-    def on_event(self, event: Event) -> Used:
+    def on_event(self, event: Event) -> ByteCounts:
         """Return the traffic since the previous event. "line_sent" and "line_received" are totals on the wire."""
         if event["event"] == "started" and self._has_status:  # after a rollback the node counts from 0
-            self._counted = Used()
+            self._counted = ByteCounts()
         if "line_sent" not in event:
-            return Used()
+            return ByteCounts()
         if not self._has_status:
             self._has_status = True
             self._early.end()
-        return self._count(Used(event["line_sent"], event["line_received"]), float(event["t"]))
+        return self._count(ByteCounts(event["line_sent"], event["line_received"]), float(event["t"]))
 
-    def poll(self) -> Used:
+    def poll(self) -> ByteCounts:
         """Return the new traffic of a node that is still downloading its data, and writes no events yet."""
-        return Used() if self._has_status else self._count(Used(*self._early.read()), time.time())
+        return ByteCounts() if self._has_status else self._count(ByteCounts(*self._early.read()), time.time())
 
-    def close(self) -> Used:
+    def close(self) -> ByteCounts:
         """Return the uncounted traffic of a node that has exited."""
         last = self.poll()
         self._early.end()
         return last
 
-    def _count(self, total: Used, logged_at: float) -> Used:
-        delta = Used(max(0, total.sent - self._counted.sent), max(0, total.received - self._counted.received))
-        self._counted = self._counted.and_also(delta)
-        self._recent.append((logged_at, time.perf_counter(), delta.both))
+    def _count(self, total: ByteCounts, logged_at: float) -> ByteCounts:
+        delta = ByteCounts(max(0, total.sent - self._counted.sent), max(0, total.received - self._counted.received))
+        self._counted = self._counted.plus(delta)
+        self._recent.append((logged_at, time.perf_counter(), delta.total))
         return delta
 
-    def per_s(self) -> float:
+    def bytes_per_s(self) -> float:
         """Return the highest recent rate, in bytes per second.
 
         Each interval is the longer of its wall-clock and monotonic durations, because events may be read in a burst and

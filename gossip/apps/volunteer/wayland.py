@@ -40,7 +40,7 @@ class _UnsupportedError(Exception):
     """The compositor does not support idle notifications."""
 
 
-class IdleNotice:
+class WaylandIdleMonitor:
     """A subscription to the compositor's idle notifications. Connects as soon as a compositor runs."""
 
     def __init__(self, runtime: Path, after_s: float) -> None:

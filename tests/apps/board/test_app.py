@@ -16,7 +16,7 @@ from starlette.testclient import TestClient
 
 from gossip.apps.board.access import HEADER, board_key
 from gossip.apps.board.app import PAGE, Board, application
-from gossip.apps.board.watch import Watch, by_apprise
+from gossip.apps.board.watch import Watch, apprise_notifier
 from gossip.apps.queue.store import Store
 from gossip.apps.volunteer.notice import write_notice
 from gossip.apps.volunteer.settings import state_folder
@@ -290,7 +290,7 @@ def test_notification_error_names_the_proxy(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("apprise.Apprise.notify", lambda *_, **__: False)
     monkeypatch.setenv("https_proxy", "http://user:hunter2@proxy.invalid:3128")
     with pytest.raises(GossipError, match=r"(?i)the proxy proxy.invalid:3128 \(from https_proxy\)"):
-        by_apprise(["jsons://chat.invalid"])("title", "text")
+        apprise_notifier(["jsons://chat.invalid"])("title", "text")
 
 
 def test_watch_reports_finding_from_before_first_poll(tmp_path: Path) -> None:
@@ -323,15 +323,15 @@ def test_apprise_notifier_delivers_and_reports_errors() -> None:
     with HTTPServer(("127.0.0.1", 0), Server) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         address = f"json://127.0.0.1:{server.server_port}"
-        by_apprise([address])("a: finished", "accuracy 97.0%")
+        apprise_notifier([address])("a: finished", "accuracy 97.0%")
         server.shutdown()
     assert [(notification["title"], notification["message"]) for notification in notifications] == [
         ("a: finished", "accuracy 97.0%")
     ]
     with pytest.raises(GossipError, match=r"json://\.\.\. did not accept the message"):  # the server is gone
-        by_apprise([address])("a: finished", "accuracy 97.0%")
+        apprise_notifier([address])("a: finished", "accuracy 97.0%")
     with pytest.raises(SpecError, match=r"--tell pigeon://\.\.\.: no address that Apprise knows"):
-        by_apprise(["pigeon://secret@home"])
+        apprise_notifier(["pigeon://secret@home"])
 
 
 def test_a_run_that_is_over_has_no_forecast(client: TestClient, tmp_path: Path) -> None:

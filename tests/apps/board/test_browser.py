@@ -27,7 +27,7 @@ from tiny_backbone import install
 from gossip.apps.board.access import HEADER
 from gossip.apps.board.app import PAGE, application
 from gossip.apps.board.mistakes import examined
-from gossip.apps.board.models import for_browser
+from gossip.apps.board.models import serialize_model
 from gossip.apps.directory.page import page as directory_page
 from gossip.backbones import weights
 from gossip.models import portable
@@ -247,7 +247,7 @@ def test_browser_inference_matches_kernels(preset: str, browser: Any, tmp_path: 
     page.add_script_tag(path=PAGE / "network.js")
     probabilities = page.evaluate(
         "([model, pixels]) => Network.open(model)(pixels)",
-        [json.loads(json.dumps(for_browser(path))), image.ravel().tolist()],
+        [json.loads(json.dumps(serialize_model(path))), image.ravel().tolist()],
     )
     assert probabilities == pytest.approx(expected.tolist(), abs=2e-3)
 

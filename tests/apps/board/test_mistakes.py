@@ -73,7 +73,7 @@ def test_examiner_evaluates_in_a_subprocess(run: RunFolder) -> None:
     examiner = Examiner()
     assert examiner.poll(run.path, is_under_way=False) == {"is_working": True}
     report = wait_for_report(examiner, run.path)
-    assert len(report["mistakes"]) == mistakes.SHOWN and report["step"] is None
+    assert len(report["mistakes"]) == mistakes.MISTAKES_SHOWN and report["step"] is None
     assert sum(map(sum, report["confusion"])) == report["samples"] == find_recipe("glyphs").test_samples
     assert examiner.poll(run.path, is_under_way=False) == report
 
@@ -82,7 +82,7 @@ def test_active_run_is_evaluated_from_newest_checkpoint(run: RunFolder) -> None:
     """Checkpoints in the node folders of `gossip train` count too. Without any, there is nothing to evaluate."""
     x = run.load_model(build_model(run.experiment().layers, (0.5,), (1.0,)))
     run.model.unlink()
-    assert Examiner().poll(run.path, is_under_way=True) == {"is_working": False, "said": mistakes.NOT_YET}
+    assert Examiner().poll(run.path, is_under_way=True) == {"is_working": False, "said": mistakes.NO_CHECKPOINT_MESSAGE}
     assert Examiner().poll(run.path, is_under_way=False) == {"is_working": False, "said": ""}
     node = RunFolder(run.path / "nodes" / "n0")
     node.checkpoints.save(70, {"x": np.append(x, np.zeros(5, np.float32))}, {})
@@ -94,7 +94,7 @@ def test_report_does_not_download_missing_data(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
     monkeypatch.delenv("GOSSIP_DATA", raising=False)
     run = make_run(from_table({"data": {"recipe": "mnist"}, "model": {"preset": "mlp"}}), tmp_path / "run")
-    assert examined(run.path) == {"said": mistakes.NOT_HERE}
+    assert examined(run.path) == {"said": mistakes.NO_SAMPLES_MESSAGE}
     assert not (tmp_path / "empty").exists()
 
 

@@ -15,7 +15,7 @@ from starlette.testclient import TestClient
 
 from gossip.apps.board.access import HEADER
 from gossip.apps.board.app import PAGE, application
-from gossip.apps.board.models import for_browser
+from gossip.apps.board.models import serialize_model
 from gossip.commands.evaluate import predict_image
 from gossip.data.images import Fit, read_image
 from gossip.data.recipes import find_recipe
@@ -171,7 +171,7 @@ def test_tabular_model_rejects_pictures_and_exposes_columns(tmp_path: Path, monk
             DataError, match="was trained on the rows of a table, not on pictures; give it a table of new rows"
         ):
             predict()
-    browser_model = for_browser(run.path)
+    browser_model = serialize_model(run.path)
     assert browser_model["is_of_table"] and [name for name, _, _ in browser_model["columns"]] == ["pressure", "age"]
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "elsewhere"))
-    assert for_browser(run.path) == browser_model, "the column names must come from the model file"
+    assert serialize_model(run.path) == browser_model, "the column names must come from the model file"

@@ -13,7 +13,7 @@ from gossip.spec import load
 
 NOW = 1_800_000_000.0
 HOUR = 3600.0
-KEY, OTHER = OwnerKey(b"o" * 32), OwnerKey(b"x" * 32)
+KEY, OTHER_KEY = OwnerKey(b"o" * 32), OwnerKey(b"x" * 32)
 
 
 @cache
@@ -32,16 +32,16 @@ def entry(now: float = NOW, **changes: Any) -> Entry:
     return Entry(**defaults | changes)
 
 
-def said(unsigned_entry: Entry, key: OwnerKey = KEY) -> dict[str, Any]:
+def signed_dict(unsigned_entry: Entry, key: OwnerKey = KEY) -> dict[str, Any]:
     """Sign an entry and return it as a decoded JSON object."""
-    return json.loads(text(unsigned_entry, key))
+    return json.loads(signed_bytes(unsigned_entry, key))
 
 
-def text(unsigned_entry: Entry, key: OwnerKey = KEY) -> bytes:
+def signed_bytes(unsigned_entry: Entry, key: OwnerKey = KEY) -> bytes:
     return signed(unsigned_entry, json.loads(experiment()), key)
 
 
-def fill(folder: Path, *entries: Entry) -> None:
+def write_entries(folder: Path, *entries: Entry) -> None:
     """Sign the entries and write each to a file in the folder."""
     for number, unsigned_entry in enumerate(entries):
-        (folder / f"{number}.json").write_bytes(text(unsigned_entry))
+        (folder / f"{number}.json").write_bytes(signed_bytes(unsigned_entry))

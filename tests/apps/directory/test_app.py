@@ -11,7 +11,7 @@ from urllib.parse import urljoin
 
 import jsonschema
 import pytest
-from entries import HOUR, KEY, OTHER, entry, fill, said, text
+from entries import HOUR, KEY, OTHER_KEY, entry, signed_bytes, signed_dict, write_entries
 from starlette.testclient import TestClient
 
 from gossip.apps.directory.app import OPENAPI, application
@@ -42,7 +42,7 @@ def checked_request(client: TestClient, method: str, route: str, status: int, **
 def test_server_matches_openapi_spec(tmp_path: Path) -> None:
     """Exercises every documented route with every documented status, and nothing else."""
     now = time.time()
-    fill(tmp_path, entry(now, swarm="01" * 8, members=1, memory_bytes=9 * 10**9), entry(now, swarm="02" * 8))
+    write_entries(tmp_path, entry(now, swarm="01" * 8, members=1, memory_bytes=9 * 10**9), entry(now, swarm="02" * 8))
     client, covered = make_client(tmp_path), set()
 
     def request(method: str, route: str, status: int, **kwargs: Any) -> Any:
@@ -63,15 +63,15 @@ def test_server_matches_openapi_spec(tmp_path: Path) -> None:
     assert client.get(f"/{small_entry['configuration']}").json() == small_entry["experiment"]
     request("get", "/configuration/{id}.json", 200, path={"id": small})
     request("get", "/configuration/{id}.json", 404, path={"id": "x"})
-    assert request("post", "/list", 201, content=text(entry(now, title="New"), OTHER))["id"] == id_of(
-        OTHER.public, "ab" * 8
+    assert request("post", "/list", 201, content=signed_bytes(entry(now, title="New"), OTHER_KEY))["id"] == id_of(
+        OTHER_KEY.public, "ab" * 8
     )
     assert "New" in [item["title"] for item in client.get("/list").json()]
     request("post", "/list", 413, content=b"x" * 200_000)
     for refusal, content in (
-        ("changed", json.dumps(said(entry(now)) | {"title": "Mine"})),
-        ("forged", json.dumps(said(entry(now), OTHER) | {"id": small})),
-        ("old", text(entry(now - 2 * HOUR))),
+        ("changed", json.dumps(signed_dict(entry(now)) | {"title": "Mine"})),
+        ("forged", json.dumps(signed_dict(entry(now), OTHER_KEY) | {"id": small})),
+        ("old", signed_bytes(entry(now - 2 * HOUR))),
         ("unreadable", "{}"),
         ("no entry", "[]"),
     ):
@@ -122,7 +122,7 @@ def test_removed_entry_cannot_be_replayed(tmp_path: Path) -> None:
     """Resending the earlier entry must fail, and the removal must survive a restart."""
     client, now = make_client(tmp_path), time.time()
     for submitted_entry, status in ((entry(now), 201), (entry(now + 1, expires=REMOVED), 201), (entry(now), 400)):
-        assert client.post("/list", content=text(submitted_entry)).status_code == status
+        assert client.post("/list", content=signed_bytes(submitted_entry)).status_code == status
     assert client.get("/list").json() == make_client(tmp_path).get("/list").json() == []
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from entries import HOUR, NOW, entry
 
-from gossip.apps.directory.choosing import best, hours_saved
+from gossip.apps.directory.choosing import best_run_to_help, hours_saved
 
 
 def test_hours_saved_divides_help_among_members() -> None:
@@ -21,8 +21,8 @@ def test_best_run_fits_the_machine() -> None:
     needs_data = entry(id="c", members=1, needs_own_data=True)
     finished = entry(id="d", members=1, until=NOW)
     entries = [small, large, needs_data, finished]
-    assert best(entries, NOW) is large
-    assert best(entries, NOW, memory_bytes=4e9) is small
-    assert best(entries, NOW, disk_bytes=1e6) is None
-    assert best(entries, NOW + HOUR) is None, "all entries have expired"
-    assert best([], NOW) is None
+    assert best_run_to_help(entries, NOW) is large
+    assert best_run_to_help(entries, NOW, memory_bytes=4e9) is small
+    assert best_run_to_help(entries, NOW, disk_bytes=1e6) is None
+    assert best_run_to_help(entries, NOW + HOUR) is None, "all entries have expired"
+    assert best_run_to_help([], NOW) is None

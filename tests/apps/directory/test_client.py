@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 import pytest
 import uvicorn
-from entries import OTHER, entry, fill, text
+from entries import OTHER_KEY, entry, signed_bytes, write_entries
 
 from gossip.apps.directory.app import application
 from gossip.apps.directory.client import contacts, send, trainings
@@ -43,15 +43,15 @@ def serve_directory(folder: Path, key: str = "") -> Iterator[str]:
 
 def test_client_sends_and_lists_entries_with_a_key(tmp_path: Path) -> None:
     """The access key may be part of the URL or a separate argument."""
-    fill(tmp_path, entry(time.time()))
+    write_entries(tmp_path, entry(time.time()))
     with serve_directory(tmp_path, "secret") as address:
         assert [run.title for run in trainings(f"{address}/?key=secret")] == ["Camera traps"]
-        send(address, text(entry(time.time(), title="Another"), OTHER), key="secret")
+        send(address, signed_bytes(entry(time.time(), title="Another"), OTHER_KEY), key="secret")
         assert {run.title for run in trainings(address, key="secret")} == {"Camera traps", "Another"}
         with pytest.raises(NetworkError, match="wants its key"):
             trainings(address)
         with pytest.raises(NetworkError, match="old: its owner has not refreshed it"):
-            send(f"{address}/?key=secret", text(entry(0.0)))
+            send(f"{address}/?key=secret", signed_bytes(entry(0.0)))
 
 
 def test_response_is_not_held_back_by_delayed_ack(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_response_is_not_held_back_by_delayed_ack(tmp_path: Path) -> None:
 def test_static_site_is_readable_but_rejects_entries(tmp_path: Path) -> None:
     """The files are served by an ordinary web server."""
     now = time.time()
-    fill(tmp_path, entry(now))
+    write_entries(tmp_path, entry(now))
     store = EntryStore(tmp_path)
     store.rescan(now)
     write(store.entries, tmp_path / "site", now)
@@ -79,7 +79,7 @@ def test_static_site_is_readable_but_rejects_entries(tmp_path: Path) -> None:
         for suffix in ("", "/", "/index.html"):
             assert [run.title for run in trainings(address + suffix)] == ["Camera traps"]
         with pytest.raises(NetworkError, match=r"answers 501 .*; is this a directory's address"):
-            send(address, text(entry(now)))
+            send(address, signed_bytes(entry(now)))
 
 
 @contextlib.contextmanager
@@ -123,7 +123,7 @@ def test_wrong_address_gives_a_clear_error(tmp_path: Path) -> None:
             trainings(address)
         assert "secret" not in str(refusal.value)
         with pytest.raises(NetworkError, match="did not take the entry"):
-            send(address, text(entry(time.time())))
+            send(address, signed_bytes(entry(time.time())))
     with pytest.raises(NetworkError, match="cannot be reached"):
         trainings(address)
     with pytest.raises(SpecError, match="begins with http://"):
@@ -167,7 +167,7 @@ def test_an_entry_follows_a_redirect(tmp_path: Path, status: int) -> None:
         serve_directory(tmp_path) as address,
         serve(fixed_response_server(status, Location=f"{address}/list")) as old_address,
     ):
-        send(old_address, text(entry(time.time())))
+        send(old_address, signed_bytes(entry(time.time())))
         assert [run.title for run in trainings(old_address)] == ["Camera traps"]
 
 

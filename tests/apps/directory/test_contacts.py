@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip.apps.directory.contacts import CONTACTS_MAX, KEPT_S, Contact, Contacts
+from gossip.apps.directory.contacts import CONTACT_TTL_S, CONTACTS_MAX, Contact, Contacts
 from gossip.apps.directory.publishing import is_local
 from gossip.protocol.interface.routes import through
 
@@ -11,9 +11,9 @@ def test_contacts_are_capped_and_expire() -> None:
     """Anybody may report addresses, and members can leave without notice."""
     contacts, reported = Contacts(), [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
     contacts.add("a", reported, now=0.0)
-    assert contacts.of("a", 1.0) == reported[-CONTACTS_MAX:]
+    assert contacts.for_run("a", 1.0) == reported[-CONTACTS_MAX:]
     contacts.add("a", [reported[-3]], now=10.0)
-    assert contacts.of("a", KEPT_S) == [reported[-3]]
+    assert contacts.for_run("a", CONTACT_TTL_S) == [reported[-3]]
 
 
 def test_is_local_detects_private_addresses() -> None:

@@ -5,19 +5,19 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from entries import HOUR, KEY, NOW, OTHER, entry, said
+from entries import HOUR, KEY, NOW, OTHER_KEY, entry, signed_dict
 
 from gossip.apps.directory.entry import VALID_MAX_S, id_of, read_entry, refuse_expired
 from gossip.errors import PeerError
 
 
 def test_signed_entry_round_trips() -> None:
-    parsed = read_entry(said(entry()), NOW)
+    parsed = read_entry(signed_dict(entry()), NOW)
     assert parsed.id == id_of(KEY.public, "ab" * 8) and parsed.owner == KEY.public
     assert (parsed.title, parsed.memory_bytes, parsed.until) == ("Camera traps", 10**9, None)
 
 
-VALID, OTHER_OWNERS = said(entry()), said(entry(title="Mine"), OTHER)
+VALID, OTHER_OWNERS = signed_dict(entry()), signed_dict(entry(title="Mine"), OTHER_KEY)
 
 
 @pytest.mark.parametrize(
@@ -28,10 +28,10 @@ VALID, OTHER_OWNERS = said(entry()), said(entry(title="Mine"), OTHER)
         ("changed", VALID | {"signature": OTHER_OWNERS["signature"]}, 0),
         ("changed", VALID | {"more": 1}, 0),
         ("forged", OTHER_OWNERS | {"id": VALID["id"]}, 0),
-        ("forged", VALID | {"owner": OTHER.public}, 0),
+        ("forged", VALID | {"owner": OTHER_KEY.public}, 0),
         ("old", VALID, HOUR),
-        ("unreadable", said(entry(title="\x1b[2J")), 0),
-        ("unreadable", said(entry(expires=NOW + 2 * VALID_MAX_S)), 0),
+        ("unreadable", signed_dict(entry(title="\x1b[2J")), 0),
+        ("unreadable", signed_dict(entry(expires=NOW + 2 * VALID_MAX_S)), 0),
         ("unreadable", VALID | {"needs": 5}, 0),
         ("unreadable", VALID | {"signature": "?"}, 0),
         ("unreadable", VALID | {"description": "x" * 200_000}, 0),

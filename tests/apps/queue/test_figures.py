@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from gossip.apps.queue.figures import all_figures, finite
+from gossip.apps.queue.figures import parse_metrics, plottable_metrics
 
 
 @pytest.mark.parametrize(
@@ -76,14 +76,14 @@ from gossip.apps.queue.figures import all_figures, finite
     ],
 )
 def test_metrics_are_parsed_from_line(line: str, expected: dict[str, float]) -> None:
-    assert finite(all_figures(line)) == pytest.approx(expected)
+    assert plottable_metrics(parse_metrics(line)) == pytest.approx(expected)
 
 
 def test_only_the_training_loss_may_be_non_finite() -> None:
     """A non-finite loss cannot be plotted, but is kept because it shows that the run has failed."""
 
     def is_not_finite(line: str) -> bool:
-        return not math.isfinite(all_figures(line).get("loss", 0.0))
+        return not math.isfinite(parse_metrics(line).get("loss", 0.0))
 
     non_finite_lines = (
         "loss: nan",
@@ -104,7 +104,7 @@ def test_only_the_training_loss_may_be_non_finite() -> None:
 
 def test_heading_selects_the_data_split() -> None:
     """This is the format of PyTorch's quickstart tutorial."""
-    metrics = all_figures(" Accuracy: 70.1%, Avg loss: 0.8123 ", "Test Error: ")
+    metrics = parse_metrics(" Accuracy: 70.1%, Avg loss: 0.8123 ", "Test Error: ")
     assert metrics == pytest.approx({"accuracy": 0.701, "held_out_loss": 0.8123})
 
 
@@ -112,5 +112,5 @@ def test_parsing_a_long_line_takes_linear_time() -> None:
     """Progress bars and printed arrays produce very long lines. The queue parses up to 64 kB of each."""
     for part in ("a ", "loss ", "loss=", "acc=1/", "val loss: 0.1 ", "1,234,", "=", "loss=" + "1" * 500, "nan "):
         line, started_at = (part * 65_536)[:65_536], time.process_time()
-        all_figures(line, line)
+        parse_metrics(line, line)
         assert time.process_time() - started_at < 2.0, part

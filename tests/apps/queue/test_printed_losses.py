@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import pytest
 
-from gossip.apps.queue.figures import all_figures
+from gossip.apps.queue.figures import parse_metrics
 from gossip.apps.queue.printed_losses import PrintedLosses
 
 
@@ -16,7 +16,7 @@ def finding_kinds(lines: Iterable[str]) -> list[str]:
     """Feed a program's output to the monitor as the queue does, and return the kinds of its findings."""
     watch, findings = PrintedLosses(), []
     for number, line in enumerate(lines):
-        metrics = all_figures(line)
+        metrics = parse_metrics(line)
         findings += watch.on_line(line, metrics, metrics.get("step", number))
     return [finding.kind for finding in [*findings, *watch.on_end()]]
 

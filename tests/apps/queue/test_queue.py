@@ -114,7 +114,7 @@ def test_job_with_dead_supervisor_is_interrupted(queue: QueueHarness) -> None:
     queue.store.claim(job)
     queue.store.begin(job, os.getpid(), "another boot 1.00", "")
     assert queue.states(job) == [INTERRUPTED]
-    queue.store.again(job)
+    queue.store.requeue(job)
     assert queue.states(job) == [RUNNING]
 
 
@@ -162,7 +162,7 @@ def test_cancelled_job_holds_resources_until_it_exits(queue: QueueHarness) -> No
     assert queue.states(job) == [RUNNING]
     queue.store.cancel(job)
     assert queue.states(job, other_job) == [CANCELLED, WAITING]
-    queue.store.again(job)
+    queue.store.requeue(job)
     assert queue.states(job, other_job) == [WAITING, WAITING]
     queue.store.end(job, FAILED, why="cancelled")  # its supervisor says that it has ended
     assert queue.states(job, other_job) == [RUNNING, WAITING]
@@ -179,7 +179,7 @@ def test_set_priority_requires_a_waiting_job(queue: QueueHarness) -> None:
 def test_job_environment_is_kept_secret(queue: QueueHarness) -> None:
     """The environment may hold passwords, so it is hidden from the board and from other users."""
     job = queue.add(environment={"TOKEN": "hidden"})
-    assert "hidden" not in str(queue.store.job(job).shown())
+    assert "hidden" not in str(queue.store.job(job).to_dict())
     assert queue.store.environment(job) == {"TOKEN": "hidden"}
     assert is_private(queue.store.path)
 

@@ -6,37 +6,37 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.apps.sweep.early_stopping import EVALUATIONS, FIRST_JUDGED, OTHERS_MIN, why_give_up
+from gossip.apps.sweep.early_stopping import EVALUATIONS, EVALUATIONS_MIN, OTHERS_MIN, early_stop_reason
 
 # At the fourth evaluation, these curves are at 0.13, 0.23, 0.33, 0.43 and 0.53.
 OTHER_CURVES = [[0.1 * k + 0.01 * n for n in range(EVALUATIONS)] for k in range(1, 6)]
 
 
 def test_stop_reason_names_accuracy_and_median() -> None:
-    assert why_give_up([0.2] * 4, OTHER_CURVES) == "20.0% after 33%, where the median of 5 was 33.0%"
-    assert why_give_up([0.34] * 4, OTHER_CURVES) == ""
+    assert early_stop_reason([0.2] * 4, OTHER_CURVES) == "20.0% after 33%, where the median of 5 was 33.0%"
+    assert early_stop_reason([0.34] * 4, OTHER_CURVES) == ""
 
 
 def test_trial_is_compared_by_its_best_accuracy() -> None:
     """One bad evaluation is noise."""
-    assert why_give_up([0.1, 0.5, 0.4, 0.1], OTHER_CURVES) == ""
+    assert early_stop_reason([0.1, 0.5, 0.4, 0.1], OTHER_CURVES) == ""
 
 
 def test_trials_are_compared_at_the_same_evaluation() -> None:
     """Later results of other trials are ignored, and so are trials that have not got this far."""
     late_improvers = [[0.1] * 4 + [0.9] * 8] * 5
-    assert why_give_up([0.2] * 4, late_improvers) == ""
-    assert why_give_up([0.2] * 4, [accuracies[:3] for accuracies in OTHER_CURVES]) == ""
+    assert early_stop_reason([0.2] * 4, late_improvers) == ""
+    assert early_stop_reason([0.2] * 4, [accuracies[:3] for accuracies in OTHER_CURVES]) == ""
 
 
-@pytest.mark.parametrize("evaluations", [*range(FIRST_JUDGED), EVALUATIONS])
+@pytest.mark.parametrize("evaluations", [*range(EVALUATIONS_MIN), EVALUATIONS])
 def test_no_trial_is_stopped_before_a_third_or_at_the_end(evaluations: int) -> None:
-    assert why_give_up([0.0] * evaluations, OTHER_CURVES) == ""
+    assert early_stop_reason([0.0] * evaluations, OTHER_CURVES) == ""
 
 
 def test_stopping_needs_enough_other_trials() -> None:
-    assert why_give_up([0.0] * 6, OTHER_CURVES[-OTHERS_MIN + 1 :]) == ""
-    assert why_give_up([0.0] * 6, OTHER_CURVES[-OTHERS_MIN:]) != ""
+    assert early_stop_reason([0.0] * 6, OTHER_CURVES[-OTHERS_MIN + 1 :]) == ""
+    assert early_stop_reason([0.0] * 6, OTHER_CURVES[-OTHERS_MIN:]) != ""
 
 
 @given(
@@ -46,7 +46,7 @@ def test_stopping_needs_enough_other_trials() -> None:
 def test_rule_spares_the_best_and_stops_at_most_half(trials: list[list[float]], evaluations: int) -> None:
     """All trials are compared at the same evaluation."""
     is_stopped = [
-        bool(why_give_up(curve[:evaluations], [other for k, other in enumerate(trials) if k != number]))
+        bool(early_stop_reason(curve[:evaluations], [other for k, other in enumerate(trials) if k != number]))
         for number, curve in enumerate(trials)
     ]
     best = max(range(len(trials)), key=lambda number: max(trials[number][:evaluations]))

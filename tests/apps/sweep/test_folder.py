@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from gossip.apps.sweep.folder import open_folder, read_folder
-from gossip.apps.sweep.ranking import progress_of
-from gossip.apps.sweep.trials import Base, Trial, trials_of
+from gossip.apps.sweep.ranking import progress_from_record
+from gossip.apps.sweep.trials import Base, Trial, list_trials
 from gossip.errors import SpecError
 
 TEXT = '[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"  # small\n'
@@ -25,15 +25,15 @@ def base(tmp_path: Path, text: str = TEXT, samples: int = 0) -> Base:
 def test_reopening_keeps_records_and_skips_a_torn_line(tmp_path: Path) -> None:
     """After a crash during a write, that trial is repeated and the next record starts on a new line."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
-    folder.keep(POINTS)
-    folder.add(progress_of(RECORD))
+    folder.add_points(POINTS)
+    folder.add(progress_from_record(RECORD))
     folder.close()
     assert json.loads((tmp_path / "s" / "trials.jsonl").read_text()) == RECORD
     with (tmp_path / "s" / "trials.jsonl").open("a") as file:
         file.write('{"trial": 2, "point": {"train.ba')
     reopened = open_folder(tmp_path / "s", base(tmp_path))
     assert list(reopened.records) == [Trial(1, POINTS[0], 1).key]
-    reopened.add(progress_of(RECORD | {"trial": 2, "point": POINTS[1]}))
+    reopened.add(progress_from_record(RECORD | {"trial": 2, "point": POINTS[1]}))
     reopened.close()
     assert len(read_folder(tmp_path / "s").records) == 2
 
@@ -41,10 +41,10 @@ def test_reopening_keeps_records_and_skips_a_torn_line(tmp_path: Path) -> None:
 def test_extending_a_sweep_keeps_row_numbers(tmp_path: Path) -> None:
     """Somebody may have written down that trial 2 was good."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
-    assert folder.keep(POINTS) == [(1, POINTS[0]), (2, POINTS[1])]
+    assert folder.add_points(POINTS) == [(1, POINTS[0]), (2, POINTS[1])]
     folder.close()
     reopened = open_folder(tmp_path / "s", base(tmp_path))
-    assert reopened.keep([{"train.batch": 8}, POINTS[1]]) == [(2, POINTS[1]), (3, {"train.batch": 8})]
+    assert reopened.add_points([{"train.batch": 8}, POINTS[1]]) == [(2, POINTS[1]), (3, {"train.batch": 8})]
     reopened.close()
     assert read_folder(tmp_path / "s").base.text == TEXT
 
@@ -53,7 +53,7 @@ def test_extending_a_sweep_keeps_row_numbers(tmp_path: Path) -> None:
 def test_another_sweep_is_refused(tmp_path: Path, text: str, samples: int) -> None:
     """Trials of different experiments are not comparable, so they must not share a table."""
     folder = open_folder(tmp_path / "s", base(tmp_path))
-    folder.keep(POINTS)
+    folder.add_points(POINTS)
     folder.close()
     with pytest.raises(SpecError, match="another experiment, --sample or --samples; choose another --folder"):
         open_folder(tmp_path / "s", base(tmp_path, text, samples))
@@ -67,7 +67,7 @@ def test_changed_recipe_counts_as_a_different_sweep(tmp_path: Path) -> None:
     recipe.write_text(glyphs)
     text = TEXT.replace('"glyphs"', '"own.toml"')
     folder = open_folder(tmp_path / "s", base(tmp_path, text))
-    folder.keep(POINTS)
+    folder.add_points(POINTS)
     folder.close()
     recipe.write_text(glyphs.replace("seed = 1", "seed = 2"))
     with pytest.raises(SpecError, match="another experiment"):
@@ -92,18 +92,18 @@ def test_read_folder_rejects_missing_or_damaged_file(tmp_path: Path, content: st
 
 def test_every_row_has_its_first_seed_before_any_has_its_second() -> None:
     """This gives every row a first result early."""
-    trials = trials_of(list(enumerate(POINTS, 1)), first_seed=2**32 - 1, seeds=2)
+    trials = list_trials(list(enumerate(POINTS, 1)), first_seed=2**32 - 1, seeds=2)
     assert [(trial.number, trial.seed) for trial in trials] == [(1, 2**32 - 1), (2, 2**32 - 1), (1, 0), (2, 0)]
 
 
 def test_legacy_sweep_never_gains_adds_scaling(tmp_path: Path) -> None:
     folder = open_folder(tmp_path / "s", base(tmp_path))
-    folder.keep(POINTS)
+    folder.add_points(POINTS)
     folder.close()
     assert read_folder(tmp_path / "s").adds_scaling
     saved = json.loads((tmp_path / "s" / "sweep.json").read_text())
     (tmp_path / "s" / "sweep.json").write_text(json.dumps({key: saved[key] for key in ("identity", "base", "rows")}))
     reopened = open_folder(tmp_path / "s", base(tmp_path))
-    reopened.keep([{"train.batch": 8}])
+    reopened.add_points([{"train.batch": 8}])
     reopened.close()
     assert not read_folder(tmp_path / "s").adds_scaling

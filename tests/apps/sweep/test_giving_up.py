@@ -10,7 +10,7 @@ from gossip.apps.sweep.folder import open_folder
 from gossip.apps.sweep.pool import Pool
 from gossip.apps.sweep.ranking import Progress
 from gossip.apps.sweep.sweep import Sweep
-from gossip.apps.sweep.trials import Base, trials_of
+from gossip.apps.sweep.trials import Base, list_trials
 
 TRIALS = 100
 
@@ -21,8 +21,8 @@ def test_half_of_many_trials_finish(tmp_path: Path) -> None:
     random.Random(1).shuffle(rates)
     base = Base('[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n', tmp_path / "small.toml", {}, 0)
     folder = open_folder(tmp_path / "s", base)
-    rows = folder.keep([{"train.learning_rate": rate} for rate in rates])
-    trials = trials_of(rows, 1, 1)
+    rows = folder.add_points([{"train.learning_rate": rate} for rate in rates])
+    trials = list_trials(rows, 1, 1)
     sweep = Sweep(folder, rows, trials, Pool({}, 1, tmp_path), stop_early=True)
     outcomes = []
     for trial in trials:

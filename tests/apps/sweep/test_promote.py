@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.apps.sweep.promote import edited, promoted
+from gossip.apps.sweep.promote import edit_toml, promoted_spec
 from gossip.apps.sweep.sweep_file import read_sweep
 from gossip.apps.sweep.trials import Base
 from gossip.models.layers import preset_layers, resolve_layers
@@ -46,7 +46,7 @@ blocks = 0.25
 
 def promote(tmp_path: Path, text: str, point: dict[str, Any]) -> tuple[str, bool]:
     base = Base(text, tmp_path / "mine.toml", {"data.sample": "10%"})
-    return promoted(base, point, tmp_path / "best.toml", adds_scaling=True)
+    return promoted_spec(base, point, tmp_path / "best.toml", adds_scaling=True)
 
 
 def test_values_change_and_comments_stay(tmp_path: Path) -> None:
@@ -101,14 +101,14 @@ def test_comments_survive_any_toml_layout_and_encoding(tmp_path: Path, text: str
     (tmp_path / "mine.toml").write_text(text, encoding=encoding, newline=newline)
     base = read_sweep(tmp_path / "mine.toml", ("train.batch=8",), {}).base
     point = {"train.batch": 8, "train.momentum": 0.5, "model.layers": ["dense 10"], "data.sample": "5%"}
-    new_text, has_comments = promoted(base, point, tmp_path / "mine.toml")
+    new_text, has_comments = promoted_spec(base, point, tmp_path / "mine.toml")
     assert has_comments and "# mine" in new_text and "\r" not in new_text
     assert parse(new_text, base.path) == parse(text, base.path, point)
 
 
 def test_incorrect_edit_falls_back_to_a_generated_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The experiment is then written out in full, without comments."""
-    monkeypatch.setattr("gossip.apps.sweep.promote.edited", lambda text, changes: text)
+    monkeypatch.setattr("gossip.apps.sweep.promote.edit_toml", lambda text, changes: text)
     text, has_comments = promote(tmp_path, TEXT, {"train.batch": 8})
     assert not has_comments and parse(text, tmp_path / "x.toml").train.batch == 8
 
@@ -120,7 +120,7 @@ def test_recipe_path_is_made_relative_to_the_output(tmp_path: Path) -> None:
     (tmp_path / "here" / "own.toml").write_text(recipe)
     base = Base('[data]\nrecipe = "own.toml"  # ours\n[model]\npreset = "mlp"\n', tmp_path / "here" / "mine.toml")
     out = tmp_path / "there" / "best.toml"
-    text, has_comments = promoted(base, {"train.batch": 8}, out)
+    text, has_comments = promoted_spec(base, {"train.batch": 8}, out)
     out.write_text(text)
     assert has_comments and "# ours" in text and load(out).recipe.name == "glyphs"
 
@@ -137,7 +137,7 @@ def test_init_path_is_made_relative_to_the_output(tmp_path: Path) -> None:
     base = Base('[model]\npreset = "mlp"\ninit = "a.safetensors"  # ours\n', tmp_path / "here" / "mine.toml")
     out = tmp_path / "there" / "best.toml"
     for point, name in (({"train.batch": 8}, "a"), ({"model.init": "b.safetensors"}, "b")):
-        text, has_comments = promoted(base, point, out)
+        text, has_comments = promoted_spec(base, point, out)
         assert has_comments and f'init = "../here/{name}.safetensors"  # ours' in text
         assert parse(text, out).model.init == str(tmp_path / "here" / f"{name}.safetensors")
 
@@ -158,4 +158,4 @@ def test_edited_toml_parses_to_the_expected_values(changes: dict[str, Any], old:
     for key, value in changes.items():
         section, _, name = key.rpartition(".")
         (expected[section] if section else expected)[name] = value
-    assert tomllib.loads(edited(text, changes)) == expected
+    assert tomllib.loads(edit_toml(text, changes)) == expected

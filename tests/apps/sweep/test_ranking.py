@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossip.apps.sweep.ranking import Progress, progress_of, ranking
+from gossip.apps.sweep.ranking import Progress, progress_from_record, ranking
 
 ROWS = [(number, {"train.batch": number}) for number in range(1, 8)]
 
@@ -46,4 +46,4 @@ def test_row_averages_seeds_and_takes_the_worst_state() -> None:
 
 def test_trial_record_round_trips() -> None:
     progress = trial(3, "stopped", 0.1, 0.2, why="worse")
-    assert progress_of(progress.record()) == progress
+    assert progress_from_record(progress.record()) == progress

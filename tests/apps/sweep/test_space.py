@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip.apps.sweep.space import POINTS_MAX, REFUSED, Range, draw, grid, known_keys, read_table, read_words
+from gossip.apps.sweep.space import POINTS_MAX, UNSWEEPABLE_KEYS, Range, draw, grid, known_keys, read_table, read_words
 from gossip.errors import SpecError
 
 
@@ -75,7 +75,7 @@ def test_a_key_given_twice_is_refused() -> None:
 
 def test_sweepable_and_unsweepable_keys_are_disjoint() -> None:
     assert {"train.learning_rate", "train.momentum", "model.preset", "data.sample"} <= set(known_keys())
-    assert not set(known_keys()) & set(REFUSED)
+    assert not set(known_keys()) & set(UNSWEEPABLE_KEYS)
 
 
 def test_a_grid_is_every_combination_once() -> None:

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from gossip.apps.sweep.ranking import Progress, ranking
-from gossip.commands.sweep_console import SweepConsole, how_far, one_line
+from gossip.commands.sweep_console import SweepConsole, format_progress, format_result
 
 ROWS = [
     (1, {"train.learning_rate": 0.1, "model.preset": "mlp"}),
@@ -42,6 +42,8 @@ def test_the_best_is_on_top_and_reasons_are_below(width: int) -> None:
 
 def test_trial_result_and_progress_are_formatted_as_lines() -> None:
     """These lines replace the table when there is no terminal."""
-    assert one_line(TRIALS[1], with_seed=True) == "trial 2, learning_rate = 0.003, batch = 64, seed 1: 96.00%"
-    assert one_line(TRIALS[0], with_seed=False).startswith("trial 1, learning_rate = 0.1, preset = mlp: stopped (61.2%")
-    assert how_far(TRIALS[1]) == "trial 2 at 17% with 96.0%"
+    assert format_result(TRIALS[1], with_seed=True) == "trial 2, learning_rate = 0.003, batch = 64, seed 1: 96.00%"
+    assert format_result(TRIALS[0], with_seed=False).startswith(
+        "trial 1, learning_rate = 0.1, preset = mlp: stopped (61.2%"
+    )
+    assert format_progress(TRIALS[1]) == "trial 2 at 17% with 96.0%"

@@ -11,11 +11,11 @@ from gossip.apps.sweep.early_stopping import EVALUATIONS
 from gossip.apps.sweep.trial import (
     TrialEvaluation,
     budget,
-    indices_to_learn,
+    build_trial_trainer,
     run_trial,
-    samples_to_learn,
     split,
-    trainer_of,
+    training_set_indices,
+    training_set_size,
     validation_size,
 )
 from gossip.data.recipes import find_recipe
@@ -49,8 +49,8 @@ def test_validation_split_is_stratified_and_never_trained_on(tmp_path: Path, dat
     assert np.abs(validation_counts - train_counts / 10).max() <= 1
     for changes in ({}, {"data__sample": "10%"}, {"seed": 5, "data__sample": 600}):
         trial = experiment(tmp_path, **changes)
-        indices = indices_to_learn(trial, data_split, base.seed)
-        assert len(indices) == samples_to_learn(trial) and set(indices) <= set(data_split.train_indices)
+        indices = training_set_indices(trial, data_split, base.seed)
+        assert len(indices) == training_set_size(trial) and set(indices) <= set(data_split.train_indices)
 
 
 def test_split_keeps_the_mean_used_for_augmentation_padding(tmp_path: Path, dataset: Dataset) -> None:
@@ -60,7 +60,9 @@ def test_split_keeps_the_mean_used_for_augmentation_padding(tmp_path: Path, data
 def test_trials_with_other_seeds_train_on_the_same_samples(tmp_path: Path, dataset: Dataset) -> None:
     """Seeds should vary the initialisation and the batch order, not the training set."""
     data_split = split(experiment(tmp_path), dataset)
-    indices = [indices_to_learn(experiment(tmp_path, data__sample=500, seed=seed), data_split, 1) for seed in (1, 2)]
+    indices = [
+        training_set_indices(experiment(tmp_path, data__sample=500, seed=seed), data_split, 1) for seed in (1, 2)
+    ]
     assert np.array_equal(*indices)
 
 
@@ -79,7 +81,7 @@ def test_a_trial_is_evaluated_twelve_times_and_last_on_all_samples(tmp_path: Pat
 
     def train() -> tuple[list[TrialEvaluation], str, int]:
         evaluations: list[TrialEvaluation] = []
-        outcome = run_trial(trainer_of(base, data_split, 1), 12_010, evaluations.append, lambda: False)
+        outcome = run_trial(build_trial_trainer(base, data_split, 1), 12_010, evaluations.append, lambda: False)
         return evaluations, outcome.end, outcome.samples
 
     evaluations, end, samples = train()
@@ -92,25 +94,30 @@ def test_a_trial_is_evaluated_twelve_times_and_last_on_all_samples(tmp_path: Pat
 def test_a_budget_of_one_step_is_evaluated_once(tmp_path: Path, dataset: Dataset) -> None:
     base = experiment(tmp_path)
     evaluations: list[TrialEvaluation] = []
-    assert run_trial(trainer_of(base, split(base, dataset), 1), 1, evaluations.append, lambda: False).end == "finished"
+    assert (
+        run_trial(build_trial_trainer(base, split(base, dataset), 1), 1, evaluations.append, lambda: False).end
+        == "finished"
+    )
     assert [evaluation.is_last for evaluation in evaluations] == [True]
 
 
 def test_diverged_trial_returns_an_outcome(tmp_path: Path, dataset: Dataset) -> None:
     """Divergence is a valid result, not an error: the learning rate is too high."""
     base = experiment(tmp_path, train__learning_rate=100, model__preset="lenet", train__warmup=0)
-    outcome = run_trial(trainer_of(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: False)
+    outcome = run_trial(
+        build_trial_trainer(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: False
+    )
     assert outcome.end == "diverged" and 0 < outcome.samples < 120_000
 
 
 def test_trial_can_be_stopped_between_steps(tmp_path: Path, dataset: Dataset) -> None:
     base, stop_flags = experiment(tmp_path), iter([False, False, True])
     outcome = run_trial(
-        trainer_of(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: next(stop_flags)
+        build_trial_trainer(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: next(stop_flags)
     )
     assert (outcome.end, outcome.samples) == ("stopped", 64)
 
 
 def test_a_sample_larger_than_what_validation_leaves_is_refused(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="at most 10,800"):
-        samples_to_learn(experiment(tmp_path, data__sample=11_000))
+        training_set_size(experiment(tmp_path, data__sample=11_000))

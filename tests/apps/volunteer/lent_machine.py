@@ -12,12 +12,12 @@ from gossip.apps.directory.entry import Entry, signed
 from gossip.identity.owner import OwnerKey
 
 
-def nobody(*_: str) -> Any:
+def missing_bus(*_: str) -> Any:
     """Fail like a D-Bus call on a machine without a bus."""
     raise FileNotFoundError
 
 
-def bus(**replies: Any) -> Callable[..., Any]:
+def fake_bus(**replies: Any) -> Callable[..., Any]:
     """Return a fake bus that looks up its replies by the name of the method or property."""
 
     def ask(service: str, path: str, method: str, *args: str) -> Any:
@@ -29,7 +29,7 @@ def bus(**replies: Any) -> Callable[..., Any]:
     return ask
 
 
-def terminal(root: Path, name: str, used_s_ago: float, now: float | None = None) -> None:
+def type_at_terminal(root: Path, name: str, used_s_ago: float, now: float | None = None) -> None:
     """Simulate terminal input `used_s_ago` seconds ago, and program output just now, which must be ignored."""
     now = time.time() if now is None else now
     path = root / "dev" / name
@@ -38,7 +38,7 @@ def terminal(root: Path, name: str, used_s_ago: float, now: float | None = None)
     os.utime(path, (now - used_s_ago, now))
 
 
-def supply(root: Path, name: str, **properties: str) -> None:
+def add_power_supply(root: Path, name: str, **properties: str) -> None:
     """Create the sysfs files of a battery or charger."""
     folder = root / "sys/class/power_supply" / name
     folder.mkdir(parents=True, exist_ok=True)

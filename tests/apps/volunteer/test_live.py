@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lent_machine import nobody, publish, terminal
+from lent_machine import missing_bus, publish, type_at_terminal
 from namespaces import two_machines
 from paced import PACED
 from processes import GossipProcess, spec_text, wait_until
@@ -146,7 +146,9 @@ def test_a_node_reports_its_traffic_without_events(start: Start, tmp_path: Path)
     processes, launch = AttachedProcesses(), Launch(("--listen", LOOPBACK), False, PACED)
     try:
         node = NodeProcess(run, processes, tmp_path / "run", traffic_log, launch._replace(share=1 / available_cores()))
-        wait_until(lambda: node.poll() or all(traffic_log.of("month", date.today())), 60.0, "bytes in both directions")
+        wait_until(
+            lambda: node.poll() or all(traffic_log.usage("month", date.today())), 60.0, "bytes in both directions"
+        )
     finally:
         processes.kill()
 
@@ -181,22 +183,24 @@ def test_a_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_
 
     def press_a_key(supervisor: Supervisor) -> None:
         nodes.append(supervisor.node)
-        terminal(tmp_path, "pts/0", 0)
+        type_at_terminal(tmp_path, "pts/0", 0)
 
     def check_that_it_leaves(supervisor: Supervisor) -> None:
-        assert nodes[0].why_left == "you are using this machine"
+        assert nodes[0].leave_reason == "you are using this machine"
 
     def go_away(supervisor: Supervisor) -> None:
         assert not Path("/proc", str(nodes[0].pid)).exists()
-        terminal(tmp_path, "pts/0", 301)
+        type_at_terminal(tmp_path, "pts/0", 301)
 
     def supervise(user: ScriptedUser) -> None:
         traffic_log, launch = TrafficLog(tmp_path / "traffic.json"), Launch(("--listen", LOOPBACK), False, PACED)
-        policy = PausePolicy(Limits(only_idle=True), traffic_log, tmp_path, tmp_path, (nobody, nobody), user.say)
+        policy = PausePolicy(
+            Limits(only_idle=True), traffic_log, tmp_path, tmp_path, (missing_bus, missing_bus), user.say
+        )
         Supervisor(ticket, store, policy, traffic_log, user, launch=launch, on_round=user.poll).run()
         assert not user.script and user.statuses[-1].state == "over"
 
-    terminal(tmp_path, "pts/0", 900)
+    type_at_terminal(tmp_path, "pts/0", 900)
     store = RunStore(tmp_path / "runs")
     store.path.mkdir()
     supervise(

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lent_machine import bus, nobody, terminal
+from lent_machine import fake_bus, missing_bus, type_at_terminal
 
 from gossip.apps.volunteer.presence import (
     IDLE_AFTER_S,
@@ -23,7 +23,7 @@ from gossip.apps.volunteer.presence import (
     since_gnome_input,
     since_idle_hint,
 )
-from gossip.apps.volunteer.wayland import IdleNotice
+from gossip.apps.volunteer.wayland import WaylandIdleMonitor
 from gossip.apps.volunteer.x11 import since_x_input
 
 NOW = 1_800_000_000.0
@@ -33,18 +33,18 @@ NOW = 1_800_000_000.0
 def test_idle_time_uses_the_most_recent_terminal(tmp_path: Path) -> None:
     """A user may work over ssh while the desktop is idle."""
     assert Terminals(tmp_path).since_input(NOW) is None
-    terminal(tmp_path, "tty1", 9_000, NOW)
-    terminal(tmp_path, "pts/0", 700, NOW)
-    terminal(tmp_path, "pts/12", 2, NOW)
-    terminal(tmp_path, "pts/ptmx", 0, NOW)  # not a terminal, but read by every program that opens one
+    type_at_terminal(tmp_path, "tty1", 9_000, NOW)
+    type_at_terminal(tmp_path, "pts/0", 700, NOW)
+    type_at_terminal(tmp_path, "pts/12", 2, NOW)
+    type_at_terminal(tmp_path, "pts/ptmx", 0, NOW)  # not a terminal, but read by every program that opens one
     assert Terminals(tmp_path).since_input(NOW) == 2
 
 
 @pytest.mark.parametrize("jump_s", [-3_600, 3_600])
 @pytest.mark.posix("terminals in /dev")
 def test_idle_time_ignores_wall_clock_changes(tmp_path: Path, jump_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    terminal(tmp_path, "pts/0", 10, NOW)
-    presence = Presence(tmp_path, tmp_path, nobody, nobody)
+    type_at_terminal(tmp_path, "pts/0", 10, NOW)
+    presence = Presence(tmp_path, tmp_path, missing_bus, missing_bus)
     for elapsed_s, now in ((0.0, NOW), (100.0, NOW + 100 + jump_s)):
         monkeypatch.setattr("time.perf_counter", lambda elapsed_s=elapsed_s: elapsed_s)
         assert presence.since_input(now) == 10 + elapsed_s
@@ -52,22 +52,22 @@ def test_idle_time_ignores_wall_clock_changes(tmp_path: Path, jump_s: float, mon
 
 @pytest.mark.posix("terminals in /dev")
 def test_macos_idle_time_uses_terminals_and_ioreg(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    terminal(tmp_path, "ttys003", 40, NOW)
-    terminal(tmp_path, "ttys0", 0, NOW)  # an old kind of device, which no terminal program uses
-    assert Presence(tmp_path, tmp_path, nobody, nobody).since_input(NOW) == 40
+    type_at_terminal(tmp_path, "ttys003", 40, NOW)
+    type_at_terminal(tmp_path, "ttys0", 0, NOW)  # an old kind of device, which no terminal program uses
+    assert Presence(tmp_path, tmp_path, missing_bus, missing_bus).since_input(NOW) == 40
     monkeypatch.setattr("sys.platform", "darwin")
     monkeypatch.setattr("gossip.platforms.desktop.IOREG", ("echo", '  |   "HIDIdleTime" = 4500000000'))
-    presence = Presence(tmp_path, tmp_path, nobody, nobody)
+    presence = Presence(tmp_path, tmp_path, missing_bus, missing_bus)
     assert presence.since_input(NOW) == 4.5 and presence.sees_desktop
 
 
 def test_gnome_idle_time_is_converted_from_milliseconds() -> None:
-    assert since_gnome_input(bus(GetIdletime=301_500)) == 301.5
-    assert since_gnome_input(nobody) is None
+    assert since_gnome_input(fake_bus(GetIdletime=301_500)) == 301.5
+    assert since_gnome_input(missing_bus) is None
 
 
 def session(**properties: Any) -> Callable[..., Any]:
-    return bus(ListSessions=[("2", 1000, "ada", "seat0", "/org/freedesktop/login1/session/_32")], **properties)
+    return fake_bus(ListSessions=[("2", 1000, "ada", "seat0", "/org/freedesktop/login1/session/_32")], **properties)
 
 
 def test_logind_hint_is_used_only_if_the_desktop_sets_it() -> None:
@@ -78,18 +78,18 @@ def test_logind_hint_is_used_only_if_the_desktop_sets_it() -> None:
     assert since_idle_hint(session(Type="x11", IdleHint=False, IdleSinceHint=since_us), NOW) == 0
     assert since_idle_hint(session(Type="x11", IdleHint=False, IdleSinceHint=0), NOW) is None  # hint never set
     assert since_idle_hint(session(Type="tty", IdleHint=False, IdleSinceHint=since_us), NOW) is None
-    assert since_idle_hint(nobody, NOW) is None
+    assert since_idle_hint(missing_bus, NOW) is None
 
 
 @pytest.mark.posix("terminals in /dev")
 def test_presence_uses_the_most_recent_source(tmp_path: Path) -> None:
     """First the terminal has the more recent input, then the desktop."""
-    terminal(tmp_path, "pts/0", 30, NOW)
-    presence = Presence(tmp_path, tmp_path, nobody, bus(GetIdletime=3_600_000))
+    type_at_terminal(tmp_path, "pts/0", 30, NOW)
+    presence = Presence(tmp_path, tmp_path, missing_bus, fake_bus(GetIdletime=3_600_000))
     assert presence.since_input(NOW) == 30 and presence.sees_desktop
-    terminal(tmp_path, "pts/0", 3_000, NOW)
-    assert Presence(tmp_path, tmp_path, nobody, bus(GetIdletime=1_000)).since_input(NOW) == 1
-    server = Presence(tmp_path, tmp_path, nobody, nobody)
+    type_at_terminal(tmp_path, "pts/0", 3_000, NOW)
+    assert Presence(tmp_path, tmp_path, missing_bus, fake_bus(GetIdletime=1_000)).since_input(NOW) == 1
+    server = Presence(tmp_path, tmp_path, missing_bus, missing_bus)
     assert server.since_input(NOW) == 3_000 and not server.sees_desktop
 
 
@@ -138,7 +138,7 @@ def test_x11_tries_own_display_first_then_others(
         for number in range(3):
             stack.enter_context(listening(Path(f"tmp/.X11-unix/X{number}")))
         listening(Path("wayland-0")).close()
-        assert Presence(Path(), Path(), nobody, nobody).since_input(NOW) == expected
+        assert Presence(Path(), Path(), missing_bus, missing_bus).since_input(NOW) == expected
 
 
 def listening(path: Path) -> socket.socket:
@@ -168,7 +168,7 @@ def test_wayland_monitor_follows_idle_notifications(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "wayland-0"))
         server.listen()
-        monitor = IdleNotice(tmp_path, 300)
+        monitor = WaylandIdleMonitor(tmp_path, 300)
         answers = (
             global_event(1, b"wl_compositor")
             + global_event(7, b"wl_seat")
@@ -203,7 +203,7 @@ def test_wayland_monitor_waits_for_a_slow_compositor(
 ) -> None:
     """At login, KWin's socket exists before KWin answers. Only a compositor without the protocol is dropped."""
     monkeypatch.setattr("gossip.apps.volunteer.wayland.ANSWER_WITHIN_S", 0.01)
-    path, monitor = tmp_path / "wayland-0", IdleNotice(tmp_path, 300)
+    path, monitor = tmp_path / "wayland-0", WaylandIdleMonitor(tmp_path, 300)
     with listening(path) as server:
         assert monitor.since_input() == 0 and monitor.since_input() == 0
         with monkeypatch.context() as patch:
@@ -225,4 +225,4 @@ def test_wayland_monitor_waits_for_a_slow_compositor(
 
 
 def test_wayland_monitor_returns_none_without_compositor(tmp_path: Path) -> None:
-    assert IdleNotice(tmp_path, 300).since_input() is None
+    assert WaylandIdleMonitor(tmp_path, 300).since_input() is None

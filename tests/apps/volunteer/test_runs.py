@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from lent_machine import publish
 
-from gossip.apps.volunteer.runs import OpenRun, RunStore, choose, offered, room_missing, source_of
+from gossip.apps.volunteer.runs import OpenRun, RunStore, available_runs, choose, describe_shortfall, run_source_id
 from gossip.errors import GossipError, NetworkError
 from gossip.net.tickets import mint
 
@@ -33,8 +33,8 @@ def test_choose_picks_the_most_helped_run_that_fits() -> None:
 def test_shortfall_names_what_to_free() -> None:
     large = replace(BEARS, memory_bytes=3 * 10**9, disk_bytes=40 * 10**9)
     larger = replace(large, memory_bytes=64 * 10**9)
-    assert room_missing([larger, large], 10**9, 10**10) == "free 2.0 GB of memory and free 30.0 GB of disk space"
-    assert room_missing([large], 10**9, 10**11) == "free 2.0 GB of memory"
+    assert describe_shortfall([larger, large], 10**9, 10**10) == "free 2.0 GB of memory and free 30.0 GB of disk space"
+    assert describe_shortfall([large], 10**9, 10**11) == "free 2.0 GB of memory"
 
 
 def test_available_runs_skips_unjoinable_entries(tmp_path: Path) -> None:
@@ -42,37 +42,37 @@ def test_available_runs_skips_unjoinable_entries(tmp_path: Path) -> None:
     publish(tmp_path, ticket(1), title="Bears")
     publish(tmp_path, ticket(2), needs_own_data=True)
     publish(tmp_path, "ABCDEFG")
-    (run,) = offered(str(tmp_path))
+    (run,) = available_runs(str(tmp_path))
     assert (run.title, run.hours_saved, run.memory_bytes, run.disk_bytes) == ("Bears", 8, 1, 2)
-    assert offered(ticket(1))[0].id == run.id
+    assert available_runs(ticket(1))[0].id == run.id
 
 
 def test_long_ticket_is_not_mistaken_for_a_folder(tmp_path: Path) -> None:
     """The ticket is longer than a file name may be."""
     seeds = [(f"10.0.0.{number}:7700", bytes(32)) for number in range(8)]
     long_ticket = mint(bytes(32), seeds, now=time.time()).text()
-    assert len(long_ticket) > 400 and offered(long_ticket)[0].ticket == long_ticket
+    assert len(long_ticket) > 400 and available_runs(long_ticket)[0].ticket == long_ticket
 
 
 def test_invalid_address_raises_a_clear_error(tmp_path: Path) -> None:
     with pytest.raises(NetworkError, match="this is not a ticket"):
-        offered("birds")
+        available_runs("birds")
     for address in (str(tmp_path / "nowhere"), "host.example", "host.example:8080"):
         with pytest.raises(GossipError, match=r"expected a folder|no such folder"):
-            offered(address)
+            available_runs(address)
 
 
 def test_run_store_remembers_joined_runs_by_source(tmp_path: Path) -> None:
     """The ticket is a secret, so it is not saved with the metadata."""
     store = RunStore(tmp_path)
     store.keep(replace(BIRDS, ticket=ticket()), "https://here/")
-    assert store.begun("https://here/") == []  # the node has not joined yet
-    store.path_of(BIRDS).mkdir()
-    (store.path_of(BIRDS) / "run.json").touch()
-    assert store.begun("https://here/") == [BIRDS] and store.begun("https://there/") == []
+    assert store.joined_runs("https://here/") == []  # the node has not joined yet
+    store.run_path(BIRDS).mkdir()
+    (store.run_path(BIRDS) / "run.json").touch()
+    assert store.joined_runs("https://here/") == [BIRDS] and store.joined_runs("https://there/") == []
     store.keep(BIRDS, "https://here/", is_over=True)
-    assert store.begun("https://here/") == [replace(BIRDS, is_over=True)]
+    assert store.joined_runs("https://here/") == [replace(BIRDS, is_over=True)]
     (tmp_path / f"{BIRDS.id}.json").write_text("[]")
-    assert store.begun("https://here/") == []
-    assert source_of("https://here/?key=secret") == "https://here/"
-    assert source_of(ticket()) == offered(ticket())[0].id
+    assert store.joined_runs("https://here/") == []
+    assert run_source_id("https://here/?key=secret") == "https://here/"
+    assert run_source_id(ticket()) == available_runs(ticket())[0].id

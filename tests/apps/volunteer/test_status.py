@@ -7,7 +7,7 @@ import json
 import pytest
 
 from gossip.apps.volunteer.console import StatusConsole
-from gossip.apps.volunteer.status import VolunteerStatus, rounded
+from gossip.apps.volunteer.status import VolunteerStatus, round_to_two_digits
 
 BEARS = VolunteerStatus(
     state="training", title="Bears", members=13, samples=47_960, exchanges=311, bytes_sent=41_200_000
@@ -26,7 +26,7 @@ def test_status_line_shows_run_contribution_and_traffic() -> None:
 
 
 def test_counts_are_rounded_to_two_digits() -> None:
-    assert [rounded(number) for number in (0, 0.4, 7, 99.6, 101, 149, 47_960, 1_250_000)] == [
+    assert [round_to_two_digits(number) for number in (0, 0.4, 7, 99.6, 101, 149, 47_960, 1_250_000)] == [
         0, 0, 7, 100, 100, 150, 48_000, 1_200_000,
     ]  # fmt: skip
 

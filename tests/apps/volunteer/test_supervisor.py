@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lent_machine import nobody, publish
+from lent_machine import missing_bus, publish
 from processes import patient
 
 from gossip.apps.volunteer.node_process import Launch
@@ -47,7 +47,7 @@ class Scenario:
         self.public.mkdir()
         publish(self.public, ticket.text(), title="Bears", until=1.0)  # an overdue run can still be joined
         run = OpenRun(id=ticket.swarm_id.hex(), title="Bears", experiment_sha256=experiment_sha256)
-        self.run = RunFolder.create(load("mnist-mlp"), self.folder.path_of(run)).path
+        self.run = RunFolder.create(load("mnist-mlp"), self.folder.run_path(run)).path
         self.folder.keep(run, str(self.public))
 
     def show(self, status: VolunteerStatus) -> None:
@@ -73,7 +73,7 @@ class Scenario:
         traffic_log, started_at = TrafficLog(self.home / "traffic.json"), time.perf_counter()
         (self.home / "sys/class/power_supply").mkdir(parents=True, exist_ok=True)
         policy = PausePolicy(
-            Limits(traffic=Cap(1e9, "day")), traffic_log, self.home, self.home, (nobody, nobody), self.say
+            Limits(traffic=Cap(1e9, "day")), traffic_log, self.home, self.home, (missing_bus, missing_bus), self.say
         )
 
         def poll(supervisor: Supervisor) -> None:
@@ -184,7 +184,7 @@ def test_a_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(
 def find_no_work(home: Path, address: str, *changes: Callable[[], object]) -> list[VolunteerStatus]:
     """Run a volunteer on an empty directory, calling one of `changes` after each poll. Returns its statuses."""
     scenario, traffic_log, pending = Scenario(home), TrafficLog(home / "traffic.json"), list(changes)
-    policy = PausePolicy(Limits(), traffic_log, home, home, (nobody, nobody), scenario.say)
+    policy = PausePolicy(Limits(), traffic_log, home, home, (missing_bus, missing_bus), scenario.say)
 
     def poll(supervisor: Supervisor) -> None:
         (pending.pop(0) if pending else supervisor.end)()
@@ -219,4 +219,4 @@ def test_directory_download_counts_as_traffic(tmp_path: Path) -> None:
         thread.start()
         find_no_work(tmp_path, f"http://127.0.0.1:{server.server_port}")
         thread.join()
-    assert 1_000_000 < TrafficLog(tmp_path / "traffic.json").of("month", date.today()).received < 1_100_000
+    assert 1_000_000 < TrafficLog(tmp_path / "traffic.json").usage("month", date.today()).received < 1_100_000

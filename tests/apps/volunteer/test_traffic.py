@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from processes import wait_until
 
-from gossip.apps.volunteer.traffic import Cap, Meter, TrafficLog, Used, cap_of
+from gossip.apps.volunteer.traffic import ByteCounts, Cap, Meter, TrafficLog, parse_traffic_cap
 from gossip.errors import SpecError
 from gossip.runs.early_traffic import EarlyTraffic
 
@@ -17,31 +17,36 @@ TODAY = date(2026, 12, 24)
 
 
 def test_cap_parsing_and_period_boundaries() -> None:
-    assert cap_of("5GB/month") == cap_of(" 5 gb / month ") == cap_of("5GB") == Cap(5e9, "month")
-    assert cap_of("200MB/day") == Cap(200e6, "day")
-    assert Cap(1, "month").next_begin(TODAY) == datetime(2027, 1, 1)
-    assert Cap(1, "month").next_begin(date(2028, 1, 31)) == datetime(2028, 2, 1)
-    assert Cap(1, "day").next_begin(date(2026, 12, 31)) == datetime(2027, 1, 1)
+    assert (
+        parse_traffic_cap("5GB/month")
+        == parse_traffic_cap(" 5 gb / month ")
+        == parse_traffic_cap("5GB")
+        == Cap(5e9, "month")
+    )
+    assert parse_traffic_cap("200MB/day") == Cap(200e6, "day")
+    assert Cap(1, "month").next_period_start(TODAY) == datetime(2027, 1, 1)
+    assert Cap(1, "month").next_period_start(date(2028, 1, 31)) == datetime(2028, 2, 1)
+    assert Cap(1, "day").next_period_start(date(2026, 12, 31)) == datetime(2027, 1, 1)
 
 
 @pytest.mark.parametrize("text", ["", "5", "0GB/month", "5GB/year", "GB", "5GB/month/day", "-5GB"])
 def test_invalid_cap_raises_spec_error(text: str) -> None:
     with pytest.raises(SpecError, match="expected a size for each month or day") as error:
-        cap_of(text)
+        parse_traffic_cap(text)
     assert repr(text) in str(error.value)
 
 
 def test_traffic_log_persists_across_restarts(tmp_path: Path) -> None:
     """A monthly cap would be useless if every reboot reset the count."""
     traffic_log = TrafficLog(tmp_path / "traffic.json")
-    traffic_log.add(Used(100, 20), date(2026, 11, 30))
-    traffic_log.add(Used(1, 2), TODAY.replace(day=1))
-    traffic_log.add(Used(10, 20), TODAY)
+    traffic_log.add(ByteCounts(100, 20), date(2026, 11, 30))
+    traffic_log.add(ByteCounts(1, 2), TODAY.replace(day=1))
+    traffic_log.add(ByteCounts(10, 20), TODAY)
     traffic_log.write()
     reloaded = TrafficLog(tmp_path / "traffic.json")
-    assert reloaded.of("month", TODAY) == Used(11, 22) and reloaded.of("day", TODAY) == Used(10, 20)
+    assert reloaded.usage("month", TODAY) == ByteCounts(11, 22) and reloaded.usage("day", TODAY) == ByteCounts(10, 20)
     (tmp_path / "traffic.json").write_text('{"2026-12-24": "much"}')
-    assert TrafficLog(tmp_path / "traffic.json").of("month", TODAY) == Used()
+    assert TrafficLog(tmp_path / "traffic.json").usage("month", TODAY) == ByteCounts()
     assert (tmp_path / "traffic.damaged").exists()
 
 
@@ -52,37 +57,37 @@ def status(t: float, sent: int, received: int) -> dict[str, Any]:
 def test_meter_converts_totals_to_increments(tmp_path: Path) -> None:
     """A node reports running totals, which restart from zero after a rollback."""
     meter = Meter(tmp_path / "run")
-    assert meter.on_event(status(1, 100, 1_000)) == Used(100, 1_000)
-    assert meter.on_event(status(2, 150, 5_000)) == Used(50, 4_000)
-    assert meter.on_event(status(3, 150, 5_000)) == Used(0, 0)
-    assert meter.per_s() == 4_050
+    assert meter.on_event(status(1, 100, 1_000)) == ByteCounts(100, 1_000)
+    assert meter.on_event(status(2, 150, 5_000)) == ByteCounts(50, 4_000)
+    assert meter.on_event(status(3, 150, 5_000)) == ByteCounts(0, 0)
+    assert meter.bytes_per_s() == 4_050
     meter.on_event({"t": 4, "node": "node", "event": "started"})
-    assert meter.on_event(status(5, 7, 8)) == Used(7, 8)
+    assert meter.on_event(status(5, 7, 8)) == ByteCounts(7, 8)
 
 
 def test_a_download_before_the_first_report_is_counted(tmp_path: Path) -> None:
     """Otherwise a large download that is restarted every evening would never count against the cap."""
     meter, totals = Meter(tmp_path / "run"), [0, 0]
     with EarlyTraffic(tmp_path / "run").reporting(lambda: tuple(totals)):
-        assert meter.poll() == Used()
+        assert meter.poll() == ByteCounts()
         totals[:] = 20, 500
-        assert wait_until(lambda: meter.poll().both, 20.0, "the node's report") == 520
-        assert meter.poll() == Used()
-        assert meter.on_event(status(1, 100, 700)) == Used(80, 200)
-    assert meter.close() == Used() and not list(tmp_path.iterdir())
+        assert wait_until(lambda: meter.poll().total, 20.0, "the node's report") == 520
+        assert meter.poll() == ByteCounts()
+        assert meter.on_event(status(1, 100, 700)) == ByteCounts(80, 200)
+    assert meter.close() == ByteCounts() and not list(tmp_path.iterdir())
 
 
 def test_meter_counts_an_interrupted_download(tmp_path: Path) -> None:
     meter = Meter(tmp_path / "run")
     with EarlyTraffic(tmp_path / "run").reporting(lambda: (1, 9_000)):
         pass
-    assert meter.close() == Used(1, 9_000)
+    assert meter.close() == ByteCounts(1, 9_000)
 
 
 def test_a_negative_count_does_not_raise_the_cap(tmp_path: Path) -> None:
     """Version 0.3.0 stored a negative count when a VPN interface disappeared."""
     (tmp_path / "traffic.json").write_text('{"2026-12-23": [5, -7999999000], "2026-12-24": [1, 2]}')
-    assert TrafficLog(tmp_path / "traffic.json").of("month", TODAY) == Used(6, 2)
+    assert TrafficLog(tmp_path / "traffic.json").usage("month", TODAY) == ByteCounts(6, 2)
 
 
 def test_meter_rate_ignores_clock_set_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,4 +96,4 @@ def test_meter_rate_ignores_clock_set_back(tmp_path: Path, monkeypatch: pytest.M
     for second, unix_s in enumerate((5_000, 5_001, 1_402)):
         monkeypatch.setattr("time.perf_counter", lambda second=second: float(second))
         meter.on_event(status(unix_s, 0, 1_000 * second))
-    assert meter.per_s() == 1_000
+    assert meter.bytes_per_s() == 1_000
