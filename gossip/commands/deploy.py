@@ -53,12 +53,15 @@ class Commands(click.Group):
             return super().invoke(ctx)
         except KeyboardInterrupt:
             click.echo(err=True)
-            text, status = "interrupted; nodes and rented machines go on: `up` goes on too, `down` ends them", 130
+            text = "interrupted; nodes and rented machines go on: `up` goes on too, `down` ends them"
+            status = 130
         except GossipError as error:
-            text, status = str(error), error.exit_status
+            text = str(error)
+            status = error.exit_status
         except OSError as error:  # on this machine: a full disk, or no permission
             location = error.filename2 or error.filename or _state_root()
-            text, status = f"{location}: {error.strerror}; make room, or set GOSSIP_DEPLOY_STATE to another folder", 1
+            text = f"{location}: {error.strerror}; make room, or set GOSSIP_DEPLOY_STATE to another folder"
+            status = 1
         click.echo(f"gossip: {printable(text)}", err=True)
         sys.exit(status)
 
@@ -175,7 +178,8 @@ def status(name: str, watch: bool) -> None:
     from gossip.deploy.ssh.status_table import status_json, status_table
 
     operations = _open_operations(_state(name))
-    console, outcome = operations.console, operations.status()
+    console = operations.console
+    outcome = operations.status()
     if watch and console.is_terminal:
         with Live(status_table(operations, outcome, console), console=console, auto_refresh=False) as live:
             while True:
@@ -277,7 +281,8 @@ def measure(name: str, megabytes: float) -> None:
 
     state = _state(name)
     operations = _open_operations(state)
-    console, measuring = operations.console, Measuring(operations)
+    console = operations.console
+    measuring = Measuring(operations)
     with state.alone():
         console.print(traffic(len(measuring.hosts), megabytes), soft_wrap=True)
         measurements = measuring.measure(int(1e6 * megabytes))
@@ -469,7 +474,8 @@ def _bring_up(state: StateFolder, is_confirmed: bool, only: tuple[str, ...] = ()
 
     operations = Operations(state, is_cancellable=True)
     operations.absent = rent_missing(operations, is_confirmed, only)
-    deployment, outcome = operations.deployment, operations.bring_up(only)
+    deployment = operations.deployment
+    outcome = operations.bring_up(only)
     advice = "; fix that and run the same command again (the other nodes keep training)"
     operations.raise_failures(outcome, "brought up", advice)
     click.echo(

@@ -73,7 +73,8 @@ def publish(
         raise click.UsageError("--valid: expected 31 days at most")
     if is_removed and keep:
         raise click.UsageError("--remove and --keep contradict each other; leave out one")
-    folder, result = _open_run(run), dict[str, object]()
+    folder = _open_run(run)
+    result = dict[str, object]()
     if is_removed:
         result["id"] = Publisher(folder, key_file, "removed", "").remove(places).id
         click.echo(

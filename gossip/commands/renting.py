@@ -48,7 +48,9 @@ def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dic
     Raises:
         GossipError: If the user declines, or the run is already over.
     """
-    state, deployment, console = calls.state, calls.deployment, calls.console
+    state = calls.state
+    deployment = calls.deployment
+    console = calls.console
     fleet = Fleet(state, deployment)
     if not fleet.hosts():
         return {}
@@ -73,7 +75,9 @@ def rent_missing(calls: Calls, is_confirmed: bool, only: tuple[str, ...]) -> dic
 
 def release_machines(calls: Calls) -> None:
     """Delete all rented machines and wait until they are gone. Raises GossipError if some remain."""
-    state, deployment, console = calls.state, calls.deployment, calls.console
+    state = calls.state
+    deployment = calls.deployment
+    console = calls.console
     if deployment.rented_at:
         with console.status("deleting the rented machines; done once none has been listed for 30 s"):
             Fleet(state, deployment).end_all(console.print)

@@ -40,7 +40,8 @@ def status(where: str, watch: bool) -> None:
 
     swarm = find_swarm(where)
     client, error_text = _connect(swarm)
-    console, live = Console(highlight=False), None
+    console = Console(highlight=False)
+    live = None
     with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as stack:
         if client is not None:
             stack.enter_context(client)

@@ -46,9 +46,11 @@ class SweepConsole:
 
     def show_plan(self, sweep: Sweep) -> None:
         """Print what will be trained, and how it will be evaluated."""
-        base, trials = sweep.folder.base, len(sweep.trials)
+        base = sweep.folder.base
+        trials = len(sweep.trials)
         experiment = base.shared()
-        train_size, validation_samples = training_set_size(experiment), validation_size(experiment)
+        train_size = training_set_size(experiment)
+        validation_samples = validation_size(experiment)
         resume_note = f": {sweep.ended} of {trials} trials are done already" if sweep.ended else ""
         self.say(f"folder {sweep.folder.path}{resume_note}")
         self.say(

@@ -19,7 +19,8 @@ from gossip.platforms.folders import user_runtime
 if TYPE_CHECKING:
     from gossip.apps.volunteer.settings import Settings
 
-STARTUP_APP, LOG_NAME = "gossip volunteer", "volunteer.log"
+STARTUP_APP = "gossip volunteer"
+LOG_NAME = "volunteer.log"
 RESTART_S = 60
 
 
@@ -126,7 +127,8 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
         raise SpecError(f"gossip volunteer runs on this machine already; {hint}") from error
     except OSError as error:
         raise SpecError(f"{folder}: cannot be written ({error.strerror}); make room there") from error
-    console, traffic_log = StatusConsole(as_json=as_json, folder=folder), TrafficLog(folder / "traffic.json")
+    console = StatusConsole(as_json=as_json, folder=folder)
+    traffic_log = TrafficLog(folder / "traffic.json")
     policy = PausePolicy(limits, traffic_log, Path("/"), user_runtime(), (system_bus(), session_bus()), console.say)
     if missing := missing_guards():
         console.say(missing)

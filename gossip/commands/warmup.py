@@ -28,6 +28,7 @@ def warmup(is_helper: bool) -> None:
     if is_helper:
         help_compiling()
         return
-    console, started_at = SwarmConsole("warmup"), time.perf_counter()
+    console = SwarmConsole("warmup")
+    started_at = time.perf_counter()
     compile_kernels(console.on_warm_up)
     console.say(f"kernels ready ({time.perf_counter() - started_at:.1f} s) in {kept_in(step.loss_and_grad)}")

@@ -30,7 +30,10 @@ class Curve:
 
 
 DASHES = ("", "6 3", "2 3")  # for the first use of each colour, the second and the third
-WIDTH, PANEL_WIDTH, PANEL_HEIGHT, PANEL_TOP = 1080, 444, 300, 112
+WIDTH = 1080
+PANEL_WIDTH = 444
+PANEL_HEIGHT = 300
+PANEL_TOP = 112
 PANEL_LEFTS = (68, 596)
 LEGEND_TOP = PANEL_TOP + PANEL_HEIGHT + 72
 LEGEND_LINE = 22
@@ -119,7 +122,9 @@ class _Series:
 
     def __init__(self, curve: Curve, number: int) -> None:
         cycle, colour = divmod(number, len(draw.COLOURS))
-        self.curve, self.colour, self.dash = curve, draw.COLOURS[colour], DASHES[cycle % len(DASHES)]
+        self.curve = curve
+        self.colour = draw.COLOURS[colour]
+        self.dash = DASHES[cycle % len(DASHES)]
         self.points = [point for point in curve.points if 0 <= point[2] <= 1]  # leaves out nan, too
 
     def line(self, x: draw.Scale, y: draw.Scale, column: int) -> Iterator[str]:

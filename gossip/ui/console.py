@@ -374,7 +374,8 @@ def _accuracy_caveats(event: Event) -> str:
 
 
 def command_note(event: Event) -> str:
-    name, value = event.get("name", "something"), event.get("value", "")
+    name = event.get("name", "something")
+    value = event.get("value", "")
     return f"the owner says: {name} {value[:8] if name == 'ban' else value}".rstrip()
 
 

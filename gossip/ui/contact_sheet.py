@@ -12,8 +12,10 @@ from gossip.ui.fonts import Writer
 
 COLUMNS = 12
 TILE = 64  # minimum size in pixels
-GAP, MARGIN = 4, 12
-BACKGROUND, TEXT_COLOUR = "white", "#222222"
+GAP = 4
+MARGIN = 12
+BACKGROUND = "white"
+TEXT_COLOUR = "#222222"
 ROWS_MAX = 200
 CAPTIONED_COLUMNS = 6
 CAPTIONED_TILE = 150  # pixels; wide enough for a caption
@@ -26,7 +28,8 @@ def few_of_each(
 ) -> tuple[NDArray[np.uint8], NDArray[np.uint16]]:
     """Return the first `columns` images of each class and their labels, reading no more parts than needed."""
     counts_by_class = np.zeros(classes, np.int64)
-    images, labels = [], []
+    images = []
+    labels = []
     for part_images, part_labels in parts:
         for label in np.flatnonzero(counts_by_class < columns):
             indices = np.flatnonzero(part_labels == label)[: columns - counts_by_class[label]]
@@ -94,12 +97,14 @@ def captioned(images: NDArray[np.uint8], captions: Sequence[Sequence[str]]) -> I
         images: uint8[n, height, width, 1 or 3].
         captions: The lines of text for each image.
     """
-    side, lines = CAPTIONED_TILE, max(map(len, captions), default=0)
+    side = CAPTIONED_TILE
+    lines = max(map(len, captions), default=0)
     columns = max(1, min(CAPTIONED_COLUMNS, len(images)))
     rows = -(-len(images) // columns)
     step_x, step_y = side + 2 * GAP + MARGIN, side + lines * LINE_HEIGHT + 2 * MARGIN
     sheet = Image.new("RGB", (MARGIN + columns * step_x, MARGIN + max(1, rows) * step_y), BACKGROUND)
-    pen, writer = ImageDraw.Draw(sheet), Writer(CAPTION_SIZE)
+    pen = ImageDraw.Draw(sheet)
+    writer = Writer(CAPTION_SIZE)
     for number, (image, caption) in enumerate(zip(images, captions, strict=True)):
         left, top = MARGIN + number % columns * step_x, MARGIN + number // columns * step_y
         scale = side / max(image.shape[:2])

@@ -34,9 +34,12 @@ class Writer:
     """
 
     def __init__(self, size: int, folders: Sequence[str] = FONTS) -> None:
-        self._size, self._folders = size, folders
+        self._size = size
+        self._folders = folders
         self._default_font = ImageFont.load_default(size=size)
-        self._file, self._covers, self._font = cache(self._find_file), cache(self._has_letter), cache(self._load_font)
+        self._file = cache(self._find_file)
+        self._covers = cache(self._has_letter)
+        self._font = cache(self._load_font)
 
     def can_write(self, text: str) -> bool:
         """Return whether every character has a font. Those without one are drawn as question marks."""
@@ -54,11 +57,13 @@ class Writer:
     def _runs(self, text: str) -> Iterator[tuple[str, Font]]:
         """Split text into segments of one font each, changing fonts only when needed so that words look uniform."""
         text = "".join(letter if self.can_write(letter) else UNKNOWN for letter in _cleaned(text))
-        file, run = next((self._file(letter) for letter in text if not letter.isascii()), None), ""
+        file = next((self._file(letter) for letter in text if not letter.isascii()), None)
+        run = ""
         for letter in text:
             if not (self._covers(file, letter) if file else letter.isascii()):
                 yield run, (file and self._font(file)) or self._default_font
-                file, run = None if letter.isascii() else self._file(letter), ""
+                file = None if letter.isascii() else self._file(letter)
+                run = ""
             run += letter
         yield run, (file and self._font(file)) or self._default_font
 
@@ -108,5 +113,6 @@ def _has_glyph(font: ImageFont.FreeTypeFont, letter: str) -> bool:
     Text shaping is disabled, because it would move a missing accent's box or add a dotted circle to it.
     """
     plain = font.font_variant(layout_engine=ImageFont.Layout.BASIC)
-    glyph, missing = plain.getmask(letter), plain.getmask(MISSING_CHARACTER)
+    glyph = plain.getmask(letter)
+    missing = plain.getmask(MISSING_CHARACTER)
     return (glyph.size, bytes(glyph)) != (missing.size, bytes(missing))

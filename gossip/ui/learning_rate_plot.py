@@ -10,7 +10,9 @@ from gossip.ui import svg as draw
 WIDTH, HEIGHT = 760, 470
 LEFT, RIGHT, TOP, BOTTOM = 68, WIDTH - 28, 112, HEIGHT - 68
 LABEL_WIDTH = 120  # pixels reserved for a marker's label
-LOSS_COLOUR, SUGGESTED_COLOUR, DIVERGED_COLOUR = draw.COLOURS[0], draw.COLOURS[2], draw.COLOURS[1]
+LOSS_COLOUR = draw.COLOURS[0]
+SUGGESTED_COLOUR = draw.COLOURS[2]
+DIVERGED_COLOUR = draw.COLOURS[1]
 
 
 def rate_picture(

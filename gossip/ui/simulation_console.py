@@ -62,7 +62,8 @@ class LoopsView(SimulationView):
         return min(self._metric_values("accuracy"), default=None)
 
     def worst_text(self) -> str:
-        loss, accuracy = self.loss_max, self.accuracy_min
+        loss = self.loss_max
+        accuracy = self.accuracy_min
         parts = [] if loss is None else [f"worst loss {loss:.4g}"]
         if accuracy is not None:
             parts.append(f"worst accuracy {share(accuracy)}")

@@ -41,7 +41,8 @@ class StatusTable:
         rows = [_cells(node, self._report["when"], node["key"] in banned) for node in self._report["nodes"]]
         yield Text(printable(title), style="bold", overflow="ignore")
         shown_indices = [n for n, column in enumerate(COLUMNS) if _is_shown(column, self._report["nodes"])]
-        columns, rows = [COLUMNS[n] for n in shown_indices], [[row[n] for n in shown_indices] for row in rows]
+        columns = [COLUMNS[n] for n in shown_indices]
+        rows = [[row[n] for n in shown_indices] for row in rows]
         renamed_headers = {"samples\n/s": f"{self._report['swarm'].get('unit', 'samples')}\n/s"}
         headers = [renamed_headers.get(name, name) for name in columns]
         drop_order = [renamed_headers.get(name, name) for name in COLUMN_DROP_ORDER]
@@ -56,7 +57,8 @@ def headlines(report: Report) -> list[str]:
     swarm = report["swarm"]
     if report["when"] == "past":
         return _past_lines(report)
-    time_s, unit = swarm.get("time_s"), swarm.get("unit", "samples")
+    time_s = swarm.get("time_s")
+    unit = swarm.get("unit", "samples")
     is_timed = time_s is not None and swarm["run_s"] / time_s >= swarm["samples"] / swarm["samples_total"]
     length_text = f"of {duration(time_s)}" if is_timed else f"of {swarm['samples_total']:,} {unit}"
     remaining_text = "" if swarm["ends_in_s"] is None else f", about {duration(swarm['ends_in_s'])} left"
@@ -163,7 +165,9 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         state = f"was {state}"
     elif node.get("is_ignored") and node["state"] == "alive":
         state = "ignored"
-    accuracy, loss, heard_s = node["accuracy"], node["loss"], node["heard_s"]
+    accuracy = node["accuracy"]
+    loss = node["loss"]
+    heard_s = node["heard_s"]
     address = node["address"].partition(",")[0]
     has_loss = loss is not None and (loss != 0 or when == "past")  # members send 0 when they have no loss
     if heard_s is None:

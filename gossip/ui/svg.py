@@ -14,7 +14,10 @@ from typing import NamedTuple
 # Based on the palette of Okabe and Ito, which colour-blind readers can tell apart; without its yellow, which is hard to
 # see on white.
 COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7b4fa3", "#6b7280")
-PAPER, INK, SOFT, RULE = "#fdfdfc", "#1f2933", "#66727f", "#e4e7ea"
+PAPER = "#fdfdfc"
+INK = "#1f2933"
+SOFT = "#66727f"
+RULE = "#e4e7ea"
 FONTS = "system-ui, -apple-system, Segoe UI, Helvetica, Arial, DejaVu Sans, sans-serif"
 
 
@@ -58,7 +61,8 @@ def ticks(low: float, high: float, tick_count: int) -> Iterable[float]:
     raw_step = (high - low) / tick_count
     power = 10.0 ** math.floor(math.log10(raw_step))
     step = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= raw_step * 0.999)
-    first, last = math.ceil(low / step - 1e-9), math.floor(high / step + 1e-9)
+    first = math.ceil(low / step - 1e-9)
+    last = math.floor(high / step + 1e-9)
     return [number * step for number in range(first, last + 1)]
 
 

@@ -134,7 +134,8 @@ def _check_nesting(text: str) -> None:
 
     tomllib recurses for each open bracket, and takes quadratic time for long keys.
     """
-    depth, parts = 0, 1
+    depth = 0
+    parts = 1
     for match in _STRUCTURE.finditer(text):
         token = match[0]
         if token in "[{":

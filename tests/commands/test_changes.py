@@ -122,7 +122,9 @@ class Change(NamedTuple):
     is_refused: bool = False
 
 
-FOUNDER, JOINER, FROM_FILE = "node garden --classes blue --time 70s", "node yard --join TICKET", "node garden.toml"
+FOUNDER = "node garden --classes blue --time 70s"
+JOINER = "node yard --join TICKET"
+FROM_FILE = "node garden.toml"
 NODE_OPTION_CHECKS: dict[str, Callable[[Any], object]] = {
     "--listen none": lambda started: not started.address,
     "--advertise 127.0.0.1:9": lambda started: started.address == "127.0.0.1:9",
@@ -216,7 +218,8 @@ def test_change_cases_cover_every_option(command: str, functions: tuple[Callable
 def test_changed_option_is_applied_or_refused_with_advice(change: Change) -> None:
     if ".toml" in change.first:
         start("train garden")
-    experiment, restart = start(change.first).experiment, f"{change.first} {change.added}"
+    experiment = start(change.first).experiment
+    restart = f"{change.first} {change.added}"
     if "--init" in restart:
         model = model_of(experiment)
         RunFolder.create(experiment, Path("trained")).save_model(model, model.init(1), experiment)
@@ -293,7 +296,8 @@ EDITS: dict[str, tuple[str, Callable[[], object]]] = {
 @pytest.mark.parametrize("edit", EDITS)
 def test_saved_experiment_picks_up_changed_data(edit: str) -> None:
     data, change = EDITS[edit]
-    before, saved = start(f"train {data}").experiment, Path(data).with_suffix(".toml")
+    before = start(f"train {data}").experiment
+    saved = Path(data).with_suffix(".toml")
     saved.write_text(saved.read_text().replace("learning_rate = 0.02", "learning_rate = 0.03"))
     assert not start(f"train {saved}").output
     change()

@@ -61,7 +61,8 @@ def test_the_command_serves_without_numpy_and_ends_cleanly_on_sigterm() -> None:
 @pytest.mark.slow
 def test_a_directory_runs_a_meeting_point(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as web_socket, socket.create_server(("127.0.0.1", 0)) as meet_socket:
-        web_port, port = web_socket.getsockname()[1], meet_socket.getsockname()[1]
+        web_port = web_socket.getsockname()[1]
+        port = meet_socket.getsockname()[1]
     args = f"--port {web_port} --meet-port {port} --meet-host 127.0.0.1 --relay-rate 1MB/s --relay-per-day 2GB".split()
     with start_gossip("directory", str(tmp_path), *args) as process:
         assert process.stdout is not None

@@ -6,7 +6,8 @@ import pytest
 
 from gossip.commands import output
 
-HIDE_CURSOR, SHOW_CURSOR = "\x1b[?25l", "\x1b[?25h"
+HIDE_CURSOR = "\x1b[?25l"
+SHOW_CURSOR = "\x1b[?25h"
 
 
 def test_say_replaces_control_characters(capsys: pytest.CaptureFixture[str]) -> None:

@@ -51,7 +51,8 @@ def test_predict_classifies_new_table_rows(table_run: RunFolder, tmp_path: Path)
 
 
 def test_rows_unlike_the_training_data_are_counted_and_marked(table_run: RunFolder, tmp_path: Path) -> None:
-    new_rows, out = tmp_path / "new.csv", tmp_path / "answers.csv"
+    new_rows = tmp_path / "new.csv"
+    out = tmp_path / "answers.csv"
     new_rows.write_text("pressure,age\n3,20\nabout 30,20\n30000,20\n")
     marks = [[], ["pressure: not a number"], ["pressure: far out of range"]]
     report = result("predict", table_run.path, new_rows, "--out", out)
@@ -73,7 +74,8 @@ def test_rows_unlike_the_training_data_are_counted_and_marked(table_run: RunFold
 
 def test_legacy_pixel_format_model_gets_clipped_rows(table_run: RunFolder, tmp_path: Path) -> None:
     """Earlier versions stored table rows as pixels. Feature models have a new format, which those versions reject."""
-    model_file, legacy_path = read(table_run.model), tmp_path / "old.safetensors"
+    model_file = read(table_run.model)
+    legacy_path = tmp_path / "old.safetensors"
     legacy_path.write_bytes(
         pack(
             model_file.layers,

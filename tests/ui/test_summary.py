@@ -14,7 +14,8 @@ from gossip.ui.console import SwarmConsole
 
 
 def test_curve_has_bytes_sent_at_each_evaluation() -> None:
-    node, late_node = NodeHistory("n0", 0, began_at=100.0), NodeHistory("n1", 0, began_at=100.0)
+    node = NodeHistory("n0", 0, began_at=100.0)
+    late_node = NodeHistory("n1", 0, began_at=100.0)
     node.points = [
         {"swarm_samples": 300, "accuracy": 0.5, "bytes_sent": 2},
         {"swarm_samples": 500, "accuracy": 0.9, "bytes_sent": 7},

@@ -49,7 +49,8 @@ class RequireKeyMiddleware:
     """ASGI middleware that rejects requests without the board's key."""
 
     def __init__(self, app: ASGIApp, key: str) -> None:
-        self._app, self._key = app, key
+        self._app = app
+        self._key = key
         # Cookies are shared by all ports of a host, and several boards may be open through ssh.
         self._cookie = f"gossip-{hashlib.sha256(key.encode()).hexdigest()[:8]}"
 

@@ -43,7 +43,9 @@ class Board:
     """The board's routes and their request handlers."""
 
     def __init__(self, folder: Path) -> None:
-        self._listing, self._open_runs, self._examiner = Listing(folder), OpenRuns(), Examiner()
+        self._listing = Listing(folder)
+        self._open_runs = OpenRuns()
+        self._examiner = Examiner()
         self._extractors = Extractors()
         self.routes = [
             Route("/", self._page),
@@ -72,7 +74,8 @@ class Board:
 
     def _run(self, params: dict[str, Any]) -> Any:
         """Return a run's full state, or only what is newer than the `since` parameter."""
-        run, name = self._folder(params), params["id"]
+        run = self._folder(params)
+        name = params["id"]
         since = float(params.get("since") or 0.0)
         if since:
             return self._run_state(run, name, since)
@@ -105,7 +108,8 @@ class Board:
         return curves
 
     def _log(self, params: dict[str, Any]) -> Any:
-        run, job = self._folder(params), self._listing.job_of(params["id"])
+        run = self._folder(params)
+        job = self._listing.job_of(params["id"])
         return (log_texts(self._listing.folder / job) if job else {}) | log_texts(run)
 
     def _model(self, params: dict[str, Any]) -> Any:
@@ -161,14 +165,16 @@ class Board:
     async def _live(self, request: Request) -> Response:
         """Stream a run's new data as server-sent events, about once a second."""
         try:
-            run, name = self._folder(dict(request.query_params)), request.query_params["id"]
+            run = self._folder(dict(request.query_params))
+            name = request.query_params["id"]
             # A browser that has lost the connection asks again with the same address, and the id of its last event.
             since = float(request.headers.get("last-event-id") or request.query_params.get("since") or 0.0)
         except (GossipError, ValueError) as error:
             return PlainTextResponse(str(error), 400)
 
         async def stream() -> AsyncIterator[str]:
-            last_time, previous_state = since, ""
+            last_time = since
+            previous_state = ""
             while not await request.is_disconnected():
                 state = await run_in_threadpool(self._run_state, run, name, last_time)
                 if state["last"] > last_time or (
@@ -188,7 +194,8 @@ class Board:
 
         The response maps each run id to the result of `models.preprocess_picture`, or to {"error": message}.
         """
-        names, content = request.query_params.getlist("id")[:COMPARED_MAX], bytearray()
+        names = request.query_params.getlist("id")[:COMPARED_MAX]
+        content = bytearray()
         async for part in request.stream():
             content += part
             if len(content) > PICTURE_BYTES_MAX:

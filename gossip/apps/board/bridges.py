@@ -214,7 +214,8 @@ def _to_wandb(run: Run, destination: str) -> str:
         wandb_run.define_metric("*", step_metric="own_step")
         for point in run.new_points({}):  # W&B's built-in step must increase, but the nodes' step counts differ
             wandb_run.log({point.name: point.value, "own_step": point.step})
-        url, folder = wandb_run.url, Path(wandb_run.dir).parent
+        url = wandb_run.url
+        folder = Path(wandb_run.dir).parent
     for earlier in folder.parent.glob(f"offline-run-*-{run.key}"):
         if earlier != folder:
             shutil.rmtree(earlier, ignore_errors=True)

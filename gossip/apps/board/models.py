@@ -32,7 +32,8 @@ def serialize_model(run: Path) -> dict[str, Any]:
         GossipError: If the run has no readable model.
     """
     model = open_model(run)
-    model_file, offset = model.found, 0
+    model_file = model.found
+    offset = 0
     offsets: dict[int, dict[str, int]] = {}  # layer index -> parameter name -> offset
     arrays = []
     for name, array in model_file.parameters.items():

@@ -38,7 +38,8 @@ def apprise_notifier(urls: Sequence[str]) -> Notifier:
         raise MissingExtraError(f"messages need Apprise: {install_extra('board')}") from error
     senders = []
     for url in urls:
-        kind, sender = url.partition("://")[0], apprise.Apprise()
+        kind = url.partition("://")[0]
+        sender = apprise.Apprise()
         if not sender.add(url):
             raise SpecError(f"--tell {kind}://...: no address that Apprise knows; expected one such as mailto://...")
         senders.append((kind, sender))
@@ -66,7 +67,9 @@ class Watch:
             if_sick: The action for an unhealthy run whose owner's key is available: "tell" only notifies, "halve"
                 halves the learning rate, and "stop" ends the run. A run's page can override this.
         """
-        self._listing, self._notify, self._if_sick = Listing(folder), notify, if_sick
+        self._listing = Listing(folder)
+        self._notify = notify
+        self._if_sick = if_sick
         self._logs: dict[str, RunHistory] = {}  # by run
         # (run, node) -> timestamp of the node's last status, and the monotonic time at which it was seen.
         self._last_status: dict[tuple[str, str], tuple[float, float]] = {}
@@ -176,7 +179,8 @@ def _event_key(event: Event) -> tuple[object, ...]:
 
 
 def _result(row: dict[str, Any]) -> str:
-    accuracy, note = row["accuracy"], row.get("accuracy_note")
+    accuracy = row["accuracy"]
+    note = row.get("accuracy_note")
     if accuracy is None:
         return ""
     return f"accuracy {accuracy:.1%}" + (f" ({note})" if note else "")

@@ -39,7 +39,8 @@ OPENAPI = Path(__file__).with_name("openapi.json")
 SNAPSHOT_MAX_AGE_S = 60.0  # entries expire, so the list is rebuilt this often even without changes
 # Rebuilding takes a second for 10,000 entries, which change constantly. Rebuilds that take longer than QUICK_REBUILD_S
 # are therefore throttled to at most REBUILD_TIME_SHARE of the time.
-QUICK_REBUILD_S, REBUILD_TIME_SHARE = 0.2, 0.05
+QUICK_REBUILD_S = 0.2
+REBUILD_TIME_SHARE = 0.05
 HOURS_MAX = 1e6
 HEADERS = {"Cache-Control": "no-cache", "Referrer-Policy": "no-referrer", "X-Content-Type-Options": "nosniff"}
 
@@ -59,7 +60,8 @@ class Directory:
     """The directory's request handlers, which serve the store's entries from memory."""
 
     def __init__(self, store: EntryStore) -> None:
-        self._store, self._lock = store, threading.Lock()
+        self._store = store
+        self._lock = threading.Lock()
         self._snapshot: Snapshot | None = None
         self._contacts = Contacts()
         self.routes = [
@@ -84,7 +86,9 @@ class Directory:
 
     def _current_snapshot(self) -> Snapshot:
         with self._lock:
-            entries, now, cached = self._store.entries, time.time(), self._snapshot
+            entries = self._store.entries
+            now = time.time()
+            cached = self._snapshot
             if cached is not None and 0 <= now - cached.built_at < (
                 cached.hold_s if entries is not cached.entries else SNAPSHOT_MAX_AGE_S
             ):

@@ -29,7 +29,8 @@ def best_run_to_help(
         disk_bytes: The disk space that it offers.
         hours: How long it will help.
     """
-    best_entry, best_saving = None, 0.0
+    best_entry = None
+    best_saving = 0.0
     for entry in sorted(entries, key=attrgetter("members")):
         if hours < best_saving * entry.members:  # larger runs cannot gain more
             break
@@ -43,7 +44,8 @@ def best_run_to_help(
             if saving > best_saving or (
                 best_entry is not None and saving == best_saving and entry.made > best_entry.made
             ):
-                best_entry, best_saving = entry, saving
+                best_entry = entry
+                best_saving = saving
     return best_entry
 
 

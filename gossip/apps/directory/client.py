@@ -52,7 +52,8 @@ def trainings(
     Raises:
         GossipError: If the directory cannot be read.
     """
-    rejections, now = list[str](), time.time()
+    rejections = list[str]()
+    now = time.time()
     if is_url(address):
         entries = verify_entries(_fetch_list(address, key, on_received), now, rejections)
     else:

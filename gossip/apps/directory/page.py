@@ -37,7 +37,8 @@ def page(entries: Iterable[Entry], now: float) -> str:
         else ""
     )
     empty_note = "" if open_runs else "<p>No run is open now.</p>"
-    style, script = "\n".join(path.read_text(encoding="utf-8") for path in STYLES), SCRIPT.read_text(encoding="utf-8")
+    style = "\n".join(path.read_text(encoding="utf-8") for path in STYLES)
+    script = SCRIPT.read_text(encoding="utf-8")
     allowed_sources = f"style-src '{_hash(style)}'; script-src '{_hash(script)}'"
     return f"""<!doctype html>
 <html lang="en">
@@ -109,8 +110,11 @@ def _curve(points: Sequence[tuple[float, float]]) -> str:
     """Return an SVG chart of accuracy over time, or "" if there are fewer than two points."""
     if len(points) < 2 or points[-1][0] <= points[0][0]:
         return ""
-    right, low, high = WIDTH - 4, HEIGHT - BOTTOM, TOP
-    first, last = points[0][0], points[-1][0]
+    right = WIDTH - 4
+    low = HEIGHT - BOTTOM
+    high = TOP
+    first = points[0][0]
+    last = points[-1][0]
     coordinates = (
         f"{LEFT + (seconds - first) / (last - first) * (right - LEFT):.1f} {low - accuracy * (low - high):.1f}"
         for seconds, accuracy in points

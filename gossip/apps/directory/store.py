@@ -64,7 +64,8 @@ class EntryStore:
             except OSError as error:
                 raise SpecError(f"{self.folder}: cannot be read ({cause(error)})") from error
             if files != self._files:
-                self._files, latest = files, Entries()
+                self._files = files
+                latest = Entries()
                 for _, entries in files.values():
                     add_latest(latest, entries)
                 self.entries = latest

@@ -68,7 +68,8 @@ class SshBackend(LocalBackend):
         from gossip.deploy.ssh.hostfile import parse_host  # slow to import, and most jobs are local
 
         self._host = parse_host([line], "--on")
-        self.name, self.slots = self._host.label.lower(), self._host.slots
+        self.name = self._host.label.lower()
+        self.slots = self._host.slots
 
     def command_line(self, job: Job) -> list[str]:
         from gossip.deploy.ssh.connection import Ssh, shell_word
@@ -91,7 +92,10 @@ class SlurmBackend(LocalBackend):
     accounting, which many clusters lack.
     """
 
-    name, slots, is_local, enforces_time_limit = "slurm", SLURM_MAX, False, True
+    name = "slurm"
+    slots = SLURM_MAX
+    is_local = False
+    enforces_time_limit = True
 
     def command_line(self, job: Job) -> list[str]:
         # Without --ntasks, srun starts as many copies as fit into what it is given: a whole core, or a whole node.

@@ -39,7 +39,8 @@ class Database:
         # not opened here: closing it would release other threads' SQLite locks (sqlite.org/howtocorrupt.html).
         with contextlib.suppress(FileExistsError):
             os.close(open_descriptor(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600))
-        self._path, self._has_locks = path, has_record_locks(path.parent)
+        self._path = path
+        self._has_locks = has_record_locks(path.parent)
         vfs_option = "" if self._has_locks else "?vfs=unix-none"
         file_uri = f"file:{quote(os.fsencode(path))}{vfs_option}"
         self._db = sqlite3.connect(file_uri, uri=True, timeout=BUSY_S, isolation_level=None)

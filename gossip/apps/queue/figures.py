@@ -114,7 +114,8 @@ def _parse_text(text: str, heading: str) -> Iterator[tuple[str, float, bool]]:
         words = _WORDS_BEFORE.search(text, max(0, match.start() - _CONTEXT_CHARS), match.start())
         preceding = words[0].lower().split() if words else []
         is_test = scopes[bisect_right(scopes, match.start(), key=itemgetter(0)) - 1][1]
-        key, is_held_out = _canonical_name(name, preceding), is_test or _is_held_out(name, preceding)
+        key = _canonical_name(name, preceding)
+        is_held_out = is_test or _is_held_out(name, preceding)
         if key == "loss" and is_test:
             key = "held_out_loss"
         if key in KNOWN_METRICS or key.endswith("_loss"):

@@ -19,7 +19,8 @@ OUTPUT_BYTES_MAX = 256 << 20  # further output is discarded
 LINE_BYTES_MAX = 64 << 10  # only this much of a line is searched for metrics
 # Rate limit for metric events. The burst keeps a short command's curves complete, and the rate keeps a command that
 # prints for days from filling the disk.
-EVENT_BURST, EVENTS_PER_S = 1_000, 5
+EVENT_BURST = 1_000
+EVENTS_PER_S = 5
 TOUCH_EVERY_S = 5.0  # the event log is touched this often, because a run with a stale log counts as stopped
 
 
@@ -36,7 +37,8 @@ class Output:
         self._observe = EventLog(self._events, name, time.time, Silent())
         self._observe("started", {"pid": os.getpid()})
         self._losses = PrintedLosses()
-        self._output_bytes, self._partial_line = 0, b""
+        self._output_bytes = 0
+        self._partial_line = b""
         self._metric_lines = 0
         self._step = self._epoch = self._newest_epoch = -1.0  # the last step, its epoch, and the last epoch named
         self._step_offset = 0.0  # total steps of earlier epochs
@@ -102,7 +104,8 @@ class Output:
         if (step := parsed.get("step")) is not None:
             if step < self._step and self._newest_epoch > self._epoch:
                 self._step_offset += self._step
-            self._step, self._epoch = step, self._newest_epoch
+            self._step = step
+            self._epoch = self._newest_epoch
         return self._step_offset + self._step if self._step >= 0 else self._metric_lines
 
     def _log_findings(self, findings: list[Finding]) -> None:

@@ -20,7 +20,9 @@ NON_FINITE_STREAK = 10  # consecutive non-finite losses that are reported; mixed
 HIGH_STREAK = 100  # consecutive losses that must be too high, without falling, to be reported
 # A loss has exploded if it goes from NORMAL_FACTOR to EXPLODED_FACTOR times the baseline within EXPLOSION_WINDOW
 # losses. Harder data starts at a few times the baseline, and a running sum over an epoch grows more slowly.
-NORMAL_FACTOR, EXPLODED_FACTOR, EXPLOSION_WINDOW = 3.0, 30.0, 60
+NORMAL_FACTOR = 3.0
+EXPLODED_FACTOR = 30.0
+EXPLOSION_WINDOW = 60
 RECOVERY_RATIO = 0.95  # the loss is recovering if its average is below this fraction of the recent maximum
 # Recognises reinforcement learning, where the loss can grow with the reward.
 _MAY_RISE = re.compile(r"\b(?:episode|reward|return)s?\s*[:=]?\s*[-+]?\d", re.IGNORECASE)
@@ -30,7 +32,9 @@ class PrintedLosses:
     """Monitors one program's losses, and reports each kind of problem once."""
 
     def __init__(self) -> None:
-        self._count, self._mean, self._baseline = 0, 0.0, 0.0
+        self._count = 0
+        self._mean = 0.0
+        self._baseline = 0.0
         self._high_means: deque[float] = deque(maxlen=HIGH_STREAK)  # averages since the loss has been too high
         self._non_finite: list[tuple[float, float]] = []  # steps and losses in a row that were not finite
         self._last_normal_index = BASELINE_LOSSES  # index of the last loss that was near the baseline

@@ -82,7 +82,8 @@ class Scheduler:
 
     def __init__(self, store: Store, machine: Capacity, start: Callable[[Job], int] | None = None) -> None:
         """Create a scheduler. `start` launches a job's supervisor and returns its process id."""
-        self._store, self._machine = store, machine
+        self._store = store
+        self._machine = machine
         self._start = start or (lambda job: _start_module("gossip.apps.queue.supervisor", str(job.id)))
         self._claims: dict[int, int] = {}  # the supervisor's process id, by job
         # Job id -> when its supervisor was found dead, and when to poll next.
@@ -134,7 +135,8 @@ class Scheduler:
 
     def _plan_next_scan(self, jobs: dict[int, Job]) -> None:
         """Record the deadline and the processes that trigger the next scan."""
-        scan, now = self._last_scan, time.perf_counter()
+        scan = self._last_scan
+        now = time.perf_counter()
         scan.has_work = any(map(_is_open, jobs.values()))
         scan.until = min(now + RESCAN_EVERY_S, self._starts_after if self._starts_after > now else math.inf)
         if self._orphans:

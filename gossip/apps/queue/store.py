@@ -21,8 +21,14 @@ from gossip.apps.queue.database import Database
 from gossip.errors import SpecError, cause
 from gossip.platforms.folders import user_state
 
-WAITING, CLAIMED, RUNNING = "waiting", "claimed", "running"
-DONE, FAILED, INTERRUPTED, CANCELLED, IMPOSSIBLE = "done", "failed", "interrupted", "cancelled", "impossible"
+WAITING = "waiting"
+CLAIMED = "claimed"
+RUNNING = "running"
+DONE = "done"
+FAILED = "failed"
+INTERRUPTED = "interrupted"
+CANCELLED = "cancelled"
+IMPOSSIBLE = "impossible"
 OVER = (DONE, FAILED, INTERRUPTED, CANCELLED, IMPOSSIBLE)
 CUT_OFF = "the machine or its supervisor was stopped while it ran"
 CANCELLED_REASON = "cancelled"
@@ -195,7 +201,8 @@ class Store:
 
     def _parse_cached(self, rows: list[sqlite3.Row]) -> list[Job]:
         """Parse rows into jobs, reusing unchanged ones, because the scheduler rereads them after every change."""
-        previous, self._open_jobs = self._open_jobs, {}
+        previous = self._open_jobs
+        self._open_jobs = {}
         for row in rows:
             cached = previous.get(row["id"])
             self._open_jobs[row["id"]] = cached if cached and cached[0] == row else (row, _job(row))

@@ -40,7 +40,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda number, _: _signals.append(number))
     with Store() as store:
         job = store.job(int(sys.argv[1]))
-        run, has_begun = new_folder(job, store.path.parent), False
+        run = new_folder(job, store.path.parent)
+        has_begun = False
         try:
             has_begun = store.begin(job.id, os.getpid(), mark_of(os.getpid()), str(run))
         finally:
@@ -54,7 +55,9 @@ def main() -> None:
             state, status, reason = _run(store, job, run)
         except OSError as error:  # for example, the job's folder is gone or the command line is too long
             path_note = f": {error.filename}" if error.filename else ""
-            state, status, reason = FAILED, None, f"it could not be started ({cause(error)}{path_note})"
+            state = FAILED
+            status = None
+            reason = f"it could not be started ({cause(error)}{path_note})"
         write_run_metadata(
             run, job, {"outcome": "finished" if state == DONE else state, "why": reason, "status": status}
         )
@@ -109,7 +112,9 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
 
 def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen[bytes], output: Output) -> str:
     """Read the command's output until all its processes have ended. Returns why we terminated it, or ""."""
-    began, deadline, reason = time.perf_counter(), math.inf, ""
+    began = time.perf_counter()
+    deadline = math.inf
+    reason = ""
     polled_at = began
     while not output.read(process, POLL_EVERY_S):
         now = time.perf_counter()

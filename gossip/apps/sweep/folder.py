@@ -103,7 +103,8 @@ def read_folder(path: Path) -> SweepFolder:
     try:
         document = parse_json((path / "sweep.json").read_text(encoding="utf-8"))
         rows = [(number, point) for number, point in document["rows"]]
-        base, identity = base_from_json(document["base"]), document["identity"]
+        base = base_from_json(document["base"])
+        identity = document["identity"]
     except FileNotFoundError as error:
         raise SpecError(f"{path}: no sweep there; expected a folder that gossip sweep made") from error
     except (OSError, ValueError, KeyError, TypeError) as error:

@@ -64,7 +64,8 @@ class Sweep:
 
     def result(self) -> dict[str, Any]:
         """Return the results as a dict for --json. "is_whole" says whether every trial has a saved result."""
-        experiment, rows = self.folder.base.shared(), self.standings()
+        experiment = self.folder.base.shared()
+        rows = self.standings()
         return {
             "folder": str(self.folder.path),
             "is_whole": not self.unsaved,
@@ -101,7 +102,8 @@ class Sweep:
             self._finish_trial(progress, message)
             return
         progress.accuracies.append(message["accuracy"])
-        progress.loss, progress.samples = message["loss"], message["samples"]
+        progress.loss = message["loss"]
+        progress.samples = message["samples"]
         if self.stop_early and not progress.why:
             progress.why = early_stop_reason(progress.accuracies, self._other_curves(trial))
             if progress.why:

@@ -29,7 +29,8 @@ from gossip.errors import SpecError
 from gossip.spec import find_experiment, parse, read_text
 from gossip.util.text import plain_toml
 
-SEEDS_MAX, RANDOM_MAX = 100, 10_000
+SEEDS_MAX = 100
+RANDOM_MAX = 10_000
 _POSITIVE_INTEGER = "a whole number from 1"
 
 KEYS: dict[str, Any] = {

@@ -23,7 +23,8 @@ from gossip.training.trainer import Trainer
 
 # Size of the validation part: a share of the training data, up to a maximum. With 10,000 samples, a difference of a
 # tenth of a percentage point is 10 samples.
-VALIDATION_SHARE, VALIDATION_MAX = 0.1, 10_000
+VALIDATION_SHARE = 0.1
+VALIDATION_MAX = 10_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)

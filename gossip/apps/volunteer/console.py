@@ -24,20 +24,24 @@ class StatusConsole:
     """
 
     def __init__(self, *, as_json: bool, folder: Path | None = None) -> None:
-        self._folder, self._saved_line = folder, ""
-        self._as_json, self._is_live = as_json, sys.stdout.isatty() and not as_json
+        self._folder = folder
+        self._saved_line = ""
+        self._as_json = as_json
+        self._is_live = sys.stdout.isatty() and not as_json
         self._printed_line = ""
         self._printed_key: tuple[str, ...] = ()  # the state, title and reason of the last printed status
 
     def show(self, status: VolunteerStatus) -> None:
         """Print the status if it has changed."""
-        line, key = printable(status.line()), (status.state, status.title, status.why)
+        line = printable(status.line())
+        key = (status.state, status.title, status.why)
         if self._folder is not None and line != self._saved_line:
             self._saved_line = line
             write_notice(self._folder, line)
         if line == self._printed_line or not (self._is_live or self._as_json or key != self._printed_key):
             return
-        self._printed_line, self._printed_key = line, key
+        self._printed_line = line
+        self._printed_key = key
         if self._as_json:
             print(strict_json({"t": round(time.time(), 3), **status.event()}), flush=True)
         elif self._is_live:

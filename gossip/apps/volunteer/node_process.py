@@ -78,7 +78,9 @@ class NodeProcess:
         self.leave_reason = ""  # "" until it is asked to leave
         self.result: Event = {}
         self._peer_seen_at = 0.0  # when it last knew of another member
-        self._log, self._traffic_log, self._kill_at = run_dir.with_suffix(".log"), traffic_log, 0.0
+        self._log = run_dir.with_suffix(".log")
+        self._traffic_log = traffic_log
+        self._kill_at = 0.0
         command = [*launch.prefix, sys.executable, "-m", "gossip", "node", "--follow", "--run-dir", str(run_dir)]
         command += launch.options
         command += ["--join", "-"] if run.ticket else []
@@ -105,7 +107,8 @@ class NodeProcess:
                     self._alone_timeout_s = ALONE_TIMEOUT_S
                 if event["members"] > 1 or not self.members:
                     self._peer_seen_at = time.perf_counter()
-                self.samples, self.members = event["samples"], event["members"]
+                self.samples = event["samples"]
+                self.members = event["members"]
                 self.exchanges = event["exchanges"] + event["exchanges_answered"]
             case "finished":
                 # Everything is saved, so do not wait for Python's shutdown, which can take seconds on a busy machine.
@@ -128,7 +131,8 @@ class NodeProcess:
     def leave(self, reason: str) -> None:
         """Ask the node to save and leave, and set a deadline for killing it. Further calls do nothing."""
         if not self.leave_reason:
-            self.leave_reason, self._kill_at = reason, time.perf_counter() + LEAVE_WITHIN_S
+            self.leave_reason = reason
+            self._kill_at = time.perf_counter() + LEAVE_WITHIN_S
             self._throttle.end()
             give_time_to_leave(self.pid)
             with contextlib.suppress(PermissionError):  # on macOS, if it has just ended

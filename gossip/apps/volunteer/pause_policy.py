@@ -54,10 +54,13 @@ class PausePolicy:
             buses: The system bus and the session bus.
             warn: Called once for each condition that this machine cannot detect.
         """
-        self._limits, self._traffic_log, self._root = limits, traffic_log, root
+        self._limits = limits
+        self._traffic_log = traffic_log
+        self._root = root
         self._system = buses[0]
         self._presence = Presence(root, runtime, *buses)
-        self._warn, self._warned = warn, set[str]()
+        self._warn = warn
+        self._warned = set[str]()
         self._capped_until: datetime | None = None  # the end of the period whose cap is reached
 
     def pause_reason(self, now: datetime, bytes_per_s: float = 0.0, *, is_running: bool = False) -> Pause | None:

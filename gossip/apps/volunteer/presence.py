@@ -38,10 +38,13 @@ class Terminals:
 
     def since_input(self, now: float) -> float | None:
         """Return the seconds since the last terminal input, or None without terminals. `now` is the Unix time."""
-        previous, self._seen, monotonic_now = self._seen, {}, time.perf_counter()
+        previous = self._seen
+        self._seen = {}
+        monotonic_now = time.perf_counter()
         for terminal in (path for pattern in TERMINALS for path in self._folder.glob(pattern)):
             with contextlib.suppress(OSError):  # closed meanwhile
-                read_at, record = terminal.stat().st_atime, previous.get(terminal)
+                read_at = terminal.stat().st_atime
+                record = previous.get(terminal)
                 self._seen[terminal] = (
                     record if record and record[0] == read_at else (read_at, max(0.0, now - read_at), monotonic_now)
                 )
@@ -90,7 +93,9 @@ class Presence:
             system: The system bus.
             session: The session bus.
         """
-        self._root, self._system, self._session = root, system, session
+        self._root = root
+        self._system = system
+        self._session = session
         self._terminals = Terminals(root)
         self._wayland = WaylandIdleMonitor(runtime, IDLE_AFTER_S)
         self.sees_desktop = False  # whether any source reports keyboard and mouse input

@@ -64,7 +64,8 @@ def available_runs(
     if not is_directory(address):
         swarm = parse_ticket(address).swarm_id.hex()
         return [OpenRun(id=swarm, title=f"swarm {swarm[:8]}", ticket=address)]
-    runs, now = [], time.time()
+    runs = []
+    now = time.time()
     for entry in trainings(address, key, say, on_received=on_received):
         saving = hours_saved(entry, now, DEFAULT_HELP_HOURS)
         with contextlib.suppress(NetworkError):  # skip an entry with a damaged ticket

@@ -98,7 +98,8 @@ class Supervisor:
 
     def _poll(self) -> None:
         reload_time_zone()  # a laptop changes its time zone while we run
-        now, node = datetime.now(), self.node
+        now = datetime.now()
+        node = self.node
         pause = Pause("you stopped it", "you start it again") if self._is_stopping else self._pause_reason(now)
         if node is not None:
             if pause is not None:
@@ -143,7 +144,8 @@ class Supervisor:
         return Pause(self._wait_reason, time.strftime("%H:%M", time.localtime(time.time() + left_s)))
 
     def _wait(self, reason: str, seconds: float = RETRY_S) -> None:
-        self._wait_reason, self._wait_until = reason, time.perf_counter() + seconds
+        self._wait_reason = reason
+        self._wait_until = time.perf_counter() + seconds
 
     def _show(self, state: State, pause: Pause = NO_PAUSE) -> None:
         """Show the state, with the counts of the current node, or else of the previous one."""
@@ -190,7 +192,8 @@ class Supervisor:
         finally:  # count even a failed download, since a long list takes megabytes
             self._count_download(sum(received))
         self._has_read_directory = True
-        now, finished_ids = time.perf_counter(), {candidate.id for candidate in joined_runs if candidate.is_over}
+        now = time.perf_counter()
+        finished_ids = {candidate.id for candidate in joined_runs if candidate.is_over}
         unfinished_runs = [candidate for candidate in listed_runs if candidate.id not in finished_ids]
         ready_runs = [
             candidate for candidate in unfinished_runs if self._failures.get(candidate.id, (0, 0.0))[1] <= now
@@ -261,7 +264,8 @@ class Supervisor:
 
     def _on_exit(self) -> None:
         assert self.node is not None
-        node, self.node = self.node, None
+        node = self.node
+        self.node = None
         self._previous_node = node
         node.on_exit()
         if node.leave_reason == WRONG_EXPERIMENT:

@@ -68,7 +68,9 @@ class TrafficLog:
 
     def __init__(self, path: Path) -> None:
         """Load the log. A damaged file is renamed, and an unreadable one raises SpecError."""
-        self._path, self._write_at, self._unwritten = path, 0.0, 0
+        self._path = path
+        self._write_at = 0.0
+        self._unwritten = 0
         self._days: dict[str, ByteCounts] = {}
         try:
             saved_days = json.loads(path.read_text(encoding="utf-8"))
@@ -99,7 +101,8 @@ class TrafficLog:
 
     def write(self) -> None:
         """Save the log. If that fails, for example on a full disk, counting continues in memory."""
-        self._write_at, self._unwritten = time.perf_counter() + WRITE_EVERY_S, 0
+        self._write_at = time.perf_counter() + WRITE_EVERY_S
+        self._unwritten = 0
         self._days = dict(sorted(self._days.items())[-RETENTION_DAYS:])
         with contextlib.suppress(OSError):
             write_atomically(self._path, strict_json(self._days).encode(), mode=0o600)
@@ -112,7 +115,8 @@ class Meter:
         """Create the meter for the node in `run_dir`, before that node starts."""
         self._early = EarlyTraffic(run_dir)
         self._early.request()
-        self._counted, self._has_status = ByteCounts(), False
+        self._counted = ByteCounts()
+        self._has_status = False
         self._recent: deque[tuple[float, float, int]] = deque(maxlen=5)  # (unix time, monotonic time, new bytes)
 
     def on_event(self, event: Event) -> ByteCounts:

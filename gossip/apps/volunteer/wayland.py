@@ -45,7 +45,8 @@ class WaylandIdleMonitor:
 
     def __init__(self, runtime: Path, after_s: float) -> None:
         """Look for compositors in the folder `runtime`. The user counts as idle after `after_s` without input."""
-        self._runtime, self._after_s = runtime, after_s
+        self._runtime = runtime
+        self._after_s = after_s
         self._socket: socket.socket | None = None
         self._unsupported: set[Socket] = set()  # compositors without idle notifications
 
@@ -81,8 +82,11 @@ class WaylandIdleMonitor:
         self._unsupported &= set(displays)
         for display in displays:
             if display not in self._unsupported and self._open(display[0]):
-                self._display, self._connected_at = display, time.perf_counter()
-                self._unread, self._is_idle, self._is_synced = b"", False, False
+                self._display = display
+                self._connected_at = time.perf_counter()
+                self._unread = b""
+                self._is_idle = False
+                self._is_synced = False
                 # Our object id -> (name, interface) of each global that we need.
                 self._globals: dict[int, tuple[int, str]] = {}
                 self._send(DISPLAY, 1, REGISTRY)  # get_registry

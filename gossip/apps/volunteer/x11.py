@@ -71,7 +71,8 @@ def _query_idle_time(server: socket.socket, cookie: bytes) -> float | None:
     (root,) = struct.unpack_from("<I", setup, first_screen)  # the first screen's root window
     extension = b"MIT-SCREEN-SAVER"
     reply = _request(server, struct.pack("<BxHHxx", 98, 2 + len(extension) // 4, len(extension)) + extension)
-    is_present, opcode = reply[8], reply[9]
+    is_present = reply[8]
+    opcode = reply[9]
     if not is_present:
         return None
     reply = _request(server, struct.pack("<BBHI", opcode, 1, 2, root))

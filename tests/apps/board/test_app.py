@@ -219,7 +219,8 @@ def test_event_stream_resumes_from_last_event_id(tmp_path: Path) -> None:
 
 def test_history_follows_log_rotation(tmp_path: Path) -> None:
     """The log rotates between two reads, and the new file repeats the start events, even of killed nodes."""
-    path, older = tmp_path / "events.jsonl", tmp_path / "events.1.jsonl"
+    path = tmp_path / "events.jsonl"
+    older = tmp_path / "events.1.jsonl"
     started = '{"t":1.0,"node":"n0","event":"started"}\n'
     path.write_text(started)
     log = RunHistory(path)
@@ -368,7 +369,8 @@ def test_the_printed_address_is_a_url_with_ipv6_too(host: str, shown: str) -> No
 
 
 def test_a_pytorch_loop_counts_steps(client: TestClient, tmp_path: Path) -> None:
-    loop, built_in = {"model": {"torch": ["weight 4"]}}, {"model": {"preset": "mlp"}, "data": {"recipe": "mnist"}}
+    loop = {"model": {"torch": ["weight 4"]}}
+    built_in = {"model": {"preset": "mlp"}, "data": {"recipe": "mnist"}}
     for name, table in (("steps", loop), ("samples", built_in)):
         RunFolder.create(from_table({"name": name, "train": {"samples": 500, "batch": 1}, **table}), tmp_path / name)
         assert client.get("/api/run", params={"id": name}).json()["unit"] == name

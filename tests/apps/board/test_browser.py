@@ -120,7 +120,8 @@ def test_every_view_renders_without_errors(address: str, browser: Any) -> None:
 
 def test_directory_page_escapes_untrusted_text(browser: Any) -> None:
     """The page's script must produce a command that is safe to paste, even from a crafted URL."""
-    page, console_messages = browser.new_page(), []
+    page = browser.new_page()
+    console_messages = []
     page.on("console", lambda message: console_messages.append(message.text))
     html = directory_page([entry(title="<img src=x onerror=alert(1)>")], now=entry().made)
     page.route("**/*", lambda route: route.fulfill(body=html, content_type="text/html"))
@@ -335,7 +336,8 @@ def test_backbone_model_classifies_uploaded_photo(
     assert page.inner_text(".pictures figure b") == "green" and green > 2 * red
     page.click("text=Try its model on a photo")
     page.wait_for_selector("text=Drop a photo here")
-    may_load, tensors = threading.Event(), weights.tensors
+    may_load = threading.Event()
+    tensors = weights.tensors
     monkeypatch.setattr(weights, "tensors", lambda backbone: may_load.wait(60) and tensors(backbone))
     photo = tmp_path / "photos" / "blue" / "0-1.jpg"
     page.set_input_files("input[type=file]", {"name": "a.jpg", "mimeType": "image/jpeg", "buffer": photo.read_bytes()})

@@ -23,7 +23,8 @@ TIMEOUT_S = 60.0
 
 def make_run(experiment: Experiment, folder: Path) -> RunFolder:
     """Create a run with an untrained model."""
-    run, recipe = RunFolder.create(experiment, folder), experiment.recipe
+    run = RunFolder.create(experiment, folder)
+    recipe = experiment.recipe
     model = build_model(experiment.layers, recipe.mean, recipe.std)
     run.save_model(model, model.init(4), experiment)
     return run
@@ -112,7 +113,8 @@ def test_external_job_has_no_report(tmp_path: Path) -> None:
 def test_the_most_frequent_confusions_come_first() -> None:
     """With a hundred classes, the full confusion matrix would be unreadable."""
     confusion = np.diag(np.full(100, 50))
-    confusion[3, 7], confusion[7, 3] = 9, 12
+    confusion[3, 7] = 9
+    confusion[7, 3] = 12
     assert most_confused(confusion, [f"c{number}" for number in range(100)]) == [
         ("c7", "c3", 12, 62),
         ("c3", "c7", 9, 59),

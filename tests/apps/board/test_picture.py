@@ -138,7 +138,8 @@ def test_the_board_prepares_a_file_as_predict_does(tmp_path: Path) -> None:
 
 def test_digit_fit_centres_and_scales_small_digit(tmp_path: Path) -> None:
     """A digit in an image file must be centred just like one drawn on the page."""
-    corner, middle = Image.new("L", (280, 280), 255), Image.new("L", (280, 280))
+    corner = Image.new("L", (280, 280), 255)
+    middle = Image.new("L", (280, 280))
     for image, offset, ink in ((corner, 30, 0), (middle, 120, 255)):
         ImageDraw.Draw(image).line((offset, offset, offset + 30, offset + 60), fill=ink, width=8)
     inputs = [read_image(encode_image(image), (28, 28, 1), fit="digit") for image in (corner, middle)]

@@ -13,7 +13,8 @@ from gossip.spec import load
 
 NOW = 1_800_000_000.0
 HOUR = 3600.0
-KEY, OTHER_KEY = OwnerKey(b"o" * 32), OwnerKey(b"x" * 32)
+KEY = OwnerKey(b"o" * 32)
+OTHER_KEY = OwnerKey(b"x" * 32)
 
 
 @cache

@@ -43,7 +43,8 @@ def test_server_matches_openapi_spec(tmp_path: Path) -> None:
     """Exercises every documented route with every documented status, and nothing else."""
     now = time.time()
     write_entries(tmp_path, entry(now, swarm="01" * 8, members=1, memory_bytes=9 * 10**9), entry(now, swarm="02" * 8))
-    client, covered = make_client(tmp_path), set()
+    client = make_client(tmp_path)
+    covered = set()
 
     def request(method: str, route: str, status: int, **kwargs: Any) -> Any:
         covered.add((route, method, str(status)))
@@ -76,7 +77,8 @@ def test_server_matches_openapi_spec(tmp_path: Path) -> None:
         ("no entry", "[]"),
     ):
         assert request("post", "/list", 400, content=content)["error"].startswith(refusal)
-    members, query = [{"address": "127.0.0.1:7701", "key": "ab" * 32}], {"model_id": small}
+    members = [{"address": "127.0.0.1:7701", "key": "ab" * 32}]
+    query = {"model_id": small}
     request("post", "/members", 200, params=query, json=members)
     assert request("get", "/members", 200, params=query) == members
     assert request("get", "/members", 200, params={"model_id": large}) == []
@@ -120,7 +122,8 @@ def test_page_lists_at_most_200_runs(count: int) -> None:
 
 def test_removed_entry_cannot_be_replayed(tmp_path: Path) -> None:
     """Resending the earlier entry must fail, and the removal must survive a restart."""
-    client, now = make_client(tmp_path), time.time()
+    client = make_client(tmp_path)
+    now = time.time()
     for submitted_entry, status in ((entry(now), 201), (entry(now + 1, expires=REMOVED), 201), (entry(now), 400)):
         assert client.post("/list", content=signed_bytes(submitted_entry)).status_code == status
     assert client.get("/list").json() == make_client(tmp_path).get("/list").json() == []

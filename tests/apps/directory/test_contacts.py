@@ -9,7 +9,8 @@ from gossip.protocol.interface.routes import through
 
 def test_contacts_are_capped_and_expire() -> None:
     """Anybody may report addresses, and members can leave without notice."""
-    contacts, reported = Contacts(), [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
+    contacts = Contacts()
+    reported = [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
     contacts.add("a", reported, now=0.0)
     assert contacts.for_run("a", 1.0) == reported[-CONTACTS_MAX:]
     contacts.add("a", [reported[-3]], now=10.0)

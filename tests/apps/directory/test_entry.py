@@ -17,7 +17,8 @@ def test_signed_entry_round_trips() -> None:
     assert (parsed.title, parsed.memory_bytes, parsed.until) == ("Camera traps", 10**9, None)
 
 
-VALID, OTHER_OWNERS = signed_dict(entry()), signed_dict(entry(title="Mine"), OTHER_KEY)
+VALID = signed_dict(entry())
+OTHER_OWNERS = signed_dict(entry(title="Mine"), OTHER_KEY)
 
 
 @pytest.mark.parametrize(

@@ -69,7 +69,8 @@ def test_older_entry_cannot_replace_a_newer_one(tmp_path: Path) -> None:
 
 def test_expired_entry_still_supersedes_an_older_one(tmp_path: Path) -> None:
     """The newer entry is valid for a minute, while the older one would be valid for an hour."""
-    store, older_entry = EntryStore(tmp_path), entry(NOW)
+    store = EntryStore(tmp_path)
+    older_entry = entry(NOW)
     store.add(signed_dict(older_entry), NOW)
     store.add(signed_dict(entry(NOW + 1, expires=NOW + 60)), NOW)
     reopened = EntryStore(tmp_path)

@@ -111,6 +111,7 @@ def test_heading_selects_the_data_split() -> None:
 def test_parsing_a_long_line_takes_linear_time() -> None:
     """Progress bars and printed arrays produce very long lines. The queue parses up to 64 kB of each."""
     for part in ("a ", "loss ", "loss=", "acc=1/", "val loss: 0.1 ", "1,234,", "=", "loss=" + "1" * 500, "nan "):
-        line, started_at = (part * 65_536)[:65_536], time.process_time()
+        line = (part * 65_536)[:65_536]
+        started_at = time.process_time()
         parse_metrics(line, line)
         assert time.process_time() - started_at < 2.0, part

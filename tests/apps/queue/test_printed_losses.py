@@ -14,7 +14,8 @@ from gossip.apps.queue.printed_losses import PrintedLosses
 
 def finding_kinds(lines: Iterable[str]) -> list[str]:
     """Feed a program's output to the monitor as the queue does, and return the kinds of its findings."""
-    watch, findings = PrintedLosses(), []
+    watch = PrintedLosses()
+    findings = []
     for number, line in enumerate(lines):
         metrics = parse_metrics(line)
         findings += watch.on_line(line, metrics, metrics.get("step", number))

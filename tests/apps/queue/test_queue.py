@@ -48,21 +48,25 @@ def queue(tmp_path: Path) -> QueueHarness:
 
 def test_small_job_does_not_overtake_one_waiting_for_cores(queue: QueueHarness) -> None:
     """Otherwise a stream of small jobs could starve a large one."""
-    first, large, small = queue.add(cores=3), queue.add(cores=4), queue.add(cores=1)
+    first = queue.add(cores=3)
+    large = queue.add(cores=4)
+    small = queue.add(cores=1)
     assert queue.states(first, large, small) == [RUNNING, WAITING, WAITING]
     queue.store.end(first, DONE, 0)
     assert queue.states(large, small) == [RUNNING, WAITING]
 
 
 def test_higher_priorities_run_first(queue: QueueHarness) -> None:
-    low, high = queue.add(cores=4), queue.add(cores=4, priority=5)
+    low = queue.add(cores=4)
+    high = queue.add(cores=4, priority=5)
     assert queue.states(low, high) == [WAITING, RUNNING]
 
 
 def test_job_waits_for_its_dependencies(queue: QueueHarness) -> None:
     """Later jobs may overtake it. If a dependency fails, the job becomes impossible."""
     first = queue.add()
-    second, third = queue.add(after=[first]), queue.add()
+    second = queue.add(after=[first])
+    third = queue.add()
     assert queue.states(second, third) == [WAITING, RUNNING]
     queue.store.end(first, FAILED, 1, "exit status 1")
     assert queue.states(second) == [IMPOSSIBLE]
@@ -89,7 +93,8 @@ def test_remote_job_uses_no_local_resources(queue: QueueHarness) -> None:
 def test_a_job_waits_for_free_disk(queue: QueueHarness) -> None:
     """Later jobs may overtake it, since they might free the space."""
     disk = shutil.disk_usage("/")
-    job, other_job = queue.add(disk=disk.free + (disk.total - disk.free) // 2), queue.add()
+    job = queue.add(disk=disk.free + (disk.total - disk.free) // 2)
+    other_job = queue.add()
     assert queue.states(job, other_job) == [WAITING, RUNNING]
     assert "of its disk are free" in queue.store.job(job).why
 
@@ -158,7 +163,8 @@ def test_a_cancelled_job_does_not_begin(queue: QueueHarness) -> None:
 
 def test_cancelled_job_holds_resources_until_it_exits(queue: QueueHarness) -> None:
     """It may still be saving. If it is requeued meanwhile, the two copies must not overlap."""
-    job, other_job = queue.add(cores=4), queue.add(cores=4)
+    job = queue.add(cores=4)
+    other_job = queue.add(cores=4)
     assert queue.states(job) == [RUNNING]
     queue.store.cancel(job)
     assert queue.states(job, other_job) == [CANCELLED, WAITING]
@@ -219,7 +225,8 @@ def test_unchanged_queue_is_not_rescanned(queue: QueueHarness, monkeypatch: pyte
 
 def test_dead_supervisor_or_freed_disk_triggers_a_rescan(queue: QueueHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither of these changes the database."""
-    running, waiting = queue.add(cores=4), queue.add(cores=4, disk=1000)
+    running = queue.add(cores=4)
+    waiting = queue.add(cores=4, disk=1000)
     free = [500]
     usage = namedtuple("usage", "total free")
     monkeypatch.setattr(shutil, "disk_usage", lambda folder: usage(10_000, free[0]))
@@ -233,7 +240,8 @@ def test_dead_supervisor_or_freed_disk_triggers_a_rescan(queue: QueueHarness, mo
 
 def test_a_job_that_has_not_changed_is_not_read_again(queue: QueueHarness) -> None:
     """All open jobs are listed after every change, so unchanged ones come from a cache."""
-    unchanged_id, changed_id = queue.add(), queue.add()
+    unchanged_id = queue.add()
+    changed_id = queue.add()
     before = {job.id: job for job in queue.store.jobs(is_open=True)}
     queue.store.set_priority(changed_id, 3)
     after = {job.id: job for job in queue.store.jobs(is_open=True)}

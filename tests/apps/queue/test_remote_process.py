@@ -24,7 +24,8 @@ class Queue:
     """A queue on one of the machines."""
 
     def __init__(self, machine: Machine, folder: Path, **variables: str) -> None:
-        self._machine, self.folder = machine, folder
+        self._machine = machine
+        self.folder = folder
         self._variables = os.environ | {"GOSSIP_QUEUE": str(folder / "queue.sqlite")} | variables
 
     def __call__(self, *args: str, wrapper: tuple[str, ...] = ()) -> str:

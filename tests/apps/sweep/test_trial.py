@@ -45,7 +45,8 @@ def test_validation_split_is_stratified_and_never_trained_on(tmp_path: Path, dat
     assert len(data_split.dataset.test_labels) == validation_size(base) == GLYPH_COUNT // 10
     held_out = np.setdiff1d(np.arange(GLYPH_COUNT), data_split.train_indices)
     assert np.array_equal(data_split.dataset.test_images, dataset.train_images[held_out])
-    train_counts, validation_counts = np.bincount(dataset.train_labels), np.bincount(data_split.dataset.test_labels)
+    train_counts = np.bincount(dataset.train_labels)
+    validation_counts = np.bincount(data_split.dataset.test_labels)
     assert np.abs(validation_counts - train_counts / 10).max() <= 1
     for changes in ({}, {"data__sample": "10%"}, {"seed": 5, "data__sample": 600}):
         trial = experiment(tmp_path, **changes)
@@ -111,7 +112,8 @@ def test_diverged_trial_returns_an_outcome(tmp_path: Path, dataset: Dataset) -> 
 
 
 def test_trial_can_be_stopped_between_steps(tmp_path: Path, dataset: Dataset) -> None:
-    base, stop_flags = experiment(tmp_path), iter([False, False, True])
+    base = experiment(tmp_path)
+    stop_flags = iter([False, False, True])
     outcome = run_trial(
         build_trial_trainer(base, split(base, dataset), 1), 120_000, lambda evaluation: None, lambda: next(stop_flags)
     )

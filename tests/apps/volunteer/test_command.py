@@ -35,7 +35,8 @@ class Home:
     """An isolated home folder without access to D-Bus."""
 
     def __init__(self, path: Path) -> None:
-        self.state, self.units = path / "state/gossip/volunteer", path / "config/systemd/user"
+        self.state = path / "state/gossip/volunteer"
+        self.units = path / "config/systemd/user"
         self.environment = {
             "XDG_STATE_HOME": str(path / "state"),
             "XDG_CONFIG_HOME": str(path / "config"),
@@ -96,7 +97,8 @@ def test_install_enables_the_unit_and_remove_undoes_it(tmp_path: Path) -> None:
     ticket = mint(bytes(32), [("127.0.0.1:7700", bytes(32))], now=time.time()).text()
     result = home.invoke("-", "--when", "idle", "--hours", "22-7", "--install", stdin=ticket + "\n")
     assert result.exit_code == 0, result.output
-    unit, link = home.units / VOLUNTEER_UNIT, home.units / "default.target.wants" / VOLUNTEER_UNIT
+    unit = home.units / VOLUNTEER_UNIT
+    link = home.units / "default.target.wants" / VOLUNTEER_UNIT
     assert link.resolve() == unit and "-m gossip volunteer\n" in unit.read_text()
     assert f"Environment=XDG_STATE_HOME={tmp_path}/state\n" in unit.read_text()
     assert ticket not in unit.read_text() + result.output

@@ -19,7 +19,8 @@ from jeepney.io.blocking import open_dbus_connection
 from gossip.apps.volunteer.dbus import Bus, get
 from gossip.apps.volunteer.power_and_network import NETWORK_MANAGER, is_metered
 
-SERVICE, PATH = "org.freedesktop.DBus", "/org/freedesktop/DBus"
+SERVICE = "org.freedesktop.DBus"
+PATH = "/org/freedesktop/DBus"
 
 
 @pytest.fixture
@@ -72,7 +73,8 @@ def test_a_metered_connection_is_read_from_a_service(address: str) -> None:
             requests.append(request)
             service.send(new_method_return(request, "v", (("u", 1),)))
 
-        thread, bus = threading.Thread(target=serve), Bus(address)
+        thread = threading.Thread(target=serve)
+        bus = Bus(address)
         thread.start()
         assert is_metered(bus) is True
         thread.join()
@@ -95,7 +97,8 @@ def test_unusable_bus_times_out_and_backs_off(tmp_path: Path, greeting: bytes) -
                 while client.recv(1024):
                     pass
 
-        thread, bus = threading.Thread(target=serve), Bus(f"unix:path={tmp_path}/bus")
+        thread = threading.Thread(target=serve)
+        bus = Bus(f"unix:path={tmp_path}/bus")
         thread.start()
         for expected in ("no reply over D-Bus", "a moment ago"):
             with pytest.raises(OSError, match=expected):

@@ -139,11 +139,10 @@ def test_a_volunteer_gets_features_and_needs_no_weights(start: Start, tmp_path: 
 
 def test_a_node_reports_its_traffic_without_events(start: Start, tmp_path: Path) -> None:
     """A node writes no events while it downloads data. This test simulates that by never reading them."""
-    run, traffic_log = (
-        OpenRun(id="run", title="", ticket=start_run(start, tmp_path)),
-        TrafficLog(tmp_path / "traffic.json"),
-    )
-    processes, launch = AttachedProcesses(), Launch(("--listen", LOOPBACK), False, PACED)
+    run = OpenRun(id="run", title="", ticket=start_run(start, tmp_path))
+    traffic_log = TrafficLog(tmp_path / "traffic.json")
+    processes = AttachedProcesses()
+    launch = Launch(("--listen", LOOPBACK), False, PACED)
     try:
         node = NodeProcess(run, processes, tmp_path / "run", traffic_log, launch._replace(share=1 / available_cores()))
         wait_until(
@@ -157,7 +156,8 @@ class ScriptedUser:
     """A user who performs a script of (condition, action) steps. Also serves as the supervisor's console."""
 
     def __init__(self, *script: tuple[Callable[[Supervisor], Any], Callable[[Supervisor], Any]]) -> None:
-        self.script, self.statuses = list(script), list[VolunteerStatus]()
+        self.script = list(script)
+        self.statuses = list[VolunteerStatus]()
 
     def poll(self, supervisor: Supervisor) -> None:
         if self.script and self.script[0][0](supervisor):
@@ -193,7 +193,8 @@ def test_a_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_
         type_at_terminal(tmp_path, "pts/0", 301)
 
     def supervise(user: ScriptedUser) -> None:
-        traffic_log, launch = TrafficLog(tmp_path / "traffic.json"), Launch(("--listen", LOOPBACK), False, PACED)
+        traffic_log = TrafficLog(tmp_path / "traffic.json")
+        launch = Launch(("--listen", LOOPBACK), False, PACED)
         policy = PausePolicy(
             Limits(only_idle=True), traffic_log, tmp_path, tmp_path, (missing_bus, missing_bus), user.say
         )

@@ -20,7 +20,8 @@ class Machine:
     """A machine whose owner has set limits."""
 
     def __init__(self, root: Path, *, system: Any = missing_bus, session: Any = missing_bus, **limits: Any) -> None:
-        self.traffic_log, self.warnings = TrafficLog(root / "traffic.json"), list[str]()
+        self.traffic_log = TrafficLog(root / "traffic.json")
+        self.warnings = list[str]()
         self.policy = PausePolicy(
             Limits(**limits), self.traffic_log, root, root, (system, session), self.warnings.append
         )
@@ -91,6 +92,7 @@ def test_traffic_cap_is_exceeded_by_at_most_one_percent(tmp_path: Path, bytes_pe
 
 
 def test_cap_pause_ends_when_a_wrong_date_is_corrected(tmp_path: Path) -> None:
-    machine, wrong_date = Machine(tmp_path, traffic=parse_traffic_cap("5MB/day")), NOW.replace(year=2036)
+    machine = Machine(tmp_path, traffic=parse_traffic_cap("5MB/day"))
+    wrong_date = NOW.replace(year=2036)
     machine.traffic_log.add(ByteCounts(0, 5_000_000), wrong_date.date())
     assert machine.pause(wrong_date) and machine.pause(NOW) is None

@@ -72,7 +72,8 @@ def session(**properties: Any) -> Callable[..., Any]:
 
 def test_logind_hint_is_used_only_if_the_desktop_sets_it() -> None:
     """Misreading this hint made BOINC never start on some desktops, and always start on others."""
-    idle_for_s, since_us = 60, int((NOW - 60) * 1e6)
+    idle_for_s = 60
+    since_us = int((NOW - 60) * 1e6)
     hint = session(Type="wayland", IdleHint=True, IdleSinceHint=since_us)
     assert since_idle_hint(hint, NOW) == IDLE_AFTER_S + idle_for_s
     assert since_idle_hint(session(Type="x11", IdleHint=False, IdleSinceHint=since_us), NOW) == 0
@@ -203,7 +204,8 @@ def test_wayland_monitor_waits_for_a_slow_compositor(
 ) -> None:
     """At login, KWin's socket exists before KWin answers. Only a compositor without the protocol is dropped."""
     monkeypatch.setattr("gossip.apps.volunteer.wayland.ANSWER_WITHIN_S", 0.01)
-    path, monitor = tmp_path / "wayland-0", WaylandIdleMonitor(tmp_path, 300)
+    path = tmp_path / "wayland-0"
+    monitor = WaylandIdleMonitor(tmp_path, 300)
     with listening(path) as server:
         assert monitor.since_input() == 0 and monitor.since_input() == 0
         with monkeypatch.context() as patch:

@@ -41,8 +41,11 @@ class Scenario:
     """A volunteer that has previously joined a directory's only run. Also serves as the supervisor's console."""
 
     def __init__(self, home: Path, experiment_sha256: str = "") -> None:
-        self.home, self.public, self.folder = home, home / "public", RunStore(home / "runs")
-        self.messages, self.statuses = list[str](), list[VolunteerStatus]()
+        self.home = home
+        self.public = home / "public"
+        self.folder = RunStore(home / "runs")
+        self.messages = list[str]()
+        self.statuses = list[VolunteerStatus]()
         ticket = mint(bytes(32), [("127.0.0.1:7700", bytes(32))], now=time.time())
         self.public.mkdir()
         publish(self.public, ticket.text(), title="Bears", until=1.0)  # an overdue run can still be joined
@@ -70,7 +73,8 @@ class Scenario:
         lines = "\n".join(json.dumps({"t": 1.0, "node": "node"} | event) for event in events)
         node = (sys.executable, "-I", "-S", "-uc", f"import sys; print(sys.argv[1]); {then}", lines)
         launch = Launch(has_lowest_priority=has_lowest_priority, prefix=node)
-        traffic_log, started_at = TrafficLog(self.home / "traffic.json"), time.perf_counter()
+        traffic_log = TrafficLog(self.home / "traffic.json")
+        started_at = time.perf_counter()
         (self.home / "sys/class/power_supply").mkdir(parents=True, exist_ok=True)
         policy = PausePolicy(
             Limits(traffic=Cap(1e9, "day")), traffic_log, self.home, self.home, (missing_bus, missing_bus), self.say
@@ -183,7 +187,9 @@ def test_a_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(
 
 def find_no_work(home: Path, address: str, *changes: Callable[[], object]) -> list[VolunteerStatus]:
     """Run a volunteer on an empty directory, calling one of `changes` after each poll. Returns its statuses."""
-    scenario, traffic_log, pending = Scenario(home), TrafficLog(home / "traffic.json"), list(changes)
+    scenario = Scenario(home)
+    traffic_log = TrafficLog(home / "traffic.json")
+    pending = list(changes)
     policy = PausePolicy(Limits(), traffic_log, home, home, (missing_bus, missing_bus), scenario.say)
 
     def poll(supervisor: Supervisor) -> None:

@@ -67,7 +67,8 @@ def test_meter_converts_totals_to_increments(tmp_path: Path) -> None:
 
 def test_a_download_before_the_first_report_is_counted(tmp_path: Path) -> None:
     """Otherwise a large download that is restarted every evening would never count against the cap."""
-    meter, totals = Meter(tmp_path / "run"), [0, 0]
+    meter = Meter(tmp_path / "run")
+    totals = [0, 0]
     with EarlyTraffic(tmp_path / "run").reporting(lambda: tuple(totals)):
         assert meter.poll() == ByteCounts()
         totals[:] = 20, 500
