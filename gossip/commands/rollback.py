@@ -36,9 +36,8 @@ def rollback(run: str, to: str, yes: bool, key_file: Path | None) -> None:
 
     now = time.time()
     rollback_point, checkpoint_time = point_to_go_back_to(find_swarm(run).run, to, now)
+    time_text = clock_text(checkpoint_time, now)
     if not yes and is_terminal():
-        question = f"Take every node of the swarm back to about {clock_text(checkpoint_time, now)}, and lose the training since?"
+        question = f"Take every node of the swarm back to about {time_text}, and lose the training since?"
         click.confirm(question, abort=True, err=True)
-    tell_swarm(
-        "rollback", str(rollback_point), run, key_file, description=f"back to about {clock_text(checkpoint_time, now)}"
-    )
+    tell_swarm("rollback", str(rollback_point), run, key_file, description=f"back to about {time_text}")

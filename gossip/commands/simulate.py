@@ -240,7 +240,8 @@ def _run_trials(first_seed: int, count: int) -> None:
         print_json(totals | {"kept_apart": isolating_seeds, "kinds": kinds})
     else:
         click.echo(
-            f"{counted(count, 'trial')} passed: {exchanges:,} exchanges, of which {half_finished:,} reached one side only "
+            f"{counted(count, 'trial')} passed: {exchanges:,} exchanges, "
+            f"of which {half_finished:,} reached one side only "
             f"(that moved the mean model by at most {drift:.1%}), "
             f"{sum(report.virtual_s for report in reports) / 3600:.1f} h of virtual time"
         )

@@ -55,10 +55,12 @@ class SweepConsole:
         self.say(f"folder {sweep.folder.path}{resume_note}")
         self.say(
             f"{counted(trials, 'trial')}, {sweep.pool.size} at a time: each trains on {train_size:,} of "
-            f"{experiment.recipe.train_samples:,} training samples, until it has seen {base.sample_budget(experiment):,}"
+            f"{experiment.recipe.train_samples:,} training samples, "
+            f"until it has seen {base.sample_budget(experiment):,}"
         )
         self.say(
-            f"validated on {validation_samples:,} other training samples, the same for all trials; the test set is not used"
+            f"validated on {validation_samples:,} other training samples, the same for all trials; "
+            "the test set is not used"
         )
         if experiment.train.class_weights == "balanced":
             self.say(

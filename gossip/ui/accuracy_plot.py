@@ -182,7 +182,8 @@ def _mark(kind: str, x: float, y: float, colour: str) -> str:
     if kind == "killed":
         strokes = ((draw.PAPER, 6), (colour, 2.6))
         return "".join(
-            f'<path d="{outline}" {transform} fill="none" stroke="{stroke}" stroke-width="{width}" stroke-linecap="round"/>'
+            f'<path d="{outline}" {transform} fill="none" stroke="{stroke}" stroke-width="{width}" '
+            'stroke-linecap="round"/>'
             for stroke, width in strokes
         )
     return f'<path d="{outline}" {transform} fill="{colour}" stroke="{draw.PAPER}" stroke-width="1.6"/>'

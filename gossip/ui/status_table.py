@@ -132,10 +132,10 @@ def _past_lines(report: Report) -> list[str]:
         state_text = "is over" if states & {*COMPLETED} else "has stopped"
         if all(node.get("cut_off_from") for node in report["nodes"]):
             state_text += " here, cut off from the swarm"
-    last_event_at = swarm["last_event"]
+    logged_at = swarm["last_event"]
     when = (
-        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(last_event_at))}, {duration(time.time() - last_event_at)} ago"
-        if last_event_at
+        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(logged_at))}, {duration(time.time() - logged_at)} ago"
+        if logged_at
         else "never"
     )
     result = swarm["result"] or {}

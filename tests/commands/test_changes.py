@@ -238,7 +238,7 @@ def test_data_cannot_be_named_twice(command: str) -> None:
 
 
 @pytest.mark.parametrize("restart", ["node garden", "node --run-dir runs/garden", "node runs/garden/spec.toml --fresh"])
-def test_a_private_member_stays_private(restart: str) -> None:
+def test_private_member_stays_private(restart: str) -> None:
     before = start(f"node {PRIVATE}").data.shared
     assert start(restart).data.shared == start(restart).data.shared == before != ()
     with pytest.raises(GossipError, match="began with --epsilon"):
@@ -274,7 +274,7 @@ def test_sharing_warns_which_text_values_peers_see() -> None:
     assert "these words: site: north" in start("node t.csv --share 10%").output
 
 
-def test_a_new_port_that_is_taken_is_refused() -> None:
+def test_new_port_that_is_taken_is_refused() -> None:
     start(FOUNDER)
     with socket.create_server(("127.0.0.1", 0)) as other, pytest.raises(GossipError, match="cannot be used"):
         start(f"{FOUNDER} --listen 127.0.0.1:{other.getsockname()[1]}")
@@ -308,7 +308,7 @@ def test_saved_experiment_picks_up_changed_data(edit: str) -> None:
     assert call(gossip.train, before).experiment.recipe == started.experiment.recipe
 
 
-def test_a_saved_experiment_keeps_its_backbone_and_outlives_its_folder() -> None:
+def test_saved_experiment_keeps_its_backbone_and_outlives_its_folder() -> None:
     start("train garden --backbone tiny")
     shutil.move("yard/grey", "garden")
     recipe = start("train garden.toml").experiment.recipe
@@ -339,7 +339,7 @@ def test_resumed_run_keeps_its_original_shared_data() -> None:
 
 @pytest.mark.parametrize("names_data", [True, False])
 @pytest.mark.parametrize("edit", EDITS)
-def test_a_restarted_member_reads_its_data_again(edit: str, names_data: bool) -> None:
+def test_restarted_member_reads_its_data_again(edit: str, names_data: bool) -> None:
     data, change = EDITS[edit]
     before = start(f"node {data}")
     restart = f"node {data}" if names_data else f"node --run-dir runs/{before.run}"

@@ -84,7 +84,7 @@ def test_label_option_requires_data() -> None:
     assert "--label and --init work only with DATA" in run("train", "mnist-mlp", "--label", "x", status=2).output
 
 
-def test_a_quoted_tilde_is_the_home_folder(pictures: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quoted_tilde_is_the_home_folder(pictures: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(pictures.parent))
     monkeypatch.setenv("USERPROFILE", str(pictures.parent))
     assert (

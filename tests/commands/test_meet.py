@@ -45,7 +45,7 @@ def registered_at(port: int) -> Iterator[None]:
 
 
 @pytest.mark.posix("SIGTERM")
-def test_the_command_serves_without_numpy_and_ends_cleanly_on_sigterm() -> None:
+def test_command_serves_without_numpy_and_ends_cleanly_on_sigterm() -> None:
     with start_gossip("meet", "--host", "127.0.0.1", "--port", "0") as process:
         assert process.stdout is not None
         with registered_at(int(re.findall(r"port (\d+)", process.stdout.readline())[0])):
@@ -59,7 +59,7 @@ def test_the_command_serves_without_numpy_and_ends_cleanly_on_sigterm() -> None:
 
 
 @pytest.mark.slow
-def test_a_directory_runs_a_meeting_point(tmp_path: Path) -> None:
+def test_directory_runs_a_meeting_point(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as web_socket, socket.create_server(("127.0.0.1", 0)) as meet_socket:
         web_port = web_socket.getsockname()[1]
         port = meet_socket.getsockname()[1]

@@ -26,7 +26,7 @@ def test_progress_prints_lines_without_a_terminal(
 
 
 @pytest.mark.posix("escape sequences for the cursor")
-def test_the_bar_leaves_the_cursor_visible(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bar_leaves_the_cursor_visible(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """Ctrl-C ends the process immediately, so a hidden cursor would never be restored."""
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")

@@ -61,7 +61,7 @@ def test_names_are_escaped() -> None:
     assert "<script>" not in picture and "<b>" not in picture
 
 
-def test_a_long_run_and_a_large_swarm_stay_readable() -> None:
+def test_long_run_and_a_large_swarm_stay_readable() -> None:
     """Curves are downsampled and the legend is truncated."""
     points = [(k, k, math.tanh(k / 10_000)) for k in range(20_000)]
     history = [Curve(f"node-{k}", points if k == 0 else POINTS) for k in range(LEGEND_ENTRIES_MAX + 5)]

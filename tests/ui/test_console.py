@@ -49,7 +49,7 @@ def plain_console() -> tuple[SwarmConsole, io.StringIO]:
     return SwarmConsole("test", Console(file=out, width=80, highlight=False)), out
 
 
-def test_the_widest_table_fits_eighty_columns() -> None:
+def test_widest_table_fits_eighty_columns() -> None:
     """Even with large numbers in every column, nothing is truncated."""
     console, _ = plain_console()
     console.on_event(status("n12", bytes_sent=0))
@@ -136,7 +136,7 @@ def test_plain_progress_lines_are_rate_limited() -> None:
     assert lines[1] == "something happened"
 
 
-def test_a_long_line_is_not_broken_so_that_it_can_be_copied() -> None:
+def test_long_line_is_not_broken_so_that_it_can_be_copied() -> None:
     console, out = plain_console()
     console.say("gossip node --join " + "A" * 300)
     assert out.getvalue().count("\n") == 1
@@ -170,7 +170,7 @@ def test_node_line_shows_member_count_and_own_accuracy() -> None:
     assert "of 1 member  accuracy -" in out.getvalue()
 
 
-def test_a_node_that_never_trained_claims_no_accuracy() -> None:
+def test_node_that_never_trained_claims_no_accuracy() -> None:
     """A randomly initialised model gets 10 % right, which is not a result."""
     console, out = node_console()
     end = finished("node", "left") | {"steps": 0, "accuracy": 0.0975, "looked_at": 2_000}

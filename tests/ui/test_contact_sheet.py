@@ -45,7 +45,7 @@ def test_names_of_any_script_can_be_told_apart(names: str) -> None:
     assert len({captioned(black, [[name]]).tobytes() for name in labels}) == len(names)
 
 
-def test_an_installed_font_is_used() -> None:
+def test_installed_font_is_used() -> None:
     if not any(Path("/usr/share/fonts").rglob("DejaVuSans.ttf")):
         pytest.skip("needs a POSIX system with the font DejaVu Sans")
     assert legible(["Küken", "кошка", "γάτα"]) == (["Küken", "кошка", "γάτα"], "")

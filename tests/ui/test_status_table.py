@@ -71,7 +71,7 @@ def test_headlines_summarise_the_swarm() -> None:
 
 
 @pytest.mark.parametrize("width", [30, 120])
-def test_a_pytorch_loop_counts_steps(tmp_path: Path, width: int) -> None:
+def test_pytorch_loop_counts_steps(tmp_path: Path, width: int) -> None:
     """Only the loop knows how many samples a step has."""
     loop = from_table({"name": "loop", "model": {"torch": ["weight 4"]}, "train": {"samples": 500, "batch": 1}})
     present = live_report(node("n0"), **_swarm([], loop, {}))
@@ -102,7 +102,7 @@ def test_report_from_run_folder_is_marked_as_past() -> None:
     assert "was training" in text and "finished" in text and "UNREACHABLE" in text
 
 
-def test_a_long_path_is_not_broken() -> None:
+def test_long_path_is_not_broken() -> None:
     swarm = {"experiment": "mnist-mlp", "result": None, "progress": 0.5, "last_event": 1_700_000_000.0}
     run = "runs/my experiments/" * 6
     assert run in render({"when": "past", "run": run, "swarm": swarm, "nodes": [node("n0")]}, 80)[0]

@@ -61,7 +61,7 @@ def render_summary(width: int = 80, **changes: Any) -> str:
     return out.getvalue()
 
 
-def test_the_summary_fits_eighty_columns() -> None:
+def test_summary_fits_eighty_columns() -> None:
     text = render_summary()
     assert "…" not in text
     assert [line for line in text.splitlines() if len(line) > 80] == []

@@ -42,7 +42,7 @@ def _six_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "COUNT_EVERY_S", 0.0)
 
 
-def test_a_node_alone_has_all_cores() -> None:
+def test_node_alone_has_all_cores() -> None:
     original_name = Path("/proc/self/comm").read_text() if Path("/proc/self/comm").exists() else ""
     with Cores("auto", NAME) as cores:
         assert cores.threads() == 6

@@ -34,7 +34,7 @@ def _many_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     ("quota", "cores"),
     [("max", 64), ("50000", 1), ("100000", 1), ("140000", 1), ("150000", 2), ("250000", 3), ("10000000", 64)],
 )
-def test_a_fraction_of_a_core_is_rounded_to_the_nearest(tmp_path: Path, quota: str, cores: int) -> None:
+def test_fraction_of_a_core_is_rounded_to_the_nearest(tmp_path: Path, quota: str, cores: int) -> None:
     """With a quota of 1.5 cores, 64 threads would be throttled for most of each period."""
     root = machine(tmp_path, group="0::/\n", mounts=MOUNT_2.format(top="/"), cpu_dot_max=f"{quota} 100000\n")
     assert available_cores(root) == cores

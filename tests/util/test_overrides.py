@@ -40,6 +40,6 @@ def test_nested_fields_are_changed_in_a_copy() -> None:
         ("inner.count=many", "NAME=VALUE"),
     ],
 )
-def test_a_wrong_name_or_value_is_refused(assignment: str, message: str) -> None:
+def test_wrong_name_or_value_is_refused(assignment: str, message: str) -> None:
     with pytest.raises(SpecError, match=message):
         with_overrides(Outer(), parse_overrides([assignment]))

@@ -91,7 +91,7 @@ def _load_run(run: Path) -> Run:
         raise SpecError(f"{run}: no events there; expected a run's folder")
     log = RunFolder(run).history()
     row = next(row for row in Listing(run.parent).rows() if run.name in (row["id"], row.get("job")))
-    started_at = log.started_at if log.started_at > REAL_S else row["began"]
+    started_at = log.first if log.first > REAL_S else row["began"]
     key = hashlib.sha256(f"{run.name} {started_at}".encode()).hexdigest()[:12]
     return Run(run.name, key, row["state"], started_at, row["settings"], log)
 

@@ -86,12 +86,14 @@ class Examiner:
         while True:
             with self._lock:
                 run, version = next(iter(self._waiting.items()))
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             report = self._evaluate_run(run)
-            ended = time.perf_counter()
+            ended_at = time.perf_counter()
             with self._lock:
                 self._reports.pop(run, None)
-                self._reports[run] = _CachedReport(version, report, ended + COOLDOWN_FACTOR * (ended - began))
+                self._reports[run] = _CachedReport(
+                    version, report, ended_at + COOLDOWN_FACTOR * (ended_at - started_at)
+                )
                 if len(self._reports) > CACHED_REPORTS_MAX:
                     del self._reports[next(iter(self._reports))]
                 del self._waiting[run]

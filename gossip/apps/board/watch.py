@@ -105,7 +105,7 @@ class Watch:
             else:
                 for event in log.moments:
                     if _event_key(event) not in seen_events:
-                        self._on_event(name, event)
+                        self._on(name, event)
             self._report_silent(name, log, now)
             if row["state"] == "running":
                 self._logs[name] = log
@@ -117,9 +117,9 @@ class Watch:
         """Handle a problem from before the first poll, unless the owner has sent a command since."""
         events = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
         if events and events[-1]["event"] == "finding":
-            self._on_event(name, events[-1])
+            self._on(name, events[-1])
 
-    def _on_event(self, name: str, event: Event) -> None:
+    def _on(self, name: str, event: Event) -> None:
         if event["event"] == "finding":
             action_note = self._intervene(name) if event.get("is_certain") else ""
             self._try_notify(

@@ -93,11 +93,11 @@ class Directory:
                 cached.hold_s if entries is not cached.entries else SNAPSHOT_MAX_AGE_S
             ):
                 return cached
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             text = open_entries_json(entries, now)
             gzipped = gzip.compress(text, compresslevel=1)
             html = page([signed_entry.entry for signed_entry in entries.values()], now)
-            hold_s = max(0.0, time.perf_counter() - began - QUICK_REBUILD_S) / REBUILD_TIME_SHARE
+            hold_s = max(0.0, time.perf_counter() - started_at - QUICK_REBUILD_S) / REBUILD_TIME_SHARE
             self._snapshot = Snapshot(entries, now, hold_s, text, gzipped, html)
             return self._snapshot
 

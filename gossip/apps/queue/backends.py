@@ -99,15 +99,15 @@ class SlurmBackend(LocalBackend):
 
     def command_line(self, job: Job) -> list[str]:
         # Without --ntasks, srun starts as many copies as fit into what it is given: a whole core, or a whole node.
-        words = [*SYSTEMS["slurm"].run, "--nodes=1", "--ntasks=1", f"--cpus-per-task={job.cores}"]
-        words.append(f"--job-name={_slurm_name(job)}")
+        argv = [*SYSTEMS["slurm"].run, "--nodes=1", "--ntasks=1", f"--cpus-per-task={job.cores}"]
+        argv.append(f"--job-name={_slurm_name(job)}")
         if job.memory:
-            words.append(f"--mem={math.ceil(job.memory / 2**20)}M")
+            argv.append(f"--mem={math.ceil(job.memory / 2**20)}M")
         if job.gpus:
-            words.append(f"--gpus={job.gpus}")
+            argv.append(f"--gpus={job.gpus}")
         if job.limit_s:
-            words.append(f"--time={math.ceil(job.limit_s / 60)}")
-        return [*words, "--", *words_above(job.command)]
+            argv.append(f"--time={math.ceil(job.limit_s / 60)}")
+        return [*argv, "--", *words_above(job.command)]
 
     def ask_to_end(self, job: Job, process: subprocess.Popen[bytes]) -> float:
         _cancel(job, "--signal=TERM", "--state=RUNNING")  # srun itself would send its tasks SIGKILL

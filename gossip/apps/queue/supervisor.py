@@ -112,10 +112,10 @@ def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
 
 def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen[bytes], output: Output) -> str:
     """Read the command's output until all its processes have ended. Returns why we terminated it, or ""."""
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     deadline = math.inf
     reason = ""
-    polled_at = began
+    polled_at = started_at
     while not output.read(process, POLL_EVERY_S):
         now = time.perf_counter()
         if now < polled_at + POLL_EVERY_S / 2:
@@ -128,7 +128,7 @@ def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen
             continue
         if process.poll() is not None:  # the command has exited, but a child still holds the pipe open
             deadline = min(deadline, now + LEFTOVER_GRACE_S)
-        elif reason := _termination_reason(store, job, now - began):
+        elif reason := _termination_reason(store, job, now - started_at):
             deadline = now + get_backend(job.place).ask_to_end(job, process)
     process.wait()
     if not reason and _is_group_alive(process.pid):

@@ -31,4 +31,5 @@ def early_stop_reason(curve: Sequence[float], other_curves: Iterable[Sequence[fl
     median = statistics.median(other_bests)
     if max(curve) >= median:
         return ""
-    return f"{max(curve):.1%} after {evaluations / EVALUATIONS:.0%}, where the median of {len(other_bests)} was {median:.1%}"
+    progress = evaluations / EVALUATIONS
+    return f"{max(curve):.1%} after {progress:.0%}, where the median of {len(other_bests)} was {median:.1%}"

@@ -56,7 +56,7 @@ class Sweep:
         return sum(trial.key not in self.folder.records for trial in self.trials)
 
     def running(self) -> list[Progress]:
-        """The trials that are being trained."""
+        """Return the trials that are being trained."""
         return [self._progress[trial.key] for trial in self.pool.busy]
 
     def standings(self) -> list[Row]:

@@ -28,12 +28,12 @@ RETRY_AFTER_S = 60.0  # before a bus that timed out or is unusable is called aga
 
 
 def system_bus() -> Bus:
-    """The bus of logind and NetworkManager."""
+    """Return the bus of logind and NetworkManager."""
     return Bus(os.environ.get("DBUS_SYSTEM_BUS_ADDRESS") or "unix:path=/run/dbus/system_bus_socket")
 
 
 def session_bus() -> Bus:
-    """The bus of the user's desktop."""
+    """Return the bus of the user's desktop."""
     return Bus(os.environ.get("DBUS_SESSION_BUS_ADDRESS") or f"unix:path={user_runtime()}/bus")
 
 

@@ -141,7 +141,7 @@ class RunStore:
     def has_joined(self, run: OpenRun) -> bool:
         return (self.run_path(run) / "run.json").is_file()
 
-    def keep(self, run: OpenRun, source: str, *, is_over: bool = False) -> None:
+    def save(self, run: OpenRun, source: str, *, is_over: bool = False) -> None:
         """Save a run's metadata. The ticket is omitted: it is a secret, and resuming needs only the run's folder.
 
         Args:

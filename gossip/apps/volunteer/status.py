@@ -60,7 +60,9 @@ class VolunteerStatus:
         if not self.samples:
             return ""
         run_suffix = "" if self.state in ("training", "paused", "over") else f' to "{self.title}"'
-        return f"added {format_rounded_count(self.samples, 'sample')} and {format_rounded_count(self.exchanges, 'exchange')}{run_suffix}"
+        samples = format_rounded_count(self.samples, "sample")
+        exchanges = format_rounded_count(self.exchanges, "exchange")
+        return f"added {samples} and {exchanges}{run_suffix}"
 
     def _traffic_text(self) -> str:
         return (

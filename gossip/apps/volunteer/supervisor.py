@@ -165,7 +165,7 @@ class Supervisor:
         run = self._choose_run()
         if run is None:
             return
-        self.store.keep(run, run_source_id(self.address))
+        self.store.save(run, run_source_id(self.address))
         self.store.reset_network_options(run)
         is_patient = bool(run.ticket) or run.id in self._failures
         run_dir = self.store.run_path(run)
@@ -274,10 +274,10 @@ class Supervisor:
         elif node.result.get("why") == BANNED:
             if not is_directory(self.address):
                 raise GossipError(f"{BANNED}; this machine can help other runs")
-            self.store.keep(node.run, run_source_id(self.address), is_over=True)
+            self.store.save(node.run, run_source_id(self.address), is_over=True)
             self.console.say(f'"{node.run.title}": {BANNED}')
         elif node.is_over:
-            self.store.keep(node.run, run_source_id(self.address), is_over=True)
+            self.store.save(node.run, run_source_id(self.address), is_over=True)
             self._show("over")
         elif node.leave_reason in ("", ALONE):
             self._on_failure(node)

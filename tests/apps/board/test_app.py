@@ -243,7 +243,7 @@ def test_requeueing_a_job_restarts_the_scheduler(
     """The scheduler exits after the last job, so the board has to start it again."""
     scheduler_starts: list[bool] = []
     monkeypatch.setenv("GOSSIP_QUEUE", str(tmp_path / "queue.sqlite"))
-    monkeypatch.setattr("gossip.apps.board.app.ensure", lambda: scheduler_starts.append(True))
+    monkeypatch.setattr("gossip.apps.board.app.ensure_scheduler", lambda: scheduler_starts.append(True))
     with Store() as store:
         job_id = store.add(["true"], folder="/", cores=1, run=str(tmp_path / "a"))
         store.cancel(job_id)
@@ -274,7 +274,7 @@ def test_watch_notifies_once_per_event(tmp_path: Path) -> None:
     mark(run, tags=["x"])
 
 
-def test_the_watch_misses_nothing_when_the_clock_is_set_back(tmp_path: Path) -> None:
+def test_watch_misses_nothing_when_the_clock_is_set_back(tmp_path: Path) -> None:
     """Events with an earlier timestamp are still reported, and their node does not count as silent."""
     notifications: list[str] = []
     watch = Watch(tmp_path, lambda title, text: notifications.append(title))
@@ -335,7 +335,7 @@ def test_apprise_notifier_delivers_and_reports_errors() -> None:
         apprise_notifier(["pigeon://secret@home"])
 
 
-def test_a_run_that_is_over_has_no_forecast(client: TestClient, tmp_path: Path) -> None:
+def test_run_that_is_over_has_no_forecast(client: TestClient, tmp_path: Path) -> None:
     """The nodes' last events can mislead: a killed node logs no end, and a job may print nothing."""
     nodes = status(samples_per_s=90.0), {"event": "killed"}, status(node="n1", samples_per_s=80.0)
     write_run(tmp_path, "a", *nodes, result={"accuracy_mean": 0.9})
@@ -362,13 +362,13 @@ def test_board_shows_status_of_running_volunteer(
 
 
 @pytest.mark.parametrize(
-    ("host", "shown"), [("0.0.0.0", "localhost"), ("lab", "lab"), ("::1", "[::1]"), ("::", "[::1]")]
+    ("host", "url_host"), [("0.0.0.0", "localhost"), ("lab", "lab"), ("::1", "[::1]"), ("::", "[::1]")]
 )
-def test_the_printed_address_is_a_url_with_ipv6_too(host: str, shown: str) -> None:
-    assert page_url(host, 7780, "k") == f"http://{shown}:7780/?key=k"
+def test_printed_address_is_a_url_with_ipv6_too(host: str, url_host: str) -> None:
+    assert page_url(host, 7780, "k") == f"http://{url_host}:7780/?key=k"
 
 
-def test_a_pytorch_loop_counts_steps(client: TestClient, tmp_path: Path) -> None:
+def test_pytorch_loop_counts_steps(client: TestClient, tmp_path: Path) -> None:
     loop = {"model": {"torch": ["weight 4"]}}
     built_in = {"model": {"preset": "mlp"}, "data": {"recipe": "mnist"}}
     for name, table in (("steps", loop), ("samples", built_in)):

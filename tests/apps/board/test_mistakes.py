@@ -110,7 +110,7 @@ def test_external_job_has_no_report(tmp_path: Path) -> None:
     assert Examiner().poll(tmp_path, is_under_way=True) == {"is_working": False, "said": ""}
 
 
-def test_the_most_frequent_confusions_come_first() -> None:
+def test_most_frequent_confusions_come_first() -> None:
     """With a hundred classes, the full confusion matrix would be unreadable."""
     confusion = np.diag(np.full(100, 50))
     confusion[3, 7] = 9

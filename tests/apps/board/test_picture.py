@@ -80,7 +80,7 @@ def pictures() -> dict[str, bytes]:
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("fit", FITS)
-def test_the_saved_page_reads_files_as_python_does(page: Any, shape: tuple[int, int, int], fit: Fit) -> None:
+def test_saved_page_reads_files_as_python_does(page: Any, shape: tuple[int, int, int], fit: Fit) -> None:
     """The saved page has no server, so it preprocesses images in JavaScript."""
     for name, content in pictures().items():
         pixels = read_image(content, shape, fit=fit)
@@ -107,7 +107,7 @@ def make_run(folder: Path, recipe_name: str, shape: tuple[int, int, int]) -> Pat
     return run.path
 
 
-def test_the_board_prepares_a_file_as_predict_does(tmp_path: Path) -> None:
+def test_board_prepares_a_file_as_predict_does(tmp_path: Path) -> None:
     """Includes 16-bit, CMYK and animated images."""
     run = make_run(tmp_path, "glyphs", (28, 28, 1))
     client = TestClient(application(tmp_path, KEY), base_url="http://localhost:7780")

@@ -161,7 +161,7 @@ def test_damaged_response_raises_network_error(body: bytes) -> None:
 
 
 @pytest.mark.parametrize("status", [307, 308])
-def test_an_entry_follows_a_redirect(tmp_path: Path, status: int) -> None:
+def test_entry_follows_a_redirect(tmp_path: Path, status: int) -> None:
     """Caddy and others redirect from http to https with 308."""
     with (
         serve_directory(tmp_path) as address,
@@ -196,7 +196,7 @@ def test_no_error_shows_the_password_of_a_proxy(proxy: str, monkeypatch: pytest.
     assert "hunter2" not in str(error.value)
 
 
-def test_a_directory_on_this_machine_needs_no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_on_this_machine_needs_no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     with serve(fixed_response_server(503)) as proxy, serve(fixed_response_server(200, b"[]")) as address:
         monkeypatch.setenv("http_proxy", proxy)
         monkeypatch.setenv("no_proxy", "")

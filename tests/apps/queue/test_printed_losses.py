@@ -37,7 +37,7 @@ def folds_without_steps(rng: random.Random) -> Iterator[str]:
         yield from (f"loss={loss:.4f}" for loss in falling_losses(400, rng))
 
 
-def three_runs_with_one_step_counter(rng: random.Random) -> Iterator[str]:
+def shared_step_counter(rng: random.Random) -> Iterator[str]:
     losses = [loss for _ in range(3) for loss in falling_losses(500, rng)]
     yield from (f"step={step} loss={loss:.4f}" for step, loss in enumerate(losses))
 
@@ -108,7 +108,7 @@ def mixed_precision(rng: random.Random) -> Iterator[str]:
 
 
 HEALTHY: list[Callable[[random.Random], Iterator[str]]] = [
-    five_folds, folds_without_steps, three_runs_with_one_step_counter, gan, sum_of_an_epoch, harder_data, search, episodes,
+    five_folds, folds_without_steps, shared_step_counter, gan, sum_of_an_epoch, harder_data, search, episodes,
     resumed_language_model, fine_tuned, negative, reinforcement, best_so_far, mixed_precision,
 ]  # fmt: skip
 

@@ -90,7 +90,7 @@ def test_remote_job_uses_no_local_resources(queue: QueueHarness) -> None:
     assert queue.states(queue.add(place="lab2")) == [RUNNING]
 
 
-def test_a_job_waits_for_free_disk(queue: QueueHarness) -> None:
+def test_job_waits_for_free_disk(queue: QueueHarness) -> None:
     """Later jobs may overtake it, since they might free the space."""
     disk = shutil.disk_usage("/")
     job = queue.add(disk=disk.free + (disk.total - disk.free) // 2)
@@ -104,7 +104,7 @@ def test_job_larger_than_the_machine_is_impossible(queue: QueueHarness) -> None:
     assert queue.states(*(queue.add(**requirement) for requirement in requirements)) == [IMPOSSIBLE] * 4
 
 
-def test_a_job_that_fails_is_tried_again(queue: QueueHarness) -> None:
+def test_job_that_fails_is_tried_again(queue: QueueHarness) -> None:
     job = queue.add(retries=1)
     assert queue.states(job) == [RUNNING]
     queue.store.end(job, FAILED, 1, "exit status 1")
@@ -138,7 +138,7 @@ def test_orphaned_remote_job_ends_only_after_host_timeout(queue: QueueHarness, m
     assert queue.store.job(job).tries == 2 and not queue.store.job(cancelled).pid
 
 
-def test_a_claimed_job_that_never_began_waits_again(queue: QueueHarness) -> None:
+def test_claimed_job_that_never_began_waits_again(queue: QueueHarness) -> None:
     """The machine went down between the claim and the start: the command has not run."""
     job = queue.add()
     queue.store.claim(job)
@@ -146,7 +146,7 @@ def test_a_claimed_job_that_never_began_waits_again(queue: QueueHarness) -> None
     assert queue.states(job) == [RUNNING]
 
 
-def test_a_job_begins_once(queue: QueueHarness) -> None:
+def test_job_begins_once(queue: QueueHarness) -> None:
     """A job can have two supervisors if the scheduler was killed after starting the first."""
     job = queue.add()
     queue.store.claim(job)
@@ -154,7 +154,7 @@ def test_a_job_begins_once(queue: QueueHarness) -> None:
     assert not queue.store.claim(job)
 
 
-def test_a_cancelled_job_does_not_begin(queue: QueueHarness) -> None:
+def test_cancelled_job_does_not_begin(queue: QueueHarness) -> None:
     job = queue.add()
     queue.store.claim(job)
     queue.store.cancel(job)
@@ -238,7 +238,7 @@ def test_dead_supervisor_or_freed_disk_triggers_a_rescan(queue: QueueHarness, mo
     assert queue.states(waiting) == [RUNNING]
 
 
-def test_a_job_that_has_not_changed_is_not_read_again(queue: QueueHarness) -> None:
+def test_job_that_has_not_changed_is_not_read_again(queue: QueueHarness) -> None:
     """All open jobs are listed after every change, so unchanged ones come from a cache."""
     unchanged_id = queue.add()
     changed_id = queue.add()

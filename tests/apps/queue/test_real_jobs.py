@@ -19,7 +19,7 @@ import psutil
 import pytest
 from processes import is_running, wait_until
 
-from gossip.apps.queue.scheduler import START
+from gossip.apps.queue.scheduler import BOOTSTRAP_CODE
 from gossip.apps.queue.store import DONE, INTERRUPTED, OVER, Store
 from gossip.observe import read_events
 from gossip.util.shipped import PACKAGE
@@ -109,7 +109,7 @@ def test_scheduler_starts_under_its_old_module_name(tmp_path: Path) -> None:
     """A board that keeps running through an upgrade uses that name."""
     with Store(tmp_path / "queue.sqlite") as store:
         store.add(["true"], folder=str(tmp_path), cores=1)
-    command = [sys.executable, "-P", "-c", START, str(PACKAGE.parent), "gossip.queue.scheduler"]
+    command = [sys.executable, "-P", "-c", BOOTSTRAP_CODE, str(PACKAGE.parent), "gossip.queue.scheduler"]
     subprocess.run(command, env=os.environ | {"GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}, check=True, timeout=120)
     assert wait(tmp_path, 30.0) == {1: "done"}
 
@@ -211,7 +211,7 @@ def switch_off(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("is_made_again", [False, True])
-def test_a_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) -> None:
+def test_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) -> None:
     """Any `gossip queue` recreates the file, but the running processes still have the deleted one open."""
     path = tmp_path / "state" / "queue.sqlite"
     gossip(tmp_path, "add", "until [ -e end ]; do sleep 0.1; done", GOSSIP_QUEUE=str(path))
@@ -231,7 +231,7 @@ def test_a_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) 
                 process.kill()
 
 
-def test_a_job_added_right_after_the_file_was_deleted_runs(tmp_path: Path) -> None:
+def test_job_added_right_after_the_file_was_deleted_runs(tmp_path: Path) -> None:
     """The scheduler of the deleted file still has the lock, so `add` starts no other."""
     path = tmp_path / "state" / "queue.sqlite"
     gossip(tmp_path, "add", "until [ -e end ]; do sleep 0.1; done", GOSSIP_QUEUE=str(path))

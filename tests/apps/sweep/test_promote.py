@@ -78,7 +78,7 @@ def test_promoted_preset_or_layers_replace_existing_layers(tmp_path: Path) -> No
     assert has_comments and parse(text, tmp_path / "x.toml").model.layers[0] == "dense 7"
 
 
-def test_a_section_that_is_missing_is_added(tmp_path: Path) -> None:
+def test_section_that_is_missing_is_added(tmp_path: Path) -> None:
     text, has_comments = promote(tmp_path, '[model]\npreset = "mlp"  # small', {"train.batch": 8, "data.sample": "5%"})
     assert has_comments and "# small" in text
     experiment = parse(text, tmp_path / "x.toml")

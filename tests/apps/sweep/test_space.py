@@ -67,7 +67,7 @@ def test_invalid_grid_argument_gives_a_helpful_error(argument: str, message: str
     assert message in str(error.value)
 
 
-def test_a_key_given_twice_is_refused() -> None:
+def test_key_given_twice_is_refused() -> None:
     """Silently taking the later one would halve the grid."""
     with pytest.raises(SpecError, match="given twice"):
         read_words(["train.batch=1", "train.batch=2"])
@@ -78,7 +78,7 @@ def test_sweepable_and_unsweepable_keys_are_disjoint() -> None:
     assert not set(known_keys()) & set(UNSWEEPABLE_KEYS)
 
 
-def test_a_grid_is_every_combination_once() -> None:
+def test_grid_is_every_combination_once() -> None:
     points = grid(read_words(["train.batch=32,64,32", "train.learning_rate=0.1,0.2"]))
     assert [tuple(point.values()) for point in points] == [(32, 0.1), (32, 0.2), (64, 0.1), (64, 0.2)]
 

@@ -67,7 +67,7 @@ def test_trials_with_other_seeds_train_on_the_same_samples(tmp_path: Path, datas
     assert np.array_equal(*indices)
 
 
-def test_a_trial_runs_as_many_epochs_as_the_file_asks_for(tmp_path: Path) -> None:
+def test_trial_runs_as_many_epochs_as_the_file_asks_for(tmp_path: Path) -> None:
     """The budget shrinks with the sweep's data.sample, but not with one that the file itself sets."""
     full_experiment = experiment(tmp_path)
     assert budget(full_experiment, full_experiment) == 120_000 * 9 // 10
@@ -76,7 +76,7 @@ def test_a_trial_runs_as_many_epochs_as_the_file_asks_for(tmp_path: Path) -> Non
     assert budget(small, small) == 108_000
 
 
-def test_a_trial_is_evaluated_twelve_times_and_last_on_all_samples(tmp_path: Path, dataset: Dataset) -> None:
+def test_trial_is_evaluated_twelve_times_and_last_on_all_samples(tmp_path: Path, dataset: Dataset) -> None:
     base = experiment(tmp_path, train__batch=50)
     data_split = split(base, dataset)
 
@@ -92,7 +92,7 @@ def test_a_trial_is_evaluated_twelve_times_and_last_on_all_samples(tmp_path: Pat
     assert train() == (evaluations, end, samples)
 
 
-def test_a_budget_of_one_step_is_evaluated_once(tmp_path: Path, dataset: Dataset) -> None:
+def test_budget_of_one_step_is_evaluated_once(tmp_path: Path, dataset: Dataset) -> None:
     base = experiment(tmp_path)
     evaluations: list[TrialEvaluation] = []
     assert (
@@ -120,6 +120,6 @@ def test_trial_can_be_stopped_between_steps(tmp_path: Path, dataset: Dataset) ->
     assert (outcome.end, outcome.samples) == ("stopped", 64)
 
 
-def test_a_sample_larger_than_what_validation_leaves_is_refused(tmp_path: Path) -> None:
+def test_sample_larger_than_what_validation_leaves_is_refused(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="at most 10,800"):
         training_set_size(experiment(tmp_path, data__sample=11_000))

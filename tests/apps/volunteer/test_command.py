@@ -192,7 +192,7 @@ def test_unit_omits_sandbox_without_user_namespaces(tmp_path: Path, sysctls: Pat
 
 
 @pytest.mark.posix("systemd")
-def test_a_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
+def test_proxy_is_not_written_into_the_unit(tmp_path: Path) -> None:
     """Units are world-readable. The user is warned instead, since the service may need the proxy."""
     home = Home(tmp_path)
     home.environment["https_proxy"] = "http://user:hunter2@proxy.invalid:3128"

@@ -54,14 +54,14 @@ def test_bus_returns_values_from_a_real_daemon(address: str) -> None:
     bus.close()
 
 
-def test_a_missing_bus_is_an_os_error(tmp_path: Path) -> None:
+def test_missing_bus_is_an_os_error(tmp_path: Path) -> None:
     """Most servers and containers have no bus."""
     for address in (f"unix:path={tmp_path}/none", "autolaunch:scope=x", "unix:", ""):
         with pytest.raises(OSError):
             Bus(address)(SERVICE, PATH, f"{SERVICE}.ListNames")
 
 
-def test_a_metered_connection_is_read_from_a_service(address: str) -> None:
+def test_metered_connection_is_read_from_a_service(address: str) -> None:
     """A stand-in for NetworkManager replies with a variant, as the real one does. Asking must not start a service."""
     with open_dbus_connection(address, auth_timeout=20.0) as service:
         service.send_and_get_reply(message_bus.RequestName(NETWORK_MANAGER))

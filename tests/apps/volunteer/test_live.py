@@ -129,7 +129,7 @@ def test_volunteer_joins_through_reported_addresses(start: Start, tmp_path: Path
     assert read_swarm_file(run).key in [contact.key for contact in contacts(address, published["id"])]
 
 
-def test_a_volunteer_gets_features_and_needs_no_weights(start: Start, tmp_path: Path) -> None:
+def test_volunteer_gets_features_and_needs_no_weights(start: Start, tmp_path: Path) -> None:
     args = ("node", write_experiment(tmp_path / "user"), "--listen", LOOPBACK, "--run-dir", "owner")
     owner = start(*args, name="owner", GOSSIP_CACHE=str(tmp_path / "user" / "cache"))
     args = ("volunteer", owner.wait_for_text("gossip node --join ", 90.0), *OPTIONS, "--listen", LOOPBACK)
@@ -137,7 +137,7 @@ def test_a_volunteer_gets_features_and_needs_no_weights(start: Start, tmp_path: 
     assert [*tmp_path.glob("lent/*/manifest.json")] and not (tmp_path / "lent" / "backbones").exists()
 
 
-def test_a_node_reports_its_traffic_without_events(start: Start, tmp_path: Path) -> None:
+def test_node_reports_its_traffic_without_events(start: Start, tmp_path: Path) -> None:
     """A node writes no events while it downloads data. This test simulates that by never reading them."""
     run = OpenRun(id="run", title="", ticket=start_run(start, tmp_path))
     traffic_log = TrafficLog(tmp_path / "traffic.json")
@@ -170,7 +170,7 @@ class ScriptedUser:
         print(line)
 
 
-def test_a_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_path: Path) -> None:
+def test_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_path: Path) -> None:
     """The node is told to leave at the next poll. A ticket names one run: once that is over, the supervisor ends too.
 
     analysis/bench/first_exchange.py measures how long leaving takes.
@@ -216,7 +216,7 @@ def test_a_key_press_frees_the_machine_until_it_is_idle_again(start: Start, tmp_
 
 
 @pytest.mark.root
-def test_a_cap_is_not_exceeded_by_more_than_one_percent(start: Start, tmp_path: Path) -> None:
+def test_cap_is_not_exceeded_by_more_than_one_percent(start: Start, tmp_path: Path) -> None:
     """Traffic is measured at the network interface, including packet headers."""
     cap = 5_000_000
     with two_machines() as (owner_machine, volunteer_machine):
@@ -239,7 +239,8 @@ def test_a_cap_is_not_exceeded_by_more_than_one_percent(start: Start, tmp_path: 
         wire_bytes = volunteer_machine.ip_bytes() - before
         last_status = statuses(volunteer)[-1]
     print(
-        f"{wire_bytes:,} bytes on the wire, {last_status['bytes_sent'] + last_status['bytes_received']:,} counted, {cap:,} allowed"
+        f"{wire_bytes:,} bytes on the wire, "
+        f"{last_status['bytes_sent'] + last_status['bytes_received']:,} counted, {cap:,} allowed"
     )
     assert 0 < wire_bytes <= 1.01 * cap  # the node stops 3 s of traffic early, an amount that depends on the machine
     assert 0.95 * wire_bytes < last_status["bytes_sent"] + last_status["bytes_received"] < 1.5 * wire_bytes

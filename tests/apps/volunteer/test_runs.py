@@ -65,12 +65,12 @@ def test_invalid_address_raises_a_clear_error(tmp_path: Path) -> None:
 def test_run_store_remembers_joined_runs_by_source(tmp_path: Path) -> None:
     """The ticket is a secret, so it is not saved with the metadata."""
     store = RunStore(tmp_path)
-    store.keep(replace(BIRDS, ticket=ticket()), "https://here/")
+    store.save(replace(BIRDS, ticket=ticket()), "https://here/")
     assert store.joined_runs("https://here/") == []  # the node has not joined yet
     store.run_path(BIRDS).mkdir()
     (store.run_path(BIRDS) / "run.json").touch()
     assert store.joined_runs("https://here/") == [BIRDS] and store.joined_runs("https://there/") == []
-    store.keep(BIRDS, "https://here/", is_over=True)
+    store.save(BIRDS, "https://here/", is_over=True)
     assert store.joined_runs("https://here/") == [replace(BIRDS, is_over=True)]
     (tmp_path / f"{BIRDS.id}.json").write_text("[]")
     assert store.joined_runs("https://here/") == []

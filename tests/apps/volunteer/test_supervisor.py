@@ -51,7 +51,7 @@ class Scenario:
         publish(self.public, ticket.text(), title="Bears", until=1.0)  # an overdue run can still be joined
         run = OpenRun(id=ticket.swarm_id.hex(), title="Bears", experiment_sha256=experiment_sha256)
         self.run = RunFolder.create(load("mnist-mlp"), self.folder.run_path(run)).path
-        self.folder.keep(run, str(self.public))
+        self.folder.save(run, str(self.public))
 
     def show(self, status: VolunteerStatus) -> None:
         self.statuses.append(status)
@@ -88,7 +88,7 @@ class Scenario:
         Supervisor(str(self.public), self.folder, policy, traffic_log, self, launch=launch, on_round=poll).run()
 
 
-def test_a_banned_volunteer_does_not_try_again(tmp_path: Path) -> None:
+def test_banned_volunteer_does_not_try_again(tmp_path: Path) -> None:
     """The ban is remembered across restarts."""
     scenario = Scenario(tmp_path)
     for _ in range(2):
@@ -122,7 +122,7 @@ def test_router_and_meeting_point_notices_are_shown(tmp_path: Path) -> None:
     assert scenario.messages[:2] == ["opened port", "the meeting point a:1 cannot be reached: no answer"]
 
 
-def test_a_run_is_tried_again_without_its_directory(tmp_path: Path) -> None:
+def test_run_is_tried_again_without_its_directory(tmp_path: Path) -> None:
     """The run's members may still be training."""
     scenario = Scenario(tmp_path)
     scenario.public.rename(tmp_path / "gone")
@@ -169,11 +169,9 @@ def test_node_runs_at_idle_priority_by_default(tmp_path: Path) -> None:
 
 
 @pytest.mark.posix("process groups")
-def test_a_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """killpg raises PermissionError there."""
-    killpg = os.killpg  # on macOS, this raises PermissionError for a zombie
+def test_node_that_is_a_zombie_on_macos_can_be_asked_to_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On macOS, killpg raises PermissionError for a zombie."""
+    killpg = os.killpg
 
     def as_on_macos(group: int, number: int) -> None:
         killpg(group, number)

@@ -65,7 +65,7 @@ def test_meter_converts_totals_to_increments(tmp_path: Path) -> None:
     assert meter.on_event(status(5, 7, 8)) == ByteCounts(7, 8)
 
 
-def test_a_download_before_the_first_report_is_counted(tmp_path: Path) -> None:
+def test_download_before_the_first_report_is_counted(tmp_path: Path) -> None:
     """Otherwise a large download that is restarted every evening would never count against the cap."""
     meter = Meter(tmp_path / "run")
     totals = [0, 0]
@@ -85,7 +85,7 @@ def test_meter_counts_an_interrupted_download(tmp_path: Path) -> None:
     assert meter.close() == ByteCounts(1, 9_000)
 
 
-def test_a_negative_count_does_not_raise_the_cap(tmp_path: Path) -> None:
+def test_negative_count_does_not_raise_the_cap(tmp_path: Path) -> None:
     """Version 0.3.0 stored a negative count when a VPN interface disappeared."""
     (tmp_path / "traffic.json").write_text('{"2026-12-23": [5, -7999999000], "2026-12-24": [1, 2]}')
     assert TrafficLog(tmp_path / "traffic.json").usage("month", TODAY) == ByteCounts(6, 2)
