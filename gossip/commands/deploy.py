@@ -53,7 +53,7 @@ class Commands(click.Group):
             return super().invoke(ctx)
         except KeyboardInterrupt:
             click.echo(err=True)
-            text = "interrupted; nodes and rented machines go on: `up` goes on too, `down` ends them"
+            text = "interrupted; nodes and rented machines still run: `up` resumes, `down` ends them"
             status = 130
         except GossipError as error:
             text = str(error)

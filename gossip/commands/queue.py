@@ -128,7 +128,7 @@ def add(command: tuple[str, ...], name: str, cores: int | None, place: str, fold
     ensure_scheduler()
     if not place and "/" not in command[0] and not shutil.which(command[0]):
         click.echo(f"there is no program {command[0]!r} here yet", err=True)
-    click.echo(f"job {job_id}; gossip queue shows how it goes, gossip queue log {job_id} what it prints")
+    click.echo(f"job {job_id}; gossip queue shows its state, gossip queue log {job_id} its output")
 
 
 @queue.command()

@@ -248,4 +248,4 @@ def _run_trials(first_seed: int, count: int) -> None:
         click.echo("kinds of members: " + ", ".join(f"{trials} {kind}" for kind, trials in kinds.items()))
         if isolating_seeds:
             seeds = ", ".join(map(str, isolating_seeds))
-            click.echo(f"the defence against bad members kept an honest one apart from the others with seed {seeds}")
+            click.echo(f"the defence against bad members isolated an honest member with seed {seeds}")

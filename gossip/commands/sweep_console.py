@@ -64,7 +64,7 @@ class SweepConsole:
         )
         if experiment.train.class_weights == "balanced":
             self.say(
-                "the classes are weighted: where they are skewed, each accuracy is the balanced one, the mean over them"
+                "the classes are weighted: if they are imbalanced, each accuracy is the balanced one (mean per class)"
             )
 
     def on_change(self, sweep: Sweep, ended: Progress | None) -> None:

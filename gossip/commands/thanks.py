@@ -42,7 +42,7 @@ def thanks(run: str, out: Path | None) -> None:
         with writing_to(out, "choose another file"):
             out.write_text(_page(folder.name, contributors), encoding="utf-8")
     if not contributors:
-        click.echo("nobody yet, as far as others vouch for it")
+        click.echo("nobody yet: no work has been confirmed by peers or audits")
     else:
         click.echo(f"{'samples':>15}  {'exchanges':>9}  {'hours':>7}  key       name")
     for contributor in contributors:

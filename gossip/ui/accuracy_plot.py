@@ -105,7 +105,7 @@ def gathered(curves: Sequence[Curve]) -> list[Curve]:
     Every curve must have points.
     """
     last = max(curve.points[-1][0] for curve in curves)
-    levels: dict[str, list[tuple[int, int, float]]] = {"the best": [], "the middle one": [], "the worst": []}
+    levels: dict[str, list[tuple[int, int, float]]] = {"the best": [], "the median": [], "the worst": []}
     sent = 0
     for samples in (last * number // SUMMARY_POINTS for number in range(1, SUMMARY_POINTS + 1)):
         latest_points = [[point for point in curve.points if point[0] <= samples][-1:] for curve in curves]

@@ -423,13 +423,13 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
         f"{e.get('left_s', 0.0):.0f} s"
     ),
     "classes_absent": lambda e: (
-        f"no member with {some_of(e['classes'])} is here any more: further training preserves what it can of that"
+        f"no member with {some_of(e['classes'])} is here any more: training tries not to forget these classes"
         if e.get("classes")
         else "every class that had left is back"
     ),
     "no_donor": lambda e: f"no live member has had a model to send for {e.get('seconds', 0.0):.0f} s; waiting",
     "donor_distrusted": lambda e: f"{_peer(e)} sent a model that is unusable: discarded, asking other members",
-    "donor_doubted": lambda e: f"the model is less accurate than members say: asking others than {_peer(e)}",
+    "donor_doubted": lambda e: f"the model is less accurate than members say: asking members other than {_peer(e)}",
     "state_received": lambda e: f"state received from {', '.join(e.get('donors') or ['the swarm'])}",
     "member_alive": lambda e: f"{_peer(e)} is here",
     "member_dead": lambda e: _with_reason(e, f"{_peer(e)} is dead"),
@@ -460,7 +460,7 @@ NODE_NOTES: dict[str, Callable[[Event], str]] = {
     "disk_limit": lambda e: (
         f"data_disk is full with {counted(e.get('held', 0), 'chunk')} of the data; {e.get('missing', 0):,} are left out"
     ),
-    "chunk_failed": lambda e: _with_reason(e, f"chunk {e.get('chunk', '-')} of the data is asked for again"),
+    "chunk_failed": lambda e: _with_reason(e, f"chunk {e.get('chunk', '-')} of the data is requested again"),
     "far_behind": lambda e: "the swarm is far ahead: taking its state",
     "replacing_model": lambda e: "the others ignore this member: taking their model",
     "accepted_again": accepted_again_line,

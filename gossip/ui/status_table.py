@@ -114,7 +114,7 @@ def _version_notes(nodes: list[Report]) -> Iterator[str]:
     if OLDER in versions:
         yield f"{OLDER}: these members do not tell their version, and their names may be missing"
     if None in versions and any(node.get("version") for node in nodes):
-        yield "?: no member that answered knows this one's version and name"
+        yield "?: no member that answered knows this member's version and name"
 
 
 def _is_shown(column: str, nodes: list[Report]) -> bool:

@@ -51,10 +51,10 @@ _STRUCTURE = re.compile(rf"{_QUOTED} | '[^'\n]*'? | [][{{}}.=,\n]", re.DOTALL | 
 # Common mistakes in a line that TOML refuses: its pattern, and the hint for the user.
 _MISTAKES = (
     (re.compile(r"[^=]*=[\s\[]*[+-]?\d+,\d"), "numbers have no commas, as in 0.05 and 1000"),
-    (re.compile(r"[^=]*=\s*(True|TRUE|False|FALSE)\b"), "true and false have small letters"),
+    (re.compile(r"[^=]*=\s*(True|TRUE|False|FALSE)\b"), "true and false must be lower case"),
     (re.compile(r"[^=]*=[\s\[]*[+-]?\.\d"), "a number has a digit before its point, as in 0.05"),
     (re.compile(r'[^#"]*"[^"]*\\'), "in double quotes a backslash begins an escape: write /, or use single quotes"),
-    (re.compile(r"[^=]*=\s*(?!(true|false|inf|nan)\b)[^\W\d]"), "text stands in quotes"),
+    (re.compile(r"[^=]*=\s*(?!(true|false|inf|nan)\b)[^\W\d]"), "text must be in quotes"),
 )
 
 

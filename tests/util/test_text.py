@@ -76,8 +76,8 @@ def test_repair_preserves_string_content() -> None:
         ("0.03", "0,03", ["line 9", "no commas"]),
         ("0.03", ".03", ["line 9", "a digit before its point"]),
         ("1000", "1,000", ["line 7", "no commas"]),
-        ('"mlp"', "mlp", ["line 5", "text stands in quotes"]),
-        ("32", "True", ["line 8", "small letters"]),
+        ('"mlp"', "mlp", ["line 5", "text must be in quotes"]),
+        ("32", "True", ["line 8", "lower case"]),
     ],
 )
 def test_toml_error_names_the_line_and_mistake(tmp_path: Path, old: str, new: str, expected: list[str]) -> None:

@@ -31,8 +31,8 @@ PAIRS_SHOWN = 20  # with more classes, this many of the most confused pairs are 
 SIDE_MAX = 96  # longest side of a thumbnail, in pixels
 CACHED_REPORTS_MAX = 50
 COOLDOWN_FACTOR = 20  # wait this many times an evaluation's duration before the next one, to use at most 5 % of a core
-NO_SAMPLES_MESSAGE = "What it gets wrong cannot be shown, because the held-out samples are not on this machine."
-NO_CHECKPOINT_MESSAGE = "What it gets wrong is shown here after the first checkpoint."
+NO_SAMPLES_MESSAGE = "The model's mistakes cannot be shown, because the held-out samples are not on this machine."
+NO_CHECKPOINT_MESSAGE = "The model's mistakes are shown here after the first checkpoint."
 
 ModelVersion = tuple[str, int]  # the path of a model file and its modification time in ns
 
@@ -127,13 +127,13 @@ def _evaluate_run(run: Path) -> dict[str, Any]:
         with ChildGuard() as guard:
             output, _ = guard.start(argv, keeps_output=True).communicate()
     except OSError as error:  # for example out of memory
-        return {"said": f"What it gets wrong cannot be shown: no process can be started ({cause(error)})."}
+        return {"said": f"The model's mistakes cannot be shown: no process can be started ({cause(error)})."}
     try:
         report: dict[str, Any] = msgspec.json.decode(output.splitlines()[-1], type=dict[str, Any])
         return report
     except (IndexError, msgspec.DecodeError):
         error_lines = output.decode(errors="replace").strip().splitlines() or ["its process was ended"]
-        return {"said": f"What it gets wrong cannot be shown: {error_lines[-1][:300]}"}
+        return {"said": f"The model's mistakes cannot be shown: {error_lines[-1][:300]}"}
 
 
 # -- In a process of its own -----------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ def _main(run: Path) -> None:
     try:
         print(strict_json(examined(run)))
     except GossipError as error:
-        print(strict_json({"said": f"What it gets wrong cannot be shown: {error}"}))
+        print(strict_json({"said": f"The model's mistakes cannot be shown: {error}"}))
 
 
 if __name__ == "__main__":

@@ -162,7 +162,7 @@ class Watch:
             if silent_s > SILENCE_TIMEOUT_S and key not in self._silent_nodes:
                 self._silent_nodes.add(key)
                 self._try_notify(
-                    f"{name}: {node.name} is silent", f"Nothing was heard of it for {silent_s / 60:.0f} minutes."
+                    f"{name}: {node.name} is silent", f"It has sent no status for {silent_s / 60:.0f} minutes."
                 )
             elif silent_s < SILENCE_TIMEOUT_S:
                 self._silent_nodes.discard(key)

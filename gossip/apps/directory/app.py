@@ -107,7 +107,7 @@ class Directory:
         try:
             document = msgspec.json.decode(content, type=dict)
         except (ValueError, RecursionError) as error:
-            raise HTTPException(400, f"no entry of gossip publish: {error}") from error
+            raise HTTPException(400, f"no entry could be read: {error}") from error
         entry = await run_in_threadpool(self._store.add, document, time.time())
         return _json({"id": entry.id, "expires": entry.expires}, 201)
 
@@ -194,7 +194,7 @@ def application(store: EntryStore, key: str = "") -> Starlette:
         if hmac.compare_digest(request.query_params.get("key", "").encode(), key.encode()) or not key:
             response = await call_next(request)
         else:
-            response = _json({"error": "this directory wants its key: ADDRESS?key=..."}, 401)
+            response = _json({"error": "this directory requires its access key: ADDRESS?key=..."}, 401)
         response.headers.update(HEADERS)
         return response
 

@@ -77,7 +77,7 @@ def send(address: str, entry: bytes, key: str = "") -> None:
             if parse_json(_request(web, address, key, entry))["id"]:
                 return
         # A 301 or 302 redirect, for example from http to https, turns the POST into a GET without the entry.
-        raise NetworkError("did not take the entry; is this a directory's address, or is it at https://?")
+        raise NetworkError("did not accept the entry; is this a directory's address, or is it at https://?")
 
 
 def contacts(address: str, run_id: str, key: str = "", report: Sequence[Contact] = ()) -> list[Contact]:
@@ -100,7 +100,7 @@ def contacts(address: str, run_id: str, key: str = "", report: Sequence[Contact]
         except ValueError as error:
             raise NetworkError("has no list of members; is this a directory's address?") from error
         if not set(report) <= set(members):
-            raise NetworkError("did not take the members' addresses; is it at https://?")
+            raise NetworkError("did not accept the members' addresses; is it at https://?")
     return members
 
 

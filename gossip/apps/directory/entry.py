@@ -126,7 +126,7 @@ def read_entry(document: dict[str, Any], now: float) -> Entry:
     if entry.id != id_of(entry.owner, entry.swarm):
         raise PeerError("forged", "its id belongs to another owner's run")
     if not is_signed_entry(entry.owner, content, signature):
-        raise PeerError("changed", "its owner has not signed it as it is now")
+        raise PeerError("changed", "it was modified after its owner signed it")
     if entry.expires > now + VALID_MAX_S + CLOCK_SKEW_MAX_S:
         raise PeerError("unreadable", "it would be valid for more than a month; is a clock wrong?")
     return entry

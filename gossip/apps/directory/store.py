@@ -100,7 +100,7 @@ class EntryStore:
         with self._lock:
             existing = self.entries.get(entry.id)
             if existing is not None and existing.entry.made > entry.made:
-                raise PeerError("old", "a later one of the same run is here")
+                raise PeerError("old", "a later entry for this run already exists")
             name = f"{entry.id}.json"
             if name not in self._files and len(self._files) >= FILES_MAX:
                 raise SpecError(f"this directory is full: it has {FILES_MAX:,} entries")

@@ -180,7 +180,7 @@ class Scheduler:
         )
         reason = ""
         if failed:
-            reason = f"job {failed.id}, which must be done before, is {failed.state}"
+            reason = f"job {failed.id}, which this job depends on, is {failed.state}"
         elif get_backend(job.place).is_local:
             reason = unmet_requirement(job, self._machine)
         if reason:

@@ -78,7 +78,7 @@ def open_folder(path: Path, base: Base) -> SweepFolder:
         path.mkdir(parents=True, exist_ok=True)
         lock = RunLock.take(path)
     except BlockingIOError as error:
-        raise SpecError(f"{path}: another process sweeps in this folder; wait for it, or choose --folder") from error
+        raise SpecError(f"{path}: another sweep is running in this folder; wait for it, or choose --folder") from error
     except OSError as error:
         raise SpecError(f"{path}: cannot be written ({error.strerror}); choose another --folder") from error
     try:

@@ -25,7 +25,7 @@ Point = dict[str, Any]
 
 POINTS_MAX = 10_000
 DIGITS = 3  # significant digits of drawn numbers; more would be meaningless, and tedious to type
-_NO_EFFECT = "changes nothing there"
+_NO_EFFECT = "changes nothing"
 # Keys that cannot be swept, and why. A trial is one node that trains alone, on all shards, for a fixed number of
 # samples.
 UNSWEEPABLE_KEYS = {
@@ -114,7 +114,7 @@ def _read_text(key: str, text: str) -> list[Any] | Range:
         values = parse_toml(f"values = [{text}]")["values"]
     except tomllib.TOMLDecodeError:  # plain words, such as auto or 10%
         if _DECIMAL_COMMA.search(text):
-            raise SpecError(f"{key}={text}: commas stand between values; decimals have a point, such as 0.05") from None
+            raise SpecError(f"{key}={text}: commas separate values; decimals need a point, such as 0.05") from None
         values = [_parse_scalar(part.strip()) for part in text.split(",")]
     if not values or "" in values:
         raise SpecError(f"{key}={text}: expected values with commas between them")

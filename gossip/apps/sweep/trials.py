@@ -107,7 +107,7 @@ def check_points(base: Base, points: list[Point]) -> None:
             training_set_size(experiment)
         except SpecError as error:
             raise SpecError(
-                f"{base.path}: data.sample = {experiment.data.sample!r}, less validation: {error}"
+                f"{base.path}: data.sample = {experiment.data.sample!r}, after the validation split: {error}"
             ) from error
 
 

@@ -54,7 +54,7 @@ class VolunteerStatus:
             case "over":
                 return f'"{self.title}" is over: thank you'
             case _:
-                return f"rests until {self.until}: {self.why}"
+                return f"paused until {self.until}: {self.why}"
 
     def _contribution_text(self) -> str:
         if not self.samples:

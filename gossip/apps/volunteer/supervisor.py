@@ -208,12 +208,12 @@ class Supervisor:
         if run := self._retry_unlisted([candidate for candidate in joined_runs if candidate.id not in listed_ids]):
             return run
         if ready_runs:
-            self._wait(f"there is no room for any of {len(ready_runs)}: {describe_shortfall(ready_runs, *free_bytes)}")
+            self._wait(f"none of {len(ready_runs)} runs fits: {describe_shortfall(ready_runs, *free_bytes)}")
         elif unfinished_runs:
             next_s = min(self._failures[candidate.id][1] for candidate in unfinished_runs) - now
             self._wait("no open run can be joined now", min(RETRY_S, next_s))
         elif is_directory(self.address):
-            self._wait("no training there is open to this machine now")
+            self._wait("the directory has no run that this machine can join now")
         else:
             if self._previous_node is None:
                 self.console.show(VolunteerStatus(state="over", title=listed_runs[0].title))

@@ -48,7 +48,7 @@ def test_client_sends_and_lists_entries_with_a_key(tmp_path: Path) -> None:
         assert [run.title for run in trainings(f"{address}/?key=secret")] == ["Camera traps"]
         send(address, signed_bytes(entry(time.time(), title="Another"), OTHER_KEY), key="secret")
         assert {run.title for run in trainings(address, key="secret")} == {"Camera traps", "Another"}
-        with pytest.raises(NetworkError, match="wants its key"):
+        with pytest.raises(NetworkError, match="requires its access key"):
             trainings(address)
         with pytest.raises(NetworkError, match="old: its owner has not refreshed it"):
             send(f"{address}/?key=secret", signed_bytes(entry(0.0)))
@@ -122,7 +122,7 @@ def test_wrong_address_gives_a_clear_error(tmp_path: Path) -> None:
         with pytest.raises(NetworkError, match="no list of runs") as refusal:
             trainings(address)
         assert "secret" not in str(refusal.value)
-        with pytest.raises(NetworkError, match="did not take the entry"):
+        with pytest.raises(NetworkError, match="did not accept the entry"):
             send(address, signed_bytes(entry(time.time())))
     with pytest.raises(NetworkError, match="cannot be reached"):
         trainings(address)

@@ -22,7 +22,7 @@ OTHER_OWNERS = signed_dict(entry(title="Mine"), OTHER_KEY)
 
 
 @pytest.mark.parametrize(
-    ("code", "given", "after_s"),
+    ("code", "document", "after_s"),
     [
         ("changed", VALID | {"title": "Buy my coins"}, 0),
         ("changed", VALID | {"needs": VALID["needs"] | {"memory": 1}}, 0),

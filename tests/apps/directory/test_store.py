@@ -60,7 +60,7 @@ def test_older_entry_cannot_replace_a_newer_one(tmp_path: Path) -> None:
     """Anybody could replay an old entry, which may name members that have left."""
     store = EntryStore(tmp_path)
     store.add(signed_dict(entry(NOW + 1, title="New")), NOW)
-    with pytest.raises(PeerError, match="old: a later one"):
+    with pytest.raises(PeerError, match="old: a later entry"):
         store.add(signed_dict(entry(NOW, title="Earlier")), NOW)
     reopened = EntryStore(tmp_path)
     assert reopened.rescan(NOW) == []
@@ -76,6 +76,6 @@ def test_expired_entry_still_supersedes_an_older_one(tmp_path: Path) -> None:
     reopened = EntryStore(tmp_path)
     for instance in (store, reopened):
         instance.rescan(NOW + 90)
-        with pytest.raises(PeerError, match="old: a later one"):
+        with pytest.raises(PeerError, match="old: a later entry"):
             instance.add(signed_dict(older_entry), NOW + 90)
     assert open_entries_json(reopened.entries, NOW + 90) == b"[]"

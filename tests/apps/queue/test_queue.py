@@ -70,7 +70,7 @@ def test_job_waits_for_its_dependencies(queue: QueueHarness) -> None:
     assert queue.states(second, third) == [WAITING, RUNNING]
     queue.store.end(first, FAILED, 1, "exit status 1")
     assert queue.states(second) == [IMPOSSIBLE]
-    assert queue.store.job(second).why == f"job {first}, which must be done before, is failed"
+    assert queue.store.job(second).why == f"job {first}, which this job depends on, is failed"
     with pytest.raises(SpecError, match="--after 99: no such job"):
         queue.add(after=[99])
 

@@ -76,7 +76,7 @@ def test_changed_recipe_counts_as_a_different_sweep(tmp_path: Path) -> None:
 
 def test_open_folder_is_exclusive(tmp_path: Path) -> None:
     folder = open_folder(tmp_path / "s", base(tmp_path))
-    with pytest.raises(SpecError, match="another process sweeps in this folder"):
+    with pytest.raises(SpecError, match="another sweep is running in this folder"):
         open_folder(tmp_path / "s", base(tmp_path))
     folder.close()
     open_folder(tmp_path / "s", base(tmp_path)).close()

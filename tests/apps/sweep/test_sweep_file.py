@@ -45,7 +45,7 @@ def test_options_override_the_sweep_file(tmp_path: Path) -> None:
         (("train.batch=32,x",), {}, "train.batch = 'x': expected a whole number"),
         (("train.learning_rate=0.1,200",), {}, "train.learning_rate = 200: expected a number above 0"),
         (("model.preset=mlp,lenett",), {}, "lenet"),
-        (("data.sample=10%,11000",), {}, "less validation: expected at most 10,800"),
+        (("data.sample=10%,11000",), {}, "after the validation split: expected at most 10,800"),
         (("train.batch=16..1000000",), {"random": 20}, "expected a whole number from 1 to 65536"),
         (("train.batch=32",), {"sample": "0%"}, "data.sample = '0%'"),
     ],

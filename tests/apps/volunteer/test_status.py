@@ -21,7 +21,7 @@ def test_status_line_shows_run_contribution_and_traffic() -> None:
     pause = VolunteerStatus(
         state="resting", title="Bears", samples=1, exchanges=1, why="this machine is on battery", until="x"
     )
-    assert pause.line() == 'rests until x: this machine is on battery; added 1 sample and 1 exchange to "Bears"'
+    assert pause.line() == 'paused until x: this machine is on battery; added 1 sample and 1 exchange to "Bears"'
     assert VolunteerStatus().line() == "searching for a run that this machine can help"
 
 
@@ -45,7 +45,7 @@ def test_log_gets_one_line_per_state_change(capsys: pytest.CaptureFixture[str]) 
     console.close()
     captured = capsys.readouterr()
     assert (
-        captured.out == 'training "Bears?[2J" with 1 other\nrests until 22:00: it is late\n'
+        captured.out == 'training "Bears?[2J" with 1 other\npaused until 22:00: it is late\n'
         and captured.err == "a message\n"
     )
 
