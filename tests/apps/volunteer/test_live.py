@@ -160,8 +160,12 @@ class ScriptedUser:
         self.statuses = list[VolunteerStatus]()
 
     def poll(self, supervisor: Supervisor) -> None:
-        if self.script and self.script[0][0](supervisor):
-            self.script.pop(0)[1](supervisor)
+        if not self.script:
+            return
+        condition, action = self.script[0]
+        if condition(supervisor):
+            self.script.pop(0)
+            action(supervisor)
 
     def show(self, status: VolunteerStatus) -> None:
         self.statuses.append(status)
