@@ -1,6 +1,6 @@
-"""`gossip deploy`: a swarm on hosts that ssh reaches.
+"""`gossip deploy` runs a swarm on hosts that are reachable by ssh.
 
-Each command is options in, one operation called, a table out.
+Each subcommand parses its options, calls one operation from gossip.deploy, and prints the result.
 """
 
 from __future__ import annotations
@@ -31,18 +31,21 @@ if TYPE_CHECKING:
     from gossip.spec import Experiment
 
 WATCH_EVERY_S = 2.0
-PATIENCE_S = 60.0  # for an `up` to notice that the deployment goes down
-MEASURED = "measured.json"  # in the deployment's state folder
-# Without listen= the ports of a script's nodes begin at one of these, so that two swarms on one machine hardly ever
-# want the same. Linux gives the ports above them to outgoing connections.
+LOCK_TIMEOUT_S = 60.0  # how long `down` waits for a concurrent `up` to cancel itself
+MEASUREMENTS_FILE = "measured.json"  # in the deployment's state folder
+# Without listen=, a job script's first port is drawn from this range, so that two swarms on one machine rarely collide.
+# Linux uses the higher ports for outgoing connections.
 PORTS = range(20_000, 32_000)
 
-by_name = text_option("--name", "Name of the deployment.  [default: the only one]")
+name_option = text_option("--name", "Name of the deployment.  [default: the only one]")
 
 
 class Commands(click.Group):
-    """Prints errors as one line. Exit status: 0 done; 1 a host failed, or an error that the user can fix; 2 wrong
-    usage; 130 Ctrl-C."""
+    """A command group that prints errors as one line.
+
+    The exit status is 0 on success, 1 for a failed host or an error that the user can fix, 2 for wrong usage, and 130
+    for Ctrl-C.
+    """
 
     def invoke(self, ctx: click.Context) -> Any:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # raises KeyboardInterrupt: connections are closed
@@ -50,12 +53,15 @@ class Commands(click.Group):
             return super().invoke(ctx)
         except KeyboardInterrupt:
             click.echo(err=True)
-            text, status = "interrupted; nodes and rented machines go on: `up` goes on too, `down` ends them", 130
+            text = "interrupted; nodes and rented machines still run: `up` resumes, `down` ends them"
+            status = 130
         except GossipError as error:
-            text, status = str(error), error.exit_status
+            text = str(error)
+            status = error.exit_status
         except OSError as error:  # on this machine: a full disk, or no permission
-            where = error.filename2 or error.filename or _states()
-            text, status = f"{where}: {error.strerror}; make room, or set GOSSIP_DEPLOY_STATE to another folder", 1
+            location = error.filename2 or error.filename or _state_root()
+            text = f"{location}: {error.strerror}; make room, or set GOSSIP_DEPLOY_STATE to another folder"
+            status = 1
         click.echo(f"gossip: {printable(text)}", err=True)
         sys.exit(status)
 
@@ -89,42 +95,42 @@ def up(
     time: str,
     yes: bool,
     dry_run: bool,
-    **installing: Any,
+    **install_options: Any,
 ) -> None:
     """Install gossip on all hosts and start the swarm.
 
     With DATA, a folder of pictures or a table on this machine, each host trains on data of its own: the folder that
-    data=FOLDER names in its line of the hostfile. DATA itself only shows what they are like, and is not copied.
+    data=FOLDER names in its line of the hostfile. DATA only serves as an example, and is not copied.
 
     With a SPEC that has a backbone, the features are computed on this machine and copied to the hosts.
 
-    If the hostfile lists machines to rent, they are rented first, after a question.
+    If the hostfile lists machines to rent, they are rented first, after you confirm.
 
     If a host fails, fix the problem and run the same command again. It does what is left to do, and resumes nodes that
     died or left.
     """
     from msgspec.structs import replace
 
-    from gossip.commands.renting import print_orders
+    from gossip.commands.renting import print_rent_commands
     from gossip.deploy.ssh.deployment import Options, StateFolder
     from gossip.deploy.ssh.hostfile import read_hostfile
     from gossip.spec.sections import NodeSpec
 
     if experiments.is_data(spec):
-        # Where the data are on this machine is no matter of the hosts.
+        # Reset the node section, because this machine's data path does not apply to the hosts.
         experiment = replace(own.begin(spec, classes, time, "", backbone), node=NodeSpec())
     elif classes or time:
         raise click.UsageError("--classes and --time go with DATA; in an experiment file, set train.time instead")
     else:
         experiment = experiments.read(spec, backbone)
-    state = StateFolder(_states(), name or experiment.name[:32])
-    options = Options(wheelhouse=str(Path(wheelhouse).resolve()) if wheelhouse else "", **installing)
+    state = StateFolder(_state_root(), name or experiment.name[:32])
+    options = Options(wheelhouse=str(Path(wheelhouse).resolve()) if wheelhouse else "", **install_options)
     hosts = read_hostfile(hostfile)
     if not dry_run or state.exists():  # a deployment's experiment is compared with this one
         experiment = experiments.ready(experiment)
     with state.alone():
         if dry_run:
-            print_orders(state, state.planned(state.owned(experiment), options, hosts))
+            print_rent_commands(state, state.planned(state.owned(experiment), options, hosts))
             return
         state.plan(experiment, options, hosts)
         _bring_up(state, yes)
@@ -132,7 +138,7 @@ def up(
 
 @deploy.command()
 @click.argument("host", nargs=-1, required=True, metavar="HOST [slots=N ...]")
-@by_name
+@name_option
 @click.option("--yes", "-y", is_flag=True, help="Rent machines without asking.")
 def add(host: tuple[str, ...], name: str, yes: bool) -> None:
     """Add a host to the swarm, even while it trains.
@@ -147,11 +153,11 @@ def add(host: tuple[str, ...], name: str, yes: bool) -> None:
     state = _state(name)
     with state.alone():
         deployment = state.load()
-        newcomers = parse_line(list(host), "add", deployment.hosts)
-        for newcomer in newcomers:
-            deployment.plan(newcomer, load(state.spec).data.shards)
+        new_hosts = parse_line(list(host), "add", deployment.hosts)
+        for new_host in new_hosts:
+            deployment.plan(new_host, load(state.spec).data.shards)
         state.save(deployment)
-        labels = tuple(newcomer.label for newcomer in newcomers)
+        labels = tuple(new_host.label for new_host in new_hosts)
         try:
             _bring_up(state, yes, labels)
         finally:
@@ -162,7 +168,7 @@ def add(host: tuple[str, ...], name: str, yes: bool) -> None:
 
 
 @deploy.command()
-@by_name
+@name_option
 @as_json
 @flag("--watch", "Update the table every 2 s, until Ctrl-C.")
 def status(name: str, watch: bool) -> None:
@@ -171,8 +177,9 @@ def status(name: str, watch: bool) -> None:
 
     from gossip.deploy.ssh.status_table import status_json, status_table
 
-    operations = _open(_state(name))
-    console, outcome = operations.console, operations.status()
+    operations = _open_operations(_state(name))
+    console = operations.console
+    outcome = operations.status()
     if watch and console.is_terminal:
         with Live(status_table(operations, outcome, console), console=console, auto_refresh=False) as live:
             while True:
@@ -188,11 +195,11 @@ def status(name: str, watch: bool) -> None:
 @click.argument("what", required=False, default="", metavar="[HOST|NODE]")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines, until Ctrl-C.")
 @click.option("-n", "--lines", default=20, show_default=True, type=click.IntRange(0, 10_000), help="Lines per node.")
-@by_name
+@name_option
 def logs(what: str, follow: bool, lines: int, name: str) -> None:
     """Print the logs of all nodes, one host or one node."""
-    operations = _open(_state(name))
-    hosts, nodes = _chosen(operations.deployment, what)
+    operations = _open_operations(_state(name))
+    hosts, nodes = _select_nodes(operations.deployment, what)
     width = max((len(node.name) for node in operations.deployment.nodes), default=2)
 
     def show(message: dict[str, str], read: object) -> None:
@@ -204,7 +211,7 @@ def logs(what: str, follow: bool, lines: int, name: str) -> None:
 
 
 @deploy.command()
-@by_name
+@name_option
 @key_file
 @as_json
 def pause(name: str, key_file: Path | None) -> None:
@@ -212,20 +219,20 @@ def pause(name: str, key_file: Path | None) -> None:
 
     Paused nodes still answer each other and let others join.
     """
-    _tell("pause", "", name, key_file)
+    _send_command("pause", "", name, key_file)
 
 
 @deploy.command()
-@by_name
+@name_option
 @key_file
 @as_json
 def resume(name: str, key_file: Path | None) -> None:
     """Resume training on every node."""
-    _tell("resume", "", name, key_file)
+    _send_command("resume", "", name, key_file)
 
 
 @deploy.command()
-@by_name
+@name_option
 @key_file
 @as_json
 def stop(name: str, key_file: Path | None) -> None:
@@ -234,12 +241,12 @@ def stop(name: str, key_file: Path | None) -> None:
     The nodes average their models one last time, save and leave. A run can be continued after `down`, but not after
     `stop`.
     """
-    _tell("stop", "", name, key_file)
+    _send_command("stop", "", name, key_file)
 
 
 @deploy.command(name="set")
 @click.argument("setting", metavar="lr=NUMBER|samples=NUMBER")
-@by_name
+@name_option
 @key_file
 @as_json
 def set_(setting: str, name: str, key_file: Path | None) -> None:
@@ -247,11 +254,11 @@ def set_(setting: str, name: str, key_file: Path | None) -> None:
 
     lr is the peak learning rate. samples is the number of samples that the whole swarm trains on.
     """
-    _tell(*parse_setting(setting), name, key_file)
+    _send_command(*parse_setting(setting), name, key_file)
 
 
 @deploy.command()
-@by_name
+@name_option
 @as_json
 @option(
     "--megabytes",
@@ -273,26 +280,29 @@ def measure(name: str, megabytes: float) -> None:
     from gossip.ui.console import counted
 
     state = _state(name)
-    operations = _open(state)
-    console, measuring = operations.console, Measuring(operations)
+    operations = _open_operations(state)
+    console = operations.console
+    measuring = Measuring(operations)
     with state.alone():
         console.print(traffic(len(measuring.hosts), megabytes), soft_wrap=True)
-        found = measuring.measure(int(1e6 * megabytes))
-        found = msgspec.structs.replace(found, verdict=verdict(found))
-        text = strict_json(msgspec.to_builtins(found), indent=1)
-        file = state.path / MEASURED
+        measurements = measuring.measure(int(1e6 * megabytes))
+        measurements = msgspec.structs.replace(measurements, verdict=verdict(measurements))
+        text = strict_json(msgspec.to_builtins(measurements), indent=1)
+        file = state.path / MEASUREMENTS_FILE
         write_atomically(file, f"{text}\n".encode())
-    console.print(measured_table(found, console))
-    words = ["gossip", "plan", str(state.spec), "--measured", str(file)]
-    click.echo(f"forecast with these machines\n  {shlex.join(words)}")
-    print_json(msgspec.to_builtins(found))
-    if failed := [host.host for host in found.hosts if host.error]:
-        raise GossipError(f"{len(failed)} of {counted(len(found.hosts), 'host')} not measured: {', '.join(failed)}")
+    console.print(measured_table(measurements, console))
+    plan_command = ["gossip", "plan", str(state.spec), "--measured", str(file)]
+    click.echo(f"forecast with these machines\n  {shlex.join(plan_command)}")
+    print_json(msgspec.to_builtins(measurements))
+    if failed := [host.host for host in measurements.hosts if host.error]:
+        raise GossipError(
+            f"{len(failed)} of {counted(len(measurements.hosts), 'host')} not measured: {', '.join(failed)}"
+        )
 
 
 @deploy.command()
 @click.argument("folder", type=FOLDER, metavar="DIR")
-@by_name
+@name_option
 @as_json
 @flag("--checkpoints", "Also fetch each node's newest checkpoint, which is a few times as large as the model.")
 def collect(folder: Path, name: str, checkpoints: bool) -> None:
@@ -304,12 +314,12 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
     from gossip.runs.class_report import class_lines, score_to_rank
     from gossip.runs.node_result import accuracy_note
 
-    operations = _open(_state(name))
+    operations = _open_operations(_state(name))
     outcome = operations.collect(folder, checkpoints)
-    found = {node.name: result_of(folder / node.name) for node in operations.deployment.nodes}
-    results = {node: result for node, result in found.items() if result.get("accuracy") is not None}
+    all_results = {node.name: result_of(folder / node.name) for node in operations.deployment.nodes}
+    results = {node: result for node, result in all_results.items() if result.get("accuracy") is not None}
     accuracies = {node: result["accuracy"] for node, result in results.items()}
-    # A member that left early has tested only its own copy on its own samples, and often has the highest figure.
+    # A member that left early was tested only on its own samples, which often inflates its accuracy.
     best = max(
         results,
         key=lambda node: (
@@ -322,15 +332,15 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
     if best is None:
         click.echo("no node has saved a model yet: each does when it finishes or is told to leave (down)")
     else:
-        others = f", of {len(accuracies)} models" if len(accuracies) > 1 else ""
-        click.echo(f"best     {best}: {accuracies[best]:.2%}{others}")
+        count_note = f", of {len(accuracies)} models" if len(accuracies) > 1 else ""
+        click.echo(f"best     {best}: {accuracies[best]:.2%}{count_note}")
         if note := accuracy_note(results[best]):
             click.echo(f"         {note}")
         for line in class_lines(results[best]):
             click.echo(printable(line))
-        if older := [node for node in accuracies if has_gone_on(folder / node)]:
+        if outdated_nodes := [node for node in accuracies if has_gone_on(folder / node)]:
             click.echo(
-                f"older    {', '.join(older)}: has trained further since this model was saved; it saves "
+                f"older    {', '.join(outdated_nodes)}: has trained further since this model was saved; it saves "
                 "the next one when it finishes, or on down"
             )
         click.echo(f"look at it with\n  gossip eval {shlex.quote(str(folder / best))}")
@@ -340,7 +350,7 @@ def collect(folder: Path, name: str, checkpoints: bool) -> None:
 
 
 @deploy.command()
-@by_name
+@name_option
 @flag(
     "--purge",
     "Also delete the environments, runs and models on the hosts, and the owner's key here. Run collect first.",
@@ -351,19 +361,21 @@ def down(name: str, purge: bool) -> None:
     `up` continues the run. Before rented machines are given back, the runs on them are copied to this machine, where
     `collect` finds the models.
     """
-    from gossip.commands.renting import give_back
+    from gossip.commands.renting import release_machines
 
     state = _state(name)
-    with state.going_down(), state.alone(PATIENCE_S):
-        operations = _open(state)
+    with state.going_down(), state.alone(LOCK_TIMEOUT_S):
+        operations = _open_operations(state)
         advice = (
             f"; when they are back, run down --purge again; to give up on them: rm -r {state.path}" if purge else ""
         )
         outcome = operations.take_down(purge)
         if operations.deployment.rented_at and outcome.failures and not (outcome.answers or purge):
-            more = "; the rented machines are kept: run down again, or down --purge, which deletes them and the run"
-            operations.raise_failures(outcome, "saved", more, with_reasons=True)
-        give_back(operations)
+            retry_advice = (
+                "; the rented machines are kept: run down again, or down --purge, which deletes them and the run"
+            )
+            operations.raise_failures(outcome, "saved", retry_advice, with_reasons=True)
+        release_machines(operations)
         if purge and not outcome.failures:
             shutil.rmtree(state.path, ignore_errors=True)
         operations.raise_failures(outcome, "reached", advice)
@@ -392,13 +404,15 @@ def script(system: str, spec: Path, words: tuple[str, ...], backbone: str, data_
     folder = features_here(experiment)  # named in the script, because a job may have another cache
     swarm = _new_swarm(system, experiment, words, data_dir or str(folder.absolute() if folder else ""))
     if folder:
-        where = data_dir or "the cluster, and name the copy with --data-dir"
-        click.echo(f"the jobs need the features in {folder}; unless they see that folder, copy it to {where}", err=True)
+        location = data_dir or "the cluster, and name the copy with --data-dir"
+        click.echo(
+            f"the jobs need the features in {folder}; unless they see that folder, copy it to {location}", err=True
+        )
     click.echo(job_script(swarm.told(), list(swarm.nodes), output="", is_by_hand=True), nl=False)
 
 
-def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data_dir: str) -> QueuedSwarm:
-    """What the jobs are told. words: of a hostfile's line. Raises SpecError."""
+def _new_swarm(system: str, experiment: Experiment, host_options: tuple[str, ...], data_dir: str) -> QueuedSwarm:
+    """Build the swarm description for a job script from hostfile options. Raises SpecError if they are invalid."""
     import secrets
 
     from gossip.deploy.queued_swarm import JobPlace, QueuedSwarm
@@ -411,9 +425,9 @@ def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data
             f"model.init = {experiment.model.init!r}: a job script cannot carry a model file; remove "
             "model.init to start from a new model"
         )
-    (host,) = parse_line([f"{system}:cluster", *words], "script")
+    (host,) = parse_line([f"{system}:cluster", *host_options], "script")
     assert host.queue is not None
-    first = host.listen if host.listen != LISTEN_PORT else secrets.choice(PORTS)
+    first_port = host.listen if host.listen != LISTEN_PORT else secrets.choice(PORTS)
     shards = experiment.data.shards
     name = f"gossip-{secrets.token_hex(4)}"
     swarm = QueuedSwarm(
@@ -421,29 +435,29 @@ def _new_swarm(system: str, experiment: Experiment, words: tuple[str, ...], data
         queue=host.queue,
         python=shell_word(host.python or "python3"),
         secret=secrets.token_hex(32),
-        nodes={number: JobPlace(port=first + number, shard=number % shards) for number in range(host.slots)},
+        nodes={number: JobPlace(port=first_port + number, shard=number % shards) for number in range(host.slots)},
         folder=f"runs/{name}",
         files={},
         data_dir=data_dir,
     )
-    owned = experiment if experiment.owner else experiment.owned_by(swarm.owner_key.public)
-    swarm.files.update(files_of(owned))
+    owned_experiment = experiment if experiment.owner else experiment.owned_by(swarm.owner_key.public)
+    swarm.files.update(files_of(owned_experiment))
     return swarm
 
 
-def _states() -> Path:
-    """Holds a state folder per deployment: $GOSSIP_DEPLOY_STATE, else .gossip-deploy in the working folder."""
+def _state_root() -> Path:
+    """Return the parent of the deployments' state folders: $GOSSIP_DEPLOY_STATE, or ./.gossip-deploy."""
     return Path(os.environ.get("GOSSIP_DEPLOY_STATE") or ".gossip-deploy")
 
 
 def _state(name: str) -> StateFolder:
     from gossip.deploy.ssh.deployment import StateFolder
 
-    return StateFolder.existing(_states(), name)
+    return StateFolder.existing(_state_root(), name)
 
 
-def _open(state: StateFolder) -> Operations:
-    """The deployment's operations, with the addresses that its rented machines have now."""
+def _open_operations(state: StateFolder) -> Operations:
+    """Return the deployment's operations, after refreshing the addresses of its rented machines."""
     from gossip.deploy.rented.fleet import Fleet
     from gossip.deploy.ssh.operations import Operations
 
@@ -453,14 +467,15 @@ def _open(state: StateFolder) -> Operations:
     return operations
 
 
-def _bring_up(state: StateFolder, is_agreed: bool, only: tuple[str, ...] = ()) -> None:
+def _bring_up(state: StateFolder, is_confirmed: bool, only: tuple[str, ...] = ()) -> None:
     from gossip.commands.renting import rent_missing
     from gossip.deploy.ssh.operations import Operations
     from gossip.ui.console import counted
 
     operations = Operations(state, is_cancellable=True)
-    operations.absent = rent_missing(operations, is_agreed, only)
-    deployment, outcome = operations.deployment, operations.bring_up(only)
+    operations.absent = rent_missing(operations, is_confirmed, only)
+    deployment = operations.deployment
+    outcome = operations.bring_up(only)
     advice = "; fix that and run the same command again (the other nodes keep training)"
     operations.raise_failures(outcome, "brought up", advice)
     click.echo(
@@ -469,7 +484,7 @@ def _bring_up(state: StateFolder, is_agreed: bool, only: tuple[str, ...] = ()) -
     )
 
 
-def _tell(command: str, value: str, name: str, key_file: Path | None) -> None:
+def _send_command(command: str, value: str, name: str, key_file: Path | None) -> None:
     """Send an owner's command from this machine to any node that it reaches. Raises GossipError."""
     state = _state(name)
     key_file = key_file or state.owner_key
@@ -477,19 +492,19 @@ def _tell(command: str, value: str, name: str, key_file: Path | None) -> None:
         raise SpecError(
             f"{key_file}: no such key; the experiment names its own owner: give that owner's key with --owner-key FILE"
         )
-    tell_swarm(command, value, _open(state).ticket(), key_file)
+    tell_swarm(command, value, _open_operations(state).ticket(), key_file)
 
 
-def _chosen(deployment: Deployment, what: str) -> tuple[list[Host], list[str]]:
-    """(hosts, names of nodes on them) that `what` selects; no names: all nodes of these hosts. Raises SpecError."""
-    if not what:
+def _select_nodes(deployment: Deployment, target: str) -> tuple[list[Host], list[str]]:
+    """Return the hosts and node names that `target` selects. No names means all nodes. Raises SpecError."""
+    if not target:
         return deployment.hosts, []
     for node in deployment.nodes:
-        if node.name == what:
+        if node.name == target:
             return [deployment.host(node.host)], [node.name]
-    if hosts := [host for host in deployment.hosts if what in (host.target, host.name, host.label)]:
+    if hosts := [host for host in deployment.hosts if target in (host.target, host.name, host.label)]:
         return hosts, []
     nodes = ", ".join(node.name for node in deployment.nodes)
     raise SpecError(
-        f"{what}: no such host or node; nodes are {nodes}, hosts {', '.join(h.name for h in deployment.hosts)}"
+        f"{target}: no such host or node; nodes are {nodes}, hosts {', '.join(h.name for h in deployment.hosts)}"
     )

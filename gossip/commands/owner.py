@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from gossip.commands.background import STOP_PATIENCE_S, stop_here
+from gossip.commands.background import STOP_TIMEOUT_S, stop_here
 from gossip.commands.options import PATH, as_json, flag, option
 from gossip.commands.output import print_json
 from gossip.errors import SpecError
@@ -61,7 +61,7 @@ def resume(where: str, key_file: Path | None) -> None:
 @flag("--yes", "With --run: do not ask for confirmation.")
 @key_file
 @flag("--kill", "Kill the node if it has not stopped after --patience.")
-@option("--patience SECONDS", "How long to wait for the node to stop.", name="patience_s", default=STOP_PATIENCE_S)
+@option("--patience SECONDS", "How long to wait for the node to stop.", name="patience_s", default=STOP_TIMEOUT_S)
 @as_json
 def stop(here: str, where: str | None, yes: bool, key_file: Path | None, kill: bool, patience_s: float) -> None:
     """Stop a node on this machine, or end the whole run.
@@ -100,7 +100,7 @@ def set_(setting: str, where: str, key_file: Path | None) -> None:
 
 
 def parse_setting(setting: str) -> tuple[str, str]:
-    """The owner's command and its value, from "lr=0.01". Raises SpecError."""
+    """Convert "lr=0.01" to an owner command and its value. Raises SpecError for an unknown setting."""
     name, equals, value = setting.partition("=")
     if not equals or name not in ("lr", "samples"):
         raise SpecError(f"{setting}: expected lr=NUMBER or samples=NUMBER")
@@ -155,13 +155,22 @@ def tell_swarm(
     *,
     confirm: bool = False,
     member: str = "",
-    shown: str = "",
+    description: str = "",
 ) -> None:
-    """Sign a command, send it to the swarm, and print which members have it. Raises GossipError.
+    """Sign an owner command, send it to the swarm, and print which members have confirmed it.
 
-    confirm: ask first whether to end the whole swarm's run. Raises click.Abort unless the answer is yes.
-    member: name or key of the one to ban; its whole key takes the place of `value`. shown: what to print in the place
-    of the command.
+    Args:
+        name: The command, such as "pause" or "set lr".
+        value: Its argument, or "".
+        where: The swarm: a run's folder, a member's address or a ticket.
+        key_file: The owner's key. None uses the run's own.
+        confirm: Ask the user first whether to end the run on every node.
+        member: The name or key of a member to ban. Its full key replaces `value`.
+        description: The text to print instead of the command.
+
+    Raises:
+        GossipError: If the command is invalid or cannot be sent.
+        click.Abort: If the user declines.
     """
     from gossip.live.find_swarm import find_swarm
     from gossip.live.owner_client import check_command, client_of, give_command, key_to_ban, owner_key_of
@@ -169,44 +178,46 @@ def tell_swarm(
 
     if not member:
         check_command(name, value)
-    found = find_swarm(where)
-    key = owner_key_of(found, key_file)
-    if found.permit is None:
+    swarm = find_swarm(where)
+    key = owner_key_of(swarm, key_file)
+    if swarm.permit is None:
         raise SpecError(f"{where}: no swarm.json there, so nobody can be reached; give a ticket: --run TICKET")
     if confirm:
-        _ask_whether_to_end(found)
-    began = time.perf_counter()
-    with client_of(found) as client:
-        names = names_in(found.run)
+        _ask_whether_to_end(swarm)
+    started_at = time.perf_counter()
+    with client_of(swarm) as client:
+        names = names_in(swarm.run)
         if member:
-            value = key_to_ban(client, found, member, names)
-        told = give_command(client, key, name, value, run=found.run)
+            value = key_to_ban(client, swarm, member, names)
+        delivery = give_command(client, key, name, value, run=swarm.run)
     result: dict[str, Any] = {
         "command": name,
         "value": value,
-        "sequence": told.sequence,
-        "members": told.members,
-        "missing": [seen.update.key.hex() for seen in told.missing],
-        "seconds": round(time.perf_counter() - began, 2),
+        "sequence": delivery.sequence,
+        "members": delivery.members,
+        "missing": [peer.update.key.hex() for peer in delivery.missing],
+        "seconds": round(time.perf_counter() - started_at, 2),
     }
-    silent = [names.get(each[:8], each[:8]) for each in result["missing"]]
-    click.echo(_said(shown or f"{name} {member or value}".strip(), result, silent))
+    unconfirmed = [names.get(member_key[:8], member_key[:8]) for member_key in result["missing"]]
+    click.echo(_delivery_summary(description or f"{name} {member or value}".strip(), result, unconfirmed))
     if member:
-        click.echo(
-            "Members older than version 0.3.0 ignore bans, and let others in with old tickets. " * bool(silent)
-            + NEW_TICKET
+        warning = (
+            "Members older than version 0.3.0 ignore bans, and let others in with old tickets. " if unconfirmed else ""
         )
-        click.echo(f"gossip node --join {told.ticket}" if told.ticket else "gossip ticket RUN, where a node runs")
-        result["ticket"] = told.ticket
+        click.echo(warning + NEW_TICKET)
+        click.echo(
+            f"gossip node --join {delivery.ticket}" if delivery.ticket else "gossip ticket RUN, where a node runs"
+        )
+        result["ticket"] = delivery.ticket
     print_json(result)
 
 
 def is_terminal() -> bool:
-    """Whether a person can read a question and answer it; false in a script. Output may go on through a pipe."""
+    """Return whether the user can be prompted. Only stdin and stderr matter, so stdout may be piped."""
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def _ask_whether_to_end(found: FoundSwarm) -> None:
+def _ask_whether_to_end(swarm: FoundSwarm) -> None:
     """Ask whether to end the run on every node. Raises click.Abort unless the answer is yes.
 
     `gossip stop RUN` and `gossip stop --run RUN` look alike, and only the first can be undone.
@@ -214,21 +225,21 @@ def _ask_whether_to_end(found: FoundSwarm) -> None:
 
     from gossip.runs.pidfile import running_pid
 
-    if found.run is not None and running_pid(found.run.path):
-        click.echo(f"to stop only the node on this machine: gossip stop {shell.quote(found.run.path)}", err=True)
+    if swarm.run is not None and running_pid(swarm.run.path):
+        click.echo(f"to stop only the node on this machine: gossip stop {shell.quote(swarm.run.path)}", err=True)
     click.confirm("End the run on every node of the swarm, for good?", abort=True, err=True)
 
 
-def _said(words: str, result: dict[str, Any], silent: list[str]) -> str:
-    """The line that tells how far a command has spread. silent: names of members that have not confirmed it."""
+def _delivery_summary(description: str, result: dict[str, Any], unconfirmed: list[str]) -> str:
+    """Return the line that reports how many members have received a command."""
     from gossip.ui.console import counted
 
-    there = counted(result["members"], "living member")
+    members_text = counted(result["members"], "living member")
     if not result["members"]:
-        return f"{words}: every member that is still alive knows it, after {result['seconds']} s"
-    if not silent:
-        return f"{words}: known to all {there}, after {result['seconds']} s"
+        return f"{description}: every member that is still alive knows it, after {result['seconds']} s"
+    if not unconfirmed:
+        return f"{description}: known to all {members_text}, after {result['seconds']} s"
     return printable(
-        f"{words}: {there}; no confirmation yet from {', '.join(silent)}. "
+        f"{description}: {members_text}; no confirmation yet from {', '.join(unconfirmed)}. "
         "The others pass it on to those that are alive; check with: gossip status"
     )

@@ -1,4 +1,4 @@
-"""Lists the commands in `gossip --help` by what one wants to do, the four that everybody needs first."""
+"""Groups the commands in `gossip --help` by task, starting with the four that every user needs."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ class SectionedGroup(click.Group):
     """A group whose help has a heading for each of SECTIONS, and which refuses NEED_POSIX on Windows."""
 
     def resolve_command(
-        self, context: click.Context, words: list[str]
+        self, context: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if IS_WINDOWS and words[0] in NEED_POSIX and not {*words} & {*context.help_option_names}:
-            raise SpecError(f"the {words[0]} command needs {NEED_POSIX[words[0]]}")
-        return super().resolve_command(context, words)
+        if IS_WINDOWS and args[0] in NEED_POSIX and not {*args} & {*context.help_option_names}:
+            raise SpecError(f"the {args[0]} command needs {NEED_POSIX[args[0]]}")
+        return super().resolve_command(context, args)
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         longest = max(map(len, self.commands))
         for title, names in SECTIONS.items():
             with formatter.section(title):
-                width = formatter.width - longest - 4  # what the indentation and the space between leave
+                width = formatter.width - longest - 4  # 4 columns for the indentation and the gap
                 helps = (self.commands[name].get_short_help_str(width) for name in names)
                 formatter.write_dl([(name.ljust(longest), text) for name, text in zip(names, helps, strict=True)])

@@ -19,7 +19,8 @@ from gossip.platforms.folders import user_runtime
 if TYPE_CHECKING:
     from gossip.apps.volunteer.settings import Settings
 
-STARTUP_APP, LOG_NAME = "gossip volunteer", "volunteer.log"
+STARTUP_APP = "gossip volunteer"
+LOG_NAME = "volunteer.log"
 RESTART_S = 60
 
 
@@ -43,7 +44,7 @@ RESTART_S = 60
 @flag("--install", "Do this from now on whenever you are logged in.", name="is_installed")
 @flag("--remove", "Undo --install.", name="is_removed")
 @json_flag("Print a JSON object whenever something changes.")
-def volunteer(address: str, is_installed: bool, is_removed: bool, **given: Any) -> None:
+def volunteer(address: str, is_installed: bool, is_removed: bool, **option_values: Any) -> None:
     """Lend this machine to a run that needs help.
 
     ADDRESS is that of a directory, https://..., where people list open runs. gossip picks one that this machine
@@ -56,8 +57,8 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **given: Any) 
     Example: gossip volunteer https://HOST/ --when idle --traffic 5GB/month
     """
     from gossip.apps.directory.client import existing_folder, is_url
-    from gossip.apps.volunteer.runs import is_directory, source_of
-    from gossip.apps.volunteer.settings import Settings, forget_settings, kept_settings, state_folder
+    from gossip.apps.volunteer.runs import is_directory, run_source_id
+    from gossip.apps.volunteer.settings import Settings, forget_settings, load_volunteer_settings, state_folder
 
     folder = state_folder()
     is_startup_app = IS_WINDOWS and sys.stdout is None and folder.is_dir()  # it has no console
@@ -71,16 +72,16 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **given: Any) 
         address = sys.stdin.read(8192).strip()
     if is_directory(address) and Path(address).is_dir():
         address = str(Path(address).absolute())  # a service begins in another folder
-    if not address and (any(given.values()) or given["open_port"] is False):
+    if not address and (any(option_values.values()) or option_values["open_port"] is False):
         raise click.UsageError("these options go with ADDRESS or a TICKET: gossip volunteer https://HOST/ ...")
     settings = (
-        Settings(address=address, **{name: value for name, value in given.items() if value})
+        Settings(address=address, **{name: value for name, value in option_values.items() if value})
         if address
-        else kept_settings(folder)
+        else load_volunteer_settings(folder)
     )
     if is_installed and is_directory(address) and not is_url(address):
         existing_folder(address)
-    source_of(settings.address)  # a mistake in it is told now, and not when the machine is idle
+    run_source_id(settings.address)  # validate the address now, not when the machine first becomes idle
     if is_installed:
         (_add_startup_app if IS_WINDOWS else _install)(settings, folder)
     elif is_startup_app:
@@ -90,11 +91,11 @@ def volunteer(address: str, is_installed: bool, is_removed: bool, **given: Any) 
 
 
 def _supervise_while_installed(folder: Path) -> None:
-    """Start again after a failure, as systemd does on Linux: at login, the network is often not up yet."""
-    from gossip.apps.volunteer.settings import kept_settings
+    """Restart the supervisor after each failure, as systemd does on Linux. The network is often down at login."""
+    from gossip.apps.volunteer.settings import load_volunteer_settings
 
     while True:
-        settings = kept_settings(folder)  # raises after --remove
+        settings = load_volunteer_settings(folder)  # raises after --remove
         try:
             return _supervise(settings, folder, as_json=False)
         except GossipError as error:
@@ -103,7 +104,7 @@ def _supervise_while_installed(folder: Path) -> None:
 
 
 def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
-    """Until a signal comes. Raises GossipError."""
+    """Run the volunteer's supervisor until a signal stops it. Raises GossipError on failure."""
     from gossip.apps.volunteer.console import StatusConsole
     from gossip.apps.volunteer.dbus import session_bus, system_bus
     from gossip.apps.volunteer.node_process import Launch
@@ -117,8 +118,8 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
 
     limits = settings.limits()
     try:
-        for made in (folder, folder / "runs"):
-            made.mkdir(parents=True, exist_ok=True, mode=0o700)
+        for directory in (folder, folder / "runs"):
+            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = RunLock.take(folder)
     except BlockingIOError as error:
         stop = "gossip volunteer --remove" if IS_WINDOWS else "systemctl --user stop gossip-volunteer.service"
@@ -126,7 +127,8 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
         raise SpecError(f"gossip volunteer runs on this machine already; {hint}") from error
     except OSError as error:
         raise SpecError(f"{folder}: cannot be written ({error.strerror}); make room there") from error
-    console, traffic_log = StatusConsole(as_json=as_json, folder=folder), TrafficLog(folder / "traffic.json")
+    console = StatusConsole(as_json=as_json, folder=folder)
+    traffic_log = TrafficLog(folder / "traffic.json")
     policy = PausePolicy(limits, traffic_log, Path("/"), user_runtime(), (system_bus(), session_bus()), console.say)
     if missing := missing_guards():
         console.say(missing)
@@ -135,7 +137,7 @@ def _supervise(settings: Settings, folder: Path, as_json: bool) -> None:
     launch = Launch(settings.node_options(), has_lowest_priority=settings.priority != "normal", share=limits.share)
     store = RunStore(folder / "runs")
     try:
-        with PidFile(folder):  # by which the board knows that our status line is current
+        with PidFile(folder):  # tells the board that the saved status line is current
             Supervisor(settings.address, store, policy, traffic_log, console, launch, settings.key).run()
     finally:
         console.close()
@@ -146,7 +148,7 @@ def _install(settings: Settings, folder: Path) -> None:
     from gossip.deploy import systemd
 
     systemd.require_linux("leave --install out, and keep the command running in a terminal")
-    settings.limits()  # raises its errors now, not in a log
+    settings.limits()  # validate now, so that errors reach the user instead of a log
     settings.keep(folder)
     unit = systemd.volunteer_unit_text(folder, has_lowest_priority=settings.priority != "normal")
     path = systemd.install(systemd.VOLUNTEER_UNIT, unit)
@@ -182,13 +184,15 @@ def _add_startup_app(settings: Settings, folder: Path) -> None:
 
 
 def _remove_startup_app(folder: Path) -> None:
-    """Also stops it, since it has no window to close."""
+    """Remove the Windows startup app, and stop it, since it has no window to close."""
     from gossip.platforms.desktop import remove_startup_app
     from gossip.platforms.processes import ask_to_stop
     from gossip.runs.pidfile import running_pid
 
     try:
-        if (was_installed := remove_startup_app(STARTUP_APP)) and (pid := running_pid(folder)):
+        was_installed = remove_startup_app(STARTUP_APP)
+        pid = running_pid(folder) if was_installed else None
+        if pid:
             ask_to_stop(pid)
     except OSError as error:
         raise SpecError(f"cannot remove the startup app ({cause(error)}); disable it in Task Manager") from error

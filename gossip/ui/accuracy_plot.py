@@ -1,7 +1,7 @@
-"""Plots a run as SVG: every node's accuracy over the samples trained and over the bytes sent.
+"""Plots each node's accuracy against samples trained and bytes sent, as SVG.
 
-Plain data in, one string out: no files, no clock, no plotting package. Names may come from peers, and are escaped. The
-picture has its own background, so it looks the same on a light and on a dark page.
+The functions return strings, do no I/O and need no plotting package. Names may come from peers, so they are escaped.
+The plot has its own background, so it looks the same on light and dark pages.
 """
 
 from __future__ import annotations
@@ -15,9 +15,12 @@ from gossip.ui import svg as draw
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """One node's accuracy. points: (samples the swarm had trained on, bytes this node had sent, accuracy 0..1).
+    """One node's accuracy curve.
 
-    joined: the node joined mid-run. end: "finished", "killed", "left", or anything else for no mark.
+    Attributes:
+        points: Tuples of (samples trained by the swarm, bytes sent by this node, accuracy from 0 to 1).
+        joined: Whether the node joined mid-run.
+        end: "finished", "killed" or "left". Any other value draws no end marker.
     """
 
     name: str
@@ -27,12 +30,15 @@ class Curve:
 
 
 DASHES = ("", "6 3", "2 3")  # for the first use of each colour, the second and the third
-WIDTH, PANEL_WIDTH, PANEL_HEIGHT, PANEL_TOP = 1080, 444, 300, 112
+WIDTH = 1080
+PANEL_WIDTH = 444
+PANEL_HEIGHT = 300
+PANEL_TOP = 112
 PANEL_LEFTS = (68, 596)
 LEGEND_TOP = PANEL_TOP + PANEL_HEIGHT + 72
 LEGEND_LINE = 22
 LEGEND_ENTRIES_MAX = 24
-GATHERED_POINTS = 60  # per curve of `gathered`
+SUMMARY_POINTS = 60  # per curve of `summary_curves`
 POINTS_MAX = 400  # per curve: about as many as a panel is wide in pixels
 CHARACTER_WIDTH = 6.9  # estimate for the 12-pixel text, on the generous side, because fonts are not measured
 MARKS = {
@@ -51,14 +57,18 @@ def accuracy_picture(
     alone: float | None = None,
     counts_steps: bool = False,
 ) -> str:
-    """Two panels side by side as a complete SVG document.
+    """Return an SVG document with the two accuracy panels side by side.
 
-    target: the accuracy asked for, drawn as a dashed line. alone: the accuracy of a node without the others, a dotted
-    line. Points whose accuracy is not from 0 to 1, such as nan, are left out. A curve may have no points.
-    counts_steps: the points have steps in place of samples, as those of users' loops do.
+    Args:
+        history: One curve per node, possibly empty. Points with NaN or out-of-range accuracy are skipped.
+        title: The heading.
+        subtitle: The line below the heading.
+        target: The target accuracy, drawn as a dashed line.
+        alone: The accuracy of a node that trains alone, drawn as a dotted line.
+        counts_steps: Whether the points count steps instead of samples, as in users' training loops.
     """
-    curves = [_Drawn(curve, number) for number, curve in enumerate(history)]
-    points = [point for drawn in curves for point in drawn.points]
+    curves = [_Series(curve, number) for number, curve in enumerate(history)]
+    points = [point for series in curves for point in series.points]
     references = [level for level in (target, alone) if level is not None]
     accuracy_low = _floor(min([accuracy for _, _, accuracy in points] + references, default=0.0))
     legend, legend_height = _legend(curves)
@@ -76,12 +86,12 @@ def accuracy_picture(
         y_ticks = {value: f"{100 * value:.0f} %" for value in draw.ticks(y.low, y.high, 5)}
         body += draw.axes(x, y, x_ticks, y_ticks, label)
         body.append(draw.text(left, PANEL_TOP - 14, "test accuracy", weight=600))
-        for drawn in curves:
-            body += drawn.line(x, y, column)
+        for series in curves:
+            body += series.line(x, y, column)
         body += _reference(x, y, target, "target", "7 4", x.stop - 4)
         body += _reference(x, y, alone, "alone", "2 4", x.stop - 110)  # further left, in case the two lines are close
-        for drawn in curves:  # after all lines, so that marks lie on top
-            body += drawn.marks(x, y, column)
+        for series in curves:  # after all lines, so that marks lie on top
+            body += series.marks(x, y, column)
         if not points:
             body.append(
                 draw.text((x.start + x.stop) / 2, PANEL_TOP + 150, "nothing measured yet", draw.SOFT, anchor="middle")
@@ -90,34 +100,36 @@ def accuracy_picture(
 
 
 def gathered(curves: Sequence[Curve]) -> list[Curve]:
-    """Summarises many curves in three: the best, the median and the worst node at each moment.
+    """Summarise many curves as three: the best, the median and the worst node at each moment.
 
     Every curve must have points.
     """
     last = max(curve.points[-1][0] for curve in curves)
-    levels: dict[str, list[tuple[int, int, float]]] = {"the best": [], "the middle one": [], "the worst": []}
+    levels: dict[str, list[tuple[int, int, float]]] = {"the best": [], "the median": [], "the worst": []}
     sent = 0
-    for samples in (last * number // GATHERED_POINTS for number in range(1, GATHERED_POINTS + 1)):
-        known = [[point for point in curve.points if point[0] <= samples][-1:] for curve in curves]
-        found = sorted((point for (point,) in filter(None, known)), key=lambda point: -point[2])
-        for points, place in zip(levels.values(), (0, len(found) // 2, -1), strict=True):
-            if found:
-                sent = max(sent, sorted(point[1] for point in found)[len(found) // 2])
-                points.append((samples, sent, found[place][2]))
+    for samples in (last * number // SUMMARY_POINTS for number in range(1, SUMMARY_POINTS + 1)):
+        latest_points = [[point for point in curve.points if point[0] <= samples][-1:] for curve in curves]
+        ranked_points = sorted((point for (point,) in filter(None, latest_points)), key=lambda point: -point[2])
+        for points, rank in zip(levels.values(), (0, len(ranked_points) // 2, -1), strict=True):
+            if ranked_points:
+                sent = max(sent, sorted(point[1] for point in ranked_points)[len(ranked_points) // 2])
+                points.append((samples, sent, ranked_points[rank][2]))
     return [Curve(f"{name} of {len(curves)}", points) for name, points in levels.items()]
 
 
-class _Drawn:
+class _Series:
     """A curve with its colour and dash pattern. It draws itself onto the scales it is given."""
 
     def __init__(self, curve: Curve, number: int) -> None:
-        use, colour = divmod(number, len(draw.COLOURS))
-        self.curve, self.colour, self.dash = curve, draw.COLOURS[colour], DASHES[use % len(DASHES)]
+        cycle, colour = divmod(number, len(draw.COLOURS))
+        self.curve = curve
+        self.colour = draw.COLOURS[colour]
+        self.dash = DASHES[cycle % len(DASHES)]
         self.points = [point for point in curve.points if 0 <= point[2] <= 1]  # leaves out nan, too
 
     def line(self, x: draw.Scale, y: draw.Scale, column: int) -> Iterator[str]:
         if len(self.points) > 1:
-            thinned = self.points[:: -(-len(self.points) // POINTS_MAX)]
+            thinned = self.points[:: math.ceil(len(self.points) / POINTS_MAX)]
             if thinned[-1] is not self.points[-1]:
                 thinned.append(self.points[-1])
             yield draw.polyline([(x(point[column]), y(point[2])) for point in thinned], self.colour, 1.8, self.dash)
@@ -132,23 +144,23 @@ class _Drawn:
 def _reference(
     x: draw.Scale, y: draw.Scale, value: float | None, name: str, dash: str, label_end: float
 ) -> Iterator[str]:
-    """A horizontal line at an accuracy, with its name below it on the right, where curves above it leave room."""
+    """Draw a horizontal reference line. Its label goes below its right end, clear of the curves."""
     if value is not None:
         yield draw.rule(x.start, y(value), x.stop, y(value), draw.SOFT, dash)
         yield draw.text(label_end, y(value) + 15, f"{name} {_percent(value)}", draw.SOFT, anchor="end")
 
 
-def _legend(curves: Sequence[_Drawn]) -> tuple[list[str], int]:
-    """(SVG elements, height): the nodes' names with colour and last accuracy, then the marks in use."""
+def _legend(curves: Sequence[_Series]) -> tuple[list[str], int]:
+    """Return the legend's SVG elements and height. It lists the nodes, then the markers in use."""
     entries = []
-    for drawn in curves[:LEGEND_ENTRIES_MAX]:
-        last = f"  {_percent(drawn.points[-1][2])}" if drawn.points else ""
-        swatch = f'<path d="M 0 -4 H 22" stroke="{drawn.colour}" stroke-width="3"{draw.dashed(drawn.dash)}/>'
-        entries.append((swatch, _short(drawn.curve.name) + last))
+    for series in curves[:LEGEND_ENTRIES_MAX]:
+        last = f"  {_percent(series.points[-1][2])}" if series.points else ""
+        swatch = f'<path d="M 0 -4 H 22" stroke="{series.colour}" stroke-width="3"{draw.dashed(series.dash)}/>'
+        entries.append((swatch, _short(series.curve.name) + last))
     if len(curves) > LEGEND_ENTRIES_MAX:
         entries.append(("", f"and {len(curves) - LEGEND_ENTRIES_MAX} more"))
-    used = {drawn.curve.end for drawn in curves} | {"joined" for drawn in curves if drawn.curve.joined}
-    marks = [(_mark(kind, 11, -4, draw.SOFT), text) for kind, (_, text) in MARKS.items() if kind in used]
+    used_marks = {series.curve.end for series in curves} | {"joined" for series in curves if series.curve.joined}
+    marks = [(_mark(kind, 11, -4, draw.SOFT), text) for kind, (_, text) in MARKS.items() if kind in used_marks]
     parts: list[str] = []
     lines = 0
     for group in (entries, marks):
@@ -159,33 +171,34 @@ def _legend(curves: Sequence[_Drawn]) -> tuple[list[str], int]:
             top = LEGEND_TOP + (lines + number // columns) * LEGEND_LINE
             label = draw.text(30, 0, text)
             parts.append(f'<g transform="translate({left:.1f} {top})">{swatch}{label}</g>')
-        lines += -(-len(group) // columns)
+        lines += math.ceil(len(group) / columns)
     return parts, lines * LEGEND_LINE
 
 
 def _mark(kind: str, x: float, y: float, colour: str) -> str:
-    """A mark with a rim in the background's colour, so that it stands out from the lines below it."""
+    """Draw a marker, outlined in the background colour so that it stands out from the lines."""
     outline, _ = MARKS[kind]
-    at = f'transform="translate({x:.1f} {y:.1f})"'
+    transform = f'transform="translate({x:.1f} {y:.1f})"'
     if kind == "killed":
         strokes = ((draw.PAPER, 6), (colour, 2.6))
         return "".join(
-            f'<path d="{outline}" {at} fill="none" stroke="{stroke}" stroke-width="{width}" stroke-linecap="round"/>'
+            f'<path d="{outline}" {transform} fill="none" stroke="{stroke}" stroke-width="{width}" '
+            'stroke-linecap="round"/>'
             for stroke, width in strokes
         )
-    return f'<path d="{outline}" {at} fill="{colour}" stroke="{draw.PAPER}" stroke-width="1.6"/>'
+    return f'<path d="{outline}" {transform} fill="{colour}" stroke="{draw.PAPER}" stroke-width="1.6"/>'
 
 
 # -- Numbers -------------------------------------------------------------------------------------------------
 
 
 def _floor(lowest: float) -> float:
-    """The start of the accuracy axis: the tenth at or below the lowest point, but never above one half."""
+    """Return the start of the accuracy axis: `lowest` rounded down to a tenth, and at most 0.5."""
     return min(max(math.floor(lowest * 10) / 10, 0.0), 0.5)
 
 
 def _bytes(value: float) -> str:
-    """2500000 as "2.5 MB"."""
+    """Format a size, for example 2500000 as "2.5 MB"."""
     return "0" if value == 0 else draw.count(value) + ("B" if value >= 1000 else " B")
 
 

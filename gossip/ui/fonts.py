@@ -17,27 +17,36 @@ from gossip.platforms.folders import FONTS
 
 Font = ImageFont.FreeTypeFont | ImageFont.ImageFont
 
-FIRST = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")  # each has many scripts
+# Tried first, because each covers many scripts.
+PREFERRED_FONTS = ("dejavusans.", "notosans-regular", "arial unicode", "notosanscjk-regular", "segoeui.")
 STYLES = ("bold", "italic", "oblique", "light", "thin", "black", "condensed", "mono", "serif")  # tried last
-NEVER = "lastresort"  # macOS's font of boxes
-NO_LETTER = "\U0010ffff"  # drawn as a font draws what it does not have
+EXCLUDED_FONT = "lastresort"  # macOS's fallback font, which draws only boxes
+MISSING_CHARACTER = "\U0010ffff"  # no font has this character, so it shows a font's missing-glyph box
 UNKNOWN = "?"
 
 
 class Writer:
-    """Measures and draws lines of text. size: in pixels. folders: of font files, searched only beyond ASCII."""
+    """Measures and draws lines of text.
+
+    Args:
+        size: The font size in pixels.
+        folders: The folders with font files. They are searched only for non-ASCII text.
+    """
 
     def __init__(self, size: int, folders: Sequence[str] = FONTS) -> None:
-        self._size, self._folders = size, folders
-        self._own = ImageFont.load_default(size=size)
-        self._file, self._is_in, self._font = cache(self._find_file), cache(self._has_letter), cache(self._load_font)
+        self._size = size
+        self._folders = folders
+        self._default_font = ImageFont.load_default(size=size)
+        self._file = cache(self._find_file)
+        self._covers = cache(self._has_letter)
+        self._font = cache(self._load_font)
 
     def can_write(self, text: str) -> bool:
-        """Whether there is a font for each letter. Others are drawn as question marks."""
+        """Return whether every character has a font. Those without one are drawn as question marks."""
         return all(letter.isascii() or self._file(letter) for letter in _cleaned(text))
 
     def width(self, text: str) -> float:
-        """In pixels."""
+        """Return the width of the text in pixels."""
         return sum(font.getlength(run) for run, font in self._runs(text))
 
     def write(self, pen: ImageDraw.ImageDraw, left: float, baseline: float, text: str, colour: str) -> None:
@@ -46,20 +55,22 @@ class Writer:
             left += font.getlength(run)
 
     def _runs(self, text: str) -> Iterator[tuple[str, Font]]:
-        """The text in pieces of one font each. A font is kept while it has the letters, so that words look even."""
+        """Split text into segments of one font each, changing fonts only when needed so that words look uniform."""
         text = "".join(letter if self.can_write(letter) else UNKNOWN for letter in _cleaned(text))
-        file, run = next((self._file(letter) for letter in text if not letter.isascii()), None), ""
+        file = next((self._file(letter) for letter in text if not letter.isascii()), None)
+        run = ""
         for letter in text:
-            if not (self._is_in(file, letter) if file else letter.isascii()):
-                yield run, (file and self._font(file)) or self._own
-                file, run = None if letter.isascii() else self._file(letter), ""
+            if not (self._covers(file, letter) if file else letter.isascii()):
+                yield run, (file and self._font(file)) or self._default_font
+                file = None if letter.isascii() else self._file(letter)
+                run = ""
             run += letter
-        yield run, (file and self._font(file)) or self._own
+        yield run, (file and self._font(file)) or self._default_font
 
     def _find_file(self, letter: str) -> Path | None:
         if unicodedata.bidirectional(letter) in ("R", "AL") and not features.check("raqm"):
             return None  # without libraqm, Pillow would write Arabic and Hebrew from left to right
-        return next((file for file in self._files if self._is_in(file, letter)), None)
+        return next((file for file in self._files if self._covers(file, letter)), None)
 
     def _has_letter(self, file: Path, letter: str) -> bool:
         font = self._font(file)
@@ -71,33 +82,37 @@ class Writer:
     def _load_font(self, file: Path) -> ImageFont.FreeTypeFont | None:
         try:
             return ImageFont.truetype(file, self._size)
-        except OSError:  # damaged, or of bitmaps in other sizes, as emoji are
+        except OSError:  # damaged, or a bitmap font that lacks this size, such as an emoji font
             return None
 
     @cached_property
     def _files(self) -> list[Path]:
         def rank(file: Path) -> tuple[bool, bool, str]:
             name = file.name.lower()
-            return not name.startswith(FIRST), any(style in name for style in STYLES), name
+            return not name.startswith(PREFERRED_FONTS), any(style in name for style in STYLES), name
 
-        found = (
-            Path(place, name)
+        font_files = (
+            Path(directory, name)
             for folder in self._folders
-            for place, _, names in os.walk(os.path.expanduser(folder))  # noqa: PTH111 - Path's raises without a home
+            for directory, _, names in os.walk(os.path.expanduser(folder))  # noqa: PTH111 - Path's raises without a home
             for name in names
-            if name.lower().endswith((".ttf", ".otf", ".ttc")) and NEVER not in name.lower()
+            if name.lower().endswith((".ttf", ".otf", ".ttc")) and EXCLUDED_FONT not in name.lower()
         )
-        return sorted(found, key=rank)
+        return sorted(font_files, key=rank)
 
 
 def _cleaned(text: str) -> str:
-    """On one line, without characters that are not drawn."""
+    """Join the text into one line and remove invisible characters."""
     text = unicodedata.normalize("NFC", " ".join(text.split()))
     return "".join(letter for letter in text if unicodedata.category(letter) not in ("Cc", "Cf"))
 
 
 def _has_glyph(font: ImageFont.FreeTypeFont, letter: str) -> bool:
-    """Without shaping, which would move a missing accent's box or put a dotted circle below it."""
+    """Return whether the font has a glyph for the character.
+
+    Text shaping is disabled, because it would move a missing accent's box or add a dotted circle to it.
+    """
     plain = font.font_variant(layout_engine=ImageFont.Layout.BASIC)
-    own, missing = plain.getmask(letter), plain.getmask(NO_LETTER)
-    return (own.size, bytes(own)) != (missing.size, bytes(missing))
+    glyph = plain.getmask(letter)
+    missing = plain.getmask(MISSING_CHARACTER)
+    return (glyph.size, bytes(glyph)) != (missing.size, bytes(missing))

@@ -8,11 +8,11 @@ from gossip.observe import Event, strict_json
 from gossip.platforms.pipes import PipeWriter
 
 # Events that are never sent: there are hundreds a second. The node's own events.jsonl has them.
-TOO_MANY_TO_FOLLOW = ("exchange_mixed", "exchange_answered", "exchange_skipped")
+HIGH_RATE_EVENTS = ("exchange_mixed", "exchange_answered", "exchange_skipped")
 
 # Events that the launcher needs. They are buffered while the pipe is full, up to a limit. All others report progress,
 # and may be dropped, because newer ones follow.
-MUST_ARRIVE = ("ticket", "started", "ready", "training", "command", "evaluated", "finding", "finished")
+ESSENTIAL_EVENTS = ("ticket", "started", "ready", "training", "command", "evaluated", "finding", "finished")
 WAITING_BYTES_MAX = 1 << 20
 
 
@@ -25,7 +25,7 @@ class FollowedConsole:
 
     def __init__(self, fd: int = 1) -> None:
         self._fd = fd
-        self._waiting = bytearray()  # the rest of a line, and buffered events
+        self._buffer = bytearray()  # the rest of a line, and buffered events
         self._missed = 0
 
     def __enter__(self) -> FollowedConsole:
@@ -34,10 +34,10 @@ class FollowedConsole:
 
     def __exit__(self, *_: object) -> None:
         """Send the buffered events. The node has ended, so it may wait for the launcher now."""
-        self._pipe.finish(self._waiting)
+        self._pipe.finish(self._buffer)
 
     def say(self, line: str) -> None:
-        """Nothing: the launcher reads events only."""
+        """Do nothing, because the launcher reads only events."""
 
     def on_ticket(self, ticket: str) -> None:
         self.on_event({"event": "ticket", "node": "", "ticket": ticket})
@@ -46,29 +46,29 @@ class FollowedConsole:
         self.on_event({"t": time.time(), "event": "notice", "node": "", "line": line})
 
     def on_warm_up(self, done: int, total: int, name: str) -> None:
-        """Nothing: the launcher has compiled the kernels, and has shown the progress."""
+        """Do nothing, because the launcher has already compiled the kernels."""
 
     def on_event(self, event: Event) -> None:
         name = event["event"]
-        if name in TOO_MANY_TO_FOLLOW:
+        if name in HIGH_RATE_EVENTS:
             return
-        is_free = self._push()
-        if not is_free and (name not in MUST_ARRIVE or len(self._waiting) > WAITING_BYTES_MAX):
+        is_flushed = self._flush()
+        if not is_flushed and (name not in ESSENTIAL_EVENTS or len(self._buffer) > WAITING_BYTES_MAX):
             self._missed += 1
             return
         if self._missed:
             event = event | {"missed": self._missed}
             self._missed = 0
-        self._waiting += strict_json(event).encode() + b"\n"
-        self._push()
+        self._buffer += strict_json(event).encode() + b"\n"
+        self._flush()
 
-    def _push(self) -> bool:
-        """Write the buffered events. False where the pipe is full."""
-        while self._waiting:
+    def _flush(self) -> bool:
+        """Write the buffered events. Returns False if the pipe is full."""
+        while self._buffer:
             try:
-                del self._waiting[: self._pipe.write(self._waiting)]
+                del self._buffer[: self._pipe.write(self._buffer)]
             except BlockingIOError:
                 return False
             except ConnectionError:
-                self._waiting.clear()  # the launcher has ended; this node ends too, because its standard input closes
+                self._buffer.clear()  # the launcher has ended; this node ends too, because its standard input closes
         return True

@@ -13,32 +13,34 @@ from rich.text import Text
 from gossip.spec.units import duration
 from gossip.ui.console import SwarmConsole, SwarmView, share
 
-ROWS_MAX = 16  # nodes; above this, one line for the whole swarm replaces the table
+ROWS_MAX = 16  # with more nodes than this, one summary line replaces the table
 
 
 class SimulationView(SwarmView):
-    """The swarm's progress, and a table with a row per node where there are few."""
+    """Shows the swarm's progress, and for a small swarm also a table of its nodes."""
 
     now: Callable[[], float] = staticmethod(lambda: 0.0)  # the simulation's clock, in virtual seconds
 
     def begin(self) -> None:
-        """The simulation starts now. The time spent on preparing it does not count."""
+        """Restart the timer, so that the time spent preparing the simulation does not count."""
         self._began = time.perf_counter()
 
-    def how_far(self) -> str:
-        """The progress as text: "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
-        passed_s = time.perf_counter() - self._began
-        left = ""
+    def progress_text(self) -> str:
+        """Format the progress, as in "37%, 12 s of the swarm's time in 4 s; about 7 s left"."""
+        elapsed_s = time.perf_counter() - self._began
+        remaining_text = ""
         if self.progress > 0.01:
-            left = f"; about {duration(passed_s * (1 - self.progress) / self.progress)} left"
-        return f"{self.progress:.0%}, {duration(self.now())} of the swarm's time in {duration(passed_s)}{left}"
+            remaining_text = f"; about {duration(elapsed_s * (1 - self.progress) / self.progress)} left"
+        return (
+            f"{self.progress:.0%}, {duration(self.now())} of the swarm's time in {duration(elapsed_s)}{remaining_text}"
+        )
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         if len(self.rows) <= ROWS_MAX:
             yield from list(super().__rich_console__(console, options))[:1]
         else:
             yield Text(self.line().strip())
-        text = self.how_far()
+        text = self.progress_text()
         bar = Table.grid(padding=(0, 1))
         width = min(40, max(4, options.max_width - len(text) - 1))
         bar.add_row(ProgressBar(total=1.0, completed=self.progress, width=width), text)
@@ -47,36 +49,37 @@ class SimulationView(SwarmView):
 
 
 class LoopsView(SimulationView):
-    """The same for users' loops. They count steps, and measure a loss, an accuracy or both."""
+    """The view for users' training loops, which count steps and report a loss, an accuracy or both."""
 
     unit = "steps"
 
     @property
     def loss_max(self) -> float | None:
-        return max(self._measured("held_out_loss"), default=None)
+        return max(self._metric_values("held_out_loss"), default=None)
 
     @property
     def accuracy_min(self) -> float | None:
-        return min(self._measured("accuracy"), default=None)
+        return min(self._metric_values("accuracy"), default=None)
 
     def worst_text(self) -> str:
-        loss, accuracy = self.loss_max, self.accuracy_min
+        loss = self.loss_max
+        accuracy = self.accuracy_min
         parts = [] if loss is None else [f"worst loss {loss:.4g}"]
         if accuracy is not None:
             parts.append(f"worst accuracy {share(accuracy)}")
         return "  ".join(parts) or "not evaluated yet"
 
-    def _measured(self, figure: str) -> list[float]:
-        """Also of nodes that have finished, so that the last line shows the result."""
+    def _metric_values(self, metric: str) -> list[float]:
+        """Return a metric's value for each node. Finished nodes count too, so the last line shows the result."""
         rows = [*self.training, *(row for row in self.rows.values() if row.end == "finished")]
-        return [row.figures[figure] for row in rows if figure in row.figures]
+        return [row.figures[metric] for row in rows if metric in row.figures]
 
 
 class SimulationConsole(SwarmConsole):
     """The console of a simulated swarm."""
 
     view: SimulationView
-    view_of = SimulationView
+    view_class = SimulationView
 
     def line(self) -> str:
-        return f"{self.view.how_far()}; {self.view.line().strip().partition('  ')[2]}"
+        return f"{self.view.progress_text()}; {self.view.line().strip().partition('  ')[2]}"

@@ -14,20 +14,21 @@ from gossip.protocol.interface.routes import meeting_point_of
 from gossip.spec.units import duration
 from gossip.ui.console import COLOURS, Cell, counted, printable, rate, share, table_that_fits
 
+# "life" is a node's incarnation number, and "heard" the time since the last news of it.
 COLUMNS = (
     "node", "name", "state", "step", "loss", "accu-\nracy", "samples\n/s", "peers", "re-\nlayed", "MB\nsent",
     "MB re-\nceived", "life", "heard", "version", "address",
 )  # fmt: skip
-FIRST_TO_GO = (
+COLUMN_DROP_ORDER = (
     "life", "MB re-\nceived", "MB\nsent", "heard", "loss", "peers", "re-\nlayed", "address", "samples\n/s", "step",
     "version", "name",
 )  # fmt: skip
 
 
 class StatusTable:
-    """A report as a table that fits the terminal. note: a line below it, unless the run is over.
+    """Renders a status report as a table that fits the terminal, followed by `note` unless the run is over.
 
-    Print it with crop=False: the title may hold a path, and stays in one line so that this can be copied.
+    Print it with crop=False: the title may hold a path, which must stay on one line so that it can be copied.
     """
 
     def __init__(self, report: Report, note: str = "") -> None:
@@ -35,33 +36,36 @@ class StatusTable:
         self._note = note
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
-        title, *more = headlines(self._report)
+        title, *detail_lines = headlines(self._report)
         banned = [node["key"] for node in self._report["swarm"].get("banned", ())]
         rows = [_cells(node, self._report["when"], node["key"] in banned) for node in self._report["nodes"]]
         yield Text(printable(title), style="bold", overflow="ignore")
-        filled = [n for n, column in enumerate(COLUMNS) if _is_shown(column, self._report["nodes"])]
-        columns, rows = [COLUMNS[n] for n in filled], [[row[n] for n in filled] for row in rows]
-        speed = {"samples\n/s": f"{self._report['swarm'].get('unit', 'samples')}\n/s"}
-        heads, first_to_go = ([speed.get(name, name) for name in names] for names in (columns, FIRST_TO_GO))
-        yield table_that_fits("", heads, rows, first_to_go, console, options.max_width)
-        yield from (Text("  " + printable(line)) for line in more)
+        shown_indices = [n for n, column in enumerate(COLUMNS) if _is_shown(column, self._report["nodes"])]
+        columns = [COLUMNS[n] for n in shown_indices]
+        rows = [[row[n] for n in shown_indices] for row in rows]
+        renamed_headers = {"samples\n/s": f"{self._report['swarm'].get('unit', 'samples')}\n/s"}
+        headers = [renamed_headers.get(name, name) for name in columns]
+        drop_order = [renamed_headers.get(name, name) for name in COLUMN_DROP_ORDER]
+        yield table_that_fits("", headers, rows, drop_order, console, options.max_width)
+        yield from (Text("  " + printable(line)) for line in detail_lines)
         if self._note and "is over" not in title:
             yield Text("  " + printable(self._note), style="dim")
 
 
 def headlines(report: Report) -> list[str]:
-    """Lines about the whole swarm; the first one is the table's title."""
+    """Return the summary lines about the whole swarm. The first is the table's title."""
     swarm = report["swarm"]
     if report["when"] == "past":
         return _past_lines(report)
-    time_s, unit = swarm.get("time_s"), swarm.get("unit", "samples")
+    time_s = swarm.get("time_s")
+    unit = swarm.get("unit", "samples")
     is_timed = time_s is not None and swarm["run_s"] / time_s >= swarm["samples"] / swarm["samples_total"]
-    of = f"of {duration(time_s)}" if is_timed else f"of {swarm['samples_total']:,} {unit}"
-    ends = "" if swarm["ends_in_s"] is None else f", about {duration(swarm['ends_in_s'])} left"
+    length_text = f"of {duration(time_s)}" if is_timed else f"of {swarm['samples_total']:,} {unit}"
+    remaining_text = "" if swarm["ends_in_s"] is None else f", about {duration(swarm['ends_in_s'])} left"
     return [
         f"{swarm['experiment']}: {counted(swarm['members'], 'member')}, {swarm['training']} training, "
         f"running for {duration(swarm['run_s'])}",
-        f"{swarm['progress']:.1%} {of}, {rate(swarm['samples_per_s'])} {unit}/s{ends}",
+        f"{swarm['progress']:.1%} {length_text}, {rate(swarm['samples_per_s'])} {unit}/s{remaining_text}",
         *_swarm_notes(swarm),
         *_ignored_notes(report["nodes"]),
         *_link_notes(report["nodes"]),
@@ -70,8 +74,8 @@ def headlines(report: Report) -> list[str]:
 
 
 def _swarm_notes(swarm: Report) -> Iterator[str]:
-    if wants := swarm["owner_wants"]:
-        yield "set by the owner: " + ", ".join(f"{name} {value}" for name, value in wants.items())
+    if owner_settings := swarm["owner_wants"]:
+        yield "set by the owner: " + ", ".join(f"{name} {value}" for name, value in owner_settings.items())
     if banned := swarm.get("banned"):
         yield "banned by the owner: " + ", ".join(node["name"] for node in banned)
     if note := accuracy_note(swarm):
@@ -81,24 +85,27 @@ def _swarm_notes(swarm: Report) -> Iterator[str]:
 
 
 def _ignored_notes(nodes: list[Report]) -> Iterator[str]:
-    living = [node for node in nodes if node["state"] in ("alive", "suspect")]
-    ignoring = [node for node in living if node.get("ignores")]
-    for node in living:
-        if names := [other["name"] for other in ignoring if node["key"][:8] in other["ignores"]]:
+    live_nodes = [node for node in nodes if node["state"] in ("alive", "suspect")]
+    ignoring_nodes = [node for node in live_nodes if node.get("ignores")]
+    for node in live_nodes:
+        if names := [other["name"] for other in ignoring_nodes if node["key"][:8] in other["ignores"]]:
             yield f"{node['name']} is ignored by {some_of(names)}: its model is far from theirs"
 
 
 def _link_notes(nodes: list[Report]) -> Iterator[str]:
-    living = [node for node in nodes if node["state"] in ("alive", "suspect")]
-    for node in living:
-        if lost := node.get("cut_off_from"):
-            yield f"{node['name']} is cut off from {counted(lost, 'member')}: its model is not the swarm's"
+    live_nodes = [node for node in nodes if node["state"] in ("alive", "suspect")]
+    for node in live_nodes:
+        if unreachable_count := node.get("cut_off_from"):
+            yield f"{node['name']} is cut off from {counted(unreachable_count, 'member')}: its model is not the swarm's"
     if any(node["state"] == UNHEARD for node in nodes):
         yield f"{UNHEARD}: no news of these members arrives, so they are not counted"
-    if relayed := [f"{n['relayed_links']} of {n['links']} at {n['name']}" for n in living if n.get("relayed_links")]:
-        has_others = any(node["links"] > node.get("relayed_links", 0) for node in living)
-        yield f"links: relayed by a meeting point: {some_of(relayed)}{'; all others direct' * has_others}"
-    elif any(node["links"] for node in living):
+    if relayed := [
+        f"{n['relayed_links']} of {n['links']} at {n['name']}" for n in live_nodes if n.get("relayed_links")
+    ]:
+        has_direct_links = any(node["links"] > node.get("relayed_links", 0) for node in live_nodes)
+        suffix = "; all others direct" if has_direct_links else ""
+        yield f"links: relayed by a meeting point: {some_of(relayed)}{suffix}"
+    elif any(node["links"] for node in live_nodes):
         yield "links: all direct"
 
 
@@ -107,41 +114,44 @@ def _version_notes(nodes: list[Report]) -> Iterator[str]:
     if OLDER in versions:
         yield f"{OLDER}: these members do not tell their version, and their names may be missing"
     if None in versions and any(node.get("version") for node in nodes):
-        yield "?: no member that answered knows this one's version and name"
+        yield "?: no member that answered knows this member's version and name"
 
 
 def _is_shown(column: str, nodes: list[Report]) -> bool:
-    """Names, versions and relayed links get a column only if there is at least one."""
+    """Return whether to show a column. Name, version and relayed links are hidden if no node has a value."""
     key = {"name": "chosen_name", "version": "version", "re-\nlayed": "relayed_links"}.get(column)
     return key is None or any(node.get(key) for node in nodes)
 
 
 def _past_lines(report: Report) -> list[str]:
-    """The same lines for a swarm that does not answer, from the run's folder."""
+    """Return the summary lines for an unreachable swarm, from the run's folder."""
     swarm = report["swarm"]
     states = {node["state"] for node in report["nodes"]}
-    how_it_is = "does not answer"
+    state_text = "does not answer"
     if states and states <= set(ENDS):
-        how_it_is = "is over" if states & {*COMPLETED} else "has stopped"
+        state_text = "is over" if states & {*COMPLETED} else "has stopped"
         if all(node.get("cut_off_from") for node in report["nodes"]):
-            how_it_is += " here, cut off from the swarm"
-    at = swarm["last_event"]
+            state_text += " here, cut off from the swarm"
+    logged_at = swarm["last_event"]
     when = (
-        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(at))}, {duration(time.time() - at)} ago" if at else "never"
+        f"{time.strftime('%Y-%m-%d %H:%M:%S', time.localtime(logged_at))}, {duration(time.time() - logged_at)} ago"
+        if logged_at
+        else "never"
     )
     result = swarm["result"] or {}
     accuracy = accuracy_of(result)
-    how = f", {result['outcome']}: {result['why']}" if result.get("outcome") and result.get("why") else ""
+    outcome_text = f", {result['outcome']}: {result['why']}" if result.get("outcome") and result.get("why") else ""
+    note = accuracy_note(result) or swarm.get("accuracy_note")
     return [
-        f"PAST: {swarm['experiment']} {how_it_is}; this is what {report['run']} says",
-        f"last event {when}; {swarm['progress']:.1%} done{how}"
+        f"PAST: {swarm['experiment']} {state_text}; this is what {report['run']} says",
+        f"last event {when}; {swarm['progress']:.1%} done{outcome_text}"
         + (f", accuracy {accuracy:.1%}" if accuracy is not None else ""),
-        *([f"accuracy: {note}"] if (note := accuracy_note(result) or swarm.get("accuracy_note")) else []),
+        *([f"accuracy: {note}"] if note else []),
     ]
 
 
 def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
-    """A row's cells, one for each of COLUMNS."""
+    """Return a row's cells, one for each of COLUMNS."""
     state = (
         node["state"] if node["state"] in ("suspect", "dead", "left", UNHEARD) or not node["phase"] else node["phase"]
     )
@@ -155,9 +165,18 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         state = f"was {state}"
     elif node.get("is_ignored") and node["state"] == "alive":
         state = "ignored"
-    accuracy, loss, heard_s = node["accuracy"], node["loss"], node["heard_s"]
+    accuracy = node["accuracy"]
+    loss = node["loss"]
+    heard_s = node["heard_s"]
     address = node["address"].partition(",")[0]
-    has_loss = loss is not None and (loss != 0 or when == "past")  # members tell each other 0 where there is none
+    has_loss = loss is not None and (loss != 0 or when == "past")  # members send 0 when they have no loss
+    if heard_s is None:
+        last_heard = "-"
+    elif heard_s < 2 and when == "now":
+        last_heard = "now"
+    else:
+        last_heard = duration(heard_s)
+    meeting_point = meeting_point_of(address)
     return [
         node["name"],
         node.get("chosen_name") or ("-" if node.get("version") else "?"),
@@ -171,7 +190,7 @@ def _cells(node: Report, when: str, is_banned: bool) -> list[Cell]:
         f"{node['bytes_sent'] / 1e6:,.1f}",
         f"{node['bytes_received'] / 1e6:,.1f}",
         str(node["incarnation"]),
-        "-" if heard_s is None else "now" if heard_s < 2 and when == "now" else duration(heard_s),
+        last_heard,
         node.get("version") or "?",
-        f"waits at {point}" if (point := meeting_point_of(address)) else address or "-",
+        f"waits at {meeting_point}" if meeting_point else address or "-",
     ]

@@ -1,4 +1,4 @@
-"""Changes fields of nested frozen dataclasses by their dotted names, as analysis scripts take them from options."""
+"""Overrides fields of nested frozen dataclasses by dotted name, for the options of analysis scripts."""
 
 from __future__ import annotations
 
@@ -15,22 +15,26 @@ Config = TypeVar("Config")
 
 
 def with_overrides(config: Config, overrides: Mapping[str, Any]) -> Config:
-    """A copy of `config` with other values, such as {"trust.length_ratio_max": 2.0}.
+    """Return a copy of `config` with overrides such as {"trust.length_ratio_max": 2.0} applied.
 
-    Raises SpecError for a name that is no field, or a value of another kind than the field's.
+    Raises:
+        SpecError: If a name is not a field, or a value has the wrong type.
     """
-    known = list(_names(config))
+    valid_names = list(_names(config))
     for name, value in overrides.items():
-        if name not in known:
-            last = name.rpartition(".")[2]
-            near = max(known, key=lambda each: difflib.SequenceMatcher(None, last, each.rpartition(".")[2]).ratio())
-            raise SpecError(f"{name}: no such setting; the most similar one is {near}")
-        config = _with(config, name.split("."), value, name)
+        if name not in valid_names:
+            leaf = name.rpartition(".")[2]
+            closest = max(
+                valid_names,
+                key=lambda candidate: difflib.SequenceMatcher(None, leaf, candidate.rpartition(".")[2]).ratio(),
+            )
+            raise SpecError(f"{name}: no such setting; the most similar one is {closest}")
+        config = _replace_nested(config, name.split("."), value, name)
     return config
 
 
 def parse_overrides(assignments: Iterable[str]) -> dict[str, Any]:
-    """From texts such as "trust.length_ratio_max=2". A value is a Python literal, or inf. Raises SpecError."""
+    """Parse NAME=VALUE strings whose values are Python literals or inf. Raises SpecError if one is invalid."""
     overrides = {}
     for assignment in assignments:
         name, _, text = (part.strip() for part in assignment.partition("="))
@@ -44,15 +48,18 @@ def parse_overrides(assignments: Iterable[str]) -> dict[str, Any]:
 def _names(config: Any) -> Iterator[str]:
     for field in fields(config):
         value = getattr(config, field.name)
-        yield from (f"{field.name}.{name}" for name in _names(value)) if is_dataclass(value) else [field.name]
+        if is_dataclass(value):
+            yield from (f"{field.name}.{name}" for name in _names(value))
+        else:
+            yield field.name
 
 
-def _with(config: Any, path: list[str], value: Any, name: str) -> Any:
+def _replace_nested(config: Any, path: list[str], value: Any, name: str) -> Any:
     first, *rest = path
-    before = getattr(config, first)
-    if not rest and _kind(value) is not _kind(before):
-        raise SpecError(f"{name} = {value!r}: expected a value such as {first} = {before!r}")
-    return replace(config, **{first: _with(before, rest, value, name) if rest else value})
+    current = getattr(config, first)
+    if not rest and _kind(value) is not _kind(current):
+        raise SpecError(f"{name} = {value!r}: expected a value such as {first} = {current!r}")
+    return replace(config, **{first: _replace_nested(current, rest, value, name) if rest else value})
 
 
 def _kind(value: Any) -> type:

@@ -1,4 +1,4 @@
-"""Lines and progress, as all commands print them."""
+"""Tests the helpers with which commands print lines and progress."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ import pytest
 
 from gossip.commands import output
 
-HIDE_CURSOR, SHOW_CURSOR = "\x1b[?25l", "\x1b[?25h"
+HIDE_CURSOR = "\x1b[?25l"
+SHOW_CURSOR = "\x1b[?25h"
 
 
-def test_a_line_cannot_steer_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_say_replaces_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     output.say("cat\x1b[2J.jpg", "", "dog.jpg")
     assert capsys.readouterr().out == "cat?[2J.jpg\ndog.jpg\n"
 
 
-def test_progress_without_a_terminal_is_lines(
+def test_progress_prints_lines_without_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(output, "LINE_EVERY_S", 0.0)
@@ -25,11 +26,11 @@ def test_progress_without_a_terminal_is_lines(
 
 
 @pytest.mark.posix("escape sequences for the cursor")
-def test_the_bar_leaves_the_cursor_visible(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """Ctrl-C ends the process at once, so nobody could show it again."""
+def test_bar_leaves_the_cursor_visible(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """Ctrl-C ends the process immediately, so a hidden cursor would never be restored."""
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     with output.progress("steps") as report:
         report(1, 2, "loss 0.5")
-        shown = capsys.readouterr().err
-    assert "loss 0.5" in shown and shown.rfind(SHOW_CURSOR) > shown.rfind(HIDE_CURSOR)
+        stderr = capsys.readouterr().err
+    assert "loss 0.5" in stderr and stderr.rfind(SHOW_CURSOR) > stderr.rfind(HIDE_CURSOR)

@@ -1,4 +1,4 @@
-"""Contact sheets: of a data set that is larger than memory, and of single pictures."""
+"""Tests contact sheets: sampling from large data sets, captions, and class names in any script."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from gossip.ui.contact_sheet import captioned, contact_sheet, few_of_each, legib
 from gossip.ui.fonts import Writer
 
 
-def test_no_more_is_read_than_is_shown() -> None:
-    """Two of each class: they are complete after the second part of the data."""
-    read = []
+def test_sampling_reads_only_the_parts_it_needs() -> None:
+    """The first two parts already contain two images of each class."""
+    parts_read = []
 
     def parts() -> Iterator[tuple[np.ndarray, np.ndarray]]:
         for number in range(9):
-            read.append(number)
+            parts_read.append(number)
             labels = np.array([0, 1, 0, 0] if number == 0 else [1, 1, 2, 2], np.uint16)
             yield np.full((4, 1, 1, 1), number, np.uint8), labels
 
     images, labels = few_of_each(parts(), 3, columns=2)
-    assert read == [0, 1] and sorted(labels.tolist()) == [0, 0, 1, 1, 2, 2]
+    assert parts_read == [0, 1] and sorted(labels.tolist()) == [0, 0, 1, 1, 2, 2]
     assert images[labels == 1].ravel().tolist() == [0, 1]
 
 
 def test_captions_fit_below_their_pictures() -> None:
-    """A long path keeps its end, which tells the files apart; no picture at all is a sheet, too."""
+    """Long paths are truncated from the left, and an empty list still gives a valid sheet."""
     black = np.zeros((8, 4, 6, 3), np.uint8)
     sheet = np.asarray(captioned(black, [("a", "deep/er/" * 40 + f"{number}.png") for number in range(8)]))
     ink = (sheet < 128).all(axis=2)
@@ -38,14 +38,14 @@ def test_captions_fit_below_their_pictures() -> None:
 
 @pytest.mark.parametrize("names", ["éüñ", "яжю", "猫犬鳥", "किखग"])
 def test_names_of_any_script_can_be_told_apart(names: str) -> None:
-    """By their letters where this machine has a font for them, and else by their numbers."""
+    """Names are drawn with a matching font if this machine has one, and are numbered otherwise."""
     black = np.zeros((1, 8, 8, 1), np.uint8)
-    shown, _ = legible([*names])
-    assert len({contact_sheet(black, np.zeros(1, np.uint16), [name]).tobytes() for name in shown}) == len(names)
-    assert len({captioned(black, [[name]]).tobytes() for name in shown}) == len(names)
+    labels, _ = legible([*names])
+    assert len({contact_sheet(black, np.zeros(1, np.uint16), [name]).tobytes() for name in labels}) == len(names)
+    assert len({captioned(black, [[name]]).tobytes() for name in labels}) == len(names)
 
 
-def test_an_installed_font_is_used() -> None:
+def test_installed_font_is_used() -> None:
     if not any(Path("/usr/share/fonts").rglob("DejaVuSans.ttf")):
         pytest.skip("needs a POSIX system with the font DejaVu Sans")
     assert legible(["Küken", "кошка", "γάτα"]) == (["Küken", "кошка", "γάτα"], "")
@@ -53,7 +53,7 @@ def test_an_installed_font_is_used() -> None:
     assert not dejavu.can_write("\u094d"), "a mark of Devanagari, whose empty box has no width"
 
 
-def test_without_a_font_the_terminal_says_which_class_is_which(tmp_path: Path) -> None:
+def test_names_without_a_font_are_numbered_with_a_legend(tmp_path: Path) -> None:
     (tmp_path / "damaged.ttf").write_bytes(b"no font")
-    shown, legend = legible(["cat", "猫", "犬"], Writer(16, [str(tmp_path)]))
-    assert shown == ["cat", "#2 猫", "#3 犬"] and legend.endswith(" #2 is 猫, #3 is 犬")
+    labels, legend = legible(["cat", "猫", "犬"], Writer(16, [str(tmp_path)]))
+    assert labels == ["cat", "#2 猫", "#3 犬"] and legend.endswith(" #2 is 猫, #3 is 犬")

@@ -1,7 +1,7 @@
-"""Who may see the board: whoever has its key, from a page of the board itself.
+"""Access control for the board: every request needs its key, and changes must come from its own page.
 
-The key is in the address that `gossip board` prints. The browser keeps it in a cookie. Another site may link to a
-view of the board, but its pages get no answer to read, and cannot send the header that buttons want.
+The key is part of the URL that `gossip board` prints, and the browser stores it in a cookie. Other sites may link to
+the board, but they can neither read its responses nor send the header that state-changing requests require.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from gossip.identity.key_files import create_secret, read_secret
 
 KEY_FILE = ".board.key"  # in the folder of runs: the address stays the same after a restart
-HEAD = "gossip board key 1: "
-COOKIE_S = 180 * 86_400
-HEADER = "x-gossip-board"  # on everything that changes something
-# Headers that keep others from framing the page, or scripts from being slipped into it.
-PROTECTION = {
-    "Cache-Control": "no-cache",  # after an update no old script may meet a new server
+KEY_FILE_PREFIX = "gossip board key 1: "
+COOKIE_MAX_AGE_S = 180 * 86_400
+HEADER = "x-gossip-board"  # required on state-changing requests, against cross-site request forgery
+# These headers prevent clickjacking and script injection.
+SECURITY_HEADERS = {
+    "Cache-Control": "no-cache",  # an upgraded server must not be used with cached scripts
     "Content-Security-Policy": "default-src 'self'; img-src 'self' data: blob:; style-src 'self' 'unsafe-inline'; "
     "frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
     "Referrer-Policy": "no-referrer",
@@ -34,18 +34,23 @@ PROTECTION = {
 
 
 def board_key(folder: Path) -> str:
-    """The key of this folder's board, made on first use. Raises NetworkError."""
+    """Return the access key of the board for a folder of runs, creating it on first use.
+
+    Raises:
+        NetworkError: If the key file is unusable.
+    """
     path = folder / KEY_FILE
     with contextlib.suppress(FileExistsError):
-        create_secret(path, HEAD, secrets.token_bytes(32))
-    return read_secret(path, HEAD, "a board's key; delete it, and a new one is made").hex()[:32]
+        create_secret(path, KEY_FILE_PREFIX, secrets.token_bytes(32))
+    return read_secret(path, KEY_FILE_PREFIX, "a board's key; delete it, and a new one is made").hex()[:32]
 
 
-class OnlyWithKey:
-    """Wraps the application: lets requests pass that have the key."""
+class RequireKeyMiddleware:
+    """ASGI middleware that rejects requests without the board's key."""
 
     def __init__(self, app: ASGIApp, key: str) -> None:
-        self._app, self._key = app, key
+        self._app = app
+        self._key = key
         # Cookies are shared by all ports of a host, and several boards may be open through ssh.
         self._cookie = f"gossip-{hashlib.sha256(key.encode()).hexdigest()[:8]}"
 
@@ -56,24 +61,24 @@ class OnlyWithKey:
 
         async def send_protected(message: Message) -> None:
             if message["type"] == "http.response.start":
-                MutableHeaders(scope=message).update(PROTECTION)
+                MutableHeaders(scope=message).update(SECURITY_HEADERS)
             await send(message)
 
-        answer = self._refusal(Request(scope, receive)) or self._app
-        await answer(scope, receive, send_protected)
+        handler = self._intercept(Request(scope, receive)) or self._app
+        await handler(scope, receive, send_protected)
 
-    def _refusal(self, request: Request) -> Response | None:
-        """What to answer instead of the application; None where it may answer."""
-        if given := request.query_params.get("key"):
-            if not hmac.compare_digest(given.encode(), self._key.encode()):
+    def _intercept(self, request: Request) -> Response | None:
+        """Return an error or login redirect for the request, or None if the application should handle it."""
+        if url_key := request.query_params.get("key"):
+            if not hmac.compare_digest(url_key.encode(), self._key.encode()):
                 return PlainTextResponse(
                     "This key is wrong. Open the address that gossip board printed when it last started.", 403
                 )
-            answer = RedirectResponse("/", 303)
-            answer.set_cookie(self._cookie, self._key, max_age=COOKIE_S, httponly=True, samesite="lax")
-            return answer
-        known = request.cookies.get(self._cookie, "")
-        if not hmac.compare_digest(known.encode(), self._key.encode()):
+            response = RedirectResponse("/", 303)
+            response.set_cookie(self._cookie, self._key, max_age=COOKIE_MAX_AGE_S, httponly=True, samesite="lax")
+            return response
+        cookie_key = request.cookies.get(self._cookie, "")
+        if not hmac.compare_digest(cookie_key.encode(), self._key.encode()):
             return PlainTextResponse("Open the address that gossip board has printed; the key is in it.", 401)
         if request.method not in ("GET", "HEAD") and HEADER not in request.headers:
             return PlainTextResponse("Only the board's own page may do that.", 403)

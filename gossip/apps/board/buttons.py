@@ -1,4 +1,4 @@
-"""The owner's buttons: what they send to the nodes of a run, signed with the key in its folder."""
+"""Sends the commands behind the board's buttons to a run's nodes, signed with the owner's key."""
 
 from __future__ import annotations
 
@@ -14,19 +14,31 @@ COMMANDS = ("pause", "resume", "stop", "set lr", "set samples")
 
 
 def tell(run: Path, name: str, value: str = "") -> dict[str, Any]:
-    """Send one of COMMANDS to all nodes of a run. Raises GossipError, one sentence."""
+    """Send an owner command to all nodes of a run.
+
+    Args:
+        run: The run's folder, which holds the owner's key.
+        name: One of COMMANDS.
+        value: The new value, for "set" commands.
+
+    Returns:
+        The number of "members", and how many of them are "missing" because they did not confirm.
+
+    Raises:
+        GossipError: If the command is invalid or cannot be sent.
+    """
     if name not in COMMANDS:
         raise SpecError(f"{name!r}: expected one of {', '.join(COMMANDS)}")
     check_command(name, value)
-    found = swarm_of_run(RunFolder(run))
-    key = owner_key_of(found, None)
-    if found.permit is None:
+    swarm = swarm_of_run(RunFolder(run))
+    key = owner_key_of(swarm, None)
+    if swarm.permit is None:
         raise SpecError("this run's folder has no swarm.json, so none of its nodes can be contacted")
-    with client_of(found) as client:
-        told = give_command(client, key, name, value)
-    return {"members": told.members, "missing": len(told.missing)}
+    with client_of(swarm) as client:
+        result = give_command(client, key, name, value)
+    return {"members": result.members, "missing": len(result.missing)}
 
 
 def may_tell(run: Path) -> bool:
-    """Whether the owner's key is here."""
+    """Return whether the run's folder contains the owner's key."""
     return (run / "owner.key").is_file()

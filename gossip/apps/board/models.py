@@ -1,4 +1,4 @@
-"""Trained models for the browser, which runs them: layers, and all numbers as text."""
+"""Serialises trained models as JSON, so that the browser can run them."""
 
 from __future__ import annotations
 
@@ -14,81 +14,94 @@ from gossip.observe import strict_json
 from gossip.runs.trained_model import open_model
 from gossip.util.table_scale import REACH
 
-SMALL = 500_000  # parameters up to which they are sent in 32 bits, larger models in 16
-SCRIPTS = ("network.js", "picture.js", "draw.js")  # of the drawing page
+FLOAT32_PARAMETERS_MAX = 500_000  # larger models are sent as float16
+SCRIPTS = ("network.js", "picture.js", "draw.js")  # the drawing page needs these
 
 
-def for_browser(run: Path) -> dict[str, Any]:
-    """Raises GossipError where the run has no model that can be read.
+def serialize_model(run: Path) -> dict[str, Any]:
+    """Serialise the run's model for inference in the browser.
 
-    numbers: base64 of float32 or float16, little-endian; each layer names its parameters, and where they
-    begin. Images and weights are in the order of the kernels: rows, columns, channels. A backbone is not sent: the
-    browser runs the layers on the features that `seen` gives.
+    A backbone is not included: the browser runs the layers on the features from `preprocess_picture`.
+
+    Returns:
+        A JSON-compatible dict. "numbers" holds all parameters as base64 of little-endian float32 or float16, and each
+        layer's "at" maps its parameter names to their offsets. Images and weights use the kernels' layout: rows,
+        columns, channels.
+
+    Raises:
+        GossipError: If the run has no readable model.
     """
-    trained = open_model(run)
-    found, at = trained.found, 0
-    places: dict[int, dict[str, int]] = {}  # by layer: the first number of each of its parameters
+    model = open_model(run)
+    model_file = model.found
+    offset = 0
+    offsets: dict[int, dict[str, int]] = {}  # layer index -> parameter name -> offset
     arrays = []
-    for name, array in found.parameters.items():
-        number, _, kind = name.partition(".")
-        places.setdefault(int(number), {})[kind.rpartition(".")[2]] = at
+    for name, array in model_file.parameters.items():
+        index, _, kind = name.partition(".")
+        offsets.setdefault(int(index), {})[kind.rpartition(".")[2]] = offset
         arrays.append(array.ravel())
-        at += array.size
-    names = ("kind", "input", "output", "kernel", "stride", "padding", "parts", "name", "other")
+        offset += array.size
+    layer_fields = ("kind", "input", "output", "kernel", "stride", "padding", "parts", "name", "other")
     layers = [
-        {name: getattr(layer, name) for name in names} | {"at": places.get(number, {})}
-        for number, layer in enumerate(found.layers)
+        {name: getattr(layer, name) for name in layer_fields} | {"at": offsets.get(index, {})}
+        for index, layer in enumerate(model_file.layers)
     ]
-    bits = 32 if at <= SMALL else 16
-    numbers = np.concatenate(arrays).astype(f"<f{bits // 8}")
-    recipe = trained.recipe
+    bits = 32 if offset <= FLOAT32_PARAMETERS_MAX else 16
+    weights = np.concatenate(arrays).astype(f"<f{bits // 8}")
+    recipe = model.recipe
     return {
         "name": run.name,
-        "classes": list(found.classes),
-        "shape": trained.shape,
-        "backbone": trained.backbone,
-        "fit": trained.fit,
-        "mean": found.mean,
-        "std": found.std,
+        "classes": list(model_file.classes),
+        "shape": model.shape,
+        "backbone": model.backbone,
+        "fit": model.fit,
+        "mean": model_file.mean,
+        "std": model_file.std,
         "layers": layers,
-        "is_light_on_dark": recipe is not None and not trained.is_of_table and is_of_light_digits(trained),
-        "is_of_table": trained.is_of_table,
-        "columns": trained.columns,
-        "reach": REACH if found.dtype == "float32" else 0,
+        "is_light_on_dark": recipe is not None and not model.is_of_table and expects_light_digits(model),
+        "is_of_table": model.is_of_table,
+        "columns": model.columns,
+        "reach": REACH if model_file.dtype == "float32" else 0,
         "bits": bits,
-        "numbers": base64.b64encode(numbers.tobytes()).decode(),
+        "numbers": base64.b64encode(weights.tobytes()).decode(),
     }
 
 
-def seen(run: Path, picture: bytes, extractors: Extractors) -> dict[str, Any]:
-    """What the run's model reads of a picture file, as for `gossip predict`. Raises GossipError.
+def preprocess_picture(run: Path, picture: bytes, extractors: Extractors) -> dict[str, Any]:
+    """Convert an image file into the input of the run's model, as `gossip predict` does.
 
-    pixels: base64 of uint8, rows, columns, channels. With a backbone also features, a list of numbers; or, until its
-    weights are loaded, waiting: a sentence.
+    Returns:
+        A dict with "pixels", base64 of uint8[rows, columns, channels]. For a model with a backbone it also holds
+        "features", or a "waiting" message until the backbone has loaded.
+
+    Raises:
+        GossipError: If the model, its backbone or the image cannot be read.
     """
-    trained = open_model(run)
-    pixels = trained.seen(picture)
-    told = {"pixels": base64.b64encode(pixels.tobytes()).decode()}
-    if not trained.backbone:
-        return told
-    backbone = trained.extractor.backbone
-    if extractor := extractors.loaded(backbone):
-        return told | {"features": extractor.features(pixels).ravel().tolist()}
-    doing = "Loading" if is_here(backbone) else "Downloading"
-    return told | {"waiting": f"{doing} the backbone {backbone.name} ({backbone.bytes / 1e6:,.0f} MB) …"}
+    model = open_model(run)
+    pixels = model.seen(picture)
+    result = {"pixels": base64.b64encode(pixels.tobytes()).decode()}
+    if not model.backbone:
+        return result
+    backbone = model.extractor.backbone
+    if extractor := extractors.get_if_loaded(backbone):
+        return result | {"features": extractor.features(pixels).ravel().tolist()}
+    activity = "Loading" if is_here(backbone) else "Downloading"
+    return result | {"waiting": f"{activity} the backbone {backbone.name} ({backbone.bytes / 1e6:,.0f} MB) …"}
 
 
-def is_of_light_digits(trained: Any) -> bool:
-    """Whether the model was trained on digits light on dark, as far as that is certain."""
-    blank = np.full((*trained.shape[:2], trained.shape[2]), 255, np.uint8)
-    blank[trained.shape[0] // 3 : -trained.shape[0] // 3, trained.shape[1] // 2] = 0
-    return bool(trained.sees_inverted(blank))
+def expects_light_digits(model: Any) -> bool:
+    """Return whether the model is known to be trained on light digits on a dark background."""
+    dark_stroke = np.full((*model.shape[:2], model.shape[2]), 255, np.uint8)
+    dark_stroke[model.shape[0] // 3 : -model.shape[0] // 3, model.shape[1] // 2] = 0
+    return bool(model.sees_inverted(dark_stroke))
 
 
 def saved_page(page: Path, models: list[dict[str, Any]]) -> str:
-    """The drawing page as one file with these models, which works without a server and can be sent to somebody.
+    """Return the drawing page as one HTML file that works without a server.
 
-    page: the folder with its parts.
+    Args:
+        page: The folder with the page's scripts and style sheet.
+        models: The models to embed, from `serialize_model`.
     """
     style = (page / "board.css").read_text(encoding="utf-8")
     scripts = "\n".join((page / name).read_text(encoding="utf-8") for name in SCRIPTS)

@@ -1,4 +1,4 @@
-"""Watches over the runs of a folder beside the board: tells people what happens, and acts when a run goes wrong.
+"""Monitors the board's runs, sends notifications about them, and intervenes when a run becomes unhealthy.
 
 Messages go through Apprise, to mail, chats or phones: one URL each (https://github.com/caronc/apprise has them all).
 """
@@ -19,26 +19,32 @@ from gossip.runs.listing import Listing, marks
 from gossip.util.web import proxy_for
 
 POLL_EVERY_S = 5.0
-GONE_S = 300.0  # a node that has been silent for so long is told of
-HALVES_MAX = 3  # times that an unhealthy run's learning rate is halved
+SILENCE_TIMEOUT_S = 300.0  # a node that is silent for this long is reported
+HALVINGS_MAX = 3  # times that an unhealthy run's learning rate is halved
 
-Tell = Callable[[str, str], None]  # takes a title and a text; raises whatever a service's client does
+Notifier = Callable[[str, str], None]  # takes a title and a body; may raise any error of the service's client
 
 
-def by_apprise(urls: Sequence[str]) -> Tell:
-    """Raises MissingExtraError, and SpecError for a URL that Apprise does not know."""
+def apprise_notifier(urls: Sequence[str]) -> Notifier:
+    """Return a function that sends a notification to each of the Apprise URLs.
+
+    Raises:
+        MissingExtraError: If Apprise is not installed.
+        SpecError: If Apprise does not recognise a URL.
+    """
     try:
         import apprise
     except ModuleNotFoundError as error:
         raise MissingExtraError(f"messages need Apprise: {install_extra('board')}") from error
     senders = []
     for url in urls:
-        kind, sender = url.partition("://")[0], apprise.Apprise()
+        kind = url.partition("://")[0]
+        sender = apprise.Apprise()
         if not sender.add(url):
             raise SpecError(f"--tell {kind}://...: no address that Apprise knows; expected one such as mailto://...")
         senders.append((kind, sender))
 
-    def tell(title: str, text: str) -> None:
+    def notify(title: str, text: str) -> None:
         failed = [f"{kind}://..." for kind, sender in senders if not sender.notify(title=title, body=text)]
         if failed:
             is_web = not all(kind.startswith("mailto") for kind in failed)
@@ -46,22 +52,32 @@ def by_apprise(urls: Sequence[str]) -> Tell:
             suspects = ", and ".join(("the address", "the network", *proxies))
             raise GossipError(f"{', '.join(failed)} did not accept the message; check {suspects}")
 
-    return tell
+    return notify
 
 
 class Watch:
-    """Reports findings, failed and silent nodes, and the end of each run."""
+    """Reports training problems ("finding" events), failed or silent nodes, and the end of each run."""
 
-    def __init__(self, folder: Path, tell: Tell, if_sick: str = "tell") -> None:
-        """if_sick: "tell", "halve" or "stop", for runs whose owner's key is here; the page may say otherwise."""
-        self._listing, self._tell, self._if_sick = Listing(folder), tell, if_sick
+    def __init__(self, folder: Path, notify: Notifier, if_sick: str = "tell") -> None:
+        """Create the monitor.
+
+        Args:
+            folder: The folder of runs.
+            notify: Sends a notification.
+            if_sick: The action for an unhealthy run whose owner's key is available: "tell" only notifies, "halve"
+                halves the learning rate, and "stop" ends the run. A run's page can override this.
+        """
+        self._listing = Listing(folder)
+        self._notify = notify
+        self._if_sick = if_sick
         self._logs: dict[str, RunHistory] = {}  # by run
-        self._heard: dict[tuple[str, str], tuple[float, float]] = {}  # by run and node: its last status's t, and when
-        self._gone: set[tuple[str, str]] = set()
-        self._halved: dict[str, int] = {}
+        # (run, node) -> timestamp of the node's last status, and the monotonic time at which it was seen.
+        self._last_status: dict[tuple[str, str], tuple[float, float]] = {}
+        self._silent_nodes: set[tuple[str, str]] = set()
+        self._halvings: dict[str, int] = {}
 
     def run(self) -> None:
-        """Poll until the process ends. For a daemon thread."""
+        """Poll forever. Call this in a daemon thread."""
         while True:
             time.sleep(POLL_EVERY_S)
             try:
@@ -70,14 +86,16 @@ class Watch:
                 print(f"the watch could not check all runs: {error}", flush=True)
 
     def poll(self, now: float) -> None:
-        """Check every run that is under way, or was at the last poll. now: seconds, monotonic."""
+        """Check every run that is active, or was at the last poll. `now` is in monotonic seconds."""
         for row in self._listing.rows():
             name = row["id"]
             if row["state"] != "running" and name not in self._logs:
                 continue
             is_new = name not in self._logs
             log = self._logs.get(name) or RunHistory(self._listing.folder / name / "events.jsonl")
-            told = {_mark(event) for event in log.moments}  # not all before some time: a clock may be set back
+            seen_events = {
+                _event_key(event) for event in log.moments
+            }  # a cut-off time would miss events if the clock is set back
             try:
                 log.update()
             except OSError:
@@ -86,45 +104,45 @@ class Watch:
                 self._catch_up(name, log)
             else:
                 for event in log.moments:
-                    if _mark(event) not in told:
+                    if _event_key(event) not in seen_events:
                         self._on(name, event)
             self._report_silent(name, log, now)
             if row["state"] == "running":
                 self._logs[name] = log
             else:
                 self._logs.pop(name, None)
-                self._say(f"{name}: {row['state']}", _result(row))
+                self._try_notify(f"{name}: {row['state']}", _result(row))
 
     def _catch_up(self, name: str, log: RunHistory) -> None:
-        """A run may have gone wrong before the first poll. That is ignored if its owner has sent a command since."""
-        said = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
-        if said and said[-1]["event"] == "finding":
-            self._on(name, said[-1])
+        """Handle a problem from before the first poll, unless the owner has sent a command since."""
+        events = [event for event in log.moments if event["event"] == "command" or event.get("is_certain")]
+        if events and events[-1]["event"] == "finding":
+            self._on(name, events[-1])
 
     def _on(self, name: str, event: Event) -> None:
         if event["event"] == "finding":
-            done = self._act(name) if event.get("is_certain") else ""
-            self._say(
+            action_note = self._intervene(name) if event.get("is_certain") else ""
+            self._try_notify(
                 f"{name}: training may be going wrong",
-                f"{event['node']}: {event['saw']}\n{event['means']}\nTry: {event['try']}{done}",
+                f"{event['node']}: {event['saw']}\n{event['means']}\nTry: {event['try']}{action_note}",
             )
         elif event["event"] in ("failed", "killed"):
-            self._say(f"{name}: {event['node']} {event['event']}", str(event.get("why") or ""))
+            self._try_notify(f"{name}: {event['node']} {event['event']}", str(event.get("why") or ""))
 
-    def _act(self, name: str) -> str:
-        """Do what the owner wants done with an unhealthy run. Returns what was done, as the end of a message."""
+    def _intervene(self, name: str) -> str:
+        """Apply the configured action to an unhealthy run, and return a sentence to append to the notification."""
         run = self._listing.folder / name
-        wanted = marks(run).get("if_sick") or self._if_sick
-        if wanted == "tell" or not buttons.may_tell(run):
+        action = marks(run).get("if_sick") or self._if_sick
+        if action == "tell" or not buttons.may_tell(run):
             return ""
         try:
-            if wanted == "stop":
+            if action == "stop":
                 buttons.tell(run, "stop")
                 return "\nThe run was ended."
-            if self._halved.get(name, 0) < HALVES_MAX:
+            if self._halvings.get(name, 0) < HALVINGS_MAX:
                 rate = _learning_rate(run) / 2
                 buttons.tell(run, "set lr", f"{rate:g}")
-                self._halved[name] = self._halved.get(name, 0) + 1
+                self._halvings[name] = self._halvings.get(name, 0) + 1
                 return f"\nIts learning rate is {rate:g} now."
         except GossipError as error:
             return f"\nNothing could be done: {error}"
@@ -136,35 +154,40 @@ class Watch:
             stamp = float(node.status.get("t") or 0.0)
             if node.end or not stamp:
                 continue
-            if key not in self._heard:
-                self._heard[key] = stamp, now - max(0.0, time.time() - stamp)
-            elif self._heard[key][0] != stamp:
-                self._heard[key] = stamp, now
-            silent_s = now - self._heard[key][1]
-            if silent_s > GONE_S and key not in self._gone:
-                self._gone.add(key)
-                self._say(f"{name}: {node.name} is silent", f"Nothing was heard of it for {silent_s / 60:.0f} minutes.")
-            elif silent_s < GONE_S:
-                self._gone.discard(key)
+            if key not in self._last_status:
+                self._last_status[key] = stamp, now - max(0.0, time.time() - stamp)
+            elif self._last_status[key][0] != stamp:
+                self._last_status[key] = stamp, now
+            silent_s = now - self._last_status[key][1]
+            if silent_s > SILENCE_TIMEOUT_S and key not in self._silent_nodes:
+                self._silent_nodes.add(key)
+                self._try_notify(
+                    f"{name}: {node.name} is silent", f"It has sent no status for {silent_s / 60:.0f} minutes."
+                )
+            elif silent_s < SILENCE_TIMEOUT_S:
+                self._silent_nodes.discard(key)
 
-    def _say(self, title: str, text: str) -> None:
+    def _try_notify(self, title: str, text: str) -> None:
         try:
-            self._tell(title, text or title)
+            self._notify(title, text or title)
         except Exception as error:  # whatever a service's client raises must not end the watch
             print(f"a message was not delivered ({title}): {error}", flush=True)
 
 
-def _mark(event: Event) -> tuple[object, ...]:
+def _event_key(event: Event) -> tuple[object, ...]:
     return event["t"], event["node"], event["event"]
 
 
 def _result(row: dict[str, Any]) -> str:
-    accuracy, note = row["accuracy"], row.get("accuracy_note")
-    return "" if accuracy is None else f"accuracy {accuracy:.1%}" + (f" ({note})" if note else "")
+    accuracy = row["accuracy"]
+    note = row.get("accuracy_note")
+    if accuracy is None:
+        return ""
+    return f"accuracy {accuracy:.1%}" + (f" ({note})" if note else "")
 
 
 def _learning_rate(run: Path) -> float:
-    """The run's own, or as its owner set it last."""
-    moments = RunFolder(run).history().moments
-    said = [event["value"] for event in moments if event["event"] == "command" and event.get("name") == "set lr"]
-    return float(said[-1] if said else RunFolder(run).experiment().train.learning_rate)
+    """Return the learning rate that the owner set last, or else the configured one."""
+    events = RunFolder(run).history().moments
+    rates = [event["value"] for event in events if event["event"] == "command" and event.get("name") == "set lr"]
+    return float(rates[-1] if rates else RunFolder(run).experiment().train.learning_rate)

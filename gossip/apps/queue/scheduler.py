@@ -1,6 +1,6 @@
-"""Starts the jobs of the queue as cores, memory and cards become free. One process per queue; it holds a lock.
+"""Starts queued jobs as cores, memory and GPUs become free. A lock ensures one scheduler process per queue.
 
-It ends once nothing waits or runs, and is started again by whoever adds a job, or lists the queue after a reboot.
+The scheduler exits when no job is waiting or running. Adding a job, or listing the queue after a reboot, restarts it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gossip.apps.queue.backends import place_of
+from gossip.apps.queue.backends import get_backend
 from gossip.apps.queue.store import CLAIMED, CUT_OFF, DONE, INTERRUPTED, OVER, RUNNING, WAITING, Job, Store, queue_file
 from gossip.platforms.files import open_descriptor
 from gossip.platforms.limits import available_cores, granted_memory
@@ -28,13 +28,13 @@ from gossip.util.shipped import PACKAGE
 
 POLL_EVERY_S = 0.5
 RESCAN_EVERY_S = 30.0  # between scans of all jobs, even if nothing is known to have changed
-LOST_POLL_EVERY_S = 2.0  # for a remote job that is ending: all users share Slurm's controller
-PAUSE_S = 10.0  # after a supervisor that ended before it began: the next one will hardly do better at once
+LOST_POLL_EVERY_S = 2.0  # interval for polling an orphaned remote job; long, because all users share Slurm's controller
+PAUSE_S = 10.0  # back-off after a supervisor died before starting its job, since an immediate retry would fail too
 
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """What jobs may take together."""
+    """The resources that all local jobs may use together."""
 
     cores: int
     memory: int
@@ -42,37 +42,38 @@ class Capacity:
 
     @classmethod
     def this(cls) -> Capacity:
-        return cls(available_cores(), granted_memory(), _cards())
+        """Return the capacity of this machine."""
+        return cls(available_cores(), granted_memory(), _count_gpus())
 
 
 Machine = Capacity  # its name in earlier versions
 
 
-def _cards() -> int:
-    """NVIDIA cards of this machine."""
+def _count_gpus() -> int:
+    """Return the number of NVIDIA GPUs in this machine."""
     try:
-        found = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, timeout=20, check=False)
+        result = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, timeout=20, check=False)
     except (OSError, subprocess.TimeoutExpired):
         return 0
-    return sum(line.startswith("GPU ") for line in found.stdout.splitlines())
+    return sum(line.startswith("GPU ") for line in result.stdout.splitlines())
 
 
 @dataclass(slots=True)
 class Scan:
-    """The result of a scan of all jobs, and what makes it stale besides a change of a job."""
+    """The result of a scan of all jobs, with the conditions under which it becomes stale."""
 
-    version: tuple[int, int]  # of the queue's file
+    version: tuple[int, int]  # the database's version at the time of the scan
     has_work: bool = True
-    until: float = 0.0  # monotonic
-    processes: set[tuple[int, str]] = field(default_factory=set)  # of jobs that run or are about to: (id, mark)
+    until: float = 0.0  # monotonic time at which the scan expires
+    processes: set[tuple[int, str]] = field(default_factory=set)  # (pid, identity token) of each active supervisor
     disks: dict[str, int] = field(default_factory=dict)  # {folder: fewest bytes that a job there waits for}
 
-    def still_holds(self, version: tuple[int, int]) -> bool:
+    def is_current(self, version: tuple[int, int]) -> bool:
         return (
             version == self.version
             and time.perf_counter() < self.until
             and all(is_alive(*process) for process in self.processes)
-            and not any(_space(folder, "free") >= wanted for folder, wanted in self.disks.items())
+            and not any(_disk_bytes(folder, "free") >= required_bytes for folder, required_bytes in self.disks.items())
         )
 
 
@@ -80,30 +81,32 @@ class Scheduler:
     """Polls the queue, and starts the jobs that are due."""
 
     def __init__(self, store: Store, machine: Capacity, start: Callable[[Job], int] | None = None) -> None:
-        """start: starts the supervisor of a job and returns its process id."""
-        self._store, self._machine = store, machine
+        """Create a scheduler. `start` launches a job's supervisor and returns its process id."""
+        self._store = store
+        self._machine = machine
         self._start = start or (lambda job: _start_module("gossip.apps.queue.supervisor", str(job.id)))
         self._claims: dict[int, int] = {}  # the supervisor's process id, by job
-        self._lost: dict[int, tuple[float, float]] = {}  # by job: since when it has no supervisor, when to poll again
+        # Job id -> when its supervisor was found dead, and when to poll next.
+        self._orphans: dict[int, tuple[float, float]] = {}
         self._starts_after = 0.0
         self._last_scan = Scan((-1, -1))
 
     def run(self, stays: bool = False) -> None:
-        """Until nothing waits or runs any more; stays: until the queue's file is gone."""
+        """Schedule jobs until none is left, or with `stays` until the queue's file is deleted."""
         while not self._store.is_deleted():
-            # A full disk, a file that is locked for long, no process left: the queue waits until that has passed.
+            # Retry after temporary failures: a full disk, a locked database, or the process limit.
             with contextlib.suppress(sqlite3.OperationalError, OSError):
                 if not self.poll() and not stays:
                     return
             time.sleep(POLL_EVERY_S)
 
     def poll(self) -> bool:
-        """Do what is due. Returns whether anything waits or runs.
+        """Start the jobs that are ready, and return whether any job is waiting or running.
 
-        Scans all jobs only if something may have changed: there may be thousands, for days.
+        All jobs are scanned only if something may have changed, because thousands can wait for days.
         """
         version = self._store.version()
-        if not self._last_scan.still_holds(version):
+        if not self._last_scan.is_current(version):
             self._last_scan = Scan(version)
             jobs = self._scan()
             self._plan_next_scan(jobs)
@@ -112,39 +115,42 @@ class Scheduler:
     def _scan(self) -> dict[int, Job]:
         jobs = self._store.jobs(is_open=True)
         for job in jobs:
-            self._check_on(job)
+            self._check_supervisor(job)
         if self._store.version() != self._last_scan.version:
             jobs = self._store.jobs(is_open=True)
-        found = {job.id: job for job in jobs}
-        full = set()  # places where a job waits for room, which no later one takes from it
+        jobs_by_id = {job.id: job for job in jobs}
+        full_backends = set()  # a job waits for capacity on these, and later jobs must not overtake it
         for job in jobs:
-            if job.state != WAITING or time.perf_counter() < self._starts_after or not self._is_due(job, found):
+            if job.state != WAITING or time.perf_counter() < self._starts_after or not self._is_ready(job, jobs_by_id):
                 continue
-            place = place_of(job.place).name
-            if place in full or not self._has_room(job, found):
-                full.add(place)
-            elif self._store.claim(job.id, self._free_cards(found)[: job.gpus] if place_of(job.place).is_here else ()):
+            backend = get_backend(job.place).name
+            if backend in full_backends or not self._has_capacity(job, jobs_by_id):
+                full_backends.add(backend)
+            elif self._store.claim(
+                job.id, self._free_gpus(jobs_by_id)[: job.gpus] if get_backend(job.place).is_local else ()
+            ):
                 self._claims[job.id] = self._start(job)
-                found[job.id] = self._store.job(job.id)
-        return found
+                jobs_by_id[job.id] = self._store.job(job.id)
+        return jobs_by_id
 
     def _plan_next_scan(self, jobs: dict[int, Job]) -> None:
-        """Note until when there is nothing to do."""
-        scan, now = self._last_scan, time.perf_counter()
+        """Record the deadline and the processes that trigger the next scan."""
+        scan = self._last_scan
+        now = time.perf_counter()
         scan.has_work = any(map(_is_open, jobs.values()))
         scan.until = min(now + RESCAN_EVERY_S, self._starts_after if self._starts_after > now else math.inf)
-        if self._lost:
+        if self._orphans:
             scan.until = now
         for job in jobs.values():
             if job.state == CLAIMED:
                 supervisor = self._claims.get(job.id, 0)
                 scan.processes.add((supervisor, mark_of(supervisor)))
-            elif _holds(job):
+            elif _holds_resources(job):
                 scan.processes.add((job.pid, job.process))
 
-    def _check_on(self, job: Job) -> None:
-        """Name what was cut off."""
-        if job.state != CLAIMED and _holds(job) and not is_alive(job.pid, job.process):
+    def _check_supervisor(self, job: Job) -> None:
+        """If the job's supervisor has died, mark the job as interrupted, or requeue it if it never started."""
+        if job.state != CLAIMED and _holds_resources(job) and not is_alive(job.pid, job.process):
             if self._has_ended(job):
                 self._store.end(job.id, INTERRUPTED, why=CUT_OFF)  # a job that was cancelled stays so
         elif job.state == CLAIMED and not mark_of(self._claims.get(job.id, 0)):
@@ -153,99 +159,112 @@ class Scheduler:
             self._store.release(job.id)
 
     def _has_ended(self, job: Job) -> bool:
-        """Whether the command of a job that has lost its supervisor is over: elsewhere it may still save something."""
+        """Return whether an orphaned job's command has ended. A remote command may still be saving its state."""
         now = time.perf_counter()
-        since, poll_at = self._lost.setdefault(job.id, (now, now))
+        since, poll_at = self._orphans.setdefault(job.id, (now, now))
         if now < poll_at:
             return False
         if since == now:
-            place_of(job.place).make_sure_it_ended(job)
-        self._lost[job.id] = since, time.perf_counter() + LOST_POLL_EVERY_S
-        if not place_of(job.place).has_ended(job, now - since):
+            get_backend(job.place).make_sure_it_ended(job)
+        self._orphans[job.id] = since, time.perf_counter() + LOST_POLL_EVERY_S
+        if not get_backend(job.place).has_ended(job, now - since):
             return False
-        del self._lost[job.id]
+        del self._orphans[job.id]
         return True
 
-    def _is_due(self, job: Job, jobs: dict[int, Job]) -> bool:
-        """Whether only room is missing. A job that waits for something else lets later ones pass."""
-        before = [jobs[number] for number in job.after]
-        failed = next((each for each in before if each.state in OVER and each.state != DONE), None)
-        why = f"job {failed.id}, which must be done before, is {failed.state}" if failed else ""
-        if why := why or (why_never(job, self._machine) if place_of(job.place).is_here else ""):
-            self._store.refuse(job.id, why)
+    def _is_ready(self, job: Job, jobs: dict[int, Job]) -> bool:
+        """Return whether the job needs only free capacity to start. Later jobs may overtake one that is not ready."""
+        dependencies = [jobs[number] for number in job.after]
+        failed = next(
+            (dependency for dependency in dependencies if dependency.state in OVER and dependency.state != DONE), None
+        )
+        reason = ""
+        if failed:
+            reason = f"job {failed.id}, which this job depends on, is {failed.state}"
+        elif get_backend(job.place).is_local:
+            reason = unmet_requirement(job, self._machine)
+        if reason:
+            self._store.refuse(job.id, reason)
             jobs[job.id] = self._store.job(job.id)
             return False
-        if _disk(job, "free") < job.disk:
+        if _job_disk_bytes(job, "free") < job.disk:
             self._last_scan.disks[job.folder] = min(job.disk, self._last_scan.disks.get(job.folder, job.disk))
             self._store.explain(job.id, f"begins once {job.disk / 1e9:.1f} GB of its disk are free")
             return False
-        return all(each.state == DONE for each in before) and not _holds(job)
+        return all(dependency.state == DONE for dependency in dependencies) and not _holds_resources(job)
 
-    def _has_room(self, job: Job, jobs: dict[int, Job]) -> bool:
-        place = place_of(job.place)
-        taken = [each for each in jobs.values() if _holds(each) and place_of(each.place).name == place.name]
-        if not place.is_here:
-            return len(taken) < place.slots
+    def _has_capacity(self, job: Job, jobs: dict[int, Job]) -> bool:
+        backend = get_backend(job.place)
+        active_jobs = [
+            other
+            for other in jobs.values()
+            if _holds_resources(other) and get_backend(other.place).name == backend.name
+        ]
+        if not backend.is_local:
+            return len(active_jobs) < backend.slots
         return (
-            sum(each.cores for each in taken) + job.cores <= self._machine.cores
-            and sum(each.memory for each in taken) + job.memory <= self._machine.memory
-            and len(self._free_cards(jobs)) >= job.gpus
+            sum(other.cores for other in active_jobs) + job.cores <= self._machine.cores
+            and sum(other.memory for other in active_jobs) + job.memory <= self._machine.memory
+            and len(self._free_gpus(jobs)) >= job.gpus
         )
 
-    def _free_cards(self, jobs: dict[int, Job]) -> list[int]:
-        taken = {card for each in jobs.values() if _holds(each) for card in each.cards}
-        return [card for card in range(self._machine.gpus) if card not in taken]
+    def _free_gpus(self, jobs: dict[int, Job]) -> list[int]:
+        busy_gpus = {gpu for job in jobs.values() if _holds_resources(job) for gpu in job.cards}
+        return [gpu for gpu in range(self._machine.gpus) if gpu not in busy_gpus]
 
 
-def _holds(job: Job) -> bool:
-    """Whether it takes room. One that was cancelled does until its command has ended, elsewhere also without us."""
-    is_ending = job.pid != 0 and not place_of(job.place).is_here
+def _holds_resources(job: Job) -> bool:
+    """Return whether the job occupies resources.
+
+    A cancelled job does until its command has ended, and a remote command can outlive its supervisor.
+    """
+    is_ending = job.pid != 0 and not get_backend(job.place).is_local
     return job.state in (CLAIMED, RUNNING) or is_ending or is_alive(job.pid, job.process)
 
 
 def _is_open(job: Job) -> bool:
-    return job.state not in OVER or _holds(job)
+    return job.state not in OVER or _holds_resources(job)
 
 
-def _disk(job: Job, what: str) -> float:
-    """The "total" or "free" bytes where its folder is. Nothing is known of another machine's disk."""
-    return _space(job.folder, what) if job.disk and place_of(job.place).has_our_folders else math.inf
+def _job_disk_bytes(job: Job, statistic: str) -> float:
+    """Return the "total" or "free" bytes of the job's disk, or infinity if that is unknown or irrelevant."""
+    return _disk_bytes(job.folder, statistic) if job.disk and get_backend(job.place).shares_file_system else math.inf
 
 
-def _space(folder: str, what: str) -> float:
+def _disk_bytes(folder: str, statistic: str) -> float:
     with contextlib.suppress(OSError):
-        return getattr(shutil.disk_usage(folder or "."), what)
+        return getattr(shutil.disk_usage(folder or "."), statistic)
     return math.inf
 
 
-def why_never(job: Job, machine: Capacity) -> str:
-    """The reason why this machine can never run a job; "" where it can."""
+def unmet_requirement(job: Job, machine: Capacity) -> str:
+    """Return the reason why this machine can never run the job, or "" if it can."""
     if job.cores > machine.cores:
         return f"wants {job.cores} cores, this machine has {machine.cores}"
     if job.memory > machine.memory:
         return f"wants {job.memory / 1e9:.1f} GB of memory, this machine has {machine.memory / 1e9:.1f}"
     if job.gpus > machine.gpus:
         return f"wants {job.gpus} graphics cards, this machine has {machine.gpus}"
-    if job.disk > (total := _disk(job, "total")):
+    if job.disk > (total := _job_disk_bytes(job, "total")):
         return f"wants {job.disk / 1e9:.1f} GB of disk, its disk has {total / 1e9:.1f}"
     return ""
 
 
 # -- The queue's own processes ---------------------------------------------------------------------------
 
-# -P and this line: in the user's folder, a file such as random.py would take the place of Python's own.
-START = (
+# Used with -P instead of -m, so that a file such as random.py in the user's folder cannot shadow the standard library.
+BOOTSTRAP_CODE = (
     "import runpy, sys; sys.path.append(sys.argv.pop(1)); "
     "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
 )
 
 
-def _start_module(module: str, *words: str) -> int:
+def _start_module(module: str, *args: str) -> int:
     """Run a module in the background. Returns the id of its process."""
-    # Not by __file__, which is None in a scheduler that a program of an earlier version has started by its old name.
+    # PACKAGE is used because __file__ is None if an earlier version started this scheduler under its old module name.
     process = start_in_background(
-        [*outliving("the queue"), sys.executable, "-P", "-c", START, str(PACKAGE.parent), module, *words],
-        cwd="/",  # it holds no folder that somebody may want to unmount
+        [*outliving("the queue"), sys.executable, "-P", "-c", BOOTSTRAP_CODE, str(PACKAGE.parent), module, *args],
+        cwd="/",  # so that the process does not block an unmount
         env=os.environ | {"GOSSIP_QUEUE": str(queue_file())},
     )
     return process.pid
@@ -267,9 +286,13 @@ def is_running() -> bool:
 
 
 def run_here(stays: bool = False) -> bool:
-    """Schedule until the queue is empty. False where another process does that already.
+    """Run the scheduler in this process until the queue is empty.
 
-    stays: wait for that process to end, and then for new jobs.
+    Args:
+        stays: Wait for any other scheduler to exit, then keep running even when the queue is empty.
+
+    Returns:
+        False if another process is already scheduling, otherwise True.
     """
     with Store() as store:
         while True:
@@ -281,15 +304,15 @@ def run_here(stays: bool = False) -> bool:
                 Scheduler(store, Capacity.this()).run(stays)
             finally:
                 lock.release()
-            # Whoever added a job while the lock was still held has started no other scheduler.
+            # Check again: a job that was added while we held the lock did not start another scheduler.
             if store.is_deleted():
-                ensure()  # for a new queue of the same name
+                ensure_scheduler()  # for a new queue of the same name
                 return True
             if not _has_work(store):
                 return True
 
 
-def ensure() -> None:
+def ensure_scheduler() -> None:
     """Start a scheduler in the background, if there is something to do and none runs."""
     if not queue_file().exists() or is_running():
         return

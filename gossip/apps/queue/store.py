@@ -1,7 +1,7 @@
-"""The queue of jobs in one SQLite file, which survives whatever happens to the machine.
+"""Stores the job queue in one SQLite file, which survives crashes and power cuts.
 
-A job's state changes only in a transaction, and a job begins in two: the scheduler claims it, then the job's own
-supervisor says that it runs. So a job that was cut off either never ran, and waits again, or is named as interrupted.
+Every state change is a transaction, and starting a job takes two: the scheduler claims it, then its supervisor marks it
+as running. After a crash, a job therefore either never ran and is requeued, or is marked as interrupted.
 """
 
 from __future__ import annotations
@@ -21,11 +21,17 @@ from gossip.apps.queue.database import Database
 from gossip.errors import SpecError, cause
 from gossip.platforms.folders import user_state
 
-WAITING, CLAIMED, RUNNING = "waiting", "claimed", "running"
-DONE, FAILED, INTERRUPTED, CANCELLED, IMPOSSIBLE = "done", "failed", "interrupted", "cancelled", "impossible"
+WAITING = "waiting"
+CLAIMED = "claimed"
+RUNNING = "running"
+DONE = "done"
+FAILED = "failed"
+INTERRUPTED = "interrupted"
+CANCELLED = "cancelled"
+IMPOSSIBLE = "impossible"
 OVER = (DONE, FAILED, INTERRUPTED, CANCELLED, IMPOSSIBLE)
 CUT_OFF = "the machine or its supervisor was stopped while it ran"
-BY_REQUEST = "cancelled"
+CANCELLED_REASON = "cancelled"
 
 SCHEMA = """
 create table if not exists jobs (
@@ -47,16 +53,16 @@ create table if not exists environments (hash text primary key, variables text n
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """One command. Sizes are in bytes, times in seconds, moments unix times; 0 where there is none."""
+    """A queued command. Sizes are bytes, durations are seconds and timestamps are Unix times. 0 means unset."""
 
     id: int
     name: str
     command: tuple[str, ...]
     folder: str  # where it runs
     origin: str  # the folder in which it was added; runs/ there gets its output
-    place: str  # "" here, "slurm", or a host that ssh knows
+    place: str  # the backend: "" for this machine, "slurm", or an ssh host
     priority: int  # higher ones first
-    after: tuple[int, ...]  # jobs that must be done before
+    after: tuple[int, ...]  # the ids of the jobs that must succeed first
     retries: int  # how often it may be tried again
     tries: int
     limit_s: float
@@ -64,47 +70,47 @@ class Job:
     memory: int
     gpus: int
     disk: int
-    cards: tuple[int, ...]  # the numbers of its graphics cards
+    cards: tuple[int, ...]  # the indices of its GPUs
     state: str
-    why: str  # of a state that needs a reason
+    why: str  # the reason for the state, if any
     added: float
     began: float
     ended: float
     status: int | None  # the exit status
     pid: int  # of the supervisor; 0 once the command has ended
-    process: str  # what tells its process from a later one with the same id
+    process: str  # a token that distinguishes the supervisor from a later process with the same pid
     run: str  # the folder with its output
 
-    def shown(self) -> dict[str, Any]:
-        """As plain data, for --json and the board."""
+    def to_dict(self) -> dict[str, Any]:
+        """Return the job as a dict, for --json and the board."""
         return asdict(self) | {"command": shlex.join(self.command)}
 
 
 COLUMNS = ", ".join(field.name for field in fields(Job))
-ONLY_OPEN = f"""where state not in {OVER} or pid != 0 or id in (
+OPEN_JOBS_FILTER = f"""where state not in {OVER} or pid != 0 or id in (
     select value from jobs as waiting, json_each(waiting.after) where waiting.state = '{WAITING}')"""
 
 
 def queue_file() -> Path:
-    """$GOSSIP_QUEUE, or queue.sqlite in the folder for the state of the user's programs."""
-    if own := os.environ.get("GOSSIP_QUEUE"):
-        return Path(own).absolute()
+    """Return the queue's path: $GOSSIP_QUEUE, or queue.sqlite in the user's state folder."""
+    if override := os.environ.get("GOSSIP_QUEUE"):
+        return Path(override).absolute()
     return user_state() / "queue.sqlite"
 
 
 class Store:
-    """The queue's file, open. For one thread."""
+    """A connection to the queue's database. Not thread-safe."""
 
     def __init__(self, path: Path | None = None) -> None:
-        """Raises SpecError where the file cannot be used."""
+        """Open or create the queue. Raises SpecError if the file is unusable."""
         self.path = path or queue_file()
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._db = Database(self.path, SCHEMA)
             self._inode = self.path.stat().st_ino
-            self._open: dict[int, tuple[sqlite3.Row, Job]] = {}  # as they were read last, by number
+            self._open_jobs: dict[int, tuple[sqlite3.Row, Job]] = {}  # cache of parsed rows, by job id
         except (OSError, sqlite3.Error) as error:
-            # The class itself is for files that are no database, or a broken one.
+            # SQLite raises DatabaseError itself, not a subclass, if the file is corrupt or not a database.
             advice = "; move the file away" if type(error) is sqlite3.DatabaseError else ""
             raise SpecError(f"{self.path}: the queue cannot be opened ({cause(error)}){advice}") from error
 
@@ -112,19 +118,19 @@ class Store:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        """Raises SpecError where the file could not be read or written, such as on a full disk."""
+        """Close the database, and convert its errors, such as a full disk, to SpecError."""
         self._db.close()
-        if isinstance(error, sqlite3.Error | OverflowError):  # the latter for a number of twenty digits
+        if isinstance(error, sqlite3.Error | OverflowError):  # integers beyond 64 bits overflow
             raise SpecError(f"{self.path}: the queue cannot be used ({error})") from error
 
     def is_deleted(self) -> bool:
-        """Whether our file is gone. Its name says little: whoever opens the queue next makes a new one there."""
+        """Return whether the open file was deleted. Compares inodes, since a new queue may have the same path."""
         try:
             return self.path.stat().st_ino != self._inode
         except (FileNotFoundError, NotADirectoryError):
             return True
 
-    # -- What people do ------------------------------------------------------------------------------
+    # -- User actions -- ------------------------------------------------------------------------------
 
     def add(
         self,
@@ -136,15 +142,24 @@ class Store:
         environment: Mapping[str, str] | None = None,
         **fields: Any,
     ) -> int:
-        """Returns the job's number. fields: of Job. Raises SpecError where a job to wait for does not exist.
+        """Add a job and return its id.
 
-        environment: None takes that of whatever process starts the job.
+        Args:
+            command: The program and its arguments.
+            folder: The working directory.
+            cores: The number of cores to reserve.
+            name: The job's name. Defaults to the program's.
+            environment: The environment variables. None inherits them from the process that starts the job.
+            **fields: Further fields of Job.
+
+        Raises:
+            SpecError: If the command is empty, or a job in `after` does not exist.
         """
         if not command or not command[0].strip():
             raise SpecError("expected a command")
         after = list(fields.pop("after", ()))
-        known = {job.id for job in self.jobs()} if after else set()
-        if missing := [number for number in after if number not in known]:
+        existing_ids = {job.id for job in self.jobs()} if after else set()
+        if missing := [job_id for job_id in after if job_id not in existing_ids]:
             raise SpecError(f"--after {missing[0]}: no such job; gossip queue lists them")
         values = {
             "name": name or Path(command[0]).name,
@@ -154,117 +169,122 @@ class Store:
             "cores": cores,
             "after": json.dumps(after),
             "added": time.time(),
-            "environment": self._keep(environment) if environment is not None else "",
+            "environment": self._store_environment(environment) if environment is not None else "",
             **fields,
         }
         names = ", ".join(values)
-        holes = ", ".join("?" * len(values))
-        return self._db.do(f"insert into jobs ({names}) values ({holes})", list(values.values())).last_id
+        placeholders = ", ".join("?" * len(values))
+        return self._db.execute(f"insert into jobs ({names}) values ({placeholders})", list(values.values())).last_id
 
-    def _keep(self, environment: Mapping[str, str]) -> str:
-        """Most jobs share one environment. Returns its hash."""
+    def _store_environment(self, environment: Mapping[str, str]) -> str:
+        """Store an environment under its hash, since most jobs share one, and return the hash."""
         text = json.dumps(dict(environment), sort_keys=True)
         name = hashlib.sha256(text.encode()).hexdigest()
-        self._db.do("insert or ignore into environments values (?, ?)", [name, text])
+        self._db.execute("insert or ignore into environments values (?, ?)", [name, text])
         return name
 
-    def environment(self, number: int) -> dict[str, str] | None:
-        """The variables with which a job was added. They are no part of Job: whoever sees the board sees jobs."""
-        rows = self._db.do(
-            "select variables from environments, jobs where hash = environment and id = ?", [number]
+    def environment(self, job_id: int) -> dict[str, str] | None:
+        """Return a job's environment variables. They are kept out of Job, which every user of the board can see."""
+        rows = self._db.execute(
+            "select variables from environments, jobs where hash = environment and id = ?", [job_id]
         ).rows
         return json.loads(rows[0][0]) if rows else None
 
     def jobs(self, is_open: bool = False) -> list[Job]:
-        """First what runs, then what waits in the order in which it will run, then what has ended, the latest first.
+        """List the running jobs, then the waiting ones in order, then the ended ones, latest first.
 
-        is_open: only those that have not ended, those for which they wait, and those whose command is still ending.
+        Args:
+            is_open: List only unfinished jobs, their dependencies, and jobs whose command is still shutting down.
         """
-        rows = self._db.do(f"select {COLUMNS} from jobs {ONLY_OPEN if is_open else ''}").rows
-        return sorted(self._read_again(rows) if is_open else map(_job, rows), key=_position)
+        rows = self._db.execute(f"select {COLUMNS} from jobs {OPEN_JOBS_FILTER if is_open else ''}").rows
+        return sorted(self._parse_cached(rows) if is_open else map(_job, rows), key=_sort_key)
 
-    def _read_again(self, rows: list[sqlite3.Row]) -> list[Job]:
-        """The open jobs. The scheduler asks for them after each change, and most are as they were."""
-        before, self._open = self._open, {}
+    def _parse_cached(self, rows: list[sqlite3.Row]) -> list[Job]:
+        """Parse rows into jobs, reusing unchanged ones, because the scheduler rereads them after every change."""
+        previous = self._open_jobs
+        self._open_jobs = {}
         for row in rows:
-            known = before.get(row["id"])
-            self._open[row["id"]] = known if known and known[0] == row else (row, _job(row))
-        return [job for _, job in self._open.values()]
+            cached = previous.get(row["id"])
+            self._open_jobs[row["id"]] = cached if cached and cached[0] == row else (row, _job(row))
+        return [job for _, job in self._open_jobs.values()]
 
     def version(self) -> tuple[int, int]:
-        """Differs from an earlier one if any job has changed since."""
+        """Return a value that changes whenever any job changes."""
         return self._db.version()
 
-    def job(self, number: int) -> Job:
-        """Raises SpecError."""
-        rows = self._db.do(f"select {COLUMNS} from jobs where id = ?", [number]).rows
+    def job(self, job_id: int) -> Job:
+        """Return the job with this id, or raise SpecError."""
+        rows = self._db.execute(f"select {COLUMNS} from jobs where id = ?", [job_id]).rows
         if not rows:
-            raise SpecError(f"job {number}: no such job; gossip queue lists them")
+            raise SpecError(f"job {job_id}: no such job; gossip queue lists them")
         return _job(rows[0])
 
-    def cancel(self, number: int) -> str:
+    def cancel(self, job_id: int) -> str:
         """Take a job out of the queue; its supervisor ends it if it runs. Returns the state that it had."""
-        before = self.job(number).state
-        self._change(number, (WAITING, CLAIMED, RUNNING), state=CANCELLED, ended=time.time(), why=BY_REQUEST)
-        return before
+        previous_state = self.job(job_id).state
+        self._change(job_id, (WAITING, CLAIMED, RUNNING), state=CANCELLED, ended=time.time(), why=CANCELLED_REASON)
+        return previous_state
 
-    def again(self, number: int) -> None:
-        """Queue a job that has ended once more. Raises SpecError where it has not."""
-        state = self.job(number).state
-        if not self._change(number, OVER, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
-            raise SpecError(f"job {number} is {state}; expected one that has ended")
+    def requeue(self, job_id: int) -> None:
+        """Requeue a job. Raises SpecError if it has not ended."""
+        state = self.job(job_id).state
+        if not self._change(job_id, OVER, state=WAITING, why="", status=None, began=0, ended=0, tries=0):
+            raise SpecError(f"job {job_id} is {state}; expected one that has ended")
 
-    def set_priority(self, number: int, priority: int) -> None:
-        """Raises SpecError where the job does not wait."""
-        state = self.job(number).state
-        if not self._change(number, (WAITING,), priority=priority):
-            raise SpecError(f"job {number} is {state}; expected one that waits")
+    def set_priority(self, job_id: int, priority: int) -> None:
+        """Change a job's priority. Raises SpecError if it is not waiting."""
+        state = self.job(job_id).state
+        if not self._change(job_id, (WAITING,), priority=priority):
+            raise SpecError(f"job {job_id} is {state}; expected one that waits")
 
-    # -- What the scheduler and supervisors do -------------------------------------------------------
+    # -- Scheduler and supervisor actions ---- -------------------------------------------------------
 
-    def claim(self, number: int, cards: Sequence[int] = ()) -> bool:
-        """Take a waiting job. cards: for it alone. False where somebody else was faster."""
-        own = {"cards": json.dumps(list(cards)), "pid": 0, "process": "", "run": ""}
-        return self._change(number, (WAITING,), state=CLAIMED, **own)
+    def claim(self, job_id: int, gpu_indices: Sequence[int] = ()) -> bool:
+        """Claim a waiting job and reserve the GPUs in `gpu_indices` for it.
 
-    def begin(self, number: int, pid: int, process: str, run: str) -> bool:
-        """The supervisor of a claimed job is about to start the command. False where it must not: cancelled, say."""
-        job = self.job(number)
-        own: dict[str, Any] = {"pid": pid, "process": process, "run": run, "tries": job.tries + 1}
-        return self._change(number, (CLAIMED,), state=RUNNING, began=time.time(), **own)
+        Returns False if it is no longer waiting.
+        """
+        columns = {"cards": json.dumps(list(gpu_indices)), "pid": 0, "process": "", "run": ""}
+        return self._change(job_id, (WAITING,), state=CLAIMED, **columns)
 
-    def end(self, number: int, state: str, status: int | None = None, why: str = "") -> None:
-        """The command of a job has ended. Where it failed and may be tried again, it waits once more."""
-        job = self.job(number)
-        why = why.encode(errors="replace").decode()  # a command may have words that are no text
+    def begin(self, job_id: int, pid: int, process: str, run: str) -> bool:
+        """Mark a claimed job as running. Returns False if it must not start, for example because it was cancelled."""
+        job = self.job(job_id)
+        columns: dict[str, Any] = {"pid": pid, "process": process, "run": run, "tries": job.tries + 1}
+        return self._change(job_id, (CLAIMED,), state=RUNNING, began=time.time(), **columns)
+
+    def end(self, job_id: int, state: str, status: int | None = None, why: str = "") -> None:
+        """Record that a job's command has ended. A failed job with retries left is requeued."""
+        job = self.job(job_id)
+        why = why.encode(errors="replace").decode()  # the reason may quote arguments that are not valid Unicode
         result: dict[str, Any] = {"state": state, "why": why, "ended": time.time()}
         if state in (FAILED, INTERRUPTED) and job.tries <= job.retries:
             result = {"state": WAITING, "why": f"{why}; tried again", "began": 0}
-        if not self._change(number, (RUNNING,), status=status, pid=0, **result):
-            self._change(number, (CANCELLED, WAITING), pid=0)  # cancelled, and perhaps queued again, while it ran
+        if not self._change(job_id, (RUNNING,), status=status, pid=0, **result):
+            self._change(job_id, (CANCELLED, WAITING), pid=0)  # cancelled, and perhaps queued again, while it ran
 
-    def release(self, number: int) -> None:
-        """A claimed job whose supervisor never reported: it has not run, and waits again."""
-        self._change(number, (CLAIMED,), state=WAITING)
+    def release(self, job_id: int) -> None:
+        """Requeue a claimed job whose supervisor never started it."""
+        self._change(job_id, (CLAIMED,), state=WAITING)
 
-    def refuse(self, number: int, why: str) -> None:
-        """A waiting job that can never run."""
-        self._change(number, (WAITING,), state=IMPOSSIBLE, why=why, ended=time.time())
+    def refuse(self, job_id: int, why: str) -> None:
+        """Mark a waiting job as impossible to run."""
+        self._change(job_id, (WAITING,), state=IMPOSSIBLE, why=why, ended=time.time())
 
-    def explain(self, number: int, why: str) -> None:
-        """Why a job still waits."""
-        if self.job(number).why != why:
-            self._change(number, (WAITING,), why=why)
+    def explain(self, job_id: int, why: str) -> None:
+        """Record why a job is still waiting."""
+        if self.job(job_id).why != why:
+            self._change(job_id, (WAITING,), why=why)
 
-    def _change(self, number: int, states: Sequence[str], **values: Any) -> bool:
-        """Change a job that is in one of these states, in one transaction. Returns whether it was."""
-        setting = ", ".join(f"{name} = ?" for name in values)
-        holes = ", ".join("?" * len(states))
-        update = f"update jobs set {setting} where id = ? and state in ({holes})"
-        return self._db.do(update, [*values.values(), number, *states]).changed == 1
+    def _change(self, job_id: int, states: Sequence[str], **values: Any) -> bool:
+        """Update the job atomically if it is in one of `states`, and return whether it was updated."""
+        assignments = ", ".join(f"{name} = ?" for name in values)
+        placeholders = ", ".join("?" * len(states))
+        update = f"update jobs set {assignments} where id = ? and state in ({placeholders})"
+        return self._db.execute(update, [*values.values(), job_id, *states]).changed == 1
 
 
-def _position(job: Job) -> tuple[int, float, int]:
+def _sort_key(job: Job) -> tuple[int, float, int]:
     if job.state in OVER:
         return 2, -job.ended, -job.id
     return 1 if job.state == WAITING else 0, -job.priority, job.id

@@ -1,7 +1,7 @@
-"""Runs one job of the queue: python -m gossip.apps.queue.supervisor NUMBER, which the scheduler starts.
+"""Supervises one job. The scheduler starts it as `python -m gossip.apps.queue.supervisor JOB_ID`.
 
-The command cannot outlive this process, and its end is written into the queue's file by this process alone. What the
-command prints is kept in output.log; figures in it become the curves of a run.
+The job's command cannot outlive this process, and only this process records its result in the queue. The output is
+saved in output.log, and the metrics in it become the curves of a run.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from gossip.apps.queue.backends import place_of
+from gossip.apps.queue.backends import get_backend
 from gossip.apps.queue.output import Output
-from gossip.apps.queue.store import BY_REQUEST, CANCELLED, CUT_OFF, DONE, FAILED, INTERRUPTED, RUNNING, Job, Store
+from gossip.apps.queue.store import CANCELLED, CANCELLED_REASON, CUT_OFF, DONE, FAILED, INTERRUPTED, RUNNING, Job, Store
 from gossip.errors import SpecError, cause
 from gossip.observe import strict_json, write_atomically
 from gossip.platforms.child_guard import NOT_FOUND, ChildGuard
@@ -30,16 +30,18 @@ from gossip.process.batch_systems import without_lost_ones
 from gossip.process.processes import mark_of, wait_until
 
 POLL_EVERY_S = 1.0
-LEFT_S = 2.0  # for what it has left running to print its last output
+LEFTOVER_GRACE_S = 2.0  # time for the command's leftover child processes to print their last output
 
-_signals: list[int] = []  # received: a machine that shuts down sends SIGTERM to all, and then waits for a while
+# The signals received; at shutdown, the system sends SIGTERM to all processes and then waits briefly.
+_signals: list[int] = []
 
 
 def main() -> None:
     signal.signal(signal.SIGTERM, lambda number, _: _signals.append(number))
     with Store() as store:
         job = store.job(int(sys.argv[1]))
-        run, has_begun = new_folder(job, store.path.parent), False
+        run = new_folder(job, store.path.parent)
+        has_begun = False
         try:
             has_begun = store.begin(job.id, os.getpid(), mark_of(os.getpid()), str(run))
         finally:
@@ -47,20 +49,24 @@ def main() -> None:
                 shutil.rmtree(run, ignore_errors=True)
         if not has_begun:
             return
-        job = store.job(job.id)  # as it is now that it has begun
-        note(run, job, None)
+        job = store.job(job.id)  # reload the fields that `begin` has changed
+        write_run_metadata(run, job, None)
         try:
-            state, status, why = _run(store, job, run)
-        except OSError as error:  # its folder is gone, say, or the command line is too long
-            place = f": {error.filename}" if error.filename else ""
-            state, status, why = FAILED, None, f"it could not be started ({cause(error)}{place})"
-        note(run, job, {"outcome": "finished" if state == DONE else state, "why": why, "status": status})
+            state, status, reason = _run(store, job, run)
+        except OSError as error:  # for example, the job's folder is gone or the command line is too long
+            path_note = f": {error.filename}" if error.filename else ""
+            state = FAILED
+            status = None
+            reason = f"it could not be started ({cause(error)}{path_note})"
+        write_run_metadata(
+            run, job, {"outcome": "finished" if state == DONE else state, "why": reason, "status": status}
+        )
         while not store.is_deleted():
             try:
-                store.end(job.id, state, status, why)
+                store.end(job.id, state, status, reason)
                 return
             except sqlite3.OperationalError:
-                time.sleep(POLL_EVERY_S)  # a full disk: told once there is room
+                time.sleep(POLL_EVERY_S)  # the disk may be full; retry until there is space
 
 
 def new_folder(job: Job, fallback: Path) -> Path:
@@ -76,94 +82,101 @@ def new_folder(job: Job, fallback: Path) -> Path:
     raise SpecError(f"{fallback}: no folder can be made there")
 
 
-def note(run: Path, job: Job, result: dict[str, Any] | None) -> None:
-    """Write run.json, which makes the folder a run. A full disk is no reason to end a job."""
-    told = {name: getattr(job, name) for name in ("id", "folder", "place", "began")}
-    told["command"] = shlex.join(job.command)
-    notes = {"job": told, **({"result": result} if result else {})}
+def write_run_metadata(run: Path, job: Job, result: dict[str, Any] | None) -> None:
+    """Write run.json, which marks the folder as a run. Errors are ignored, so a full disk does not end the job."""
+    job_info = {name: getattr(job, name) for name in ("id", "folder", "place", "began")}
+    job_info["command"] = shlex.join(job.command)
+    metadata = {"job": job_info, **({"result": result} if result else {})}
     with contextlib.suppress(OSError):
-        write_atomically(run / "run.json", strict_json(notes, indent=1).encode())
+        write_atomically(run / "run.json", strict_json(metadata, indent=1).encode())
 
 
 def _run(store: Store, job: Job, run: Path) -> tuple[str, int | None, str]:
     """Run the command to its end. Returns (state, exit status, reason). Raises OSError where it cannot be started."""
-    place = place_of(job.place)
-    folder = job.folder if place.has_our_folders and job.folder else None
+    backend = get_backend(job.place)
+    folder = job.folder if backend.shares_file_system and job.folder else None
     with ChildGuard() as guard, contextlib.closing(Output(run, job.name)) as output:
-        process = guard.start(place.words(job), keeps_output=True, cwd=folder, env=_environment(store, job))
-        why = _follow(store, job, guard, process, output)
+        process = guard.start(backend.command_line(job), keeps_output=True, cwd=folder, env=_environment(store, job))
+        reason = _follow(store, job, guard, process, output)
     status = process.returncode
-    why = why or (CUT_OFF if _signals else "")  # the command has got the signal as well, whatever it made of it
-    if why:
-        place.make_sure_it_ended(job, has_been_asked=True)
-        return {CUT_OFF: INTERRUPTED, BY_REQUEST: CANCELLED}.get(why, FAILED), None, why
+    reason = reason or (
+        CUT_OFF if _signals else ""
+    )  # the command received the signal too, so its exit status is meaningless
+    if reason:
+        backend.make_sure_it_ended(job, after_grace=True)
+        return {CUT_OFF: INTERRUPTED, CANCELLED_REASON: CANCELLED}.get(reason, FAILED), None, reason
     if status == NOT_FOUND and output.last.startswith("cannot be run"):
         return FAILED, status, f"{job.command[0]}: {output.last}"
     return (DONE, status, "") if status == 0 else (FAILED, status, f"exit status {status}: {output.last}".rstrip(": "))
 
 
 def _follow(store: Store, job: Job, guard: ChildGuard, process: subprocess.Popen[bytes], output: Output) -> str:
-    """Read what the command prints until nothing of it runs any more. Returns why it was ended; "" where it was not."""
-    began, ends_at, why = time.perf_counter(), math.inf, ""
-    polled = began
+    """Read the command's output until all its processes have ended. Returns why we terminated it, or ""."""
+    started_at = time.perf_counter()
+    deadline = math.inf
+    reason = ""
+    polled_at = started_at
     while not output.read(process, POLL_EVERY_S):
         now = time.perf_counter()
-        if now < polled + POLL_EVERY_S / 2:
-            continue  # it prints much
-        polled = now
-        if now > ends_at:
+        if now < polled_at + POLL_EVERY_S / 2:
+            continue  # limits the checks below when the command prints a lot
+        polled_at = now
+        if now > deadline:
             guard.close()
             break
-        if why:
+        if reason:
             continue
-        if process.poll() is not None:  # only what it has left running holds its output
-            ends_at = min(ends_at, now + LEFT_S)
-        elif why := _why_end(store, job, now - began):
-            ends_at = now + place_of(job.place).ask_to_end(job, process)
+        if process.poll() is not None:  # the command has exited, but a child still holds the pipe open
+            deadline = min(deadline, now + LEFTOVER_GRACE_S)
+        elif reason := _termination_reason(store, job, now - started_at):
+            deadline = now + get_backend(job.place).ask_to_end(job, process)
     process.wait()
-    if not why and _is_group_alive(process.pid):
+    if not reason and _is_group_alive(process.pid):
         guard.ask_to_end(process)
-        ends_at = time.perf_counter() + LEFT_S
-    # A shell ends at once, while the program that it has started still saves something.
-    wait_until(lambda: not _is_group_alive(process.pid), ends_at - time.perf_counter())
+        deadline = time.perf_counter() + LEFTOVER_GRACE_S
+    # A shell exits immediately, while the program that it started may still be saving its state.
+    wait_until(lambda: not _is_group_alive(process.pid), deadline - time.perf_counter())
     guard.end_rest(process)
-    return why
+    return reason
 
 
-def _is_group_alive(number: int) -> bool:
-    """Whether a process of this group runs. One that has ended, and that nobody has asked about, does not."""
+def _is_group_alive(group_id: int) -> bool:
+    """Return whether the process group has a live process. Zombies do not count."""
     try:
-        os.killpg(number, 0)
+        os.killpg(group_id, 0)
     except OSError:
         return False
-    import psutil  # only here: most jobs leave nothing running
+    import psutil  # imported late, because most jobs leave nothing running
 
     for process in psutil.process_iter(["status"]):
         with contextlib.suppress(OSError):
-            if os.getpgid(process.pid) == number and process.info["status"] != psutil.STATUS_ZOMBIE:
+            if os.getpgid(process.pid) == group_id and process.info["status"] != psutil.STATUS_ZOMBIE:
                 return True
     return False
 
 
 def _environment(store: Store, job: Job) -> dict[str, str]:
-    """The variables of whoever added the job, such as a virtual environment's. For ssh ours: its agent is a new one."""
-    place = place_of(job.place)
-    found = store.environment(job.id) if place.has_our_folders else None
-    own = {"PYTHONUNBUFFERED": "1"}  # what is printed should be seen at once
+    """Return the job's environment: the one saved when it was added, which may activate a virtual environment.
+
+    Jobs over ssh use this process's environment instead, because the saved ssh agent may be gone.
+    """
+    backend = get_backend(job.place)
+    saved_env = store.environment(job.id) if backend.shares_file_system else None
+    overrides = {"PYTHONUNBUFFERED": "1"}  # what is printed should be seen at once
     if job.cards:
-        own["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, job.cards))
-    given = dict(os.environ) if found is None else found
-    return without_lost_ones(given, is_elsewhere=not place.is_here) | own
+        overrides["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, job.cards))
+    base_env = dict(os.environ) if saved_env is None else saved_env
+    return without_lost_ones(base_env, is_elsewhere=not backend.is_local) | overrides
 
 
-def _why_end(store: Store, job: Job, seconds: float) -> str:
-    """The reason to end a job that runs; "" where there is none."""
-    with contextlib.suppress(sqlite3.OperationalError):  # a file that is locked for long: asked again soon
+def _termination_reason(store: Store, job: Job, seconds: float) -> str:
+    """Return the reason to terminate a running job, or "" if it should continue."""
+    with contextlib.suppress(sqlite3.OperationalError):  # if the database is locked, the next poll tries again
         if store.job(job.id).state != RUNNING:
-            return BY_REQUEST
+            return CANCELLED_REASON
     if _signals:
         return CUT_OFF
-    if job.limit_s and seconds > job.limit_s and not place_of(job.place).keeps_limits:
+    if job.limit_s and seconds > job.limit_s and not get_backend(job.place).enforces_time_limit:
         return f"it took longer than {job.limit_s:g} s"
     return ""
 

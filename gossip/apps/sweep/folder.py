@@ -1,8 +1,8 @@
-"""Reads and writes a sweep's folder, so that an interrupted sweep can go on.
+"""Reads and writes a sweep's folder, so that an interrupted sweep can resume.
 
-sweep.json holds the experiment and the rows of the table, spec.toml the experiment's text, trials.jsonl one line per
-trial that has ended. A trial counts as soon as its line is complete. So however the sweep ends, no trial that has ended
-is lost. A lock allows one sweep at a time in a folder.
+sweep.json holds the experiment and the rows of the results table, spec.toml the experiment's text, and trials.jsonl one
+line per ended trial. Each line is synced to disk, so a crash loses no ended trial. A lock allows only one sweep at a
+time in a folder.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
-from gossip.apps.sweep.ranking import Progress, progress_of
+from gossip.apps.sweep.ranking import Progress, progress_from_record
 from gossip.apps.sweep.space import Point
-from gossip.apps.sweep.trials import Base, base_from_json, key_of
+from gossip.apps.sweep.trials import Base, base_from_json, trial_key
 from gossip.errors import SpecError, cause, writing_to
 from gossip.observe import strict_json, sync, write_atomically
 from gossip.runs import RunLock
@@ -25,27 +25,32 @@ from gossip.util.text import parse_json
 
 @dataclass(slots=True)
 class SweepFolder:
-    """A sweep's folder and its content. Made by `open_folder`, to sweep in it, or by `read_folder`, to read it."""
+    """A sweep's folder and its contents. `open_folder` opens one for writing, `read_folder` for reading."""
 
     path: Path
     base: Base
     rows: list[tuple[int, Point]]  # (number, point); numbers never change, a larger sweep appends rows
-    records: dict[str, Progress]  # of trials that have ended, by their keys
+    records: dict[str, Progress]  # the ended trials, by key
     identity: str = ""  # `Base.identity` when its trials were trained
     _lock: RunLock | None = None
-    adds_scaling: bool = True  # to the promoted file; not for a sweep begun before 0.4.0, whose file stays the same
+    # Whether promotion adds train.scaling; False for sweeps begun before 0.4.0, to keep their output unchanged.
+    adds_scaling: bool = True
 
-    def keep(self, points: list[Point]) -> list[tuple[int, Point]]:
-        """Add rows for points that have none, and save. Returns the rows of all these points. Raises SpecError."""
-        known = [point for _, point in self.rows]
+    def add_points(self, points: list[Point]) -> list[tuple[int, Point]]:
+        """Add a row for each new point, save the sweep, and return the rows of `points`.
+
+        Raises:
+            SpecError: If the folder is not writable.
+        """
+        existing_points = [point for _, point in self.rows]
         for point in points:
-            if point not in known:
+            if point not in existing_points:
                 self.rows.append((len(self.rows) + 1, point))
-        found: dict[str, Any] = {"identity": self.identity, "base": self.base.to_json(), "rows": self.rows}
+        document: dict[str, Any] = {"identity": self.identity, "base": self.base.to_json(), "rows": self.rows}
         if self.adds_scaling:
-            found["adds_scaling"] = True
+            document["adds_scaling"] = True
         with writing_to(self.path, "choose another --folder"):
-            write_atomically(self.path / "sweep.json", strict_json(found).encode())
+            write_atomically(self.path / "sweep.json", strict_json(document).encode())
             write_atomically(self.path / "spec.toml", self.base.text.encode())
         return [(number, point) for number, point in self.rows if point in points]
 
@@ -56,7 +61,7 @@ class SweepFolder:
             file.write(strict_json(trial.record()).encode() + b"\n")
             file.flush()
             sync(file.fileno())
-        self.records[key_of(trial.point, trial.seed)] = trial
+        self.records[trial_key(trial.point, trial.seed)] = trial
 
     def close(self) -> None:
         if self._lock is not None:
@@ -64,29 +69,30 @@ class SweepFolder:
 
 
 def open_folder(path: Path, base: Base) -> SweepFolder:
-    """Open a folder to sweep in, a new one or that of an earlier sweep of the same experiment.
+    """Lock and open a new folder, or the folder of an earlier sweep of the same experiment.
 
-    Raises SpecError where it holds another sweep, or another process sweeps in it.
+    Raises:
+        SpecError: If the folder holds a different sweep, is in use, or is not writable.
     """
     try:
         path.mkdir(parents=True, exist_ok=True)
         lock = RunLock.take(path)
     except BlockingIOError as error:
-        raise SpecError(f"{path}: another process sweeps in this folder; wait for it, or choose --folder") from error
+        raise SpecError(f"{path}: another sweep is running in this folder; wait for it, or choose --folder") from error
     except OSError as error:
         raise SpecError(f"{path}: cannot be written ({error.strerror}); choose another --folder") from error
     try:
         if not (path / "sweep.json").exists():
             return SweepFolder(path, base, [], {}, base.identity(), lock)
-        found = read_folder(path)
-        # The saved identity, not that of found.base: a recipe or model file may have changed since.
-        if found.identity != base.identity():
+        saved = read_folder(path)
+        # Compare with the saved identity instead of recomputing it, since a recipe or model file may have changed.
+        if saved.identity != base.identity():
             raise SpecError(
                 f"{path}: holds a sweep of another experiment, --sample or --samples; choose another --folder, "
                 "or remove it"
             )
         _end_torn_line(path / "trials.jsonl")
-        return SweepFolder(path, base, found.rows, found.records, found.identity, lock, found.adds_scaling)
+        return SweepFolder(path, base, saved.rows, saved.records, saved.identity, lock, saved.adds_scaling)
     except SpecError:
         lock.release()
         raise
@@ -95,24 +101,25 @@ def open_folder(path: Path, base: Base) -> SweepFolder:
 def read_folder(path: Path) -> SweepFolder:
     """Read a sweep's folder without locking it. Raises SpecError."""
     try:
-        found = parse_json((path / "sweep.json").read_text(encoding="utf-8"))
-        rows = [(number, point) for number, point in found["rows"]]
-        base, identity = base_from_json(found["base"]), found["identity"]
+        document = parse_json((path / "sweep.json").read_text(encoding="utf-8"))
+        rows = [(number, point) for number, point in document["rows"]]
+        base = base_from_json(document["base"])
+        identity = document["identity"]
     except FileNotFoundError as error:
         raise SpecError(f"{path}: no sweep there; expected a folder that gossip sweep made") from error
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise SpecError(f"{path}/sweep.json: cannot be read ({cause(error)})") from error
     records = _read_records(path / "trials.jsonl")
-    return SweepFolder(path, base, rows, records, identity, adds_scaling=found.get("adds_scaling") is True)
+    return SweepFolder(path, base, rows, records, identity, adds_scaling=document.get("adds_scaling") is True)
 
 
 def _read_records(path: Path) -> dict[str, Progress]:
-    """The records by their trials' keys. Incomplete lines, of a process killed while it wrote, are skipped."""
+    """Read the trial records, by key. Skips lines that a killed process left incomplete."""
     records = {}
     for line in path.read_bytes().splitlines() if path.exists() else []:
         with contextlib.suppress(ValueError, msgspec.ValidationError):
-            trial = progress_of(parse_json(line))
-            records[key_of(trial.point, trial.seed)] = trial
+            trial = progress_from_record(parse_json(line))
+            records[trial_key(trial.point, trial.seed)] = trial
     return records
 
 

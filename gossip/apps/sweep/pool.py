@@ -1,6 +1,7 @@
-"""Worker processes that train trials in parallel, one core each.
+"""A pool of worker processes that train trials in parallel, one core each.
 
-Knows processes and messages; decides nothing. Workers end with this process (process/attached.py).
+It only manages processes and messages; sweep.py schedules the trials. Workers exit with this process
+(process/attached.py).
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class _Worker:
 
 @dataclass(slots=True)
 class Pool:
-    """Up to `size` workers, started when they are needed. shared: the first message to each of them."""
+    """Up to `size` workers, started on demand. Each receives `shared` as its first message."""
 
     shared: dict[str, Any]
     size: int
@@ -51,20 +52,23 @@ class Pool:
 
     def start(self, trial: Trial) -> None:
         """Have a worker train a trial. Call it only while `has_room`."""
-        worker = next((one for one in self._workers.values() if one.trial is None), None) or self._add()
+        worker = (
+            next((candidate for candidate in self._workers.values() if candidate.trial is None), None)
+            or self._start_worker()
+        )
         worker.trial = trial
         worker.send(asdict(trial))
 
-    def give_up(self, trial: Trial) -> None:
+    def stop_trial(self, trial: Trial) -> None:
         """Stop a trial before its next step. Nothing happens if it has ended."""
         for worker in self._workers.values():
             if worker.trial == trial:
                 worker.send({"give_up": trial.key})
 
     def read(self, timeout_s: float) -> Iterator[tuple[Trial, dict[str, Any]]]:
-        """(trial, message) for each message from the workers. Waits timeout_s at most.
+        """Yield (trial, message) for each message from the workers, waiting at most `timeout_s`.
 
-        A trial whose worker process has ended gives {"end": "failed", ...}.
+        If a worker process has died, its trial gets the message {"end": "failed", ...}.
         """
         for name, line in self._processes.read(timeout_s):
             worker = self._workers[name]
@@ -73,8 +77,8 @@ class Pool:
                 del self._workers[name]
                 if trial is None:
                     continue
-                words = [f"its process ended with status {worker.process.returncode}", *last_lines(worker.log)[-1:]]
-                message = {"key": trial.key, "end": "failed", "why": ": ".join(words)}
+                reasons = [f"its process ended with status {worker.process.returncode}", *last_lines(worker.log)[-1:]]
+                message = {"key": trial.key, "end": "failed", "why": ": ".join(reasons)}
             else:
                 message = json.loads(line)
             assert trial is not None and message["key"] == trial.key
@@ -87,7 +91,7 @@ class Pool:
         self._processes.kill()
         self._workers.clear()
 
-    def _add(self) -> _Worker:
+    def _start_worker(self) -> _Worker:
         name = f"worker-{self._started}"
         log = self.logs / f"{name}.log"
         self._started += 1

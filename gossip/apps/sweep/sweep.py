@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from gossip.apps.sweep.early_stopping import EVALUATIONS, why_give_up
+from gossip.apps.sweep.early_stopping import EVALUATIONS, early_stop_reason
 from gossip.apps.sweep.folder import SweepFolder
 from gossip.apps.sweep.pool import Pool
 from gossip.apps.sweep.ranking import Progress, Row, ranking
-from gossip.apps.sweep.trial import samples_to_learn, validation_size
+from gossip.apps.sweep.trial import training_set_size, validation_size
 from gossip.apps.sweep.trials import Trial
 from gossip.platforms.signals import on_signals
 
@@ -23,8 +23,9 @@ POLL_EVERY_S = 0.25  # how often the sweep checks whether a signal has asked it 
 class Sweep:
     """A sweep and its progress.
 
-    trials: all trials in order; those with a record in the folder are not trained again. on_change: called after every
-    change, with the sweep and the trial that has ended, or None; it draws the table.
+    Attributes:
+        trials: All trials in order. Those with a record in the folder are not trained again.
+        on_change: Called after every change with the sweep, and the trial that just ended or None.
     """
 
     folder: SweepFolder
@@ -55,23 +56,24 @@ class Sweep:
         return sum(trial.key not in self.folder.records for trial in self.trials)
 
     def running(self) -> list[Progress]:
-        """The trials that are being trained."""
+        """Return the trials that are being trained."""
         return [self._progress[trial.key] for trial in self.pool.busy]
 
     def standings(self) -> list[Row]:
         return ranking(self.rows, list(self._progress.values()))  # a copy: the table is drawn by another thread
 
     def result(self) -> dict[str, Any]:
-        """As plain data, for --json."""
-        experiment, rows = self.folder.base.shared(), self.standings()
+        """Return the results as a dict for --json. "is_whole" says whether every trial has a saved result."""
+        experiment = self.folder.base.shared()
+        rows = self.standings()
         return {
             "folder": str(self.folder.path),
             "is_whole": not self.unsaved,
             "best": rows[0].number if rows[0].state == "finished" else None,
             "rows": [asdict(row) for row in rows],
             "validation_samples": validation_size(experiment),
-            "training_samples": samples_to_learn(experiment),
-            "samples": self.folder.base.budget_of(experiment),
+            "training_samples": training_set_size(experiment),
+            "samples": self.folder.base.sample_budget(experiment),
         }
 
     def run(self) -> None:
@@ -80,7 +82,7 @@ class Sweep:
             try:
                 while (self._waiting or self.pool.busy) and not self.stopped_by:
                     while self._waiting and self.pool.has_room:
-                        self._begin(self._waiting.popleft())
+                        self._start_trial(self._waiting.popleft())
                     for trial, message in self.pool.read(POLL_EVERY_S):
                         self._on_message(trial, message)
             finally:
@@ -89,7 +91,7 @@ class Sweep:
                     self._waiting.appendleft(trial)
                 self.pool.close()
 
-    def _begin(self, trial: Trial) -> None:
+    def _start_trial(self, trial: Trial) -> None:
         self._progress[trial.key] = Progress(trial.number, trial.point, trial.seed)
         self.pool.start(trial)
         self.on_change(self, None)
@@ -97,18 +99,19 @@ class Sweep:
     def _on_message(self, trial: Trial, message: dict[str, Any]) -> None:
         progress = self._progress[trial.key]
         if "end" in message:
-            self._end(progress, message)
+            self._finish_trial(progress, message)
             return
         progress.accuracies.append(message["accuracy"])
-        progress.loss, progress.samples = message["loss"], message["samples"]
+        progress.loss = message["loss"]
+        progress.samples = message["samples"]
         if self.stop_early and not progress.why:
-            progress.why = why_give_up(progress.accuracies, self._others(trial))
+            progress.why = early_stop_reason(progress.accuracies, self._other_curves(trial))
             if progress.why:
-                self.pool.give_up(trial)
+                self.pool.stop_trial(trial)
         self.on_change(self, None)
 
-    def _others(self, trial: Trial) -> Iterator[list[float]]:
-        """Accuracies of the trials with other values.
+    def _other_curves(self, trial: Trial) -> Iterator[list[float]]:
+        """Yield the accuracy curves of the trials with other hyperparameters.
 
         A trial that was stopped early counts with its last accuracy from then on. Otherwise only good trials would be
         left for comparison, and each trial would have to beat half of those.
@@ -117,11 +120,11 @@ class Sweep:
             if other.point != trial.point:
                 yield other.accuracies + (other.accuracies[-1:] * EVALUATIONS if other.state == "stopped" else [])
 
-    def _end(self, progress: Progress, message: dict[str, Any]) -> None:
+    def _finish_trial(self, progress: Progress, message: dict[str, Any]) -> None:
         progress.state = message["end"]
         if progress.state == "diverged":
-            first = f"; first in {message['broke_at']}" if message["broke_at"] else ""
-            progress.why = f"the loss was not finite after {message['samples']:,} samples{first}"
+            layer_note = f"; first in {message['broke_at']}" if message["broke_at"] else ""
+            progress.why = f"the loss was not finite after {message['samples']:,} samples{layer_note}"
         elif progress.state != "stopped":
             progress.why = message.get("why", "")
         progress.samples = message.get("samples", progress.samples)

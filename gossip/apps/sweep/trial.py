@@ -23,23 +23,26 @@ from gossip.training.trainer import Trainer
 
 # Size of the validation part: a share of the training data, up to a maximum. With 10,000 samples, a difference of a
 # tenth of a percentage point is 10 samples.
-VALIDATION_SHARE, VALIDATION_MAX = 0.1, 10_000
+VALIDATION_SHARE = 0.1
+VALIDATION_MAX = 10_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Split:
     """The training data, split for validation.
 
-    dataset: has the validation samples in place of the test set. rest: indices of the samples to train on, int64.
+    Attributes:
+        dataset: The data, with the validation samples in place of the test set.
+        train_indices: The int64 indices of the remaining samples.
     """
 
     dataset: Dataset
-    rest: NDArray[np.int64]
+    train_indices: NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True)
 class TrialEvaluation:
-    """One evaluation of a trial on the validation samples: on all of them in the last evaluation, else on a part."""
+    """One evaluation of a trial. The last uses all validation samples, and earlier ones use a subset."""
 
     accuracy: float
     loss: float
@@ -49,9 +52,11 @@ class TrialEvaluation:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a trial ended. end: "finished", "stopped" or "diverged".
+    """The result of a trial.
 
-    broke_at: the first layer whose values were not finite; "" where that is unknown.
+    Attributes:
+        end: "finished", "stopped" or "diverged".
+        broke_at: The first layer with non-finite values, or "" if unknown.
     """
 
     end: str
@@ -61,7 +66,7 @@ class Outcome:
 
 
 def validation_size(experiment: Experiment) -> int:
-    """The number of training samples set aside for validation."""
+    """Return the number of training samples set aside for validation."""
     recipe = experiment.recipe
     size = min(VALIDATION_MAX, round(VALIDATION_SHARE * recipe.train_samples))
     return max(size, len(recipe.classes))
@@ -75,36 +80,42 @@ def split(experiment: Experiment, dataset: Dataset) -> Split:
     labels = dataset.train_labels
     part = Sample(count=validation_size(experiment))
     held_out = part.take(labels, len(experiment.recipe.classes), experiment.seed)
-    rest = np.setdiff1d(np.arange(len(labels), dtype=np.int64), held_out, assume_unique=True)
+    train_indices = np.setdiff1d(np.arange(len(labels), dtype=np.int64), held_out, assume_unique=True)
     images = np.ascontiguousarray(dataset.train_images[held_out])
-    return Split(Dataset(dataset.train_images, labels, images, labels[held_out], dataset.mean), rest)
+    return Split(Dataset(dataset.train_images, labels, images, labels[held_out], dataset.mean), train_indices)
 
 
-def samples_to_learn(experiment: Experiment) -> int:
-    """The number of different samples a trial trains on: data.sample, applied to the rest. Raises SpecError."""
+def training_set_size(experiment: Experiment) -> int:
+    """Return the size of a trial's training set: data.sample of what the validation split leaves.
+
+    Raises:
+        SpecError: If data.sample does not fit the data.
+    """
     available = experiment.recipe.train_samples - validation_size(experiment)
     return experiment.sample.size(available, len(experiment.recipe.classes))
 
 
-def budget(experiment: Experiment, as_written: Experiment) -> int:
-    """The number of samples a trial trains on in all: as many epochs as the experiment file asks for.
+def budget(experiment: Experiment, original: Experiment) -> int:
+    """Return how many samples a trial processes, so that it trains for as many epochs as the experiment file.
 
-    experiment: the trial's. as_written: the file's own: its train.samples was chosen for its data.sample.
+    Args:
+        experiment: The trial's experiment.
+        original: The experiment as in the file, whose train.samples was chosen for its own data.sample.
     """
-    recipe = as_written.recipe
-    written_for = as_written.sample.size(recipe.train_samples, len(recipe.classes))
-    return max(1, round(experiment.train.samples * samples_to_learn(experiment) / written_for))
+    recipe = original.recipe
+    original_size = original.sample.size(recipe.train_samples, len(recipe.classes))
+    return max(1, round(experiment.train.samples * training_set_size(experiment) / original_size))
 
 
-def indices_to_learn(experiment: Experiment, found: Split, seed: int) -> NDArray[np.int64]:
-    """The indices of a trial's training samples, int64[m]. seed: for data.sample; the same for all trials."""
-    labels = found.dataset.train_labels[found.rest]
-    return found.rest[experiment.sample.take(labels, len(experiment.recipe.classes), seed)]
+def training_set_indices(experiment: Experiment, data_split: Split, seed: int) -> NDArray[np.int64]:
+    """Return the indices of a trial's training set. `seed` draws data.sample, and is the same for all trials."""
+    labels = data_split.dataset.train_labels[data_split.train_indices]
+    return data_split.train_indices[experiment.sample.take(labels, len(experiment.recipe.classes), seed)]
 
 
-def trainer_of(experiment: Experiment, found: Split, seed: int) -> Trainer:
-    """The trainer of a trial. seed: as for `indices_to_learn`."""
-    return lone_trainer(experiment, found.dataset, indices_to_learn(experiment, found, seed))
+def build_trial_trainer(experiment: Experiment, data_split: Split, seed: int) -> Trainer:
+    """Build the trainer for a trial. `seed` draws data.sample, and is the same for all trials."""
+    return lone_trainer(experiment, data_split.dataset, training_set_indices(experiment, data_split, seed))
 
 
 def run_trial(
@@ -114,16 +125,20 @@ def run_trial(
     is_stopped: Callable[[], bool],
     is_balanced: bool = False,
 ) -> Outcome:
-    """Train on `samples` samples in all; the learning rate's schedule ends with them.
+    """Train one trial and return its outcome.
 
-    on_evaluation: called after each evaluation. is_stopped: checked before every step; true stops the trial.
-    is_balanced: whether accuracies are balanced ones, if the validation samples are skewed.
+    Args:
+        trainer: The trial's trainer.
+        samples: How many samples to process. The learning rate schedule spans exactly these.
+        on_evaluation: Called after each evaluation.
+        is_stopped: Checked before every step. True stops the trial.
+        is_balanced: Report balanced accuracy if the validation classes are imbalanced.
     """
-    began = time.perf_counter()
-    evaluated = 0
+    started_at = time.perf_counter()
+    evaluations = 0
 
     def outcome(end: str) -> Outcome:
-        return Outcome(end, trainer.samples, round(time.perf_counter() - began, 3), trainer.broke_at)
+        return Outcome(end, trainer.samples, round(time.perf_counter() - started_at, 3), trainer.broke_at)
 
     while trainer.samples < samples:
         if is_stopped():
@@ -131,9 +146,9 @@ def run_trial(
         trainer.progress = trainer.samples / samples
         if not math.isfinite(trainer.step()):
             return outcome("diverged")
-        if trainer.samples * EVALUATIONS >= (evaluated + 1) * samples:
-            evaluated = min(EVALUATIONS, trainer.samples * EVALUATIONS // samples)
-            evaluation = _evaluate(trainer, evaluated == EVALUATIONS, is_balanced)
+        if trainer.samples * EVALUATIONS >= (evaluations + 1) * samples:
+            evaluations = min(EVALUATIONS, trainer.samples * EVALUATIONS // samples)
+            evaluation = _evaluate(trainer, evaluations == EVALUATIONS, is_balanced)
             if not math.isfinite(evaluation.loss):
                 return outcome("diverged")
             on_evaluation(evaluation)
@@ -141,6 +156,6 @@ def run_trial(
 
 
 def _evaluate(trainer: Trainer, is_last: bool, is_balanced: bool) -> TrialEvaluation:
-    found = trainer.evaluate(full=is_last)
-    accuracy = found.balanced if is_balanced and found.balanced is not None else found.accuracy
-    return TrialEvaluation(accuracy, found.loss, trainer.samples, is_last)
+    evaluation = trainer.evaluate(full=is_last)
+    accuracy = evaluation.balanced if is_balanced and evaluation.balanced is not None else evaluation.accuracy
+    return TrialEvaluation(accuracy, evaluation.loss, trainer.samples, is_last)

@@ -1,4 +1,4 @@
-"""The program of a worker process: trains one trial after the other on one core. `pool.py` is its other end.
+"""A sweep's worker process, which trains one trial at a time on one core. `pool.py` starts it.
 
 It reads JSON lines from standard input: first what all trials share, then one line per trial, and {"give_up": key} to
 stop the current one. It writes one line per evaluation, and one when a trial ends. When standard input ends, the
@@ -16,7 +16,7 @@ import traceback
 from dataclasses import asdict
 from typing import Any, BinaryIO
 
-from gossip.apps.sweep.trial import Outcome, Split, TrialEvaluation, run_trial, split, trainer_of
+from gossip.apps.sweep.trial import Outcome, Split, TrialEvaluation, build_trial_trainer, run_trial, split
 from gossip.apps.sweep.trials import Base, Trial, base_from_json
 from gossip.data.store import load_dataset
 from gossip.errors import GossipError
@@ -36,44 +36,45 @@ def serve() -> None:
 
 
 def _serve() -> None:
-    lines: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
-    stopped: list[str] = []  # keys of trials to stop: filled by the reading thread, checked between steps
-    orders = os.fdopen(take_standard_input(), "rb")
-    threading.Thread(target=_read, args=(orders, lines, stopped), daemon=True).start()
+    messages: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
+    stop_keys: list[str] = []  # keys of trials to stop: filled by the reading thread, checked between steps
+    stdin = os.fdopen(take_standard_input(), "rb")
+    threading.Thread(target=_read, args=(stdin, messages, stop_keys), daemon=True).start()
     flush_denormals()
-    shared = lines.get()
+    shared = messages.get()
     base = base_from_json(shared["base"])
     experiment = base.shared()
-    found: Split | None = None
+    data_split: Split | None = None
     while True:
-        trial = Trial(**lines.get())
+        trial = Trial(**messages.get())
         try:
-            found = found or split(experiment, load_dataset(experiment.recipe, shared["data_dir"]))
-            _train(base, trial, found, stopped)
+            data_split = data_split or split(experiment, load_dataset(experiment.recipe, shared["data_dir"]))
+            _train(base, trial, data_split, stop_keys)
         except GossipError as error:
             _send(trial, {"end": "failed", "why": str(error)})
 
 
-def _train(base: Base, trial: Trial, found: Split, stopped: list[str]) -> None:
+def _train(base: Base, trial: Trial, data_split: Split, stop_keys: list[str]) -> None:
     experiment = base.experiment(trial.point, trial.seed)
-    trainer = trainer_of(experiment, found, base.shared().seed)
-    is_balanced = base.shared().train.class_weights == "balanced"  # the file's: all trials are ranked by one measure
+    trainer = build_trial_trainer(experiment, data_split, base.shared().seed)
+    # Taken from the shared experiment, so that all trials are ranked by the same metric.
+    is_balanced = base.shared().train.class_weights == "balanced"
 
     def report(result: TrialEvaluation | Outcome) -> None:
         _send(trial, asdict(result))
 
-    report(run_trial(trainer, base.budget_of(experiment), report, lambda: trial.key in stopped, is_balanced))
+    report(run_trial(trainer, base.sample_budget(experiment), report, lambda: trial.key in stop_keys, is_balanced))
 
 
 def _send(trial: Trial, message: dict[str, Any]) -> None:
     print(strict_json({"key": trial.key, **message}), flush=True)
 
 
-def _read(stream: BinaryIO, lines: queue.SimpleQueue[dict[str, Any]], stopped: list[str]) -> None:
+def _read(stream: BinaryIO, messages: queue.SimpleQueue[dict[str, Any]], stop_keys: list[str]) -> None:
     for line in stream:
         message = json.loads(line)
         if "give_up" in message:
-            stopped.append(message["give_up"])
+            stop_keys.append(message["give_up"])
         else:
-            lines.put(message)
+            messages.put(message)
     os._exit(0)

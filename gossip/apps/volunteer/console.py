@@ -16,23 +16,32 @@ CLEAR = "\r\x1b[K"
 
 
 class StatusConsole:
-    """as_json: print an object for each change instead, for programs. folder: where the board finds the status."""
+    """Prints a volunteer's status.
+
+    Args:
+        as_json: Print a JSON object for each change instead of text.
+        folder: Where to save the status line for the board.
+    """
 
     def __init__(self, *, as_json: bool, folder: Path | None = None) -> None:
-        self._folder, self._noted = folder, ""
-        self._as_json, self._is_live = as_json, sys.stdout.isatty() and not as_json
-        self._shown = ""  # the last line
-        self._topic: tuple[str, ...] = ()  # its state, title and reason
+        self._folder = folder
+        self._saved_line = ""
+        self._as_json = as_json
+        self._is_live = sys.stdout.isatty() and not as_json
+        self._printed_line = ""
+        self._printed_key: tuple[str, ...] = ()  # the state, title and reason of the last printed status
 
     def show(self, status: VolunteerStatus) -> None:
         """Print the status if it has changed."""
-        line, topic = printable(status.line()), (status.state, status.title, status.why)
-        if self._folder is not None and line != self._noted:
-            self._noted = line
+        line = printable(status.line())
+        key = (status.state, status.title, status.why)
+        if self._folder is not None and line != self._saved_line:
+            self._saved_line = line
             write_notice(self._folder, line)
-        if line == self._shown or not (self._is_live or self._as_json or topic != self._topic):
+        if line == self._printed_line or not (self._is_live or self._as_json or key != self._printed_key):
             return
-        self._shown, self._topic = line, topic
+        self._printed_line = line
+        self._printed_key = key
         if self._as_json:
             print(strict_json({"t": round(time.time(), 3), **status.event()}), flush=True)
         elif self._is_live:
@@ -44,7 +53,7 @@ class StatusConsole:
         """Print a message above the status line."""
         print(f"{CLEAR if self._is_live else ''}{printable(line)}", file=sys.stderr, flush=True)
         if self._is_live:
-            print(self._shown[: shutil.get_terminal_size().columns - 1], end="", flush=True)
+            print(self._printed_line[: shutil.get_terminal_size().columns - 1], end="", flush=True)
 
     def close(self) -> None:
         if self._is_live:

@@ -28,23 +28,23 @@ RETRY_AFTER_S = 60.0  # before a bus that timed out or is unusable is called aga
 
 
 def system_bus() -> Bus:
-    """The bus of logind and NetworkManager."""
+    """Return the bus of logind and NetworkManager."""
     return Bus(os.environ.get("DBUS_SYSTEM_BUS_ADDRESS") or "unix:path=/run/dbus/system_bus_socket")
 
 
 def session_bus() -> Bus:
-    """The bus of the user's desktop."""
+    """Return the bus of the user's desktop."""
     return Bus(os.environ.get("DBUS_SESSION_BUS_ADDRESS") or f"unix:path={user_runtime()}/bus")
 
 
 def get(call: Call, service: str, path: str, interface: str, name: str) -> Any:
-    """A property's value. Raises OSError."""
+    """Return the value of a D-Bus property. Raises OSError if the call fails."""
     _signature, value = call(service, path, "org.freedesktop.DBus.Properties.Get", interface, name)
     return value
 
 
 class Bus:
-    """A `Call` on one bus. Connects on first use, and again after the connection broke."""
+    """A D-Bus connection that implements `Call`. Connects on first use, and reconnects after a failure."""
 
     def __init__(self, address: str) -> None:
         self._address = address

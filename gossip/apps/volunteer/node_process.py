@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import psutil
 
-from gossip.apps.volunteer.power_and_network import FULL_REPORTS
+from gossip.apps.volunteer.power_and_network import SATURATED_REPORTS
 from gossip.apps.volunteer.runs import OpenRun
 from gossip.apps.volunteer.status import State
 from gossip.apps.volunteer.traffic import Meter, TrafficLog
@@ -24,12 +24,12 @@ from gossip.platforms.processes import ask_to_stop
 from gossip.process.attached import AttachedProcesses, tell
 from gossip.process.processes import error_in, last_lines
 
-LEAVE_WITHIN_S = 15.0  # a node needs two seconds and the time to write its model; a killed one loses a minute's work
-GOODBYE_S = 0.5  # for its last messages to be sent
-ALONE_S = 600.0  # without any peer, after which the run counts as lost
-# For a node that resumes without a ticket and meets nobody: its run may have ended or moved while it was away.
-UNMET_S = 30.0
-FINISHED_BEFORE = 3  # exit status where the run in the folder is over
+LEAVE_WITHIN_S = 15.0  # a node needs 2 s plus the time to save its model; killing it loses a minute's work
+EXIT_GRACE_S = 0.5  # time for a finished node to send its last messages
+ALONE_TIMEOUT_S = 600.0  # a node without any peer for this long gives up on the run
+# The shorter timeout for a node that resumes without a ticket, since its run may have ended or moved meanwhile.
+FIRST_PEER_TIMEOUT_S = 30.0
+EXIT_ALREADY_FINISHED = 3  # the node's exit status if the run in its folder has already finished
 
 
 class Launch(NamedTuple):
@@ -38,11 +38,11 @@ class Launch(NamedTuple):
     options: tuple[str, ...] = ()  # more options of `gossip node`
     has_lowest_priority: bool = True
     prefix: tuple[str, ...] = ()  # a program that runs the command after it
-    share: float = 1.0  # of the machine's cores
+    share: float = 1.0  # the fraction of the machine's cores to use
 
 
 class NodeProcess:
-    """The node that trains in one run. Its process ends with ours, however that ends."""
+    """The subprocess that trains in one run. It always exits when this process does."""
 
     def __init__(
         self,
@@ -51,20 +51,36 @@ class NodeProcess:
         run_dir: Path,
         traffic_log: TrafficLog,
         launch: Launch,
-        is_patient: bool = True,
+        use_long_timeout: bool = True,
     ) -> None:
-        """run_dir: the node's folder; it resumes if that exists. is_patient: see UNMET_S. Raises OSError."""
+        """Start the node.
+
+        Args:
+            run: The run to join.
+            processes: Owns the subprocess and reads its events.
+            run_dir: The node's folder. The node resumes if it exists.
+            traffic_log: Records the node's traffic.
+            launch: The node's options, priority and share of the cores.
+            use_long_timeout: Wait ALONE_TIMEOUT_S for a first peer instead of FIRST_PEER_TIMEOUT_S.
+
+        Raises:
+            OSError: If the process cannot be started.
+        """
         self.run = run
         self.samples = self.exchanges = self.members = 0
         self.is_training = False
         self.is_paused = False  # by the run's owner
         self.began_at = time.perf_counter()
-        self.queues_s = deque[float](maxlen=FULL_REPORTS)  # queueing delay of our connection, in its latest reports
-        self._patience_s = ALONE_S if is_patient else UNMET_S
-        self.why_left = ""  # "" until it is asked to leave
+        self.queue_delays_s = deque[float](
+            maxlen=SATURATED_REPORTS
+        )  # queueing delay of our connection, in its latest reports
+        self._alone_timeout_s = ALONE_TIMEOUT_S if use_long_timeout else FIRST_PEER_TIMEOUT_S
+        self.leave_reason = ""  # "" until it is asked to leave
         self.result: Event = {}
         self._peer_seen_at = 0.0  # when it last knew of another member
-        self._log, self._traffic_log, self._end_at = run_dir.with_suffix(".log"), traffic_log, 0.0
+        self._log = run_dir.with_suffix(".log")
+        self._traffic_log = traffic_log
+        self._kill_at = 0.0
         command = [*launch.prefix, sys.executable, "-m", "gossip", "node", "--follow", "--run-dir", str(run_dir)]
         command += launch.options
         command += ["--join", "-"] if run.ticket else []
@@ -86,34 +102,37 @@ class NodeProcess:
             case "status":
                 self.is_training = event["phase"] in ("training", "settling", "paused")
                 self.is_paused = event["phase"] == "paused"
-                self.queues_s.append(event.get("queue_s", 0.0))
+                self.queue_delays_s.append(event.get("queue_s", 0.0))
                 if event["members"] > 1:
-                    self._patience_s = ALONE_S
+                    self._alone_timeout_s = ALONE_TIMEOUT_S
                 if event["members"] > 1 or not self.members:
                     self._peer_seen_at = time.perf_counter()
-                self.samples, self.members = event["samples"], event["members"]
+                self.samples = event["samples"]
+                self.members = event["members"]
                 self.exchanges = event["exchanges"] + event["exchanges_answered"]
             case "finished":
-                self.result = event  # all is saved: Python's own end may take seconds where others need the processor
-                self._end_at = min(self._end_at, time.perf_counter() + GOODBYE_S)
+                # Everything is saved, so do not wait for Python's shutdown, which can take seconds on a busy machine.
+                self.result = event
+                self._kill_at = min(self._kill_at, time.perf_counter() + EXIT_GRACE_S)
 
     def poll(self) -> None:
-        """Count its traffic, and kill it if it is late in leaving. Call this several times a second."""
+        """Count the node's traffic, and kill the node if it leaves too slowly. Call several times a second."""
         self._traffic_log.add(self.meter.poll(), date.today())
-        if self.why_left and time.perf_counter() > self._end_at:
+        if self.leave_reason and time.perf_counter() > self._kill_at:
             self._process.kill()
 
     def on_exit(self) -> None:
         self._traffic_log.add(self.meter.close(), date.today())
 
     def throttle(self) -> float:
-        """Keep it to its share of the cores. Returns in how many seconds that is due again."""
+        """Enforce the node's share of the cores. Returns the seconds until the next call is due."""
         return self._throttle.poll(time.perf_counter())
 
-    def leave(self, why: str) -> None:
-        """Ask it to save and leave; where that takes too long it is killed. A second call does nothing."""
-        if not self.why_left:
-            self.why_left, self._end_at = why, time.perf_counter() + LEAVE_WITHIN_S
+    def leave(self, reason: str) -> None:
+        """Ask the node to save and leave, and set a deadline for killing it. Further calls do nothing."""
+        if not self.leave_reason:
+            self.leave_reason = reason
+            self._kill_at = time.perf_counter() + LEAVE_WITHIN_S
             self._throttle.end()
             give_time_to_leave(self.pid)
             with contextlib.suppress(PermissionError):  # on macOS, if it has just ended
@@ -121,24 +140,26 @@ class NodeProcess:
 
     @property
     def state(self) -> State:
-        if self.why_left:
+        if self.leave_reason:
             return "leaving"
-        return "paused" if self.is_paused else "training" if self.is_training else "joining"
+        if self.is_paused:
+            return "paused"
+        return "training" if self.is_training else "joining"
 
     @property
     def is_alone(self) -> bool:
-        """Whether it has had no peer for so long that the run must be over or lost."""
-        return self.members == 1 and time.perf_counter() > self._peer_seen_at + self._patience_s
+        """Whether the node has had no peer for so long that the run must be over or unreachable."""
+        return self.members == 1 and time.perf_counter() > self._peer_seen_at + self._alone_timeout_s
 
     @property
     def is_over(self) -> bool:
         """Whether the run has reached its end; known once the process has ended."""
-        return self.result.get("outcome") in COMPLETED or self._process.returncode == FINISHED_BEFORE
+        return self.result.get("outcome") in COMPLETED or self._process.returncode == EXIT_ALREADY_FINISHED
 
     def exit_reason(self) -> str:
-        """Why it has ended by itself, in one sentence."""
+        """Return one sentence that explains why the node exited on its own."""
         lines = last_lines(self._log)
-        why = error_in(lines) or self.result.get("why") or (lines or [""])[-1]
-        if self.run.entry_id:  # a volunteer who came through a directory knows no member to ask
-            why = why.partition(ADVICE.removeprefix("."))[0]
-        return why or f"its node ended with exit status {self._process.returncode}"
+        reason = error_in(lines) or self.result.get("why") or (lines or [""])[-1]
+        if self.run.entry_id:  # drop the advice to ask a member, since a volunteer from a directory knows none
+            reason = reason.partition(ADVICE.removeprefix("."))[0]
+        return reason or f"its node ended with exit status {self._process.returncode}"

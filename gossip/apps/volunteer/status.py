@@ -5,13 +5,17 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
+# "looking": searching for a run. "paused": by the run's owner. "resting": by this machine's limits, or a back-off.
 State = Literal["looking", "joining", "training", "paused", "leaving", "resting", "over"]
 MEGABYTE = 1e6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VolunteerStatus:
-    """title: the run's. samples, exchanges: what this machine has added to it. Bytes: in this month."""
+    """A snapshot of the volunteer's activity.
+
+    `samples` and `exchanges` are this machine's contribution to the run. The byte counts cover the current month.
+    """
 
     state: State = "looking"
     title: str = ""
@@ -24,21 +28,25 @@ class VolunteerStatus:
     until: str = ""
 
     def line(self) -> str:
-        """Figures are rounded, so that it changes only now and then."""
-        return "; ".join(part for part in (self._now(), self._added(), self._sent()) if part)
+        """Format the status as one line. Numbers are rounded, so that the line rarely changes."""
+        return "; ".join(
+            part for part in (self._activity_text(), self._contribution_text(), self._traffic_text()) if part
+        )
 
     def event(self) -> dict[str, Any]:
         return {"event": self.state} | {name: value for name, value in asdict(self).items() if name != "state"}
 
-    def _now(self) -> str:
-        others = self.members - 1
+    def _activity_text(self) -> str:
+        peers = self.members - 1
         match self.state:
             case "looking":
                 return "searching for a run that this machine can help"
             case "joining":
                 return f'joining "{self.title}"'
             case "training":
-                return f'training "{self.title}" ' + (f"with {counted(others, 'other')}" if others > 0 else "alone")
+                return f'training "{self.title}" ' + (
+                    f"with {format_rounded_count(peers, 'other')}" if peers > 0 else "alone"
+                )
             case "paused":
                 return f'waiting: the owner has paused "{self.title}"'
             case "leaving":
@@ -46,22 +54,28 @@ class VolunteerStatus:
             case "over":
                 return f'"{self.title}" is over: thank you'
             case _:
-                return f"rests until {self.until}: {self.why}"
+                return f"paused until {self.until}: {self.why}"
 
-    def _added(self) -> str:
+    def _contribution_text(self) -> str:
         if not self.samples:
             return ""
-        whose = "" if self.state in ("training", "paused", "over") else f' to "{self.title}"'
-        return f"added {counted(self.samples, 'sample')} and {counted(self.exchanges, 'exchange')}{whose}"
+        run_suffix = "" if self.state in ("training", "paused", "over") else f' to "{self.title}"'
+        samples = format_rounded_count(self.samples, "sample")
+        exchanges = format_rounded_count(self.exchanges, "exchange")
+        return f"added {samples} and {exchanges}{run_suffix}"
 
-    def _sent(self) -> str:
-        return f"sent {rounded(self.bytes_sent / MEGABYTE):,} MB this month" if self.bytes_sent >= MEGABYTE else ""
+    def _traffic_text(self) -> str:
+        return (
+            f"sent {round_to_two_digits(self.bytes_sent / MEGABYTE):,} MB this month"
+            if self.bytes_sent >= MEGABYTE
+            else ""
+        )
 
 
-def rounded(number: float) -> int:
-    """The number to two significant digits: 48,000 for 47,950."""
+def round_to_two_digits(number: float) -> int:
+    """Round to two significant digits, for example 47,950 to 48,000."""
     return round(float(f"{number:.2g}") if number >= 100 else number)
 
 
-def counted(number: int, thing: str) -> str:
-    return f"{rounded(number):,} {thing}{'' if number == 1 else 's'}"
+def format_rounded_count(number: int, noun: str) -> str:
+    return f"{round_to_two_digits(number):,} {noun}{'' if number == 1 else 's'}"

@@ -15,11 +15,19 @@ from gossip.apps.directory.contacts import REFRESH_S
 from gossip.apps.volunteer.console import StatusConsole
 from gossip.apps.volunteer.node_process import Launch, NodeProcess
 from gossip.apps.volunteer.pause_policy import Pause, PausePolicy
-from gossip.apps.volunteer.power_and_network import is_full
-from gossip.apps.volunteer.rendezvous import by_other_members, is_as_published, report
-from gossip.apps.volunteer.runs import OpenRun, RunStore, choose, is_directory, offered, room_missing, source_of
+from gossip.apps.volunteer.power_and_network import is_saturated
+from gossip.apps.volunteer.rendezvous import has_published_experiment, report, with_reported_contacts
+from gossip.apps.volunteer.runs import (
+    OpenRun,
+    RunStore,
+    available_runs,
+    choose,
+    describe_shortfall,
+    is_directory,
+    run_source_id,
+)
 from gossip.apps.volunteer.status import State, VolunteerStatus
-from gossip.apps.volunteer.traffic import TrafficLog, Used
+from gossip.apps.volunteer.traffic import ByteCounts, TrafficLog
 from gossip.errors import GossipError
 from gossip.history import Event, parse_event
 from gossip.platforms.desktop import reload_time_zone
@@ -28,188 +36,198 @@ from gossip.platforms.signals import on_signals
 from gossip.process.attached import AttachedProcesses
 from gossip.protocol.run_state.commands import BANNED
 
-POLL_EVERY_S = 0.25  # a key press has to be seen, and the node be gone, within two seconds
+POLL_EVERY_S = 0.25  # the node must exit within two seconds of the user's key press
 RETRY_S = 600.0  # before a saturated connection, or a directory without open runs, is tried again
 ALONE = "nobody else is there"
 BACKOFF_S, BACKOFF_MAX_S = 60.0, 3600.0  # before a run that failed is tried again; doubles each time
-UNLISTED_TRIES = 12  # these take some hours; then a run has probably ended while we were away
+UNLISTED_TRIES = 12  # these retries span hours, after which an unlisted run has probably ended
 WRONG_EXPERIMENT = "a member has sent an experiment other than the published one"
-REPORT_AFTER_S = 20.0  # from a node's start: by then it has found out whether others can dial it
-REPORT_BYTES = Used(3_000, 12_000)  # of one request to the directory, with a TLS handshake; a generous guess
-HEADERS_SHARE = 0.05  # of a download: packet headers, and at most as much for acknowledgements
-SLOW_S = 60.0  # of joining, after which the user is told why it may take long
+REPORT_AFTER_S = 20.0  # delay before the first address report; by then the node knows whether it is reachable
+REPORT_BYTES = ByteCounts(3_000, 12_000)  # a generous estimate for one directory request with its TLS handshake
+HEADERS_SHARE = 0.05  # overhead of a download for packet headers, and at most the same for acknowledgements
+SLOW_START_S = 60.0  # if joining takes longer than this, the user is told why
 NO_PAUSE = Pause("", "")
 
 
 @dataclass(eq=False)
 class Supervisor:
-    """Starts and stops this machine's node. It decides on one thread; the node trains in a process of its own."""
+    """Starts and stops this machine's node. Decisions are made on one thread, and the node is a subprocess."""
 
-    address: str  # a directory's, or a ticket
+    address: str  # a directory's address, or a ticket
     store: RunStore
     policy: PausePolicy
     traffic_log: TrafficLog
     console: StatusConsole
     launch: Launch
-    key: str = ""  # the directory's
+    key: str = ""  # the directory's access key
     on_round: Callable[[Supervisor], object] = lambda supervisor: None  # called after each poll
 
     def __post_init__(self) -> None:
         self._processes = AttachedProcesses()
         self.node: NodeProcess | None = None
-        self._before: NodeProcess | None = None  # the previous node
-        self._wait_why, self._wait_until = "", 0.0  # monotonic
+        self._previous_node: NodeProcess | None = None
+        self._wait_reason = ""
+        self._wait_until = 0.0  # monotonic time
         self._failures: dict[str, tuple[int, float]] = {}  # by run: how many, and when to try again
         self._report_at = 0.0
-        self._has_read = False  # the directory has answered once, so its address is right
-        self._has_explained = self._is_ended = False
+        self._has_read_directory = False  # the directory has answered once, so its address is right
+        self._has_explained = self._is_stopping = False
 
     def run(self) -> None:
         """Loop until a signal comes, or until the one run that a ticket names is over. Raises GossipError."""
         try:
             with on_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
-                while not self._is_ended or self.node:
+                while not self._is_stopping or self.node:
                     self._poll()
                     self.on_round(self)
-                    self._read()
+                    self._read_events()
         finally:
             self._processes.kill()
             self.traffic_log.write()
 
     def end(self) -> None:
         """Stop for good, once the node has saved its work."""
-        self._is_ended = True
+        self._is_stopping = True
 
     def _on_signal(self, number: int, frame: object) -> None:
-        if self._is_ended:
-            raise SystemExit(128 + number)  # asked twice: at once
+        if self._is_stopping:
+            raise SystemExit(128 + number)  # a second signal exits immediately
         self.end()
 
-    # -- Four times a second ---------------------------------------------------------------------------
+    # -- Polling ----------- ---------------------------------------------------------------------------
 
     def _poll(self) -> None:
         reload_time_zone()  # a laptop changes its time zone while we run
-        now, node = datetime.now(), self.node
-        pause = Pause("you stopped it", "you start it again") if self._is_ended else self._pause_reason(now)
+        now = datetime.now()
+        node = self.node
+        pause = Pause("you stopped it", "you start it again") if self._is_stopping else self._pause_reason(now)
         if node is not None:
             if pause is not None:
                 node.leave(pause.why)
             elif node.is_alone:
                 node.leave(ALONE)
             node.poll()
-            self._explain(node)
+            self._explain_slow_start(node)
             self._report(node)
         elif pause is None:
-            self._begin()
+            self._start_node()
             pause = self._backoff()
         if self.node is not None:
             self._show(self.node.state)
         elif pause is not None:
             self._show("resting", pause)
 
-    def _explain(self, node: NodeProcess) -> None:
-        if not (self._has_explained or node.members) and time.perf_counter() > node.began_at + SLOW_S:
+    def _explain_slow_start(self, node: NodeProcess) -> None:
+        if not (self._has_explained or node.members) and time.perf_counter() > node.began_at + SLOW_START_S:
             self._has_explained = True
-            hint = "; other programs come first unless you add --priority normal" * self.launch.has_lowest_priority
+            hint = ""
+            if self.launch.has_lowest_priority:
+                hint = "; other programs come first unless you add --priority normal"
             self.console.say(f"still preparing: the first start downloads data and compiles{hint}")
 
     def _report(self, node: NodeProcess) -> None:
-        """Tell the directory where our node is. On a thread: a slow answer must not hide a key press."""
+        """Report the node's address to the directory, on a thread so that user input is still noticed."""
         if node.is_training and node.members > 1 and is_url(self.address) and time.perf_counter() >= self._report_at:
             self._report_at = time.perf_counter() + REFRESH_S
             self.traffic_log.add(REPORT_BYTES, date.today())
-            told = self.address, self.key, node.run, self.store.path_of(node.run)
-            threading.Thread(target=report, args=told, name="report", daemon=True).start()
+            args = self.address, self.key, node.run, self.store.run_path(node.run)
+            threading.Thread(target=report, args=args, name="report", daemon=True).start()
 
     def _pause_reason(self, now: datetime) -> Pause | None:
-        per_s = self.node.meter.per_s() if self.node else 0.0
-        return self.policy.pause_reason(now, per_s, is_running=self.node is not None) or self._backoff()
+        bytes_per_s = self.node.meter.bytes_per_s() if self.node else 0.0
+        return self.policy.pause_reason(now, bytes_per_s, is_running=self.node is not None) or self._backoff()
 
     def _backoff(self) -> Pause | None:
         left_s = self._wait_until - time.perf_counter()
         if left_s <= 0:
             return None
-        return Pause(self._wait_why, time.strftime("%H:%M", time.localtime(time.time() + left_s)))
+        return Pause(self._wait_reason, time.strftime("%H:%M", time.localtime(time.time() + left_s)))
 
-    def _wait(self, why: str, seconds: float = RETRY_S) -> None:
-        self._wait_why, self._wait_until = why, time.perf_counter() + seconds
+    def _wait(self, reason: str, seconds: float = RETRY_S) -> None:
+        self._wait_reason = reason
+        self._wait_until = time.perf_counter() + seconds
 
     def _show(self, state: State, pause: Pause = NO_PAUSE) -> None:
-        """Show the state, with the figures of the current node, or else of the previous one."""
-        sent, received = self.traffic_log.of("month", date.today())
-        why = self.node.why_left if self.node else pause.why
-        status = VolunteerStatus(state=state, bytes_sent=sent, bytes_received=received, why=why, until=pause.until)
-        if node := self.node or self._before:
+        """Show the state, with the counts of the current node, or else of the previous one."""
+        sent, received = self.traffic_log.usage("month", date.today())
+        reason = self.node.leave_reason if self.node else pause.why
+        status = VolunteerStatus(state=state, bytes_sent=sent, bytes_received=received, why=reason, until=pause.until)
+        if node := self.node or self._previous_node:
             status = replace(
                 status, title=node.run.title, members=node.members, samples=node.samples, exchanges=node.exchanges
             )
         self.console.show(status)
 
-    # -- Which run -------------------------------------------------------------------------------------
+    # -- Choosing a run --------------------------------------------------------------------------------
 
-    def _begin(self) -> None:
-        """Start a node, or find out why there is nothing to do. Raises GossipError where the address is wrong."""
-        run = self._choose()
+    def _start_node(self) -> None:
+        """Start a node if there is a run to join. Raises GossipError if the address is wrong."""
+        run = self._choose_run()
         if run is None:
             return
-        self.store.keep(run, source_of(self.address))
-        self.store.forget_ways_in(run)
+        self.store.save(run, run_source_id(self.address))
+        self.store.reset_network_options(run)
         is_patient = bool(run.ticket) or run.id in self._failures
-        run_dir = self.store.path_of(run)
+        run_dir = self.store.run_path(run)
         self.node = NodeProcess(run, self._processes, run_dir, self.traffic_log, self.launch, is_patient)
 
-    def _choose(self) -> OpenRun | None:
-        """A run that was joined before, which needs no directory; otherwise the directory's best."""
-        begun = self.store.begun(source_of(self.address))
-        if known := [run for run in begun if not run.is_over and run.id not in self._failures]:
-            return known[0]
+    def _choose_run(self) -> OpenRun | None:
+        """Return a previously joined run, which needs no directory, or else the directory's best run."""
+        joined_runs = self.store.joined_runs(run_source_id(self.address))
+        resumable = [run for run in joined_runs if not run.is_over and run.id not in self._failures]
+        if resumable:
+            return resumable[0]
         if is_directory(self.address):
             self._show("looking")
         received: list[int] = []
         try:
-            found = offered(self.address, self.key, self.console.say, received.append)
+            listed_runs = available_runs(self.address, self.key, self.console.say, received.append)
         except GossipError as error:
-            if not (begun or self._has_read):
+            if not (joined_runs or self._has_read_directory):
                 raise
-            if run := self._unlisted(begun):
+            if run := self._retry_unlisted(joined_runs):
                 return run
             self._wait(str(error))
             return None
-        finally:  # a list of thousands has megabytes
+        finally:  # count even a failed download, since a long list takes megabytes
             self._count_download(sum(received))
-        self._has_read = True
-        now, over = time.perf_counter(), {each.id for each in begun if each.is_over}
-        known = [each for each in found if each.id not in over]
-        ready = [each for each in known if self._failures.get(each.id, (0, 0.0))[1] <= now]
-        free = available_memory(), shutil.disk_usage(self.store.path).free
-        if run := choose(ready, begun, *free):
-            # Alternate, so that neither the owner's addresses nor those that anybody may report can keep us out.
-            is_their_turn = self._failures.get(run.id, (0, 0.0))[0] % 2
-            return by_other_members(self.address, self.key, run) if is_their_turn else run
-        listed = {each.id for each in found}
-        if run := self._unlisted([each for each in begun if each.id not in listed]):
+        self._has_read_directory = True
+        now = time.perf_counter()
+        finished_ids = {candidate.id for candidate in joined_runs if candidate.is_over}
+        unfinished_runs = [candidate for candidate in listed_runs if candidate.id not in finished_ids]
+        ready_runs = [
+            candidate for candidate in unfinished_runs if self._failures.get(candidate.id, (0, 0.0))[1] <= now
+        ]
+        free_bytes = available_memory(), shutil.disk_usage(self.store.path).free
+        if run := choose(ready_runs, joined_runs, *free_bytes):
+            # Alternate between the ticket's addresses and the reported ones, so that bad addresses in either cannot
+            # lock us out.
+            use_reported_contacts = self._failures.get(run.id, (0, 0.0))[0] % 2 == 1
+            return with_reported_contacts(self.address, self.key, run) if use_reported_contacts else run
+        listed_ids = {candidate.id for candidate in listed_runs}
+        if run := self._retry_unlisted([candidate for candidate in joined_runs if candidate.id not in listed_ids]):
             return run
-        if ready:
-            self._wait(f"there is no room for any of {len(ready)}: {room_missing(ready, *free)}")
-        elif known:
-            next_s = min(self._failures[each.id][1] for each in known) - now
+        if ready_runs:
+            self._wait(f"none of {len(ready_runs)} runs fits: {describe_shortfall(ready_runs, *free_bytes)}")
+        elif unfinished_runs:
+            next_s = min(self._failures[candidate.id][1] for candidate in unfinished_runs) - now
             self._wait("no open run can be joined now", min(RETRY_S, next_s))
         elif is_directory(self.address):
-            self._wait("no training there is open to this machine now")
+            self._wait("the directory has no run that this machine can join now")
         else:
-            if self._before is None:
-                self.console.show(VolunteerStatus(state="over", title=found[0].title))
+            if self._previous_node is None:
+                self.console.show(VolunteerStatus(state="over", title=listed_runs[0].title))
             self.end()
         return None
 
     def _count_download(self, size: int) -> None:
         if size:
             headers = round(size * HEADERS_SHARE)
-            self.traffic_log.add(REPORT_BYTES.and_also(Used(headers, size + headers)), date.today())
+            self.traffic_log.add(REPORT_BYTES.plus(ByteCounts(headers, size + headers)), date.today())
 
-    def _unlisted(self, begun: list[OpenRun]) -> OpenRun | None:
-        """One that is due for another try although no directory lists it: its members may well go on."""
-        for run in begun:
+    def _retry_unlisted(self, joined_runs: list[OpenRun]) -> OpenRun | None:
+        """Return a joined run that is due for a retry. It may still be running although no directory lists it."""
+        for run in joined_runs:
             count, due_at = self._failures.get(run.id, (0, 0.0))
             if not run.is_over and count < UNLISTED_TRIES and due_at <= time.perf_counter():
                 return run
@@ -217,7 +235,7 @@ class Supervisor:
 
     # -- The node's events -----------------------------------------------------------------------------
 
-    def _read(self) -> None:
+    def _read_events(self) -> None:
         """Handle the node's events until the next poll is due."""
         until = time.perf_counter() + POLL_EVERY_S
         while (left_s := until - time.perf_counter()) > 0:
@@ -235,44 +253,45 @@ class Supervisor:
             self._report_at = time.perf_counter() + REPORT_AFTER_S
         elif event["event"] == "started":
             self.store.show_title(self.node.run)
-            if not is_as_published(self.node.run, self.store.path_of(self.node.run)):
+            if not has_published_experiment(self.node.run, self.store.run_path(self.node.run)):
                 self.node.leave(WRONG_EXPERIMENT)
         elif event["event"] == "notice":
             self.console.say(event["line"])
         elif event["event"] == "meeting_point_lost":
             self.console.say(f"the meeting point {event['point']} cannot be reached: {event['why']}")
-        elif is_full(self.node.queues_s):
+        elif is_saturated(self.node.queue_delays_s):
             self._wait("the connection is saturated")
 
     def _on_exit(self) -> None:
         assert self.node is not None
-        node, self.node = self.node, None
-        self._before = node
+        node = self.node
+        self.node = None
+        self._previous_node = node
         node.on_exit()
-        if node.why_left == WRONG_EXPERIMENT:
+        if node.leave_reason == WRONG_EXPERIMENT:
             self.store.forget_unless_trained(node.run)
             self._on_failure(node)
         elif node.result.get("why") == BANNED:
             if not is_directory(self.address):
                 raise GossipError(f"{BANNED}; this machine can help other runs")
-            self.store.keep(node.run, source_of(self.address), is_over=True)
+            self.store.save(node.run, run_source_id(self.address), is_over=True)
             self.console.say(f'"{node.run.title}": {BANNED}')
         elif node.is_over:
-            self.store.keep(node.run, source_of(self.address), is_over=True)
+            self.store.save(node.run, run_source_id(self.address), is_over=True)
             self._show("over")
-        elif node.why_left in ("", ALONE):
+        elif node.leave_reason in ("", ALONE):
             self._on_failure(node)
         elif node.members > 1:
             self._failures.pop(node.run.id, None)
 
     def _on_failure(self, node: NodeProcess) -> None:
-        """The node failed or found no peers: ask the directory for a new ticket, then wait longer each time."""
-        why = node.why_left or node.exit_reason()
+        """Schedule a retry with a new ticket and exponential back-off, after the node failed or found no peers."""
+        reason = node.leave_reason or node.exit_reason()
         if not is_directory(self.address) and not node.is_training and not self.store.has_joined(node.run):
-            raise GossipError(why)
+            raise GossipError(reason)
         if time.perf_counter() > node.began_at + BACKOFF_MAX_S:  # it ran for a long time, so the backoff starts over
             self._failures.pop(node.run.id, None)
         count = self._failures.get(node.run.id, (0, 0.0))[0] + 1
         wait_s = min(BACKOFF_MAX_S, BACKOFF_S * 2 ** (count - 2)) if count > 1 else 0.0
         self._failures[node.run.id] = count, time.perf_counter() + wait_s
-        self.console.say(f'"{node.run.title}": {why}')
+        self.console.say(f'"{node.run.title}": {reason}')

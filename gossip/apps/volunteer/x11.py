@@ -1,4 +1,4 @@
-"""Asks an X server how long keyboard and mouse have been still: one request of its extension MIT-SCREEN-SAVER."""
+"""Queries an X server for the time since the last input, through its MIT-SCREEN-SAVER extension."""
 
 from __future__ import annotations
 
@@ -18,24 +18,30 @@ COOKIE = b"MIT-MAGIC-COOKIE-1"
 
 
 def since_x_input(folder: Path) -> float | None:
-    """Seconds, from the first X server that tells, $DISPLAY before the others; None where none does.
+    """Return the idle seconds from the first X server that reports them, or None. $DISPLAY is tried first.
 
-    folder: of the servers' sockets, one for each display.
+    Args:
+        folder: The folder with the servers' sockets, one per display.
     """
-    own = re.fullmatch(r"(?:unix)?:(\d+)(?:\.\d+)?", os.environ.get("DISPLAY", ""))
-    own_name = f"X{own[1]}" if own else ""
-    for display in sorted(folder.glob("X[0-9]*"), key=lambda path: (path.name != own_name, path.name)):
+    match = re.fullmatch(r"(?:unix)?:(\d+)(?:\.\d+)?", os.environ.get("DISPLAY", ""))
+    preferred_name = f"X{match[1]}" if match else ""
+    for display in sorted(folder.glob("X[0-9]*"), key=lambda path: (path.name != preferred_name, path.name)):
         with contextlib.suppress(OSError, EOFError, struct.error), unix_socket() as server:
             server.settimeout(ANSWER_WITHIN_S)
             server.connect(str(display))
-            since_s = _ask(server, cookie_for(display.name[1:].encode(), _authority()))
-            if since_s is not None:
-                return since_s
+            idle_s = _query_idle_time(server, cookie_for(display.name[1:].encode(), _authority()))
+            if idle_s is not None:
+                return idle_s
     return None
 
 
 def cookie_for(display: bytes, authority: bytes) -> bytes:
-    """The password of a display. authority: the content of ~/.Xauthority, (family, address, number, name, data)*."""
+    """Return a display's authentication cookie, or b"" if there is none.
+
+    Args:
+        display: The display number.
+        authority: The content of ~/.Xauthority, a sequence of (family, address, number, name, data) records.
+    """
     file = io.BytesIO(authority)
     while file.read(2):  # the family; each other field follows its length
         _, number, name, data = (file.read(int.from_bytes(file.read(2), "big")) for _ in range(4))
@@ -51,8 +57,8 @@ def _authority() -> bytes:
         return b""
 
 
-def _ask(server: socket.socket, cookie: bytes) -> float | None:
-    """X11's wire format, little-endian: connection setup, QueryExtension, and the extension's QueryInfo."""
+def _query_idle_time(server: socket.socket, cookie: bytes) -> float | None:
+    """Query the idle seconds in little-endian X11: connection setup, QueryExtension, then QueryInfo."""
     name = COOKIE if cookie else b""
     padded = name + bytes(-len(name) % 4) + cookie + bytes(-len(cookie) % 4)
     server.sendall(struct.pack("<BxHHHHxx", ord("l"), 11, 0, len(name), len(cookie)) + padded)
@@ -62,24 +68,25 @@ def _ask(server: socket.socket, cookie: bytes) -> float | None:
         return None
     vendor_bytes, formats = struct.unpack_from("<16xH3xB", setup)
     first_screen = 32 + -(-vendor_bytes // 4) * 4 + 8 * formats
-    (root,) = struct.unpack_from("<I", setup, first_screen)  # its window
+    (root,) = struct.unpack_from("<I", setup, first_screen)  # the first screen's root window
     extension = b"MIT-SCREEN-SAVER"
-    answer = _request(server, struct.pack("<BxHHxx", 98, 2 + len(extension) // 4, len(extension)) + extension)
-    is_present, opcode = answer[8], answer[9]
+    reply = _request(server, struct.pack("<BxHHxx", 98, 2 + len(extension) // 4, len(extension)) + extension)
+    is_present = reply[8]
+    opcode = reply[9]
     if not is_present:
         return None
-    answer = _request(server, struct.pack("<BBHI", opcode, 1, 2, root))
-    return float(struct.unpack_from("<16xI", answer)[0]) / 1000  # ms since the last input
+    reply = _request(server, struct.pack("<BBHI", opcode, 1, 2, root))
+    return float(struct.unpack_from("<16xI", reply)[0]) / 1000  # ms since the last input
 
 
 def _request(server: socket.socket, data: bytes) -> bytes:
     """Send a request, and return its answer of 32 bytes. Raises EOFError for an error."""
     server.sendall(data)
     while True:
-        answer = _receive(server, 32)
-        if answer[0] == REPLY:
-            return answer
-        if answer[0] == 0:
+        reply = _receive(server, 32)
+        if reply[0] == REPLY:
+            return reply
+        if reply[0] == 0:
             raise EOFError("the X server refuses")
 
 

@@ -1,4 +1,4 @@
-"""Entries of made-up runs, signed by owners whose keys are known."""
+"""Builds directory entries for tests, signed with fixed keys."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from gossip.spec import load
 
 NOW = 1_800_000_000.0
 HOUR = 3600.0
-KEY, OTHER = OwnerKey(b"o" * 32), OwnerKey(b"x" * 32)
+KEY = OwnerKey(b"o" * 32)
+OTHER_KEY = OwnerKey(b"x" * 32)
 
 
 @cache
@@ -22,26 +23,26 @@ def experiment() -> str:
 
 
 def entry(now: float = NOW, **changes: Any) -> Entry:
-    """Made at `now`, for an hour. changes: fields with other values."""
-    said: dict[str, Any] = {
+    """Return an entry that is created at `now` and valid for an hour. `changes` override its fields."""
+    defaults: dict[str, Any] = {
         "id": "", "title": "Camera traps", "description": "Foxes & hares", "ticket": "ABC", "memory_bytes": 10**9,
         "disk_bytes": 10**8, "members": 3, "until": None, "swarm": "ab" * 8, "made": now, "expires": now + HOUR,
         "accuracy": 0.5, "curve": ((0, 0.1), (60, 0.5)), "parameters": 1000, "samples": 500, "classes": 10,
         "dataset": (DataFile(url="", file_name="traps.zip", dataset_name="traps", size=99),),
     }  # fmt: skip
-    return Entry(**said | changes)
+    return Entry(**defaults | changes)
 
 
-def said(made: Entry, key: OwnerKey = KEY) -> dict[str, Any]:
-    """The signed entry as an object."""
-    return json.loads(text(made, key))
+def signed_dict(unsigned_entry: Entry, key: OwnerKey = KEY) -> dict[str, Any]:
+    """Sign an entry and return it as a decoded JSON object."""
+    return json.loads(signed_bytes(unsigned_entry, key))
 
 
-def text(made: Entry, key: OwnerKey = KEY) -> bytes:
-    return signed(made, json.loads(experiment()), key)
+def signed_bytes(unsigned_entry: Entry, key: OwnerKey = KEY) -> bytes:
+    return signed(unsigned_entry, json.loads(experiment()), key)
 
 
-def fill(folder: Path, *entries: Entry) -> None:
-    """Put entries of different swarms into a folder."""
-    for number, each in enumerate(entries):
-        (folder / f"{number}.json").write_bytes(text(each))
+def write_entries(folder: Path, *entries: Entry) -> None:
+    """Sign the entries and write each to a file in the folder."""
+    for number, unsigned_entry in enumerate(entries):
+        (folder / f"{number}.json").write_bytes(signed_bytes(unsigned_entry))

@@ -1,23 +1,24 @@
-"""Where members can be reached."""
+"""Tests the addresses that members report to a directory."""
 
 from __future__ import annotations
 
-from gossip.apps.directory.contacts import CONTACTS_MAX, KEPT_S, Contact, Contacts
+from gossip.apps.directory.contacts import CONTACT_TTL_S, CONTACTS_MAX, Contact, Contacts
 from gossip.apps.directory.publishing import is_local
 from gossip.protocol.interface.routes import through
 
 
-def test_only_the_latest_are_kept() -> None:
-    """Anybody may report, and members go without a word."""
-    contacts, many = Contacts(), [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
-    contacts.add("a", many, now=0.0)
-    assert contacts.of("a", 1.0) == many[-CONTACTS_MAX:]
-    contacts.add("a", [many[-3]], now=10.0)
-    assert contacts.of("a", KEPT_S) == [many[-3]]
+def test_contacts_are_capped_and_expire() -> None:
+    """Anybody may report addresses, and members can leave without notice."""
+    contacts = Contacts()
+    reported = [Contact(f"127.0.0.1:{port}", "ab" * 32) for port in range(1, 40)]
+    contacts.add("a", reported, now=0.0)
+    assert contacts.for_run("a", 1.0) == reported[-CONTACTS_MAX:]
+    contacts.add("a", [reported[-3]], now=10.0)
+    assert contacts.for_run("a", CONTACT_TTL_S) == [reported[-3]]
 
 
-def test_addresses_that_strangers_cannot_dial() -> None:
-    """An owner who publishes only such ones is told so."""
+def test_is_local_detects_private_addresses() -> None:
+    """Publishing uses this to warn an owner whose addresses are all private."""
     assert all(map(is_local, ("127.0.0.1:1", "192.168.1.4:1", "[fd00::1]:1", "laptop:1", "laptop.local:1")))
     assert not is_local("host.example:7700")
     assert is_local(through("192.168.1.4:7701")) and is_local(through("[fd00::1]:7701"))

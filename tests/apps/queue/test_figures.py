@@ -1,4 +1,4 @@
-"""Figures in what other people's training commands print, as these commands really print them."""
+"""Tests parsing metrics from the output formats of common training programs."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import time
 
 import pytest
 
-from gossip.apps.queue.figures import all_figures, finite
+from gossip.apps.queue.figures import parse_metrics, plottable_metrics
 
 
 @pytest.mark.parametrize(
-    ("line", "found"),
+    ("line", "expected"),
     [
         ("loss=0.31", {"loss": 0.31}),
         ("step 20 loss=1.5e-3 acc: 91.2%", {"step": 20, "loss": 0.0015, "accuracy": 0.912}),
@@ -34,7 +34,7 @@ from gossip.apps.queue.figures import all_figures, finite
         ("version=1.2.3", {}),
         ("", {}),
         ("{broken", {}),
-        # A count of a whole, and what could mean two things.
+        # Fractions and ambiguous values.
         (
             "Test set: Average loss: 0.1600, Accuracy: 9826/10000 (98%)",
             {"held_out_loss": 0.16, "accuracy": 0.9826},
@@ -47,7 +47,7 @@ from gossip.apps.queue.figures import all_figures, finite
         ("accuracy: 0,98, loss: 0,31", {}),
         ("step 10,000 loss: 0.31", {"step": 10_000, "loss": 0.31}),
         ("loss of packets: 3 %, loss: 5 %", {}),
-        # Other losses, and those of other moments, are no points of the loss.
+        # Other losses, such as the best so far, must not be taken for the training loss.
         ("best val loss: 0.31", {"best_val_loss": 0.31}),
         ("[D loss: 0.31] [G loss: 4.5]", {"d_loss": 0.31, "g_loss": 4.5}),
         ("train loss: 0.31 | val loss: 0.4", {"loss": 0.31, "held_out_loss": 0.4}),
@@ -75,37 +75,43 @@ from gossip.apps.queue.figures import all_figures, finite
         ('{"loss": 1' + "0" * 400 + "}", {}),
     ],
 )
-def test_a_line(line: str, found: dict[str, float]) -> None:
-    assert finite(all_figures(line)) == pytest.approx(found)
+def test_metrics_are_parsed_from_line(line: str, expected: dict[str, float]) -> None:
+    assert plottable_metrics(parse_metrics(line)) == pytest.approx(expected)
 
 
-def test_a_loss_that_is_no_number() -> None:
-    """It is no point of a curve, but the end of a run."""
+def test_only_the_training_loss_may_be_non_finite() -> None:
+    """A non-finite loss cannot be plotted, but is kept because it shows that the run has failed."""
 
     def is_not_finite(line: str) -> bool:
-        return not math.isfinite(all_figures(line).get("loss", 0.0))
+        return not math.isfinite(parse_metrics(line).get("loss", 0.0))
 
-    lost = "loss: nan", "step 3 train_loss=inf", "{'loss': nan, 'step': 3}", "loss tensor(nan, device='cuda:0')"
-    assert all(map(is_not_finite, lost))
-    others = (
+    non_finite_lines = (
+        "loss: nan",
+        "step 3 train_loss=inf",
+        "{'loss': nan, 'step': 3}",
+        "loss tensor(nan, device='cuda:0')",
+    )
+    assert all(map(is_not_finite, non_finite_lines))
+    other_loss_lines = (
         "best val loss: inf",
         "aux_loss: nan (disabled)",
         "val_loss=nan",
         "best_loss=inf",
         "[D loss: nan] [G loss: 1]",
     )
-    assert not any(map(is_not_finite, ("loss: 0.3", "information on the loss: nancy", "lossinfo", *others)))
+    assert not any(map(is_not_finite, ("loss: 0.3", "information on the loss: nancy", "lossinfo", *other_loss_lines)))
 
 
-def test_a_heading_says_which_samples_are_meant() -> None:
-    """As in PyTorch's quickstart."""
-    found = all_figures(" Accuracy: 70.1%, Avg loss: 0.8123 ", "Test Error: ")
-    assert found == pytest.approx({"accuracy": 0.701, "held_out_loss": 0.8123})
+def test_heading_selects_the_data_split() -> None:
+    """This is the format of PyTorch's quickstart tutorial."""
+    metrics = parse_metrics(" Accuracy: 70.1%, Avg loss: 0.8123 ", "Test Error: ")
+    assert metrics == pytest.approx({"accuracy": 0.701, "held_out_loss": 0.8123})
 
 
-def test_a_long_line_takes_no_longer_than_its_length() -> None:
-    """Progress bars and dumped arrays are lines of any length; the longest that is read has 64 kB."""
+def test_parsing_a_long_line_takes_linear_time() -> None:
+    """Progress bars and printed arrays produce very long lines. The queue parses up to 64 kB of each."""
     for part in ("a ", "loss ", "loss=", "acc=1/", "val loss: 0.1 ", "1,234,", "=", "loss=" + "1" * 500, "nan "):
-        line, began = (part * 65_536)[:65_536], time.process_time()
-        all_figures(line, line)
-        assert time.process_time() - began < 2.0, part
+        line = (part * 65_536)[:65_536]
+        started_at = time.process_time()
+        parse_metrics(line, line)
+        assert time.process_time() - started_at < 2.0, part

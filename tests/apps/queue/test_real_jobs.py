@@ -1,4 +1,4 @@
-"""Real commands in the queue, on a machine that is switched off again and again."""
+"""Tests the queue with real commands, including simulated shutdowns and power cuts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import psutil
 import pytest
 from processes import is_running, wait_until
 
-from gossip.apps.queue.scheduler import START
+from gossip.apps.queue.scheduler import BOOTSTRAP_CODE
 from gossip.apps.queue.store import DONE, INTERRUPTED, OVER, Store
 from gossip.observe import read_events
 from gossip.util.shipped import PACKAGE
@@ -27,27 +27,29 @@ from gossip.util.shipped import PACKAGE
 pytestmark = pytest.mark.slow
 
 
-def gossip(folder: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    own = os.environ | {"GOSSIP_QUEUE": str(folder / "queue.sqlite")} | variables
-    command = [sys.executable, "-P", "-m", "gossip", "queue", *words]
-    return subprocess.run(command, cwd=folder, env=own, capture_output=True, text=True, check=False, timeout=120)
+def gossip(folder: Path, *args: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    env = os.environ | {"GOSSIP_QUEUE": str(folder / "queue.sqlite")} | variables
+    command = [sys.executable, "-P", "-m", "gossip", "queue", *args]
+    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False, timeout=120)
 
 
-def text_of(path: Path) -> str:
+def read_if_exists(path: Path) -> str:
     return path.read_text() if path.exists() else ""
 
 
 def wait(folder: Path, within_s: float) -> dict[int, str]:
-    """Until no job waits or runs. Returns the states."""
+    """Wait until all jobs have ended, and return their states by id."""
     with Store(folder / "queue.sqlite") as store:
         wait_until(lambda: all(job.state in OVER for job in store.jobs()), within_s, "all jobs have ended")
         return {job.id: job.state for job in store.jobs()}
 
 
-def test_any_command_gets_curves(tmp_path: Path) -> None:
-    """What it prints is kept, its figures become events, and its end is told."""
-    added = gossip(tmp_path, "add", "--name", "one", "--cores", "1", "--", "sh", "-c", "echo loss=0.5; echo loss=0.25")
-    assert added.returncode == 0 and added.stdout.startswith("job 1; "), added.stderr
+def test_job_output_is_saved_and_parsed(tmp_path: Path) -> None:
+    """The output is logged, its metrics become events, and the final state is recorded."""
+    add_result = gossip(
+        tmp_path, "add", "--name", "one", "--cores", "1", "--", "sh", "-c", "echo loss=0.5; echo loss=0.25"
+    )
+    assert add_result.returncode == 0 and add_result.stdout.startswith("job 1; "), add_result.stderr
     assert "it wants 10000 cores" in gossip(tmp_path, "add", "--cores", "10000", "--", "true").stderr
     gossip(tmp_path, "add", "--limit", "1s", "--", "sleep", "60")
     assert wait(tmp_path, 30.0) == {1: "done", 2: "cancelled", 3: "failed"}
@@ -57,20 +59,20 @@ def test_any_command_gets_curves(tmp_path: Path) -> None:
     assert "it took longer than 1 s" in gossip(tmp_path).stdout.replace("\n", " ").replace("  ", " ")
 
 
-def test_a_job_runs_as_it_was_added(tmp_path: Path) -> None:
-    """With the variables of its own terminal, also where another one has started the queue; and in its folder."""
-    (tmp_path / "random.py").write_text("raise SystemExit('this is no file of ours')")
+def test_job_keeps_its_environment_and_folder(tmp_path: Path) -> None:
+    """This holds even if the scheduler was started from another terminal."""
+    (tmp_path / "random.py").write_text("raise SystemExit('the standard library was shadowed')")
     (tmp_path / "below").mkdir()
-    added = gossip(tmp_path, "add", "--cores", "1", 'echo "$MINE in $PWD"; sleep 1', MINE="one")
-    assert added.returncode == 0, added.stderr
+    add_result = gossip(tmp_path, "add", "--cores", "1", 'echo "$MINE in $PWD"; sleep 1', MINE="one")
+    assert add_result.returncode == 0, add_result.stderr
     gossip(tmp_path, "add", "--cores", "1", "--folder", "below", 'echo "$MINE in $PWD"', MINE="two")
     assert wait(tmp_path, 30.0) == {1: "done", 2: "done"}
     assert gossip(tmp_path, "log", "1").stdout == f"one in {tmp_path}\n"
     assert gossip(tmp_path, "log", "2").stdout == f"two in {tmp_path}/below\n"
 
 
-def test_what_a_job_leaves_running_ends_with_it(tmp_path: Path) -> None:
-    """One holds its output, one does not: neither may take the cores that the next job counts on."""
+def test_leftover_child_processes_end_with_the_job(tmp_path: Path) -> None:
+    """One child keeps the output pipe open and one does not. Neither may use the next job's cores."""
     command = "sleep 600 & echo $! > held; sleep 600 > /dev/null 2>&1 & echo $! > silent; echo done"
     gossip(tmp_path, "add", command)
     assert wait(tmp_path, 30.0) == {1: "done"}
@@ -78,20 +80,20 @@ def test_what_a_job_leaves_running_ends_with_it(tmp_path: Path) -> None:
     wait_until(lambda: not any(map(is_running, pids)), 10.0, "both have ended")
 
 
-def test_a_cancelled_job_may_save_something(tmp_path: Path) -> None:
-    """Its shell ends at once, what that has started later. When the job is over, nothing of it runs any more."""
-    saves = "trap 'sleep 1.5; echo saved >> log; exit' TERM; touch ready; while true; do sleep 0.1; done"
-    gossip(tmp_path, "add", "--name", "two", f'sh -c "{saves}" > /dev/null 2>&1; echo over')
+def test_cancelled_job_gets_time_to_save(tmp_path: Path) -> None:
+    """The shell exits immediately and its child later. The job ends only when both have."""
+    save_on_term = "trap 'sleep 1.5; echo saved >> log; exit' TERM; touch ready; while true; do sleep 0.1; done"
+    gossip(tmp_path, "add", "--name", "two", f'sh -c "{save_on_term}" > /dev/null 2>&1; echo over')
     wait_until((tmp_path / "ready").exists, 30.0, "it runs")
     assert gossip(tmp_path, "cancel", "1").stdout == "job 1: cancelled\n"
     with Store(tmp_path / "queue.sqlite") as store:
         wait_until(lambda: store.job(1).pid == 0, 30.0, "it has ended")
-    assert text_of(tmp_path / "log") == "saved\n"
-    assert json.loads(text_of(tmp_path / "runs/two/run.json"))["result"]["outcome"] == "cancelled"
+    assert read_if_exists(tmp_path / "log") == "saved\n"
+    assert json.loads(read_if_exists(tmp_path / "runs/two/run.json"))["result"]["outcome"] == "cancelled"
 
 
-def test_a_machine_that_shuts_down_interrupts(tmp_path: Path) -> None:
-    """It asks every process to end: the command may save something, and is tried again after the reboot."""
+def test_shutdown_interrupts_and_retries_the_job(tmp_path: Path) -> None:
+    """A shutdown sends SIGTERM. The command can save its state, and is retried afterwards."""
     command = (
         "if [ -e saved ]; then exit; fi; trap 'touch saved; exit' TERM; touch ready; while true; do sleep 0.1; done"
     )
@@ -103,20 +105,20 @@ def test_a_machine_that_shuts_down_interrupts(tmp_path: Path) -> None:
         assert store.job(1).tries == 2 and (tmp_path / "saved").exists()
 
 
-def test_a_program_of_an_earlier_version_starts_the_scheduler(tmp_path: Path) -> None:
-    """A board that outlives an upgrade does, by the module's old name."""
+def test_scheduler_starts_under_its_old_module_name(tmp_path: Path) -> None:
+    """A board that keeps running through an upgrade uses that name."""
     with Store(tmp_path / "queue.sqlite") as store:
         store.add(["true"], folder=str(tmp_path), cores=1)
-    command = [sys.executable, "-P", "-c", START, str(PACKAGE.parent), "gossip.queue.scheduler"]
+    command = [sys.executable, "-P", "-c", BOOTSTRAP_CODE, str(PACKAGE.parent), "gossip.queue.scheduler"]
     subprocess.run(command, env=os.environ | {"GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}, check=True, timeout=120)
     assert wait(tmp_path, 30.0) == {1: "done"}
 
 
-def test_what_cannot_be_started_is_named(tmp_path: Path) -> None:
-    """The folder is not made anew where it is gone."""
+def test_start_failures_are_reported_with_a_reason(tmp_path: Path) -> None:
+    """A job's deleted folder must not be recreated."""
     (tmp_path / "gone").mkdir()
-    added = gossip(tmp_path, "add", "--cores", "1", "no-such-program", "--name", "is its own option")
-    assert "there is no program 'no-such-program' here yet" in added.stderr
+    add_result = gossip(tmp_path, "add", "--cores", "1", "no-such-program", "--name", "is its own option")
+    assert "there is no program 'no-such-program' here yet" in add_result.stderr
     assert gossip(tmp_path, "add", " ").stderr == "gossip: expected a command\n"
     gossip(tmp_path, "add", "--cores", "1", os.fsdecode(b"caf\xe9"))
     with Store(tmp_path / "queue.sqlite") as store:
@@ -146,8 +148,8 @@ sys.exit(3)
 """
 
 
-def test_any_output_is_taken(tmp_path: Path) -> None:
-    """A progress bar, megabytes that are no text, and a last line without an end."""
+def test_binary_and_high_volume_output_is_handled(tmp_path: Path) -> None:
+    """The output has a progress bar, megabytes of binary data, and a last line without a newline."""
     gossip(tmp_path, "add", "--name", "noisy", "--", sys.executable, "-c", NOISY)
     assert wait(tmp_path, 60.0) == {1: "failed"}
     with Store(tmp_path / "queue.sqlite") as store:
@@ -160,46 +162,48 @@ def test_any_output_is_taken(tmp_path: Path) -> None:
     assert [event["kind"] for event in events if event["event"] == "finding"] == ["not finite"]
 
 
-def test_many_terminals_at_once(tmp_path: Path) -> None:
-    """The first to come makes the queue's file, and one of them begins to work on it."""
+def test_concurrent_adds_each_run_once(tmp_path: Path) -> None:
+    """Six commands race to create the queue's file and to start the scheduler."""
     with ThreadPoolExecutor(6) as pool:
-        added = list(pool.map(lambda _: gossip(tmp_path, "add", "--cores", "1", "echo x >> ran"), range(6)))
-    assert [each.stderr for each in added] == [""] * 6
+        add_result = list(pool.map(lambda _: gossip(tmp_path, "add", "--cores", "1", "echo x >> ran"), range(6)))
+    assert [result.stderr for result in add_result] == [""] * 6
     assert set(wait(tmp_path, 60.0).values()) == {"done"}
     assert (tmp_path / "ran").read_text() == "x\n" * 6
 
 
-def test_a_machine_that_is_cut_off_loses_no_job(tmp_path: Path) -> None:
-    """20 jobs, and power cuts at 5 drawn moments: each job runs once, or is named as interrupted."""
+def test_power_cuts_lose_no_job(tmp_path: Path) -> None:
+    """With 20 jobs and 5 power cuts at random times, each job runs once or is marked as interrupted."""
     seed = 1
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     with Store(tmp_path / "queue.sqlite") as store:
         for number in range(1, 21):
             command = ["sh", "-c", f"echo {number} >> ran; sleep 0.05"]
             assert store.add(command, folder=str(tmp_path), cores=1, name="job") == number
-    own = os.environ | {"GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}
+    env = os.environ | {"GOSSIP_QUEUE": str(tmp_path / "queue.sqlite")}
     for _ in range(5):
-        ran = text_of(tmp_path / "ran")
+        executions = read_if_exists(tmp_path / "ran")
         command = [sys.executable, "-m", "gossip", "queue", "run"]
-        scheduler = subprocess.Popen(command, cwd=tmp_path, env=own, start_new_session=True)
-        while text_of(tmp_path / "ran") == ran and scheduler.poll() is None:  # so that each cut finds it at work
+        scheduler = subprocess.Popen(command, cwd=tmp_path, env=env, start_new_session=True)
+        while (
+            read_if_exists(tmp_path / "ran") == executions and scheduler.poll() is None
+        ):  # cut only once jobs are running
             time.sleep(0.01)
-        time.sleep(draw.uniform(0.0, 0.6))
+        time.sleep(rng.uniform(0.0, 0.6))
         switch_off(tmp_path)
         scheduler.wait()
     gossip(tmp_path, "run")
     states = wait(tmp_path, 120.0)
-    ran = Counter(map(int, (tmp_path / "ran").read_text().split()))
-    assert max(ran.values()) == 1, f"seed {seed}: {ran.most_common(3)} ran twice"
+    executions = Counter(map(int, (tmp_path / "ran").read_text().split()))
+    assert max(executions.values()) == 1, f"seed {seed}: {executions.most_common(3)} ran twice"
     for number, state in states.items():
         assert state in (DONE, INTERRUPTED), f"seed {seed}: job {number} is {state}"
-        assert state == INTERRUPTED or ran[number] == 1, f"seed {seed}: job {number} is done, but never ran"
+        assert state == INTERRUPTED or executions[number] == 1, f"seed {seed}: job {number} is done, but never ran"
 
 
 def switch_off(folder: Path) -> None:
-    """Kill at once whatever belongs to this queue, as a power cut does."""
+    """Kill all of this queue's processes at once, as a power cut would."""
     mark = f"GOSSIP_QUEUE={folder}".encode()
-    for _ in range(3):  # one of them may have just started another
+    for _ in range(3):  # a process may have just started another
         for process in psutil.process_iter():
             with contextlib.suppress(OSError, psutil.Error):
                 if process.pid != os.getpid() and mark in Path(f"/proc/{process.pid}/environ").read_bytes():
@@ -207,8 +211,8 @@ def switch_off(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("is_made_again", [False, True])
-def test_a_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) -> None:
-    """Any `gossip queue` makes a new file of the same name, which is not the one that these processes have open."""
+def test_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) -> None:
+    """Any `gossip queue` recreates the file, but the running processes still have the deleted one open."""
     path = tmp_path / "state" / "queue.sqlite"
     gossip(tmp_path, "add", "until [ -e end ]; do sleep 0.1; done", GOSSIP_QUEUE=str(path))
     with Store(path) as store:
@@ -220,14 +224,14 @@ def test_a_deleted_queue_leaves_no_process(tmp_path: Path, is_made_again: bool) 
         shutil.rmtree(path.parent)
         with Store(path) if is_made_again else contextlib.nullcontext():
             (tmp_path / "end").touch()
-        wait_until(lambda: not any(is_running(each.pid) for each in processes), 10.0, "both processes have ended")
+        wait_until(lambda: not any(is_running(process.pid) for process in processes), 10.0, "both processes have ended")
     finally:
         for process in processes:
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
 
 
-def test_a_job_added_right_after_the_file_was_deleted_runs(tmp_path: Path) -> None:
+def test_job_added_right_after_the_file_was_deleted_runs(tmp_path: Path) -> None:
     """The scheduler of the deleted file still has the lock, so `add` starts no other."""
     path = tmp_path / "state" / "queue.sqlite"
     gossip(tmp_path, "add", "until [ -e end ]; do sleep 0.1; done", GOSSIP_QUEUE=str(path))

@@ -1,4 +1,4 @@
-"""A sweep that gives trials up compares them with all others, not with those that are left."""
+"""Tests that early stopping compares a trial with all others, not only with the survivors."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from gossip.apps.sweep.folder import open_folder
 from gossip.apps.sweep.pool import Pool
 from gossip.apps.sweep.ranking import Progress
 from gossip.apps.sweep.sweep import Sweep
-from gossip.apps.sweep.trials import Base, trials_of
+from gossip.apps.sweep.trials import Base, list_trials
 
 TRIALS = 100
 
 
 def test_half_of_many_trials_finish(tmp_path: Path) -> None:
-    """One after the other, none ever overtaking another. With the median of survivors, a quarter did."""
+    """Trials run one at a time with flat curves. The median of survivors alone would let only a quarter finish."""
     rates = [number / TRIALS for number in range(TRIALS)]
     random.Random(1).shuffle(rates)
     base = Base('[data]\nrecipe = "glyphs"\n[model]\npreset = "mlp"\n', tmp_path / "small.toml", {}, 0)
     folder = open_folder(tmp_path / "s", base)
-    rows = folder.keep([{"train.learning_rate": rate} for rate in rates])
-    trials = trials_of(rows, 1, 1)
+    rows = folder.add_points([{"train.learning_rate": rate} for rate in rates])
+    trials = list_trials(rows, 1, 1)
     sweep = Sweep(folder, rows, trials, Pool({}, 1, tmp_path), stop_early=True)
-    ends = []
+    outcomes = []
     for trial in trials:
-        said = {"key": trial.key, "accuracy": trial.point["train.learning_rate"], "loss": 1.0, "samples": 1}
+        message = {"key": trial.key, "accuracy": trial.point["train.learning_rate"], "loss": 1.0, "samples": 1}
         sweep._progress[trial.key] = progress = Progress(trial.number, trial.point, trial.seed)
         while len(progress.accuracies) < EVALUATIONS and not progress.why:
-            sweep._on_message(trial, said)
-        ends.append("stopped" if progress.why else "finished")
-        sweep._on_message(trial, {"end": ends[-1], "samples": 1, "seconds": 1.0})
-    assert ends.count("finished") >= 0.45 * TRIALS
+            sweep._on_message(trial, message)
+        outcomes.append("stopped" if progress.why else "finished")
+        sweep._on_message(trial, {"end": outcomes[-1], "samples": 1, "seconds": 1.0})
+    assert outcomes.count("finished") >= 0.45 * TRIALS

@@ -1,4 +1,4 @@
-"""The table says who is best, with which values, and why some were given up, on narrow screens too."""
+"""Tests a sweep's results table and progress lines, including on narrow terminals."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from gossip.apps.sweep.ranking import Progress, ranking
-from gossip.commands.sweep_console import SweepConsole, how_far, one_line
+from gossip.commands.sweep_console import SweepConsole, format_progress, format_result
 
 ROWS = [
     (1, {"train.learning_rate": 0.1, "model.preset": "mlp"}),
@@ -23,7 +23,7 @@ TRIALS = [
 ]
 
 
-def shown(width: int) -> str:
+def render_table(width: int) -> str:
     out = io.StringIO()
     console = SweepConsole(Console(file=out, width=width, highlight=False))
     console.show(ranking(ROWS, TRIALS), "small, best first")
@@ -31,17 +31,19 @@ def shown(width: int) -> str:
 
 
 @pytest.mark.parametrize("width", [100, 50])
-def test_the_best_is_on_top_and_reasons_are_below(width: int) -> None:
-    """A row may lack a key: a wider sweep has other keys than the one before."""
-    lines = shown(width).splitlines()
+def test_best_is_on_top_and_reasons_are_below(width: int) -> None:
+    """A row may lack a key, because an extended sweep can vary different keys."""
+    lines = render_table(width).splitlines()
     best, other = (next(k for k, line in enumerate(lines) if value in line) for value in ("0.003", " mlp"))
     assert best < other and "97.00% ±1.41" in lines[best] and "finished" in lines[best] and " - " in lines[best]
     assert lines[-1] == "trial 1 stopped: 61.2% after 33%, where the median of 5 was 88.0%"
     assert ("120,000" in lines[best]) == (width == 100)
 
 
-def test_a_line_for_each_trial() -> None:
-    """Where there is no terminal."""
-    assert one_line(TRIALS[1], with_seed=True) == "trial 2, learning_rate = 0.003, batch = 64, seed 1: 96.00%"
-    assert one_line(TRIALS[0], with_seed=False).startswith("trial 1, learning_rate = 0.1, preset = mlp: stopped (61.2%")
-    assert how_far(TRIALS[1]) == "trial 2 at 17% with 96.0%"
+def test_trial_result_and_progress_are_formatted_as_lines() -> None:
+    """These lines replace the table when there is no terminal."""
+    assert format_result(TRIALS[1], with_seed=True) == "trial 2, learning_rate = 0.003, batch = 64, seed 1: 96.00%"
+    assert format_result(TRIALS[0], with_seed=False).startswith(
+        "trial 1, learning_rate = 0.1, preset = mlp: stopped (61.2%"
+    )
+    assert format_progress(TRIALS[1]) == "trial 2 at 17% with 96.0%"

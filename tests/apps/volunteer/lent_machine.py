@@ -1,4 +1,4 @@
-"""A machine as a volunteer sees it: files in a folder, and buses that answer what a test says."""
+"""Fakes of a volunteer's machine for tests: /dev and /sys in a folder, and D-Bus with canned replies."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from gossip.apps.directory.entry import Entry, signed
 from gossip.identity.owner import OwnerKey
 
 
-def nobody(*_: str) -> Any:
-    """A machine without D-Bus."""
+def missing_bus(*_: str) -> Any:
+    """Fail like a D-Bus call on a machine without a bus."""
     raise FileNotFoundError
 
 
-def bus(**answers: Any) -> Callable[..., Any]:
-    """A bus that replies by the name of the method or property."""
+def fake_bus(**replies: Any) -> Callable[..., Any]:
+    """Return a fake bus that looks up its replies by the name of the method or property."""
 
-    def ask(service: str, path: str, method: str, *texts: str) -> Any:
-        name = (texts or (method,))[-1].rpartition(".")[2]
-        if name not in answers:
+    def ask(service: str, path: str, method: str, *args: str) -> Any:
+        name = (args or (method,))[-1].rpartition(".")[2]
+        if name not in replies:
             raise OSError("org.freedesktop.DBus.Error.ServiceUnknown")
-        return ("v", answers[name]) if texts else answers[name]  # a property comes with its signature
+        return ("v", replies[name]) if args else replies[name]  # a property comes with its signature
 
     return ask
 
 
-def terminal(root: Path, name: str, used_s_ago: float, now: float | None = None) -> None:
-    """Somebody has typed there; what programs print says nothing of a person."""
+def type_at_terminal(root: Path, name: str, used_s_ago: float, now: float | None = None) -> None:
+    """Simulate terminal input `used_s_ago` seconds ago, and program output just now, which must be ignored."""
     now = time.time() if now is None else now
     path = root / "dev" / name
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -38,8 +38,8 @@ def terminal(root: Path, name: str, used_s_ago: float, now: float | None = None)
     os.utime(path, (now - used_s_ago, now))
 
 
-def supply(root: Path, name: str, **properties: str) -> None:
-    """A battery or a charger, as sysfs describes it."""
+def add_power_supply(root: Path, name: str, **properties: str) -> None:
+    """Create the sysfs files of a battery or charger."""
     folder = root / "sys/class/power_supply" / name
     folder.mkdir(parents=True, exist_ok=True)
     for key, value in properties.items():
@@ -47,8 +47,8 @@ def supply(root: Path, name: str, **properties: str) -> None:
 
 
 def publish(directory: Path, ticket: str, **changes: Any) -> None:
-    """Add a run to a directory, as an owner signs it."""
-    known = {"id": "0" * 32, "title": "a run", "description": "", "ticket": ticket, "members": 3, "until": None}
-    known |= {"memory_bytes": 1, "disk_bytes": 2, "expires": time.time() + 3600} | changes
+    """Add a signed entry for a run to a directory."""
+    fields = {"id": "0" * 32, "title": "a run", "description": "", "ticket": ticket, "members": 3, "until": None}
+    fields |= {"memory_bytes": 1, "disk_bytes": 2, "expires": time.time() + 3600} | changes
     key = OwnerKey.new()
-    (directory / f"{key.public}.json").write_bytes(signed(Entry(**known), {}, key))
+    (directory / f"{key.public}.json").write_bytes(signed(Entry(**fields), {}, key))

@@ -19,7 +19,8 @@ from jeepney.io.blocking import open_dbus_connection
 from gossip.apps.volunteer.dbus import Bus, get
 from gossip.apps.volunteer.power_and_network import NETWORK_MANAGER, is_metered
 
-SERVICE, PATH = "org.freedesktop.DBus", "/org/freedesktop/DBus"
+SERVICE = "org.freedesktop.DBus"
+PATH = "/org/freedesktop/DBus"
 
 
 @pytest.fixture
@@ -40,7 +41,7 @@ def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         bus.terminate()
 
 
-def test_calls_on_a_real_bus(address: str) -> None:
+def test_bus_returns_values_from_a_real_daemon(address: str) -> None:
     """Booleans, lists, properties and dicts come back; an error reply leaves the connection usable."""
     bus = Bus(address)
     assert bus(SERVICE, PATH, f"{SERVICE}.NameHasOwner", SERVICE) is True
@@ -53,14 +54,14 @@ def test_calls_on_a_real_bus(address: str) -> None:
     bus.close()
 
 
-def test_a_missing_bus_is_an_os_error(tmp_path: Path) -> None:
-    """Most servers and containers."""
+def test_missing_bus_is_an_os_error(tmp_path: Path) -> None:
+    """Most servers and containers have no bus."""
     for address in (f"unix:path={tmp_path}/none", "autolaunch:scope=x", "unix:", ""):
         with pytest.raises(OSError):
             Bus(address)(SERVICE, PATH, f"{SERVICE}.ListNames")
 
 
-def test_a_metered_connection_is_read_from_a_service(address: str) -> None:
+def test_metered_connection_is_read_from_a_service(address: str) -> None:
     """A stand-in for NetworkManager replies with a variant, as the real one does. Asking must not start a service."""
     with open_dbus_connection(address, auth_timeout=20.0) as service:
         service.send_and_get_reply(message_bus.RequestName(NETWORK_MANAGER))
@@ -72,7 +73,8 @@ def test_a_metered_connection_is_read_from_a_service(address: str) -> None:
             requests.append(request)
             service.send(new_method_return(request, "v", (("u", 1),)))
 
-        thread, bus = threading.Thread(target=serve), Bus(address)
+        thread = threading.Thread(target=serve)
+        bus = Bus(address)
         thread.start()
         assert is_metered(bus) is True
         thread.join()
@@ -83,8 +85,8 @@ def test_a_metered_connection_is_read_from_a_service(address: str) -> None:
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("greeting", [b"", b"OK 1234\r\n", b"REJECTED EXTERNAL\r\n"], ids=["mute", "hung", "refusing"])
 @pytest.mark.posix("Unix sockets")
-def test_an_unusable_bus_is_given_up_for_a_while(tmp_path: Path, greeting: bytes) -> None:
-    """The supervisor must go on watching for key presses. jeepney alone would wait forever after the login."""
+def test_unusable_bus_times_out_and_backs_off(tmp_path: Path, greeting: bytes) -> None:
+    """The supervisor must keep watching for key presses, but jeepney would wait forever after authentication."""
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "bus"))
         server.listen()
@@ -95,9 +97,10 @@ def test_an_unusable_bus_is_given_up_for_a_while(tmp_path: Path, greeting: bytes
                 while client.recv(1024):
                     pass
 
-        thread, bus = threading.Thread(target=serve), Bus(f"unix:path={tmp_path}/bus")
+        thread = threading.Thread(target=serve)
+        bus = Bus(f"unix:path={tmp_path}/bus")
         thread.start()
         for expected in ("no reply over D-Bus", "a moment ago"):
             with pytest.raises(OSError, match=expected):
                 bus(SERVICE, PATH, f"{SERVICE}.ListNames")
-        thread.join()  # so the socket was closed
+        thread.join()  # returns only if the client has closed its socket
