@@ -40,7 +40,7 @@ class DeviceSync(LoopSteps):
         self._device, self._store = device, DeviceStore(device, seed)
         self.replica = Replica(self._store, seed, within_memory(policy, device.blocks * BLOCK))
         self.whole = StreamedModel(model, device, lambda: self.steps + self.replica.counts.exchanges, clock)
-        self._is_finite, self._ruled_at = True, steps
+        self._is_finite, self._rule_applied_at = True, steps
         self._reads, self._read_at_s = self._store.reads, -math.inf
 
     @property
@@ -57,7 +57,7 @@ class DeviceSync(LoopSteps):
         super().count()
         if self.steps >= self.period_ended_at + self.every or self.has_long_steps:
             self.period_ended_at = self.steps
-            self.news.set()
+            self.report_due.set()
 
     def sync_now(self, *, takes_x: bool = False) -> None:
         self._device.check()  # a mean may follow, which must read the tensors that the model has now
@@ -69,7 +69,7 @@ class DeviceSync(LoopSteps):
 
     def apply_rule(self) -> None:
         with self.lock:
-            steps, self._ruled_at = self.steps - self._ruled_at, self.steps
+            steps, self._rule_applied_at = self.steps - self._rule_applied_at, self.steps
             if steps and self._store.is_finite():
                 self.replica.policy.on_steps(self._store.rule_values, steps, self.progress_at(self.steps))
 

@@ -22,9 +22,9 @@ from gossip.protocol.newcomers.donating import DIFFERENCES_MAX, FOR_ONE_MAX
 # Until a member that has refused is asked again; it doubles up to the maximum. At a fixed pace, the refusals alone
 # could use up a small upload cap, and the member would never send a fragment.
 BUSY_S, BUSY_MAX_S = 0.1, 2.0
-RELINK_S = 3.0  # for the node to get its link back, with a member that cannot be dialed
-SILENT_S = 20.0  # until requests are repeated: a full queue drops messages
-QUEUE_S = 0.25  # a reply that takes longer ends the growth of the window: probes wait in the same queue
+RECONNECT_TIMEOUT_S = 3.0  # for the node to get its link back, with a member that cannot be dialed
+REPLY_TIMEOUT_S = 20.0  # until requests are repeated: a full queue drops messages
+SLOW_REPLY_S = 0.25  # a reply that takes longer ends the growth of the window: probes wait in the same queue
 NOTICE_EVERY_S = 10.0
 
 Endpoint = tuple[str, bytes]  # HOST:PORT, several with commas, or ""; public key
@@ -52,15 +52,15 @@ class Progress:
     ) -> None:
         self._notify, self._stalled_s, self._clock = notify, stalled_s, clock
         self._state: object = None
-        self._changed_at = self._told_at = clock()
+        self._changed_at = self._notified_at = clock()
 
-    def goes_on(self, state: object, notice: str) -> bool:
+    def should_continue(self, state: object, notice: str) -> bool:
         """False once `state` has stayed the same for `stalled_s`."""
         now = self._clock()
         if state != self._state:
             self._state, self._changed_at = state, now
-        if now > self._told_at + NOTICE_EVERY_S:
-            self._told_at = now
+        if now > self._notified_at + NOTICE_EVERY_S:
+            self._notified_at = now
             self._notify(notice)
         return now < self._changed_at + self._stalled_s
 
@@ -69,48 +69,48 @@ class Progress:
 class _Source:
     addresses: str  # "" once they were dialed
     missing: deque[int]
-    asked: dict[int, float] = field(default_factory=dict)  # when, by fragment
+    requested_at: dict[int, float] = field(default_factory=dict)  # when, by fragment
     window: int = 1
-    ask_at: float = 0.0  # infinite while it is dialed
-    busy_s: float = BUSY_S
+    next_request_at: float = 0.0  # infinite while it is dialed
+    backoff_s: float = BUSY_S
     lost_at: float = math.inf  # since when it has had neither a link nor an address to dial
 
-    def ask_again(self) -> None:
-        self.missing.extendleft(self.asked)
-        self.asked, self.window = {}, 1
+    def requeue_requests(self) -> None:
+        self.missing.extendleft(self.requested_at)
+        self.requested_at, self.window = {}, 1
 
 
 class Download:
     """Asks each member for the same fragments. clock: monotonic seconds."""
 
     def __init__(
-        self, routes: Routes, requests: Sequence[FragmentRequest], take: Take, clock: Callable[[], float]
+        self, routes: Routes, requests: Sequence[FragmentRequest], on_fragment: Take, clock: Callable[[], float]
     ) -> None:
-        self._routes, self._take, self._clock = routes, take, clock
+        self._routes, self._on_fragment, self._clock = routes, on_fragment, clock
         self._requests = {request.index: request for request in requests}
         self._window_max = DIFFERENCES_MAX if requests[0].start else FOR_ONE_MAX
         self._sources: dict[bytes, _Source] = {}
 
-    def run(self, peers: Sequence[Endpoint], goes_on: Callable[[], bool]) -> Iterator[None]:
-        """Until each member has sent all fragments or is lost, or `goes_on` returns False.
+    def run(self, peers: Sequence[Endpoint], should_continue: Callable[[], bool]) -> Iterator[None]:
+        """Until each member has sent all fragments or is lost, or `should_continue` returns False.
 
         Yields whenever it has nothing to do until more has arrived.
         """
         for number, (addresses, key) in enumerate(peers):
             self._sources[key] = source = _Source(addresses, deque(self._requests))
             source.missing.rotate(number * len(self._requests) // len(peers))  # if time is short, each part has some
-        while self._sources and goes_on():
+        while self._sources and should_continue():
             for key, source in self._sources.items():
-                self._ask(key, source)
+                self._send_requests(key, source)
             yield
             for event in self._routes.poll():
                 self._on_event(event)
 
-    def _ask(self, peer: bytes, source: _Source) -> None:
-        if (now := self._clock()) > min(source.asked.values(), default=now) + SILENT_S:
-            source.ask_again()
-        while source.missing and len(source.asked) < source.window and now >= source.ask_at:
-            source.asked[index := source.missing.popleft()] = now
+    def _send_requests(self, peer: bytes, source: _Source) -> None:
+        if (now := self._clock()) > min(source.requested_at.values(), default=now) + REPLY_TIMEOUT_S:
+            source.requeue_requests()
+        while source.missing and len(source.requested_at) < source.window and now >= source.next_request_at:
+            source.requested_at[index := source.missing.popleft()] = now
             self._routes.request(peer, self._requests[index])
 
     def _on_event(self, event: Reply | WireEvent) -> None:
@@ -118,38 +118,40 @@ class Download:
             return
         source = self._sources[event.peer]
         if isinstance(event, LinkUp):
-            source.ask_at = 0.0
+            source.next_request_at = 0.0
         elif isinstance(event, Reply):
             self._on_reply(event, source)
         elif source.addresses:
-            source.ask_again()
+            source.requeue_requests()
             self._routes.dial(event.peer, source.addresses)
-            source.addresses, source.ask_at = "", math.inf
-        elif isinstance(event, LinkRefused) or source.ask_at < math.inf:  # else news of the link that was lost before
-            source.ask_again()
-            source.ask_at, source.lost_at = self._clock() + BUSY_S, min(source.lost_at, self._clock())
-            if self._clock() > source.lost_at + RELINK_S:
+            source.addresses, source.next_request_at = "", math.inf
+        elif (
+            isinstance(event, LinkRefused) or source.next_request_at < math.inf
+        ):  # else news of the link that was lost before
+            source.requeue_requests()
+            source.next_request_at, source.lost_at = self._clock() + BUSY_S, min(source.lost_at, self._clock())
+            if self._clock() > source.lost_at + RECONNECT_TIMEOUT_S:
                 del self._sources[event.peer]
 
     def _on_reply(self, reply: Reply, source: _Source) -> None:
-        if (asked_at := source.asked.pop(reply.number, None)) is None:
+        if (asked_at := source.requested_at.pop(reply.number, None)) is None:
             return
         now, source.lost_at = self._clock(), math.inf
-        is_quick = reply.refusal is None and now < asked_at + QUEUE_S
+        is_quick = reply.refusal is None and now < asked_at + SLOW_REPLY_S
         source.window = min(self._window_max, source.window + 1) if is_quick else max(2, source.window - 1)
         if reply.refusal == "NO_SUCH_FRAGMENT":
             del self._sources[reply.peer]
             return
         if reply.refusal is not None:
             source.missing.appendleft(reply.number)
-            if now >= source.ask_at:  # else it belongs to the same window as the last one
-                source.ask_at, source.busy_s = now + source.busy_s, min(BUSY_MAX_S, 2 * source.busy_s)
+            if now >= source.next_request_at:  # else it belongs to the same window as the last one
+                source.next_request_at, source.backoff_s = now + source.backoff_s, min(BUSY_MAX_S, 2 * source.backoff_s)
             return
-        source.busy_s = BUSY_S
+        source.backoff_s = BUSY_S
         try:
-            self._take(reply.peer, reply.number, reply.body)
+            self._on_fragment(reply.peer, reply.number, reply.body)
         except PeerError:
             source.missing.clear()
-            source.asked.clear()
-        if not (source.missing or source.asked):
+            source.requested_at.clear()
+        if not (source.missing or source.requested_at):
             del self._sources[reply.peer]

@@ -16,10 +16,10 @@ import numpy as np
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
 FLOATS = "floating-point numbers"  # the `storage` of a tensor that is not quantized
-USERS = "same"  # the setting that holds `join(same=...)`
+SAME_PREFIX = "same"  # the setting that holds `join(same=...)`
 PROJECTIONS = 4  # of each segment of a tensor
 TOLERANCE = 0.01  # of a segment's norm: rounding to bfloat16 moves it by 0.002, and one other row of 256 by 0.09
-NAMED_MAX, SHOWN_CHARS = 6, 60  # differences in a message; of a value
+LISTED_MAX, VALUE_CHARS_MAX = 6, 60  # differences in a message; of a value
 
 
 class FrozenTensor(msgspec.Struct, frozen=True, array_like=True):
@@ -32,10 +32,10 @@ class FrozenTensor(msgspec.Struct, frozen=True, array_like=True):
         """Whether both have the same values, but for rounding."""
         if len(self.sketch) != len(other.sketch):
             return False
-        ours, theirs = (np.frombuffer(each.sketch, "<f4").reshape(-1, 1 + PROJECTIONS) for each in (self, other))
+        local, remote = (np.frombuffer(tensor.sketch, "<f4").reshape(-1, 1 + PROJECTIONS) for tensor in (self, other))
         with np.errstate(all="ignore"):
-            distances = np.sqrt(np.square(ours - theirs)[:, 1:].mean(1))
-        return bool((distances <= TOLERANCE * ours[:, 0]).all())
+            distances = np.sqrt(np.square(local - remote)[:, 1:].mean(1))
+        return bool((distances <= TOLERANCE * local[:, 0]).all())
 
 
 class Fingerprint(msgspec.Struct, frozen=True):
@@ -63,53 +63,55 @@ class Fingerprint(msgspec.Struct, frozen=True):
         except (msgspec.DecodeError, ValueError, RecursionError):
             return None
 
-    def difference(self, theirs: Fingerprint) -> str:
+    def difference(self, remote: Fingerprint) -> str:
         """Say how the swarm's model differs from ours, and what to do; "" if it does not."""
-        if settings := list(self._differing_settings(theirs)):
-            return f"{_listed(settings, '; ')}. The same weights would mean something else here: use the swarm's values"
-        pairs = {name: (own, theirs.frozen[name]) for name, own in self.frozen.items() if name in theirs.frozen}
-        for name, (own, other) in pairs.items():
-            if own.storage != other.storage:
+        if settings := list(self._differing_settings(remote)):
+            return f"{_format_list(settings, '; ')}. The same weights would mean something else here: use the swarm's values"
+        pairs = {name: (tensor, remote.frozen[name]) for name, tensor in self.frozen.items() if name in remote.frozen}
+        for name, (tensor, peer_tensor) in pairs.items():
+            if tensor.storage != peer_tensor.storage:
                 return (
-                    f"ours keeps the frozen {name} as {_shown(own.storage)}, the swarm's as {_shown(other.storage)}. "
+                    f"ours keeps the frozen {name} as {_format_value(tensor.storage)}, the swarm's as {_format_value(peer_tensor.storage)}. "
                     "Load the model with the same quantization as the others"
                 )
-        if names := [name for name, (own, other) in pairs.items() if not own.is_near(other)]:
+        if names := [name for name, (tensor, peer_tensor) in pairs.items() if not tensor.is_near(peer_tensor)]:
             is_quantized = self.frozen[names[0]].storage != FLOATS
             advice = "quantize them from the same dtype" if is_quantized else "draw new ones with the same seed"
             return (
-                f"ours has frozen parameters with other values: {_listed(names, ', ')}. Load the same weights as the "
+                f"ours has frozen parameters with other values: {_format_list(names, ', ')}. Load the same weights as the "
                 f"others, and {advice}"
             )
         return ""
 
-    def uncompared(self, theirs: Fingerprint) -> list[str]:
+    def unmatched_keys(self, remote: Fingerprint) -> list[str]:
         """The keys of `join(same=...)` that only one of both has passed."""
-        return sorted(name for name in self.settings.keys() ^ theirs.settings.keys() if name.startswith(f"{USERS}["))
+        return sorted(
+            name for name in self.settings.keys() ^ remote.settings.keys() if name.startswith(f"{SAME_PREFIX}[")
+        )
 
-    def _differing_settings(self, theirs: Fingerprint) -> Iterator[str]:
+    def _differing_settings(self, remote: Fingerprint) -> Iterator[str]:
         for name, value in self.settings.items():
-            if name in theirs.settings and value != theirs.settings[name]:
-                yield _first_difference(name, value, theirs.settings[name])
+            if name in remote.settings and value != remote.settings[name]:
+                yield _first_difference(name, value, remote.settings[name])
 
 
-def _first_difference(name: str, ours: Any, theirs: Any) -> str:
+def _first_difference(name: str, local: Any, remote: Any) -> str:
     """Of two unequal JSON values."""
-    if isinstance(ours, list) and isinstance(theirs, list):
-        ours, theirs = dict(enumerate(ours)), dict(enumerate(theirs))
-    if not (isinstance(ours, dict) and isinstance(theirs, dict)):
-        return f"{name} is {_shown(ours)} here, and {_shown(theirs)} in the swarm"
-    key = next(key for key in ours | theirs if ours.get(key, ...) != theirs.get(key, ...))
-    return _first_difference(f"{name}[{_shown(key)}]", ours.get(key, ...), theirs.get(key, ...))
+    if isinstance(local, list) and isinstance(remote, list):
+        local, remote = dict(enumerate(local)), dict(enumerate(remote))
+    if not (isinstance(local, dict) and isinstance(remote, dict)):
+        return f"{name} is {_format_value(local)} here, and {_format_value(remote)} in the swarm"
+    key = next(key for key in local | remote if local.get(key, ...) != remote.get(key, ...))
+    return _first_difference(f"{name}[{_format_value(key)}]", local.get(key, ...), remote.get(key, ...))
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     """A short, printable form: the value may come from another member."""
     text = "missing" if value is ... else json.dumps(value, ensure_ascii=False, default=repr, skipkeys=True)
     text = "".join(filter(str.isprintable, text))
-    return text if len(text) <= SHOWN_CHARS else f"{text[:SHOWN_CHARS]}..."
+    return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}..."
 
 
-def _listed(items: Sequence[str], separator: str) -> str:
-    more = f" and {len(items) - NAMED_MAX} more" if len(items) > NAMED_MAX else ""
-    return separator.join(items[:NAMED_MAX]) + more
+def _format_list(items: Sequence[str], separator: str) -> str:
+    more = f" and {len(items) - LISTED_MAX} more" if len(items) > LISTED_MAX else ""
+    return separator.join(items[:LISTED_MAX]) + more

@@ -22,15 +22,15 @@ DIGEST = "frozen parameters "  # begins the last line of a model's description, 
 class FrozenPart:
     """Masks have a bit for each of these tensors, or for each few of them where they are very many.
 
-    unfrozen: those that are exchanged. possible: those that can be. thawed: returns the others that are trained now.
+    unfrozen: those that are exchanged. possible: those that can be. newly_trained: returns the others that are trained now.
     sketch: of all that are not exchanged. has_unstable_digest: it may differ between equal models, as after rounding
     to float16, or quantization.
     names: of these.
     """
 
     unfrozen: int = 0
-    possible: int = 0
-    thawed: Callable[[], int] = lambda: 0
+    full_mask: int = 0
+    newly_trained: Callable[[], int] = lambda: 0
     sketch: bytes = b""
     has_unstable_digest: bool = False
     names: Sequence[str] = ()
@@ -45,22 +45,24 @@ class FrozenPart:
         sketch = bytes([self.has_unstable_digest]) + self.sketch if self.sketch else b""
         return {"unfrozen": mask_bytes(self.unfrozen), "frozen_sketch": sketch}
 
-    def has_layout_of(self, other: Status) -> bool:
+    def has_same_layout(self, other: Status) -> bool:
         """Whether that member's vector has the same layout."""
         return other.unfrozen == mask_bytes(self.unfrozen)
 
-    def wanted(self, others: Sequence[Status]) -> int:
+    def merged_mask(self, others: Sequence[Status]) -> int:
         """The mask of all that this member or another one exchanges."""
-        found = self.unfrozen
+        mask = self.unfrozen
         for other in others:
-            found |= int.from_bytes(other.unfrozen, "little") & self.possible
-        return found
+            mask |= int.from_bytes(other.unfrozen, "little") & self.full_mask
+        return mask
 
     def matches_by_sketch(self, others: Sequence[Status]) -> bool:
         """Whether these are the swarm's parameters, though they are not described as they were when it began."""
-        sketches = [other.frozen_sketch for other in others if self.has_layout_of(other)]
-        has_reason = bool(self.unfrozen) or self.has_unstable_digest or any(each.startswith(b"\1") for each in sketches)
-        return has_reason and (not sketches or any(are_near(self.sketch, each[1:]) for each in sketches))
+        sketches = [other.frozen_sketch for other in others if self.has_same_layout(other)]
+        digest_may_differ = (
+            bool(self.unfrozen) or self.has_unstable_digest or any(sketch.startswith(b"\1") for sketch in sketches)
+        )
+        return digest_may_differ and (not sketches or any(are_near(self.sketch, sketch[1:]) for sketch in sketches))
 
 
 def mask_bytes(mask: int) -> bytes:

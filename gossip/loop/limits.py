@@ -2,7 +2,7 @@
 
 class       exchanges work on                   transfers                           the run ends
 small       a copy, synced in one go            8 bits                              with exchanges
-medium      a copy, synced piece by piece       differences from starting weights   by download, in a small swarm
+medium      a copy, synced bucket by bucket       differences from starting weights   by download, in a small swarm
 streamed    the tensors themselves              coarse differences                  by download
 """
 

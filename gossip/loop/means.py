@@ -27,7 +27,7 @@ from gossip.protocol.node import Node
 from gossip.transfer.files import Bodies
 from gossip.transfer.transfer import ModelTransfer
 
-ASKED_MAX = 8  # members whose models make a mean: with more, it hardly changes
+MEAN_MODELS_MAX = 8  # members whose models make a mean: with more, it hardly changes
 STALLED_S, STALLED_STEPS = 120.0, 10  # without progress: another member may be in a long step, or evaluate its model
 POLL_S = 0.1
 
@@ -56,17 +56,21 @@ class Peers(Protocol):
     def set_status(self, **fields: Any) -> None: ...
     def end_run(self) -> Waits[bool]: ...
     def download(
-        self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
+        self,
+        members: Sequence[bytes],
+        requests: Sequence[FragmentRequest],
+        on_fragment: Take,
+        should_continue: Callable[[], bool],
     ) -> Waits[None]: ...
 
 
 def statuses_of(node: Node, or_gone: bool) -> dict[bytes, Status]:
     """By key, of the other members that have a model, the linked ones first. or_gone: of all that the node knows."""
-    members = sorted(node.membership.members.values(), key=lambda each: each.key not in node.links.up)
-    return {each.key: each.status for each in members if or_gone or is_trained(each)}
+    members = sorted(node.membership.members.values(), key=lambda member: member.key not in node.links.up)
+    return {member.key: member.status for member in members if or_gone or is_trained(member)}
 
 
-def ignored_among(statuses: dict[bytes, Status]) -> set[bytes]:
+def ignored_members(statuses: dict[bytes, Status]) -> set[bytes]:
     """The members that count in no mean; none if that would be all."""
     ignored = {
         key
@@ -88,27 +92,27 @@ def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_
     """See `LoopMember.mean`. For the user's thread, in real time."""
     deadline, requests = sync.clock() + within_s, transfer.requests(Purpose.MEAN)
     others, own_status = peers.statuses(), peers.own_status()
-    ignored = ignored_among(others | {peers.key: own_status}) | set(filter(own_status.is_ignoring, others))
-    if not (members := [key for key in others if key not in ignored][:ASKED_MAX]):
+    ignored = ignored_members(others | {peers.key: own_status}) | set(filter(own_status.is_ignoring, others))
+    if not (members := [key for key in others if key not in ignored][:MEAN_MODELS_MAX]):
         yield MeanCounts(1, len(others))
         return
 
-    def take(member: bytes, index: int, body: bytes) -> None:
+    def on_fragment(member: bytes, index: int, body: bytes) -> None:
         transfer.decode(index, body)
         bodies.put(member, index, body)
 
     # Our model is set aside first, so that members who ask for it meanwhile get it from the copy.
-    with closing(transfer.new_bodies()) as bodies, sync.whole.set_aside() as own:
-        wait_for(peers.download(members, requests, take, lambda: sync.clock() < deadline))
-        whole = [key for key in members if bodies.count(key) == len(requests)]
-        ignored.update(transfer.outliers_among(bodies, whole, {peers.key: own}))
-        whole = [key for key in whole if key not in ignored]
-        if not whole:  # our own model has to fill in what has not arrived
+    with closing(transfer.new_bodies()) as bodies, sync.whole.set_aside() as read_local:
+        wait_for(peers.download(members, requests, on_fragment, lambda: sync.clock() < deadline))
+        complete = [key for key in members if bodies.count(key) == len(requests)]
+        ignored.update(transfer.outliers_among(bodies, complete, {peers.key: read_local}))
+        complete = [key for key in complete if key not in ignored]
+        if not complete:  # our own model has to fill in what has not arrived
             ignored.discard(peers.key)
-        has_own = peers.key not in ignored
+        includes_local = peers.key not in ignored
         members = [key for key in members if key not in ignored]
-        sync.whole.write(transfer.mean_of(bodies, members, own if has_own else None))
-        yield MeanCounts(len(whole) + int(has_own), len(ignored))
+        sync.whole.write(transfer.mean_of(bodies, members, read_local if includes_local else None))
+        yield MeanCounts(len(complete) + int(includes_local), len(ignored))
 
 
 class FinalMean:
@@ -128,64 +132,70 @@ class FinalMean:
                 transfer.on_final_model()
                 yield from self._wait("to stop training", lambda status: status.phase == Phase.SETTLING)
                 others = peers.statuses()
-                made = {key: status.step for key, status in others.items()} | {peers.key: sync.steps}
-                ignored = ignored_among(others | {peers.key: peers.own_status()})
-                sources = [key for key in made if made[key] and key not in ignored]
-                sources = sorted(sources, key=lambda key: (-made[key], key))[:ASKED_MAX]
+                steps_by_member = {key: status.step for key, status in others.items()} | {peers.key: sync.steps}
+                ignored = ignored_members(others | {peers.key: peers.own_status()})
+                sources = [key for key in steps_by_member if steps_by_member[key] and key not in ignored]
+                sources = sorted(sources, key=lambda key: (-steps_by_member[key], key))[:MEAN_MODELS_MAX]
                 if others:
                     yield from self._gather(bodies, sources)
-                whole = sorted(key for key in sources if bodies.count(key) == len(self._requests))
-                for key in transfer.outliers_among(bodies, whole, {}):
-                    whose = "this member" if key == peers.key else f"member {key.hex()[:8]}"
-                    peers.notify(f"the final mean leaves out the model of {whose}, which is far from the others'")
-                    whole.remove(key)
+                complete = sorted(key for key in sources if bodies.count(key) == len(self._requests))
+                for key in transfer.outliers_among(bodies, complete, {}):
+                    member_name = "this member" if key == peers.key else f"member {key.hex()[:8]}"
+                    peers.notify(f"the final mean leaves out the model of {member_name}, which is far from the others'")
+                    complete.remove(key)
                     sources.remove(key)
-                digest = hashlib.sha256(b"".join(whole)).digest()[:START_DIGEST_BYTES]
+                digest = hashlib.sha256(b"".join(complete)).digest()[:START_DIGEST_BYTES]
                 peers.set_status(final_mean=digest)
                 yield from self._wait("to get the mean", lambda status: bool(status.final_mean))
-                last = peers.statuses(or_gone=True)
+                final_statuses = peers.statuses(or_gone=True)
                 yield from peers.end_run()  # first: nobody may be sent the mean as our own model
-            others |= {key: status for key, status in last.items() if status.final_mean}  # they have not waited for us
-            differing = sum(not whole or key not in last or last[key].final_mean != digest for key in others)
-            if has_mean := bool(whole) and not (differing and whole == [peers.key]):
-                sync.whole.write(transfer.mean_of(bodies, whole))
+            others |= {
+                key: status for key, status in final_statuses.items() if status.final_mean
+            }  # they have not waited for us
+            differing = sum(
+                not complete or key not in final_statuses or final_statuses[key].final_mean != digest for key in others
+            )
+            if has_mean := bool(complete) and not (differing and complete == [peers.key]):
+                sync.whole.write(transfer.mean_of(bodies, complete))
             else:
                 sync.sync_now()  # members of version 0.4.0 end with exchanges
-        if not differing and others and len(whole) < len(sources):
-            peers.notify(f"the final mean has only {len(whole)} of {len(sources)} members' models")
+        if not differing and others and len(complete) < len(sources):
+            peers.notify(f"the final mean has only {len(complete)} of {len(sources)} members' models")
         if differing:
-            held = f"the mean of {len(whole)} of {len(sources)} models" if has_mean else "its own model"
+            outcome = f"the mean of {len(complete)} of {len(sources)} models" if has_mean else "its own model"
             warnings.warn(
-                f"the final averaging is incomplete: this member has {held}, and {differing} of the other "
+                f"the final averaging is incomplete: this member has {outcome}, and {differing} of the other "
                 f"{len(others)} may have a different one. Members have left, could not be reached, stayed in their "
                 "`with` block, or need a newer gossip. To have one model, copy one member's to the others",
                 stacklevel=6,
             )
 
     def _gather(self, bodies: Bodies, sources: list[bytes]) -> Waits[None]:
-        own, others, taken = self._peers.key, [key for key in sources if key != self._peers.key], 0
+        local_key, others, received = self._peers.key, [key for key in sources if key != self._peers.key], 0
 
-        def take(member: bytes, index: int, body: bytes) -> None:
-            nonlocal taken
+        def on_fragment(member: bytes, index: int, body: bytes) -> None:
+            nonlocal received
             if not is_difference(body):
                 raise malformed("a fragment in 8 bits, which would round away what was learnt")
             self._transfer.decode(index, body)
             bodies.put(member, index, body)
-            taken += 1
+            received += 1
 
-        def goes_on() -> bool:
-            share = taken / len(others) / len(self._requests)
+        def should_continue() -> bool:
+            share = received / len(others) / len(self._requests)
             notice = f"{share:.0%} of the others' updates are here" if share else "waiting for the others' loops to end"
-            return self._progress.goes_on(share, f"final averaging: {notice}")
+            return self._progress.should_continue(share, f"final averaging: {notice}")
 
-        yield from self._peers.download(others, self._requests, take, goes_on)
-        for request in self._requests if own in sources else ():
+        yield from self._peers.download(others, self._requests, on_fragment, should_continue)
+        for request in self._requests if local_key in sources else ():
             if (encoded := self._transfer.encode(request)) is not None:
-                bodies.put(own, request.index, encoded.body)
+                bodies.put(local_key, request.index, encoded.body)
 
-    def _wait(self, what: str, is_done: Callable[[Status], bool]) -> Waits[None]:
-        while late := [status for status in self._peers.statuses().values() if not is_done(status)]:
-            state = what, len(late), self._transfer.served, late[0].bytes_received >> 21
-            if not self._progress.goes_on(state, f"final averaging: waiting for {len(late)} of the members {what}"):
+    def _wait(self, activity: str, is_done: Callable[[Status], bool]) -> Waits[None]:
+        while pending := [status for status in self._peers.statuses().values() if not is_done(status)]:
+            state = activity, len(pending), self._transfer.served, pending[0].bytes_received >> 21
+            if not self._progress.should_continue(
+                state, f"final averaging: waiting for {len(pending)} of the members {activity}"
+            ):
                 return
             yield POLL_S

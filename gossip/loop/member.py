@@ -21,22 +21,24 @@ import msgspec
 from gossip.errors import GossipError, NetworkError, SpecError
 from gossip.loop.downloads import Progress
 from gossip.loop.fingerprint import Fingerprint
-from gossip.loop.means import ASKED_MAX as MODELS_ASKED_MAX
-from gossip.loop.means import Waits, wait_for
-from gossip.loop.node import BackgroundNode, LoopOptions, OtherModelError
-from gossip.loop.resuming import member_before
+from gossip.loop.means import MEAN_MODELS_MAX, Waits, wait_for
+from gossip.loop.node import BackgroundNode, LoopOptions, ModelMismatchError
+from gossip.loop.resuming import find_resumable_member
 from gossip.loop.saved_member import SavedMember
 from gossip.loop.trainer import LoopTrainer
-from gossip.loop.user_model import UserModel, without_outside
+from gossip.loop.user_model import UserModel, without_external_tensors
 from gossip.mixing.config import PolicyConfig
 from gossip.mixing.warmup import warm_up
 from gossip.protocol.interface.messages import FragmentRequest, fingerprint_index
 from gossip.runs import RunLock
 from gossip.spec.experiment import Experiment, from_canonical, from_table
 
-STATE_WITHIN_S = 600.0  # for the next fragment of the swarm's model
+FRAGMENT_TIMEOUT_S = 600.0  # for the next fragment of the swarm's model
 MEAN_WITHIN_S = 30.0  # for others' models to arrive
-FINGERPRINT_S, FINGERPRINTS_ASKED = 60.0, 3  # for a fingerprint, which may wait behind fragments; of so many members
+FINGERPRINT_TIMEOUT_S, FINGERPRINTS_ASKED = (
+    60.0,
+    3,
+)  # for a fingerprint, which may wait behind fragments; of so many members
 LAST_COUNT_S = 1.0  # for the last steps to be counted
 COUNT_SHARE = 0.04  # of a long step, that the loop may wait until it is counted
 LOSS_EVERY_S = 1.0  # reading a loss may wait for a GPU
@@ -73,7 +75,7 @@ class LoopMember:
         options: LoopOptions,
         steps: int,
         name: str,
-        before: SavedMember | None = None,
+        previous_member: SavedMember | None = None,
         scaling: str = "none",
     ) -> None:
         """steps, name, scaling: of a new swarm. before: as which this very model has left a swarm. Raises GossipError.
@@ -88,26 +90,30 @@ class LoopMember:
         machine = {"listen": options.listen, "advertise": options.advertise, "upload": options.upload}
         warm_up()
         self._experiment, lock = loop_experiment(model, steps, name, scaling, **machine), None
-        loaded, options = options.progress, replace(options, progress=None)
+        loaded_progress, options = options.progress, replace(options, progress=None)
         if options.past is None:
-            found = member_before(options, self._experiment, lambda names: model.remade(names, 0) is not None)
-            if found is not None:
-                past, lock = found
-                if before is not None and before.node_key == past.node_key:
-                    past = before  # with the notes that belong to the model as it is
-                options = replace(options, past=past if loaded is None else loaded.given_to(past))
-            elif loaded is not None and before is None and not (options.ticket or options.fresh):
-                options = replace(options, progress=loaded.for_new_swarm(self._experiment))
+            resumable = find_resumable_member(
+                options, self._experiment, lambda names: model.with_layout(names, 0) is not None
+            )
+            if resumable is not None:
+                past, lock = resumable
+                if previous_member is not None and previous_member.node_key == past.node_key:
+                    past = previous_member  # with the notes that belong to the model as it is
+                options = replace(options, past=past if loaded_progress is None else loaded_progress.applied_to(past))
+            elif loaded_progress is not None and previous_member is None and not (options.ticket or options.fresh):
+                options = replace(options, progress=loaded_progress.for_new_swarm(self._experiment))
                 if options.progress is not None:
                     options.on_notice("a new swarm continues from the checkpoint's progress; fresh=True starts at 0")
-        self.left_as: SavedMember | None = None  # who comes back if this model joins again; None after the run's end
+        self.saved_on_exit: SavedMember | None = (
+            None  # who comes back if this model joins again; None after the run's end
+        )
         self._next_loss_at = 0.0
         self._process, self._thread = os.getpid(), threading.get_ident()
-        self._asked, self._is_alone = 0, False
+        self._polls_since_step, self._is_alone = 0, False
         self._has_compared = False
         self._join(model, options, lock)
         try:
-            self._check_frozen(model.names)
+            self._check_model_matches_swarm(model.names)
             if scaling == "members" and not self.scales_rate:
                 warnings.warn('scaling="members" has no effect: this swarm was begun without it', stacklevel=4)
             self._sync.sync_now()
@@ -119,55 +125,55 @@ class LoopMember:
         self._node.stop("it could not join")
         self._trainer.close()
 
-    def _check_frozen(self, names: tuple[str, ...]) -> None:
-        """Raises OtherModelError unless settings and frozen values are the swarm's. names: the model's description."""
+    def _check_model_matches_swarm(self, names: tuple[str, ...]) -> None:
+        """Raises ModelMismatchError unless settings and frozen values are the swarm's. names: the model's description."""
         self._compare_fingerprints(names)
-        is_same = self._model.names in (names, without_outside(names))
+        is_same = self._model.names in (names, without_external_tensors(names))
         if not is_same and not self._model.frozen.matches_by_sketch(self._node.others):
-            raise OtherModelError(names, self._model.names)
+            raise ModelMismatchError(names, self._model.names)
 
     def _may_change_model(self, names: tuple[str, ...]) -> bool:
-        """Whether the node's jobs may be done while it joins. Raises as `_check_frozen` does.
+        """Whether the node's jobs may be done while it joins. Raises as `_check_model_matches_swarm` does.
 
         Jobs write to a streamed model's tensors, and a model that is refused must stay as it was.
         """
         frozen, others = self._model.frozen, self._node.others
         if not (others or self._trainer.transfer.is_loading):
             return True
-        if frozen.wanted(others) != frozen.unfrozen:  # sketches can be compared once the node has started again
+        if frozen.merged_mask(others) != frozen.unfrozen:  # sketches can be compared once the node has started again
             return False
-        self._check_frozen(names)
+        self._check_model_matches_swarm(names)
         return True
 
     def _compare_fingerprints(self, names: tuple[str, ...]) -> None:
-        """Once a member with our layout is known, raise OtherModelError if its model means something else."""
-        ours = self._options.fingerprint
+        """Once a member with our layout is known, raise ModelMismatchError if its model means something else."""
+        local = self._options.fingerprint
         if self._has_compared or not (members := list(self._node.statuses())):
             return
         self._has_compared = True
-        if not (others := self._fingerprints_of(members[:FINGERPRINTS_ASKED])):
+        if not (others := self._fetch_fingerprints(members[:FINGERPRINTS_ASKED])):
             self._node.notify("no member has sent its model's settings, so they were not compared; 0.5.0 sends none")
-        elif difference := next(filter(None, map(ours.difference, others)), ""):
-            raise OtherModelError(names, names, difference)
-        elif uncompared := max(map(ours.uncompared, others)):
-            self._node.notify(f"not compared with all members, because only some pass it to join: {uncompared}")
+        elif difference := next(filter(None, map(local.difference, others)), ""):
+            raise ModelMismatchError(names, names, difference)
+        elif unmatched := max(map(local.unmatched_keys, others)):
+            self._node.notify(f"not compared with all members, because only some pass it to join: {unmatched}")
 
-    def _fingerprints_of(self, members: list[bytes]) -> list[Fingerprint]:
+    def _fetch_fingerprints(self, members: list[bytes]) -> list[Fingerprint]:
         """Those that arrive until one of them has all our keys of `same`."""
-        arrived: list[Fingerprint] = []
-        ours, deadline = self._options.fingerprint, time.perf_counter() + FINGERPRINT_S
+        fingerprints: list[Fingerprint] = []
+        local, deadline = self._options.fingerprint, time.perf_counter() + FINGERPRINT_TIMEOUT_S
 
-        def take(member: bytes, index: int, body: bytes) -> None:
-            if (theirs := Fingerprint.decode(body)) is not None:
-                arrived.append(theirs)
+        def on_fragment(member: bytes, index: int, body: bytes) -> None:
+            if (remote := Fingerprint.decode(body)) is not None:
+                fingerprints.append(remote)
 
-        def goes_on() -> bool:
+        def should_continue() -> bool:
             has_time = time.perf_counter() < deadline and not self._node.has_ended.is_set()
-            return has_time and all(map(ours.uncompared, arrived))
+            return has_time and all(map(local.unmatched_keys, fingerprints))
 
         request = FragmentRequest(fingerprint_index(self._trainer.replica.fragments))
-        wait_for(self._node.download(members, [request], take, goes_on))
-        return arrived
+        wait_for(self._node.download(members, [request], on_fragment, should_continue))
+        return fingerprints
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
         """Enter the swarm. Where it describes other parameters as frozen than the model has, go by its description."""
@@ -175,15 +181,15 @@ class LoopMember:
         if (past := options.past) is not None:
             names, unfrozen = from_canonical(past.experiment.encode()).model.torch, int(past.unfrozen, 16)
             if names and (names, unfrozen) != (model.names, 0):
-                model = model.remade(names, unfrozen) or model
+                model = model.with_layout(names, unfrozen) or model
         try:
-            self._enter(model, options, lock, may_begin)
-        except OtherModelError as error:
-            if error.names == model.names or (remade := model.remade(error.names, 0)) is None:
+            self._start_and_wait(model, options, lock, may_begin)
+        except ModelMismatchError as error:
+            if error.names == model.names or (rebuilt := model.with_layout(error.names, 0)) is None:
                 raise
-            self._enter(remade, options, None, may_begin)
+            self._start_and_wait(rebuilt, options, None, may_begin)
 
-    def _enter(
+    def _start_and_wait(
         self,
         model: UserModel,
         options: LoopOptions,
@@ -194,7 +200,7 @@ class LoopMember:
 
         may_begin: see `LoopSteps.do_jobs`.
         """
-        progress, has_state = Progress(options.on_notice, STATE_WITHIN_S), bool(options.past and options.past.notes)
+        progress, has_state = Progress(options.on_notice, FRAGMENT_TIMEOUT_S), bool(options.past and options.past.notes)
         self._start(model, options, lock)
         try:
             while True:
@@ -207,58 +213,60 @@ class LoopMember:
                     self._node.refresh()  # a schedule asks for the progress before the first step
                 if self._node.unfrozen != self._model.frozen.unfrozen and (past := self.saved()) is not None:
                     past = past if has_state else msgspec.structs.replace(past, notes={})
-                    self._start(self._stop_for(self._node.unfrozen), replace(options, past=past))
+                    self._start(self._stop_for_unfreezing(self._node.unfrozen), replace(options, past=past))
                 elif is_ready:
                     return
-                elif not progress.goes_on(share := self._node.received, f"{share:.0%} of the swarm's model is here"):
-                    raise NetworkError(f"nothing of the swarm's model has come for {STATE_WITHIN_S:.0f} s")
+                elif not progress.should_continue(
+                    share := self._node.received, f"{share:.0%} of the swarm's model is here"
+                ):
+                    raise NetworkError(f"nothing of the swarm's model has come for {FRAGMENT_TIMEOUT_S:.0f} s")
         except BaseException:  # Ctrl-C too: nobody holds the member that would end it
             self._abort_join()
             raise
 
     def _start(self, model: UserModel, options: LoopOptions, lock: RunLock | None = None) -> None:
-        described = msgspec.structs.replace(self._experiment.model, torch=model.names)
+        model_spec = msgspec.structs.replace(self._experiment.model, torch=model.names)
         self._model, self._options = model, options
         steps = saved.steps if (saved := options.past or options.progress) else 0
         self._trainer = LoopTrainer(model, secrets.randbits(63), steps, PolicyConfig(rule=options.rule))
         self._sync = self._trainer.sync
         self._trainer.policy.restore(options.past.policy if options.past else {})
         self._node = BackgroundNode(
-            self._trainer, msgspec.structs.replace(self._experiment, model=described), options, lock
+            self._trainer, msgspec.structs.replace(self._experiment, model=model_spec), options, lock
         )
         self._same_layout_at = time.perf_counter()
 
-    def _stop_for(self, unfrozen: int) -> UserModel:
+    def _stop_for_unfreezing(self, unfrozen: int) -> UserModel:
         """End the node. Returns the model with these parameters too, for the next one."""
         self._node.stop_to_restart()
         self._trainer.close()
-        model = self._model.remade(self._model.names, unfrozen)
+        model = self._model.with_layout(self._model.names, unfrozen)
         assert model is not None
         return model
 
     def _follow_unfreezing(self) -> None:
         """Exchange the parameters too that this member or another one has unfrozen: see frozen_part.py."""
         frozen = self._model.frozen
-        if not frozen.possible or self._node.is_over:
+        if not frozen.full_mask or self._node.is_over:
             return
-        unfrozen = self._node.unfrozen | frozen.thawed()
+        unfrozen = self._node.unfrozen | frozen.newly_trained()
         if unfrozen == frozen.unfrozen:
             self._warn_of_other_layouts()
             return
-        self._count_the_last_steps()
+        self._flush_step_count()
         if self._node.is_over or not self._sync.may_step.is_set() or (past := self.saved()) is None:
             return
-        before = self._trainer
-        before.sync.leave(is_sound=True)
-        model = self._stop_for(unfrozen)
-        before.sync.sync_now()
-        self._enter(model, replace(self._options, past=past, ticket=""))
-        self._trainer.loss, self._trainer.accuracy = before.loss, before.accuracy
+        old_trainer = self._trainer
+        old_trainer.sync.leave(is_consistent=True)
+        model = self._stop_for_unfreezing(unfrozen)
+        old_trainer.sync.sync_now()
+        self._start_and_wait(model, replace(self._options, past=past, ticket=""))
+        self._trainer.loss, self._trainer.accuracy = old_trainer.loss, old_trainer.accuracy
         self._sync.sync_now()
 
     def _warn_of_other_layouts(self) -> None:
         frozen, now = self._model.frozen, time.perf_counter()
-        if not frozen.unfrozen or all(map(frozen.has_layout_of, self._node.others)):
+        if not frozen.unfrozen or all(map(frozen.has_same_layout, self._node.others)):
             self._same_layout_at = max(self._same_layout_at, now)
         elif now > self._same_layout_at + OTHER_LAYOUT_S:
             self._same_layout_at = math.inf
@@ -324,8 +332,8 @@ class LoopMember:
         """
         self._raise_failure()
         self._serve_downloads()
-        self._asked += 1
-        if self._asked > ASKED_MAX:
+        self._polls_since_step += 1
+        if self._polls_since_step > ASKED_MAX:
             raise GossipError(
                 f"the loop has asked {ASKED_MAX:,} times whether the run is over, and has made no step: is this "
                 "member's part of the data smaller than a batch? If its steps replay a CUDA graph, call swarm.step() "
@@ -342,7 +350,7 @@ class LoopMember:
             raise GossipError(
                 "this process is a fork of the one that joined the swarm; join in the process that trains"
             )
-        self._asked, self._thread = 0, threading.get_ident()
+        self._polls_since_step, self._thread = 0, threading.get_ident()
         if not self._node.is_over:
             self._sync.on_step()
             self._after_step()
@@ -358,7 +366,7 @@ class LoopMember:
 
     def count(self) -> None:
         """A step was made; `catch_up` will sync the model."""
-        self._asked = 0
+        self._polls_since_step = 0
         self._sync.count()
 
     def catch_up(self, patience_s: float) -> None:
@@ -419,11 +427,11 @@ class LoopMember:
         with self._trainer.holding_mean(self._node, within_s) as (models, left_out):
             self._node.refresh()
             members = len(self._node.members)
-            if models + left_out < min(members, 1 + MODELS_ASKED_MAX) and not self._node.is_over:
-                held = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
+            if models + left_out < min(members, 1 + MEAN_MODELS_MAX) and not self._node.is_over:
+                outcome = "this member's own parameters" if models == 1 else f"the mean of only {models} models"
                 warnings.warn(
                     f"swarm.mean() could not reach {members - models - left_out} of the {members} members within "
-                    f"{within_s:g} s, so the model holds {held}; a router or a slow connection may be in the way",
+                    f"{within_s:g} s, so the model holds {outcome}; a router or a slow connection may be in the way",
                     stacklevel=3,
                 )
             yield models
@@ -436,29 +444,29 @@ class LoopMember:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Leave the swarm. At the end of the run the members average a last time first, and the model gets the mean."""
-        self._sync.leave(is_sound=kind is None)  # first of all: the final averaging waits for this copy
-        if kind is None and not self._node.is_over:
-            self._count_the_last_steps()
-        self.left_as = None if self._node.is_over else self.saved()
+        self._sync.leave(is_consistent=exc_type is None)  # first of all: the final averaging waits for this copy
+        if exc_type is None and not self._node.is_over:
+            self._flush_step_count()
+        self.saved_on_exit = None if self._node.is_over else self.saved()
         is_over = self._node.is_over
-        if kind is None and not is_over and self._node.others:
+        if exc_type is None and not is_over and self._node.others:
             self._node.notify(
                 f"this member leaves early, at {self.progress:.0%} of the run, without the final model. To get that, "
                 "train until swarm.is_over, or call swarm.wait_for_end() after the last step"
             )
         with closing(self._trainer):  # last: the model may still have to get a download that was accepted
             try:
-                if kind is None and is_over and self._node.failure is None:
+                if exc_type is None and is_over and self._node.failure is None:
                     if self._node.ends_by_download and (tensor := self._model.first_invalid()):
                         self._leave_as_invalid(tensor)  # the others would wait in vain for this model
                     wait_for(self._trainer.finish(self._node))
             finally:
                 self._node.stop("the loop has ended")
                 self._sync.may_step.clear()
-            if kind is None:
+            if exc_type is None:
                 self._raise_failure()
                 if not is_over:
                     self._sync.sync_now()
@@ -468,17 +476,21 @@ class LoopMember:
 
         Returns when the run is over, no other member trains, or nobody has made a step for ten minutes.
         """
-        wait_for(self._until_the_end())
+        wait_for(self._serve_until_end())
 
-    def _until_the_end(self, is_patient: bool = False) -> Waits[None]:
-        """Answer exchanges without steps. is_patient: also while the other members make none."""
-        self._count_the_last_steps()
+    def _serve_until_end(self, ignore_idle: bool = False) -> Waits[None]:
+        """Answer exchanges without steps. ignore_idle: also while the other members make none."""
+        self._flush_step_count()
         if self._node.is_over or (self._sync.is_alone and not self._node.cut_off_from):
             return
         self._node.notify("this member has made its steps, and waits for the final model; Ctrl-C leaves without it")
-        linked_at, progress = time.perf_counter(), Progress(lambda _: None, math.inf if is_patient else IDLE_S)
-        first_step_by = math.inf if is_patient else linked_at + FIRST_STEP_S + 2 * self._sync.step_s
-        while not self._node.has_ended.wait(0.1) and not self._node.is_over and progress.goes_on(self.progress, ""):
+        linked_at, progress = time.perf_counter(), Progress(lambda _: None, math.inf if ignore_idle else IDLE_S)
+        first_step_by = math.inf if ignore_idle else linked_at + FIRST_STEP_S + 2 * self._sync.step_s
+        while (
+            not self._node.has_ended.wait(0.1)
+            and not self._node.is_over
+            and progress.should_continue(self.progress, "")
+        ):
             self._sync.sync_now()
             self._node.set_spent(self._node.unfrozen == self._model.frozen.unfrozen)  # a paused node cannot unfreeze
             self._follow_unfreezing()
@@ -487,15 +499,15 @@ class LoopMember:
             elif not (self._node.cut_off_from or self._node.others) or time.perf_counter() > linked_at + CUT_OFF_S:
                 self._node.notify("no other member is left, so this one leaves before the end of the run")
                 break
-            if self._node.cut_off_from or any(each.step for each in self._node.others):
+            if self._node.cut_off_from or any(status.step for status in self._node.others):
                 first_step_by = math.inf
             elif time.perf_counter() > first_step_by:
                 break
             yield 0.0
-        if not (is_patient or self._node.is_over):
+        if not (ignore_idle or self._node.is_over):
             self._node.set_spent(False)  # else another step would wait forever
 
-    def _count_the_last_steps(self) -> None:
+    def _flush_step_count(self) -> None:
         """A loop that makes as many steps as the swarm needs has ended the run, and not left it."""
         if not self._node.has_ended.is_set():
             self._node.wait_until_counted(LAST_COUNT_S)

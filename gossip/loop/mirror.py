@@ -1,7 +1,7 @@
 """A float32 copy, in CPU memory, of tensors that the user's loop changes. Exchanges change the copy at any time.
 
-A sync adds to the tensors what has changed in the copy, and copies the sums back, piece by piece. A GPU does this
-during the loop's next steps. Peers move by the same displacement, so a piece that is some steps old does no harm.
+A sync adds to the tensors what has changed in the copy, and copies the sums back, bucket by bucket. A GPU does this
+during the loop's next steps. Peers move by the same displacement, so a bucket that is some steps old does no harm.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 from gossip.mixing.store import is_finite
 
 Vector = NDArray[np.float32]
-IN_FLIGHT_MAX = 8  # pieces that a GPU copies at once: each takes 2 MB of pinned memory
+IN_FLIGHT_MAX = 8  # buckets that a GPU copies at once: each takes 2 MB of pinned memory
 
 
 class FlatTensors(Protocol):
-    """The user's tensors, seen as one vector in pieces. `exact` and `rounded` are float32, as long as the piece.
+    """The user's tensors, seen as one vector in buckets. `exact` and `rounded` are float32, as long as the bucket.
 
     For tensors of lower precision, `exact` is what the values would be in float32, and `rounded` what they are.
     """
@@ -40,16 +40,16 @@ class FlatTensors(Protocol):
         This is the only method that other threads than the user's may call.
         """
 
-    def begin(self, piece: int, change: Vector) -> None:
+    def begin(self, bucket: int, change: Vector) -> None:
         """Add a change, and begin to copy the sum. `change` may be overwritten afterwards."""
 
-    def is_ready(self, piece: int) -> bool:
+    def is_ready(self, bucket: int) -> bool:
         """Whether `end` need not wait."""
 
-    def end(self, piece: int, exact: Vector, rounded: Vector) -> None:
+    def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
         """Write the copy that `begin` began."""
 
-    def write(self, piece: int, exact: Vector, rounded: Vector) -> None:
+    def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
         """Replace the values by `exact`, and write to `rounded` what they are now."""
 
 
@@ -61,21 +61,21 @@ class Mirror:
         self.synced = np.zeros(size, np.float32)  # the tensors at the last sync: they are owed copy - synced
         self.is_finite = True  # of all values copied so far
         self._tensors = tensors
-        longest = max(piece.stop - piece.start for piece in tensors.pieces)
-        self._exact, self._rounded = np.empty((2, longest), np.float32)
-        self._next = 0  # the piece to begin next
+        bucket_size_max = max(bucket.stop - bucket.start for bucket in tensors.pieces)
+        self._exact, self._rounded = np.empty((2, bucket_size_max), np.float32)
+        self._next = 0  # the bucket to begin next
         self._in_flight: deque[int] = deque()
         self.sync()
 
-    def sync_some(self, has_time: Callable[[], bool] = lambda: True, waits: bool = False) -> bool:
-        """Begin or end pieces, at least one, while there is time. True once the sync is complete.
+    def sync_some(self, has_time: Callable[[], bool] = lambda: True, blocking: bool = False) -> bool:
+        """Begin or end buckets, at least one, while there is time. True once the sync is complete.
 
         waits: for a GPU too. Raises SpecError where the user has replaced the tensors.
         """
         if self._next == 0:
             self._tensors.check()
         while self._is_unfinished:
-            if self._in_flight and (waits or self._tensors.is_ready(self._in_flight[0])):
+            if self._in_flight and (blocking or self._tensors.is_ready(self._in_flight[0])):
                 self._end(self._in_flight.popleft())
             elif self._next < len(self._tensors.pieces) and len(self._in_flight) < IN_FLIGHT_MAX:
                 self._begin(self._next)
@@ -88,29 +88,29 @@ class Mirror:
         return True
 
     def sync(self) -> None:
-        """Sync all pieces, now."""
+        """Sync all buckets, now."""
         self._next = 0
-        self.sync_some(waits=True)
+        self.sync_some(blocking=True)
 
     def overwrite(self) -> None:
         """Replace the tensors' values by the copy. Until then, `synced` may serve as scratch memory."""
         self._cancel()
-        for number, piece in enumerate(self._tensors.pieces):
-            self._tensors.write(number, self.copy[piece], self.synced[piece])
+        for index, bucket in enumerate(self._tensors.pieces):
+            self._tensors.write(index, self.copy[bucket], self.synced[bucket])
 
     def read(self) -> Vector:
         """The tensors' values now, as a new vector. The copy stays as it is."""
         self._cancel()
         values = np.zeros_like(self.copy)
-        for number, piece in enumerate(self._tensors.pieces):
-            self._tensors.begin(number, values[piece])
-            self._tensors.end(number, values[piece], np.empty_like(values[piece]))
+        for index, bucket in enumerate(self._tensors.pieces):
+            self._tensors.begin(index, values[bucket])
+            self._tensors.end(index, values[bucket], np.empty_like(values[bucket]))
         return values
 
     def write(self, values: Vector) -> None:
         """Put values into the tensors, after `read`. The copy stays as it is, so this needs no lock."""
-        for number, piece in enumerate(self._tensors.pieces):
-            self._tensors.write(number, values[piece], np.empty_like(values[piece]))
+        for index, bucket in enumerate(self._tensors.pieces):
+            self._tensors.write(index, values[bucket], np.empty_like(values[bucket]))
 
     @property
     def _is_unfinished(self) -> bool:
@@ -118,22 +118,22 @@ class Mirror:
 
     def _cancel(self) -> None:
         while self._in_flight:
-            self._end(self._in_flight.popleft(), is_wanted=False)
+            self._end(self._in_flight.popleft(), keep_result=False)
         self._next = 0
 
-    def _begin(self, number: int) -> None:
-        piece = self._tensors.pieces[number]
-        change = np.subtract(self.copy[piece], self.synced[piece], out=self._exact[: piece.stop - piece.start])
-        self.synced[piece] = self.copy[piece]
-        self._in_flight.append(number)
-        self._tensors.begin(number, change)
+    def _begin(self, index: int) -> None:
+        bucket = self._tensors.pieces[index]
+        change = np.subtract(self.copy[bucket], self.synced[bucket], out=self._exact[: bucket.stop - bucket.start])
+        self.synced[bucket] = self.copy[bucket]
+        self._in_flight.append(index)
+        self._tensors.begin(index, change)
 
-    def _end(self, number: int, is_wanted: bool = True) -> None:
-        piece = self._tensors.pieces[number]
-        exact, rounded = (array[: piece.stop - piece.start] for array in (self._exact, self._rounded))
-        self._tensors.end(number, exact, rounded)
-        if is_wanted:
-            self.copy[piece] -= self.synced[piece]  # leaves what exchanges have changed since `_begin`
-            self.copy[piece] += exact
-            self.synced[piece] = rounded
+    def _end(self, index: int, keep_result: bool = True) -> None:
+        bucket = self._tensors.pieces[index]
+        exact, rounded = (array[: bucket.stop - bucket.start] for array in (self._exact, self._rounded))
+        self._tensors.end(index, exact, rounded)
+        if keep_result:
+            self.copy[bucket] -= self.synced[bucket]  # leaves what exchanges have changed since `_begin`
+            self.copy[bucket] += exact
+            self.synced[bucket] = rounded
             self.is_finite = self.is_finite and is_finite(exact)

@@ -31,11 +31,11 @@ from gossip.training.interface import Where
 # Syncs with the largest budget once a peer is there; it fades over as many more. The rule cannot measure the
 # heterogeneity until the whole model was mixed three times.
 FIRST_SYNCS = 100
-STALL_MAX = 0.25  # of an ordinary step: a sync delays no step by more than that, and one piece
+STALL_MAX = 0.25  # of an ordinary step: a sync delays no step by more than that, and one bucket
 # A sync is charged at most this multiple of the usual time. With PyTorch loaded, Python's garbage collector may take
 # half a second, which would otherwise end exchanges for many seconds.
 OUTLIER_RATIO = 5.0
-SQUARES_EVERY = 6  # syncs of the model to one of Adam's second moments, which change slowly
+SECOND_MOMENTS_EVERY = 6  # syncs of the model to one of Adam's second moments, which change slowly
 ALONE_EVERY_S = 0.5  # between two syncs while there is no peer
 LAST_SYNC_S = 5.0  # how long the final averaging may wait for the current step, and a complete sync after it
 
@@ -53,32 +53,38 @@ class ModelSync(LoopSteps):
         dim = model.tensors.size
         self.mirror = Mirror(model.tensors, size := -(-dim // BLOCK) * BLOCK)
         self._momentum = None if model.momentum is None else Mirror(model.momentum, size)
-        self.squares = None if model.second_moments is None else Mirror(model.second_moments, size)
-        self._mirrors = [each for each in (self.mirror, self._momentum, self.squares) if each is not None]
+        self.second_moment_mirror = None if model.second_moments is None else Mirror(model.second_moments, size)
+        self._mirrors = [
+            mirror for mirror in (self.mirror, self._momentum, self.second_moment_mirror) if mirror is not None
+        ]
         self.store = ArrayStore(
             self.mirror.copy,
-            PlainMoments(*(None if each is None else each.copy for each in (self._momentum, self.squares))),
+            PlainMoments(
+                *(None if mirror is None else mirror.copy for mirror in (self._momentum, self.second_moment_mirror))
+            ),
             Frozen(np.array([(0, dim, TRAINED)], SEGMENT), dim),
             running_variances=model.running_variances,
             tensors=model.shapes,
             buffers=model.shared_buffers,
         )
         self.replica = Replica(self.store, seed, policy)
-        self.whole = CopiedModel(model, self.mirror, self.lock, lambda: self._is_received)
+        self.whole = CopiedModel(model, self.mirror, self.lock, lambda: self._must_overwrite)
         self._tensors, self._has_norms = model.tensors, bool(model.running_variances)
         # A small model is synced in one go, with the rule's step. For a larger one the trainer's thread makes that
         # step, and what it changes arrives with the next sync.
         self.is_small = size <= limits.SMALL_MAX
-        self._is_received = False  # x came from other members, and is to replace the model
+        self._must_overwrite = False  # x came from other members, and is to replace the model
         self._is_downloaded = False  # as a newcomer's, and not as the final mean
         self._synced_at_s = clock()
-        self._begun_at = self._ruled_at = steps  # when the current sync began; that the rule has seen
-        self._oldest_at = self._synced_at = steps  # when the last complete sync began, and ended
+        self._sync_start_step = self._rule_applied_at = steps  # when the current sync began; that the rule has seen
+        self._completed_sync_start_step = self._completed_sync_end_step = (
+            steps  # when the last complete sync began, and ended
+        )
         self._pending: list[Mirror] = []  # of the current sync; the model is taken last, so it is the least stale
         self._syncs = self._syncs_with_peers = self._exchanges_synced = 0
         self._credit_s = self._cost_s = 0.0  # what syncing may take now, and what it usually takes after a step
         self._last_sync = threading.Condition(self.lock)  # see `stop_steps`
-        self._is_awaited = self._has_left = False
+        self._last_sync_requested = self._has_left = False
 
     @property
     def is_finite(self) -> bool:
@@ -86,9 +92,9 @@ class ModelSync(LoopSteps):
 
     @property
     def budget(self) -> float:
-        at_first = 0.0 if self.is_alone else min(1.0, 2 - self._syncs_with_peers / FIRST_SYNCS)
-        need = max(self.replica.policy.controls.heterogeneity, at_first, self.scales_rate)
-        return SYNC_SHARE + need * (SYNC_SHARE_MAX - SYNC_SHARE)
+        warmup = 0.0 if self.is_alone else min(1.0, 2 - self._syncs_with_peers / FIRST_SYNCS)
+        urgency = max(self.replica.policy.controls.heterogeneity, warmup, self.scales_rate)
+        return SYNC_SHARE + urgency * (SYNC_SHARE_MAX - SYNC_SHARE)
 
     def on_step(self) -> None:
         self.after_last_step()
@@ -104,7 +110,7 @@ class ModelSync(LoopSteps):
                 finally:
                     self.lock.release()
         if self.has_long_steps:
-            self.news.set()
+            self.report_due.set()
 
     def count(self) -> None:
         before_s = self._stepped_at_s
@@ -114,38 +120,38 @@ class ModelSync(LoopSteps):
     def sync_now(self, *, takes_x: bool = False) -> None:
         self.do_jobs()
         with self.lock:
-            self._is_received |= takes_x and self.replica.counts.exchanges > self._exchanges_synced
+            self._must_overwrite |= takes_x and self.replica.counts.exchanges > self._exchanges_synced
             self._sync_all()
 
     def after_last_step(self) -> None:
         """Make the sync that `stop_steps` waits for, if it does."""
-        if self._is_awaited:
+        if self._last_sync_requested:
             with self.lock:
-                if self._is_awaited:
+                if self._last_sync_requested:
                     self._sync_all()
                     self.may_step.clear()
 
     def on_download(self) -> None:
-        self._is_received = self._is_downloaded = True
+        self._must_overwrite = self._is_downloaded = True
 
-    def leave(self, is_sound: bool) -> None:
+    def leave(self, is_consistent: bool) -> None:
         with self.lock:
             self._has_left = True
             self._last_sync.notify()
-            if is_sound and self.may_step.is_set():
+            if is_consistent and self.may_step.is_set():
                 with suppress(SpecError):  # the tensors were replaced: the next sync raises it again
                     self._sync_all(with_rule=False)
 
     def stop_steps(self) -> None:
         """Make the user's next step wait. For the trainer's thread, with the lock, which is released for a last sync.
 
-        The final averaging begins with x. After an ordinary sync, some pieces are many steps older than others: three
+        The final averaging begins with x. After an ordinary sync, some buckets are many steps older than others: three
         members whose exact mean had 84 % accuracy ended at 51 to 64.
         """
-        if self.steps > self._oldest_at and self.may_step.is_set() and not self._has_left:
-            self._is_awaited = True
+        if self.steps > self._completed_sync_start_step and self.may_step.is_set() and not self._has_left:
+            self._last_sync_requested = True
             self._last_sync.wait(min(LAST_SYNC_S, REPORT_S + 2 * self.step_s))
-            self._is_awaited = False
+            self._last_sync_requested = False
         self.may_step.clear()
 
     def apply_rule(self) -> None:
@@ -155,12 +161,15 @@ class ModelSync(LoopSteps):
 
     def _apply_rule(self) -> None:
         """Make the rule's step for the user's steps that have reached x. For either thread, with the lock."""
-        steps, self._ruled_at = self._synced_at - self._ruled_at, self._synced_at
+        steps, self._rule_applied_at = (
+            self._completed_sync_end_step - self._rule_applied_at,
+            self._completed_sync_end_step,
+        )
         if steps and self.may_step.is_set():
             self.replica.policy.on_steps(self.store.x, steps, self.progress_at(self.steps))
 
     def _is_due(self) -> bool:
-        if self._is_received:
+        if self._must_overwrite:
             return True
         if self.is_alone and self._stepped_at_s < self._synced_at_s + ALONE_EVERY_S:
             return False
@@ -168,47 +177,53 @@ class ModelSync(LoopSteps):
         return self._credit_s > (0.0 if is_needed else self._cost_s)  # an extra sync must not delay a needed one
 
     def _sync_some(self) -> None:
-        if self._is_received:
+        if self._must_overwrite:
             self._sync_all()
             return
-        began = self.clock()
-        deadline = math.inf if self.is_small else began + self._credit_s
+        started_at = self.clock()
+        deadline = math.inf if self.is_small else started_at + self._credit_s
         if not self._pending:
-            self._begun_at, with_squares = self.steps, self._syncs % SQUARES_EVERY == 0
-            self._pending = [each for each in self._mirrors if each is not self.squares or with_squares]
+            self._sync_start_step, with_second_moments = self.steps, self._syncs % SECOND_MOMENTS_EVERY == 0
+            self._pending = [
+                mirror for mirror in self._mirrors if mirror is not self.second_moment_mirror or with_second_moments
+            ]
         while self._pending and self._pending[-1].sync_some(lambda: self.clock() < deadline):
             self._pending.pop()
         if not self._pending:
             self._on_synced(ends_period=self.steps >= self.period_ended_at + self.every)
-        took_s = min(self.clock() - began, OUTLIER_RATIO * self._cost_s or math.inf)
+        took_s = min(self.clock() - started_at, OUTLIER_RATIO * self._cost_s or math.inf)
         self._cost_s += (took_s - self._cost_s) * (0.1 if self._cost_s else 1.0)
         self._credit_s -= took_s
 
     def _sync_all(self, with_rule: bool = True) -> None:
-        if self._is_received:
+        if self._must_overwrite:
             if self._is_downloaded and self.is_small and self._has_norms:
                 self.whole.keep_statistics(self.store.x, self.mirror.read())
             self.store.variances.clip(self.store.x)
             for mirror in filter(None, (self.mirror, self._momentum)):  # donors send no second moments
                 mirror.overwrite()
-            self._is_received = self._is_downloaded = False
+            self._must_overwrite = self._is_downloaded = False
             return
         for mirror in self._mirrors:
             mirror.sync()
-        self._begun_at, self._pending, self._is_awaited = self.steps, [], False
+        self._sync_start_step, self._pending, self._last_sync_requested = self.steps, [], False
         self._last_sync.notify()
         self._on_synced(ends_period=True, with_rule=with_rule)
 
     def _on_synced(self, ends_period: bool, with_rule: bool = True) -> None:
         self._syncs, self._exchanges_synced = self._syncs + 1, self.replica.counts.exchanges
         self._syncs_with_peers += not self.is_alone
-        self._oldest_at, self._synced_at, self._synced_at_s = self._begun_at, self.steps, self.clock()
+        self._completed_sync_start_step, self._completed_sync_end_step, self._synced_at_s = (
+            self._sync_start_step,
+            self.steps,
+            self.clock(),
+        )
         if self.is_small and with_rule:
             self._apply_rule()
             # A rule's change goes to the model at once, unless this sync took several steps: a GPU would be waited for.
-            if self._begun_at == self.steps and not np.array_equal(self.mirror.copy, self.mirror.synced):
+            if self._sync_start_step == self.steps and not np.array_equal(self.mirror.copy, self.mirror.synced):
                 self.mirror.sync()
         if ends_period:
             self.period_ended_at = self.steps
         if ends_period or not self.is_small:
-            self.news.set()
+            self.report_due.set()

@@ -28,7 +28,7 @@ from gossip.loop.means import Waits, statuses_of
 from gossip.loop.member_links import LiveRoutes, MemberLinks
 from gossip.loop.notices import Notices
 from gossip.loop.records import member_records
-from gossip.loop.resuming import member_in
+from gossip.loop.resuming import read_folder_member
 from gossip.loop.saved_member import SavedMember, SavedProgress
 from gossip.loop.scales import is_rate_too_high
 from gossip.loop.trainer import LoopTrainer
@@ -51,12 +51,12 @@ from gossip.spec.sections import NodeSpec
 from gossip.training.effect_stages import EffectStages
 
 CLOSE_S = 5.0  # wait for the node's thread at the end
-SETTLE_S = 120.0  # for an exchange of the final averaging; the node itself gives up sooner
-ANSWER_S = 5.0  # for the result of a call on the node's thread
+FINAL_AVERAGING_TIMEOUT_S = 120.0  # for an exchange of the final averaging; the node itself gives up sooner
+CALL_TIMEOUT_S = 5.0  # for the result of a call on the node's thread
 # People pass a loop's ticket on, and expect it to admit others as long as anybody trains. No run takes a year.
 TICKET_VALID_S = 365 * 24 * 3600.0
 RESTART_S = 15.0  # without a link before the user is told, where members may be restarting to unfreeze parameters
-RESTARTS = "it restarts to exchange unfrozen parameters"
+RESTART_REASON = "it restarts to exchange unfrozen parameters"
 TICKET_EVERY_S = 1.0  # until it names the present members again
 
 
@@ -73,21 +73,21 @@ class LoopOptions(NodeOptions):
 Wishes = LoopOptions  # its name up to version 0.3.0
 
 
-def first_difference(ours: Sequence[str], theirs: Sequence[str]) -> str:
+def first_difference(local_names: Sequence[str], swarm_names: Sequence[str]) -> str:
     """Where two models differ, in words; "" where they do not."""
-    for own, other in zip_longest(ours, theirs):
-        if own is None or other is None:
-            return f"only ours has {own}" if other is None else f"only the swarm's has {other}"
-        if own != other:
-            return f"ours has {own}, the swarm's {other}"
+    for local, remote in zip_longest(local_names, swarm_names):
+        if local is None or remote is None:
+            return f"only ours has {local}" if remote is None else f"only the swarm's has {remote}"
+        if local != remote:
+            return f"ours has {local}, the swarm's {remote}"
     return ""
 
 
-class OtherModelError(SpecError):
+class ModelMismatchError(SpecError):
     """names: the swarm's description of its model."""
 
-    def __init__(self, ours: tuple[str, ...], names: tuple[str, ...], how: str = "") -> None:
-        super().__init__(f"this model is not the swarm's: {how or first_difference(ours, names)}")
+    def __init__(self, local_names: tuple[str, ...], names: tuple[str, ...], difference: str = "") -> None:
+        super().__init__(f"this model is not the swarm's: {difference or first_difference(local_names, names)}")
         self.names = names
 
 
@@ -105,12 +105,12 @@ class BackgroundNode:
         self.progress = 0.0
         self.rate_scale = 1.0
         self.received = 0.0  # the share of the swarm's model that has arrived
-        self._averaged, self._is_cut_short = 0, False  # of the final averaging
+        self._final_exchanges, self._is_cut_short = 0, False  # of the final averaging
         self.total_steps = 0  # of all members, after which the run is over
         self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
         self.cut_off_from = 0  # members that we have no news of, because no link is left
         self.is_left_alone = False  # all other members have left a run that is not over
-        self._linked_at, self._said_cut_off = time.perf_counter(), False
+        self._linked_at, self._has_reported_cut_off = time.perf_counter(), False
         self.others: tuple[Status, ...] = ()  # of the other members that train
         self.unfrozen = trainer.model.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
         self.key = b""
@@ -122,7 +122,7 @@ class BackgroundNode:
         self.has_ended = threading.Event()
         self._trainer, self._experiment, self._options = trainer, experiment, options
         self._frozen = trainer.model.frozen
-        self._counted, self._counting = trainer.steps, threading.Condition()  # steps that are in `progress`
+        self._counted_steps, self._count_changed = trainer.steps, threading.Condition()  # steps that are in `progress`
         past = options.past
         self._keys = KeyPair.new() if past is None else KeyPair.from_secret(bytes.fromhex(past.node_key))
         self._calls: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
@@ -133,23 +133,23 @@ class BackgroundNode:
         self._ticket_at = 0.0  # when `ticket` is to name the present members again
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
         self._is_stopped = False
-        self._thread = threading.Thread(target=self._guarded, name="gossip", daemon=True)
+        self._thread = threading.Thread(target=self._run_and_record_failure, name="gossip", daemon=True)
         self._thread.start()
 
     def stop(self, reason: str) -> None:
         """Leave the swarm in order, now."""
         self._is_stopped = True
-        self._call(lambda engine: engine.handle(ev.StopRequested(reason)), patience_s=0.0)
+        self._call(lambda engine: engine.handle(ev.StopRequested(reason)), timeout_s=0.0)
         self._thread.join(CLOSE_S)
 
     def stop_to_restart(self) -> None:
         """End without telling the others: they would wait for minutes before they dial a member that has left."""
-        self._call(lambda engine: setattr(engine, "finished", RESTARTS))
+        self._call(lambda engine: setattr(engine, "finished", RESTART_REASON))
         self._thread.join(2 * CLOSE_S)
 
     def fail(self, step: int, loss: float) -> None:
         """The model is not finite: leave, and send nobody any of it."""
-        self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), patience_s=0.0)
+        self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), timeout_s=0.0)
 
     def refresh(self) -> None:
         """Update now the attributes that are otherwise updated about once a second."""
@@ -157,7 +157,7 @@ class BackgroundNode:
 
     def set_status(self, **fields: Any) -> None:
         """Change fields of this member's status."""
-        self._call(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
+        self._call(lambda engine: engine.node.membership.set_status(**fields), timeout_s=0.0)
 
     def own_status(self) -> Status:
         """What this member tells the others; an empty status once it has left."""
@@ -167,10 +167,10 @@ class BackgroundNode:
         """Say whether this member has made its last step."""
         self._call(lambda engine: engine.node.life.set_spent(is_spent))
 
-    def wait_until_counted(self, patience_s: float) -> None:
+    def wait_until_counted(self, timeout_s: float) -> None:
         """Wait until `progress` includes this member's last step."""
-        with self._counting:
-            self._counting.wait_for(lambda: self._counted >= self._trainer.steps, patience_s)
+        with self._count_changed:
+            self._count_changed.wait_for(lambda: self._counted_steps >= self._trainer.steps, timeout_s)
 
     def recount(self) -> None:
         """Bring the swarm's clock up to date now, which may end the run; by itself it counts some times a second."""
@@ -185,9 +185,11 @@ class BackgroundNode:
     def end_run(self) -> Waits[bool]:
         """Wait until the final averaging is over and the node has left. False if it had to be stopped."""
         self._call(lambda engine: engine.node.life.settling.release())
-        progress = Progress(self.notify, SETTLE_S)
+        progress = Progress(self.notify, FINAL_AVERAGING_TIMEOUT_S)
         while not (has_ended := self.has_ended.wait(1.0)):
-            if not progress.goes_on(self._averaged, f"final averaging: {self._averaged} exchanges are done"):
+            if not progress.should_continue(
+                self._final_exchanges, f"final averaging: {self._final_exchanges} exchanges are done"
+            ):
                 break
             yield 0.0
         self.stop("the loop has ended")
@@ -199,26 +201,30 @@ class BackgroundNode:
         """By key, of the other members that have a model like ours, the linked ones first."""
 
         def find(engine: Engine) -> dict[bytes, Status]:
-            known = statuses_of(engine.node, or_gone)
-            return {key: status for key, status in known.items() if self._frozen.has_layout_of(status)}
+            all_statuses = statuses_of(engine.node, or_gone)
+            return {key: status for key, status in all_statuses.items() if self._frozen.has_same_layout(status)}
 
-        while (found := self._call(find)) is None and not self.has_ended.is_set():
+        while (statuses := self._call(find)) is None and not self.has_ended.is_set():
             pass  # its thread is busy, which must not pass for being alone
-        return found or {}
+        return statuses or {}
 
     def download(
-        self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
+        self,
+        members: Sequence[bytes],
+        requests: Sequence[FragmentRequest],
+        on_fragment: Take,
+        should_continue: Callable[[], bool],
     ) -> Waits[None]:
         """Ask each of these members for these fragments: see downloads.py."""
-        known = self._call(lambda engine: self._others(engine.node, or_linked=True)) or []
-        if self._swarm is None or not (endpoints := [each for each in known if each[1] in members]):
+        reachable = self._call(lambda engine: self._peer_endpoints(engine.node, include_neighbours=True)) or []
+        if self._swarm is None or not (endpoints := [endpoint for endpoint in reachable if endpoint[1] in members]):
             return
         spec_hash, keys, links = self._swarm
         permit = mint_permit(keys.key, valid_for_s=PERMIT_S, now=time.time())
         transport = open_transport(KeyPair.new(), self._options, Ledger())
         with contextlib.closing(LiveRoutes(links, transport, spec_hash)) as routes:
             transport.use_permit(permit)
-            for _ in Download(routes, requests, take, time.perf_counter).run(endpoints, goes_on):
+            for _ in Download(routes, requests, on_fragment, time.perf_counter).run(endpoints, should_continue):
                 yield 0.0  # polling the routes waits
 
     def records(self) -> list[dict[str, Any]]:
@@ -230,22 +236,22 @@ class BackgroundNode:
         notes, folder = self._call(lambda engine: engine.notes()), self.folder
         if notes is None or folder is None or read_swarm_file(folder) is None:
             return None
-        member = member_in(folder, self._trainer.steps)
+        member = read_folder_member(folder, self._trainer.steps)
         return structs.replace(member, notes=notes, policy=self._trainer.policy.state())
 
-    def _call(self, call: Callable[[Engine], Any], patience_s: float = ANSWER_S) -> Any:
+    def _call(self, call: Callable[[Engine], Any], timeout_s: float = CALL_TIMEOUT_S) -> Any:
         """Call it on the node's thread. Returns the result; None where that does not come in time."""
         if self.has_ended.is_set():
             return None
-        answer: Future[Any] = Future()
-        self._calls.put((call, answer))
+        future: Future[Any] = Future()
+        self._calls.put((call, future))
         self._wake()
         try:
-            return answer.result(patience_s)
+            return future.result(timeout_s)
         except TimeoutError:
             return None
 
-    def _guarded(self) -> None:
+    def _run_and_record_failure(self) -> None:
         try:
             self._run()
         except BaseException as error:  # the user's thread raises it
@@ -263,8 +269,8 @@ class BackgroundNode:
                 return
             stages = EffectStages(self._trainer, live.ledger.record_gain)
             stages.fingerprint = self._options.fingerprint.encode(self._frozen.names)
-            own = self._trainer.settings | self._resumed(live.ledger)
-            main = MainLoop(live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **own)
+            settings = self._trainer.settings | self._resume_settings(live.ledger)
+            main = MainLoop(live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **settings)
             stack.callback(main.workers.close, CLOSE_S)
             engine = main.engine
             engine.layout = self._frozen.layout
@@ -278,7 +284,7 @@ class BackgroundNode:
             accuracy = self._trainer.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
-            if result.get("cut_off_from") and engine.finished != RESTARTS:
+            if result.get("cut_off_from") and engine.finished != RESTART_REASON:
                 self.notify("this member has ended cut off from the others, so its model is not the swarm's")
             live.folder.note(result=result)
 
@@ -305,24 +311,24 @@ class BackgroundNode:
             self.ticket = self._ticket.text()
         self._publish(engine.node)
         while not self._calls.empty():
-            call, answer = self._calls.get()
-            answer.set_result(call(engine))
+            call, future = self._calls.get()
+            future.set_result(call(engine))
 
     def _publish(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
         self.progress = node.progress.fraction_with(self._trainer.steps)
         self.rate_scale, self.received = node.rate_scale.value, node.joiner.share
-        self._averaged, self._is_cut_short = node.life.settling.averaged, node.life.settling.is_cut_short
+        self._final_exchanges, self._is_cut_short = node.life.settling.averaged, node.life.settling.is_cut_short
         self.total_steps = node.progress.samples_total
         self.ends_by_download = node.life.settling.by_download
         self.is_over = self.is_over or node.life.settling.has_begun
         alive = node.membership.alive()
         members = tuple(sorted([self.key, *(member.key for member in alive if member.has_trained)]))
         self.others = tuple(member.status for member in alive if member.has_trained)
-        if self._frozen.possible:
-            self.unfrozen |= self._frozen.wanted([member.status for member in alive])
+        if self._frozen.full_mask:
+            self.unfrozen |= self._frozen.merged_mask([member.status for member in alive])
         if members != self.members:  # else the same object, so that a sampler sees at once that nothing has changed
-            left = [each for each in node.membership.members.gone() if each.key in self.members]
+            left = [member for member in node.membership.members.gone() if member.key in self.members]
             self.is_left_alone = not self.others and any(
                 m.state == State.LEFT and not stopping.has_ended(m) for m in left
             )
@@ -338,20 +344,20 @@ class BackgroundNode:
             and is_rate_too_high(member.status.scales, node.membership.status.scales)
         ]
         self._trainer.sync.is_alone = not node.links.up
-        if node.life.done.steps != self._counted:
-            with self._counting:
-                self._counted = node.life.done.steps
-                self._counting.notify()
+        if node.life.done.steps != self._counted_steps:
+            with self._count_changed:
+                self._counted_steps = node.life.done.steps
+                self._count_changed.notify()
 
     def _notify_if_cut_off(self, members: int) -> None:
         if not members:
-            if self._said_cut_off:
+            if self._has_reported_cut_off:
                 self.notify("this member is no longer cut off")
-            self._linked_at, self._said_cut_off = time.perf_counter(), False
-        elif not self._said_cut_off and (
-            not self._frozen.possible or time.perf_counter() > self._linked_at + RESTART_S
+            self._linked_at, self._has_reported_cut_off = time.perf_counter(), False
+        elif not self._has_reported_cut_off and (
+            not self._frozen.full_mask or time.perf_counter() > self._linked_at + RESTART_S
         ):
-            self._said_cut_off = True
+            self._has_reported_cut_off = True
             self.notify(
                 "no link to any other member: this one is cut off, trains alone, and keeps trying to reach them"
             )
@@ -359,34 +365,38 @@ class BackgroundNode:
 
     def _renew_ticket(self, node: Node) -> None:
         """Let the ticket name members that train now, those first that we are linked with."""
-        own = node.links.reachability.addresses
-        endpoints = [*([(own, self.key)] if own else []), *self._others(node)]
+        local_addresses = node.links.reachability.addresses
+        endpoints = [*([(local_addresses, self.key)] if local_addresses else []), *self._peer_endpoints(node)]
         if self._ticket is not None and endpoints and (seeds := tuple(endpoints[:SEEDS_MAX])) != self._ticket.seeds:
             self._ticket = replace(self._ticket, seeds=seeds)
             self.ticket = self._ticket.text()
 
     @staticmethod
-    def _others(node: Node, *, or_linked: bool = False) -> list[tuple[str, bytes]]:
+    def _peer_endpoints(node: Node, *, include_neighbours: bool = False) -> list[tuple[str, bytes]]:
         """Addresses and keys of living members that can be dialed, those first that we are linked with.
 
         or_linked: also of linked members that have no address.
         """
         alive = sorted(node.membership.alive(), key=lambda member: (member.key not in node.links.up, member.key))
-        return [(each.address, each.key) for each in alive if each.address or (or_linked and each.key in node.links.up)]
+        return [
+            (member.address, member.key)
+            for member in alive
+            if member.address or (include_neighbours and member.key in node.links.up)
+        ]
 
     # -- Start-up ------------------------------------------------------------------------------------
 
     def _start(self, stack: contextlib.ExitStack) -> LiveNode:
         """Found a swarm, join the ticket's, or be a member again. `stack` closes the node. Raises GossipError."""
         options, saved, invitation = self._options, self._options.past, self._invitation()
-        past = None if saved is None else self._past_of(saved)
-        live = stack.enter_context(LiveNode(self._keys, options, self._machine(), past, self._trainer.replica.rule))
+        past = None if saved is None else self._restore_run_folder(saved)
+        live = stack.enter_context(LiveNode(self._keys, options, self._node_spec(), past, self._trainer.replica.rule))
         transport = live.transport
         self._wake, self.key = transport.wake, transport.key
         # A member that never got the swarm's model must not go on alone.
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
         live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice)
-        self._compare(live.entry.experiment)
+        self._check_same_model(live.entry.experiment)
         self._trainer.sync.scales_rate = live.entry.experiment.train.scaling == "members"
         live.open_folder()
         self.folder = live.folder.path
@@ -394,34 +404,34 @@ class BackgroundNode:
             with contextlib.suppress(OSError):  # a copy of this member trains there, as its user intended
                 self._lock = RunLock.take(self.folder)
         live.folder.note(node={"listen": transport.endpoint, "unfrozen": f"{self._frozen.unfrozen:x}"})
-        own = [(transport.address, transport.key)] if transport.address else []
-        self._ticket = live.entry.ticket([*own, *live.entry.seeds], TICKET_VALID_S)
+        local_seeds = [(transport.address, transport.key)] if transport.address else []
+        self._ticket = live.entry.ticket([*local_seeds, *live.entry.seeds], TICKET_VALID_S)
         self.ticket = self._ticket.text()
         if not live.entry.seeds and virtual_network() and (note := ticket_note([transport.address])):
             self.notify(note)
         live.open_log("node", Notices(self.notify), shard=0)
         return live
 
-    def _machine(self) -> NodeSpec:
+    def _node_spec(self) -> NodeSpec:
         """This machine's settings. A member that comes back prefers its old port to any: the others know that one."""
         machine, past = self._experiment.node, self._options.past
         if past is None or not machine.endpoint.endswith(":0"):
             return machine
         return machine.settled(listen=f"{machine.endpoint[:-1]}{past.port}")
 
-    def _past_of(self, saved: SavedMember) -> Past:
+    def _restore_run_folder(self, saved: SavedMember) -> Past:
         """The earlier start of a saved member. Its run folder is created again if it is gone. Raises GossipError."""
         experiment = from_canonical(saved.experiment.encode())
-        self._compare(experiment)
+        self._check_same_model(experiment)
         folder = self._options.run_dir or Path(saved.folder)
-        swarm = saved.swarm_in(folder)
+        swarm = saved.current_swarm_file(folder)
         run = RunFolder(folder) if swarm is not None else RunFolder.create(experiment, self._options.run_dir)
         keep_keys(run, self._keys)
         if saved.owner_key and not run.owner_key.exists():
             OwnerKey(bytes.fromhex(saved.owner_key)).save(run.owner_key)
         return Past(run=run, experiment=experiment, keys=self._keys, swarm=swarm or saved.swarm, options={})
 
-    def _resumed(self, ledger: Ledger) -> dict[str, Any]:
+    def _resume_settings(self, ledger: Ledger) -> dict[str, Any]:
         """The settings with which a member that comes back continues its counts; none for a new member."""
         saved = self._options.past or self._options.progress
         if saved is None:
@@ -435,14 +445,14 @@ class BackgroundNode:
         """The user's ticket, with the members that this machine knows too; None where it names nobody but ourselves."""
         if not self._options.ticket:
             return None
-        beside = [] if self._options.run_dir is None else [self._options.run_dir.parent]
-        ticket = with_known_members(parse_ticket(self._options.ticket), RUNS, *beside)
+        search_folders = [] if self._options.run_dir is None else [self._options.run_dir.parent]
+        ticket = with_known_members(parse_ticket(self._options.ticket), RUNS, *search_folders)
         others = tuple(endpoint for endpoint in ticket.seeds if endpoint[1] != self._keys.public)
         return replace(ticket, seeds=others) if others else None
 
-    def _compare(self, experiment: Experiment) -> None:
-        theirs = experiment.model.torch
-        if not theirs:
+    def _check_same_model(self, experiment: Experiment) -> None:
+        swarm_names = experiment.model.torch
+        if not swarm_names:
             raise NetworkError("this ticket is of a swarm that trains an experiment: gossip node --join TICKET")
-        if theirs != self._experiment.model.torch:
-            raise OtherModelError(self._experiment.model.torch, theirs)
+        if swarm_names != self._experiment.model.torch:
+            raise ModelMismatchError(self._experiment.model.torch, swarm_names)

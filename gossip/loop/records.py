@@ -10,9 +10,9 @@ from gossip.protocol.node import Node
 
 def member_records(node: Node) -> list[dict[str, Any]]:
     """This member first, then the others by key, also those that have left or died."""
-    own = _record(node.settings.key, "alive", node.membership.status) | {"is_self": True}
-    others = sorted(node.membership.members.values(), key=lambda member: member.key)
-    return [own, *(_record(each.key, State(each.state).name.lower(), each.status) for each in others)]
+    local_record = _record(node.settings.key, "alive", node.membership.status) | {"is_self": True}
+    peers = sorted(node.membership.members.values(), key=lambda member: member.key)
+    return [local_record, *(_record(peer.key, State(peer.state).name.lower(), peer.status) for peer in peers)]
 
 
 def _record(key: bytes, state: str, status: Status) -> dict[str, Any]:

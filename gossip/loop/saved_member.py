@@ -44,12 +44,12 @@ class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
         """Raises OSError."""
         write_atomically(path, msgspec.json.encode(self), mode=0o600)
 
-    def swarm_in(self, folder: Path) -> SwarmFile | None:
+    def current_swarm_file(self, folder: Path) -> SwarmFile | None:
         """What this member's run folder knows of the swarm now: newer members. None where the folder is gone."""
-        found = read_swarm_file(folder) if (folder / "run.json").exists() else None
-        if found is None or found.key != self.swarm.key:
+        swarm = read_swarm_file(folder) if (folder / "run.json").exists() else None
+        if swarm is None or swarm.key != self.swarm.key:
             return None
-        return msgspec.structs.replace(found, incarnation=max(found.incarnation, self.swarm.incarnation))
+        return msgspec.structs.replace(swarm, incarnation=max(swarm.incarnation, self.swarm.incarnation))
 
 
 class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
         """As JSON."""
         return msgspec.json.encode(self).decode()
 
-    def given_to(self, member: SavedMember) -> SavedMember:
+    def applied_to(self, member: SavedMember) -> SavedMember:
         """A run folder's member with this progress; unchanged if it is of another swarm."""
         if member.swarm.swarm_id != self.swarm_id:
             return member
@@ -102,12 +102,14 @@ class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
 def read_saved_member(path: Path) -> SavedMember:
     """Raises SpecError, one sentence."""
     try:
-        found = msgspec.json.decode(decode(path.read_bytes()), type=SavedMember)
-        ExchangePolicy(Layout(1), DEFAULT_POLICY).restore(found.policy)  # checks its form
+        member = msgspec.json.decode(decode(path.read_bytes()), type=SavedMember)
+        ExchangePolicy(Layout(1), DEFAULT_POLICY).restore(member.policy)  # checks its form
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
     except (KeyError, TypeError, ValueError, RecursionError) as error:
         raise SpecError(f"{path}: damaged ({error}); without it, join with a ticket") from error
-    if found.format != FORMAT:
-        raise SpecError(f"{path}: of format {found.format}, expected {FORMAT}; use the version of gossip that wrote it")
-    return found
+    if member.format != FORMAT:
+        raise SpecError(
+            f"{path}: of format {member.format}, expected {FORMAT}; use the version of gossip that wrote it"
+        )
+    return member

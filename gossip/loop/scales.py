@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from statistics import median_low
 
 # A checksum of the optimizer's name, then log2 of the peak rate, the inputs' size and the present rate; NaN if unknown.
-FORMAT = struct.Struct("<Heee")
+SCALES_FORMAT = struct.Struct("<Heee")
 RATE_RATIO = 9.0  # a mistyped digit gives 10, and scaling with the batch size rarely more than 8
 INPUT_RATIO = 16.0  # unscaled pixels give 100 or more, and members' ordinary data a few times
 
@@ -37,40 +37,45 @@ class Scales:
 
     def encode(self, present_rate: float = 0.0) -> bytes:
         """For `Status.scales`. present_rate: where the schedule is now; 0 if it is unknown."""
-        return FORMAT.pack(self._optimizer, self._log_rate, self._log_inputs, _log2(present_rate))
+        return SCALES_FORMAT.pack(self._optimizer, self._log_rate, self._log_inputs, _log2(present_rate))
 
     def warnings(self, others: Iterable[bytes]) -> Iterator[str]:
         """Compare with the other members' `Status.scales`, and yield what is new."""
-        theirs = [FORMAT.unpack_from(each) for each in others if len(each) >= FORMAT.size]
-        rates = [rate for optimizer, rate, *_ in theirs if optimizer == self._optimizer]
-        if not self._has_warned_of_rate and (usual := _far_majority(self._log_rate, rates, RATE_RATIO)):
+        peer_scales = [SCALES_FORMAT.unpack_from(encoded) for encoded in others if len(encoded) >= SCALES_FORMAT.size]
+        rates = [rate for optimizer, rate, *_ in peer_scales if optimizer == self._optimizer]
+        if not self._has_warned_of_rate and (peer_value := _deviating_peer_median(self._log_rate, rates, RATE_RATIO)):
             self._has_warned_of_rate = True
             yield (
-                f"the learning rate is {2**self._log_rate:.2g} here, and {usual:.2g} on other members. Check both for "
+                f"the learning rate is {2**self._log_rate:.2g} here, and {peer_value:.2g} on other members. Check both for "
                 "a typing error: too high a rate can spoil the model, and too low a rate adds nothing to it"
             )
-        inputs = [size for _, _, size, _ in theirs]
-        if not self._has_warned_of_inputs and (usual := _far_majority(self._log_inputs, inputs, INPUT_RATIO)):
+        inputs = [size for _, _, size, _ in peer_scales]
+        if not self._has_warned_of_inputs and (
+            peer_value := _deviating_peer_median(self._log_inputs, inputs, INPUT_RATIO)
+        ):
             self._has_warned_of_inputs = True
             yield (
-                f"the model's inputs have a size of about {2**self._log_inputs:g} here, and {usual:g} on other "
+                f"the model's inputs have a size of about {2**self._log_inputs:g} here, and {peer_value:g} on other "
                 "members. One model cannot fit both: normalise the inputs in the same way everywhere"
             )
 
 
-def is_rate_too_high(theirs: bytes, ours: bytes) -> bool:
+def is_rate_too_high(peer_scales: bytes, local_scales: bytes) -> bool:
     """Whether a member's present learning rate is an order of magnitude above ours, by both `Status.scales`."""
-    if min(len(theirs), len(ours)) < FORMAT.size:
+    if min(len(peer_scales), len(local_scales)) < SCALES_FORMAT.size:
         return False
-    (their_optimizer, *_, their_rate), (optimizer, *_, rate) = FORMAT.unpack_from(theirs), FORMAT.unpack_from(ours)
-    return bool(their_optimizer == optimizer and their_rate - rate >= math.log2(RATE_RATIO))
+    (peer_optimizer, *_, peer_rate), (optimizer, *_, rate) = (
+        SCALES_FORMAT.unpack_from(peer_scales),
+        SCALES_FORMAT.unpack_from(local_scales),
+    )
+    return bool(peer_optimizer == optimizer and peer_rate - rate >= math.log2(RATE_RATIO))
 
 
-def _far_majority(own: float, others: Iterable[float], ratio: float) -> float:
+def _deviating_peer_median(local_log: float, peer_logs: Iterable[float], ratio: float) -> float:
     """The others' usual value if most of them differ from ours by this ratio, else 0. own, others: logarithms."""
-    known = [each for each in others if abs(each) < 128]
-    far = [each for each in known if abs(each - own) >= math.log2(ratio)]
-    return 2 ** median_low(far) if 2 * len(far) > len(known) else 0.0
+    finite_logs = [value for value in peer_logs if abs(value) < 128]
+    deviating_logs = [value for value in finite_logs if abs(value - local_log) >= math.log2(ratio)]
+    return 2 ** median_low(deviating_logs) if 2 * len(deviating_logs) > len(finite_logs) else 0.0
 
 
 def _log2(value: float) -> float:

@@ -13,7 +13,7 @@ import numpy as np
 from gossip.loop.mirror import Vector
 
 TOLERANCE = 0.02  # of a tensor's root mean square; rounding to bfloat16 moves a projection by a tenth of that
-SMALLEST, LARGEST = 1e-3, 6e4  # sizes beyond which float16 differs too much from wider types
+MAGNITUDE_MIN, MAGNITUDE_MAX = 1e-3, 6e4  # sizes beyond which float16 differs too much from wider types
 
 
 def sketch(samples: Sequence[Vector], size: int) -> bytes:
@@ -21,21 +21,27 @@ def sketch(samples: Sequence[Vector], size: int) -> bytes:
 
     samples: some values of each tensor, float32[any].
     """
-    parts = [np.nan_to_num(each).clip(-LARGEST, LARGEST).astype(np.float64) for each in samples if each.size]
+    parts = [
+        np.nan_to_num(sample).clip(-MAGNITUDE_MAX, MAGNITUDE_MAX).astype(np.float64)
+        for sample in samples
+        if sample.size
+    ]
     if not parts:
         return bytes(size)
-    scales = [max(SMALLEST, float(np.sqrt(np.mean(each**2)))) for each in parts]
-    values = np.concatenate([each / scale for each, scale in zip(parts, scales, strict=True)])
-    found = [np.log(scales).mean()]
+    scales = [max(MAGNITUDE_MIN, float(np.sqrt(np.mean(sample**2)))) for sample in parts]
+    values = np.concatenate([sample / scale for sample, scale in zip(parts, scales, strict=True)])
+    summary = [np.log(scales).mean()]
     for number in range(size // 2 - 1):  # from a hash, which is the same in every version of NumPy
         weights = np.frombuffer(hashlib.shake_128(bytes([number])).digest(values.size), np.int8) + 0.5
-        found.append(np.dot(weights, values) / np.linalg.norm(weights))
-    return np.array(found, "<f2").tobytes()
+        summary.append(np.dot(weights, values) / np.linalg.norm(weights))
+    return np.array(summary, "<f2").tobytes()
 
 
-def are_near(ours: bytes, theirs: bytes) -> bool:
+def are_near(local_sketch: bytes, peer_sketch: bytes) -> bool:
     """Whether two sketches are of the same values. theirs: any bytes."""
-    if len(ours) != len(theirs):
+    if len(local_sketch) != len(peer_sketch):
         return False
-    own, other = (np.frombuffer(each, "<f2").astype(np.float32) for each in (ours, theirs))
-    return bool(np.all(np.abs(own - other) <= TOLERANCE))
+    local_values, peer_values = (
+        np.frombuffer(encoded, "<f2").astype(np.float32) for encoded in (local_sketch, peer_sketch)
+    )
+    return bool(np.all(np.abs(local_values - peer_values) <= TOLERANCE))

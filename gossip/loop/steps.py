@@ -45,7 +45,7 @@ class LoopSteps(ABC):
         self.report_at = math.inf  # steps at which to report at once, because the end of the run is near
 
         # The node's threads read these.
-        self.news = threading.Event()  # wakes the trainer's thread
+        self.report_due = threading.Event()  # wakes the trainer's thread
         self.steps = self.period_ended_at = steps  # made so far; at the sync that ended the last period
         self.step_s = self.longest_gap_s = 0.0  # from one step to the next: a moving average, and the maximum
 
@@ -92,8 +92,8 @@ class LoopSteps(ABC):
     def on_download(self) -> None:  # noqa: B027
         """The store is about to get the swarm's model. For the store's thread, with the lock."""
 
-    def leave(self, is_sound: bool) -> None:  # noqa: B027
-        """The user makes no more steps. is_sound: the model is as the last one left it, and others may have it."""
+    def leave(self, is_consistent: bool) -> None:  # noqa: B027
+        """The user makes no more steps. is_consistent: the model is as the last one left it, and others may have it."""
 
     def stop_steps(self) -> None:
         """Make the user's next step wait. For the trainer's thread, with the lock."""
@@ -112,7 +112,7 @@ class LoopSteps(ABC):
         self.longest_gap_s = max(self.longest_gap_s, gap)
         self.step_s += (gap - self.step_s) * (0.1 if self.step_s else 1.0)
         if self.steps >= self.report_at:
-            self.news.set()
+            self.report_due.set()
 
     def wait_while_paused(self, timeout_s: float) -> bool:
         """False where the run is over, or paused for longer."""

@@ -75,11 +75,11 @@ class LoopTrainer:
 
     def open(self, folder: Path) -> None:
         """The node has its run folder, which keeps the starting weights. Raises SpecError where the disk is full."""
-        model, whole = self.model, self.sync.whole
+        model, whole_model = self.model, self.sync.whole
         if model.sends_differences:
-            start = starting_weights(model.form, whole.read, folder, model.frozen.layout)
-            self.transfer.differences = Differences(start, whole.shared, is_coarse=model.is_streamed)
-            whole.open(start)
+            start = starting_weights(model.form, whole_model.read, folder, model.frozen.layout)
+            self.transfer.differences = Differences(start, whole_model.shared, is_coarse=model.is_streamed)
+            whole_model.open(start)
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -88,16 +88,16 @@ class LoopTrainer:
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
         """Judge donors by the user's loss, if there is one. The model is as it was afterwards."""
-        whole, loss = self.sync.whole, self.model.loss
+        whole_model, loss = self.sync.whole, self.model.loss
         if loss is None:
-            return self.transfer.compare_donors(donors, None, whole.read)
+            return self.transfer.compare_donors(donors, None, whole_model.read)
 
-        def loss_of(model: Fragments) -> float:
-            whole.write(model)
+        def evaluate_loss(model: Fragments) -> float:
+            whole_model.write(model)
             return found if math.isfinite(found := float(loss())) else math.inf
 
-        with whole.set_aside() as own:
-            return self.transfer.compare_donors(donors, loss_of, own)
+        with whole_model.set_aside() as read_local:
+            return self.transfer.compare_donors(donors, evaluate_loss, read_local)
 
     def accept_download(self) -> None:
         """On the store's thread. A model with a copy gets it at its next sync."""
@@ -153,8 +153,8 @@ class LoopTrainer:
 
     def advance(self) -> ev.StepsDone | None:
         """Wait for the user's next steps, or for `wake`."""
-        self.sync.news.wait(REPORT_S)
-        self.sync.news.clear()
+        self.sync.report_due.wait(REPORT_S)
+        self.sync.report_due.clear()
         return self.poll()
 
     def poll(self) -> ev.StepsDone | None:
@@ -173,7 +173,7 @@ class LoopTrainer:
         return self._report()
 
     def wake(self) -> None:
-        self.sync.news.set()
+        self.sync.report_due.set()
 
     def _report(self) -> ev.StepsDone:
         """A step counts until the next one: only the user knows how much of that is CPU time.

@@ -13,12 +13,12 @@ from gossip.loop.mirror import FlatTensors
 from gossip.mixing.device_model import DeviceModel
 from gossip.transfer.files import ModelForm
 
-OUTSIDE = "the optimizer's own tensor "  # begins the name of a trained tensor that the user's model lacks
+EXTERNAL_PREFIX = "the optimizer's own tensor "  # begins the name of a trained tensor that the user's model lacks
 
 
-def without_outside(names: Sequence[str]) -> tuple[str, ...]:
+def without_external_tensors(names: Sequence[str]) -> tuple[str, ...]:
     """A model's description as versions up to 0.5.0 have it. Their swarms do not exchange tensors outside the model."""
-    return tuple(name for name in names if OUTSIDE not in name)
+    return tuple(name for name in names if EXTERNAL_PREFIX not in name)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,7 +36,7 @@ class UserModel:
     loss: Callable[[], float] | None = None  # of the model as it is now, on held-out samples
     frozen: FrozenPart = field(default_factory=FrozenPart)
     # This model for a swarm with these names and this mask of `frozen`; None if it differs in more than what is frozen.
-    remade: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
+    with_layout: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
     first_invalid: Callable[[], str] = str  # reads all tensors, and names one that is not finite; "" if all are
     buffers_start: int | None = None  # where `tensors` has its buffers, in a block of their own; None without any
     is_bfloat16: bool = False  # all of `tensors`

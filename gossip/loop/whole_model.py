@@ -35,8 +35,8 @@ class WholeModel(ABC):
     def __init__(self, model: UserModel) -> None:
         self._model = model
         self.is_set_aside = False  # the tensors hold another model for now
-        self._held: Read | None = None  # a copy that is shared in place of the tensors
-        self._sharing = threading.Lock()  # for `_held`, and while it is read
+        self._served_copy: Read | None = None  # a copy that is shared in place of the tensors
+        self._serving_lock = threading.Lock()  # for `_served_copy`, and while it is read
 
     @abstractmethod
     def read(self, blocks: Blocks) -> Vector:
@@ -57,45 +57,45 @@ class WholeModel(ABC):
 
     def shared(self, blocks: Blocks) -> Vector | None:
         """Consecutive blocks of our own model, on any thread; None until the user's thread has made a copy."""
-        with self._sharing:
-            return self._held(blocks) if self._held else self._shared_now(blocks)
+        with self._serving_lock:
+            return self._served_copy(blocks) if self._served_copy else self._read_for_download(blocks)
 
     @contextmanager
     def set_aside(self) -> Iterator[Read]:
         """Within this context the tensors may hold another model. `as` reads our own, which is then restored."""
-        with self._holding() as own:
-            self.is_set_aside, is_wanted = True, True
+        with self._serving_copy() as read_local:
+            self.is_set_aside, should_restore = True, True
             try:
-                yield own
+                yield read_local
             except GeneratorExit:  # the context was dropped, not left: the user has loaded another model, which stays
-                is_wanted = False
+                should_restore = False
                 raise
             finally:
-                if is_wanted:
-                    self.write((blocks, own(blocks)) for blocks in self._model.form.fragments())
+                if should_restore:
+                    self.write((blocks, read_local(blocks)) for blocks in self._model.form.fragments())
                 self.is_set_aside = False
 
     def constant(self) -> AbstractContextManager[object]:
         """Within this context every download gets the same values, as long as the tensors stay as they are."""
-        return self._holding() if self._peek(np.zeros(1, np.int32)) is None else ExitStack()
+        return self._serving_copy() if self._peek(np.zeros(1, np.int32)) is None else ExitStack()
 
     @contextmanager
-    def _holding(self) -> Iterator[Read]:
-        with self._copy() as own:
-            with self._sharing:
-                before, self._held = self._held, own
+    def _serving_copy(self) -> Iterator[Read]:
+        with self._copy() as read_local:
+            with self._serving_lock:
+                previous_copy, self._served_copy = self._served_copy, read_local
             try:
-                yield own
+                yield read_local
             finally:
-                with self._sharing:
-                    self._held = before
+                with self._serving_lock:
+                    self._served_copy = previous_copy
 
     def _peek(self, blocks: Blocks) -> Vector | None:
         values = self._model.tensors.peek(int(blocks[0]) * BLOCK, (int(blocks[-1]) + 1) * BLOCK)
         return None if values is None else values.reshape(-1, BLOCK)
 
     @abstractmethod
-    def _shared_now(self, blocks: Blocks) -> Vector | None: ...
+    def _read_for_download(self, blocks: Blocks) -> Vector | None: ...
 
     @abstractmethod
     def _copy(self) -> AbstractContextManager[Read]:
@@ -108,41 +108,41 @@ class CopiedModel(WholeModel):
     def __init__(self, model: UserModel, mirror: Mirror, lock: threading.RLock, is_ahead: Callable[[], bool]) -> None:
         super().__init__(model)
         self._mirror, self._lock, self._is_ahead = mirror, lock, is_ahead
-        self._own: Vector | None = None
+        self._local_values: Vector | None = None
 
     def read(self, blocks: Blocks) -> Vector:
         return rows_reader(self._mirror.copy)(blocks)
 
     def write(self, fragments: Fragments) -> None:
         values = assembled(fragments, np.empty_like(self._mirror.copy))
-        if self.is_set_aside and self._own is not None:
-            self.keep_statistics(values, self._own)
+        if self.is_set_aside and self._local_values is not None:
+            self.keep_statistics(values, self._local_values)
         self._mirror.write(values)
 
-    def keep_statistics(self, x: Vector, own: Vector) -> None:
+    def keep_statistics(self, x: Vector, local_values: Vector) -> None:
         """Where a norm's statistics in x are our own but for a download's 8 bits, put ours there.
 
         A frozen layer would never recover from that rounding, which turns small variances into 0.
         """
         for spans in () if self._model.sends_differences else self._model.running_variances:
-            places = np.r_[spans]
-            blocks, block_of = np.unique(places // BLOCK, return_inverse=True)
-            steps = np.abs(x.reshape(-1, BLOCK)[blocks]).max(1) / 127
-            if (np.abs(x[places] - own[places]) <= steps[block_of]).all():
-                x[places] = own[places]
+            indices = np.r_[spans]
+            blocks, block_indices = np.unique(indices // BLOCK, return_inverse=True)
+            quantization_steps = np.abs(x.reshape(-1, BLOCK)[blocks]).max(1) / 127
+            if (np.abs(x[indices] - local_values[indices]) <= quantization_steps[block_indices]).all():
+                x[indices] = local_values[indices]
 
-    def _shared_now(self, blocks: Blocks) -> Vector:
+    def _read_for_download(self, blocks: Blocks) -> Vector:
         values = None if self._is_ahead() else self._peek(blocks)
         return self.read(blocks) if values is None else values
 
     @contextmanager
     def _copy(self) -> Iterator[Read]:
         with self._lock:
-            self._own = self._mirror.read()
+            self._local_values = self._mirror.read()
         try:
-            yield rows_reader(self._own)
+            yield rows_reader(self._local_values)
         finally:
-            self._own = None
+            self._local_values = None
 
 
 class StreamedModel(WholeModel):
@@ -157,7 +157,7 @@ class StreamedModel(WholeModel):
         self._snapshot: Snapshot | None = None  # what downloads get of a model on a GPU
         self._is_start = False  # that is the file of the starting weights
         self._snapshot_changes, self._renew_at = 0, 0.0
-        self._asked_at = self._failed_at = -math.inf
+        self._requested_at = self._failed_at = -math.inf
 
     def read(self, blocks: Blocks) -> Vector:
         return self._device.read([blocks])[0]
@@ -175,12 +175,17 @@ class StreamedModel(WholeModel):
 
     def refresh_shared(self) -> None:
         now = self._clock()
-        is_wanted, is_old = now < self._asked_at + SNAPSHOT_IDLE_S, self._changes() != self._snapshot_changes
-        if self._snapshot is not None and is_old and (not is_wanted or now > self._renew_at):
+        is_wanted, is_stale = now < self._requested_at + SNAPSHOT_IDLE_S, self._changes() != self._snapshot_changes
+        if self._snapshot is not None and is_stale and (not is_wanted or now > self._renew_at):
             self._delete_snapshot()
-        if is_wanted and self._snapshot is None and self._held is None and now > self._failed_at + SNAPSHOT_IDLE_S:
+        if (
+            is_wanted
+            and self._snapshot is None
+            and self._served_copy is None
+            and now > self._failed_at + SNAPSHOT_IDLE_S
+        ):
             try:
-                self._snapshot, self._snapshot_changes = self._written("shared.weights"), self._changes()
+                self._snapshot, self._snapshot_changes = self._write_snapshot("shared.weights"), self._changes()
             except SpecError as error:  # another member's request must not end this one's training
                 self._failed_at = now
                 warnings.warn(f"other members cannot download this member's model: {error}", stacklevel=1)
@@ -188,30 +193,30 @@ class StreamedModel(WholeModel):
 
     def close(self) -> None:
         """Also when the model was replaced: only a later request brings a new snapshot."""
-        self._asked_at = -math.inf
+        self._requested_at = -math.inf
         self._delete_snapshot()
 
     def _delete_snapshot(self) -> None:
-        with self._sharing:
+        with self._serving_lock:
             if self._snapshot is not None and not self._is_start:
                 self._snapshot.path.unlink(missing_ok=True)
             self._snapshot, self._is_start = None, False
 
-    def _shared_now(self, blocks: Blocks) -> Vector | None:
+    def _read_for_download(self, blocks: Blocks) -> Vector | None:
         if (values := self._peek(blocks)) is not None:
             return values
-        self._asked_at = self._clock()
+        self._requested_at = self._clock()
         return None if self._snapshot is None else self._snapshot.read(blocks)
 
     @contextmanager
     def _copy(self) -> Iterator[Read]:
-        own = self._written("own.weights")
+        snapshot = self._write_snapshot("own.weights")
         try:
-            yield own.read
+            yield snapshot.read
         finally:
-            own.path.unlink(missing_ok=True)
+            snapshot.path.unlink(missing_ok=True)
 
-    def _written(self, name: str) -> Snapshot:
+    def _write_snapshot(self, name: str) -> Snapshot:
         self._device.check()
         (path := self._folder / name).unlink(missing_ok=True)
         try:

@@ -12,12 +12,12 @@ import torch
 from torch import nn
 from torch.optim import Adam, AdamW, Optimizer
 
-from gossip.torch.optimizers import holders, inner_optimizers, second_moment_bound
-from gossip.torch.side_effects import random_state_kept
+from gossip.torch.optimizers import inner_optimizers, parameter_owners, second_moment_bound
+from gossip.torch.side_effects import preserve_random_state
 
-Keys = tuple[str, str]  # of the first and the second moment in a parameter's state
+MomentKeys = tuple[str, str]  # of the first and the second moment in a parameter's state
 
-_keys_by_class: dict[type, Keys | None] = {}
+_keys_by_class: dict[type, MomentKeys | None] = {}
 
 
 class Moments(NamedTuple):
@@ -25,7 +25,7 @@ class Moments(NamedTuple):
 
     group: dict[str, Any]
     state: dict[str, Any]
-    keys: Keys
+    keys: MomentKeys
 
     @property
     def is_quantized(self) -> bool:
@@ -51,7 +51,7 @@ class Moments(NamedTuple):
             stored.copy_(squares)
             return
         levels, scales = self.state["qmap2"], self.state["absmax2"]
-        blocks = _in_blocks(squares, len(scales))
+        blocks = _pad_to_rows(squares, len(scales))
         scales.copy_(blocks.amax(1))
         codes = torch.bucketize(blocks / scales[:, None].clamp(min=1e-38), (levels[1:] + levels[:-1]) / 2)
         codes = codes.maximum(blocks > 0)  # a second moment that is rounded to 0 would give a huge step
@@ -64,38 +64,38 @@ class Moments(NamedTuple):
         if stored.is_floating_point():  # a tensor subclass, as torchao has them
             return stored.dequantize().float()
         levels, scales = self.state[f"qmap{number + 1}"], self.state[f"absmax{number + 1}"]  # bitsandbytes's format
-        blocks = _in_blocks(levels[stored.int()], len(scales)) * scales[:, None]
+        blocks = _pad_to_rows(levels[stored.int()], len(scales)) * scales[:, None]
         return blocks.view(-1)[: stored.numel()].view(stored.shape)
 
 
-def adams_among(optimizers: Sequence[Optimizer]) -> Sequence[Optimizer]:
+def find_adam_optimizers(optimizers: Sequence[Optimizer]) -> Sequence[Optimizer]:
     """Those whose second moments are averaged; none with amsgrad, which never forgets the largest."""
-    adams = [each for each in optimizers if _keys_of(each)]
-    has_amsgrad = any(group.get("amsgrad") for each in adams for group in each.param_groups)
+    adams = [optimizer for optimizer in optimizers if _moment_keys(optimizer)]
+    has_amsgrad = any(group.get("amsgrad") for optimizer in adams for group in optimizer.param_groups)
     return adams if optimizers[0] in adams and not has_amsgrad else []
 
 
-def moments_of(adams: Sequence[Optimizer], with_quantized: bool) -> dict[torch.Tensor, Moments]:
+def adam_moments(adams: Sequence[Optimizer], with_quantized: bool) -> dict[torch.Tensor, Moments]:
     """By parameter, for those that have had a gradient. Empty unless all can be read, or peers would get zeros."""
-    found = {}
+    moments = {}
     for adam in adams:
-        keys = _keys_of(adam)
-        for parameter, (_, group) in holders([adam]).items():
+        keys = _moment_keys(adam)
+        for parameter, (_, group) in parameter_owners([adam]).items():
             state = getattr(adam, "state", {}).get(parameter, {})
             if keys is None or keys[1] not in state:
                 continue
-            found[parameter], stored = Moments(group, state, keys), state[keys[1]]
-            is_known = with_quantized and (stored.is_floating_point() or "absmax2" in state)
-            if stored.shape != parameter.shape or (found[parameter].is_quantized and not is_known):
+            moments[parameter], stored = Moments(group, state, keys), state[keys[1]]
+            can_dequantize = with_quantized and (stored.is_floating_point() or "absmax2" in state)
+            if stored.shape != parameter.shape or (moments[parameter].is_quantized and not can_dequantize):
                 return {}
-    return found
+    return moments
 
 
-def _keys_of(optimizer: Optimizer) -> Keys | None:
+def _moment_keys(optimizer: Optimizer) -> MomentKeys | None:
     if isinstance(optimizer, Adam | AdamW):
         return "exp_avg", "exp_avg_sq"
     if inner := inner_optimizers(optimizer):
-        return _keys_of(inner[0])
+        return _moment_keys(inner[0])
     if "betas" not in getattr(optimizer, "defaults", {}):
         return None
     if type(optimizer) not in _keys_by_class:
@@ -105,26 +105,30 @@ def _keys_of(optimizer: Optimizer) -> Keys | None:
     return _keys_by_class[type(optimizer)]
 
 
-def _probe(optimizer: Any) -> Keys | None:
+def _probe(optimizer: Any) -> MomentKeys | None:
     """Make one step with another optimizer of this class, and look for Adam's moments in its state."""
-    gradient = torch.tensor([[0.1, -0.2], [0.3, 0.4]], dtype=torch.float32).to(next(iter(holders([optimizer]))).device)
+    gradient = torch.tensor([[0.1, -0.2], [0.3, 0.4]], dtype=torch.float32).to(
+        next(iter(parameter_owners([optimizer]))).device
+    )
     weight = nn.Parameter(torch.zeros_like(gradient))
     weight.grad = gradient.clone()
-    accepted = inspect.signature(type(optimizer)).parameters
+    constructor_arguments = inspect.signature(type(optimizer)).parameters
     eager = getattr(torch.compiler, "set_stance", contextlib.nullcontext)  # torchao would compile its step
-    with random_state_kept(nn.ParameterList([weight])), eager("force_eager"):
-        probe = type(optimizer)([weight], **{key: each for key, each in optimizer.defaults.items() if key in accepted})
+    with preserve_random_state(nn.ParameterList([weight])), eager("force_eager"):
+        probe = type(optimizer)(
+            [weight], **{key: value for key, value in optimizer.defaults.items() if key in constructor_arguments}
+        )
         probe.step()
-    state, (first, second) = probe.state[weight], probe.param_groups[0]["betas"]
-    tensors = {key: each.float() for key, each in state.items() if getattr(each, "shape", None) == weight.shape}
+    state, (beta1, beta2) = probe.state[weight], probe.param_groups[0]["betas"]
+    tensors = {key: value.float() for key, value in state.items() if getattr(value, "shape", None) == weight.shape}
     means, squares = (
-        [key for key, each in tensors.items() if torch.allclose(each, expected, rtol=0.02)]
-        for expected in ((1 - first) * gradient, (1 - second) * gradient.square())
+        [key for key, value in tensors.items() if torch.allclose(value, expected, rtol=0.02)]
+        for expected in ((1 - beta1) * gradient, (1 - beta2) * gradient.square())
     )
     return (means[0], squares[0]) if means and squares and "step" in state else None
 
 
-def _in_blocks(values: torch.Tensor, count: int) -> torch.Tensor:
+def _pad_to_rows(values: torch.Tensor, count: int) -> torch.Tensor:
     """As so many rows, padded with zeros. Their length is a power of two."""
     size = 1 << (-(-values.numel() // count) - 1).bit_length()
     return nn.functional.pad(values.reshape(-1), (0, count * size - values.numel())).view(count, size)

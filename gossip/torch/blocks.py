@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 from gossip.codec.interface import Blocks
 from gossip.kernels.blocks import BLOCK
 
-AT_ONCE = 1024  # blocks in a part: 1 MB, which stays in a core's cache
-UNCONSUMED_BYTES_MAX = 1 << 27  # of uploads without a download between them; an exchange has 40 MB at most
+PART_BLOCKS_MAX = 1024  # blocks in a part: 1 MB, which stays in a core's cache
+PENDING_BYTES_MAX = 1 << 27  # of uploads without a download between them; an exchange has 40 MB at most
 
 # Sources of uploads that a device may still read. MPS reads them in place, and some versions do not keep them alive
 # (pytorch/pytorch#189690). They belong to no model, since an upload may outlast it.
-_unconsumed: dict[torch.device, list[torch.Tensor]] = {}
+_pending_uploads: dict[torch.device, list[torch.Tensor]] = {}
 
 
 class Part(NamedTuple):
@@ -31,16 +31,18 @@ class Part(NamedTuple):
     tensor: int  # its number
     first: int
     end: int
-    place: slice  # where they are in the flattened blocks that were asked for
+    span_in_blocks: slice  # where they are in the flattened blocks that were asked for
     rows: Any = None  # int64[n]: only these blocks, counted from `first`. None for all values before `end`
 
     def read(self, tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
         """Copy these values of a tensor to a vector: `out`, or a new one of the tensor's type."""
         if out is None:
-            out = tensor.new_empty(self.place.stop - self.place.start)
+            out = tensor.new_empty(self.span_in_blocks.stop - self.span_in_blocks.start)
         if self.rows is None:
-            for box, span in boxes(tensor.view(-1) if tensor.is_contiguous() else tensor, self.first, self.end):
-                out[span].view(box.shape).copy_(box)
+            for view, span in covering_views(
+                tensor.view(-1) if tensor.is_contiguous() else tensor, self.first, self.end
+            ):
+                out[span].view(view.shape).copy_(view)
         elif not tensor.is_contiguous():
             out.copy_(tensor[self._coordinates(tensor)])
         elif out.dtype == tensor.dtype:
@@ -52,8 +54,10 @@ class Part(NamedTuple):
     def write(self, tensor: torch.Tensor, values: torch.Tensor) -> None:
         """Replace these values of a tensor by a vector, of any floating-point type."""
         if self.rows is None:
-            for box, span in boxes(tensor.view(-1) if tensor.is_contiguous() else tensor, self.first, self.end):
-                box.copy_(values[span].view(box.shape))
+            for view, span in covering_views(
+                tensor.view(-1) if tensor.is_contiguous() else tensor, self.first, self.end
+            ):
+                view.copy_(values[span].view(view.shape))
         elif tensor.is_contiguous():  # not `index_copy_`, which MPS lacks in older versions
             self._as_blocks(tensor).index_put_((self.rows,), values.to(tensor.dtype).view(-1, BLOCK))
         else:
@@ -64,63 +68,69 @@ class Part(NamedTuple):
 
     def _coordinates(self, tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """As `torch.unravel_index`, which would upload the shape and wait for that."""
-        in_first = torch.arange(self.first, self.first + BLOCK, device=tensor.device)
-        rest, found = (self.rows[:, None] * BLOCK + in_first).view(-1), []
+        first_block = torch.arange(self.first, self.first + BLOCK, device=tensor.device)
+        flat_indices, coordinates = (self.rows[:, None] * BLOCK + first_block).view(-1), []
         for size in reversed(tensor.shape[1:]):
-            outer = rest.div(size, rounding_mode="trunc")
-            found.append(rest.sub_(outer, alpha=size))
-            rest = outer
-        return rest, *reversed(found)
+            outer = flat_indices.div(size, rounding_mode="trunc")
+            coordinates.append(flat_indices.sub_(outer, alpha=size))
+            flat_indices = outer
+        return flat_indices, *reversed(coordinates)
 
 
-def parts_of(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.int64]) -> Iterator[Part]:
-    """Divide blocks among the tensors, in order, into parts of at most AT_ONCE blocks. Their `rows` are NumPy arrays.
+def locate_blocks(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.int64]) -> Iterator[Part]:
+    """Divide blocks among the tensors, in order, into parts of at most PART_BLOCKS_MAX blocks. Their `rows` are NumPy arrays.
 
     Args:
         blocks: int32[n], ascending, with n > 0.
         starts: Where each tensor begins in the vector.
         ends: Where each one ends.
     """
-    firsts = blocks.astype(np.int64) * BLOCK
-    for number in range(np.searchsorted(ends, firsts[0], "right"), np.searchsorted(starts, firsts[-1] + BLOCK)):
-        start, end = int(starts[number]), int(ends[number])
-        low, whole, rest, high = np.searchsorted(firsts, [start - BLOCK + 1, start, end - BLOCK + 1, end]).tolist()
+    offsets = blocks.astype(np.int64) * BLOCK
+    for index in range(np.searchsorted(ends, offsets[0], "right"), np.searchsorted(starts, offsets[-1] + BLOCK)):
+        start, end = int(starts[index]), int(ends[index])
+        low, full_start, full_end, high = np.searchsorted(
+            offsets, [start - BLOCK + 1, start, end - BLOCK + 1, end]
+        ).tolist()
         # A block at either end of the tensor may be cut off. Between them, all are whole.
-        edges = sorted({low, *range(whole, rest, AT_ONCE), max(whole, rest), high}) if start < end else []
+        edges = (
+            sorted({low, *range(full_start, full_end, PART_BLOCKS_MAX), max(full_start, full_end), high})
+            if start < end
+            else []
+        )
         for row, row_end in itertools.pairwise(edges):
-            at, stop = int(firsts[row]), int(firsts[row_end - 1]) + BLOCK
-            first, last = max(start, at), min(end, stop)
-            place = slice(row * BLOCK + first - at, row_end * BLOCK + last - stop)
-            is_consecutive = stop - at == (row_end - row) * BLOCK
-            rows = None if is_consecutive else (firsts[row:row_end] - at) // BLOCK
-            yield Part(number, first - start, last - start, place, rows)
+            offset, stop = int(offsets[row]), int(offsets[row_end - 1]) + BLOCK
+            first, last = max(start, offset), min(end, stop)
+            span_in_blocks = slice(row * BLOCK + first - offset, row_end * BLOCK + last - stop)
+            is_consecutive = stop - offset == (row_end - row) * BLOCK
+            rows = None if is_consecutive else (offsets[row:row_end] - offset) // BLOCK
+            yield Part(index, first - start, last - start, span_in_blocks, rows)
 
 
 def with_rows_on(device: torch.device, parts: Sequence[Part]) -> list[Part]:
     """These parts with their `rows` on a device, after at most one upload."""
     rows = [part.rows for part in parts if part.rows is not None]
-    uploaded = iter(upload(np.concatenate(rows), device).split([len(each) for each in rows]) if rows else ())
+    uploaded = iter(upload(np.concatenate(rows), device).split([len(indices) for indices in rows]) if rows else ())
     return [part if part.rows is None else part._replace(rows=next(uploaded)) for part in parts]
 
 
-def boxes(array: Any, first: int, end: int, at: int = 0) -> Iterator[tuple[Any, slice]]:
-    """A few views that cover `array.flatten()[first:end]`, each with its span in that range, counted from `at`.
+def covering_views(array: Any, first: int, end: int, offset: int = 0) -> Iterator[tuple[Any, slice]]:
+    """A few views that cover `array.flatten()[first:end]`, each with its span in that range, counted from `offset`.
 
     array: a tensor or a NumPy array, with any strides and at least one axis.
     """
-    each = math.prod(array.shape[1:])
+    row_size = math.prod(array.shape[1:])
     while first < end:
-        row, within = divmod(first, each)
-        if within or end - first < each:
-            size = min(each - within, end - first)
-            yield from boxes(array[row], within, within + size, at)
+        row, column = divmod(first, row_size)
+        if column or end - first < row_size:
+            size = min(row_size - column, end - first)
+            yield from covering_views(array[row], column, column + size, offset)
         else:
-            size = (end - first) // each * each
-            yield array[row : row + size // each], slice(at, at + size)
-        first, at = first + size, at + size
+            size = (end - first) // row_size * row_size
+            yield array[row : row + size // row_size], slice(offset, offset + size)
+        first, offset = first + size, offset + size
 
 
-def spread_values(tensor: torch.Tensor, count: int = 256) -> torch.Tensor:
+def strided_sample(tensor: torch.Tensor, count: int = 256) -> torch.Tensor:
     """A float32 copy of about so many evenly spread values, on the tensor's device."""
     return tensor.detach().reshape(-1)[:: tensor.numel() // count | 1].to(torch.float32, copy=True)
 
@@ -135,23 +145,23 @@ def upload(array: NDArray[Any], device: torch.device) -> torch.Tensor:
         return source
     if device.type == "cuda":  # PyTorch does not reuse pinned memory before the copy is complete
         return pinned_like(source).copy_(source).to(device, non_blocking=True)
-    if sum(each.nbytes for each in _unconsumed.get(device, ())) > UNCONSUMED_BYTES_MAX:
+    if sum(pending.nbytes for pending in _pending_uploads.get(device, ())) > PENDING_BYTES_MAX:
         wait_for(device)
     uploaded = source.to(device, non_blocking=True)
-    _unconsumed.setdefault(device, []).append(source)
+    _pending_uploads.setdefault(device, []).append(source)
     return uploaded
 
 
 def download(tensor: torch.Tensor, out: NDArray[Any]) -> None:
     """Copy a tensor to an array of its shape and type. That waits for all work that its device has queued."""
-    sources = _unconsumed.pop(tensor.device, None)
+    sources = _pending_uploads.pop(tensor.device, None)
     torch.from_numpy(out).copy_(tensor)
     del sources
 
 
 def wait_for(device: torch.device) -> None:
     """Wait for the work that a device has queued; of CUDA, for that of the current stream."""
-    sources = _unconsumed.pop(device, None)
+    sources = _pending_uploads.pop(device, None)
     if device.type == "cuda":
         event = torch.cuda.Event(blocking=True)  # sleeps, whereas a stream's `synchronize` keeps a core busy
         event.record(torch.cuda.current_stream(device))

@@ -18,15 +18,15 @@ import torch
 from gossip.codec.interface import Blocks, Vector
 from gossip.kernels.blocks import BLOCK
 from gossip.mixing.device_model import SIGNS, SKETCH, SUMMED
-from gossip.torch.adam import moments_of
-from gossip.torch.blocks import AT_ONCE, Part, download, parts_of, upload, wait_for, with_rows_on
-from gossip.torch.tensors import Tensors, with_digits_of
+from gossip.torch.adam import adam_moments
+from gossip.torch.blocks import PART_BLOCKS_MAX, Part, download, locate_blocks, upload, wait_for, with_rows_on
+from gossip.torch.tensors import Tensors, preserve_float64
 
 DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # of a float32's mantissa
 NOISE_PERIOD = 1 << 16
 SKETCHED_MAX = 1 << 20  # blocks whose sketches a device holds at once: 32 MB
 
-Find = Callable[[int], "torch.Tensor | None"]  # the tensor with this number, or its second moments
+TensorLookup = Callable[[int], "torch.Tensor | None"]  # the tensor with this number, or its second moments
 
 
 class TorchModel:
@@ -35,20 +35,20 @@ class TorchModel:
     def __init__(
         self,
         tensors: Tensors,
-        trained: int,
+        trained_count: int,
         adams: Sequence[torch.optim.Optimizer],
         norms: Sequence[tuple[slice, slice]],
     ) -> None:
         """trained: how many of the tensors. norms: where the vector has running means, and their variances."""
-        self._tensors, self._trained, self._adams = tensors, trained, adams
+        self._tensors, self._trained_count, self._adams = tensors, trained_count, adams
         self._starts = np.array(tensors.starts, np.int64)
-        self._ends = self._starts + [each.numel() for each in tensors.all()]
-        numbers = {(start, end): n for n, (start, end) in enumerate(zip(self._starts, self._ends, strict=True))}
-        self._norms = [[numbers[span.start, span.stop] for span in both] for both in norms]
+        self._ends = self._starts + [tensor.numel() for tensor in tensors.all()]
+        indices = {(start, end): n for n, (start, end) in enumerate(zip(self._starts, self._ends, strict=True))}
+        self._norms = [[indices[span.start, span.stop] for span in pair] for pair in norms]
         self.blocks = -(-tensors.size // BLOCK)
-        self.trained_blocks = -(-[*tensors.starts, tensors.size][trained] // BLOCK)
-        self.resolution = max(torch.finfo(each.dtype).eps for each in tensors.all())
-        self.is_bfloat16 = all(each.dtype == torch.bfloat16 for each in tensors.all())
+        self.trained_blocks = -(-[*tensors.starts, tensors.size][trained_count] // BLOCK)
+        self.resolution = max(torch.finfo(tensor.dtype).eps for tensor in tensors.all())
+        self.is_bfloat16 = all(tensor.dtype == torch.bfloat16 for tensor in tensors.all())
         self.has_second_moments = bool(adams)
         self._signs = functools.cache(lambda device: upload(SIGNS, device))
         self._rounding = _StochasticRounding(0)
@@ -59,145 +59,154 @@ class TorchModel:
 
     def check(self) -> None:
         self._tensors.check()
-        self._held = moments_of(self._adams, with_quantized=False)  # which would need a float32 copy
+        self._moments = adam_moments(self._adams, with_quantized=False)  # which would need a float32 copy
 
     def changed(self) -> list[torch.Tensor]:
         """All tensors that exchanges write to."""
         self.check()
-        squares = map(self._squares, range(self._trained))
-        return [*self._tensors.all(), *(each for each in squares if each is not None)]
+        squares = map(self._squares, range(self._trained_count))
+        return [*self._tensors.all(), *(moment for moment in squares if moment is not None)]
 
     def wait(self) -> None:
         for device in self._tensors.devices():
             wait_for(device)
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
-        found = np.zeros((end - first, SKETCH + with_squares), np.float32)
-        inside = np.flatnonzero((self._ends > first * BLOCK) & (self._starts < end * BLOCK)).tolist()
-        for number, device in enumerate(dict.fromkeys(self._values(each).device for each in inside)):
-            if number:  # a sketch is linear, so those of a block's parts add up
-                found += self._sketch_on(device, first, np.empty_like(found))
+        result = np.zeros((end - first, SKETCH + with_squares), np.float32)
+        tensor_indices = np.flatnonzero((self._ends > first * BLOCK) & (self._starts < end * BLOCK)).tolist()
+        for index, device in enumerate(dict.fromkeys(self._values(i).device for i in tensor_indices)):
+            if index:  # a sketch is linear, so those of a block's parts add up
+                result += self._sketch_on(device, first, np.empty_like(result))
             else:
-                self._sketch_on(device, first, found)
-        return found
+                self._sketch_on(device, first, result)
+        return result
 
     def read(self, values: Sequence[Blocks], squares: Sequence[Blocks] = ()) -> list[Vector]:
-        sets = [*((each, self._values) for each in values), *((each, self._squares) for each in squares)]
-        edges = np.cumsum([0, *(blocks.size for blocks, _ in sets)]).tolist()
+        requests = [*((blocks, self._values) for blocks in values), *((blocks, self._squares) for blocks in squares)]
+        edges = np.cumsum([0, *(blocks.size for blocks, _ in requests)]).tolist()
         located = [
-            (tensor, part._replace(place=slice(part.place.start + row * BLOCK, part.place.stop + row * BLOCK)))
-            for (blocks, find), row in zip(sets, edges, strict=False)
-            for tensor, part in self._located(blocks, find)
+            (
+                tensor,
+                part._replace(
+                    span_in_blocks=slice(
+                        part.span_in_blocks.start + row * BLOCK, part.span_in_blocks.stop + row * BLOCK
+                    )
+                ),
+            )
+            for (blocks, lookup), row in zip(requests, edges, strict=False)
+            for tensor, part in self._locate(blocks, lookup)
         ]
-        found = np.zeros(edges[-1] * BLOCK, np.float32)
-        for number, (device, parts) in enumerate(_by_device(located)):
+        result = np.zeros(edges[-1] * BLOCK, np.float32)
+        for index, (device, parts) in enumerate(_by_device(located)):
             is_cpu = device.type == "cpu"
-            rows = torch.from_numpy(found) if is_cpu else torch.zeros(found.size, dtype=torch.float32, device=device)
+            rows = torch.from_numpy(result) if is_cpu else torch.zeros(result.size, dtype=torch.float32, device=device)
             for tensor, part in parts:
-                part.read(tensor, rows[part.place])
+                part.read(tensor, rows[part.span_in_blocks])
             if not is_cpu:
-                download(rows, fetched := np.empty_like(found) if number else found)
-                for _, part in parts if number else ():
-                    found[part.place] = fetched[part.place]
-        return [found[first * BLOCK : end * BLOCK].reshape(-1, BLOCK) for first, end in itertools.pairwise(edges)]
+                download(rows, fetched := np.empty_like(result) if index else result)
+                for _, part in parts if index else ():
+                    result[part.span_in_blocks] = fetched[part.span_in_blocks]
+        return [result[first * BLOCK : end * BLOCK].reshape(-1, BLOCK) for first, end in itertools.pairwise(edges)]
 
     def add(self, blocks: Blocks, change: Vector) -> None:
-        located = self._located(blocks, self._values)
+        located = self._locate(blocks, self._values)
         before = [(mean, variance, mean.clone(), variance / 2) for mean, variance in self._statistics(located)]
-        for tensor, part, given in _with_values(located, change):
-            with self._changing(part):
-                self._add(tensor, part, given)
-        for mean, variance, mean_before, half in before:
-            variance.add_((mean - mean_before).square_()).clamp_(min=half)
+        for tensor, part, part_values in _with_values(located, change):
+            with self._updating_copies(part):
+                self._add(tensor, part, part_values)
+        for mean, variance, mean_before, half_variance in before:
+            variance.add_((mean - mean_before).square_()).clamp_(min=half_variance)
 
     def add_to_squares(self, blocks: Blocks, change: Vector) -> None:
         factors: dict[int, Any] = {}
-        for tensor, part, given in _with_values(self._located(blocks, self._squares), change):
-            moments = self._held[self._values(part.tensor)]
+        for tensor, part, part_values in _with_values(self._locate(blocks, self._squares), change):
+            moments = self._moments[self._values(part.tensor)]
             if part.tensor not in factors:
                 factors[part.tensor] = moments.bound()
-            means = part.read(moments.means().data, torch.empty_like(given))
-            self._add(tensor, part, given, least=means.square_().mul_(factors[part.tensor]))
+            means = part.read(moments.means().data, torch.empty_like(part_values))
+            self._add(tensor, part, part_values, lower_bound=means.square_().mul_(factors[part.tensor]))
 
     def write(self, blocks: Blocks, values: Vector) -> None:
-        located = self._located(blocks, self._values)
-        for tensor, part, given in _with_values(located, values, is_reused=True):
-            exact = with_digits_of(part.read(tensor), given) if tensor.dtype == torch.float64 else given
-            with self._changing(part):
+        located = self._locate(blocks, self._values)
+        for tensor, part, part_values in _with_values(located, values, is_reused=True):
+            exact = preserve_float64(part.read(tensor), part_values) if tensor.dtype == torch.float64 else part_values
+            with self._updating_copies(part):
                 part.write(tensor, exact)
         for _, variance in self._statistics(located):
             variance.clamp_(min=0)
 
-    def _changing(self, part: Part) -> AbstractContextManager[None]:
+    def _updating_copies(self, part: Part) -> AbstractContextManager[None]:
         """A context whose changes to a part reach the optimizers' copies too, which may be on another device."""
         if not (copies := self._tensors.copies):
             return nullcontext()
 
-        def on(tensor: torch.Tensor) -> Part:
+        def part_for(tensor: torch.Tensor) -> Part:
             return part if part.rows is None else part._replace(rows=part.rows.to(tensor.device))
 
-        return copies.following(
+        return copies.propagating_changes(
             self._values(part.tensor),
-            lambda whole: on(whole).read(whole),
-            lambda whole, new: on(whole).write(whole, new),
+            lambda tensor: part_for(tensor).read(tensor),
+            lambda tensor, new: part_for(tensor).write(tensor, new),
         )
 
-    def _values(self, number: int) -> torch.Tensor:
-        return self._tensors.all()[number]
+    def _values(self, index: int) -> torch.Tensor:
+        return self._tensors.all()[index]
 
-    def _squares(self, number: int) -> torch.Tensor | None:
-        parameter = self._tensors.all()[number]
-        if number >= self._trained or parameter not in self._held:
+    def _squares(self, index: int) -> torch.Tensor | None:
+        parameter = self._tensors.all()[index]
+        if index >= self._trained_count or parameter not in self._moments:
             return None
-        return self._held[parameter].squares()
+        return self._moments[parameter].squares()
 
-    def _located(self, blocks: Blocks, find: Find) -> list[tuple[torch.Tensor, Part]]:
-        """The parts of these blocks, each with its tensor if `find` has one. Autograd does not see changes to it."""
-        parts = parts_of(blocks, self._starts, self._ends)
-        return [(tensor.data, part) for part in parts if (tensor := find(part.tensor)) is not None]
+    def _locate(self, blocks: Blocks, lookup: TensorLookup) -> list[tuple[torch.Tensor, Part]]:
+        """The parts of these blocks, each with its tensor if `lookup` has one. Autograd does not see changes to it."""
+        parts = locate_blocks(blocks, self._starts, self._ends)
+        return [(tensor.data, part) for part in parts if (tensor := lookup(part.tensor)) is not None]
 
     def _statistics(self, located: Sequence[tuple[torch.Tensor, Part]]) -> list[list[torch.Tensor]]:
         """The mean and the variance of each batch normalisation that has values in these parts."""
-        numbers = {part.tensor for _, part in located}
-        return [[self._values(each).data for each in both] for both in self._norms if not numbers.isdisjoint(both)]
+        indices = {part.tensor for _, part in located}
+        return [[self._values(index).data for index in pair] for pair in self._norms if not indices.isdisjoint(pair)]
 
-    def _add(self, tensor: torch.Tensor, part: Part, change: torch.Tensor, least: torch.Tensor | None = None) -> None:
-        is_coarse = tensor.dtype in DROPPED_BITS
-        sums = part.read(tensor, torch.empty_like(change) if is_coarse else None).add_(change)
-        if least is not None:
-            sums.clamp_(min=least.to(sums.dtype))
-        if is_coarse:
+    def _add(
+        self, tensor: torch.Tensor, part: Part, change: torch.Tensor, lower_bound: torch.Tensor | None = None
+    ) -> None:
+        is_16_bit = tensor.dtype in DROPPED_BITS
+        sums = part.read(tensor, torch.empty_like(change) if is_16_bit else None).add_(change)
+        if lower_bound is not None:
+            sums.clamp_(min=lower_bound.to(sums.dtype))
+        if is_16_bit:
             self._rounding.round(sums, tensor.dtype)
         part.write(tensor, sums)
 
     def _sketch_on(self, device: torch.device, first: int, out: Vector) -> Vector:
         """Write to `out` the sketches of blocks from `first` on, as if all values on other devices were 0."""
-        scratch = torch.empty(min(len(out), AT_ONCE), SKETCH, SUMMED, dtype=torch.float32, device=device)
+        scratch = torch.empty(min(len(out), PART_BLOCKS_MAX), SKETCH, SUMMED, dtype=torch.float32, device=device)
         for begin in range(0, len(out), SKETCHED_MAX):
             target = out[begin : begin + SKETCHED_MAX]
             sums = torch.empty(target.shape, dtype=torch.float32, device=device)
-            for row in range(0, len(target), AT_ONCE):
+            for row in range(0, len(target), PART_BLOCKS_MAX):
                 rows = scratch[: len(target) - row]
                 self._read_on(device, first + begin + row, rows.view(-1), self._values)
                 # Not a matrix product: in TensorFloat-32 its rounding error would exceed the drift.
-                torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + AT_ONCE, :SKETCH])
+                torch.sum(rows.mul_(self._signs(device)), 2, out=sums[row : row + PART_BLOCKS_MAX, :SKETCH])
                 if out.shape[1] > SKETCH:
                     self._read_on(device, first + begin + row, rows.view(-1), self._squares)
-                    torch.sum(rows.view(-1, BLOCK), 1, out=sums[row : row + AT_ONCE, SKETCH])
+                    torch.sum(rows.view(-1, BLOCK), 1, out=sums[row : row + PART_BLOCKS_MAX, SKETCH])
             if begin + SKETCHED_MAX < len(out):  # complete once the last download is
                 torch.from_numpy(target).copy_(sums, non_blocking=True)
             else:
                 download(sums, target)
         return out
 
-    def _read_on(self, device: torch.device, first: int, out: torch.Tensor, find: Find) -> None:
+    def _read_on(self, device: torch.device, first: int, out: torch.Tensor, lookup: TensorLookup) -> None:
         """Fill a vector with consecutive blocks; with 0 for values that are not on this device."""
-        located = self._located(np.arange(first, first + len(out) // BLOCK, dtype=np.int32), find)
+        located = self._locate(np.arange(first, first + len(out) // BLOCK, dtype=np.int32), lookup)
         located = [(tensor, part) for tensor, part in located if tensor.device == device]
         if sum(part.end - part.first for _, part in located) < len(out):
             out.zero_()
         for tensor, part in located:
-            part.read(tensor, out[part.place])
+            part.read(tensor, out[part.span_in_blocks])
 
 
 class _StochasticRounding:
@@ -212,11 +221,11 @@ class _StochasticRounding:
         self._noise: dict[tuple[torch.device, torch.dtype], torch.Tensor] = {}
 
     def round(self, values: torch.Tensor, dtype: torch.dtype) -> None:
-        """Round float32[at most AT_ONCE * BLOCK] in place, to numbers that a type of two bytes can hold."""
+        """Round float32[at most PART_BLOCKS_MAX * BLOCK] in place, to numbers that a type of two bytes can hold."""
         unit = 1 << DROPPED_BITS[dtype]
         if (key := (values.device, dtype)) not in self._noise:
             period = self._random.permutation(NOISE_PERIOD).astype(np.int32) % unit
-            self._noise[key] = upload(np.resize(period, NOISE_PERIOD + AT_ONCE * BLOCK), values.device)
+            self._noise[key] = upload(np.resize(period, NOISE_PERIOD + PART_BLOCKS_MAX * BLOCK), values.device)
         offset = int(self._random.integers(NOISE_PERIOD))
         values.view(torch.int32).add_(self._noise[key][offset : offset + len(values)]).bitwise_and_(-unit)
 
@@ -226,7 +235,7 @@ def _by_device(
 ) -> Iterator[tuple[torch.device, list[tuple[torch.Tensor, Part]]]]:
     """Each device with its parts, whose indices are uploaded."""
     for device in dict.fromkeys(tensor.device for tensor, _ in located):
-        tensors, parts = zip(*(each for each in located if each[0].device == device), strict=True)
+        tensors, parts = zip(*(pair for pair in located if pair[0].device == device), strict=True)
         yield device, list(zip(tensors, with_rows_on(device, parts), strict=True))
 
 
@@ -235,6 +244,6 @@ def _with_values(
 ) -> Iterator[tuple[torch.Tensor, Part, torch.Tensor]]:
     """Each part with its share of float32[n, BLOCK], on its device. is_reused: the caller may change `values` later."""
     for device, parts in _by_device(located):
-        given = upload(values.copy() if is_reused and device.type != "cpu" else values, device).view(-1)
+        part_values = upload(values.copy() if is_reused and device.type != "cpu" else values, device).view(-1)
         for tensor, part in parts:
-            yield tensor, part, given[part.place]
+            yield tensor, part, part_values[part.span_in_blocks]

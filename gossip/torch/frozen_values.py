@@ -10,12 +10,12 @@ import numpy as np
 import torch
 
 from gossip.loop.fingerprint import FLOATS, PROJECTIONS, FrozenTensor
-from gossip.loop.sketches import LARGEST, SMALLEST
+from gossip.loop.sketches import MAGNITUDE_MAX, MAGNITUDE_MIN
 
 SEGMENT_ROWS, SEGMENTS_MAX = 256, 128  # so one token's row stands out from the rounding of a whole embedding
 QUANTIZED_SEGMENTS = 8  # packed values may be a single column
 WIDTH = 1024  # values that share the first of their two random signs
-PIECE = 1 << 22  # values that are converted to float32 at a time
+CONVERTED_VALUES_MAX = 1 << 22  # values that are converted to float32 at a time
 PLAIN_TYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
@@ -29,26 +29,30 @@ def stored_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()]
     parts = [getattr(tensor, name) for name in sorted(tensor.__tensor_flatten__()[0])]
-    inner = [each for part in parts if isinstance(part, torch.Tensor) for each in stored_tensors(part)]
-    return sorted(inner, key=lambda each: -each.numel())
+    inner = [leaf for part in parts if isinstance(part, torch.Tensor) for leaf in stored_tensors(part)]
+    return sorted(inner, key=lambda leaf: -leaf.numel())
 
 
 def frozen_tensors(model: torch.nn.Module) -> dict[str, FrozenTensor]:
     """`frozen_tensor` of each frozen parameter that the model uses, by name."""
     parameters = model.named_parameters()
-    return {name: frozen_tensor(each) for name, each in parameters if not (each.requires_grad or is_unused(name))}
+    return {
+        name: frozen_tensor(parameter)
+        for name, parameter in parameters
+        if not (parameter.requires_grad or is_unused(name))
+    }
 
 
 def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
     """Describe how a tensor is stored, and sketch its values. Takes one pass over them."""
-    storage, device = storage_of(tensor), tensor.device.type
+    storage, device = storage_name(tensor), tensor.device.type
     segments_max = SEGMENTS_MAX if storage == FLOATS else QUANTIZED_SEGMENTS
     with torch.autocast(device, enabled=False) if torch.amp.is_autocast_available(device) else nullcontext():
         rows = [_sketch(segment) for part in stored_tensors(tensor) for segment in _segments(part, segments_max)]
     return FrozenTensor(storage, b"".join(row.cpu().numpy().astype("<f4").tobytes() for row in rows))
 
 
-def storage_of(tensor: torch.Tensor) -> str:
+def storage_name(tensor: torch.Tensor) -> str:
     """FLOATS, or the name of its quantization."""
     if tensor.dtype in PLAIN_TYPES and not hasattr(tensor, "__tensor_flatten__"):
         return FLOATS
@@ -57,24 +61,24 @@ def storage_of(tensor: torch.Tensor) -> str:
     return f"{type(tensor).__name__} {getattr(tensor, 'quant_type', '')}".strip()
 
 
-def _segments(tensor: torch.Tensor, most: int) -> tuple[torch.Tensor, ...]:
+def _segments(tensor: torch.Tensor, segments_max: int) -> tuple[torch.Tensor, ...]:
     if not tensor.numel():
         return ()
     values = torch.atleast_1d(torch.view_as_real(tensor) if tensor.is_complex() else tensor)
-    return values.chunk(1 if values.dim() == 1 else min(most, math.ceil(len(values) / SEGMENT_ROWS)))
+    return values.chunk(1 if values.dim() == 1 else min(segments_max, math.ceil(len(values) / SEGMENT_ROWS)))
 
 
 def _sketch(segment: torch.Tensor) -> torch.Tensor:
     """float32[1 + PROJECTIONS]. The norm is at least that at which float16 still keeps its digits."""
     signs = _signs(WIDTH + math.ceil(segment.numel() / WIDTH)).to(segment.device)
     sums, norms = [], []
-    for piece in segment.reshape(-1).split(PIECE):
-        values = piece.float().nan_to_num().clamp_(-LARGEST, LARGEST)
+    for batch in segment.reshape(-1).split(CONVERTED_VALUES_MAX):
+        values = batch.float().nan_to_num().clamp_(-MAGNITUDE_MAX, MAGNITUDE_MAX)
         if padding := -len(values) % WIDTH:
             values = torch.nn.functional.pad(values, (0, padding))
         sums.append(values.view(-1, WIDTH) @ signs[:WIDTH])
         norms.append(values.norm())
-    norm = torch.stack(norms).norm().clamp(min=SMALLEST * math.sqrt(segment.numel()))
+    norm = torch.stack(norms).norm().clamp(min=MAGNITUDE_MIN * math.sqrt(segment.numel()))
     return torch.cat([norm[None], (torch.cat(sums) * signs[WIDTH:]).sum(0)])
 
 

@@ -19,9 +19,9 @@ from typing import Any
 from torch import distributed
 
 from gossip.errors import MissingExtraError, SpecError
-from gossip.torch.joining import AmongRanks, join
+from gossip.torch.joining import DistributedModel, join
 from gossip.torch.loop_watch import LoopWatch, caller_outside
-from gossip.torch.membership import Membership, follow
+from gossip.torch.membership import Membership, advance_schedule
 from gossip.torch.settings import WithPreprocessor
 from gossip.torch.swarm import Swarm
 from gossip.torch.trainer_epochs import extend_trainer
@@ -48,45 +48,47 @@ def trainer_callback(
             self._membership = Membership()
             self._watch: LoopWatch | None = None
             self._had_peers = self._skips_best = False
-            self._planned = 0  # steps, for which the trainer has made its schedule
+            self._planned_steps = 0  # steps, for which the trainer has made its schedule
 
         @property
         def swarm(self) -> Swarm | None:
             return self._membership.swarm
 
-        def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             self._leave(KeyboardInterrupt)  # the loop before this one ended without telling its callbacks
             if getattr(args, "deepspeed", None):
                 raise SpecError("DeepSpeed spreads a model over processes, and a member of a swarm holds all of it")
             steps: dict[str, Any] = {} if ticket or "steps" in wishes else {"steps": state.max_steps}
-            model = given["model"]  # the user's own, even where DistributedDataParallel trains it
+            model = kwargs["model"]  # the user's own, even where DistributedDataParallel trains it
             if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
-                model = AmongRanks(model, distributed.group.WORLD)
-            same = WithPreprocessor(wishes.get("same"), given.get("processing_class") or given.get("tokenizer"))
+                model = DistributedModel(model, distributed.group.WORLD)
+            same = WithPreprocessor(wishes.get("same"), kwargs.get("processing_class") or kwargs.get("tokenizer"))
             options: dict[str, Any] = {**steps, **wishes, "same": same}
-            swarm = join(model, given["optimizer"], ticket, **options)
+            swarm = join(model, kwargs["optimizer"], ticket, **options)
             loop = caller_outside("transformers.trainer_callback")
             self._watch = LoopWatch(loop, lambda: self._membership.leave(KeyboardInterrupt))
-            self._membership.begin(swarm, [] if has_own_data else [given["train_dataloader"]])
-            self._had_peers, self._planned = False, state.max_steps
+            self._membership.begin(swarm, [] if has_own_data else [kwargs["train_dataloader"]])
+            self._had_peers, self._planned_steps = False, state.max_steps
             if has_own_data:
-                self._membership.fit_length(
-                    self._planned, bool(ticket), lambda total: args.max_steps < 0 and extend_trainer(loop, state, total)
+                self._membership.extend_to_run_length(
+                    self._planned_steps,
+                    bool(ticket),
+                    lambda total: args.max_steps < 0 and extend_trainer(loop, state, total),
                 )
-            self._follow(given.get("lr_scheduler"), state)
+            self._advance_schedule(kwargs.get("lr_scheduler"), state)
 
-        def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-            self._membership.train_on()
+        def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+            self._membership.restore_local_model()
 
-        def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             if evaluates_mean and (control.should_evaluate or control.should_save):
-                self._membership.show_mean()
+                self._membership.load_mean()
 
-        def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> Any:
+        def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
             if self.swarm is None:
                 return control
             self._had_peers |= self.swarm.members > 1
-            self._follow(given.get("lr_scheduler"), state)
+            self._advance_schedule(kwargs.get("lr_scheduler"), state)
             if self._membership.has_ended(state.global_step, state.global_step >= state.max_steps):
                 self._leave()  # now, so that the members' mean is what is evaluated and saved last
                 control.should_training_stop = True
@@ -98,18 +100,18 @@ def trainer_callback(
             self.on_epoch_end(args, state, control)
             return control
 
-        def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **given: Any) -> None:
+        def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **kwargs: Any) -> None:
             if self.swarm is not None and logs and "loss" in logs:
                 self.swarm.log(loss=logs["loss"])
                 wandb = sys.modules.get("wandb")  # Trainer's own callback for it has logged already
                 if "wandb" in args.report_to and wandb is not None and wandb.run is not None:
-                    wandb.log({**self._membership.figures(), "train/global_step": state.global_step})
+                    wandb.log({**self._membership.metrics(), "train/global_step": state.global_step})
 
-        def on_train_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             holds_best = args.load_best_model_at_end and state.best_model_checkpoint is not None
             is_final = self.swarm is None and str(state.best_model_checkpoint).endswith(f"-{state.global_step}")
             if holds_best:
-                self._membership.forget_own()
+                self._membership.discard_local_model()
             self._leave(KeyboardInterrupt if holds_best else None)
             if self._skips_best:
                 args.load_best_model_at_end, self._skips_best = True, False
@@ -125,10 +127,10 @@ def trainer_callback(
                     stacklevel=2,
                 )
 
-        def _follow(self, schedule: Any, state: Any) -> None:
+        def _advance_schedule(self, schedule: Any, state: Any) -> None:
             if self.swarm is not None and self._membership.is_behind(state.global_step, state.max_steps):
-                with self._membership.following([schedule]):
-                    follow(schedule, self.swarm.progress, self._planned)
+                with self._membership.advancing_schedules([schedule]):
+                    advance_schedule(schedule, self.swarm.progress, self._planned_steps)
 
         def _leave(self, error: type[BaseException] | None = None) -> None:
             if self._watch is not None:
@@ -141,8 +143,8 @@ def trainer_callback(
 def _tolerate_datasets_folder() -> None:
     """Trainer takes a folder datasets/, as in gossip's checkout, for Hugging Face's package, and needs its Dataset."""
     with suppress(ImportError):
-        if getattr(found := importlib.import_module("datasets"), "__file__", None) is None:
-            vars(found).setdefault("Dataset", type("Dataset", (), {}))
+        if getattr(module := importlib.import_module("datasets"), "__file__", None) is None:
+            vars(module).setdefault("Dataset", type("Dataset", (), {}))
 
 
 def lightning_callback(

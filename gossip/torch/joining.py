@@ -15,16 +15,16 @@ from gossip.live.node_folder import router_options
 from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
-from gossip.torch.optimizers import OneOrMore, listed
+from gossip.torch.optimizers import Optimizers, unwrap_optimizers
 from gossip.torch.ranks import Ranks
-from gossip.torch.rendezvous import process_group_of
+from gossip.torch.rendezvous import find_process_group
 from gossip.torch.settings import Same
 from gossip.torch.swarm import CountedByCaller, Swarm
 from gossip.torch.trained_values import TrainedValues
 
 
 @dataclass(frozen=True, slots=True)
-class AmongRanks:
+class DistributedModel:
     """A model that all processes of a group train together, for trainers that do not show what they wrap it in."""
 
     module: nn.Module
@@ -32,8 +32,8 @@ class AmongRanks:
 
 
 def join(
-    model: nn.Module | AmongRanks,
-    optimizer: OneOrMore | CountedByCaller,
+    model: nn.Module | DistributedModel,
+    optimizer: Optimizers | CountedByCaller,
     ticket: str | SavedMember | None = "",
     *,
     steps: int | None = 0,
@@ -83,28 +83,28 @@ def join(
     """
     if not isinstance(rule, Rule | None):
         raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
-    past = ticket if isinstance(ticket, SavedMember) else None
+    saved_member = ticket if isinstance(ticket, SavedMember) else None
     options = LoopOptions(
-        ticket="" if past is not None or ticket is None else str(ticket),
+        ticket="" if saved_member is not None or ticket is None else str(ticket),
         listen=listen,
         advertise=advertise,
         upload=upload,
         run_dir=Path(folder) if folder else None,
-        past=past,
+        past=saved_member,
         fresh=fresh,
         rule=rule or Rule(),
         **router_options(meet, open_port),
     )
-    counts = not isinstance(optimizer, CountedByCaller)
+    counts_steps = not isinstance(optimizer, CountedByCaller)
     wrapped = optimizer.optimizers if isinstance(optimizer, CountedByCaller) else optimizer
-    found = listed(wrapped)
-    own, stepping = unwrapped(model), found if len(found) > 1 else found[0]
-    values = TrainedValues(own, wrapped)
+    optimizers = unwrap_optimizers(wrapped)
+    module, unwrapped_optimizer = unwrapped(model), optimizers if len(optimizers) > 1 else optimizers[0]
+    values = TrainedValues(module, wrapped)
 
-    def member(is_rank: bool = False) -> Swarm:
-        given = own, stepping, options, steps or 0, name, loss, counts, scaling, renormalise
+    def create_swarm(is_rank: bool = False) -> Swarm:
+        arguments = module, unwrapped_optimizer, options, steps or 0, name, loss, counts_steps, scaling, renormalise
         return Swarm(
-            *given,
+            *arguments,
             shared_buffers=shared_buffers,
             is_rank=is_rank,
             private_steps=private_steps,
@@ -112,16 +112,24 @@ def join(
             same=same,
         )
 
-    group = model.process_group if isinstance(model, AmongRanks) else process_group_of(model)
+    group = model.process_group if isinstance(model, DistributedModel) else find_process_group(model)
     if group is not None and distributed.get_world_size(group) > 1:
         ranks: Any = Ranks(
-            group, own, stepping, lambda: member(True), renormalise, counts, shared_buffers, options.rule, values
+            group,
+            module,
+            unwrapped_optimizer,
+            lambda: create_swarm(True),
+            renormalise,
+            counts_steps,
+            shared_buffers,
+            options.rule,
+            values,
         )
         return ranks
-    return member()
+    return create_swarm()
 
 
-def unwrapped(model: nn.Module | AmongRanks) -> nn.Module:
+def unwrapped(model: nn.Module | DistributedModel) -> nn.Module:
     """The user's own module: its parameters' names do not depend on what compiles it or spreads it over cards."""
     while True:
         if type(model).__name__ == "FullyShardedDataParallel":
@@ -129,7 +137,7 @@ def unwrapped(model: nn.Module | AmongRanks) -> nn.Module:
                 "FullyShardedDataParallel spreads a model over processes, and a member of a swarm holds all of it; use "
                 "DistributedDataParallel, or give join the model itself"
             )
-        if isinstance(model, DataParallel | DistributedDataParallel | AmongRanks):
+        if isinstance(model, DataParallel | DistributedDataParallel | DistributedModel):
             model = model.module
         elif isinstance(compiled := getattr(model, "_orig_mod", None), nn.Module):  # torch.compile
             model = compiled

@@ -12,7 +12,7 @@ from typing import Any
 
 from lightning.pytorch.callbacks import BaseFinetuning, StochasticWeightAveraging
 
-from gossip.torch.sharding import is_shuffled, loaders_in
+from gossip.torch.sharding import find_loaders, is_shuffled
 
 
 class Epochs:
@@ -23,9 +23,11 @@ class Epochs:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._averaging = [each for each in trainer.callbacks if isinstance(each, StochasticWeightAveraging)]
+        self._swa_callbacks = [
+            callback for callback in trainer.callbacks if isinstance(callback, StochasticWeightAveraging)
+        ]
         # Weight averaging adds an epoch without steps, for the statistics of BatchNorm.
-        self._max_epochs = min([trainer.max_epochs, *(each.swa_end + 1 for each in self._averaging)])
+        self._max_epochs = min([trainer.max_epochs, *(callback.swa_end + 1 for callback in self._swa_callbacks)])
         self.steps = trainer.estimated_stepping_batches
         self.is_by_steps = trainer.max_steps == self.steps != -1
         if not self.is_by_steps and self._max_epochs < trainer.max_epochs:
@@ -43,13 +45,13 @@ class Epochs:
         return self.steps / self.steps_per_batch / math.ceil(batches) if batches < math.inf else 0
 
     @property
-    def averages_next(self) -> bool:
+    def is_last_before_swa(self) -> bool:
         """Whether this is the last epoch before weight averaging replaces the model."""
-        return bool(self._averaging) and self._trainer.current_epoch + 1 == self._max_epochs
+        return bool(self._swa_callbacks) and self._trainer.current_epoch + 1 == self._max_epochs
 
     def extend(self, steps: int) -> bool:
         """Give the trainer epochs for so many steps. False where `max_steps` or weight averaging fixes its length."""
-        if self._trainer.max_steps != -1 or self._averaging:
+        if self._trainer.max_steps != -1 or self._swa_callbacks:
             return False
         per_epoch = self.steps // self._max_epochs
         epochs = math.ceil(steps / per_epoch)
@@ -64,27 +66,27 @@ class Epochs:
         is_last_epoch = trainer.current_epoch + 1 == self._max_epochs
         return 0 <= trainer.max_steps <= trainer.global_step or (is_last_epoch and trainer.is_last_batch)
 
-    def for_schedules(self, progress: float) -> int:
+    def schedule_epoch(self, progress: float) -> int:
         """The epoch whose learning rate is due. Where epochs end early, the trainer steps its schedules in time."""
-        return self._trainer.current_epoch if self._may_end_early else self._reached(progress)
+        return self._trainer.current_epoch if self._may_end_early else self._swarm_epoch(progress)
 
-    def follow(self, progress: float, members: int, batches: int) -> None:
+    def sync_with_swarm(self, progress: float, members: int, batches: int) -> None:
         """Call it before each batch. batches: of this epoch, with that one."""
-        trainer, reached = self._trainer, self._reached(progress)
-        self._skip_to(reached if batches == 1 else reached - 1)  # the end of this epoch will add one
+        trainer, swarm_epoch = self._trainer, self._swarm_epoch(progress)
+        self._skip_to(swarm_epoch if batches == 1 else swarm_epoch - 1)  # the end of this epoch will add one
         if batches == trainer.num_training_batches:  # the next epoch is the one whose start is nearest
-            self._skip_to(min(round(progress * self.planned), self._reached(1.0)) - 1)
+            self._skip_to(min(round(progress * self.planned), self._swarm_epoch(1.0)) - 1)
         # About half of an equal share. Else a far too large max_epochs would have each batch validated.
         is_long_enough = batches * (2 * members - 1) >= trainer.num_training_batches
-        is_due = reached > trainer.current_epoch and batches % trainer.accumulate_grad_batches == 0
+        is_due = swarm_epoch > trainer.current_epoch and batches % trainer.accumulate_grad_batches == 0
         if is_due and is_long_enough and self._may_end_early:
             self._end_epoch()
 
     def end_run(self, progress: float) -> None:
         """Let the trainer make no more steps, whatever its `min_epochs` and `min_steps` are."""
         trainer = self._trainer
-        self._skip_to(self._reached(progress))
-        if self.averages_next:
+        self._skip_to(self._swarm_epoch(progress))
+        if self.is_last_before_swa:
             self._end_epoch()
         elif trainer.global_step != trainer.max_steps:
             _override(self.until_end, trainer.fit_loop, "min_epochs", 0)
@@ -93,10 +95,10 @@ class Epochs:
 
     @property
     def _may_end_early(self) -> bool:
-        loaders = loaders_in(self._trainer.train_dataloader)
+        loaders = find_loaders(self._trainer.train_dataloader)
         return bool(loaders) and all(map(is_shuffled, loaders))
 
-    def _reached(self, progress: float) -> int:
+    def _swarm_epoch(self, progress: float) -> int:
         """The epoch of the swarm's latest step."""
         return max(0, math.ceil(min(progress, 1.0) * self.planned - 1e-6) - 1)
 
@@ -115,11 +117,11 @@ class Epochs:
             counter.increment_started()
             if (every := trainer.check_val_every_n_epoch or 1) > 1 and trainer.current_epoch % every == 0:
                 _override(self.until_validation, trainer, "check_val_every_n_epoch", 1)
-            for each in trainer.callbacks:
-                if isinstance(each, BaseFinetuning | StochasticWeightAveraging):
-                    each.on_train_epoch_start(trainer, trainer.lightning_module)
+            for callback in trainer.callbacks:
+                if isinstance(callback, BaseFinetuning | StochasticWeightAveraging):
+                    callback.on_train_epoch_start(trainer, trainer.lightning_module)
 
 
-def _override(until: ExitStack, owner: Any, name: str, value: Any) -> None:
-    until.callback(setattr, owner, name, getattr(owner, name))
+def _override(restore_stack: ExitStack, owner: Any, name: str, value: Any) -> None:
+    restore_stack.callback(setattr, owner, name, getattr(owner, name))
     setattr(owner, name, value)

@@ -13,44 +13,48 @@ from torch import Tensor
 from gossip.errors import SpecError
 from gossip.torch.joining import join
 from gossip.torch.lightning_epochs import Epochs
-from gossip.torch.membership import Membership, follow, place_of
-from gossip.torch.sharding import loaders_in
-from gossip.torch.side_effects import random_state_kept
+from gossip.torch.membership import Membership, advance_schedule, schedule_position
+from gossip.torch.sharding import find_loaders
+from gossip.torch.side_effects import preserve_random_state
 from gossip.torch.swarm import CountedByCaller, Swarm
 
-BATCHES_TO_TELL = 3  # in a row after which a module has stepped a schedule, so that it counts as one of steps
+PER_STEP_BATCHES_MIN = 3  # in a row after which a module has stepped a schedule, so that it counts as one of steps
 
 
 @dataclass(slots=True)
-class _OwnSchedule:
+class _ManualSchedule:
     """Finds out what a schedule counts that the module steps itself: Lightning ignores its `interval` then."""
 
-    at: int  # its place after the last batch
+    position: int  # its place after the last batch
     batches: int = 0
     steps: int = 0  # that the module has made of it
     epochs: int = 0  # that this trainer has completed
 
-    def on_batch(self, place: int) -> None:
-        self.batches, self.steps, self.at = self.batches + 1, self.steps + place - self.at, place
+    def on_batch(self, new_position: int) -> None:
+        self.batches, self.steps, self.position = (
+            self.batches + 1,
+            self.steps + new_position - self.position,
+            new_position,
+        )
 
     @property
     def interval(self) -> str:
         """Either "step" or "epoch"; "" while it is neither."""
         if self.steps == self.batches:
-            return "step" if self.batches >= BATCHES_TO_TELL else ""
+            return "step" if self.batches >= PER_STEP_BATCHES_MIN else ""
         return "epoch" if 0 < self.epochs <= self.steps <= self.epochs + 1 else ""
 
 
 class GossipCallback(Callback):
     """Its `swarm` is the member while the trainer trains, in the processes that train."""
 
-    def __init__(self, ticket: str, evaluates_mean: bool, has_own_data: bool, wishes: Mapping[str, Any]) -> None:
+    def __init__(self, ticket: str, evaluates_mean: bool, has_own_data: bool, join_options: Mapping[str, Any]) -> None:
         self._ticket, self._evaluates_mean, self._has_own_data = ticket, evaluates_mean, has_own_data
-        self._wishes = wishes
+        self._join_options = join_options
         self._membership = Membership()
         self._loaders: list[Any] = []  # that are sharded
         self._epochs: Epochs | None = None
-        self._own_schedules: dict[int, _OwnSchedule] = {}
+        self._manual_schedules: dict[int, _ManualSchedule] = {}
         self._steps = 0  # that this trainer has made, as the swarm counts them
         self._resumed_epochs = 0  # added to `max_epochs` while a checkpoint is restored
 
@@ -76,7 +80,7 @@ class GossipCallback(Callback):
         self._resumed_epochs = 0
         self._epochs = Epochs(trainer)
         planned = self._epochs.steps
-        steps: dict[str, Any] = {} if self._ticket or "steps" in self._wishes else {"steps": planned}
+        steps: dict[str, Any] = {} if self._ticket or "steps" in self._join_options else {"steps": planned}
         if steps and not 0 < planned < math.inf:
             raise SpecError(
                 "this trainer has no last step: give the callback the number of steps that all members make "
@@ -84,19 +88,21 @@ class GossipCallback(Callback):
             )
         optimizers = trainer.optimizers if module.automatic_optimization else CountedByCaller(trainer.optimizers)
         # What DistributedDataParallel wraps has the same names, and says which ranks there are.
-        swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._wishes)
+        swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._join_options)
         self._membership.begin(swarm, [])
         if self._has_own_data:
-            self._membership.fit_length(planned, bool(self._ticket), self._epochs.extend)
+            self._membership.extend_to_run_length(planned, bool(self._ticket), self._epochs.extend)
         self._shard(trainer)
-        if any(each.num_workers for each in self._loaders):
-            with random_state_kept(module):
+        if any(loader.num_workers for loader in self._loaders):
+            with preserve_random_state(module):
                 iter(trainer.fit_loop._data_fetcher)  # workers have read ahead already, from all of the data
         self._steps = self._steps_made(trainer)
         if not module.automatic_optimization:
-            places = [place_of(each.scheduler) for each in trainer.lr_scheduler_configs]
-            self._own_schedules = dict(enumerate(map(_OwnSchedule, places)))
-        self._follow(trainer)
+            positions = [
+                schedule_position(scheduler_config.scheduler) for scheduler_config in trainer.lr_scheduler_configs
+            ]
+            self._manual_schedules = dict(enumerate(map(_ManualSchedule, positions)))
+        self._sync_with_swarm(trainer)
 
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
         self._shard(trainer)
@@ -104,20 +110,20 @@ class GossipCallback(Callback):
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         if self._epochs is not None:
             self._epochs.until_validation.close()
-        for each in self._own_schedules.values():
-            each.epochs += 1
+        for schedule in self._manual_schedules.values():
+            schedule.epochs += 1
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         if self._epochs is not None:
             self._epochs.until_validation.close()
         if self._evaluates_mean:
-            self._membership.show_mean()
+            self._membership.load_mean()
 
-    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, number: int) -> None:
-        self._membership.train_on()  # not at the validation's end: ModelCheckpoint saves after that
-        self._follow(trainer, number + 1)
+    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_index: int) -> None:
+        self._membership.restore_local_model()  # not at the validation's end: ModelCheckpoint saves after that
+        self._sync_with_swarm(trainer, batch_index + 1)
 
-    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, number: int) -> None:
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_index: int) -> None:
         if (swarm := self.swarm) is None or (epochs := self._epochs) is None:
             return
         before, self._steps = self._steps, self._steps_made(trainer)
@@ -125,17 +131,17 @@ class GossipCallback(Callback):
             epochs.steps_per_batch = self._steps / (trainer.fit_loop.total_batch_idx + 1) or 1.0
             for _ in range(before, self._steps):
                 swarm.step()
-            for index, own in self._own_schedules.items():
-                own.on_batch(place_of(trainer.lr_scheduler_configs[index].scheduler))
+            for index, manual in self._manual_schedules.items():
+                manual.on_batch(schedule_position(trainer.lr_scheduler_configs[index].scheduler))
         if isinstance(loss := outputs.get("loss") if isinstance(outputs, Mapping) else outputs, Tensor):
             swarm.log(loss=loss.detach().float().mean() * trainer.accumulate_grad_batches)  # Lightning has divided it
         if trainer.log_every_n_steps and trainer.global_step % trainer.log_every_n_steps == 0:
             for logger in trainer.loggers:
-                logger.log_metrics(self._membership.figures(), step=trainer.global_step)
+                logger.log_metrics(self._membership.metrics(), step=trainer.global_step)
         has_ended = self._membership.has_ended(self._steps, epochs.is_last_batch)
-        if is_over := has_ended or (epochs.averages_next and number + 1 == trainer.num_training_batches):
+        if is_over := has_ended or (epochs.is_last_before_swa and batch_index + 1 == trainer.num_training_batches):
             epochs.end_run(swarm.progress)
-        self._follow(trainer)
+        self._sync_with_swarm(trainer)
         if is_over:
             self._membership.leave()  # now, so that the members' mean is what is validated and saved last
 
@@ -149,7 +155,7 @@ class GossipCallback(Callback):
         if self._epochs is not None:
             self._epochs.until_validation.close()
             self._epochs.until_end.close()
-        self._loaders, self._own_schedules, self._epochs = [], {}, None
+        self._loaders, self._manual_schedules, self._epochs = [], {}, None
         self._membership.leave(error)
 
     def _steps_made(self, trainer: Any) -> int:
@@ -160,12 +166,12 @@ class GossipCallback(Callback):
 
     def _shard(self, trainer: Any) -> None:
         """Divide the data, unless these loaders' are: reload_dataloaders_every_n_epochs makes new ones."""
-        loaders = [] if self._has_own_data or self.swarm is None else loaders_in(trainer.train_dataloader)
+        loaders = [] if self._has_own_data or self.swarm is None else find_loaders(trainer.train_dataloader)
         if loaders != self._loaders:
             self._loaders = loaders
             self._membership.shard(loaders)
 
-    def _follow(self, trainer: Any, batches: int = 0) -> None:
+    def _sync_with_swarm(self, trainer: Any, batches: int = 0) -> None:
         """Bring schedules to the swarm's progress, and before a batch the epoch too. batches: see `Epochs.follow`."""
         if (swarm := self.swarm) is None or (epochs := self._epochs) is None:
             return
@@ -173,23 +179,35 @@ class GossipCallback(Callback):
         if not self._membership.is_behind(self._steps, steps):
             return
         if batches:
-            epochs.follow(progress, swarm.members, batches)
-        before = [place_of(each.scheduler) for each in trainer.lr_scheduler_configs]
-        with self._membership.following(self._counted_schedules(trainer)):
-            self._follow_schedules(trainer, epochs, steps / epochs.stretch, progress)
-        for number, own in self._own_schedules.items():
-            own.at += place_of(trainer.lr_scheduler_configs[number].scheduler) - before[number]
+            epochs.sync_with_swarm(progress, swarm.members, batches)
+        before = [schedule_position(scheduler_config.scheduler) for scheduler_config in trainer.lr_scheduler_configs]
+        with self._membership.advancing_schedules(self._counted_schedules(trainer)):
+            self._advance_schedules(trainer, epochs, steps / epochs.stretch, progress)
+        for index, manual in self._manual_schedules.items():
+            manual.position += schedule_position(trainer.lr_scheduler_configs[index].scheduler) - before[index]
 
     def _counted_schedules(self, trainer: Any) -> list[Any]:
         """Those of which it is known whether they count steps or epochs."""
         configs = enumerate(trainer.lr_scheduler_configs)
-        return [each.scheduler for number, each in configs if self._own_schedules.get(number, each).interval]
+        return [
+            scheduler_config.scheduler
+            for index, scheduler_config in configs
+            if self._manual_schedules.get(index, scheduler_config).interval
+        ]
 
-    def _follow_schedules(self, trainer: Any, epochs: Epochs, steps: float, progress: float) -> None:
-        for number, each in enumerate(trainer.lr_scheduler_configs):
-            own = self._own_schedules.get(number)
-            interval, frequency = (each.interval, each.frequency) if own is None else (own.interval, 1)
+    def _advance_schedules(self, trainer: Any, epochs: Epochs, steps: float, progress: float) -> None:
+        for index, scheduler_config in enumerate(trainer.lr_scheduler_configs):
+            manual = self._manual_schedules.get(index)
+            interval, frequency = (
+                (scheduler_config.interval, scheduler_config.frequency) if manual is None else (manual.interval, 1)
+            )
             if interval == "step":
-                follow(each.scheduler, progress, round(steps / epochs.steps_per_batch) // frequency)
+                advance_schedule(
+                    scheduler_config.scheduler, progress, round(steps / epochs.steps_per_batch) // frequency
+                )
             elif interval == "epoch" and (length := math.ceil(round(epochs.planned / epochs.stretch, 6) / frequency)):
-                follow(each.scheduler, epochs.for_schedules(progress) / epochs.stretch // frequency / length, length)
+                advance_schedule(
+                    scheduler_config.scheduler,
+                    epochs.schedule_epoch(progress) / epochs.stretch // frequency / length,
+                    length,
+                )

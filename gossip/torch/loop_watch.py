@@ -28,10 +28,10 @@ class LoopWatch:
 
     def _watch(self, frame: FrameType, thread: int, on_end: Callable[[], None]) -> None:
         while not self._stopped.wait(POLL_EVERY_S):
-            now = sys._current_frames().get(thread)
-            while now is not None and now is not frame:
-                now = now.f_back
-            if now is None:
+            current = sys._current_frames().get(thread)
+            while current is not None and current is not frame:
+                current = current.f_back
+            if current is None:
                 on_end()
                 return
 

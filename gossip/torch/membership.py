@@ -17,41 +17,41 @@ from gossip.torch.sharding import shard_loader
 from gossip.torch.swarm import Swarm
 
 
-def follow(schedule: Any, progress: float, steps: int) -> None:
+def advance_schedule(schedule: Any, progress: float, steps: int) -> None:
     """Bring a schedule of so many steps to the swarm's place in its run, if it is not as far yet.
 
     Its trainer goes on to step it: so it stays one step short of its end, beyond which some fail and others rise again.
     """
-    if (schedule := _counting(schedule)) is None:
+    if (schedule := _unwrap_schedule(schedule)) is None:
         return
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that the optimizer has made no step: a latecomer's has not
-        while place_of(schedule) < int(progress * steps + 1e-6):
+        while schedule_position(schedule) < int(progress * steps + 1e-6):
             schedule.step()
-    if (excess := place_of(schedule) - max(0, steps - 1)) > 0:
-        for each in _counters(schedule):
-            each.last_epoch -= excess
+    if (excess := schedule_position(schedule) - max(0, steps - 1)) > 0:
+        for scheduler in _schedule_parts(schedule):
+            scheduler.last_epoch -= excess
 
 
-def _counting(schedule: Any) -> Any:
+def _unwrap_schedule(schedule: Any) -> Any:
     """The schedule without what Accelerate wraps it in; None unless it counts steps."""
     while hasattr(schedule, "scheduler"):
         schedule = schedule.scheduler
-    counts = isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
-    return schedule if counts and place_of(schedule) >= 0 else None
+    counts_steps = isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
+    return schedule if counts_steps and schedule_position(schedule) >= 0 else None
 
 
-def place_of(schedule: Any) -> int:
+def schedule_position(schedule: Any) -> int:
     """How often it was stepped; -1 if it does not count that."""
-    return next((each.last_epoch for each in _counters(schedule)), -1)
+    return next((scheduler.last_epoch for scheduler in _schedule_parts(schedule)), -1)
 
 
-def _counters(schedule: Any) -> Iterator[Any]:
+def _schedule_parts(schedule: Any) -> Iterator[Any]:
     """The schedule and its parts, as far as they have a `last_epoch`: a ChainedScheduler itself has none."""
     if hasattr(schedule, "last_epoch"):
         yield schedule
-    for each in getattr(schedule, "_schedulers", ()):
-        yield from _counters(each)
+    for scheduler in getattr(schedule, "_schedulers", ()):
+        yield from _schedule_parts(scheduler)
 
 
 class Membership:
@@ -61,9 +61,11 @@ class Membership:
         self.swarm: Swarm | None = None
         self._is_behind = False
         self._extended_from = math.inf  # the steps that the trainer had planned, if it was given more epochs
-        self._places: list[tuple[Any, dict[str, int]]] = []  # its schedules' counters, as `follow` has set them
-        self._rates: list[tuple[dict[str, Any], Any]] = []  # and their parameter groups
-        self._undo: list[Callable[[], None]] = []
+        self._saved_counters: list[
+            tuple[Any, dict[str, int]]
+        ] = []  # its schedules' counters, as `advance_schedule` has set them
+        self._saved_rates: list[tuple[dict[str, Any], Any]] = []  # and their parameter groups
+        self._unshard_callbacks: list[Callable[[], None]] = []
         self._mean: contextlib.ExitStack | None = None  # what gives the model its own numbers back
         self._lock = threading.Lock()  # `leave` may be called by a LoopWatch too
 
@@ -73,14 +75,14 @@ class Membership:
 
     def begin(self, swarm: Swarm, loaders: Iterable[Any]) -> None:
         self.swarm, self._is_behind = swarm, False
-        self._extended_from, self._places, self._rates = math.inf, [], []
+        self._extended_from, self._saved_counters, self._saved_rates = math.inf, [], []
         self.shard(loaders)
 
     @property
     def is_extended(self) -> bool:
         return self._extended_from < math.inf
 
-    def fit_length(self, planned: float, is_joiner: bool, extend: Callable[[int], bool]) -> None:
+    def extend_to_run_length(self, planned: float, is_joiner: bool, extend: Callable[[int], bool]) -> None:
         """Let a trainer with its own data train for the whole run, since the model forgets what nobody trains on.
 
         Spreading its few steps over the run does not help: with a tenth of the steps, its classes were not learnt.
@@ -106,59 +108,63 @@ class Membership:
                 stacklevel=2,
             )
 
-    def has_ended(self, made: int, is_last: bool) -> bool:
+    def has_ended(self, steps_done: int, is_last: bool) -> bool:
         """After a step: whether training is over. After the trainer's last one, waits for the end of the run."""
         assert self.swarm is not None
-        is_spent = made >= self._extended_from and self.swarm.is_private  # Opacus was added after joining
-        if (is_last or is_spent) and not self.swarm.is_over:
+        is_budget_spent = steps_done >= self._extended_from and self.swarm.is_private  # Opacus was added after joining
+        if (is_last or is_budget_spent) and not self.swarm.is_over:
             self.swarm.wait_for_end()
-        return is_spent or self.swarm.is_over
+        return is_budget_spent or self.swarm.is_over
 
     @contextlib.contextmanager
-    def following(self, schedules: Iterable[Any]) -> Iterator[None]:
-        """Call `follow` within this. It undoes an extended trainer's own steps of schedules, which would end early."""
-        if any(part.last_epoch != place["last_epoch"] for part, place in self._places):
-            for part, place in self._places:
-                vars(part).update(place)
-            for group, rate in self._rates:
+    def advancing_schedules(self, schedules: Iterable[Any]) -> Iterator[None]:
+        """Call `advance_schedule` within this. It undoes an extended trainer's own steps of schedules, which would end early."""
+        if any(part.last_epoch != counters["last_epoch"] for part, counters in self._saved_counters):
+            for part, counters in self._saved_counters:
+                vars(part).update(counters)
+            for group, rate in self._saved_rates:
                 set_rate(group, rate)
         yield
         if self.is_extended:
-            held = list(filter(None, map(_counting, schedules)))
-            parts = [part for each in held for part in _counters(each)]
-            self._places = [(part, {name: n for name, n in vars(part).items() if type(n) is int}) for part in parts]
-            self._rates = [(group, group["lr"] * 1) for each in held for group in each.optimizer.param_groups]
-            for each in held:  # what trainers log
-                each._last_lr = [group["lr"] * 1 for group in each.optimizer.param_groups]
+            schedulers = list(filter(None, map(_unwrap_schedule, schedules)))
+            parts = [part for scheduler in schedulers for part in _schedule_parts(scheduler)]
+            self._saved_counters = [
+                (part, {name: n for name, n in vars(part).items() if type(n) is int}) for part in parts
+            ]
+            self._saved_rates = [
+                (group, group["lr"] * 1) for scheduler in schedulers for group in scheduler.optimizer.param_groups
+            ]
+            for scheduler in schedulers:  # what trainers log
+                scheduler._last_lr = [group["lr"] * 1 for group in scheduler.optimizer.param_groups]
 
-    def is_behind(self, made: int, planned: int) -> bool:
+    def is_behind(self, steps_done: int, planned: int) -> bool:
         """Whether the swarm is or was ahead of the trainer's own steps. Until then the trainer is left to itself."""
-        self._is_behind |= self.swarm is not None and self.swarm.progress * planned > made + 0.5
+        self._is_behind |= self.swarm is not None and self.swarm.progress * planned > steps_done + 0.5
         return self._is_behind
 
     def shard(self, loaders: Iterable[Any]) -> None:
         """Divide the data of these loaders among the members, instead of those before."""
-        while self._undo:
-            self._undo.pop()()
+        while self._unshard_callbacks:
+            self._unshard_callbacks.pop()()
         if self.swarm is not None:
-            self._undo = [shard_loader(loader, self.swarm.sampler) for loader in loaders]
+            self._unshard_callbacks = [shard_loader(loader, self.swarm.sampler) for loader in loaders]
 
-    def show_mean(self) -> None:
-        """The model holds the members' mean until `train_on`, for what the trainer evaluates and saves meanwhile."""
+    def load_mean(self) -> None:
+        """The model holds the members' mean until `restore_local_model`, for what the trainer evaluates and saves meanwhile."""
         if self.swarm is not None and self._mean is None:
             self._mean = contextlib.ExitStack()
             self._mean.enter_context(self.swarm.mean())
 
-    def train_on(self) -> None:
+    def restore_local_model(self) -> None:
         if self._mean is not None:
             self._mean.close()
             self._mean = None
 
-    def forget_own(self) -> None:
+    def discard_local_model(self) -> None:
         """The trainer has loaded another model, which stays."""
         self._mean = None
 
-    def figures(self) -> dict[str, float]:
+    def metrics(self) -> dict[str, float]:
         """For the trainer's loggers."""
         if self.swarm is None:
             return {}
@@ -169,7 +175,7 @@ class Membership:
     def leave(self, error: type[BaseException] | None = None) -> None:
         """error: what has ended the loop, or would have the model stay as it is; else it gets the swarm's."""
         with self._lock:  # to the end: who joins again has to wait until this member has left
-            self.train_on()
+            self.restore_local_model()
             self.shard([])
             swarm, self.swarm = self.swarm, None
             if swarm is not None:

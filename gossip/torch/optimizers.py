@@ -15,30 +15,30 @@ from torch.optim import Optimizer
 from gossip.errors import SpecError
 from gossip.mixing.second_moments import least
 
-OneOrMore: TypeAlias = Optimizer | Sequence[Optimizer]
+Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
 
 
-def listed(optimizer: OneOrMore) -> list[Optimizer]:
+def unwrap_optimizers(optimizer: Optimizers) -> list[Optimizer]:
     """The user's own, without what Accelerate, Lightning or Opacus wrap them in. Raises SpecError for other objects."""
-    found = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
-    if not found:
+    optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+    if not optimizers:
         raise SpecError("there is no optimizer; expected one that trains the model, or a list of several")
-    return [_unwrapped(each) for each in found]
+    return [_unwrapped(candidate) for candidate in optimizers]
 
 
-def _unwrapped(given: Any) -> Optimizer:
+def _unwrapped(candidate: Any) -> Optimizer:
     """A wrapper that skips `Optimizer.__init__` has no hooks, and may keep its optimizer under any name."""
-    if hasattr(given, "optimizer"):
-        return _unwrapped(given.optimizer)
-    attributes = getattr(given, "__dict__", {})
+    if hasattr(candidate, "optimizer"):
+        return _unwrapped(candidate.optimizer)
+    attributes = getattr(candidate, "__dict__", {})
     if "_optimizer_step_pre_hooks" in attributes or isinstance(attributes.get("base_optimizer"), Optimizer):
-        return given
-    if isinstance(given, Optimizer) and inner_optimizers(given):
-        return _with_hooks(given)
-    inner = {each for each in attributes.values() if isinstance(each, Optimizer)}
+        return candidate
+    if isinstance(candidate, Optimizer) and inner_optimizers(candidate):
+        return _with_hooks(candidate)
+    inner = {value for value in attributes.values() if isinstance(value, Optimizer)}
     if len(inner) != 1:
         raise SpecError(
-            f"the steps of a {type(given).__name__} cannot be counted; expected a torch.optim.Optimizer. If it wraps "
+            f"the steps of a {type(candidate).__name__} cannot be counted; expected a torch.optim.Optimizer. If it wraps "
             "some, give join a list of these"
         )
     return _unwrapped(inner.pop())
@@ -46,9 +46,9 @@ def _unwrapped(given: Any) -> Optimizer:
 
 def inner_optimizers(wrapper: Optimizer) -> list[Optimizer]:
     """Those that it keeps in a list or a dict."""
-    values = [list(each.values()) if isinstance(each, Mapping) else each for each in vars(wrapper).values()]
+    values = [list(item.values()) if isinstance(item, Mapping) else item for item in vars(wrapper).values()]
     return [
-        each for value in values if isinstance(value, list | tuple) for each in value if isinstance(each, Optimizer)
+        item for value in values if isinstance(value, list | tuple) for item in value if isinstance(item, Optimizer)
     ]
 
 
@@ -56,13 +56,13 @@ def _with_hooks(wrapper: Any) -> Optimizer:
     """Give step hooks to a wrapper of many optimizers, such as torchao's CPUOffloadOptimizer."""
     wrapper._optimizer_step_pre_hooks, wrapper._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
     step = wrapper.step
-    hooked = Optimizer.profile_hook_step(lambda _, *given, **named: step(*given, **named))
+    hooked = Optimizer.profile_hook_step(lambda _, *args, **kwargs: step(*args, **kwargs))
     vars(hooked).update(vars(step))  # a scheduler has left its mark there
     wrapper.step = MethodType(hooked, wrapper)
     return wrapper
 
 
-def that_steps(optimizer: Optimizer) -> Optimizer:
+def stepping_optimizer(optimizer: Optimizer) -> Optimizer:
     """The optimizer whose `step` is called: SAM has two steps of other names, which call that of its base optimizer."""
     while isinstance(base := getattr(optimizer, "base_optimizer", None), Optimizer):
         optimizer = base
@@ -92,14 +92,19 @@ def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
             call()
 
     hooks, untraced = ExitStack(), torch.compiler.disable  # torch.compile would warn of what it finds in them
-    hooks.enter_context(that_steps(optimizer).register_step_pre_hook(untraced(before)))
-    hooks.enter_context(that_steps(optimizer).register_step_post_hook(untraced(after)))
+    hooks.enter_context(stepping_optimizer(optimizer).register_step_pre_hook(untraced(before)))
+    hooks.enter_context(stepping_optimizer(optimizer).register_step_post_hook(untraced(after)))
     return hooks
 
 
-def holders(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tuple[Optimizer, dict[str, Any]]]:
+def parameter_owners(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tuple[Optimizer, dict[str, Any]]]:
     """For each parameter that these optimizers hold now: which one does, and in which group."""
-    return {each: (one, group) for one in optimizers for group in one.param_groups for each in group["params"]}
+    return {
+        parameter: (optimizer, group)
+        for optimizer in optimizers
+        for group in optimizer.param_groups
+        for parameter in group["params"]
+    }
 
 
 def second_moment_bound(group: Mapping[str, Any], state: Mapping[str, Any]) -> float | torch.Tensor:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 import torch
 
 from gossip.errors import SpecError
-from gossip.torch.blocks import spread_values
+from gossip.torch.blocks import strided_sample
 
 CHECK_EVERY_S = 5.0  # and after steps 1, 2, 4, and so on; a check waits for a GPU
 # A relative change that counts, in units of a type's precision: merging an adapter and taking it out again rounds.
@@ -26,9 +26,13 @@ class FrozenChanges:
 
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self.changed: set[torch.Tensor] = set()
-        plain = list(filter(_is_plain, parameters))
-        trained = {each.data_ptr() for each in plain if each.requires_grad}  # a frozen one may be tied to these
-        self._samples = {each: spread_values(each) for each in plain if each.data_ptr() not in trained}
+        dense_parameters = list(filter(_is_plain, parameters))
+        trained = {
+            tensor.data_ptr() for tensor in dense_parameters if tensor.requires_grad
+        }  # a frozen one may be tied to these
+        self._samples = {
+            tensor: strided_sample(tensor) for tensor in dense_parameters if tensor.data_ptr() not in trained
+        }
         self._steps, self._check_at = 0, 0.0
 
     def on_step(self) -> None:
@@ -39,19 +43,27 @@ class FrozenChanges:
 
     def ignore(self, exchanged: Iterable[torch.Tensor]) -> None:
         """Stop watching these."""
-        for each in exchanged:
-            self._samples.pop(each, None)
+        for tensor in exchanged:
+            self._samples.pop(tensor, None)
 
     def check(self) -> None:
         """Update `changed`. Once one has changed beyond rounding, all that differ count, so members reconnect once."""
         self._check_at = time.perf_counter() + CHECK_EVERY_S
         changes = {}
-        for each, before in self._samples.items():
-            if not each.requires_grad and _is_plain(each) and (now := spread_values(each)).shape == before.shape:
-                changes[each] = (now - before.to(now.device, each.dtype).float()).norm() / now.norm().clamp(min=1e-30)
-        sizes = dict(zip(changes, _on_cpu([each.reshape(1) for each in changes.values()]).tolist(), strict=True))
-        if any(size > max(CHANGE_MIN, ROUNDINGS * torch.finfo(each.dtype).eps) for each, size in sizes.items()):
-            self.changed.update(each for each, size in sizes.items() if size > 0)
+        for tensor, old_sample in self._samples.items():
+            if (
+                not tensor.requires_grad
+                and _is_plain(tensor)
+                and (sample := strided_sample(tensor)).shape == old_sample.shape
+            ):
+                changes[tensor] = (
+                    sample - old_sample.to(sample.device, tensor.dtype).float()
+                ).norm() / sample.norm().clamp(min=1e-30)
+        sizes = dict(
+            zip(changes, _concatenate_on_cpu([tensor.reshape(1) for tensor in changes.values()]).tolist(), strict=True)
+        )
+        if any(size > max(CHANGE_MIN, ROUNDINGS * torch.finfo(tensor.dtype).eps) for tensor, size in sizes.items()):
+            self.changed.update(tensor for tensor, size in sizes.items() if size > 0)
             self.ignore(self.changed)
 
 
@@ -59,21 +71,24 @@ class DownloadGuard:
     """Stops a newcomer whose loop restores the weights that it had before joining. Make it before the download."""
 
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
-        self._parameters = [each for each in parameters if each.requires_grad and _is_plain(each)]
-        self._own = self._read()
+        self._parameters = [tensor for tensor in parameters if tensor.requires_grad and _is_plain(tensor)]
+        self._initial_sample = self._read()
         self._steps_left, self._distance = 0, 0.0
 
     def on_joined(self) -> None:
         """The model has the swarm's weights."""
-        self._distance = float((self._read() - self._own).norm())
-        is_distinct = len(self._own) >= VALUES_MIN and self._distance > DOWNLOAD_MIN * float(self._own.norm()) > 0
+        self._distance = float((self._read() - self._initial_sample).norm())
+        is_distinct = (
+            len(self._initial_sample) >= VALUES_MIN
+            and self._distance > DOWNLOAD_MIN * float(self._initial_sample.norm()) > 0
+        )
         self._steps_left = WATCHED_STEPS if is_distinct else 0
 
     def on_step(self) -> None:
         """Call it before peers get the step. Raises SpecError if that has undone most of the download."""
         if not self._steps_left:
             return
-        distance = float((self._read() - self._own).norm())
+        distance = float((self._read() - self._initial_sample).norm())
         if distance < self._distance / 4:
             raise SpecError(
                 "a step has replaced the swarm's weights by those from before join, which would spoil the others' "
@@ -83,7 +98,7 @@ class DownloadGuard:
         self._steps_left, self._distance = self._steps_left - 1, distance
 
     def _read(self) -> torch.Tensor:
-        return _on_cpu([spread_values(each) for each in self._parameters])
+        return _concatenate_on_cpu([strided_sample(tensor) for tensor in self._parameters])
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
@@ -92,8 +107,10 @@ def _is_plain(tensor: torch.Tensor) -> bool:
     return is_dense and tensor.is_floating_point() and tensor.element_size() > 1
 
 
-def _on_cpu(vectors: Sequence[torch.Tensor]) -> torch.Tensor:
+def _concatenate_on_cpu(vectors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Their concatenation, with one download."""
     return (
-        torch.cat([each.to(vectors[0].device) for each in vectors]).cpu() if vectors else torch.zeros(0, device="cpu")
+        torch.cat([tensor.to(vectors[0].device) for tensor in vectors]).cpu()
+        if vectors
+        else torch.zeros(0, device="cpu")
     )

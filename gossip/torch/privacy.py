@@ -21,11 +21,13 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
 
 from gossip.errors import SpecError
-from gossip.torch.optimizers import after_steps, holders, that_steps
+from gossip.torch.optimizers import after_steps, parameter_owners, stepping_optimizer
 from gossip.torch.parameters import STATISTICS
 
-SPENT = "private.steps"  # in a run folder: a byte is appended before each step, so a crash cannot lower the count
-TWISTER = slice(24, 24 + 624 * 8)  # where the state of PyTorch's CPU generator has its Mersenne Twister's words
+STEP_COUNT_FILE = (
+    "private.steps"  # in a run folder: a byte is appended before each step, so a crash cannot lower the count
+)
+TWISTER_BYTES = slice(24, 24 + 624 * 8)  # where the state of PyTorch's CPU generator has its Mersenne Twister's words
 
 _secret_seeds: set[int] = set()
 
@@ -37,7 +39,7 @@ def seed_secretly() -> None:
     """
     torch.manual_seed(seed := secrets.randbits(64))
     state = torch.get_rng_state()
-    state.numpy()[TWISTER] = list(secrets.token_bytes(TWISTER.stop - TWISTER.start))
+    state.numpy()[TWISTER_BYTES] = list(secrets.token_bytes(TWISTER_BYTES.stop - TWISTER_BYTES.start))
     torch.set_rng_state(state)
     _secret_seeds.add(seed)
 
@@ -50,17 +52,21 @@ class Privacy:
     ) -> None:
         """planned: this member's steps in the whole run; None leaves that to its loop. Raises SpecError."""
         self.planned, self._shared_buffers = planned, shared_buffers
-        self._spent = dict.fromkeys(map(that_steps, optimizers), 0)
-        self._probes = [each for one in optimizers for each in [p for p in holders([one]) if p.requires_grad][:1]]
-        self._marks: list[object] = [False] * len(self._probes)
+        self._spent = dict.fromkeys(map(stepping_optimizer, optimizers), 0)
+        self._probe_parameters = [
+            each
+            for optimizer in optimizers
+            for each in [p for p in parameter_owners([optimizer]) if p.requires_grad][:1]
+        ]
+        self._summed_grads: list[object] = [False] * len(self._probe_parameters)
         names = [name.rpartition(".")[0] for name, _ in model.named_buffers() if name.endswith(STATISTICS)]
         self._norms = {model.get_submodule(name): name for name in names}
-        self._wrapped: dict[Any, Optimizer] = {}  # by its DPOptimizer
+        self._optimizers_by_wrapper: dict[Any, Optimizer] = {}  # by its DPOptimizer
         self._noised: set[Optimizer] = set()  # during their steps
         self._warned: set[str] = set()
         self._hooks = ExitStack()
         self.is_on = False
-        self._found = self._new_wrappers() if self._has_new_marks() else {}
+        self._initial_wrappers = self._new_wrappers() if self._summed_grads_changed() else {}
         if planned is not None and (type(planned) is not int or planned < 1):
             raise SpecError(f"private_steps={planned!r}: expected a whole number from 1, such as epochs * len(loader)")
         if planned and not self.is_on:
@@ -74,19 +80,21 @@ class Privacy:
     def is_spent(self) -> bool:
         return self.planned is not None and self.spent >= self.planned
 
-    def begin(self, folder: Path, steps: int, say: Callable[[str], object], on_batch: Callable[[], None]) -> ExitStack:
+    def begin(
+        self, folder: Path, steps: int, notify: Callable[[str], object], on_batch: Callable[[], None]
+    ) -> ExitStack:
         """Watch the steps until the returned stack is closed. steps: made before, in case the folder was lost."""
-        self._file, self._say, self._on_batch = folder.absolute() / SPENT, say, on_batch
+        self._file, self._notify, self._on_batch = folder.absolute() / STEP_COUNT_FILE, notify, on_batch
         self._spent = dict.fromkeys(self._spent, self._file.stat().st_size if self._file.exists() else steps)
-        for each in self._spent:
-            self._hooks.enter_context(each.register_step_pre_hook(torch.compiler.disable(self._before_step)))
-            self._hooks.enter_context(after_steps(each, partial(self._noised.discard, each)))
-        self._watch(self._found, "")
+        for optimizer in self._spent:
+            self._hooks.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
+            self._hooks.enter_context(after_steps(optimizer, partial(self._noised.discard, optimizer)))
+        self._watch(self._initial_wrappers, "")
         return self._hooks
 
     def check(self) -> bool:
         """Whether this member is private by now."""
-        if not self.is_on and self._has_new_marks():
+        if not self.is_on and self._summed_grads_changed():
             self._watch(self._new_wrappers(), "from now on ")
             for norm in self._norms:
                 self._before_forward(norm)
@@ -97,48 +105,64 @@ class Privacy:
             self._warned.add(text)
             warnings.warn(text, stacklevel=3)
 
-    def _has_new_marks(self) -> bool:
+    def _summed_grads_changed(self) -> bool:
         """A DPOptimizer sets `summed_grad` on its parameters when it is made, and in each step."""
-        before, self._marks = self._marks, [getattr(each, "summed_grad", False) for each in self._probes]
-        return any(old is not new for old, new in zip(before, self._marks, strict=True))
+        before, self._summed_grads = (
+            self._summed_grads,
+            [getattr(parameter, "summed_grad", False) for parameter in self._probe_parameters],
+        )
+        return any(old is not new for old, new in zip(before, self._summed_grads, strict=True))
 
     def _new_wrappers(self) -> dict[Any, Optimizer]:
         """Searches all objects: an optimizer does not know its wrapper, and `join` may never have seen that."""
-        kinds = [opacus.DPOptimizer] if (opacus := sys.modules.get("opacus.optimizers")) else []
-        for kind in kinds:
-            kinds += kind.__subclasses__()
+        classes = [opacus.DPOptimizer] if (opacus := sys.modules.get("opacus.optimizers")) else []
+        for cls in classes:
+            classes += cls.__subclasses__()
         # Not gc.get_objects: holding a tuple that another thread is still building makes that thread fail.
-        alive = [each for each in gc.get_referrers(*kinds) if type(each) in kinds and "step_hook" in vars(each)]
-        found = {each: own for each in alive for own in self._spent if each.param_groups is own.param_groups}
-        self.is_on |= bool(found)
-        if found and self._shared_buffers:
+        instances = [
+            wrapper
+            for wrapper in gc.get_referrers(*classes)
+            if type(wrapper) in classes and "step_hook" in vars(wrapper)
+        ]
+        wrappers = {
+            wrapper: optimizer
+            for wrapper in instances
+            for optimizer in self._spent
+            if wrapper.param_groups is optimizer.param_groups
+        }
+        self.is_on |= bool(wrappers)
+        if wrappers and self._shared_buffers:
             raise SpecError("shared_buffers would be sent without Opacus's noise; let all members join without them")
-        return {each: own for each, own in found.items() if each not in self._wrapped}
+        return {
+            wrapper: optimizer for wrapper, optimizer in wrappers.items() if wrapper not in self._optimizers_by_wrapper
+        }
 
-    def _watch(self, found: dict[Any, Optimizer], since: str) -> None:
-        if found and not self._wrapped:
-            left = f"{max(0, self.planned - self.spent):,} more steps" if self.planned else "the steps of its loop"
-            self._say(f"with Opacus, this member {since}sends noised updates for {left}, and no losses or accuracies")
+    def _watch(self, wrappers: dict[Any, Optimizer], since: str) -> None:
+        if wrappers and not self._optimizers_by_wrapper:
+            remaining = f"{max(0, self.planned - self.spent):,} more steps" if self.planned else "the steps of its loop"
+            self._notify(
+                f"with Opacus, this member {since}sends noised updates for {remaining}, and no losses or accuracies"
+            )
             if self._norms:  # a global hook, because copies of the model would keep a layer's own
                 self._hooks.enter_context(register_module_forward_pre_hook(self._before_forward))
             if self.spent and not self.planned:
                 self.warn(f"this member has spent {self.spent:,} steps before; limit the total with private_steps=")
-        self._wrapped |= found
-        for each in found:
-            each.pre_step = partial(self._pre_step, each, each.pre_step)
-            self._hooks.callback(vars(each).pop, "pre_step", None)
+        self._optimizers_by_wrapper |= wrappers
+        for wrapper in wrappers:
+            wrapper.pre_step = partial(self._pre_step, wrapper, wrapper.pre_step)
+            self._hooks.callback(vars(wrapper).pop, "pre_step", None)
 
-    def _pre_step(self, wrapper: Any, pre_step: Callable[..., bool], *given: Any, **named: Any) -> bool:
+    def _pre_step(self, wrapper: Any, pre_step: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
         """Opacus clips, adds noise and tells its accountant here. It skips the step if this returns False."""
         self._on_batch()
-        if self.planned and self._spent[self._wrapped[wrapper]] >= self.planned:
+        if self.planned and self._spent[self._optimizers_by_wrapper[wrapper]] >= self.planned:
             wrapper._check_skip_next_step()  # BatchMemoryManager queues an entry for each batch
             return False
-        if is_noised := pre_step(*given, **named):
-            self._spend(wrapper)
+        if is_noised := pre_step(*args, **kwargs):
+            self._count_step(wrapper)
         return is_noised
 
-    def _spend(self, wrapper: Any) -> None:
+    def _count_step(self, wrapper: Any) -> None:
         has_secret_seed = wrapper.generator is None and torch.initial_seed() in _secret_seeds
         if not wrapper.noise_multiplier:
             self.warn("noise_multiplier is 0, so this member's updates are not private")
@@ -147,23 +171,27 @@ class Privacy:
                 "other members could work out the seed of Opacus's noise, and subtract the noise: call "
                 "gossip.torch.seed_secretly() after all other seeding and pass no noise_generator, or use secure_mode"
             )
-        self._spent[self._wrapped[wrapper]] += 1
+        self._spent[self._optimizers_by_wrapper[wrapper]] += 1
         with self._file.open("ab") as file:
             file.write(b"." * (self.spent - file.tell()))
-        self._noised.add(self._wrapped[wrapper])
+        self._noised.add(self._optimizers_by_wrapper[wrapper])
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        known = set(self._wrapped)
+        known_wrappers = set(self._optimizers_by_wrapper)
         if optimizer in self._noised or not self.check():
             return
-        if optimizer not in self._wrapped.values():
+        if optimizer not in self._optimizers_by_wrapper.values():
             self.warn(f"Opacus does not wrap this {type(optimizer).__name__}, so its steps must use no private data")
             return
         self._watch(self._new_wrappers(), "")  # make_private may have been called since the last step
-        new = [each for each, own in self._wrapped.items() if own is optimizer and each not in known]
-        if not new or new[0].params[0].summed_grad is None or self.is_spent:
+        new_wrappers = [
+            wrapper
+            for wrapper, inner in self._optimizers_by_wrapper.items()
+            if inner is optimizer and wrapper not in known_wrappers
+        ]
+        if not new_wrappers or new_wrappers[0].params[0].summed_grad is None or self.is_spent:
             raise SpecError("this step has no noise, or exceeds private_steps; step the optimizer from make_private")
-        self._spend(new[0])
+        self._count_step(new_wrappers[0])
 
     def _before_forward(self, layer: nn.Module, *_: Any) -> None:
         if self.is_on and layer.training and layer in self._norms:

@@ -21,7 +21,7 @@ from gossip.loop.member import MEAN_WITHIN_S, Layout
 from gossip.loop.saved_member import SavedMember
 from gossip.rule import Rule
 from gossip.torch.device import TorchModel
-from gossip.torch.optimizers import OneOrMore
+from gossip.torch.optimizers import Optimizers
 from gossip.torch.parameters import user_model
 from gossip.torch.rendezvous import Rendezvous
 from gossip.torch.sampler import SwarmSampler
@@ -33,8 +33,8 @@ PAUSE_S = 5.0  # between two broadcasts while the run is paused: waiting ranks w
 # How long the first rank waits in `mean` for the others, which may never call it; and after they did not.
 JOINT_MEAN_S, JOINT_MEAN_AGAIN_S = 10.0, 1.0
 # Attributes of the first rank's Swarm that every rank has, as of the last broadcast.
-SHARED = ("ticket", "folder", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
-RATES = ("scales_rate", "rate_scale", "step_share", "is_non_iid", "is_private")
+STATE_ATTRIBUTES = ("ticket", "folder", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
+TRAINING_ATTRIBUTES = ("scales_rate", "rate_scale", "step_share", "is_non_iid", "is_private")
 
 
 def message_device(model: nn.Module, backend: str) -> torch.device | None:
@@ -58,7 +58,7 @@ class Ranks:
         self,
         group: Any,
         model: nn.Module,
-        optimizer: OneOrMore,
+        optimizer: Optimizers,
         join: Callable[[], Swarm],
         renormalise: bool = True,
         counts_steps: bool = True,
@@ -69,15 +69,15 @@ class Ranks:
         """group: of the ranks. join: called on the first one only. Raises GossipError on all ranks where it fails."""
         self.model, self.optimizer = model, optimizer
         self._group = group
-        self._rank, self._ranks = distributed.get_rank(self._group), distributed.get_world_size(self._group)
+        self._rank, self._world_size = distributed.get_rank(self._group), distributed.get_world_size(self._group)
         self._values = values or TrainedValues(model, optimizer)
-        self._exchanged = user_model(model, optimizer, shared_buffers=shared_buffers, rule=rule, values=self._values)
+        self._user_model = user_model(model, optimizer, shared_buffers=shared_buffers, rule=rule, values=self._values)
         self._member: Swarm | None = None
-        self._steps, self._shared_at = 0, time.perf_counter()
+        self._steps, self._broadcast_at = 0, time.perf_counter()
         self.is_first = self._rank == 0  # the rank that exchanges
         self._rendezvous, self._joint_mean_s = Rendezvous(group), JOINT_MEAN_S
         self._rendezvous.expect_all("join")
-        self._share(lambda _: setattr(self, "_member", join()))
+        self._run_and_broadcast(lambda _: setattr(self, "_member", join()))
         on_step = self.step if counts_steps else None
         self._hooks = hook_steps(model, optimizer, lambda: self._controls, on_step, renormalise, self.is_first)
 
@@ -88,20 +88,20 @@ class Ranks:
         if self._member is not None:
             self._member.count()
         while (self._steps >= self._period or self.is_paused) and not self.is_over:
-            self._share(lambda member: member.catch_up(PAUSE_S))
+            self._run_and_broadcast(lambda member: member.catch_up(PAUSE_S))
 
     def wait_for_end(self) -> None:
         """As of any member. All ranks call it."""
         self._rendezvous.expect_all("swarm.wait_for_end()")
-        waits, is_done = iter(()) if self._member is None else self._member._until_the_end(), False
+        waits, is_done = iter(()) if self._member is None else self._member._serve_until_end(), False
 
         def wait_a_while(_: Swarm) -> None:
             nonlocal is_done
             deadline = time.perf_counter() + PAUSE_S
             is_done = all(time.perf_counter() < deadline for _ in waits)
 
-        while not self._from_first(is_done):
-            self._share(wait_a_while)
+        while not self._broadcast_object(is_done):
+            self._run_and_broadcast(wait_a_while)
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
         if self._member is not None:
@@ -126,11 +126,11 @@ class Ranks:
             with nullcontext(1) if self._member is None else self._member.mean(within_s) as models:
                 yield models
             return
-        with nullcontext(0) if self._member is None else self._member.mean(within_s) as own:
-            models, layout = self._from_first((own, self._new_layout()))
-            self._share_tensors(layout)
+        with nullcontext(0) if self._member is None else self._member.mean(within_s) as local_count:
+            models, layout = self._broadcast_object((local_count, self._new_layout()))
+            self._broadcast_tensors(layout)
             yield models
-        self._share_tensors()
+        self._broadcast_tensors()
 
     def saved(self) -> SavedMember | None:
         """On the first rank, what this member needs to come back; None on the others."""
@@ -138,70 +138,70 @@ class Ranks:
 
     def sampler(self, data: Sized) -> SwarmSampler:
         """Divides a dataset among the living members, and this member's part among its ranks."""
-        return SwarmSampler(data, lambda: self.key, lambda: self.keys, self._rank, self._ranks)
+        return SwarmSampler(data, lambda: self.key, lambda: self.keys, self._rank, self._world_size)
 
     def __enter__(self) -> Any:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._hooks.close()
-        if kind is None:
+        if exc_type is None:
             self._rendezvous.expect_all("the end of the `with` block")
-            self._share(lambda member: member.__exit__(None, None, None))
-            if self.is_over and self._from_first(self._values.copies.have_moved):
+            self._run_and_broadcast(lambda member: member.__exit__(None, None, None))
+            if self.is_over and self._broadcast_object(self._values.copies.were_updated):
                 self._values.copies.on_final_model()
         elif self._member is not None:
-            self._member.__exit__(kind, error, trace)
+            self._member.__exit__(exc_type, error, trace)
 
-    def _share(self, act: Callable[[Any], None]) -> None:
-        """The first rank calls `act` with its Swarm; then all take its state. Raises GossipError on all ranks."""
-        state, cause, began = None, None, time.perf_counter()
+    def _run_and_broadcast(self, action: Callable[[Any], None]) -> None:
+        """The first rank calls `action` with its Swarm; then all take its state. Raises GossipError on all ranks."""
+        state, cause, started_at = None, None, time.perf_counter()
         if self.is_first:
             try:
-                act(self._member)
-                state = self._state(time.perf_counter() - began)
+                action(self._member)
+                state = self._state(time.perf_counter() - started_at)
             except Exception as error:  # a user's rule may raise anything, and the other ranks must not wait forever
                 state, cause = str(error) if isinstance(error, GossipError) else repr(error), error
-        if isinstance(state := self._from_first(state), str):
+        if isinstance(state := self._broadcast_object(state), str):
             raise GossipError(state) from cause
         attributes, self._controls, self._period, layout = state
         vars(self).update(attributes)
-        self._share_tensors(layout)
-        self._steps, self._shared_at = 0, time.perf_counter()
+        self._broadcast_tensors(layout)
+        self._steps, self._broadcast_at = 0, time.perf_counter()
 
     def _state(self, sync_s: float) -> Any:
         """What the first rank broadcasts. The next time is when the swarm wants a sync, and the budget allows one."""
         assert self._member is not None
-        trainer, elapsed_s = self._member._trainer, max(1e-6, time.perf_counter() - self._shared_at)
+        trainer, elapsed_s = self._member._trainer, max(1e-6, time.perf_counter() - self._broadcast_at)
         period = max(trainer.sync.every, round(self._steps * sync_s / elapsed_s / trainer.sync.budget))
-        attributes = {name: getattr(self._member, name) for name in (*SHARED, *RATES)}
+        attributes = {name: getattr(self._member, name) for name in (*STATE_ATTRIBUTES, *TRAINING_ATTRIBUTES)}
         return attributes, trainer.step_controls(), period, self._new_layout()
 
-    def _from_first(self, value: Any) -> Any:
-        box, first = [value], distributed.get_global_rank(self._group, 0)
+    def _broadcast_object(self, value: Any) -> Any:
+        objects, source_rank = [value], distributed.get_global_rank(self._group, 0)
         device = message_device(self.model, distributed.get_backend(self._group))
-        distributed.broadcast_object_list(box, first, group=self._group, device=device)
-        return box[0]
+        distributed.broadcast_object_list(objects, source_rank, group=self._group, device=device)
+        return objects[0]
 
     def _new_layout(self) -> Layout | None:
         """On the first rank, what it exchanges by now, unless the ranks know that."""
-        known = self._exchanged.names, self._exchanged.frozen.unfrozen
-        return None if self._member is None or self._member.layout == known else self._member.layout
+        current_layout = self._user_model.names, self._user_model.frozen.unfrozen
+        return None if self._member is None or self._member.layout == current_layout else self._member.layout
 
-    def _share_tensors(self, layout: Layout | None = None) -> None:
+    def _broadcast_tensors(self, layout: Layout | None = None) -> None:
         """Take the first rank's model, and what exchanges change of its optimizer: else the ranks step apart."""
-        first = distributed.get_global_rank(self._group, 0)
-        own = self._exchanged = (layout and self._exchanged.remade(*layout)) or self._exchanged
-        changed = own.device.changed() if isinstance(own.device, TorchModel) else []
-        for tensors in () if own.is_streamed else filter(None, (own.tensors, own.momentum, own.second_moments)):
+        source_rank = distributed.get_global_rank(self._group, 0)
+        model = self._user_model = (layout and self._user_model.with_layout(*layout)) or self._user_model
+        changed = model.device.changed() if isinstance(model.device, TorchModel) else []
+        for tensors in () if model.is_streamed else filter(None, (model.tensors, model.momentum, model.second_moments)):
             tensors.check()
             changed += tensors.all()  # type: ignore[attr-defined]
         for tensor in changed:
             # Copies follow on each rank: they may be sharded, or offloaded to where NCCL cannot send them from.
-            with nullcontext() if self.is_first else self._values.copies.following(tensor):
-                distributed.broadcast(tensor.data, first, group=self._group)
-        if isinstance(squares := own.second_moments, Tensors):
-            for number in range(len(squares.all())):
-                squares.on_change(number)
+            with nullcontext() if self.is_first else self._values.copies.propagating_changes(tensor):
+                distributed.broadcast(tensor.data, source_rank, group=self._group)
+        if isinstance(second_moments := model.second_moments, Tensors):
+            for number in range(len(second_moments.all())):
+                second_moments.on_change(number)

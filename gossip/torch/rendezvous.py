@@ -18,20 +18,24 @@ from torch.nn.parallel import DistributedDataParallel
 WARN_AFTER_S = 20.0
 POLL_S = 0.005
 
-_joins: Counter[tuple[int, ...]] = Counter()  # of this process, by the ranks of their group
+_join_counts: Counter[tuple[int, ...]] = Counter()  # of this process, by the ranks of their group
 
 
-def process_group_of(model: nn.Module) -> Any:
+def find_process_group(model: nn.Module) -> Any:
     """The ranks that train this model, wherever their DistributedDataParallel is; None unless there are several."""
     if not (distributed.is_available() and distributed.is_initialized()):
         return None
-    kinds = [DistributedDataParallel]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    own = {each for each in model.parameters() if each.requires_grad}
-    for each in (*model.modules(), *gc.get_referrers(*kinds)):  # a module does not know what wraps it
-        if type(each) in kinds and hasattr(each, "reducer") and not own.isdisjoint(each.parameters()):
-            return each.process_group if distributed.get_world_size(each.process_group) > 1 else None
+    classes = [DistributedDataParallel]
+    for cls in classes:
+        classes += cls.__subclasses__()
+    trained = {parameter for parameter in model.parameters() if parameter.requires_grad}
+    for candidate in (*model.modules(), *gc.get_referrers(*classes)):  # a module does not know what wraps it
+        if (
+            type(candidate) in classes
+            and hasattr(candidate, "reducer")
+            and not trained.isdisjoint(candidate.parameters())
+        ):
+            return candidate.process_group if distributed.get_world_size(candidate.process_group) > 1 else None
     return None
 
 
@@ -40,10 +44,10 @@ class Rendezvous:
 
     def __init__(self, group: Any) -> None:
         ranks = tuple(distributed.get_process_group_ranks(group))
-        _joins[ranks] += 1
+        _join_counts[ranks] += 1
         store = distributed.distributed_c10d._get_default_store()
-        self._store = distributed.PrefixStore(f"gossip {ranks} {_joins[ranks]}", store)
-        self._size, self._is_first = len(ranks), distributed.get_rank(group) == 0
+        self._store = distributed.PrefixStore(f"gossip {ranks} {_join_counts[ranks]}", store)
+        self._world_size, self._is_first = len(ranks), distributed.get_rank(group) == 0
         self._steps = 0
         self._calls: Counter[str] = Counter()  # since the last step
 
@@ -54,7 +58,7 @@ class Rendezvous:
 
     def expect_all(self, call: str) -> str:
         """Wait for the other ranks, and warn if they do not come soon. Returns the call's key in the store."""
-        if not self._have_all_come(key := self._arrive(call), WARN_AFTER_S):
+        if not self._wait_for_all(key := self._arrive(call), WARN_AFTER_S):
             warnings.warn(
                 f"rank {distributed.get_rank()} has waited {WARN_AFTER_S:g} s in {call} for the other ranks, and "
                 "keeps waiting; all ranks must get there after the same step",
@@ -66,7 +70,7 @@ class Rendezvous:
         """Whether all ranks make this call within the first one's timeout. All that do get the same answer."""
         if not self._is_first:
             return bool(self._store.get(f"{self.expect_all(call)} is joint") == b"True")
-        is_joint = self._have_all_come(key := self._arrive(call), timeout_s)
+        is_joint = self._wait_for_all(key := self._arrive(call), timeout_s)
         self._store.set(f"{key} is joint", str(is_joint))
         return is_joint
 
@@ -75,9 +79,9 @@ class Rendezvous:
         self._store.add(key := f"{call} {self._steps} {self._calls[call]}", 1)
         return key
 
-    def _have_all_come(self, key: str, timeout_s: float) -> bool:
+    def _wait_for_all(self, key: str, timeout_s: float) -> bool:
         deadline = time.perf_counter() + timeout_s
-        while self._store.add(key, 0) < self._size:
+        while self._store.add(key, 0) < self._world_size:
             if time.perf_counter() > deadline:
                 return False
             time.sleep(POLL_S)

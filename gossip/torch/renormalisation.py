@@ -42,26 +42,26 @@ class Renormalisation:
         skipped: weights of layers that must not change now.
         """
         if strength and self._layers is None:
-            self._layers = [each for each in self._model.modules() if _can_switch(each)]
+            self._layers = [module for module in self._model.modules() if _is_supported(module)]
             self._announce()
         for layer in self._layers or ():
             if layer.weight not in skipped:
-                _switch(layer, strength)
+                _set_layer_strength(layer, strength)
         if not strength and not skipped:
             self._layers = None
 
     def _announce(self) -> None:
-        training = [each for each in self._model.modules() if each.training and _is_batch_norm(each)]
+        training = [module for module in self._model.modules() if module.training and _is_batch_norm(module)]
         if not (training and self._announces):
             return
         self._announces = False
-        left = sum(not (_can_switch(each) and _is_active(each)) for each in training)
+        unsupported = sum(not (_is_supported(layer) and _is_active(layer)) for layer in training)
         print(
             "gossip: the members' data seem non-IID, so BatchNorm layers train with the swarm's running statistics "
             "(batch renormalisation). To turn that off, join with renormalise=False."
-            + bool(left)
+            + bool(unsupported)
             * (
-                f" {left} of the {len(training)} layers cannot, which may cost accuracy: they are SyncBatchNorm or "
+                f" {unsupported} of the {len(training)} layers cannot, which may cost accuracy: they are SyncBatchNorm or "
                 "TorchScript, or have momentum=None or no running statistics."
             ),
             file=sys.stderr,
@@ -72,7 +72,7 @@ def _is_batch_norm(layer: nn.Module) -> bool:
     return isinstance(layer, _BatchNorm) or "BatchNorm" in getattr(layer, "original_name", "")  # in TorchScript
 
 
-def _can_switch(layer: nn.Module) -> bool:
+def _is_supported(layer: nn.Module) -> bool:
     return isinstance(layer, _BatchNorm) and not isinstance(layer, nn.SyncBatchNorm)
 
 
@@ -82,48 +82,52 @@ def _is_active(layer: Any) -> bool:
     return layer.training and is_tracking and layer.momentum is not None
 
 
-def _switch(layer: Any, strength: float) -> Any:
-    own: Any = getattr(type(layer), "_gossip_class", type(layer))
+def _set_layer_strength(layer: Any, strength: float) -> Any:
+    original_class: Any = getattr(type(layer), "_gossip_class", type(layer))
     if strength and (mean := layer.running_mean) is not None:
-        layer.__class__ = _renormalised(own)
+        layer.__class__ = _renormalised_class(original_class)
         # Means and variances, NaN until the next `forward`, and the strength: a float would be compiled for each value.
         layer._gossip_state = mean.new_full((3, len(mean)), torch.nan, dtype=torch.float32)
         layer._gossip_state[2] = strength
     elif vars(layer).pop("_gossip_state", None) is not None:
-        layer.__class__ = own
+        layer.__class__ = original_class
     return layer
 
 
 @functools.cache
-def _renormalised(kind: Any) -> Any:
-    is_plain = kind.forward is _BatchNorm.forward
+def _renormalised_class(cls: Any) -> Any:
+    is_plain = cls.forward is _BatchNorm.forward
 
     def forward(layer: Any, *args: Any, **kwargs: Any) -> Any:
         if not _is_active(layer) or (not torch.compiler.is_compiling() and is_capturing()):
-            return kind.forward(layer, *args, **kwargs)
-        if is_plain and args and isinstance(args[0], torch.Tensor):  # older compilers cannot trace `_Intercepted`
+            return cls.forward(layer, *args, **kwargs)
+        if (
+            is_plain and args and isinstance(args[0], torch.Tensor)
+        ):  # older compilers cannot trace `_InterceptBatchNorm`
             layer._check_input_dim(args[0])
             layer.num_batches_tracked.add_(1)
             return _batch_norm(layer, args[0], layer.weight, layer.bias, True, layer.momentum, layer.eps)
-        with _Intercepted(layer):
-            return kind.forward(layer, *args, **kwargs)
+        with _InterceptBatchNorm(layer):
+            return cls.forward(layer, *args, **kwargs)
 
     def as_plain(layer: Any, protocol: int) -> tuple[Any, ...]:
         """For pickle and deepcopy."""
         state = {name: value for name, value in layer.__getstate__().items() if name != "_gossip_state"}
-        return copyreg._reconstructor, (kind, object, None), state  # type: ignore[attr-defined]
+        return copyreg._reconstructor, (cls, object, None), state  # type: ignore[attr-defined]
 
-    members = {
+    attributes = {
         "forward": forward,
-        "_gossip_class": kind,
+        "_gossip_class": cls,
         "__reduce_ex__": as_plain,
-        "__module__": kind.__module__,  # by which torch.fx recognises PyTorch's own layers
-        "__prepare_scriptable__": lambda layer: _switch(layer, 0.0),  # for torch.jit.script, until the next step
+        "__module__": cls.__module__,  # by which torch.fx recognises PyTorch's own layers
+        "__prepare_scriptable__": lambda layer: _set_layer_strength(
+            layer, 0.0
+        ),  # for torch.jit.script, until the next step
     }
-    return type(kind.__name__, (kind,), members)
+    return type(cls.__name__, (cls,), attributes)
 
 
-class _Intercepted(TorchFunctionMode):
+class _InterceptBatchNorm(TorchFunctionMode):
     """Renormalises where a layer's own `forward` calls `batch_norm`, as that of timm's BatchNormAct2d does."""
 
     def __init__(self, layer: Any) -> None:
@@ -133,10 +137,10 @@ class _Intercepted(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if func is nn.functional.batch_norm and isinstance(args[0], torch.Tensor):  # not a proxy of torch.fx
-            named = dict(zip(BATCH_NORM_ARGUMENTS, args[1:], strict=False), **kwargs)
-            mean, _ = named.pop("running_mean"), named.pop("running_var")
-            if mean is self._layer.running_mean and named.get("training"):
-                return _batch_norm(self._layer, args[0], **named)
+            arguments = dict(zip(BATCH_NORM_ARGUMENTS, args[1:], strict=False), **kwargs)
+            mean, _ = arguments.pop("running_mean"), arguments.pop("running_var")
+            if mean is self._layer.running_mean and arguments.get("training"):
+                return _batch_norm(self._layer, args[0], **arguments)
         return func(*args, **kwargs)
 
 
@@ -150,19 +154,19 @@ def _batch_norm(
     eps: float = 1e-5,
 ) -> torch.Tensor:
     """inputs: [samples, channels, ...]. r and d are as in algorithm 1 of the paper."""
-    others, dtype = [0, *range(2, inputs.dim())], layer.running_mean.dtype
+    reduced_dims, dtype = [0, *range(2, inputs.dim())], layer.running_mean.dtype
     with torch.no_grad():
         state = layer._gossip_state.to(inputs.device)
-        now = torch.stack([layer.running_mean.float(), layer.running_var.float(), state[2]])
-        kept = torch.where(state.isnan(), now, state)
-        state.copy_(kept)
-        running_mean, running_var, strength = kept.unbind()
+        current_state = torch.stack([layer.running_mean.float(), layer.running_var.float(), state[2]])
+        step_state = torch.where(state.isnan(), current_state, state)
+        state.copy_(step_state)
+        running_mean, running_var, strength = step_state.unbind()
         centred = inputs.float() - running_mean.view(-1, *[1] * (inputs.dim() - 2))
-        offset = centred.mean(others)
-        variance = (centred.square_().mean(others) - offset.square()).clamp(min=0)
-        inverse = (running_var + eps).rsqrt()
-        r = ((variance + eps).sqrt() * inverse).clamp(1 / R_MAX, R_MAX)
-        d = (offset * inverse).clamp(-D_MAX, D_MAX)
+        offset = centred.mean(reduced_dims)
+        variance = (centred.square_().mean(reduced_dims) - offset.square()).clamp(min=0)
+        inverse_std = (running_var + eps).rsqrt()
+        r = ((variance + eps).sqrt() * inverse_std).clamp(1 / R_MAX, R_MAX)
+        d = (offset * inverse_std).clamp(-D_MAX, D_MAX)
         r, d = (1 + strength * (r - 1)).to(dtype), (strength * d).to(dtype)
     if weight is not None:
         r, d = r * weight, d * weight

@@ -40,45 +40,49 @@ class SwarmSampler(Sampler[int]):
         self._rank, self._ranks = rank, ranks
         self._readers = Readers(min(PARTS, len(data)))
         self._parts: list[int] = []  # of the epoch that is under way
-        self._order = ""  # what its order follows from
-        self._taken = 0  # indices given in it
-        self._goes_on = False  # the next epoch is the rest of this one
-        self._divided_among: Sequence[bytes] | None = None  # members that `owns` knows
-        self._own: frozenset[int] = frozenset()  # this member's parts, as they were divided among these
+        self._shuffle_seed = ""  # what its order follows from
+        self._position = 0  # indices given in it
+        self._is_resuming = False  # the next epoch is the rest of this one
+        self._cached_members: Sequence[bytes] | None = None  # members that `owns` knows
+        self._cached_parts: frozenset[int] = frozenset()  # this member's parts, as they were divided among these
 
     def __len__(self) -> int:
-        parts = self._parts if self._goes_on else self._mine()
-        return self._length(parts) - self._taken * self._goes_on
+        parts = self._parts if self._is_resuming else self._assigned_parts()
+        return self._length(parts) - self._position * self._is_resuming
 
     def __iter__(self) -> Iterator[int]:
-        if not self._goes_on:
-            self._parts, self._order, self._taken = self._mine(), f"{self._key().hex()} {self.epoch}", 0
-        self._goes_on = False
+        if not self._is_resuming:
+            self._parts, self._shuffle_seed, self._position = (
+                self._assigned_parts(),
+                f"{self._key().hex()} {self.epoch}",
+                0,
+            )
+        self._is_resuming = False
         indices = [index for part in self._parts for index in range(part, self._count, min(PARTS, self._count))]
-        random.Random(self._order).shuffle(indices)
-        own = indices[self._rank :: self._ranks][: self._length(self._parts)]
-        while self._taken < len(own):
-            self._taken += 1
-            yield own[self._taken - 1]
+        random.Random(self._shuffle_seed).shuffle(indices)
+        rank_indices = indices[self._rank :: self._ranks][: self._length(self._parts)]
+        while self._position < len(rank_indices):
+            self._position += 1
+            yield rank_indices[self._position - 1]
         self.epoch += 1
-        self._taken = 0
+        self._position = 0
 
     def state_dict(self) -> dict[str, Any]:
-        return {"epoch": self.epoch, "parts": list(self._parts), "order": self._order, "taken": self._taken}
+        return {"epoch": self.epoch, "parts": list(self._parts), "order": self._shuffle_seed, "taken": self._position}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.epoch, self._taken = int(state["epoch"]), int(state.get("taken", 0))
-        self._parts, self._order = list(state.get("parts", [])), str(state.get("order", ""))
-        self._goes_on = self._taken > 0
+        self.epoch, self._position = int(state["epoch"]), int(state.get("taken", 0))
+        self._parts, self._shuffle_seed = list(state.get("parts", [])), str(state.get("order", ""))
+        self._is_resuming = self._position > 0
 
     def owns(self, index: int) -> bool:
         """Whether a sample is this member's now. Not for a member's own ranks, which divide its part by its order."""
         members = self._members()
-        if members is not self._divided_among:
-            self._divided_among, self._own = members, frozenset(self._mine())
-        return index % min(PARTS, self._count) in self._own
+        if members is not self._cached_members:
+            self._cached_members, self._cached_parts = members, frozenset(self._assigned_parts())
+        return index % min(PARTS, self._count) in self._cached_parts
 
-    def _mine(self) -> list[int]:
+    def _assigned_parts(self) -> list[int]:
         self._readers.set_weights(dict.fromkeys(self._members(), 1.0))
         return self._readers.read_by(self._key(), range(min(PARTS, self._count)))
 

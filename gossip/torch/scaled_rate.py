@@ -30,7 +30,7 @@ class ScaledRate:
     def __init__(self, optimizer: Optimizer, factor: Callable[[], float]) -> None:
         """optimizer: whose `step` is called. factor: asked before each step. Groups without a rate are left alone."""
         self._optimizer, self._factor = optimizer, factor
-        self._own: list[tuple[dict[str, Any], Any]] = []  # each group with its own rate, during a step
+        self._original_rates: list[tuple[dict[str, Any], Any]] = []  # each group with its own rate, during a step
         self._hooks = [
             optimizer.register_step_pre_hook(_as_hook(self._scale)),
             optimizer.register_step_post_hook(_as_hook(self._restore)),
@@ -47,13 +47,15 @@ class ScaledRate:
         if (factor := self._factor()) == 1.0:
             return
         groups = [group for group in self._optimizer.param_groups if group.get("lr") is not None]
-        self._own = [(group, group["lr"] * 1) for group in groups]  # copies, all made first: groups may share a tensor
-        for group, rate in self._own:
+        self._original_rates = [
+            (group, group["lr"] * 1) for group in groups
+        ]  # copies, all made first: groups may share a tensor
+        for group, rate in self._original_rates:
             set_rate(group, rate * factor)
 
     def _restore(self) -> None:
-        while self._own:
-            set_rate(*self._own.pop())
+        while self._original_rates:
+            set_rate(*self._original_rates.pop())
 
 
 def _as_hook(call: Callable[[], None]) -> Any:

@@ -17,7 +17,7 @@ from gossip.loop.scales import Scales
 _watched: weakref.WeakKeyDictionary[nn.Module, Callable[[float], None]] = weakref.WeakKeyDictionary()
 
 
-def scales_of(optimizer: Optimizer, has_trained: bool) -> Scales:
+def optimizer_scales(optimizer: Optimizer, has_trained: bool) -> Scales:
     """Take the peak rate of an optimizer's schedule. has_trained: a schedule by hand may have lowered the rate."""
     keys = ("max_lr", "initial_lr") if has_trained else ("max_lr", "initial_lr", "lr")
     rates = [float(group.get(key) or 0.0) for group in optimizer.param_groups for key in keys]
@@ -38,8 +38,8 @@ def watch_inputs(model: nn.Module, on_size: Callable[[float], None]) -> Callable
     Returns:
         A function that removes the hooks, as the first call does.
     """
-    modules = [each for each in (model, *model.children()) if not isinstance(each, torch.jit.ScriptModule)]
-    handles = [each.register_forward_pre_hook(_measure, with_kwargs=True) for each in modules]
+    modules = [child for child in (model, *model.children()) if not isinstance(child, torch.jit.ScriptModule)]
+    handles = [child.register_forward_pre_hook(_measure, with_kwargs=True) for child in modules]
 
     def remove() -> None:
         for module, handle in zip(modules, handles, strict=True):
@@ -57,10 +57,10 @@ def watch_inputs(model: nn.Module, on_size: Callable[[float], None]) -> Callable
 def _measure(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if torch.compiler.is_compiling() or (on_size := _watched.pop(model, None)) is None:
         return
-    first = args[0] if args else kwargs.get("pixel_values")
+    inputs = args[0] if args else kwargs.get("pixel_values")
     is_capturing = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
     size = 0.0
-    if isinstance(first, torch.Tensor) and first.is_floating_point() and not is_capturing:
+    if isinstance(inputs, torch.Tensor) and inputs.is_floating_point() and not is_capturing:
         with suppress(RuntimeError):  # sparse and nested tensors, and those inside vmap
-            size = float(first.detach().float().square().mean().sqrt())
+            size = float(inputs.detach().float().square().mean().sqrt())
     on_size(size)

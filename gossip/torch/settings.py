@@ -19,7 +19,7 @@ from typing import Any
 from torch import nn
 
 from gossip.errors import SpecError
-from gossip.loop.fingerprint import USERS
+from gossip.loop.fingerprint import SAME_PREFIX
 
 Settings = Iterator[tuple[str, Any]]
 
@@ -62,7 +62,7 @@ class WithPreprocessor:
 Same = Mapping[str, Any] | WithPreprocessor | None
 
 
-def settings_of(model: nn.Module, same: Same = None) -> dict[str, Any]:
+def collect_settings(model: nn.Module, same: Same = None) -> dict[str, Any]:
     """Collect what members must agree on, as plain JSON values by name.
 
     Args:
@@ -72,51 +72,51 @@ def settings_of(model: nn.Module, same: Same = None) -> dict[str, Any]:
     Raises:
         SpecError: If `same` is no dict, or holds something that cannot be compared between processes.
     """
-    settings = dict(_of_preprocessor(getattr(model, "tokenizer", None)))
+    settings = dict(_preprocessor_settings(getattr(model, "tokenizer", None)))
     if isinstance(same, WithPreprocessor):
-        settings |= _of_preprocessor(same.preprocessor)
+        settings |= _preprocessor_settings(same.preprocessor)
         same = same.same
-    settings = dict(_of_user({} if same is None else same)) | dict(_of_module("", model)) | settings
-    return {name: _bounded(value) for name, value in settings.items()}
+    settings = dict(_user_settings({} if same is None else same)) | dict(_module_settings("", model)) | settings
+    return {name: _digest_if_long(value) for name, value in settings.items()}
 
 
-def _of_user(same: Any) -> Settings:
+def _user_settings(same: Any) -> Settings:
     if not isinstance(same, Mapping):
         raise SpecError(f'same={same!r:.60}: expected a dict, such as same={{"classes": dataset.classes}}')
     for key, value in same.items():
-        name = f'{USERS}["{key}"]'
+        name = f'{SAME_PREFIX}["{key}"]'
         try:
-            yield from list(_of_preprocessor(value, key)) or [(name, _plain(value))]
+            yield from list(_preprocessor_settings(value, key)) or [(name, _to_json(value))]
         except TypeError as error:
             raise SpecError(
                 f"{name} holds a {error}: expected numbers, strings, arrays, lists and dicts of these, or a tokenizer"
             ) from error
 
 
-def _of_module(prefix: str, module: nn.Module) -> Settings:
+def _module_settings(prefix: str, module: nn.Module) -> Settings:
     """Layers are not compared below a Hugging Face configuration: they differ between versions of that library."""
     if isinstance(adapters := getattr(module, "peft_config", None), dict):
         for name, adapter in adapters.items():
-            yield from _of_config(f"{prefix}peft_config.{name}", vars(adapter))
+            yield from _config_settings(f"{prefix}peft_config.{name}", vars(adapter))
         scales = [vars(layer).get("scaling") for layer in module.modules() if hasattr(layer, "lora_A")]
         for name in adapters:  # `set_scale` changes these, and not the configuration
             yield (
                 f"{prefix}{name}.scaling",
-                _plain({each.get(name) for each in scales if isinstance(each, dict)} - {None}),
+                _to_json({scale.get(name) for scale in scales if isinstance(scale, dict)} - {None}),
             )
     config: Any = getattr(module, "config", None)
     if hasattr(config, "model_type") and hasattr(config, "to_dict"):
-        yield from _of_config(f"{prefix}config", config.to_dict())
+        yield from _config_settings(f"{prefix}config", config.to_dict())
         for name, layer in module.named_modules():
             if hasattr(layer, "lora_A") and not adapters:  # added without PEFT
-                yield from _of_layer(f"{prefix}{name}.", layer)
+                yield from _layer_settings(f"{prefix}{name}.", layer)
         return
-    yield from _of_layer(prefix, module)
+    yield from _layer_settings(prefix, module)
     for name, child in module.named_children():
-        yield from _of_module(f"{prefix}{name}.", child)
+        yield from _module_settings(f"{prefix}{name}.", child)
 
 
-def _of_layer(prefix: str, layer: nn.Module) -> Settings:
+def _layer_settings(prefix: str, layer: nn.Module) -> Settings:
     if type(layer).__module__ in TYPED_LAYERS or type(layer) is nn.Identity:
         yield f"the layer {prefix.removesuffix('.')}", type(layer).__name__
     elif not prefix or next(layer.parameters(), None) is None:  # their `alpha` is more likely the weight of a loss
@@ -125,18 +125,18 @@ def _of_layer(prefix: str, layer: nn.Module) -> Settings:
         if isinstance(value := vars(layer).get(name), int | float | str | tuple):
             with suppress(TypeError):
                 is_square = isinstance(value, tuple) and len(set(value)) == 1
-                yield prefix + name, _plain(value[0] if is_square else value)  # type: ignore[index]
+                yield prefix + name, _to_json(value[0] if is_square else value)  # type: ignore[index]
 
 
-def _of_config(name: str, config: Mapping[str, Any]) -> Settings:
+def _config_settings(name: str, config: Mapping[str, Any]) -> Settings:
     for key, value in config.items():
         if IRRELEVANT.fullmatch(str(key)) or _are_unnamed_labels(key, value):
             continue
         if isinstance(value, Mapping) and ("model_type" in value or str(key).endswith(("_config", "_parameters"))):
-            yield from _of_config(f"{name}.{key}", value)
+            yield from _config_settings(f"{name}.{key}", value)
         else:
             with suppress(TypeError):
-                yield f"{name}.{key}", _plain(value)
+                yield f"{name}.{key}", _to_json(value)
 
 
 def _are_unnamed_labels(key: str, value: Any) -> bool:
@@ -145,25 +145,28 @@ def _are_unnamed_labels(key: str, value: Any) -> bool:
     return not value or all(str(name).startswith("LABEL_") for name in (value.values() if key == "id2label" else value))
 
 
-def _of_preprocessor(preprocessor: Any, name: str = "tokenizer") -> Settings:
+def _preprocessor_settings(preprocessor: Any, name: str = "tokenizer") -> Settings:
     """Of a tokenizer, an image processor, a feature extractor, or a processor that holds these; else nothing."""
     tokenizer = preprocessor if hasattr(preprocessor, "get_vocab") else getattr(preprocessor, "tokenizer", None)
     if tokenizer is not None and hasattr(tokenizer, "get_vocab"):
         vocabulary = tokenizer.get_vocab()
         yield f"the {name}'s vocabulary", f"{len(vocabulary):,} tokens with {_digest(vocabulary)}"
         with suppress(Exception):  # tokenizers raises no narrower one for a word that it does not know
-            yield f'the {name}\'s tokens for "{PROBE}"', _plain(tokenizer.tokenize(PROBE))
-    for part in preprocessor, *(getattr(preprocessor, each, None) for each in ("image_processor", "feature_extractor")):
+            yield f'the {name}\'s tokens for "{PROBE}"', _to_json(tokenizer.tokenize(PROBE))
+    for part in (
+        preprocessor,
+        *(getattr(preprocessor, attribute, None) for attribute in ("image_processor", "feature_extractor")),
+    ):
         for key in INPUT_ATTRIBUTES if hasattr(part, "save_pretrained") else ():
             if (value := getattr(part, key, None)) is not None:
-                yield f"the processor's {key}", _plain(value)
+                yield f"the processor's {key}", _to_json(value)
 
 
-def _plain(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     """As JSON that is the same in every process. Raises TypeError with the name of a type that has no such form."""
     match value:
         case enum.Enum():
-            return _plain(value.value)
+            return _to_json(value.value)
         case None | bool():
             return value
         case str():
@@ -173,21 +176,21 @@ def _plain(value: Any) -> Any:
         case float():
             return float(f"{value:.6g}") if math.isfinite(value) else str(value)  # float32 and float64 agree so far
         case Mapping():
-            return {str(_plain(key)): _plain(item) for key, item in value.items()}
+            return {str(_to_json(key)): _to_json(item) for key, item in value.items()}
         case set() | frozenset():
-            return sorted(map(_plain, value), key=repr)
+            return sorted(map(_to_json, value), key=repr)
         case Sequence() | Set() | ValuesView():  # the keys of a dict are a Set, and have an order
-            return [_plain(item) for item in value]
+            return [_to_json(item) for item in value]
     if hasattr(value, "tolist"):
-        return _plain(value.tolist())
+        return _to_json(value.tolist())
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return _plain(dataclasses.asdict(value))
+        return _to_json(dataclasses.asdict(value))
     raise TypeError(type(value).__name__)
 
 
-def _bounded(value: Any) -> Any:
+def _digest_if_long(value: Any) -> Any:
     return value if len(json.dumps(value)) <= VALUE_CHARS_MAX else f"a long value with {_digest(value)}"
 
 
 def _digest(value: Any) -> str:
-    return f"the digest {hashlib.sha256(json.dumps(_plain(value), sort_keys=True).encode()).hexdigest()[:12]}"
+    return f"the digest {hashlib.sha256(json.dumps(_to_json(value), sort_keys=True).encode()).hexdigest()[:12]}"

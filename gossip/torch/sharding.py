@@ -23,66 +23,68 @@ from torch.utils.data import (
 
 from gossip.torch.sampler import SwarmSampler
 
-REPEATED_WITHIN = 64  # batches after which a repetition still belongs to the first; those of other ranks lie between
+REPEAT_WINDOW = 64  # batches after which a repetition still belongs to the first; those of other ranks lie between
 
 
-class MembersShare(Sampler[int]):
+class ShardedSampler(Sampler[int]):
     """The indices of another sampler that belong to this member, passed over again until there are as many as before.
 
     The share changes as soon as members come or go. Where none of the indices belongs to this member, it takes all.
     """
 
-    def __init__(self, whole: Any, shard: SwarmSampler) -> None:
-        self.whole = whole
+    def __init__(self, base_sampler: Any, shard: SwarmSampler) -> None:
+        self.base_sampler = base_sampler
         self._shard = shard
-        self._passes = int(getattr(whole, "epoch", 0))  # a loader that is made anew each epoch gets another order
+        self._passes = int(
+            getattr(base_sampler, "epoch", 0)
+        )  # a loader that is made anew each epoch gets another order
 
     def __len__(self) -> int:
-        return len(self.whole)
+        return len(self.base_sampler)
 
     def set_epoch(self, epoch: int) -> None:
         """A trainer that resumes goes on with that epoch's order."""
         self._passes = max(self._passes, epoch)
 
     def __iter__(self) -> Iterator[int]:
-        wanted, given, owns = len(self), 0, self._shard.owns
-        while given < wanted:
+        length, yielded, owns = len(self), 0, self._shard.owns
+        while yielded < length:
             self._begin_pass()
-            before = given
-            for index in self.whole:  # to its end, where it may draw from the user's generator
-                if given < wanted and owns(index):
+            before = yielded
+            for index in self.base_sampler:  # to its end, where it may draw from the user's generator
+                if yielded < length and owns(index):
                     yield index
-                    given += 1
-            if given == before:
-                yield from self.whole
+                    yielded += 1
+            if yielded == before:
+                yield from self.base_sampler
                 return
 
     def _begin_pass(self) -> None:
-        if hasattr(self.whole, "set_epoch"):  # by which it shuffles: else each pass would have the same order
-            self.whole.set_epoch(self._passes)
+        if hasattr(self.base_sampler, "set_epoch"):  # by which it shuffles: else each pass would have the same order
+            self.base_sampler.set_epoch(self._passes)
         self._passes += 1
 
 
-class BatchShare(MembersShare):
+class BatchShardedSampler(ShardedSampler):
     """This member's batches of a sampler whose order may matter: it repeats prompts, or groups by length or class."""
 
-    def __init__(self, whole: Any, shard: SwarmSampler, batch_size: int) -> None:
-        super().__init__(whole, shard)
+    def __init__(self, base_sampler: Any, shard: SwarmSampler, batch_size: int) -> None:
+        super().__init__(base_sampler, shard)
         self._batch_size = batch_size
 
     def __iter__(self) -> Iterator[int]:
         length, size = len(self), self._batch_size
-        left = full = length - length % size
+        remaining = full_length = length - length % size
         while True:
             self._begin_pass()
-            order = list(itertools.islice(self.whole, length + 1))[:length]
-            before = left
-            for number, group in enumerate(_batch_groups(order[:full], size)):
-                if left and self._shard.owns(number):
-                    yield from group[:left]
-                    left -= min(left, len(group))
-            if left in (0, before):  # a short batch comes last, where it shifts no other
-                yield from order[:left] + order[full:]
+            order = list(itertools.islice(self.base_sampler, length + 1))[:length]
+            before = remaining
+            for number, group in enumerate(_batch_groups(order[:full_length], size)):
+                if remaining and self._shard.owns(number):
+                    yield from group[:remaining]
+                    remaining -= min(remaining, len(group))
+            if remaining in (0, before):  # a short batch comes last, where it shifts no other
+                yield from order[:remaining] + order[full_length:]
                 return
 
 
@@ -91,10 +93,10 @@ def _batch_groups(order: Sequence[int], size: int) -> Iterator[Sequence[int]]:
     batches = [tuple(order[start : start + size]) for start in range(0, len(order), size)]
     first = last = 0
     for number, batch in enumerate(batches):
-        following = batches[number + 1 : number + 1 + REPEATED_WITHIN]
-        if batch in following:
-            last = max(last, number + 1 + following.index(batch))
-        if number >= last and not (following and following[0][0] == batch[-1]):
+        upcoming = batches[number + 1 : number + 1 + REPEAT_WINDOW]
+        if batch in upcoming:
+            last = max(last, number + 1 + upcoming.index(batch))
+        if number >= last and not (upcoming and upcoming[0][0] == batch[-1]):
             yield order[first * size : (number + 1) * size]
             first = number + 1
 
@@ -115,12 +117,12 @@ def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callabl
             stacklevel=2,
         )
         return lambda: None
-    before = batches.sampler
-    if getattr(before.__iter__, "__module__", "").startswith(("torch.", "accelerate.")):  # they draw single samples
-        batches.sampler = MembersShare(before, sampler(dataset))
+    original = batches.sampler
+    if getattr(original.__iter__, "__module__", "").startswith(("torch.", "accelerate.")):  # they draw single samples
+        batches.sampler = ShardedSampler(original, sampler(dataset))
     else:
-        batches.sampler = BatchShare(before, sampler(dataset), batches.batch_size)
-    return lambda: setattr(batches, "sampler", before)
+        batches.sampler = BatchShardedSampler(original, sampler(dataset), batches.batch_size)
+    return lambda: setattr(batches, "sampler", original)
 
 
 def is_shuffled(loader: Any) -> bool:
@@ -129,9 +131,9 @@ def is_shuffled(loader: Any) -> bool:
     return is_random or getattr(loader.sampler, "shuffle", False) is True
 
 
-def loaders_in(found: Any) -> list[Any]:
+def find_loaders(loaders: Any) -> list[Any]:
     """The DataLoaders in what a LightningModule may return for training: one, or a list or dict of them."""
-    if isinstance(found, DataLoader):
-        return [found]
-    parts = found.values() if isinstance(found, dict) else found if isinstance(found, list | tuple) else ()
-    return [loader for part in parts for loader in loaders_in(part)]
+    if isinstance(loaders, DataLoader):
+        return [loaders]
+    parts = loaders.values() if isinstance(loaders, dict) else loaders if isinstance(loaders, list | tuple) else ()
+    return [loader for part in parts for loader in find_loaders(part)]

@@ -17,11 +17,11 @@ Result = TypeVar("Result")
 
 
 @contextmanager
-def random_state_kept(model: nn.Module) -> Iterator[None]:
+def preserve_random_state(model: nn.Module) -> Iterator[None]:
     """Restores the global generators of Python, NumPy and PyTorch, and those of the model's CUDA devices."""
     python, numpy = random.getstate(), np.random.get_state()
     try:
-        with torch.random.fork_rng(list({each.device for each in model.parameters() if each.is_cuda})):
+        with torch.random.fork_rng(list({parameter.device for parameter in model.parameters() if parameter.is_cuda})):
             yield
     finally:
         random.setstate(python)
@@ -31,11 +31,13 @@ def random_state_kept(model: nn.Module) -> Iterator[None]:
 def evaluate(model: nn.Module, loss: Callable[[], float]) -> float:
     """The user's `loss=`, called as `without_side_effects` does. Raises SpecError if it always fails."""
 
-    def number() -> float:
-        found = loss()
-        return float(found.detach() if isinstance(found, torch.Tensor) else found)
+    def loss_as_float() -> float:
+        value = loss()
+        return float(value.detach() if isinstance(value, torch.Tensor) else value)
 
-    return without_side_effects(model, number, "loss=", "that returns one number. Correct it, or join without it")
+    return without_side_effects(
+        model, loss_as_float, "loss=", "that returns one number. Correct it, or join without it"
+    )
 
 
 def without_side_effects(model: nn.Module, call: Callable[[], Result], name: str, expected: str) -> Result:
@@ -47,9 +49,9 @@ def without_side_effects(model: nn.Module, call: Callable[[], Result], name: str
         SpecError: If it always fails. The message has its `name`, and ends with what is `expected` of it.
     """
     for is_training, has_gradients in (False, False), (False, True), (True, True):
-        with _model_kept(model), random_state_kept(model), torch.set_grad_enabled(has_gradients):
-            for each in model.modules():
-                each.training &= is_training  # `eval` may be overridden to do more, such as merging LoRA's weights
+        with _preserve_model_state(model), preserve_random_state(model), torch.set_grad_enabled(has_gradients):
+            for module in model.modules():
+                module.training &= is_training  # `eval` may be overridden to do more, such as merging LoRA's weights
             try:
                 return call()
             except Exception as error:
@@ -58,20 +60,20 @@ def without_side_effects(model: nn.Module, call: Callable[[], Result], name: str
 
 
 @contextmanager
-def _model_kept(model: nn.Module) -> Iterator[None]:
+def _preserve_model_state(model: nn.Module) -> Iterator[None]:
     """Restores each layer's mode, the gradients and the buffers."""
-    modes = [(each, each.training) for each in model.modules()]
-    gradients = [(each, each.grad) for each in model.parameters()]
-    buffers = [(each, each.clone()) for each in model.buffers() if each.layout == torch.strided]
-    for each, _ in gradients:
-        each.grad = None
+    modes = [(module, module.training) for module in model.modules()]
+    gradients = [(parameter, parameter.grad) for parameter in model.parameters()]
+    buffers = [(buffer, buffer.clone()) for buffer in model.buffers() if buffer.layout == torch.strided]
+    for parameter, _ in gradients:
+        parameter.grad = None
     try:
         yield
     finally:
         for layer, mode in modes:
             layer.training = mode
-        for each, gradient in gradients:
-            each.grad = gradient
+        for parameter, gradient in gradients:
+            parameter.grad = gradient
         for buffer, values in buffers:
             if buffer.shape == values.shape and not torch.equal(buffer, values):
                 buffer.data.copy_(values)

@@ -24,13 +24,13 @@ from gossip.spec import Experiment
 from gossip.spec.units import bytes_per_s_of
 from gossip.torch import side_effects
 from gossip.torch.joining import unwrapped
-from gossip.torch.optimizers import OneOrMore, listed
+from gossip.torch.optimizers import Optimizers, unwrap_optimizers
 from gossip.torch.parameters import user_model
 from gossip.torch.swarm import hook_steps
 from gossip.torch.trained_values import TrainedValues
 from gossip.ui.listener import OnProgress
 
-Member = tuple[nn.Module, OneOrMore, Callable[[float], object], Callable[[], Any]]
+Member = tuple[nn.Module, Optimizers, Callable[[float], object], Callable[[], Any]]
 
 
 def simulate(
@@ -102,24 +102,24 @@ def simulate(
 
     trained: dict[int, set[nn.Parameter]] = {}  # by member
 
-    def loop_of(policy: PolicyConfig, number: int) -> UserLoop:
+    def make_loop(policy: PolicyConfig, number: int) -> UserLoop:
         with torch.random.fork_rng():  # all begin with the same weights, and a restart does not repeat batches
             torch.manual_seed(seed)
-            model, optimizer, step, evaluate = _checked(make_member(number))
-        own, optimizers = unwrapped(model), listed(optimizer)
-        (values := TrainedValues(own, optimizer)).check_trains()
-        trained[number] = {each for each in own.parameters() if each.requires_grad}
-        if sharing := [other for other in trained if other != number and trained[other] & trained[number]]:
+            model, optimizer, step, evaluate = _validate_member(make_member(number))
+        module, optimizers = unwrapped(model), unwrap_optimizers(optimizer)
+        (values := TrainedValues(module, optimizer)).check_optimizer_trains_model()
+        trained[number] = {parameter for parameter in module.parameters() if parameter.requires_grad}
+        if overlapping := [other for other in trained if other != number and trained[other] & trained[number]]:
             raise SpecError(
-                f"make_member gave members {sharing[0]} and {number} the same parameters; expected a new model and "
+                f"make_member gave members {overlapping[0]} and {number} the same parameters; expected a new model and "
                 "optimizer from each call"
             )
-        hook = partial(hook_steps, own, optimizers, renormalise=renormalise, announces=False)
-        exchanged = user_model(own, optimizers, None, shared_buffers, policy.rule, values)
-        return UserLoop(exchanged, hook, step, partial(_score, own, evaluate))
+        hook = partial(hook_steps, module, optimizers, renormalise=renormalise, announces=False)
+        exchanged = user_model(module, optimizers, None, shared_buffers, policy.rule, values)
+        return UserLoop(exchanged, hook, step, partial(_score, module, evaluate))
 
     def workload(policy: PolicyConfig) -> tuple[Experiment, UserLoops]:
-        loops = UserLoops(partial(loop_of, policy), policy, draws_curves=True)
+        loops = UserLoops(partial(make_loop, policy), policy, draws_curves=True)
         torch.manual_seed(seed + 1)
         return loop_experiment(loops.model, steps, "torch-simulated", scaling), loops
 
@@ -153,11 +153,13 @@ def _bytes_per_s(link: Any) -> float:
         raise SpecError(f'link={link!r}: expected a number and a unit, such as "10 mbit/s"') from error
 
 
-def _checked(member: Any) -> Member:
-    is_four = isinstance(member, tuple | list) and len(member) == 4
-    if not (is_four and isinstance(member[0], nn.Module) and all(map(callable, member[2:]))):
-        given = ", ".join(type(each).__name__ for each in (member if isinstance(member, tuple | list) else [member]))
-        raise SpecError(f"make_member returned {given}: expected (model, optimizer, step, evaluate)")
+def _validate_member(member: Any) -> Member:
+    has_four_items = isinstance(member, tuple | list) and len(member) == 4
+    if not (has_four_items and isinstance(member[0], nn.Module) and all(map(callable, member[2:]))):
+        type_names = ", ".join(
+            type(item).__name__ for item in (member if isinstance(member, tuple | list) else [member])
+        )
+        raise SpecError(f"make_member returned {type_names}: expected (model, optimizer, step, evaluate)")
     try:
         inspect.signature(member[2]).bind(0.0)
     except TypeError as error:
@@ -166,14 +168,14 @@ def _checked(member: Any) -> Member:
 
 
 def _score(model: nn.Module, evaluate: Callable[[], Any]) -> Score:
-    found = side_effects.without_side_effects(model, evaluate, "evaluate", "that evaluates the model")
-    figures = found if isinstance(found, Mapping) else {"loss": found}
+    result = side_effects.without_side_effects(model, evaluate, "evaluate", "that evaluates the model")
+    metrics = result if isinstance(result, Mapping) else {"loss": result}
     try:
-        score = Score(*(float(figures[name]) if name in figures else None for name in Score._fields))
+        score = Score(*(float(metrics[name]) if name in metrics else None for name in Score._fields))
     except (TypeError, ValueError, RuntimeError):
         score = Score()
     if score == Score() or not 0 <= (score.accuracy or 0) <= 1:
         raise SpecError(
-            f'evaluate returned {found!r:.80}: expected a loss, or a dict with "loss", "accuracy" from 0 to 1, or both'
+            f'evaluate returned {result!r:.80}: expected a loss, or a dict with "loss", "accuracy" from 0 to 1, or both'
         )
     return score

@@ -24,24 +24,28 @@ from gossip.loop.node import LoopOptions
 from gossip.loop.saved_member import SavedMember
 from gossip.torch.buffers import Buffers
 from gossip.torch.frozen_values import frozen_tensors
-from gossip.torch.optimizers import OneOrMore, after_steps, holders, listed, that_steps
+from gossip.torch.optimizers import Optimizers, after_steps, parameter_owners, stepping_optimizer, unwrap_optimizers
 from gossip.torch.overwrites import DownloadGuard
 from gossip.torch.parameters import user_model
 from gossip.torch.privacy import Privacy
-from gossip.torch.rendezvous import process_group_of
+from gossip.torch.rendezvous import find_process_group
 from gossip.torch.renormalisation import Renormalisation
 from gossip.torch.sampler import SwarmSampler
 from gossip.torch.saved_progress import keep_progress, loaded_progress, save_progress
 from gossip.torch.scaled_rate import ScaledRate, require_rates
-from gossip.torch.scales import present_rate, scales_of, watch_inputs
-from gossip.torch.settings import Same, settings_of
+from gossip.torch.scales import optimizer_scales, present_rate, watch_inputs
+from gossip.torch.settings import Same, collect_settings
 from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
 
-BUFFERS_EVERY_S = 2.0  # between two comparisons with other members' buffers, which may wait for a graphics card
+COMPARE_EVERY_S = 2.0  # between two comparisons with other members' buffers, which may wait for a graphics card
 
-_left: weakref.WeakKeyDictionary[nn.Module, SavedMember] = weakref.WeakKeyDictionary()  # unfinished swarms, as whom
-_joined: weakref.WeakKeyDictionary[nn.Module, weakref.ref[Swarm]] = weakref.WeakKeyDictionary()  # models in a swarm
+_departed_members: weakref.WeakKeyDictionary[nn.Module, SavedMember] = (
+    weakref.WeakKeyDictionary()
+)  # unfinished swarms, as whom
+_active_swarms: weakref.WeakKeyDictionary[nn.Module, weakref.ref[Swarm]] = (
+    weakref.WeakKeyDictionary()
+)  # models in a swarm
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +57,7 @@ class CountedByCaller:
 
 def hook_steps(
     model: nn.Module,
-    optimizer: OneOrMore,
+    optimizer: Optimizers,
     controls: Callable[[], tuple[float, float]],
     on_step: Callable[[], None] | None,
     renormalise: bool = True,
@@ -63,26 +67,28 @@ def hook_steps(
 
     on_step: called after each step of the last optimizer. announces: as for `Renormalisation`.
     """
-    optimizers, layers = listed(optimizer), Renormalisation(model, announces)
+    optimizers, layers = unwrap_optimizers(optimizer), Renormalisation(model, announces)
 
     def update_layers(stepped: Optimizer) -> None:
         """Not those of other optimizers: a generator's backward pass may come after its discriminator's step."""
-        others = holders(optimizers).keys() - holders([stepped]).keys() if len(optimizers) > 1 else set()
+        others = (
+            parameter_owners(optimizers).keys() - parameter_owners([stepped]).keys() if len(optimizers) > 1 else set()
+        )
         layers.set_strength(controls()[1], others)
 
     with ExitStack() as hooks:
         hooks.callback(layers.set_strength, 0.0)
-        for each in optimizers:
-            hooks.callback(ScaledRate(that_steps(each), lambda: controls()[0]).remove)
+        for opt in optimizers:
+            hooks.callback(ScaledRate(stepping_optimizer(opt), lambda: controls()[0]).remove)
         if on_step is not None:
             hooks.enter_context(after_steps(optimizers[-1], on_step))
-        for each in optimizers if renormalise else ():
-            hooks.enter_context(after_steps(each, partial(update_layers, each)))
+        for opt in optimizers if renormalise else ():
+            hooks.enter_context(after_steps(opt, partial(update_layers, opt)))
         return hooks.pop_all()
 
 
 def _warn_of_loading(model: nn.Module, incompatible_keys: Any) -> None:
-    swarm = _joined[model]() if model in _joined else None  # a copy of the model has this hook too
+    swarm = _active_swarms[model]() if model in _active_swarms else None  # a copy of the model has this hook too
     if swarm is not None and len(swarm.keys) > 1:
         warnings.warn(
             "load_state_dict inside a swarm counts as a step: the other members move towards these weights, or ignore "
@@ -100,7 +106,7 @@ class Swarm(LoopMember):
     def __init__(
         self,
         model: nn.Module,
-        optimizer: OneOrMore,
+        optimizer: Optimizers,
         options: LoopOptions,
         steps: int,
         name: str,
@@ -116,46 +122,48 @@ class Swarm(LoopMember):
         same: Same = None,
     ) -> None:
         """counts_steps: False where the caller does. is_rank: the caller hooks the steps."""
-        if model in _joined:
+        if model in _active_swarms:
             raise SpecError("this model is in a swarm already; leave that one first")
-        optimizers, self._values = listed(optimizer), values or TrainedValues(model, optimizer)
-        self._values.check_trains()
+        optimizers, self._values = unwrap_optimizers(optimizer), values or TrainedValues(model, optimizer)
+        self._values.check_optimizer_trains_model()
         self.model, self.optimizer = model, optimizer
-        for each in optimizers if scaling == "members" else ():
-            require_rates(that_steps(each))
+        for opt in optimizers if scaling == "members" else ():
+            require_rates(stepping_optimizer(opt))
         self._buffers, self._compare_at = Buffers(model, shared_buffers), 0.0
         if is_rank and private_steps is not None:
             raise SpecError("private_steps: expected a member of one process; end the ranks' loops yourself")
         privacy = Privacy(model, optimizers, shared_buffers, private_steps)
         self._privacy, self._is_rank = privacy, is_rank
         # Donors would learn of a private loss by which of them are trusted.
-        judge = None if loss is None or privacy.is_on else lambda: 0.0 if privacy.is_on else loss()
-        own = user_model(model, optimizers, judge, shared_buffers, options.rule, self._values)
+        donor_loss = None if loss is None or privacy.is_on else lambda: 0.0 if privacy.is_on else loss()
+        exchanged_model = user_model(model, optimizers, donor_loss, shared_buffers, options.rule, self._values)
         self._guard, self._has_stepped = DownloadGuard(model.parameters()), False
-        self._local = 0  # trained tensors that are not exchanged, as of the last warning
+        self._unexchanged_count = 0  # trained tensors that are not exchanged, as of the last warning
         self._optimizers, options = optimizers, replace(options, progress=loaded_progress(optimizers[0]))
-        options = replace(options, fingerprint=Fingerprint(settings_of(model, same), frozen_tensors(model)))
-        super().__init__(own, options, steps, name, before=_left.pop(model, None), scaling=scaling)
+        options = replace(options, fingerprint=Fingerprint(collect_settings(model, same), frozen_tensors(model)))
+        super().__init__(
+            exchanged_model, options, steps, name, previous_member=_departed_members.pop(model, None), scaling=scaling
+        )
         with ExitStack() as on_failure:
             on_failure.callback(self._abort_join)
-            for each in optimizers if self.scales_rate else ():  # a joiner learns only now that its swarm scales
-                require_rates(that_steps(each))
-            watching = privacy.begin(self.folder, self._trainer.steps, self._node.notify, self._on_batch)
-            on_failure.enter_context(watching)
+            for opt in optimizers if self.scales_rate else ():  # a joiner learns only now that its swarm scales
+                require_rates(stepping_optimizer(opt))
+            privacy_hooks = privacy.begin(self.folder, self._trainer.steps, self._node.notify, self._on_batch)
+            on_failure.enter_context(privacy_hooks)
             self._guard.on_joined()
-            self._scales = scales_of(that_steps(optimizers[0]), has_trained=self._trainer.steps > 0)
+            self._scales = optimizer_scales(stepping_optimizer(optimizers[0]), has_trained=self._trainer.steps > 0)
             self._compare_with_others()
-            if (outside := len(self._values.outside)) > self._local:
-                self._node.notify(f"exchanging {outside} of the optimizer's tensors too, which the model lacks")
+            if (external := len(self._values.external)) > self._unexchanged_count:
+                self._node.notify(f"exchanging {external} of the optimizer's tensors too, which the model lacks")
             controls, on_step = lambda: self._trainer.step_controls(), self.step if counts_steps else None
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
-            self._hooks.enter_context(watching)
+            self._hooks.enter_context(privacy_hooks)
             self._hooks.enter_context(save_progress(optimizers[0], self.saved))
             if not isinstance(model, jit.ScriptModule):  # it takes no hooks
                 self._hooks.callback(watch_inputs(model, self._on_inputs))
                 self._hooks.enter_context(model.register_load_state_dict_post_hook(_warn_of_loading))
             on_failure.pop_all()
-        _joined[model] = weakref.ref(self)
+        _active_swarms[model] = weakref.ref(self)
 
     @property
     def is_over(self) -> bool:
@@ -178,7 +186,7 @@ class Swarm(LoopMember):
             self._compare_at = 0.0
 
     def _on_batch(self) -> None:
-        self._asked = 0  # a step of Opacus may take thousands of batches
+        self._polls_since_step = 0  # a step of Opacus may take thousands of batches
 
     def step(self) -> None:
         """Count a step that gossip cannot see, such as the replay of a CUDA graph. Waits only while the run is paused.
@@ -186,7 +194,7 @@ class Swarm(LoopMember):
         Raises:
             GossipError: If the model holds invalid numbers, or the loop has undone a newcomer's download.
         """
-        if not self._has_stepped and process_group_of(self.model) is not None:
+        if not self._has_stepped and find_process_group(self.model) is not None:
             raise SpecError("DistributedDataParallel has wrapped this model after join; wrap it first, on all ranks")
         self._has_stepped = True
         self._guard.on_step()
@@ -201,7 +209,9 @@ class Swarm(LoopMember):
         if (member := super().saved()) is None or self.is_private:
             return member
         self._values.frozen.check()  # else a change since the last check would pass for another pretrained model
-        return msgspec.structs.replace(member, unfrozen=f"{int(member.unfrozen, 16) | self._model.frozen.thawed():x}")
+        return msgspec.structs.replace(
+            member, unfrozen=f"{int(member.unfrozen, 16) | self._model.frozen.newly_trained():x}"
+        )
 
     def _after_step(self) -> None:
         if not self.is_private:  # what a loop writes to frozen parameters has no noise
@@ -212,26 +222,32 @@ class Swarm(LoopMember):
     def _compare_with_others(self) -> None:
         if (now := time.perf_counter()) < self._compare_at:
             return
-        self._compare_at = now + BUFFERS_EVERY_S
+        self._compare_at = now + COMPARE_EVERY_S
         self._check_what_is_exchanged()
         self._node.set_status(scales=self._scales.encode(present_rate(self._optimizers[0])))
-        for warning in self._scales.warnings(each.scales for each in self._node.others):
+        for warning in self._scales.warnings(status.scales for status in self._node.others):
             self._node.notify(warning)
-        if ours := self._buffers.sketch():
-            self._node.set_status(buffer_sketch=b"" if self._privacy.check() else ours)
-            if news := self._buffers.news(ours, (each.buffer_sketch for each in self._node.others)):
-                warnings.warn(news, stacklevel=5)
+        if local_sketch := self._buffers.sketch():
+            self._node.set_status(buffer_sketch=b"" if self._privacy.check() else local_sketch)
+            if new_warning := self._buffers.new_warning(
+                local_sketch, (status.buffer_sketch for status in self._node.others)
+            ):
+                warnings.warn(new_warning, stacklevel=5)
 
     def _check_what_is_exchanged(self) -> None:
         exchanged = set(cast(Tensors, self._model.tensors).all())
-        if (local := sum(each not in exchanged for each in self._values.outside_now())) > self._local:
-            self._local = local
+        if (
+            unexchanged := sum(parameter not in exchanged for parameter in self._values.find_external_parameters())
+        ) > self._unexchanged_count:
+            self._unexchanged_count = unexchanged
             warnings.warn(
-                f"gossip does not exchange {local} of the optimizer's tensors, which the model lacks, so members get "
+                f"gossip does not exchange {unexchanged} of the optimizer's tensors, which the model lacks, so members get "
                 "different ones; let all members give them to their optimizers before they join a new swarm",
                 stacklevel=6,
             )
-        if self.is_private and any(each in exchanged and not each.requires_grad for each in self.model.parameters()):
+        if self.is_private and any(
+            parameter in exchanged and not parameter.requires_grad for parameter in self.model.parameters()
+        ):
             self._privacy.warn(
                 "the swarm exchanges parameters that are frozen here; what the loop writes to them is sent without "
                 "noise, so it must use no private data"
@@ -244,21 +260,21 @@ class Swarm(LoopMember):
         return SwarmSampler(data, lambda: self._node.key, lambda: self._node.members)
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._hooks.close()
-        _joined.pop(self.model, None)
+        _active_swarms.pop(self.model, None)
         privacy = self._privacy
         try:
-            if kind is None and privacy.is_on and not self._is_rank and (privacy.is_spent or not privacy.planned):
-                wait_for(self._until_the_end(is_patient=True))
+            if exc_type is None and privacy.is_on and not self._is_rank and (privacy.is_spent or not privacy.planned):
+                wait_for(self._serve_until_end(ignore_idle=True))
         except BaseException as interruption:
-            kind = type(interruption)
+            exc_type = type(interruption)
             raise
         finally:
-            super().__exit__(kind, error, trace)
-            if kind is None and self._node.is_over:
+            super().__exit__(exc_type, error, trace)
+            if exc_type is None and self._node.is_over:
                 self._values.copies.on_final_model()
-            if self.left_as is not None:
-                _left[self.model] = self.left_as
-                keep_progress(self._optimizers[0], self.left_as)
+            if self.saved_on_exit is not None:
+                _departed_members[self.model] = self.saved_on_exit
+                keep_progress(self._optimizers[0], self.saved_on_exit)

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from gossip.errors import SpecError
-from gossip.loop.user_model import OUTSIDE
-from gossip.torch.optimizers import holders, listed
+from gossip.loop.user_model import EXTERNAL_PREFIX
+from gossip.torch.optimizers import parameter_owners, unwrap_optimizers
 from gossip.torch.overwrites import FrozenChanges
 from gossip.torch.weight_copies import WeightCopies
 
@@ -29,37 +29,48 @@ class TrainedValues:
     """
 
     def __init__(self, model: nn.Module, optimizer: Any) -> None:
-        self._model, self._optimizers = model, listed(optimizer)
+        self._model, self._optimizers = model, unwrap_optimizers(optimizer)
         if any(map(nn.parameter.is_lazy, (*model.parameters(), *model.buffers()))):
             raise SpecError("this model has lazy layers whose sizes are not known yet; call it on one batch, then join")
         self.copies, self.frozen = WeightCopies(model, optimizer), FrozenChanges(model.parameters())
-        self.outside = {f"{OUTSIDE}{number}": each for number, each in enumerate(self.outside_now())}
+        self.external = {
+            f"{EXTERNAL_PREFIX}{number}": parameter for number, parameter in enumerate(self.find_external_parameters())
+        }
 
-    def outside_now(self) -> list[nn.Parameter]:
-        """What `outside` would hold now."""
-        known = {tensor for each in self._model.parameters() for tensor in (each, *self.copies.of(each))}
-        return [each for each in holders(self._optimizers) if each.requires_grad and each not in known]
+    def find_external_parameters(self) -> list[nn.Parameter]:
+        """What `external` would hold now."""
+        model_tensors = {
+            tensor for parameter in self._model.parameters() for tensor in (parameter, *self.copies.of(parameter))
+        }
+        return [
+            parameter
+            for parameter in parameter_owners(self._optimizers)
+            if parameter.requires_grad and parameter not in model_tensors
+        ]
 
-    def check_trains(self) -> None:
+    def check_optimizer_trains_model(self) -> None:
         """Raises SpecError unless the optimizers train some of the model, or master weights of it."""
-        trained, held = [each for each in self._model.parameters() if each.requires_grad], holders(self._optimizers)
+        trained, owners = (
+            [parameter for parameter in self._model.parameters() if parameter.requires_grad],
+            parameter_owners(self._optimizers),
+        )
         # Equal values of the same type on the same device may be those of an earlier model with the same seed.
         has_masters = any(
-            (copy.dtype, copy.device, type(copy)) != (each.dtype, each.device, type(each))
-            for each in trained
-            for copy in self.copies.of(each)
+            (copy.dtype, copy.device, type(copy)) != (parameter.dtype, parameter.device, type(parameter))
+            for parameter in trained
+            for copy in self.copies.of(parameter)
         )
-        if trained and held.keys().isdisjoint(trained) and not has_masters:
+        if trained and owners.keys().isdisjoint(trained) and not has_masters:
             raise SpecError(
                 "this optimizer has none of the parameters that this model trains, so nothing would be learnt; "
                 "expected one of model.parameters(), made after the model"
             )
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """The values of `outside`."""
-        return {name: each.detach() for name, each in self.outside.items()}
+        """The values of `external`."""
+        return {name: parameter.detach() for name, parameter in self.external.items()}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        """Restore `outside`. Raises KeyError or RuntimeError if the state is of other parameters."""
-        for name, each in self.outside.items():
-            each.data.copy_(state[name])
+        """Restore `external`. Raises KeyError or RuntimeError if the state is of other parameters."""
+        for name, parameter in self.external.items():
+            parameter.data.copy_(state[name])

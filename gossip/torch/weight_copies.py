@@ -18,7 +18,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gossip.loop.mirror import Vector
-from gossip.torch.blocks import spread_values
+from gossip.torch.blocks import strided_sample
 
 # A copy's distance from the weights, relative to the longer of both. Zeros have 1, and unrelated values 1 to 1.4.
 DISTANCE_MAX = 0.7
@@ -28,10 +28,10 @@ DEPTH_MAX = 8  # of containers and wrapped optimizers
 # Never copies, though weight decay can make moments resemble the weights, and a number may equal a scalar parameter.
 IGNORED_KEYS = ("momentum_buffer", "exp_avg", "exp_avg_sq", "step", "lr", "initial_lr")
 
-Path = tuple[str, ...]  # the attributes and keys that lead to a tensor, without indices and parameters
+KeyPath = tuple[str, ...]  # the attributes and keys that lead to a tensor, without indices and parameters
 
 
-class _Found(NamedTuple):
+class _TensorRef(NamedTuple):
     """A tensor of an optimizer, by its place: a step may replace it."""
 
     container: Any
@@ -44,7 +44,7 @@ class _Found(NamedTuple):
 
 
 class WeightCopies:
-    """Whoever changes a parameter does so within `following`.
+    """Whoever changes a parameter does so within `propagating_changes`.
 
     Args:
         model: The user's own module.
@@ -54,10 +54,10 @@ class WeightCopies:
     def __init__(self, model: nn.Module, optimizer: Any) -> None:
         self._roots = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
         self._parameters = dict.fromkeys(model.parameters())
-        self._owners: dict[Path, Sequence[torch.Tensor | None]] = {}  # of each tensor there; None if it is no copy
-        self._tries: Counter[Path] = Counter()
-        self._copies: dict[torch.Tensor, list[_Found]] = {}
-        self.have_moved = False
+        self._owners: dict[KeyPath, Sequence[torch.Tensor | None]] = {}  # of each tensor there; None if it is no copy
+        self._attempts: Counter[KeyPath] = Counter()
+        self._copies: dict[torch.Tensor, list[_TensorRef]] = {}
+        self.were_updated = False
         self.refresh()
 
     def __bool__(self) -> bool:
@@ -65,33 +65,33 @@ class WeightCopies:
 
     def refresh(self) -> None:
         """Look again: optimizers make their state in their first step, and `load_state_dict` replaces it."""
-        kinds: dict[Path, list[_Found]] = {}
+        refs_by_path: dict[KeyPath, list[_TensorRef]] = {}
         seen: set[int] = set()
         for number, root in enumerate(self._roots):
-            for path, found in _tensors_in(root, (str(number),), None, seen):
-                kinds.setdefault(path, []).append(found)
-        held = {each.tensor for path, kind in kinds.items() if path[-1] == "params" for each in kind}
-        self._copies, known = {}, set(self._parameters)
-        for path, kind in kinds.items():
-            kind = [each for each in kind if each.tensor not in known]
-            if len(kind) != len(self._owners.get(path, ())):
-                self._owners[path] = self._identify(path, kind, held)
-            for each, owner in zip(kind, self._owners.get(path, ()), strict=False):
-                if owner is not None and each.tensor not in known:
-                    known.add(each.tensor)
-                    self._copies.setdefault(owner if each.owner is None else each.owner, []).append(each)
+            for path, ref in _find_tensors(root, (str(number),), None, seen):
+                refs_by_path.setdefault(path, []).append(ref)
+        optimized = {ref.tensor for path, refs in refs_by_path.items() if path[-1] == "params" for ref in refs}
+        self._copies, assigned = {}, set(self._parameters)
+        for path, refs in refs_by_path.items():
+            refs = [ref for ref in refs if ref.tensor not in assigned]
+            if len(refs) != len(self._owners.get(path, ())):
+                self._owners[path] = self._identify(path, refs, optimized)
+            for ref, owner in zip(refs, self._owners.get(path, ()), strict=False):
+                if owner is not None and ref.tensor not in assigned:
+                    assigned.add(ref.tensor)
+                    self._copies.setdefault(owner if ref.owner is None else ref.owner, []).append(ref)
 
     def of(self, parameter: torch.Tensor) -> list[torch.Tensor]:
         """The copies of a parameter, and those of its master weights."""
-        direct = [each.tensor for each in self._copies.get(parameter, ())]
-        return [*direct, *(copy for each in direct for copy in self.of(each))]
+        direct = [ref.tensor for ref in self._copies.get(parameter, ())]
+        return [*direct, *(copy for master in direct for copy in self.of(master))]
 
     @contextmanager
-    def following(
+    def propagating_changes(
         self,
         tensor: torch.Tensor,
-        read: Callable[[torch.Tensor], torch.Tensor] = lambda whole: whole,
-        write: Callable[[torch.Tensor, torch.Tensor], object] = lambda whole, values: None,
+        read: Callable[[torch.Tensor], torch.Tensor] = lambda full_tensor: full_tensor,
+        write: Callable[[torch.Tensor, torch.Tensor], object] = lambda full_tensor, values: None,
     ) -> Iterator[None]:
         """Add to a parameter's copies what is added to it within this context.
 
@@ -105,10 +105,10 @@ class WeightCopies:
             return
         before = read(tensor.data).to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
         yield
-        change, self.have_moved = read(tensor.data) - before, True
+        change, self.were_updated = read(tensor.data) - before, True
         for copy in self.of(tensor):
-            shaped = copy.data.view(tensor.shape)
-            write(shaped, read(shaped).add_(change.to(copy.device)))
+            view = copy.data.view(tensor.shape)
+            write(view, read(view).add_(change.to(copy.device)))
 
     def overwrite(self) -> None:
         """Give all copies the values of their parameters."""
@@ -118,60 +118,75 @@ class WeightCopies:
 
     def on_final_model(self) -> None:
         """Keep an optimizer's `eval()` from leading away from the common model. Alone, nothing changes."""
-        if self.have_moved:
+        if self.were_updated:
             self.refresh()
             self.overwrite()
 
-    def _identify(self, path: Path, kind: Sequence[_Found], held: set[torch.Tensor]) -> Sequence[torch.Tensor | None]:
+    def _identify(
+        self, path: KeyPath, refs: Sequence[_TensorRef], optimized: set[torch.Tensor]
+    ) -> Sequence[torch.Tensor | None]:
         """The parameter that each tensor is a copy of. They are judged together, since a bias may be all zeros."""
-        self._tries[path] += 1
-        if not self._owners.get(path) and self._tries[path].bit_count() > 1:  # ever rarer: reading waits for a GPU
+        self._attempts[path] += 1
+        if not self._owners.get(path) and self._attempts[path].bit_count() > 1:  # ever rarer: reading waits for a GPU
             return ()
         is_master = path[-1] == "params"
-        free = [each for each in self._parameters if each.requires_grad and not (is_master and each in held)]
-        values = _Values()
+        unmatched = [
+            parameter
+            for parameter in self._parameters
+            if parameter.requires_grad and not (is_master and parameter in optimized)
+        ]
+        values = _SampleCache()
         owners: list[torch.Tensor | None] = []
-        for found in kind:
-            options = [each for each in (free if found.owner is None else [found.owner]) if _fits(found, each)]
-            distances = [_distance(values[found.tensor], values[each]) for each in options]
-            is_possible = options and not (is_master and min(distances) > MASTER_DISTANCE_MAX)
-            owners.append(options[int(np.argmin(distances))] if is_possible else None)
-            free = [each for each in free if each is not owners[-1]]
-        pairs = [(values[a.tensor], values[b]) for a, b in zip(kind, owners, strict=True) if b is not None]
+        for ref in refs:
+            candidates = [
+                parameter
+                for parameter in (unmatched if ref.owner is None else [ref.owner])
+                if _could_be_copy(ref, parameter)
+            ]
+            distances = [_distance(values[ref.tensor], values[parameter]) for parameter in candidates]
+            is_possible = candidates and not (is_master and min(distances) > MASTER_DISTANCE_MAX)
+            owners.append(candidates[int(np.argmin(distances))] if is_possible else None)
+            unmatched = [parameter for parameter in unmatched if parameter is not owners[-1]]
+        pairs = [(values[a.tensor], values[b]) for a, b in zip(refs, owners, strict=True) if b is not None]
         if not pairs:
             return owners
-        copies, weights = (np.concatenate(each) for each in zip(*pairs, strict=True))
+        copies, weights = (np.concatenate(samples) for samples in zip(*pairs, strict=True))
         if not copies.any():  # it may be filled later
             return ()
         limit = DISTANCE_MAX if copies.size >= VALUES_MIN and copies.std() else MASTER_DISTANCE_MAX
-        is_copy = any(each is not None for each in self._owners.get(path, ())) or _distance(copies, weights) <= limit
-        return owners if is_copy else [None] * len(kind)
+        is_copy = (
+            any(parameter is not None for parameter in self._owners.get(path, ()))
+            or _distance(copies, weights) <= limit
+        )
+        return owners if is_copy else [None] * len(refs)
 
 
-class _Values(dict[torch.Tensor, Vector]):
+class _SampleCache(dict[torch.Tensor, Vector]):
     """Some values of each tensor, read once."""
 
     def __missing__(self, tensor: torch.Tensor) -> Vector:
-        return self.setdefault(tensor, spread_values(tensor).cpu().numpy())
+        return self.setdefault(tensor, strided_sample(tensor).cpu().numpy())
 
 
-def _fits(found: _Found, parameter: torch.Tensor) -> bool:
-    tensor = found.tensor
-    is_flattened = found.owner is not None and tensor.shape == (parameter.numel(),)
+def _could_be_copy(ref: _TensorRef, parameter: torch.Tensor) -> bool:
+    tensor = ref.tensor
+    is_flattened = ref.owner is not None and tensor.shape == (parameter.numel(),)
     return (tensor.shape == parameter.shape or is_flattened) and tensor.data_ptr() != parameter.data_ptr()
 
 
-def _distance(one: Vector, other: Vector) -> float:
+def _distance(first: Vector, second: Vector) -> float:
     """Relative to the longer vector; infinite if a value is not finite."""
-    if not (np.isfinite(one).all() and np.isfinite(other).all()):
+    if not (np.isfinite(first).all() and np.isfinite(second).all()):
         return np.inf
-    difference, *lengths = (float(np.linalg.norm(each.astype(np.float64))) for each in (one - other, one, other))
-    return difference and difference / max(lengths)
+    difference, *norms = (
+        float(np.linalg.norm(vector.astype(np.float64))) for vector in (first - second, first, second)
+    )
+    return difference and difference / max(norms)
 
 
-def _tensors_in(
-    value: Any, path: Path, owner: torch.Tensor | None, seen: set[int], depth: int = 0
-) -> Iterator[tuple[Path, _Found]]:
+def _find_tensors(
+    value: Any, path: KeyPath, owner: torch.Tensor | None, seen: set[int], depth: int = 0
+) -> Iterator[tuple[KeyPath, _TensorRef]]:
     """The dense floating-point tensors in an optimizer, its containers, and the optimizers that it wraps."""
     if depth > DEPTH_MAX or id(value) in seen:
         return
@@ -189,8 +204,11 @@ def _tensors_in(
     for key, item in items:
         if isinstance(key, str) and key in IGNORED_KEYS:
             continue
-        inner, under = (*path, key) if isinstance(key, str) else path, key if isinstance(key, torch.Tensor) else owner
+        item_path, item_owner = (
+            (*path, key) if isinstance(key, str) else path,
+            key if isinstance(key, torch.Tensor) else owner,
+        )
         if not isinstance(item, torch.Tensor):
-            yield from _tensors_in(item, inner, under, seen, depth + 1)
+            yield from _find_tensors(item, item_path, item_owner, seen, depth + 1)
         elif type(item) in (torch.Tensor, nn.Parameter) and item.is_floating_point() and item.layout == torch.strided:
-            yield inner, _Found(value, key, under)
+            yield item_path, _TensorRef(value, key, item_owner)

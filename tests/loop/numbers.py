@@ -13,12 +13,12 @@ from gossip.loop.user_model import UserModel
 
 
 class Weights:
-    """`w` is the user's, in pieces of `piece` numbers. With `delay`, a piece is ready after so many questions."""
+    """`w` is the user's, in buckets of `bucket` numbers. With `delay`, a bucket is ready after so many questions."""
 
-    def __init__(self, size: int = 700, start: float = 0.0, piece: int = 300, delay: int = 0) -> None:
+    def __init__(self, size: int = 700, start: float = 0.0, bucket: int = 300, delay: int = 0) -> None:
         self.size, self.w = size, np.full(size, start, np.float32)
-        self.pieces = [slice(first, min(size, first + piece)) for first in range(0, size, piece)]
-        self._delay, self._asked = delay, 0
+        self.pieces = [slice(first, min(size, first + bucket)) for first in range(0, size, bucket)]
+        self._delay, self._polls = delay, 0
         self._sums: dict[int, Vector] = {}
 
     def check(self) -> None: ...
@@ -29,24 +29,24 @@ class Weights:
         values = self.w[first:end]
         return np.pad(values, (0, end - first - values.size))
 
-    def begin(self, piece: int, change: Vector) -> None:
-        self.w[self.pieces[piece]] += change
-        self._sums[piece], self._asked = self.w[self.pieces[piece]].copy(), 0
+    def begin(self, bucket: int, change: Vector) -> None:
+        self.w[self.pieces[bucket]] += change
+        self._sums[bucket], self._polls = self.w[self.pieces[bucket]].copy(), 0
 
-    def is_ready(self, piece: int) -> bool:
-        self._asked += 1
-        return self._asked > self._delay
+    def is_ready(self, bucket: int) -> bool:
+        self._polls += 1
+        return self._polls > self._delay
 
-    def end(self, piece: int, exact: Vector, rounded: Vector) -> None:
-        exact[:] = rounded[:] = self._sums.pop(piece)
+    def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
+        exact[:] = rounded[:] = self._sums.pop(bucket)
 
-    def write(self, piece: int, exact: Vector, rounded: Vector) -> None:
-        self.w[self.pieces[piece]] = rounded[:] = exact
-
-
-def model(weights: Weights, *names: str, **more: Any) -> UserModel:
-    return UserModel(names=names or (f"w {weights.size}",), tensors=weights, **more)
+    def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
+        self.w[self.pieces[bucket]] = rounded[:] = exact
 
 
-def options(folder: Path, ticket: str = "", **more: Any) -> LoopOptions:
-    return LoopOptions(ticket=ticket, listen="tcp://127.0.0.1:0", run_dir=folder, **more)
+def model(weights: Weights, *names: str, **overrides: Any) -> UserModel:
+    return UserModel(names=names or (f"w {weights.size}",), tensors=weights, **overrides)
+
+
+def options(folder: Path, ticket: str = "", **overrides: Any) -> LoopOptions:
+    return LoopOptions(ticket=ticket, listen="tcp://127.0.0.1:0", run_dir=folder, **overrides)

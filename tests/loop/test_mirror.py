@@ -13,14 +13,14 @@ from tests.loop.numbers import Weights
 
 @pytest.mark.parametrize("delay", [0, 3])
 @pytest.mark.parametrize("seed", range(8))
-def test_every_change_arrives_on_both_sides_once(seed: int, delay: int) -> None:
+def test_sync_applies_each_change_exactly_once(seed: int, delay: int) -> None:
     """Steps of the loop, exchanges and syncs come in any order, also while a graphics card copies."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     weights = Weights(start=1.0, delay=delay)
     mirror, total = Mirror(weights, 768), 1.0
     for _ in range(200):
-        change = draw.choice([-0.5, 0.25, 1.0])  # exact in float32
-        match draw.choice(["step", "exchange", "sync", "sync"]):
+        change = rng.choice([-0.5, 0.25, 1.0])  # exact in float32
+        match rng.choice(["step", "exchange", "sync", "sync"]):
             case "step":
                 weights.w += change
                 total += change
@@ -28,16 +28,16 @@ def test_every_change_arrives_on_both_sides_once(seed: int, delay: int) -> None:
                 mirror.copy[: weights.size] += change
                 total += change
             case "sync":
-                mirror.sync_some(lambda: draw.random() < 0.5)
+                mirror.sync_some(lambda: rng.random() < 0.5)
     mirror.sync()
     assert np.all(weights.w == total), f"seed {seed}"
     assert np.all(mirror.copy[: weights.size] == total), f"seed {seed}"
     assert not mirror.copy[weights.size :].any()
 
 
-def test_a_sync_takes_only_the_time_it_has() -> None:
-    """One piece at least, so that a round ends however slow a piece is."""
-    weights = Weights(piece=100)
+def test_sync_some_stops_when_time_is_up() -> None:
+    """One bucket at least, so that a round ends however slow a bucket is."""
+    weights = Weights(bucket=100)
     mirror = Mirror(weights, 768)
     weights.w += 1.0
     assert not mirror.sync_some(lambda: False)
@@ -47,10 +47,10 @@ def test_a_sync_takes_only_the_time_it_has() -> None:
     assert rounds > 6 and mirror.copy[:700].all()
 
 
-def test_given_numbers_replace_the_loops_own() -> None:
+def test_overwrite_replaces_tensors_during_partial_sync() -> None:
     weights = Weights(delay=2)
     mirror = Mirror(weights, 768)
-    mirror.sync_some()  # pieces are under way
+    mirror.sync_some()  # buckets are under way
     mirror.copy[:700] = 5.0
     mirror.overwrite()
     weights.w += 1.0
@@ -58,7 +58,7 @@ def test_given_numbers_replace_the_loops_own() -> None:
     assert np.all(weights.w == 6.0) and np.all(mirror.copy[:700] == 6.0)
 
 
-def test_invalid_numbers_are_noticed() -> None:
+def test_sync_detects_infinite_values() -> None:
     weights = Weights()
     mirror = Mirror(weights, 768)
     assert mirror.is_finite

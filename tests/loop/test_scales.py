@@ -7,8 +7,8 @@ import pytest
 from gossip.loop.scales import Scales, is_rate_too_high
 
 
-def warned(*members: Scales) -> list[bool]:
-    return [any(own.warnings(each.encode() for each in members if each is not own)) for own in members]
+def gets_warning(*members: Scales) -> list[bool]:
+    return [any(local.warnings(peer.encode() for peer in members if peer is not local)) for local in members]
 
 
 @pytest.mark.parametrize(
@@ -22,18 +22,18 @@ def warned(*members: Scales) -> list[bool]:
 )
 def test_rate_far_from_most_others_is_reported_once(rates: tuple[float, ...], expected: list[bool]) -> None:
     members = [Scales("Adam", rate) for rate in rates]
-    assert warned(*members) == expected and not any(warned(*members))
+    assert gets_warning(*members) == expected and not any(gets_warning(*members))
 
 
 def test_rates_of_different_optimizers_are_not_compared() -> None:
-    assert not any(warned(Scales("Adam", 1e-3), Scales("SGD", 0.1)))
+    assert not any(gets_warning(Scales("Adam", 1e-3), Scales("SGD", 0.1)))
 
 
 def test_unscaled_pixels_are_reported_and_a_batch_of_zeros_is_not() -> None:
     members = [Scales("SGD", 0.1) for _ in range(4)]
     for member, size in zip(members, (0.3, 1.0, 0.0, 80.0), strict=True):
         member.on_inputs(size)
-    assert warned(*members) == [False, False, False, True]
+    assert gets_warning(*members) == [False, False, False, True]
 
 
 def test_missing_and_infinite_scales_are_skipped() -> None:

@@ -26,65 +26,65 @@ class Network:
     """Of its 1,400 numbers the second half is frozen at first."""
 
     def __init__(self) -> None:
-        self.w, self.is_thawed = np.ones(1_400, np.float32), False
+        self.w, self.is_unfrozen = np.ones(1_400, np.float32), False
 
     def exchanged(self, names: tuple[str, ...] = (), unfrozen: int = 0) -> UserModel:
         weights = Weights(1_400 if unfrozen else 700)
         weights.w = self.w[: weights.size]
-        frozen = FrozenPart(unfrozen=unfrozen, possible=1, thawed=lambda: int(self.is_thawed))
-        return model(weights, "w 700", "frozen parameters 0", frozen=frozen, remade=self.exchanged)
+        frozen = FrozenPart(unfrozen=unfrozen, full_mask=1, newly_trained=lambda: int(self.is_unfrozen))
+        return model(weights, "w 700", "frozen parameters 0", frozen=frozen, with_layout=self.exchanged)
 
 
-def step_until(is_so: Callable[[], bool], *both: LoopMember) -> None:
+def step_until(condition: Callable[[], bool], *loop_members: LoopMember) -> None:
     deadline = time.perf_counter() + 120
 
     def train(member: LoopMember) -> None:
-        while not is_so():
+        while not condition():
             assert time.perf_counter() < deadline
             member.step()
             time.sleep(0.005)
 
     with ThreadPoolExecutor() as pool:
-        list(pool.map(train, both))
+        list(pool.map(train, loop_members))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("listen", ["tcp://127.0.0.1:0", "none"])
-@pytest.mark.parametrize("who", [(0,), (1,), (0, 1)])
-def test_members_find_each_other_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listen: str, who: tuple[int, ...]
+@pytest.mark.parametrize("unfreezing", [(0,), (1,), (0, 1)])
+def test_members_reconnect_after_unfreezing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listen: str, unfreezing: tuple[int, ...]
 ) -> None:
     """Also where both unfreeze in the same step, and where the second one only dials out, as behind NAT."""
     monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # as if the restart were slow
-    networks, said = (Network(), Network()), []
-    with LoopMember(networks[0].exchanged(), options(tmp_path / "a", on_notice=said.append), 10**7, "a") as first:
-        given = replace(options(tmp_path / "b", first.ticket), listen=listen, on_notice=said.append)
-        with LoopMember(networks[1].exchanged(), given, 0, "b") as other:
+    networks, notices = (Network(), Network()), []
+    with LoopMember(networks[0].exchanged(), options(tmp_path / "a", on_notice=notices.append), 10**7, "a") as first:
+        peer_options = replace(options(tmp_path / "b", first.ticket), listen=listen, on_notice=notices.append)
+        with LoopMember(networks[1].exchanged(), peer_options, 0, "b") as other:
             step_until(lambda: first.members == other.members == 2, first, other)
-            networks[who[0]].w[700:] += 0.01
-            for number in who:
-                networks[number].is_thawed = True
-            step_until(lambda: all(abs(each.w[700:].mean() - 1.005) < 0.002 for each in networks), first, other)
-            assert not said
+            networks[unfreezing[0]].w[700:] += 0.01
+            for number in unfreezing:
+                networks[number].is_unfrozen = True
+            step_until(lambda: all(abs(net.w[700:].mean() - 1.005) < 0.002 for net in networks), first, other)
+            assert not notices
 
 
 @pytest.mark.slow
-def test_a_member_that_does_not_follow_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_warns_when_peer_keeps_old_layout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As one of version 0.3.0 would not."""
     monkeypatch.setattr(members, "OTHER_LAYOUT_S", 0.5)
     network = Network()
     with (
         LoopMember(network.exchanged(), options(tmp_path / "a"), 10**7, "a") as first,
         LoopMember(Network().exchanged(), options(tmp_path / "b", first.ticket), 0, "b"),
-        pytest.warns(match="another member has exchanged nothing") as said,
+        pytest.warns(match="another member has exchanged nothing") as notices,
     ):
-        network.is_thawed = True
-        step_until(lambda: len(said) > 0, first)
+        network.is_unfrozen = True
+        step_until(lambda: len(notices) > 0, first)
 
 
 def test_a_sketch_survives_rounding_but_no_other_change() -> None:
     numbers = np.random.default_rng(1).normal(0, 0.05, 1024).astype(np.float32)
-    ours = sketch([numbers], 6)
-    assert are_near(ours, sketch([numbers.astype(np.float16).astype(np.float32)], 6))
+    reference = sketch([numbers], 6)
+    assert are_near(reference, sketch([numbers.astype(np.float16).astype(np.float32)], 6))
     for other in numbers[::-1], 1.1 * numbers, numbers + 0.01:
-        assert not are_near(ours, sketch([other], 6))
+        assert not are_near(reference, sketch([other], 6))

@@ -44,23 +44,23 @@ class ForkServer:
     def __init__(self, folder: Path) -> None:
         """folder: an empty one. Scripts can import what those in the checkout's top folder can, datasets/ too."""
         self._processes: list[Process] = []
-        self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs:
+        self._socket, server_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with server_socket:
             self._server = subprocess.Popen(
-                [sys.executable, __file__, str(theirs.fileno()), str(CHECKOUT), *sys.path],
+                [sys.executable, __file__, str(server_socket.fileno()), str(CHECKOUT), *sys.path],
                 cwd=folder,
                 env=os.environ | {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
-                pass_fds=[theirs.fileno()],
+                pass_fds=[server_socket.fileno()],
                 process_group=0,
             )
 
     def start(self, script: str, folder: Path, *arguments: str, **environment: str) -> Process:
         """Like `python -c script arguments` in this folder."""
-        (its_stdin, stdin), (stdout, its_stdout) = os.pipe(), os.pipe()
+        (child_stdin, stdin), (stdout, child_stdout) = os.pipe(), os.pipe()
         request = json.dumps([script, str(folder), arguments, environment]).encode()
-        socket.send_fds(self._socket, [request], [its_stdin, its_stdout])
-        os.close(its_stdin)
-        os.close(its_stdout)
+        socket.send_fds(self._socket, [request], [child_stdin, child_stdout])
+        os.close(child_stdin)
+        os.close(child_stdout)
         self._processes.append(Process(stdin, stdout))
         return self._processes[-1]
 

@@ -21,9 +21,9 @@ def network(seed: int = 1) -> Any:
     return nn.Sequential(nn.Linear(8, 64), nn.LayerNorm(64), nn.Tanh(), nn.Linear(64, 1))
 
 
-def join(model: Any, folder: Path, ticket: Any = "", optimizer: Any = None, steps: int = 10**6, **more: Any) -> Any:
+def join(model: Any, folder: Path, ticket: Any = "", optimizer: Any = None, steps: int = 10**6, **options: Any) -> Any:
     optimizer = optimizer or torch.optim.AdamW(model.parameters())
-    return gossip.torch.join(model, optimizer, ticket, steps=steps, listen=LISTEN, folder=folder, **more)
+    return gossip.torch.join(model, optimizer, ticket, steps=steps, listen=LISTEN, folder=folder, **options)
 
 
 def step(model: Any, optimizer: Any, times: int = 1) -> None:
@@ -33,14 +33,14 @@ def step(model: Any, optimizer: Any, times: int = 1) -> None:
         optimizer.step()
 
 
-def step_until(is_so: Callable[[], Any], swarm: Any) -> None:
+def step_until(condition: Callable[[], Any], swarm: Any) -> None:
     deadline = time.perf_counter() + 60
-    while not is_so():
+    while not condition():
         assert time.perf_counter() < deadline
         step(swarm.model, swarm.optimizer)
         time.sleep(0.01)
 
 
-def distance(one: Any, other: Any) -> float:
+def distance(first: Any, second: Any) -> float:
     """Between the first layers of two networks, relative to the norm of one; about 1.4 with different seeds."""
-    return float((one[0].weight - other[0].weight).detach().norm() / one[0].weight.detach().norm())
+    return float((first[0].weight - second[0].weight).detach().norm() / first[0].weight.detach().norm())

@@ -24,7 +24,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
 aten = torch.ops.aten
-WAITING = {aten._local_scalar_dense, aten.nonzero, aten.equal, aten.masked_select}  # the CPU needs their results
+BLOCKING_OPERATIONS = {
+    aten._local_scalar_dense,
+    aten.nonzero,
+    aten.equal,
+    aten.masked_select,
+}  # the CPU needs their results
 
 
 class OnGpu(torch.Tensor):
@@ -35,9 +40,9 @@ class OnGpu(torch.Tensor):
     @staticmethod
     def __new__(cls, values: torch.Tensor, device: torch.device) -> OnGpu:
         layout = values.shape, values.stride(), values.storage_offset()
-        made = torch.Tensor._make_wrapper_subclass(cls, *layout, dtype=values.dtype, device=f"lazy:{device.index}")
-        made.on_cpu, made.place = values, device
-        return made
+        tensor = torch.Tensor._make_wrapper_subclass(cls, *layout, dtype=values.dtype, device=f"lazy:{device.index}")
+        tensor.on_cpu, tensor.fake_device = values, device
+        return tensor
 
     @classmethod
     def __torch_dispatch__(cls, operation: Any, *_: Any, **__: Any) -> Any:
@@ -45,20 +50,20 @@ class OnGpu(torch.Tensor):
 
     @property
     def device(self) -> torch.device:
-        return self.place
+        return self.fake_device
 
     def record_stream(self, stream: Stream) -> None:
         self.on_cpu.untyped_storage().streams.add(stream)
 
 
 class Stream:
-    """`known` is a vector clock: how many operations of each stream come before this one's next."""
+    """`clock` is a vector clock: how many operations of each stream come before this one's next."""
 
     def __init__(self, gpu: Gpu) -> None:
-        self.gpu, self.known = gpu, Counter[Stream]()
+        self.gpu, self.clock = gpu, Counter[Stream]()
 
     def wait_stream(self, other: Stream) -> None:
-        self.known |= other.known
+        self.clock |= other.clock
 
     def record_event(self) -> Event:
         return Event(self.gpu).record(self)
@@ -68,21 +73,21 @@ class Event:
     """Is complete when it is asked for the second time."""
 
     def __init__(self, gpu: Gpu) -> None:
-        self.gpu, self.is_asked = gpu, False
+        self.gpu, self.was_queried = gpu, False
 
     def record(self, stream: Stream) -> Event:
-        self.known = stream.known.copy()
+        self.clock = stream.clock.copy()
         return self
 
     def query(self) -> bool:
-        is_complete, self.is_asked = self.is_asked, True
+        is_complete, self.was_queried = self.was_queried, True
         if is_complete:
-            self.gpu.complete(self.known)
+            self.gpu.complete(self.clock)
         return is_complete
 
     def synchronize(self) -> None:
-        self.gpu.counts["waits"] += not self.is_asked
-        self.gpu.complete(self.known)
+        self.gpu.counts["waits"] += not self.was_queried
+        self.gpu.complete(self.clock)
 
 
 class Gpu(TorchDispatchMode):
@@ -94,7 +99,7 @@ class Gpu(TorchDispatchMode):
         self.operations: set[Any] = set()
         self.largest_bytes = 0  # of a new tensor
         self.freed_too_early = 0
-        self._under_way: list[tuple[Stream, int, Any]] = []  # with the function that ends each copy
+        self._pending_copies: list[tuple[Stream, int, Any]] = []  # with the function that ends each copy
 
     def take_counts(self) -> tuple[int, int, int]:
         """Uploads, downloads and waits since the last call."""
@@ -103,15 +108,15 @@ class Gpu(TorchDispatchMode):
 
     def synchronize(self) -> None:
         self.counts["waits"] += 1
-        self.complete(self.stream.known)
+        self.complete(self.stream.clock)
 
-    def complete(self, known: Counter[Stream]) -> None:
-        copies, self._under_way = self._under_way, []
-        for stream, number, end in copies:
-            if number <= known[stream]:
-                end()
+    def complete(self, clock: Counter[Stream]) -> None:
+        copies, self._pending_copies = self._pending_copies, []
+        for stream, number, finish_copy in copies:
+            if number <= clock[stream]:
+                finish_copy()
             else:
-                self._under_way.append((stream, number, end))
+                self._pending_copies.append((stream, number, finish_copy))
 
     @contextlib.contextmanager
     def using(self, stream: Stream) -> Iterator[None]:
@@ -121,51 +126,55 @@ class Gpu(TorchDispatchMode):
 
     def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = dict(kwargs or {})
-        tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, torch.Tensor)]
-        own, target = [each for each in tensors if isinstance(each, OnGpu)], kwargs.get("device")
-        if not own and (target is None or target.type != "lazy"):
+        tensors = [operand for operand in tree_leaves((args, kwargs)) if isinstance(operand, torch.Tensor)]
+        gpu_tensors, target = [operand for operand in tensors if isinstance(operand, OnGpu)], kwargs.get("device")
+        if not gpu_tensors and (target is None or target.type != "lazy"):
             return operation(*args, **kwargs)
         self.operations.add(operation)
-        self.stream.known[self.stream] += 1
-        device = own[0].place if target is None else torch.device(self.kind, target.index or 0)
+        self.stream.clock[self.stream] += 1
+        device = gpu_tensors[0].fake_device if target is None else torch.device(self.kind, target.index or 0)
         if target is not None:
             kwargs["device"] = "cpu"
-        if operation is aten._to_copy.default and target is not None and (target.type == "cpu" or not own):
+        if operation is aten._to_copy.default and target is not None and (target.type == "cpu" or not gpu_tensors):
             copy = torch.empty_like(_on_cpu(args[0]), dtype=kwargs.get("dtype"), device="cpu")
-            return self._transfer(copy if own else self._new(copy, device), args[0], kwargs.get("non_blocking", False))
-        if operation is aten.copy_.default and len(own) == 1:
+            return self._transfer(
+                copy if gpu_tensors else self._new(copy, device), args[0], kwargs.get("non_blocking", False)
+            )
+        if operation is aten.copy_.default and len(gpu_tensors) == 1:
             return self._transfer(*args)
-        assert all(each.device == device or not (each.dim() or each is args[0]) for each in tensors), operation
-        if operation.overloadpacket in WAITING:
+        assert all(operand.device == device or not (operand.dim() or operand is args[0]) for operand in tensors), (
+            operation
+        )
+        if operation.overloadpacket in BLOCKING_OPERATIONS:
             self.synchronize()
-        for each in () if operation.is_view else own:
-            self._use(each)
+        for operand in () if operation.is_view else gpu_tensors:
+            self._use(operand)
         result = operation(*tree_map(_on_cpu, args), **tree_map(_on_cpu, kwargs))
         if operation._schema.is_mutable:
             changed = kwargs.get("out", args[0])
             self._on_written(changed)
             return changed
         wrap = OnGpu if operation.is_view else self._new
-        return tree_map(lambda each: wrap(each, device) if isinstance(each, torch.Tensor) else each, result)
+        return tree_map(lambda operand: wrap(operand, device) if isinstance(operand, torch.Tensor) else operand, result)
 
     def _new(self, values: torch.Tensor, device: torch.device) -> OnGpu:
         assert self.kind != "mps" or values.dtype != torch.float64, "MPS has no float64"
         self.largest_bytes = max(self.largest_bytes, values.nbytes)
         values.untyped_storage().streams = {self.stream}
-        self._on_written(made := OnGpu(values, device))
-        return made
+        self._on_written(tensor := OnGpu(values, device))
+        return tensor
 
     def _on_written(self, tensor: OnGpu) -> None:
-        tensor.on_cpu.untyped_storage().written = self.stream, self.stream.known[self.stream]
+        tensor.on_cpu.untyped_storage().written = self.stream, self.stream.clock[self.stream]
 
     def _use(self, tensor: OnGpu) -> None:
         writer, number = (memory := tensor.on_cpu.untyped_storage()).written
-        assert self.stream.known[writer] >= number, "this stream has not waited for the one that wrote the tensor"
+        assert self.stream.clock[writer] >= number, "this stream has not waited for the one that wrote the tensor"
         if self.stream not in memory.streams:
             weakref.finalize(memory, self._on_freed, memory.streams, self.stream)
 
-    def _on_freed(self, recorded: set[Stream], user: Stream) -> None:
-        self.freed_too_early += user not in recorded
+    def _on_freed(self, recorded: set[Stream], using_stream: Stream) -> None:
+        self.freed_too_early += using_stream not in recorded
 
     def _transfer(self, target: Any, source: Any, non_blocking: bool = False) -> Any:
         is_upload = isinstance(target, OnGpu)
@@ -177,17 +186,19 @@ class Gpu(TorchDispatchMode):
             self._on_written(target)
             is_pinned = hasattr(source.untyped_storage(), "is_page_locked")
             non_blocking &= is_pinned or self.kind != "cuda"
-            end = functools.partial(_check_source, (lambda: source) if is_pinned else weakref.ref(source), values)
+            finish_copy = functools.partial(
+                _check_source, (lambda: source) if is_pinned else weakref.ref(source), values
+            )
         else:
             target.fill_(torch.nan if target.is_floating_point() else 0)
-            end = functools.partial(target.copy_, values)
-        self._under_way.append((self.stream, self.stream.known[self.stream], end))
+            finish_copy = functools.partial(target.copy_, values)
+        self._pending_copies.append((self.stream, self.stream.clock[self.stream], finish_copy))
         if not non_blocking:
             self.synchronize()
         return target
 
 
-class _Renamed(TorchFunctionMode):
+class _DeviceRedirect(TorchFunctionMode):
     """Calls that name the device go to the one that this build of PyTorch accepts."""
 
     def __init__(self, kind: str) -> None:
@@ -195,13 +206,13 @@ class _Renamed(TorchFunctionMode):
         self._kind = kind
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        def renamed(value: Any) -> Any:
-            is_named = isinstance(value, torch.device) and value.type == self._kind
-            return torch.device("lazy", value.index) if is_named else value
+        def redirect(value: Any) -> Any:
+            is_fake_device = isinstance(value, torch.device) and value.type == self._kind
+            return torch.device("lazy", value.index) if is_fake_device else value
 
-        kwargs = {name: renamed(value) for name, value in (kwargs or {}).items()}
+        kwargs = {name: redirect(value) for name, value in (kwargs or {}).items()}
         if not kwargs.pop("pin_memory", False):
-            return function(*map(renamed, args), **kwargs)
+            return function(*map(redirect, args), **kwargs)
         pinned = function(*args, **kwargs)
         pinned.untyped_storage().is_page_locked = True
         return pinned
@@ -215,7 +226,7 @@ def stand_in(kind: str) -> Iterator[Gpu]:
     with (
         mock.patch.multiple(torch.cuda, stream=gpu.using, **cuda),
         mock.patch.object(torch.mps, "synchronize", gpu.synchronize),
-        _Renamed(kind),
+        _DeviceRedirect(kind),
         gpu,
     ):
         yield gpu

@@ -35,12 +35,12 @@ def pretrained(seed: int = 1) -> Any:
 
 
 def adam(model: Any) -> Any:
-    return torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], lr=0.003)
+    return torch.optim.AdamW([parameter for parameter in model.parameters() if parameter.requires_grad], lr=0.003)
 
 
-def join(model: Any, folder: Path, ticket: Any = "", optimizer: Any = None, steps: int = 10**6, **more: Any) -> Any:
-    place = {"listen": "tcp://127.0.0.1:0", "folder": folder}
-    return swarms.join(model, optimizer or adam(model), ticket, steps=steps, **place, **more)
+def join(model: Any, folder: Path, ticket: Any = "", optimizer: Any = None, steps: int = 10**6, **options: Any) -> Any:
+    location = {"listen": "tcp://127.0.0.1:0", "folder": folder}
+    return swarms.join(model, optimizer or adam(model), ticket, steps=steps, **location, **options)
 
 
 def step(swarm: Any) -> None:
@@ -54,19 +54,19 @@ def unfreeze(swarm: Any, layer: int) -> None:
     swarm.optimizer.add_param_group({"params": swarm.model[layer].requires_grad_(True).parameters()})
 
 
-def step_until(is_so: Callable[[], Any], *members: Any) -> None:
+def step_until(condition: Callable[[], Any], *members: Any) -> None:
     deadline = time.perf_counter() + 60
-    while not is_so():
+    while not condition():
         assert time.perf_counter() < deadline
         for member in members:
             step(member)
 
 
-def distance(one: Any, other: Any) -> float:
-    return float((one.weight - other.weight).detach().abs().max())
+def distance(first_layer: Any, other: Any) -> float:
+    return float((first_layer.weight - other.weight).detach().abs().max())
 
 
-def test_members_unfreeze_at_different_moments_or_never(tmp_path: Path) -> None:
+def test_members_agree_when_unfreezing_at_different_times(tmp_path: Path) -> None:
     """All end with one model, and the layer that nobody unfreezes stays as it was."""
     first = join(pretrained(), tmp_path / "0", steps=1_200)
     members = [first, *(join(pretrained(), tmp_path / name, first.ticket) for name in "12")]
@@ -90,28 +90,28 @@ def test_members_unfreeze_at_different_moments_or_never(tmp_path: Path) -> None:
         member.optimizer.state_dict()
 
 
-def test_latecomers_and_saved_members_get_what_was_unfrozen(tmp_path: Path) -> None:
+def test_newcomers_and_resumed_members_get_unfrozen_layer(tmp_path: Path) -> None:
     """Whether their layer is still frozen, is unfrozen already, or comes from a checkpoint."""
     with join(pretrained(), tmp_path / "a") as first:
         unfreeze(first, 2)
         step_until(lambda: distance(first.model[2], pretrained()[2]) > 0.1, first)
         first.catch_up(1.0)
-        thawed, restored = pretrained(), pretrained()
-        thawed[2].requires_grad_(True)
+        unfrozen, restored = pretrained(), pretrained()
+        unfrozen[2].requires_grad_(True)
         restored.load_state_dict(first.model.state_dict())
-        for name, model in ("b", pretrained()), ("c", thawed), ("d", restored):
-            with join(model, tmp_path / name, first.ticket) as late:
+        for name, model in ("b", pretrained()), ("c", unfrozen), ("d", restored):
+            with join(model, tmp_path / name, first.ticket) as newcomer:
                 assert distance(model[2], first.model[2]) < 0.05
-                with late.mean() as models:
+                with newcomer.mean() as models:
                     assert models == 2
         with pytest.raises(GossipError, match="not the swarm's: ours has frozen parameters"):
             join(pretrained(seed=2), tmp_path / "e", first.ticket)
         swarms.save(tmp_path / "run.pt", first)
-    with join(first.model, tmp_path / "a", optimizer=first.optimizer) as again:
-        assert again.key == first.key, "a notebook's cell that runs again"
+    with join(first.model, tmp_path / "a", optimizer=first.optimizer) as rejoined:
+        assert rejoined.key == first.key, "a notebook's cell that runs again"
     member = swarms.load(tmp_path / "run.pt", first.model, first.optimizer)
-    with join(first.model, tmp_path / "a", member, first.optimizer) as again:
-        assert again.key == first.key and again.layout == first.layout
+    with join(first.model, tmp_path / "a", member, first.optimizer) as rejoined:
+        assert rejoined.key == first.key and rejoined.layout == first.layout
 
 
 def test_a_model_that_was_never_frozen_is_refused(tmp_path: Path) -> None:
@@ -120,7 +120,7 @@ def test_a_model_that_was_never_frozen_is_refused(tmp_path: Path) -> None:
         join(pretrained().requires_grad_(True), tmp_path / "b", first.ticket)
 
 
-def test_a_model_describes_itself_as_in_earlier_versions() -> None:
+def test_model_description_matches_released_versions() -> None:
     """Their members and saved loops compare these lines."""
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model.register_buffer("waves", torch.ones(3))
@@ -132,18 +132,18 @@ def test_a_model_describes_itself_as_in_earlier_versions() -> None:
 
 
 @pytest.mark.parametrize("types", [(torch.bfloat16, torch.float16), (torch.float16, torch.float32)])
-def test_a_backbone_in_float16_is_the_same_backbone(tmp_path: Path, types: tuple[Any, Any]) -> None:
-    def kept_as(dtype: Any, seed: int = 1) -> Any:
+def test_frozen_backbone_matches_across_dtypes(tmp_path: Path, types: tuple[Any, Any]) -> None:
+    def with_backbone_dtype(dtype: Any, seed: int = 1) -> Any:
         model = pretrained(seed)
         model[:4].to(dtype)
         return model
 
-    with join(kept_as(types[0]), tmp_path / "a") as first:
+    with join(with_backbone_dtype(types[0]), tmp_path / "a") as first:
         for _ in range(2):  # and it can come back
-            with join(kept_as(types[1]), tmp_path / "b", first.ticket) as other:
+            with join(with_backbone_dtype(types[1]), tmp_path / "b", first.ticket) as other:
                 assert other.members == 2
         with pytest.raises(GossipError, match="frozen parameters"):
-            join(kept_as(types[1], seed=2), tmp_path / "c", first.ticket)
+            join(with_backbone_dtype(types[1], seed=2), tmp_path / "c", first.ticket)
 
 
 def test_adamw_over_a_part_of_the_model_can_be_saved(tmp_path: Path) -> None:
@@ -156,33 +156,33 @@ def test_adamw_over_a_part_of_the_model_can_be_saved(tmp_path: Path) -> None:
 
 def test_several_optimizers_are_scaled_counted_and_saved(tmp_path: Path) -> None:
     model = pretrained().requires_grad_(True)
-    both, rates = [adam(model[:4]), adam(model[4])], []
-    with join(model, tmp_path / "a", optimizer=both) as swarm:
+    optimizers, rates = [adam(model[:4]), adam(model[4])], []
+    with join(model, tmp_path / "a", optimizer=optimizers) as swarm:
         swarm._trainer.policy.controls = swarm._trainer.policy.controls._replace(rate=0.5)
         assert swarm.step_share == 0.5
-        for each in both:
-            each.register_step_pre_hook(lambda own, *_: rates.append(own.param_groups[0]["lr"]))
+        for opt in optimizers:
+            opt.register_step_pre_hook(lambda stepped, *_: rates.append(stepped.param_groups[0]["lr"]))
         model(X).sum().backward()
-        for each in both:
-            each.step()
+        for opt in optimizers:
+            opt.step()
         assert rates == [0.0015, 0.0015] and swarm._trainer.steps == 1
         swarms.save(tmp_path / "run.pt", swarm)
     fresh = [adam(model[:4]), adam(model[4])]
     swarms.load(tmp_path / "run.pt", model, fresh)
-    assert [len(each.state) for each in fresh] == [4, 2]
+    assert [len(opt.state) for opt in fresh] == [4, 2]
 
 
-def test_an_exchange_leaves_a_waiting_backward_pass_valid() -> None:
+def test_sync_keeps_pending_backward_pass_valid() -> None:
     """In a GAN the generator's graph is made before the discriminator's step, and used after it."""
     model = pretrained().requires_grad_(True)
-    mirror, waiting = Mirror(user_model(model, adam(model)).tensors, 1536), model(X).sum()
+    mirror, pending_loss = Mirror(user_model(model, adam(model)).tensors, 1536), model(X).sum()
     mirror.copy[:] += 0.001
     mirror.sync()
-    waiting.backward()
+    pending_loss.backward()
     assert all(parameter.grad is not None for parameter in model.parameters())
 
 
-def with_waves(seed: int) -> Any:
+def model_with_buffers(seed: int) -> Any:
     """And with buffers that may differ: a loss's class weights, a counter, and those of spectral normalisation."""
     torch.manual_seed(seed)
     model = nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(8, 4)), nn.Linear(4, 1))
@@ -192,35 +192,35 @@ def with_waves(seed: int) -> Any:
     return model
 
 
-def test_buffers_that_differ_are_named_or_shared(tmp_path: Path) -> None:
-    with join(with_waves(1), tmp_path / "a") as first:
-        with pytest.warns(match=r"buffers: waves\. "), join(with_waves(2), tmp_path / "b", first.ticket):
+def test_differing_buffers_cause_warning_unless_shared(tmp_path: Path) -> None:
+    with join(model_with_buffers(1), tmp_path / "a") as first:
+        with pytest.warns(match=r"buffers: waves\. "), join(model_with_buffers(2), tmp_path / "b", first.ticket):
             pass
-        same = with_waves(3)
-        same.waves = first.model.waves.bfloat16()
+        matching_model = model_with_buffers(3)
+        matching_model.waves = first.model.waves.bfloat16()
         with (
-            warnings.catch_warnings(record=True, action="always") as said,
-            join(same, tmp_path / "c", first.ticket) as c,
+            warnings.catch_warnings(record=True, action="always") as caught,
+            join(matching_model, tmp_path / "c", first.ticket) as third,
         ):
-            assert not [each for each in said if "buffers" in str(each.message)]
-            same.waves += 1  # as a moving average does
-            step_until(lambda: any("buffers: waves. " in str(each.message) for each in said), c)
+            assert not [warning for warning in caught if "buffers" in str(warning.message)]
+            matching_model.waves += 1  # as a moving average does
+            step_until(lambda: any("buffers: waves. " in str(warning.message) for warning in caught), third)
     shared = {"shared_buffers": ["waves"]}
     with (
-        join(with_waves(1), tmp_path / "d", **shared) as first,
-        join(with_waves(2), tmp_path / "e", first.ticket, **shared) as other,
+        join(model_with_buffers(1), tmp_path / "d", **shared) as first,
+        join(model_with_buffers(2), tmp_path / "e", first.ticket, **shared) as other,
     ):
         assert torch.allclose(first.model.waves, other.model.waves, atol=0.03)
     with pytest.raises(GossipError, match="expected a list of names from"):
-        join(with_waves(1), tmp_path / "f", shared_buffers=["count"])
+        join(model_with_buffers(1), tmp_path / "f", shared_buffers=["count"])
 
 
 def test_buffers_and_frozen_parameters_of_any_kind_can_join(tmp_path: Path) -> None:
     model = pretrained()
     with torch.inference_mode():
         model[0] = nn.Linear(8, 32).requires_grad_(False)
-    kinds = torch.eye(3).bool(), torch.eye(3).to_sparse(), torch.ones(3) * 1j, torch.full((2,), -torch.inf), X[:0]
-    for number, buffer in enumerate(kinds):
+    buffers = torch.eye(3).bool(), torch.eye(3).to_sparse(), torch.ones(3) * 1j, torch.full((2,), -torch.inf), X[:0]
+    for number, buffer in enumerate(buffers):
         model.register_buffer("b" * (1 + number), buffer)
     with warnings.catch_warnings(action="error"), join(model, tmp_path / "a") as swarm:
         swarm.optimizer.step()
@@ -228,18 +228,18 @@ def test_buffers_and_frozen_parameters_of_any_kind_can_join(tmp_path: Path) -> N
 
 def test_pinned_memory_ignores_the_default_device_and_type(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a card nothing can be pinned, so that one argument is dropped."""
-    empty, given = torch.empty, torch.ones(3)
-    monkeypatch.setattr(torch, "empty", lambda *shape, pin_memory, **more: empty(*shape, **more))
+    empty, template = torch.empty, torch.ones(3)
+    monkeypatch.setattr(torch, "empty", lambda *shape, pin_memory, **options: empty(*shape, **options))
     torch.set_default_dtype(torch.bfloat16)
     try:
         with torch.device("meta"):
-            found = blocks.pinned_like(given)
+            pinned = blocks.pinned_like(template)
     finally:
         torch.set_default_dtype(torch.float32)
-    assert found.is_cpu and found.dtype == torch.float32
+    assert pinned.is_cpu and pinned.dtype == torch.float32
 
 
-def test_ranks_send_messages_from_their_models_card() -> None:
+def test_message_device_is_model_device_with_nccl() -> None:
     """The device "meta" stands in for a card."""
     model = nn.Linear(2, 2, device="meta")
     assert ranks.message_device(model, "nccl") == torch.device("meta")

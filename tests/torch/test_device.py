@@ -47,39 +47,39 @@ def streamed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextlib.contextmanager
-def checked(kind: str) -> Iterator[Gpu]:
+def checked_fake_gpu(kind: str) -> Iterator[Gpu]:
     """A stand-in on which every operation must be one that MPS has."""
     with stand_in(kind) as gpu:
         yield gpu
-    assert not [each for each in gpu.operations if not exists_on_mps(each)]
+    assert not [operation for operation in gpu.operations if not exists_on_mps(operation)]
 
 
 @pytest.fixture(params=["cpu", *STAND_INS, *REAL])
 def device(request: Any) -> Iterator[Any]:
     kind = request.param.removeprefix("stand-in ")
-    with checked(kind) if request.param in STAND_INS else contextlib.nullcontext():
+    with checked_fake_gpu(kind) if request.param in STAND_INS else contextlib.nullcontext():
         yield CPU if kind == "cpu" else torch.device(kind, 0)
 
 
 @pytest.fixture(params=["cuda", "mps"])
 def gpu(request: Any) -> Iterator[Gpu]:
-    with checked(request.param) as found:
-        yield found
+    with checked_fake_gpu(request.param) as fake_gpu:
+        yield fake_gpu
 
 
-class Calls(torch.overrides.TorchFunctionMode):
+class CallRecorder(torch.overrides.TorchFunctionMode):
     """Lists the calls of PyTorch on the thread that enters it, even those that only read an attribute."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.made: list[Any] = []
+        self.functions: list[Any] = []
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.made.append(function)
+        self.functions.append(function)
         return function(*args, **(kwargs or {}))
 
 
-def assorted(*devices: Any, dtype: Any = torch.float32) -> list[Any]:
+def assorted_tensors(*devices: Any, dtype: Any = torch.float32) -> list[Any]:
     """Tensors of all shapes and memory formats, in random order, on these devices in turn."""
     shapes = [(3,), (), (0,), (9, 100), (256,), (7,), (2600,), (70, 30), (8, 12, 5, 5)]
     tensors = [torch.randn(shape).to(dtype).to(devices[n % len(devices)]) for n, shape in enumerate(shapes)]
@@ -87,16 +87,16 @@ def assorted(*devices: Any, dtype: Any = torch.float32) -> list[Any]:
     return [tensors[number] for number in torch.randperm(len(tensors))]
 
 
-def rows_of(tensors: Any) -> Any:
-    flat = np.concatenate([each.detach().cpu().float().numpy().ravel() for each in tensors])
+def as_blocks(tensors: Any) -> Any:
+    flat = np.concatenate([tensor.detach().cpu().float().numpy().ravel() for tensor in tensors])
     return np.pad(flat, (0, -flat.size % 256)).reshape(-1, 256)
 
 
-def model_of(tensors: Any) -> TorchModel:
+def make_device_model(tensors: Any) -> TorchModel:
     return TorchModel(Tensors(lambda: tensors), len(tensors), [], [])
 
 
-def some_of(blocks: int) -> Any:
+def random_blocks(blocks: int) -> Any:
     return np.sort(torch.randperm(blocks)[: 2 * blocks // 3].int().numpy())
 
 
@@ -106,70 +106,72 @@ def network() -> Any:
     return nn.Sequential(*layers).to(memory_format=torch.channels_last)
 
 
-def moved(model: Any, optimizer: Any, device: Any) -> tuple[Any, Any]:
+def move_to_device(model: Any, optimizer: Any, device: Any) -> tuple[Any, Any]:
     """A model and its fused AdamW on a device, where that keeps its count of steps too."""
-    again = torch.optim.AdamW(model.to(device).parameters(), fused=True)
-    again.load_state_dict(optimizer.state_dict())
-    return model, again
+    new_optimizer = torch.optim.AdamW(model.to(device).parameters(), fused=True)
+    new_optimizer.load_state_dict(optimizer.state_dict())
+    return model, new_optimizer
 
 
-def trained(seed: int, device: Any) -> tuple[Any, Any]:
+def trained_model(seed: int, device: Any) -> tuple[Any, Any]:
     """Has made two steps of its own from common weights."""
     model = network()
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     torch.manual_seed(seed)
     for _ in range(2):
-        for each in model.parameters():
-            each.grad = torch.randn_like(each)
+        for parameter in model.parameters():
+            parameter.grad = torch.randn_like(parameter)
         optimizer.step()
     optimizer.zero_grad()
-    return moved(model, optimizer, device)
+    return move_to_device(model, optimizer, device)
 
 
 def check_every_call(tensors: Any) -> None:
-    model, expected = model_of(tensors), rows_of(tensors)
-    is_value = rows_of([torch.ones(each.shape) for each in tensors])
-    for blocks in some_of(model.blocks), some_of(model.blocks), np.arange(1, model.blocks, dtype=np.int32):
+    model, expected = make_device_model(tensors), as_blocks(tensors)
+    is_value = as_blocks([torch.ones(tensor.shape) for tensor in tensors])
+    for blocks in random_blocks(model.blocks), random_blocks(model.blocks), np.arange(1, model.blocks, dtype=np.int32):
         change = torch.randn(blocks.size, 256).numpy()
         expected[blocks] += change * is_value[blocks]
         model.add(blocks, change)
-        some, first = model.read([blocks, blocks[:1]])
-        assert np.array_equal(some, expected[blocks]) and np.array_equal(first, some[:1])
-        model.write(blocks, np.negative(some, out=some))
-        expected[blocks], some[:] = some, 0.0
-        assert np.array_equal(rows_of(tensors), expected)
+        subset, first = model.read([blocks, blocks[:1]])
+        assert np.array_equal(subset, expected[blocks]) and np.array_equal(first, subset[:1])
+        model.write(blocks, np.negative(subset, out=subset))
+        expected[blocks], subset[:] = subset, 0.0
+        assert np.array_equal(as_blocks(tensors), expected)
         assert np.allclose(model.sketch(int(blocks[1]), model.blocks), sketch_of(expected[blocks[1] :]), atol=1e-4)
 
 
 # -- Streamed models ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("at_once", [3, 1024])
-def test_blocks_are_read_and_written_across_tensors_of_any_shape(device: Any, at_once: int, monkeypatch: Any) -> None:
-    for name in "blocks.AT_ONCE", "device.AT_ONCE":
-        monkeypatch.setattr(f"gossip.torch.{name}", at_once)
-    torch.manual_seed(at_once)
-    check_every_call(assorted(device))
+@pytest.mark.parametrize("part_blocks", [3, 1024])
+def test_blocks_are_read_and_written_across_tensors_of_any_shape(
+    device: Any, part_blocks: int, monkeypatch: Any
+) -> None:
+    for name in "blocks.PART_BLOCKS_MAX", "device.PART_BLOCKS_MAX":
+        monkeypatch.setattr(f"gossip.torch.{name}", part_blocks)
+    torch.manual_seed(part_blocks)
+    check_every_call(assorted_tensors(device))
 
 
-def test_a_model_may_lie_on_several_devices(gpu: Gpu) -> None:
-    check_every_call(assorted(torch.device(gpu.kind, 0), CPU, torch.device(gpu.kind, 1)))
+def test_device_model_supports_tensors_on_several_devices(gpu: Gpu) -> None:
+    check_every_call(assorted_tensors(torch.device(gpu.kind, 0), CPU, torch.device(gpu.kind, 1)))
 
 
 def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
-    model = user_model(*trained(1, torch.device(gpu.kind, 0)), rule=Rule()).device
-    some, every = some_of(model.blocks), np.arange(model.blocks, dtype=np.int32)
+    model = user_model(*trained_model(1, torch.device(gpu.kind, 0)), rule=Rule()).device
+    subset, all_blocks = random_blocks(model.blocks), np.arange(model.blocks, dtype=np.int32)
     model.sketch(0, 1)  # uploads the signs
     for call, uploads_downloads_waits in [
         (model.check, (0, 0, 0)),
         (model.wait, (0, 0, 1)),
         (lambda: model.sketch(0, model.blocks), (0, 1, 1)),
         (lambda: model.sketch(0, model.blocks, with_squares=True), (0, 1, 1)),
-        (lambda: model.read([every], [every]), (0, 1, 1)),
-        (lambda: model.read([some, every[::7]], [some, every[::3]]), (1, 1, 1)),
-        (lambda: model.add(every, np.ones((every.size, 256), np.float32)), (1, 0, 0)),
-        (lambda: model.add(some, np.ones((some.size, 256), np.float32)), (2, 0, 0)),
-        (lambda: model.add_to_squares(some, np.ones((some.size, 256), np.float32)), (2, 0, 0)),
+        (lambda: model.read([all_blocks], [all_blocks]), (0, 1, 1)),
+        (lambda: model.read([subset, all_blocks[::7]], [subset, all_blocks[::3]]), (1, 1, 1)),
+        (lambda: model.add(all_blocks, np.ones((all_blocks.size, 256), np.float32)), (1, 0, 0)),
+        (lambda: model.add(subset, np.ones((subset.size, 256), np.float32)), (2, 0, 0)),
+        (lambda: model.add_to_squares(subset, np.ones((subset.size, 256), np.float32)), (2, 0, 0)),
         (model.wait, (0, 0, 1)),
     ]:
         gpu.take_counts()
@@ -180,7 +182,7 @@ def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
 @pytest.mark.parametrize("with_moments", [False, True])
 def test_an_exchange_waits_four_times(gpu: Gpu, with_moments: bool) -> None:
     """Each of three reads uploads indices. Each side then uploads indices and changes, for its moments too."""
-    models = [user_model(*trained(1, torch.device(gpu.kind, 0)), rule=Rule()).device for _ in range(2)]
+    models = [user_model(*trained_model(1, torch.device(gpu.kind, 0)), rule=Rule()).device for _ in range(2)]
     a, b = (Replica(DeviceStore(model, seed), seed) for seed, model in enumerate(models))
     for model in models:
         model.add(np.arange(model.blocks, dtype=np.int32), 1e-3 * torch.randn(model.blocks, 256).numpy())
@@ -192,7 +194,7 @@ def test_an_exchange_waits_four_times(gpu: Gpu, with_moments: bool) -> None:
 def test_temporaries_do_not_grow_with_the_model(gpu: Gpu, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.torch.device.SKETCHED_MAX", 1500)
     tensors = [torch.randn(1024, 1024).to(torch.device(gpu.kind, 0)).T]
-    model, expected = model_of(tensors), sketch_of(rows_of(tensors))
+    model, expected = make_device_model(tensors), sketch_of(as_blocks(tensors))
     gpu.take_counts()
     gpu.largest_bytes = 0
     assert np.allclose(model.sketch(0, 4096), expected, atol=1e-4) and gpu.take_counts() == (1, 3, 1)
@@ -201,8 +203,8 @@ def test_temporaries_do_not_grow_with_the_model(gpu: Gpu, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_updates_below_the_last_digit_add_up(device: Any, dtype: Any) -> None:
-    model, state = model_of([torch.ones(300, 256, dtype=dtype).to(device)]), torch.get_rng_state()
+def test_updates_below_16_bit_precision_accumulate(device: Any, dtype: Any) -> None:
+    model, state = make_device_model([torch.ones(300, 256, dtype=dtype).to(device)]), torch.get_rng_state()
     blocks, change = np.arange(0, 300, 2, dtype=np.int32), torch.finfo(dtype).eps / 20
     for _ in range(10):
         model.add(blocks, np.full((150, 256), change, np.float32))
@@ -224,10 +226,10 @@ def test_running_variances_are_widened_and_stay_positive(device: Any) -> None:
 # -- Models with a copy ------------------------------------------------------------------------------
 
 
-def test_a_piece_takes_one_upload_and_one_download(gpu: Gpu) -> None:
+def test_a_bucket_takes_one_upload_and_one_download(gpu: Gpu) -> None:
     """On CUDA the loop waits for neither."""
-    tensors = assorted(torch.device(gpu.kind, 0))
-    flat, expected, is_mps = Tensors(lambda: tensors), rows_of(tensors).ravel(), gpu.kind == "mps"
+    tensors = assorted_tensors(torch.device(gpu.kind, 0))
+    flat, expected, is_mps = Tensors(lambda: tensors), as_blocks(tensors).ravel(), gpu.kind == "mps"
     mirror = Mirror(flat, expected.size)
     mirror.copy[: flat.size] += 1.0
     gpu.take_counts()
@@ -241,8 +243,8 @@ def test_a_piece_takes_one_upload_and_one_download(gpu: Gpu) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_steps_and_exchanges_meet_while_copies_are_under_way(device: Any, dtype: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr("gossip.torch.tensors.PIECE", 512)
+def test_mirror_keeps_steps_and_exchanges_during_async_copies(device: Any, dtype: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("gossip.torch.tensors.BUCKET_SIZE", 512)
     tensors = [torch.zeros(6, 256, dtype=dtype).to(device)]
     mirror = Mirror(Tensors(lambda: tensors), 1536)
     for _ in range(10):
@@ -250,36 +252,36 @@ def test_steps_and_exchanges_meet_while_copies_are_under_way(device: Any, dtype:
         mirror.copy += 1.0
         mirror.sync_some()
     mirror.sync()
-    assert (rows_of(tensors) == 20.0).all() and (mirror.copy == 20.0).all()
+    assert (as_blocks(tensors) == 20.0).all() and (mirror.copy == 20.0).all()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
-def test_other_threads_peek_without_pytorch(dtype: Any) -> None:
-    tensors = assorted(CPU, dtype=dtype)
-    flat = Tensors(lambda: tensors, apart=8)
+def test_peek_makes_no_pytorch_calls(dtype: Any) -> None:
+    tensors = assorted_tensors(CPU, dtype=dtype)
+    flat = Tensors(lambda: tensors, buffers_index=8)
     tensors[0].data = tensors[0] + 1
     flat.check()
     tensors[1] += 1
-    expected = np.concatenate([rows_of(tensors[:8]), rows_of(tensors[8:])]).ravel()
-    with Calls() as calls:
+    expected = np.concatenate([as_blocks(tensors[:8]), as_blocks(tensors[8:])]).ravel()
+    with CallRecorder() as calls:
         for first, end in (0, expected.size), (301, 4000), (5000, 5001):
             assert np.array_equal(flat.peek(first, end), expected[first:end])
-    assert not calls.made
+    assert not calls.functions
 
 
-def test_a_type_that_numpy_lacks_cannot_be_peeked_at() -> None:
+def test_peek_returns_none_for_dtype_that_numpy_lacks() -> None:
     assert Tensors(lambda: [torch.zeros(3).to(torch.float8_e5m2)]).peek(0, 3) is None
 
 
 # -- Both --------------------------------------------------------------------------------------------
 
 
-def test_float64_keeps_its_digits(device: Any) -> None:
+def test_float64_tensors_keep_their_precision(device: Any) -> None:
     if device.type == "mps":
         pytest.skip("MPS has no float64")
     start = torch.randn(4, 256, dtype=torch.float64)
     tensors, blocks = [start.clone().to(device)], np.array([0, 2], np.int32)
-    mirror, model = Mirror(Tensors(lambda: tensors), 1024), model_of(tensors)
+    mirror, model = Mirror(Tensors(lambda: tensors), 1024), make_device_model(tensors)
     mirror.copy[0] += 1.0
     mirror.sync()
     mirror.overwrite()
@@ -289,7 +291,7 @@ def test_float64_keeps_its_digits(device: Any) -> None:
     assert tensors[0].cpu().view(-1)[1:].equal(start.view(-1)[1:])
 
 
-def squares_after_a_fall(model: Any, optimizer: Any) -> Iterator[Any]:
+def second_moments_after_negative_update(model: Any, optimizer: Any) -> Iterator[Any]:
     """The second moments once a peer has taken them far below 0, in a streamed model and then in one with a copy."""
     streamed = user_model(model, optimizer, rule=Rule()).device
     blocks = np.arange(streamed.trained_blocks, dtype=np.int32)
@@ -298,19 +300,19 @@ def squares_after_a_fall(model: Any, optimizer: Any) -> Iterator[Any]:
     mirror = Mirror(user_model(model, optimizer).second_moments, blocks.size * 256)
     mirror.copy -= 9.0
     mirror.sync()
-    yield rows_of([optimizer.state[each]["exp_avg_sq"] for each in model.parameters()])
+    yield as_blocks([optimizer.state[parameter]["exp_avg_sq"] for parameter in model.parameters()])
 
 
 def test_second_moments_stay_above_their_bound(device: Any) -> None:
-    model, optimizer = trained(1, device)
-    means = rows_of([optimizer.state[each]["exp_avg"] for each in model.parameters()])
-    for squares in squares_after_a_fall(model, optimizer):
+    model, optimizer = trained_model(1, device)
+    means = as_blocks([optimizer.state[parameter]["exp_avg"] for parameter in model.parameters()])
+    for squares in second_moments_after_negative_update(model, optimizer):
         assert np.allclose(squares, least((0.9, 0.999), 2) * means**2, rtol=1e-3, atol=0.0)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("sign", [1, -1])
-def test_second_moments_of_two_bytes_are_rounded_without_bias(device: Any, dtype: Any, sign: int) -> None:
+def test_16_bit_second_moments_are_rounded_without_bias(device: Any, dtype: Any, sign: int) -> None:
     """Rounding to the nearest number would drop these changes, and rounding down would raise Adam's steps."""
     layer = nn.Linear(256, 300, bias=False, dtype=dtype).to(device)
     optimizer, weight = torch.optim.Adam(layer.parameters()), layer.weight
@@ -332,23 +334,23 @@ def test_a_first_step_that_overflows_in_float16_leaves_no_nan(device: Any) -> No
     scaler.step(optimizer)
     optimizer.zero_grad()
     assert optimizer.state[model.weight]["step"] == 0
-    for squares in squares_after_a_fall(*moved(model, optimizer, device)):
+    for squares in second_moments_after_negative_update(*move_to_device(model, optimizer, device)):
         assert not squares.any()
 
 
 def test_second_moments_read_as_zero_before_the_first_step(device: Any) -> None:
     layer = nn.Linear(64, 64).to(device)
     model = user_model(layer, optimizer := torch.optim.Adam(layer.parameters()), rule=Rule()).device
-    model.add_to_squares(blocks := some_of(model.blocks), np.ones((blocks.size, 256), np.float32))
+    model.add_to_squares(blocks := random_blocks(model.blocks), np.ones((blocks.size, 256), np.float32))
     assert not model.read([], [blocks])[0].any() and not optimizer.state
 
 
 def test_the_users_defaults_and_autocast_change_nothing(device: Any) -> None:
     def results(settings: Any) -> list[Any]:
         torch.manual_seed(0)
-        tensors, blocks = assorted(device, dtype=torch.float16), some_of(30)
+        tensors, blocks = assorted_tensors(device, dtype=torch.float16), random_blocks(30)
         with settings:
-            model, mirror = model_of(tensors), Mirror(Tensors(lambda: tensors), 33 * 256)
+            model, mirror = make_device_model(tensors), Mirror(Tensors(lambda: tensors), 33 * 256)
             model.add(blocks, np.full((20, 256), 0.1, np.float32))
             model.wait()
             mirror.copy += 0.1
@@ -356,7 +358,7 @@ def test_the_users_defaults_and_autocast_change_nothing(device: Any) -> None:
             return [model.sketch(0, 30), *model.read([blocks]), mirror.copy]
 
     @contextlib.contextmanager
-    def unusual() -> Iterator[None]:
+    def unusual_defaults() -> Iterator[None]:
         torch.set_default_dtype(torch.float64)
         try:
             with torch.device("meta"), torch.autocast(device.type if device.type in REAL else "cpu"):
@@ -364,10 +366,10 @@ def test_the_users_defaults_and_autocast_change_nothing(device: Any) -> None:
         finally:
             torch.set_default_dtype(torch.float32)
 
-    assert all(map(np.array_equal, results(contextlib.nullcontext()), results(unusual())))
+    assert all(map(np.array_equal, results(contextlib.nullcontext()), results(unusual_defaults())))
 
 
-def test_the_table_of_operations_tells_which_ones_mps_lacks() -> None:
+def test_exists_on_mps_detects_unsupported_operation() -> None:
     assert exists_on_mps(torch.ops.aten.add_.Tensor) and not exists_on_mps(torch.ops.aten._cudnn_rnn.default)
 
 
@@ -402,12 +404,12 @@ def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: 
     """On MPS a second thread can abort the process, and autocast and the current device belong to one thread."""
     monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if size == "streamed" else 2**24)
     tickets, has_joined, start = queue.Queue[str](), threading.Event(), threading.Thread.start
-    calls: dict[threading.Thread, Calls] = {}
+    calls: dict[threading.Thread, CallRecorder] = {}
     evaluators = set()
 
     def start_watched(thread: Any) -> None:
         def watched() -> None:
-            with calls.setdefault(thread, Calls()):
+            with calls.setdefault(thread, CallRecorder()):
                 run()
 
         run, thread.run = thread.run, watched
@@ -420,9 +422,9 @@ def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: 
     def member(name: str, model: Any) -> threading.Thread:
         optimizer = torch.optim.Adam(model.parameters(), 1e-5)
         model.weight.grad = torch.randn_like(model.weight)
-        ticket, more = ("", {"steps": 60}) if name == "a" else (tickets.get(timeout=60), {})
+        ticket, options = ("", {"steps": 60}) if name == "a" else (tickets.get(timeout=60), {})
         folder, deadline = tmp_path / name, time.perf_counter() + 120
-        with join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, loss=loss, **more) as swarm:
+        with join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, loss=loss, **options) as swarm:
             optimizer.step()
             if ticket:
                 has_joined.set()
@@ -440,7 +442,7 @@ def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: 
     models[1].load_state_dict(models[0].state_dict())
     monkeypatch.setattr(threading.Thread, "start", start_watched)
     with ThreadPoolExecutor(2) as pool:
-        users = set(pool.map(member, "ab", models))
-    others = [each.made for thread, each in calls.items() if thread not in users]
-    assert others and not any(others)
-    assert evaluators and evaluators <= users
+        user_threads = set(pool.map(member, "ab", models))
+    background_calls = [recorder.functions for thread, recorder in calls.items() if thread not in user_threads]
+    assert background_calls and not any(background_calls)
+    assert evaluators and evaluators <= user_threads

@@ -25,7 +25,7 @@ def streamed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0)
 
 
-def store_of(module: Any, optimizer: Any, seed: int) -> DeviceStore:
+def make_store(module: Any, optimizer: Any, seed: int) -> DeviceStore:
     return DeviceStore(user_model(module, optimizer, rule=Rule()).device, seed)
 
 
@@ -38,11 +38,11 @@ def torch_store(x: np.ndarray, seed: int, adam: Adam | None) -> DeviceStore:
 
     module = torch.nn.ParameterList(tensors(x))
     if adam is None:
-        return store_of(module, torch.optim.SGD(module.parameters(), 0.1), seed)
+        return make_store(module, torch.optim.SGD(module.parameters(), 0.1), seed)
     optimizer = torch.optim.Adam(module.parameters(), betas=BETAS)
     for parameter, means, squares in zip(module, tensors(adam.means), tensors(adam.squares), strict=True):
         optimizer.state[parameter] = {"step": torch.tensor(float(STEPS)), "exp_avg": means, "exp_avg_sq": squares}
-    return store_of(module, optimizer, seed)
+    return make_store(module, optimizer, seed)
 
 
 @pytest.fixture
@@ -60,11 +60,11 @@ def new_bounding_store() -> NewStore:
     return torch_store
 
 
-def test_running_variances_become_those_of_all_samples() -> None:
+def test_averaged_running_variances_match_pooled_samples() -> None:
     norms = [torch.nn.BatchNorm1d(CHANNELS, momentum=1.0) for _ in SAMPLES]
     for norm, samples in zip(norms, SAMPLES, strict=True):
         norm(torch.from_numpy(samples).float())
-    replicas = [Replica(store_of(norm, torch.optim.SGD(norm.parameters(), 0.1), 0)) for norm in norms]
+    replicas = [Replica(make_store(norm, torch.optim.SGD(norm.parameters(), 0.1), 0)) for norm in norms]
     assert_variances_of_all_samples(replicas, [norm.running_var.numpy() for norm in norms])
 
 
@@ -76,7 +76,7 @@ def test_bfloat16_members_exchange_with_few_failures(rate: float) -> None:
         torch.manual_seed(0)
         module = torch.nn.Linear(255, 64, dtype=torch.bfloat16)
         optimizer = torch.optim.Adam(module.parameters(), rate)
-        members.append((module, optimizer, Replica(store_of(module, optimizer, seed), seed)))
+        members.append((module, optimizer, Replica(make_store(module, optimizer, seed), seed)))
     (first, _, i), (second, _, j) = members
     failed = 0
     for number in range(20):
@@ -85,9 +85,9 @@ def test_bfloat16_members_exchange_with_few_failures(rate: float) -> None:
                 parameter.grad = torch.randn_like(parameter)
             optimizer.step()
             replica.store.model.check()
-        done = exchange(*((i, j) if number % 2 else (j, i)), 1.0, with_square_means=True).offerer
-        assert done.momentum_mixed == done.blocks - done.failed
-        failed += done.failed
-    apart = (first.weight - second.weight).detach().float().std()
+        result = exchange(*((i, j) if number % 2 else (j, i)), 1.0, with_square_means=True).offerer
+        assert result.momentum_mixed == result.blocks - result.failed
+        failed += result.failed
+    difference = (first.weight - second.weight).detach().float().std()
     assert failed < 0.05 * 20 * 64
-    assert apart < max(rate, first.weight.detach().float().std() * 2**-8)
+    assert difference < max(rate, first.weight.detach().float().std() * 2**-8)

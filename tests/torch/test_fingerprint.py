@@ -17,17 +17,17 @@ from torch.testing._internal.two_tensor import TwoTensor  # noqa: E402
 from gossip.errors import SpecError  # noqa: E402
 from gossip.loop.fingerprint import Fingerprint  # noqa: E402
 from gossip.torch.frozen_values import frozen_tensor  # noqa: E402
-from gossip.torch.settings import WithPreprocessor, settings_of  # noqa: E402
+from gossip.torch.settings import WithPreprocessor, collect_settings  # noqa: E402
 from tests.torch.test_changing_models import X, join, pretrained, step_until  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 nn = torch.nn
 
 
-def difference(ours: Any, theirs: Any, our_same: Any = None, their_same: Any = None) -> str:
+def difference(local: Any, remote: Any, local_same: Any = None, remote_same: Any = None) -> str:
     """Of two models' settings, after those of the second have been sent."""
-    received = Fingerprint.decode(Fingerprint(settings_of(theirs, their_same)).encode(()))
-    return Fingerprint(settings_of(ours, our_same)).difference(received)
+    received = Fingerprint.decode(Fingerprint(collect_settings(remote, remote_same)).encode(()))
+    return Fingerprint(collect_settings(local, local_same)).difference(received)
 
 
 def bert(labels: str = "ab", **config: Any) -> Any:
@@ -65,32 +65,32 @@ def test_join_refuses_other_classes_and_leaves_the_model_untouched(tmp_path: Pat
 @pytest.mark.parametrize(("same", "message"), [(["owl"], "expected a dict"), ({"f": [print]}, r'same\["f"\] holds a')])
 def test_same_refuses_what_cannot_be_compared(same: Any, message: str) -> None:
     with pytest.raises(SpecError, match=message):
-        settings_of(pretrained(), same)
+        collect_settings(pretrained(), same)
 
 
 def test_same_compares_the_order_of_keys_only_where_they_are_passed_as_a_sequence() -> None:
-    model, ours, theirs = pretrained(), {"a": 0, "b": 1}, {"b": 1, "a": 0}
-    assert not difference(model, model, {"map": ours, "std": 0.1}, {"map": theirs, "std": torch.tensor(0.1)})
-    assert difference(model, model, {"map": ours.keys()}, {"map": theirs.keys()})
-    assert '["c"] is missing here' in difference(model, model, {"map": ours}, {"map": ours | {"c": 2}})
+    model, local, remote = pretrained(), {"a": 0, "b": 1}, {"b": 1, "a": 0}
+    assert not difference(model, model, {"map": local, "std": 0.1}, {"map": remote, "std": torch.tensor(0.1)})
+    assert difference(model, model, {"map": local.keys()}, {"map": remote.keys()})
+    assert '["c"] is missing here' in difference(model, model, {"map": local}, {"map": local | {"c": 2}})
 
 
 @pytest.mark.parametrize(
-    ("config", "named"),
+    ("config", "expected_key"),
     [({"labels": "ba"}, "id2label"), ({"hidden_act": "relu"}, "hidden_act"), ({"num_attention_heads": 4}, "heads")],
 )
-def test_configuration_that_changes_the_outputs_is_named(config: dict[str, Any], named: str) -> None:
-    assert named in difference(nn.ModuleList([bert(**config)]), nn.ModuleList([bert()]))
+def test_config_difference_is_reported(config: dict[str, Any], expected_key: str) -> None:
+    assert expected_key in difference(nn.ModuleList([bert(**config)]), nn.ModuleList([bert()]))
 
 
 def test_paths_versions_dropout_and_unnamed_labels_do_not_matter() -> None:
-    own = {"name_or_path": "/elsewhere", "hidden_dropout_prob": 0.3, "use_cache": False, "added_later": 1}
-    assert not difference(bert(labels="", problem_type="single_label_classification", **own).half(), bert())
+    irrelevant = {"name_or_path": "/elsewhere", "hidden_dropout_prob": 0.3, "use_cache": False, "added_later": 1}
+    assert not difference(bert(labels="", problem_type="single_label_classification", **irrelevant).half(), bert())
     assert not difference(with_lora(lora_dropout=0.2, target_modules=".*(query|value)"), with_lora())
 
 
 @pytest.mark.parametrize("config", [{"lora_alpha": 64}, {"use_rslora": True}, {"alpha_pattern": {"query": 1}}])
-def test_other_lora_scale_is_named(config: dict[str, Any]) -> None:
+def test_lora_scale_difference_is_reported(config: dict[str, Any]) -> None:
     assert next(iter(config)) in difference(with_lora(**config), with_lora())
 
 
@@ -104,31 +104,31 @@ def test_lora_classifiers_with_different_random_heads_train_together(tmp_path: P
     assert "scaling" in difference(*models)
 
 
-def test_other_tokenizer_is_named() -> None:
-    model, theirs = pretrained(), WithPreprocessor(None, tokenizer("? the sells"))
-    assert not difference(model, model, {"tokenizer": tokenizer("? the sells")}, theirs)
-    assert "vocabulary" in difference(model, model, {"tokenizer": tokenizer("? sells the")}, theirs)
-    assert "tokens for" in difference(model, model, {"tokenizer": tokenizer("? the sells", True)}, theirs)
+def test_tokenizer_difference_is_reported() -> None:
+    model, remote = pretrained(), WithPreprocessor(None, tokenizer("? the sells"))
+    assert not difference(model, model, {"tokenizer": tokenizer("? the sells")}, remote)
+    assert "vocabulary" in difference(model, model, {"tokenizer": tokenizer("? sells the")}, remote)
+    assert "tokens for" in difference(model, model, {"tokenizer": tokenizer("? the sells", True)}, remote)
 
 
 def test_plain_layers_are_compared_by_activation_and_hyperparameters() -> None:
-    theirs = nn.Sequential(nn.Conv2d(1, 1, 3), nn.ReLU(), nn.Dropout(), nn.MaxPool2d(2))
-    alike = nn.Sequential(nn.Conv2d(1, 1, 3), nn.ReLU(inplace=True), nn.Identity(), nn.MaxPool2d((2, 2)))
-    assert not difference(alike, theirs)
-    other = difference(nn.Sequential(nn.Conv2d(1, 1, 3, stride=2), nn.Tanh()), theirs)
-    assert "0.stride is 2 here" in other and 'layer 1 is "Tanh" here' in other
+    remote = nn.Sequential(nn.Conv2d(1, 1, 3), nn.ReLU(), nn.Dropout(), nn.MaxPool2d(2))
+    equivalent = nn.Sequential(nn.Conv2d(1, 1, 3), nn.ReLU(inplace=True), nn.Identity(), nn.MaxPool2d((2, 2)))
+    assert not difference(equivalent, remote)
+    mismatch = difference(nn.Sequential(nn.Conv2d(1, 1, 3, stride=2), nn.Tanh()), remote)
+    assert "0.stride is 2 here" in mismatch and 'layer 1 is "Tanh" here' in mismatch
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
-def test_one_other_frozen_row_is_found_despite_rounding(dtype: Any) -> None:
+def test_single_changed_frozen_row_is_detected_despite_rounding(dtype: Any) -> None:
     embedding = 0.02 * torch.randn(50_001, 16)
-    theirs = frozen_tensor(embedding.bfloat16())
-    assert frozen_tensor(embedding.to(dtype)).is_near(theirs)
+    remote = frozen_tensor(embedding.bfloat16())
+    assert frozen_tensor(embedding.to(dtype)).is_near(remote)
     embedding[-1] = embedding[0]
-    assert not frozen_tensor(embedding.to(dtype)).is_near(theirs)
+    assert not frozen_tensor(embedding.to(dtype)).is_near(remote)
 
 
-def test_tensor_subclass_joins_its_like_and_is_told_from_floats(tmp_path: Path) -> None:
+def test_tensor_subclass_matches_same_subclass_but_not_floats(tmp_path: Path) -> None:
     """torchao keeps quantized weights in such subclasses."""
 
     def wrapped() -> Any:
@@ -142,8 +142,10 @@ def test_tensor_subclass_joins_its_like_and_is_told_from_floats(tmp_path: Path) 
             join(pretrained(), tmp_path / "c", first.ticket)
 
 
-def test_both_members_are_warned_of_other_rates_and_inputs(tmp_path: Path, capsys: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr("gossip.torch.swarm.BUFFERS_EVERY_S", 0.0)
+def test_both_members_are_warned_of_different_rates_and_input_scales(
+    tmp_path: Path, capsys: Any, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr("gossip.torch.swarm.COMPARE_EVERY_S", 0.0)
     model, printed = pretrained(), []
 
     def are_warned() -> bool:

@@ -29,16 +29,16 @@ class Sum(torch.nn.Module):
         self.layer = torch.nn.Linear(4, 1)
 
     def forward(self, x: Any, labels: Any = None) -> Any:
-        found = self.layer(x)
-        return {"loss": ((found - labels) ** 2).mean(), "logits": found}
+        logits = self.layer(x)
+        return {"loss": ((logits - labels) ** 2).mean(), "logits": logits}
 
 
-def is_right(model: Any) -> bool:
+def has_converged(model: Any) -> bool:
     with torch.no_grad():
         return float(((model(X, Y)["logits"] - Y) ** 2).mean()) < 0.01
 
 
-def test_hugging_face_trainer(tmp_path: Path) -> None:
+def test_trainer_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
     """The swarm makes 600 steps where the trainer has planned 5,000: it ends then, and its rate falls to 0."""
     transformers = pytest.importorskip("transformers")
     callback = hooks.trainer_callback(steps=600, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
@@ -49,21 +49,21 @@ def test_hugging_face_trainer(tmp_path: Path) -> None:
     data = [{"x": x, "labels": y} for x, y in zip(X, Y, strict=True)]
     trainer = transformers.Trainer(Sum(), arguments, train_dataset=data, callbacks=[callback])
     trainer.train()
-    assert 500 < trainer.state.global_step < 3_000 and is_right(trainer.model)
+    assert 500 < trainer.state.global_step < 3_000 and has_converged(trainer.model)
     assert trainer.lr_scheduler.get_last_lr()[0] < 0.002
 
 
-def test_a_latecomers_schedule_begins_at_the_swarms_place() -> None:
+def test_advance_schedule_moves_forward_to_swarm_progress() -> None:
     """And never goes back. One that watches a figure is left alone: it knows no steps."""
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=1.0)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 100)
-    hooks.follow(schedule, 0.4, 100)
-    hooks.follow(schedule, 0.2, 100)
+    hooks.advance_schedule(schedule, 0.4, 100)
+    hooks.advance_schedule(schedule, 0.2, 100)
     assert schedule.get_last_lr() == [0.6]
-    hooks.follow(torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), 0.5, 100)
+    hooks.advance_schedule(torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), 0.5, 100)
 
 
-def test_accelerate(tmp_path: Path) -> None:
+def test_join_accepts_objects_prepared_by_accelerate(tmp_path: Path) -> None:
     accelerate = pytest.importorskip("accelerate")
     accelerator = accelerate.Accelerator(cpu=True)
     model = Sum()
@@ -73,10 +73,10 @@ def test_accelerate(tmp_path: Path) -> None:
             accelerator.backward(model(X, Y)["loss"])
             optimizer.step()
             optimizer.zero_grad()
-    assert is_right(model)
+    assert has_converged(model)
 
 
-def test_lightning(tmp_path: Path) -> None:
+def test_lightning_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
     lightning = pytest.importorskip("lightning")
 
     class Module(lightning.LightningModule):
@@ -100,7 +100,7 @@ def test_lightning(tmp_path: Path) -> None:
     )  # fmt: skip
     data = torch.utils.data.TensorDataset(X, Y)
     trainer.fit(module, torch.utils.data.DataLoader(data, batch_size=16))
-    assert 500 < trainer.global_step < 3_000 and is_right(module.model)
+    assert 500 < trainer.global_step < 3_000 and has_converged(module.model)
     assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.002, "it ends with the run"
 
 
@@ -164,18 +164,18 @@ def test_two_trainers_share_the_work(forks: ForkServer, tmp_path: Path) -> None:
     other.read_json()
     first.resume()
     other.resume()
-    (seen, rates, weights, _, steps), (its_seen, its_rates, its_weights, _, its_steps) = (
+    (seen, rates, weights, _, steps), (second_seen, second_rates, second_weights, _, second_steps) = (
         first.read_json(),
         other.read_json(),
     )
-    assert not set(its_seen[8:]) & set(seen[len(seen) // 2 :]), "each trains on its own part"
-    assert rates[-1] < 0.05 * rates[0] and its_rates[-1] < 0.05 * rates[0], "the schedule ends with the run"
+    assert not set(second_seen[8:]) & set(seen[len(seen) // 2 :]), "each trains on its own part"
+    assert rates[-1] < 0.05 * rates[0] and second_rates[-1] < 0.05 * rates[0], "the schedule ends with the run"
     # Each hears of the other's steps late: about 263 in all, and more on a busy machine. Unshared, they would be 512.
-    assert 240 <= steps + its_steps <= 300 and min(steps, its_steps) > 60
-    assert weights == pytest.approx(its_weights, abs=0.01), "they end with the members' mean"
+    assert 240 <= steps + second_steps <= 300 and min(steps, second_steps) > 60
+    assert weights == pytest.approx(second_weights, abs=0.01), "they end with the members' mean"
 
 
-def test_the_best_model_stays(forks: ForkServer, tmp_path: Path) -> None:
+def test_load_best_model_at_end_is_not_overwritten(forks: ForkServer, tmp_path: Path) -> None:
     """Trainer loads it at the very end. It is the members' mean at some time."""
     pytest.importorskip("transformers")
     first = forks.start(TRAINER, tmp_path, "first", "", "best")
@@ -184,16 +184,23 @@ def test_the_best_model_stays(forks: ForkServer, tmp_path: Path) -> None:
     first.resume()
     other.resume()
     for member in first, other:
-        _, _, weights, kept, _ = member.read_json()
-        assert kept and weights == kept
+        _, _, weights, best_weights, _ = member.read_json()
+        assert best_weights and weights == best_weights
 
 
 def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     """torchrun starts a process per card: each began a swarm of its own, or none but the first exchanged."""
     pytest.importorskip("transformers")
-    ranked = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}
+    environment = {
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(free_port()),
+        "WORLD_SIZE": "2",
+        "LOCAL_WORLD_SIZE": "2",
+    }
     ranks = [
-        forks.start(TRAINER, tmp_path, "ranks", "", "", **ranked, EPOCHS="10", RANK=str(rank), LOCAL_RANK=str(rank))
+        forks.start(
+            TRAINER, tmp_path, "ranks", "", "", **environment, EPOCHS="10", RANK=str(rank), LOCAL_RANK=str(rank)
+        )
         for rank in range(2)
     ]
     other = forks.start(TRAINER, tmp_path, "other", ranks[0].read_json(), "", EPOCHS="10")
@@ -201,13 +208,16 @@ def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) ->
     for member in (ranks[0], other):
         member.resume()
     ranks[1].resume()
-    (seen, _, weights, _, steps), (its_seen, _, its_weights, _, its_steps) = ranks[0].read_json(), ranks[1].read_json()
-    others_seen, _, others_weights, _, others_steps = other.read_json()
-    assert steps == its_steps and weights == its_weights, "one model on both"
-    assert not set(seen[16:48]) & set(its_seen[16:48]), "they divide the member's part"
-    assert not set(others_seen[8:]) & set(seen[len(seen) // 2 :]), "and the members the whole"
-    assert weights == pytest.approx(others_weights, abs=0.01)
-    assert 300 <= steps + others_steps <= 430, "a step of all ranks is one: 320 are planned"
+    (seen, _, weights, _, steps), (second_seen, _, second_weights, _, second_steps) = (
+        ranks[0].read_json(),
+        ranks[1].read_json(),
+    )
+    peer_seen, _, peer_weights, _, peer_steps = other.read_json()
+    assert steps == second_steps and weights == second_weights, "one model on both"
+    assert not set(seen[16:48]) & set(second_seen[16:48]), "they divide the member's part"
+    assert not set(peer_seen[8:]) & set(seen[len(seen) // 2 :]), "and the members the whole"
+    assert weights == pytest.approx(peer_weights, abs=0.01)
+    assert 300 <= steps + peer_steps <= 430, "a step of all ranks is one: 320 are planned"
 
 
 def free_port() -> int:
@@ -215,14 +225,14 @@ def free_port() -> int:
         return int(server.getsockname()[1])
 
 
-def test_an_interrupted_trainer_leaves_and_can_go_on(tmp_path: Path) -> None:
+def test_interrupted_trainer_leaves_swarm_and_can_restart(tmp_path: Path) -> None:
     """Trainer tells its callbacks nothing of Ctrl-C: the member stayed, and the notebook's cell could not run again."""
     transformers = pytest.importorskip("transformers")
 
     class StopButton(transformers.TrainerCallback):  # type: ignore[misc]
         is_pressed = False
 
-        def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             if state.global_step == 5 and not self.is_pressed:
                 self.is_pressed = True
                 raise KeyboardInterrupt
@@ -261,30 +271,30 @@ def lightning_module(lightning: Any, schedule: Any, interval: str) -> Any:
     return Module()
 
 
-def fitted(lightning: Any, module: Any, folder: Path, callbacks: list[Any], **more: Any) -> Any:
+def fit(lightning: Any, module: Any, folder: Path, callbacks: list[Any], **trainer_options: Any) -> Any:
     trainer = lightning.Trainer(
         accelerator="cpu", callbacks=callbacks, logger=False, enable_checkpointing=False, enable_progress_bar=False,
-        enable_model_summary=False, default_root_dir=folder, **more,
+        enable_model_summary=False, default_root_dir=folder, **trainer_options,
     )  # fmt: skip
     data = torch.utils.data.TensorDataset(X, Y)
     trainer.fit(module, torch.utils.data.DataLoader(data, batch_size=16, shuffle=True))
     return trainer
 
 
-def test_lightning_without_a_last_step(tmp_path: Path) -> None:
+def test_lightning_without_epoch_limit_needs_steps(tmp_path: Path) -> None:
     """max_epochs=-1 trains until somebody stops it: here the swarm, whose steps have to be given."""
     lightning = pytest.importorskip("lightning")
-    place: dict[str, Any] = {"listen": "tcp://127.0.0.1:0", "folder": tmp_path / "run"}
+    options: dict[str, Any] = {"listen": "tcp://127.0.0.1:0", "folder": tmp_path / "run"}
     module = lightning_module(lightning, lambda o: torch.optim.lr_scheduler.LinearLR(o, 1.0, 0.0, 300), "step")
     with pytest.raises(GossipError, match="no last step: give the callback the number of steps"):
-        fitted(lightning, module, tmp_path, [hooks.lightning_callback(**place)], max_epochs=-1)
-    trainer = fitted(lightning, module, tmp_path, [hooks.lightning_callback(steps=300, **place)], max_epochs=-1)
+        fit(lightning, module, tmp_path, [hooks.lightning_callback(**options)], max_epochs=-1)
+    trainer = fit(lightning, module, tmp_path, [hooks.lightning_callback(steps=300, **options)], max_epochs=-1)
     assert 280 <= trainer.global_step < 900
     assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.001
 
 
 @pytest.mark.parametrize("interval", ["step", "epoch"])
-def test_lightning_with_another_member(tmp_path: Path, interval: str) -> None:
+def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) -> None:
     """Its schedule ends with the run, though this trainer makes only some of its steps, and fails beyond its end."""
     lightning = pytest.importorskip("lightning")
     length = 640 if interval == "step" else 40
@@ -293,9 +303,9 @@ def test_lightning_with_another_member(tmp_path: Path, interval: str) -> None:
         return torch.optim.lr_scheduler.OneCycleLR(optimizer, max_lr=0.05, total_steps=length)
 
     other = Sum()
-    whole = torch.nn.ModuleDict({"model": other})  # with the module's names
+    wrapper = torch.nn.ModuleDict({"model": other})  # with the module's names
     optimizer = torch.optim.AdamW(other.parameters(), lr=0.05)
-    swarm = join(whole, optimizer, steps=640, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
+    swarm = join(wrapper, optimizer, steps=640, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
 
     def train() -> None:
         with swarm:
@@ -309,7 +319,7 @@ def test_lightning_with_another_member(tmp_path: Path, interval: str) -> None:
     thread.start()
     module = lightning_module(lightning, schedule, interval)
     callback = hooks.lightning_callback(swarm.ticket, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
-    trainer = fitted(lightning, module, tmp_path, [callback], max_epochs=40)
+    trainer = fit(lightning, module, tmp_path, [callback], max_epochs=40)
     thread.join(60)
     assert trainer.global_step < 620
     assert len(set(module.seen[:256])) < 256, "its own part, passed over again"
@@ -329,18 +339,18 @@ def test_lightning_validates_and_logs_the_swarms_model(tmp_path: Path) -> None:
     module = lightning_module(lightning, lambda o: torch.optim.lr_scheduler.ConstantLR(o), "step")
     seen: dict[str, Any] = {}
 
-    def note(when: str) -> None:
+    def record_weights(when: str) -> None:
         seen.setdefault(when, module.model.layer.weight.detach().clone())
 
-    module.validation_step = lambda *_: note("validated")
+    module.validation_step = lambda *_: record_weights("validated")
 
     class Watch(lightning.pytorch.Callback):  # type: ignore[misc]
         def on_train_batch_start(self, *_: Any) -> None:
             if "validated" in seen:
-                note("trains on")
+                record_weights("trains on")
 
-    place: dict[str, Any] = {"listen": "tcp://127.0.0.1:0", "folder": tmp_path / "run"}
-    hook = hooks.lightning_callback(swarm.ticket, evaluates_mean=True, **place)
+    options: dict[str, Any] = {"listen": "tcp://127.0.0.1:0", "folder": tmp_path / "run"}
+    hook = hooks.lightning_callback(swarm.ticket, evaluates_mean=True, **options)
     trainer = lightning.Trainer(
         accelerator="cpu", callbacks=[hook, Watch()], logger=CSVLogger(tmp_path, "log", "1"), max_epochs=4,
         enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False, log_every_n_steps=5,
@@ -396,27 +406,30 @@ print(json.dumps([seen, weights, trainer.global_step, rate]), flush=True)
 def test_ranks_of_lightning_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     """DistributedDataParallel inside a machine, which Lightning starts, and a swarm between machines."""
     pytest.importorskip("lightning")
-    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "NODE_RANK": "0"}
-    ranks = [forks.start(LIGHTNING, tmp_path, "ranks", "", "2", **place, LOCAL_RANK=str(rank)) for rank in range(2)]
+    options = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "NODE_RANK": "0"}
+    ranks = [forks.start(LIGHTNING, tmp_path, "ranks", "", "2", **options, LOCAL_RANK=str(rank)) for rank in range(2)]
     other = forks.start(LIGHTNING, tmp_path, "other", ranks[0].read_json(), "1")
     other.read_json()
     for member in (ranks[0], other):
         member.resume()
-    (seen, weights, steps, rate), (its_seen, its_weights, its_steps, _) = ranks[0].read_json(), ranks[1].read_json()
-    others_seen, others_weights, others_steps, others_rate = other.read_json()
-    assert steps == its_steps and weights == its_weights, "one model on both"
-    assert not set(seen[16:48]) & set(its_seen[16:48]), "they divide the member's part"
-    assert not set(others_seen[16:]) & set(seen[len(seen) // 2 :]), "and the members the whole"
-    assert weights == pytest.approx(others_weights, abs=0.01), "all end with the members' mean"
-    assert 300 <= steps + others_steps <= 375 and min(steps, others_steps) > 30, "a step of both ranks is one"
-    assert max(rate, others_rate) < 0.003, "the schedule ends with the run"
+    (seen, weights, steps, rate), (second_seen, second_weights, second_steps, _) = (
+        ranks[0].read_json(),
+        ranks[1].read_json(),
+    )
+    peer_seen, peer_weights, peer_steps, peer_rate = other.read_json()
+    assert steps == second_steps and weights == second_weights, "one model on both"
+    assert not set(seen[16:48]) & set(second_seen[16:48]), "they divide the member's part"
+    assert not set(peer_seen[16:]) & set(seen[len(seen) // 2 :]), "and the members the whole"
+    assert weights == pytest.approx(peer_weights, abs=0.01), "all end with the members' mean"
+    assert 300 <= steps + peer_steps <= 375 and min(steps, peer_steps) > 30, "a step of both ranks is one"
+    assert max(rate, peer_rate) < 0.003, "the schedule ends with the run"
 
 
 def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
     """LoRA beside a pretrained model: members end with one adapter, and the model under it stays as it was."""
     transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
 
-    def adapted(seed: int) -> Any:
+    def lora_model(seed: int) -> Any:
         torch.manual_seed(1)
         model = transformers.GPT2LMHeadModel(
             transformers.GPT2Config(n_layer=2, n_embd=32, n_head=2, vocab_size=64, n_positions=16)
@@ -426,13 +439,13 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
             model, peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True, task_type="CAUSAL_LM")
         )
 
-    def parts(model: Any, adapter: bool) -> dict[str, Any]:
-        return {name: each.clone() for name, each in model.state_dict().items() if ("lora_" in name) is adapter}
+    def select_tensors(model: Any, adapter: bool) -> dict[str, Any]:
+        return {name: tensor.clone() for name, tensor in model.state_dict().items() if ("lora_" in name) is adapter}
 
-    other, model = adapted(2), adapted(3)
-    before, untrained = parts(model, False), parts(model, True)
+    other, model = lora_model(2), lora_model(3)
+    before, untrained = select_tensors(model, False), select_tensors(model, True)
     rows = [torch.arange(start, start + 16) % 64 for start in range(64)]
-    optimizer = torch.optim.AdamW([each for each in other.parameters() if each.requires_grad], lr=0.01)
+    optimizer = torch.optim.AdamW([tensor for tensor in other.parameters() if tensor.requires_grad], lr=0.01)
     swarm = join(other, optimizer, steps=160, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
 
     def train() -> None:
@@ -447,7 +460,7 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
     exchanged: list[int] = []
 
     class Watch(transformers.TrainerCallback):  # type: ignore[misc]
-        def on_step_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             if callback.swarm is not None and not exchanged:
                 exchanged.append(callback.swarm._model.tensors.size)
                 thread.start()
@@ -462,13 +475,13 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
     data = [{"input_ids": row, "labels": row} for row in rows]
     transformers.Trainer(model, arguments, train_dataset=data, callbacks=[callback, Watch()]).train()
     thread.join(60)
-    adapter, its_adapter = parts(model, True), parts(other, True)
-    assert exchanged == [sum(each.numel() for each in adapter.values())], "not the model under it"
-    for name, each in adapter.items():
-        assert not torch.equal(each, untrained[name])
-        assert torch.allclose(each, its_adapter[name], atol=0.01), name
-    for name, each in parts(model, False).items():
-        assert torch.equal(each, before[name]), name
+    adapter, peer_adapter = select_tensors(model, True), select_tensors(other, True)
+    assert exchanged == [sum(tensor.numel() for tensor in adapter.values())], "not the model under it"
+    for name, tensor in adapter.items():
+        assert not torch.equal(tensor, untrained[name])
+        assert torch.allclose(tensor, peer_adapter[name], atol=0.01), name
+    for name, tensor in select_tensors(model, False).items():
+        assert torch.equal(tensor, before[name]), name
 
 
 EXAMPLE = """
@@ -483,17 +496,19 @@ runpy.run_path(sys.argv.pop(1), {"print": say}, "__main__")
 """
 
 
-def invited(member: Process) -> list[str]:
+def read_join_arguments(member: Process) -> list[str]:
     """The words with which another one joins this member of the example."""
     line = next(line for line in member.stdout if line.startswith("python examples/language_model.py THEIR-TEXT"))
     return line.split()[3:]
 
 
-def test_the_example_with_a_language_model(forks: ForkServer, tmp_path: Path) -> None:
+def test_language_model_example_trains_with_two_members(forks: ForkServer, tmp_path: Path) -> None:
     """Two members run it as its first lines say, each on a text of its own."""
     transformers, tokenizers = pytest.importorskip("transformers"), pytest.importorskip("tokenizers")
     pytest.importorskip("peft")
-    letters = tokenizers.Tokenizer(tokenizers.models.WordLevel({each: n for n, each in enumerate("?abcdefgh")}, "?"))
+    letters = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel({letter: n for n, letter in enumerate("?abcdefgh")}, "?")
+    )
     letters.pre_tokenizer = tokenizers.pre_tokenizers.Split("", "isolated")
     transformers.PreTrainedTokenizerFast(tokenizer_object=letters, unk_token="?").save_pretrained(tmp_path / "model")
     config = transformers.LlamaConfig(
@@ -505,12 +520,12 @@ def test_the_example_with_a_language_model(forks: ForkServer, tmp_path: Path) ->
     example = str(CHECKOUT / "examples" / "language_model.py")
     options = "--model", "model", "--steps", "60"
     first = forks.start(EXAMPLE, tmp_path, example, "mine.txt", *options)
-    other = forks.start(EXAMPLE, tmp_path, example, "theirs.txt", *invited(first), *options)
-    invited(other)
+    other = forks.start(EXAMPLE, tmp_path, example, "theirs.txt", *read_join_arguments(first), *options)
+    read_join_arguments(other)
     first.resume()
     other.resume()
     for member, text in (other, "theirs.txt"), (first, "mine.txt"):
-        told = member.stdout.read().splitlines()[-1]
-        assert told.startswith(f"loss on the end of {text}: "), told
-        before, after = (float(word) for word in told.replace(",", "").split() if word[0].isdigit())
+        last_line = member.stdout.read().splitlines()[-1]
+        assert last_line.startswith(f"loss on the end of {text}: "), last_line
+        before, after = (float(word) for word in last_line.replace(",", "").split() if word[0].isdigit())
         assert after < before

@@ -44,33 +44,33 @@ class Module(lightning.LightningModule):  # type: ignore[name-defined, misc]
         return torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.arange(128), X), 8, shuffle=True)
 
     def configure_optimizers(self) -> Any:
-        return torch.optim.AdamW([each for each in self.parameters() if each.requires_grad], 0.03)
+        return torch.optim.AdamW([parameter for parameter in self.parameters() if parameter.requires_grad], 0.03)
 
 
-def fit(module: Any, *callbacks: Any, **more: Any) -> Any:
+def fit(module: Any, *callbacks: Any, **options: Any) -> Any:
     trainer = lightning.Trainer(
         accelerator="cpu", callbacks=[*callbacks], logger=False, enable_checkpointing=False, enable_progress_bar=False,
-        enable_model_summary=False, **more,
+        enable_model_summary=False, **options,
     )  # fmt: skip
     trainer.fit(module)
     return trainer
 
 
 def test_the_callback_takes_a_rule(tmp_path: Path) -> None:
-    class Still(Rule):
+    class ZeroRateRule(Rule):
         def controls(self, state: Any, progress: float) -> Any:
             return super().controls(state, progress)._replace(rate=0.0)
 
-    fit(module := Module(), lightning_callback(listen=LISTEN, folder=tmp_path / "a", rule=Still()), max_steps=4)
+    fit(module := Module(), lightning_callback(listen=LISTEN, folder=tmp_path / "a", rule=ZeroRateRule()), max_steps=4)
     assert torch.equal(module.head.weight, Module().head.weight)
 
 
-class Skips(Module):
+class SkipsBatches(Module):
     def training_step(self, batch: Any, number: int) -> Any:
         return None if number % 3 == 0 else super().training_step(batch, number)
 
 
-class ByHand(Module):
+class ManualOptimization(Module):
     """Steps two optimizers, a schedule after each batch, and another after each epoch."""
 
     def __init__(self) -> None:
@@ -90,34 +90,47 @@ class ByHand(Module):
         self.lr_schedulers()[1].step()
 
     def configure_optimizers(self) -> Any:
-        both = [torch.optim.AdamW(self.backbone.parameters(), 0.03), torch.optim.SGD(self.head.parameters(), 0.03, 0.5)]
-        return both, [torch.optim.lr_scheduler.LinearLR(each, 1, 0.1, n) for each, n in zip(both, (64, 4), strict=True)]
+        optimizers = [
+            torch.optim.AdamW(self.backbone.parameters(), 0.03),
+            torch.optim.SGD(self.head.parameters(), 0.03, 0.5),
+        ]
+        return optimizers, [
+            torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1, n)
+            for optimizer, n in zip(optimizers, (64, 4), strict=True)
+        ]
 
 
 @pytest.mark.parametrize(
-    ("kind", "length"), [(Skips, {"max_epochs": 4}), (ByHand, {"max_epochs": 4}), (ByHand, {"max_steps": 128})]
+    ("module_class", "length"),
+    [
+        (SkipsBatches, {"max_epochs": 4}),
+        (ManualOptimization, {"max_epochs": 4}),
+        (ManualOptimization, {"max_steps": 128}),
+    ],
 )
-def test_alone_it_trains_the_same_model_as_without_the_callback(tmp_path: Path, kind: Any, length: Any) -> None:
-    plain = fit(kind(), **length)
-    member = fit(kind(), lightning_callback(listen=LISTEN, folder=tmp_path / "run", has_own_data=True), **length)
+def test_single_member_matches_training_without_callback(tmp_path: Path, module_class: Any, length: Any) -> None:
+    plain = fit(module_class(), **length)
+    member = fit(
+        module_class(), lightning_callback(listen=LISTEN, folder=tmp_path / "run", has_own_data=True), **length
+    )
     assert member.global_step == plain.global_step
     assert '"finished"' in (tmp_path / "run" / "run.json").read_text(), "the swarm has made its steps"
-    for ours, theirs in zip(member.model.parameters(), plain.model.parameters(), strict=True):
-        assert torch.allclose(ours, theirs, atol=1e-3)
+    for actual, expected in zip(member.model.parameters(), plain.model.parameters(), strict=True):
+        assert torch.allclose(actual, expected, atol=1e-3)
     for optimizer in member.optimizers:
         optimizer.state_dict()
 
 
-def test_schedules_that_the_module_steps_follow_the_swarm(tmp_path: Path) -> None:
+def test_manually_stepped_schedules_follow_swarm(tmp_path: Path) -> None:
     """The swarm's run is half as long as the trainer's, as it is with two members."""
-    module = ByHand()
+    module = ManualOptimization()
     module.on_train_batch_start = lambda *_: time.sleep(0.03)
     trainer = fit(module, lightning_callback(listen=LISTEN, folder=tmp_path / "run", steps=32), max_epochs=4)
-    by_steps, by_epochs = (each.scheduler.last_epoch for each in trainer.lr_scheduler_configs)
+    by_steps, by_epochs = (scheduler_config.scheduler.last_epoch for scheduler_config in trainer.lr_scheduler_configs)
     assert trainer.global_step < 110 and by_steps >= 62 and by_epochs >= 3
 
 
-def test_reloaded_loaders_are_divided_too(tmp_path: Path) -> None:
+def test_reloaded_loaders_are_sharded(tmp_path: Path) -> None:
     other, module = Module(), Module()
     with join(other, other.configure_optimizers(), steps=10**6, listen=LISTEN, folder=tmp_path / "a") as swarm:
         callback = lightning_callback(swarm.ticket, listen=LISTEN, folder=tmp_path / "b")
@@ -132,10 +145,10 @@ def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
     optimizer = other.configure_optimizers()
     swarm = join(other, optimizer, steps=800, listen=LISTEN, folder=tmp_path / "a")
     callback = lightning_callback(swarm.ticket, listen=LISTEN, folder=tmp_path / "b")
-    turns = threading.Semaphore(0)
+    step_permits = threading.Semaphore(0)
 
     def on_train_batch_start(*_: Any) -> None:
-        turns.release(3)
+        step_permits.release(3)
         time.sleep(0.01)
 
     module.on_train_batch_start = on_train_batch_start
@@ -143,21 +156,21 @@ def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
     def train() -> None:
         with swarm:
             while not swarm.is_over:
-                turns.acquire(timeout=0.3)
+                step_permits.acquire(timeout=0.3)
                 other.loss(X).backward()
                 optimizer.step()
                 optimizer.zero_grad()
 
     with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(train)
+        future = pool.submit(train)
         finetuning = lightning.pytorch.callbacks.BackboneFinetuning(25, lambda epoch: 1.0, backbone_initial_lr=0.01)
         fit(module, finetuning, callback, max_epochs=50)
-        done.result()
+        future.result()
     moved = (module.backbone.weight - Module().backbone.weight).abs().max()
     assert moved > 0.005 and (module.backbone.weight - other.backbone.weight).abs().max() < 0.2 * moved
 
 
-class FourMembers:
+class FakeSwarm:
     """Stands in for a swarm in which three others step as fast as this member. Its final mean has a bias of 7."""
 
     members, steps_before = 4, 0
@@ -202,9 +215,9 @@ class Scheduled(Module):
 
 
 @pytest.fixture
-def among_four(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(lightning_hooks, "join", FourMembers)
-    return lambda *given, **more: fit(*given, lightning_callback(has_own_data=True), num_sanity_val_steps=0, **more)
+def fit_in_fake_swarm(monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.setattr(lightning_hooks, "join", FakeSwarm)
+    return lambda *args, **options: fit(*args, lightning_callback(has_own_data=True), num_sanity_val_steps=0, **options)
 
 
 COSINE = [0.015 * (1 + math.cos(math.pi * epoch / 8)) for epoch in range(8)]
@@ -217,8 +230,8 @@ LIMITS = [
 
 @pytest.mark.parametrize("shuffles", [True, False])
 @pytest.mark.parametrize("limits", LIMITS)
-def test_epochs_are_those_of_the_swarm(among_four: Any, limits: Any, shuffles: bool) -> None:
-    trainer = among_four(module := Scheduled(shuffles), check_val_every_n_epoch=4, **limits)
+def test_epochs_follow_swarm_progress(fit_in_fake_swarm: Any, limits: Any, shuffles: bool) -> None:
+    trainer = fit_in_fake_swarm(module := Scheduled(shuffles), check_val_every_n_epoch=4, **limits)
     assert list(dict.fromkeys(module.rates)) == pytest.approx(COSINE)
     assert module.validated == [3, 7]
     assert trainer.global_step == 32 and module.head.bias == 7, "no step follows the final mean"
@@ -227,23 +240,23 @@ def test_epochs_are_those_of_the_swarm(among_four: Any, limits: Any, shuffles: b
     assert (trainer.check_val_every_n_epoch, trainer.val_check_batch) == (4, 16)
 
 
-def test_a_latecomer_skips_epochs(among_four: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FourMembers, "steps_before", 84)
-    among_four(module := Scheduled(), max_epochs=8)
+def test_a_latecomer_skips_epochs(fit_in_fake_swarm: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(FakeSwarm, "steps_before", 84)
+    fit_in_fake_swarm(module := Scheduled(), max_epochs=8)
     assert module.validated == [5, 6, 7] and list(dict.fromkeys(module.rates)) == pytest.approx(COSINE[5:])
 
 
 @pytest.mark.parametrize(("shuffles", "has_norm"), [(True, False), (True, True), (False, True)])
-def test_weights_are_averaged_over_the_swarms_epochs(among_four: Any, shuffles: bool, has_norm: bool) -> None:
+def test_weights_are_averaged_over_the_swarms_epochs(fit_in_fake_swarm: Any, shuffles: bool, has_norm: bool) -> None:
     module, averaging = Scheduled(shuffles), lightning.pytorch.callbacks.StochasticWeightAveraging(0.01, 5)
     module.backbone = torch.nn.Sequential(module.backbone, *[norm := torch.nn.BatchNorm1d(8)] * has_norm)
-    among_four(module, averaging, max_epochs=8)
+    fit_in_fake_swarm(module, averaging, max_epochs=8)
     assert averaging.n_averaged == 4 and module.head.bias == averaging._average_model.head.bias
     assert norm.num_batches_tracked == 16 * has_norm and norm.momentum == 0.1
 
 
-def test_accumulation_does_not_divide_the_reported_loss(among_four: Any) -> None:
-    among_four(module := Scheduled(), max_epochs=2, accumulate_grad_batches=4)
+def test_accumulation_does_not_divide_the_reported_loss(fit_in_fake_swarm: Any) -> None:
+    fit_in_fake_swarm(module := Scheduled(), max_epochs=2, accumulate_grad_batches=4)
     assert module.reported == pytest.approx(module.last_loss)
 
 
@@ -280,7 +293,7 @@ RUN_FILE = "import os, runpy; runpy.run_path(os.path.abspath('train.py'), run_na
 
 
 @pytest.mark.parametrize("strategy", ["ddp_fork", "ddp_spawn"])
-def test_strategies_that_start_processes(forks: ForkServer, tmp_path: Path, strategy: str) -> None:
+def test_callback_works_with_fork_and_spawn_strategies(forks: ForkServer, tmp_path: Path, strategy: str) -> None:
     """ddp_notebook is ddp_fork by another name. The ranks unfreeze their backbone too."""
     (tmp_path / "train.py").write_text(STRATEGY)
     assert forks.start(RUN_FILE, tmp_path, strategy).read_json() == [True]

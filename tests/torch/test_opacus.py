@@ -27,34 +27,39 @@ from gossip.errors import SpecError  # noqa: E402
 from gossip.protocol.ending import final_averaging  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.filterwarnings("ignore::UserWarning")]
-EPOCH, HANGS_S = 8, 120.0  # steps; a wait that only a failing test reaches
+EPOCH, TIMEOUT_S = 8, 120.0  # steps; a wait that only a failing test reaches
 
 
 class Loop:
     """The program of Opacus's tutorials."""
 
-    def __init__(self, folder: Path, batch: int = 4, data_seed: int = 1, middle: Any = None) -> None:
+    def __init__(self, folder: Path, batch: int = 4, data_seed: int = 1, middle_layer: Any = None) -> None:
         torch.manual_seed(0)
         self.folder, self.engine = folder, opacus.PrivacyEngine(accountant="rdp")
-        self.model = self.module = nn.Sequential(nn.Linear(4, 8), middle or nn.Tanh(), nn.Linear(8, 2))
+        self.model = self.module = nn.Sequential(nn.Linear(4, 8), middle_layer or nn.Tanh(), nn.Linear(8, 2))
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.5)
         self.x = torch.randn(EPOCH * batch, 4, generator=torch.Generator().manual_seed(data_seed))
         self.loader = DataLoader(TensorDataset(self.x, (self.x[:, 0] > 0).long()), batch)
         self.criterion = nn.CrossEntropyLoss()
 
-    def private(self, **more: Any) -> Loop:
-        given = {"module": self.model, "optimizer": self.optimizer, "data_loader": self.loader, "max_grad_norm": 1.0}
-        if "target_epsilon" in more:
-            made = self.engine.make_private_with_epsilon(**given | more)
+    def private(self, **options: Any) -> Loop:
+        arguments = {
+            "module": self.model,
+            "optimizer": self.optimizer,
+            "data_loader": self.loader,
+            "max_grad_norm": 1.0,
+        }
+        if "target_epsilon" in options:
+            private_objects = self.engine.make_private_with_epsilon(**arguments | options)
         else:
-            made = self.engine.make_private(**given | {"noise_multiplier": 1.0} | more)
-        self.model, self.optimizer, *criterion, self.loader = made
+            private_objects = self.engine.make_private(**arguments | {"noise_multiplier": 1.0} | options)
+        self.model, self.optimizer, *criterion, self.loader = private_objects
         self.criterion = criterion[0] if criterion else self.criterion
         return self
 
-    def join(self, ticket: Any = "", **more: Any) -> Any:
-        place = {"steps": 10**9, "listen": "tcp://127.0.0.1:0", "folder": self.folder}
-        return gossip.join(self.model, self.optimizer, ticket, **place | more)
+    def join(self, ticket: Any = "", **options: Any) -> Any:
+        defaults = {"steps": 10**9, "listen": "tcp://127.0.0.1:0", "folder": self.folder}
+        return gossip.join(self.model, self.optimizer, ticket, **defaults | options)
 
     def epoch(self, swarm: Any = None, loader: Any = None) -> None:
         for x, y in loader or self.loader:
@@ -67,13 +72,13 @@ class Loop:
     def weights(self) -> Any:
         return nn.utils.parameters_to_vector(self.module.parameters()).detach()
 
-    def accounted(self) -> int:
+    def accounted_steps(self) -> int:
         return sum(steps for _, _, steps in self.engine.accountant.history)
 
 
-def wait_until(holds: Callable[[], Any]) -> None:
-    deadline = time.perf_counter() + HANGS_S
-    while not holds():
+def wait_until(condition: Callable[[], Any]) -> None:
+    deadline = time.perf_counter() + TIMEOUT_S
+    while not condition():
         assert time.perf_counter() < deadline
         time.sleep(0.02)
 
@@ -97,7 +102,7 @@ def interrupted(swarm: Any) -> Iterator[Any]:
         (4, {"wrap_model": False}),
     ],
 )
-def test_steps_beyond_the_plan_change_nothing(tmp_path: Path, batch: int, settings: Any) -> None:
+def test_steps_beyond_private_steps_are_skipped(tmp_path: Path, batch: int, settings: Any) -> None:
     """Three epochs with a plan of two give the model and the account of two epochs without gossip."""
 
     def train(loop: Loop, epochs: int, swarm: Any = None) -> None:
@@ -105,22 +110,24 @@ def test_steps_beyond_the_plan_change_nothing(tmp_path: Path, batch: int, settin
         noise = opacus.schedulers.ExponentialNoise(loop.optimizer, gamma=0.9)
         for epoch in range(epochs):
             assert not swarm or swarm.is_over == (epoch == 2)
-            with BatchMemoryManager(data_loader=loop.loader, max_physical_batch_size=3, optimizer=loop.optimizer) as it:
-                loop.epoch(swarm, it)
+            with BatchMemoryManager(
+                data_loader=loop.loader, max_physical_batch_size=3, optimizer=loop.optimizer
+            ) as physical_loader:
+                loop.epoch(swarm, physical_loader)
             rate.step()
             noise.step()
 
-    train(alone := Loop(tmp_path, batch).private(**settings), 2)
+    train(reference := Loop(tmp_path, batch).private(**settings), 2)
     with (loop := Loop(tmp_path, batch).private(**settings)).join(private_steps=2 * EPOCH) as swarm:
         train(loop, 3, swarm)
     assert swarm._trainer.steps == 2 * EPOCH
-    assert torch.equal(loop.weights(), alone.weights())
-    assert loop.engine.accountant.history == alone.engine.accountant.history
+    assert torch.equal(loop.weights(), reference.weights())
+    assert loop.engine.accountant.history == reference.engine.accountant.history
     loop.epoch()
-    assert loop.accounted() == 3 * EPOCH, "after the block the optimizer is the user's again"
+    assert loop.accounted_steps() == 3 * EPOCH, "after the block the optimizer is the user's again"
 
 
-class Remembering(nn.Module):
+class InputAccumulator(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.register_buffer("total", torch.zeros(8))
@@ -134,15 +141,15 @@ def received_from(loop: Loop, order: str) -> dict[str, Any]:
     """What a newcomer gets from a member whose gradients are fixed, but for what depends on clocks."""
 
     def fix_gradients(*_: Any) -> None:
-        for each in loop.module.parameters():
-            each.grad = each.detach().cos()
+        for parameter in loop.module.parameters():
+            parameter.grad = parameter.detach().cos()
 
     loop.optimizer.register_step_pre_hook(fix_gradients)
     with interrupted((loop.private() if order == "before" else loop).join()) as swarm:
         (loop.private() if order == "after" else loop).epoch(swarm)
-        swarm.catch_up(HANGS_S)
-        wait_until(lambda: any(each["step"] == EPOCH for each in swarm.status()))
-        other = Loop(loop.folder.with_suffix(".other"), middle=Remembering())
+        swarm.catch_up(TIMEOUT_S)
+        wait_until(lambda: any(record["step"] == EPOCH for record in swarm.status()))
+        other = Loop(loop.folder.with_suffix(".other"), middle_layer=InputAccumulator())
         with other.join(swarm.ticket) as newcomer:
             wait_until(lambda: newcomer._node.others)
             status = asdict(newcomer._node.others[0])
@@ -150,43 +157,47 @@ def received_from(loop: Loop, order: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("order", ["before", "after", "never"])
-def test_other_data_with_the_same_gradients_send_the_same(tmp_path: Path, monkeypatch: Any, order: str) -> None:
+def test_messages_depend_on_private_data_only_through_gradients(tmp_path: Path, monkeypatch: Any, order: str) -> None:
     """order: when make_private is called, relative to `join`. Without it, the difference must show."""
-    monkeypatch.setattr("gossip.torch.swarm.BUFFERS_EVERY_S", 0.0)
-    first, second = (received_from(Loop(tmp_path / str(n), 4 * n, n, Remembering()), order) for n in (1, 2))
-    timed = {"sequence", "samples_per_s", "swarm_samples", "run_s", "bytes_sent", "bytes_received"}
-    differing = {name for name in first if first[name] != second[name]} - timed - {"links", "members", "cut_off_from"}
+    monkeypatch.setattr("gossip.torch.swarm.COMPARE_EVERY_S", 0.0)
+    first, second = (received_from(Loop(tmp_path / str(n), 4 * n, n, InputAccumulator()), order) for n in (1, 2))
+    timing_fields = {"sequence", "samples_per_s", "swarm_samples", "run_s", "bytes_sent", "bytes_received"}
+    differing = (
+        {name for name in first if first[name] != second[name]} - timing_fields - {"links", "members", "cut_off_from"}
+    )
     assert differing >= {"loss", "buffer_sketch"} if order == "never" else not differing
 
 
 @pytest.mark.parametrize("is_private", [True, False])
 def test_a_fast_member_waits_for_a_slow_one(tmp_path: Path, monkeypatch: Any, is_private: bool) -> None:
     """The slow one begins after the fast one's last step. If both are private, the run ends short of its length."""
-    monkeypatch.setattr(final_averaging, "PATIENCE_S", HANGS_S / 3)
+    monkeypatch.setattr(final_averaging, "PATIENCE_S", TIMEOUT_S / 3)
     monkeypatch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.0)
     fast, slow = Loop(tmp_path / "fast").private(), Loop(tmp_path / "slow", data_seed=2)
-    first, judged, left = fast.join(private_steps=EPOCH), [], Future[None]()
-    with (slow.private() if is_private else slow).join(first.ticket, loss=lambda: judged.append(1) or 1.0) as second:
+    first, loss_calls, exit_future = fast.join(private_steps=EPOCH), [], Future[None]()
+    with (slow.private() if is_private else slow).join(
+        first.ticket, loss=lambda: loss_calls.append(1) or 1.0
+    ) as second:
         wait_until(lambda: first.members == 2)
         while not first.is_over:
             fast.epoch(first)
-        own = fast.weights()
-        threading.Thread(target=lambda: left.set_result(first.__exit__(None, None, None)), daemon=True).start()
-        wait_until(lambda: left.done() or any(each["phase"] == "paused" for each in second.status()))
+        local_weights = fast.weights()
+        threading.Thread(target=lambda: exit_future.set_result(first.__exit__(None, None, None)), daemon=True).start()
+        wait_until(lambda: exit_future.done() or any(record["phase"] == "paused" for record in second.status()))
         for _ in range(3):
             slow.epoch(second)
-        assert not left.done() and not second.is_over
+        assert not exit_future.done() and not second.is_over
         if not is_private:  # only its own clock reaches the end
-            second.catch_up(HANGS_S)
-            second._node._call(lambda engine: setattr(engine.node.progress, "samples_total", EPOCH), HANGS_S)
+            second.catch_up(TIMEOUT_S)
+            second._node._call(lambda engine: setattr(engine.node.progress, "samples_total", EPOCH), TIMEOUT_S)
             wait_until(lambda: second._node.is_over)
-    left.result(HANGS_S)
-    assert fast.accounted() == EPOCH and bool(judged) != is_private
-    assert first.left_as is None and second.left_as is None, "the run is finished"
-    assert (fast.weights() - slow.weights()).norm() < 0.2 * (fast.weights() - own).norm()
+    exit_future.result(TIMEOUT_S)
+    assert fast.accounted_steps() == EPOCH and bool(loss_calls) != is_private
+    assert first.saved_on_exit is None and second.saved_on_exit is None, "the run is finished"
+    assert (fast.weights() - slow.weights()).norm() < 0.2 * (fast.weights() - local_weights).norm()
 
 
-def test_a_restart_spends_no_step_again(tmp_path: Path, capsys: Any) -> None:
+def test_restart_keeps_spent_step_count(tmp_path: Path, capsys: Any) -> None:
     """Not from an older checkpoint, nor from none. Without its folder, a member has the checkpoint's count."""
     folder, file, planned = tmp_path / "run", tmp_path / "run.pt", 2 * EPOCH + 3
     with interrupted((loop := Loop(folder).private()).join(private_steps=planned)) as swarm:
@@ -199,8 +210,8 @@ def test_a_restart_spends_no_step_again(tmp_path: Path, capsys: Any) -> None:
         with loop.join(gossip.load(file, loop.model, loop.optimizer) if loads else "", private_steps=planned):
             loop.epoch()
             loop.epoch()
-        assert capsys.readouterr().err.count(f"noised updates for {loop.accounted()} more steps") == 1
-        return loop.accounted()
+        assert capsys.readouterr().err.count(f"noised updates for {loop.accounted_steps()} more steps") == 1
+        return loop.accounted_steps()
 
     assert [steps_after_restart(True), steps_after_restart(False)] == [3, 0]
     with pytest.warns(UserWarning, match=f"spent {planned} steps before"), Loop(folder).private().join():
@@ -209,14 +220,14 @@ def test_a_restart_spends_no_step_again(tmp_path: Path, capsys: Any) -> None:
     assert steps_after_restart(True) == EPOCH + 3
 
 
-def test_what_has_no_noise_is_refused(tmp_path: Path) -> None:
+def test_updates_without_noise_are_refused(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="call make_private first"):
         Loop(tmp_path).join(private_steps=5)
     with pytest.raises(SpecError, match="a whole number"):
         Loop(tmp_path).private().join(private_steps=0)
     with pytest.raises(SpecError, match="shared_buffers would be sent"):
-        Loop(tmp_path, middle=Remembering()).private().join(shared_buffers=["1.total"])
-    loop = Loop(tmp_path, middle=(norm := nn.BatchNorm1d(8).requires_grad_(False))).private()  # Opacus allows it
+        Loop(tmp_path, middle_layer=InputAccumulator()).private().join(shared_buffers=["1.total"])
+    loop = Loop(tmp_path, middle_layer=(norm := nn.BatchNorm1d(8).requires_grad_(False))).private()  # Opacus allows it
     with loop.join():
         norm.eval()
         loop.epoch()
@@ -228,7 +239,7 @@ def test_what_has_no_noise_is_refused(tmp_path: Path) -> None:
     assert not norm.running_mean.any()
 
 
-def test_a_step_reveals_a_later_make_private(tmp_path: Path) -> None:
+def test_make_private_after_join_is_detected(tmp_path: Path) -> None:
     with (loop := Loop(tmp_path)).join() as swarm:
         loop.private().epoch()
         loop.private(noise_multiplier=2.0).epoch()
@@ -240,9 +251,9 @@ def test_predictable_noise_gets_one_warning(tmp_path: Path) -> None:
     with (loop := Loop(tmp_path).private()).join() as swarm:
         for seed, expected in (gossip.seed_secretly, 0), (lambda: torch.manual_seed(0), 1):
             seed()
-            with warnings.catch_warnings(record=True, action="always") as said:
+            with warnings.catch_warnings(record=True, action="always") as caught:
                 loop.epoch()
-            assert sum("seed of Opacus's noise" in str(each.message) for each in said) == expected
+            assert sum("seed of Opacus's noise" in str(warning.message) for warning in caught) == expected
         with pytest.warns(UserWarning, match="other members know which samples"):
             swarm.sampler(loop.x)
 

@@ -19,8 +19,8 @@ def test_loader_workers_keep_neither_lock_nor_port(tmp_path: Path) -> None:
     with join(network(), tmp_path / "a") as first:
         port = first.saved().port
         list(loader)
-    with join(network(), tmp_path / "a") as again:
-        assert (again.key, again.saved().port) == (first.key, port)
+    with join(network(), tmp_path / "a") as rejoined:
+        assert (rejoined.key, rejoined.saved().port) == (first.key, port)
         assert len(list(loader)) == 2
 
 
@@ -33,8 +33,8 @@ torch.distributed.init_process_group("gloo", store=store, rank=rank, world_size=
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 forms = torch.compile(model, backend="eager"), torch.nn.ModuleList([model]), model.module
-assert all(rendezvous.process_group_of(each) is not None for each in forms)
-assert rendezvous.process_group_of(torch.nn.Linear(2, 1)) is None
+assert all(rendezvous.find_process_group(each) is not None for each in forms)
+assert rendezvous.find_process_group(torch.nn.Linear(2, 1)) is None
 ranks.JOINT_MEAN_S = 0.1
 with gossip.join(forms[0], optimizer, steps=1000, listen="tcp://127.0.0.1:0") as swarm:
     for step in range(4):
@@ -53,8 +53,8 @@ print(json.dumps([swarm.key.hex(), model.module.weight.tolist(), store.get("warn
 """
 
 
-def test_ranks_are_one_member_and_never_wait_silently(forks: ForkServer, tmp_path: Path) -> None:
+def test_ranks_form_one_member_and_warn_when_waiting(forks: ForkServer, tmp_path: Path) -> None:
     """Their model is compiled, only the first takes a mean, and the second is late for the end of the block."""
     ranks = [forks.start(RANK, tmp_path, rank) for rank in "01"]
-    first, second = (each.read_json() for each in ranks)
+    first, second = (rank.read_json() for rank in ranks)
     assert first == second and "all ranks must get there" in first[2]

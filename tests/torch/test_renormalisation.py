@@ -28,30 +28,30 @@ nn = torch.nn
 
 @pytest.mark.parametrize("affine", [True, False])
 @pytest.mark.parametrize("is_compiled", [False, True])
-def test_training_gives_what_evaluation_would(affine: bool, is_compiled: bool) -> None:
+def test_renormalised_training_output_matches_eval_output(affine: bool, is_compiled: bool) -> None:
     torch.manual_seed(1)
     layer, inputs = nn.BatchNorm2d(3, affine=affine), 1.5 * torch.randn(8, 3, 4, 4) + 2
-    call = torch.compile(layer, backend="aot_eager") if is_compiled else layer
-    assert abs(float(call(inputs).detach().mean())) < 1e-4
+    run_forward = torch.compile(layer, backend="aot_eager") if is_compiled else layer
+    assert abs(float(run_forward(inputs).detach().mean())) < 1e-4
     plain = copy.deepcopy(layer)
     Renormalisation(layer).set_strength(1.0)
-    assert torch.allclose(call(inputs), plain.eval()(inputs), atol=1e-4)
+    assert torch.allclose(run_forward(inputs), plain.eval()(inputs), atol=1e-4)
     plain.train()(inputs)
-    assert all(torch.allclose(each, plain.state_dict()[name]) for name, each in layer.state_dict().items())
+    assert all(torch.allclose(tensor, plain.state_dict()[name]) for name, tensor in layer.state_dict().items())
 
 
-def test_any_strength_is_compiled_once() -> None:
+def test_changing_strength_does_not_recompile() -> None:
     layer, inputs, graphs = nn.BatchNorm1d(3, momentum=0.0), 1.5 * torch.randn(32, 3) + 2, []
     full, plain = layer.eval()(inputs), layer.train()(inputs)
-    call = torch.compile(layer, backend=lambda graph, _: graphs.append(graph) or graph)
+    run_forward = torch.compile(layer, backend=lambda graph, _: graphs.append(graph) or graph)
     renormalisation = Renormalisation(layer)
     for strength in (0.1, 0.35, 0.8, 1.0):
         renormalisation.set_strength(strength)
-        assert torch.allclose(call(inputs), plain.lerp(full, strength), atol=1e-4)
+        assert torch.allclose(run_forward(inputs), plain.lerp(full, strength), atol=1e-4)
     assert len(graphs) == 1
 
 
-def test_copies_are_plain_and_it_is_announced_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_copies_use_original_class_and_notice_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     model = nn.Sequential(nn.BatchNorm1d(2))
     renormalisation = Renormalisation(model)
     for is_on in (True, False, True):
@@ -74,38 +74,38 @@ class Shifted(nn.BatchNorm1d):
         return super().forward(x + 0.5)
 
 
-@pytest.mark.parametrize("kind", [WithActivation, Shifted])
+@pytest.mark.parametrize("layer_class", [WithActivation, Shifted])
 @pytest.mark.parametrize("is_compiled", [False, True])
-def test_layers_with_their_own_forward_are_renormalised(kind: type, is_compiled: bool) -> None:
-    layer, inputs = kind(3), 1.5 * torch.randn(32, 3) + 1
+def test_layers_with_their_own_forward_are_renormalised(layer_class: type, is_compiled: bool) -> None:
+    layer, inputs = layer_class(3), 1.5 * torch.randn(32, 3) + 1
     Renormalisation(layer).set_strength(1.0)
-    call = torch.compile(layer, backend="eager", fullgraph=True) if is_compiled else layer
-    assert torch.allclose(call(inputs), kind(3).eval()(inputs), atol=1e-4)
+    run_forward = torch.compile(layer, backend="eager", fullgraph=True) if is_compiled else layer
+    assert torch.allclose(run_forward(inputs), layer_class(3).eval()(inputs), atol=1e-4)
 
 
-@pytest.mark.parametrize("kind", [nn.BatchNorm1d, WithActivation])
+@pytest.mark.parametrize("layer_class", [nn.BatchNorm1d, WithActivation])
 @pytest.mark.parametrize("is_reentrant", [False, True])
-def test_checkpointing_gives_the_same_gradients(kind: type, is_reentrant: bool) -> None:
+def test_checkpointing_gives_the_same_gradients(layer_class: type, is_reentrant: bool) -> None:
     """Also with two batches, and another optimizer's step, before the backward pass."""
     gradients = []
-    for call in lambda model, x: model(x), lambda model, x: checkpoint(model, x, use_reentrant=is_reentrant):
+    for run_forward in lambda model, x: model(x), lambda model, x: checkpoint(model, x, use_reentrant=is_reentrant):
         torch.manual_seed(1)
-        model = nn.Sequential(nn.Linear(3, 8), kind(8), nn.Tanh(), nn.Linear(8, 1))
-        own, other = (torch.optim.SGD(each.parameters()) for each in (model, nn.Linear(1, 1)))
-        with hook_steps(model, [own, other], lambda: (1.0, 1.0), None):
-            own.step()
-            assert type(model[1]) is not kind
-            loss = sum(call(model, x).square().mean() for x in 2 * torch.randn(2, 16, 3, requires_grad=True) + 1)
+        model = nn.Sequential(nn.Linear(3, 8), layer_class(8), nn.Tanh(), nn.Linear(8, 1))
+        model_optimizer, other = (torch.optim.SGD(module.parameters()) for module in (model, nn.Linear(1, 1)))
+        with hook_steps(model, [model_optimizer, other], lambda: (1.0, 1.0), None):
+            model_optimizer.step()
+            assert type(model[1]) is not layer_class
+            loss = sum(run_forward(model, x).square().mean() for x in 2 * torch.randn(2, 16, 3, requires_grad=True) + 1)
             other.step()
             loss.backward()
-        gradients.append([each.grad for each in model.parameters()])
+        gradients.append([parameter.grad for parameter in model.parameters()])
     torch.testing.assert_close(*gradients)
 
 
-@pytest.mark.parametrize("kind", [nn.BatchNorm1d, WithActivation])
+@pytest.mark.parametrize("layer_class", [nn.BatchNorm1d, WithActivation])
 @pytest.mark.parametrize("convert", [torch.jit.script, torch.fx.symbolic_trace])
-def test_a_switched_model_can_be_converted(kind: type, convert) -> None:
-    model, inputs = nn.Sequential(kind(3)), torch.randn(8, 3) + 1
+def test_renormalised_model_can_be_scripted_and_traced(layer_class: type, convert) -> None:
+    model, inputs = nn.Sequential(layer_class(3)), torch.randn(8, 3) + 1
     (renormalisation := Renormalisation(model)).set_strength(1.0)
     convert(model)(inputs)
     renormalisation.set_strength(1.0)
@@ -114,7 +114,7 @@ def test_a_switched_model_can_be_converted(kind: type, convert) -> None:
     assert torch.allclose(model.train()(inputs), expected, atol=1e-4)
 
 
-def test_settings_that_change_later_count() -> None:
+def test_later_changes_to_layer_settings_are_respected() -> None:
     layer, inputs = nn.BatchNorm1d(3), torch.randn(2, 8, 3) + 1
     Renormalisation(layer).set_strength(1.0)
     torch.optim.swa_utils.update_bn(inputs, layer)
@@ -123,46 +123,49 @@ def test_settings_that_change_later_count() -> None:
     assert torch.allclose(layer.running_mean, inputs.mean((0, 1)))
 
 
-def test_layers_that_are_left_alone_are_counted(capsys: pytest.CaptureFixture[str]) -> None:
+def test_notice_counts_unsupported_layers(capsys: pytest.CaptureFixture[str]) -> None:
     layers = nn.BatchNorm1d(2), nn.SyncBatchNorm(2), nn.BatchNorm1d(2, momentum=None), nn.BatchNorm1d(2).eval()
     Renormalisation(nn.Sequential(*layers)).set_strength(1.0)
     assert "2 of the 3 layers cannot" in capsys.readouterr().err
 
 
-def test_the_kernels_gradients_are_those_of_pytorch() -> None:
+def test_kernel_gradients_match_pytorch() -> None:
     layers = ["dense 4", "batchnorm", "relu", "dense classes"]
     experiment = from_table({"name": "t", "data": {"recipe": "mnist"}, "model": {"layers": layers}})
-    model, draw = model_of(experiment), np.random.default_rng(1)
+    model, rng = model_of(experiment), np.random.default_rng(1)
     x = model.init(1)
-    ours = list(named_parameters(x, model.layout).values())
-    for each in (*ours[2:4], *ours[6:]):  # of the normalisation: scales, biases, means and variances
-        each[:] = draw.uniform(0.5, 2.0, 4)
-    images, labels = draw.integers(0, 128, (20, 28, 28, 1), np.uint8), draw.integers(0, 10, 20, np.uint16)
+    kernel_tensors = list(named_parameters(x, model.layout).values())
+    for tensor in (
+        *kernel_tensors[2:4],
+        *kernel_tensors[6:],
+    ):  # of the normalisation: scales, biases, means and variances
+        tensor[:] = rng.uniform(0.5, 2.0, 4)
+    images, labels = rng.integers(0, 128, (20, 28, 28, 1), np.uint8), rng.integers(0, 10, 20, np.uint16)
     gradient = np.zeros_like(x)
     loss = model.loss_and_grad_renormalised(x, images, labels, gradient)
     assert loss != pytest.approx(model.loss_and_grad(x, images, labels, np.zeros_like(x)), rel=1e-3)
-    twin = nn.Sequential(nn.Linear(784, 4), nn.BatchNorm1d(4), nn.ReLU(), nn.Linear(4, 10))
-    theirs = [*twin.parameters(), twin[1].running_mean, twin[1].running_var]
-    for each, values in zip(theirs, ours, strict=True):
-        each.data.copy_(torch.tensor(values).view_as(each))
-    Renormalisation(twin).set_strength(1.0)
+    torch_model = nn.Sequential(nn.Linear(784, 4), nn.BatchNorm1d(4), nn.ReLU(), nn.Linear(4, 10))
+    torch_tensors = [*torch_model.parameters(), torch_model[1].running_mean, torch_model[1].running_var]
+    for tensor, values in zip(torch_tensors, kernel_tensors, strict=True):
+        tensor.data.copy_(torch.tensor(values).view_as(tensor))
+    Renormalisation(torch_model).set_strength(1.0)
     inputs = torch.tensor(images.reshape(20, -1) * model._scale + model._shift)
-    expected = nn.functional.cross_entropy(twin(inputs), torch.tensor(labels.astype(np.int64)))
+    expected = nn.functional.cross_entropy(torch_model(inputs), torch.tensor(labels.astype(np.int64)))
     expected.backward()
     assert loss == pytest.approx(expected.item(), rel=1e-4)
-    for each, found in zip(theirs, named_parameters(gradient, model.layout).values(), strict=True):
-        if each.grad is not None:
-            assert found.ravel() == pytest.approx(each.grad.numpy().ravel(), abs=1e-4)
+    for tensor, kernel_gradient in zip(torch_tensors, named_parameters(gradient, model.layout).values(), strict=True):
+        if tensor.grad is not None:
+            assert kernel_gradient.ravel() == pytest.approx(tensor.grad.numpy().ravel(), abs=1e-4)
 
 
-def test_members_with_non_iid_data_switch_it_on_until_they_leave(tmp_path: Path) -> None:
+def test_non_iid_data_enable_renormalisation_until_exit(tmp_path: Path) -> None:
     torch.manual_seed(1)
     models = [nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2)) for _ in range(2)]
 
-    def member(number: int, ticket: str = "", **more: object):
+    def member(number: int, ticket: str = "", **options: object):
         optimizer = torch.optim.AdamW(models[number].parameters(), lr=1e-4)
         folder = tmp_path / f"{number}"
-        return swarms.join(models[number], optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **more)
+        return swarms.join(models[number], optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
 
     with member(0, steps=10**9) as first, member(1, first.ticket, renormalise=False) as second:
         inputs, deadline = torch.randn(32, 8), time.perf_counter() + 60.0
@@ -206,10 +209,10 @@ def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp
     optimizer, inputs = torch.optim.AdamW(model.parameters(), lr=1e-4), torch.randn(32, 8)
     with swarms.join(model, optimizer, steps=10**9, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), rank) for rank in "01"]
-        deadline, has_met = time.perf_counter() + 120.0, False
-        while not has_met or swarm.members > 1:
+        deadline, has_seen_peer = time.perf_counter() + 120.0, False
+        while not has_seen_peer or swarm.members > 1:
             assert time.perf_counter() < deadline
-            has_met |= swarm.members > 1
+            has_seen_peer |= swarm.members > 1
             nn.functional.cross_entropy(model(inputs), (inputs[:, 0] < 0).long()).backward()
             optimizer.step()
             optimizer.zero_grad()

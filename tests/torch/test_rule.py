@@ -32,10 +32,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 nn = torch.nn
 
 STEPS, BATCH = 80, 32
-FIRST, SECOND = 18, 32  # units: the trained parameters fill whole blocks, so both trainers have the same vector
+HIDDEN_1, HIDDEN_2 = 18, 32  # units: the trained parameters fill whole blocks, so both trainers have the same vector
 
 
-class InTurn(Rule):
+class RoundRobinRule(Rule):
     """Rounding errors would decide between blocks with equal drift, as all have after Adam's first step."""
 
     def offer(self, state: Any, drift: np.ndarray) -> np.ndarray:
@@ -45,32 +45,34 @@ class InTurn(Rule):
 class Unrounded(Group):
     """Projections in float32: any grid would turn rounding errors into whole steps."""
 
-    def __init__(self, *given: Any) -> None:
-        super().__init__(*given)
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
         self.direction_bytes, self.rounded_bytes = 4 * self.directions, 4 * self.projections
         self.encode_directions = self.encode_rounded = np.ndarray.tobytes
         self.decode_directions = self.decode_rounded = lambda data: np.frombuffer(data, np.float32).copy()
 
 
-POLICY = PolicyConfig(rule=InTurn(codec=Float32(), distance_full=0.02))
+POLICY = PolicyConfig(rule=RoundRobinRule(codec=Float32(), distance_full=0.02))
 
 
-class Twins:
+class TrainerPair:
     """One member twice: as the built-in trainer, and as a PyTorch loop that gets the same batches."""
 
     def __init__(self, number: int, optimizer: str, rate: float, data: Dataset) -> None:
-        layers = [f"dense {FIRST}", "relu", "batchnorm", f"dense {SECOND}", "relu", "dense classes"]
+        layers = [f"dense {HIDDEN_1}", "relu", "batchnorm", f"dense {HIDDEN_2}", "relu", "dense classes"]
         train = {"optimizer": optimizer, "learning_rate": rate, "batch": BATCH, "weight_decay": 0.0, "warmup": 0.0}
         spec = from_table({"name": "t", "data": {"recipe": "mnist"}, "model": {"layers": layers}, "train": train})
         shard = np.flatnonzero(data.train_labels % 2 == number)
         self.built_in = Trainer(spec.train, 1, model_of(spec), data, shard, order_seed=number, policy=POLICY)
         self.model = nn.Sequential(
-            nn.Linear(784, FIRST), nn.ReLU(), nn.BatchNorm1d(FIRST),
-            nn.Linear(FIRST, SECOND), nn.ReLU(), nn.Linear(SECOND, 10),
+            nn.Linear(784, HIDDEN_1), nn.ReLU(), nn.BatchNorm1d(HIDDEN_1),
+            nn.Linear(HIDDEN_1, HIDDEN_2), nn.ReLU(), nn.Linear(HIDDEN_2, 10),
         )  # fmt: skip
         nn.utils.vector_to_parameters(torch.tensor(self.built_in.x), self.model.parameters())
-        kind = torch.optim.AdamW if optimizer == "adamw" else partial(torch.optim.SGD, momentum=spec.train.momentum)
-        self.optimizer, self._time = kind(self.model.parameters(), lr=rate, weight_decay=0.0), 0.0
+        optimizer_class = (
+            torch.optim.AdamW if optimizer == "adamw" else partial(torch.optim.SGD, momentum=spec.train.momentum)
+        )
+        self.optimizer, self._time = optimizer_class(self.model.parameters(), lr=rate, weight_decay=0.0), 0.0
         self.loop = LoopTrainer(user_model(self.model, self.optimizer), number, 0, POLICY, lambda: self._time)
         hook_steps(self.model, self.optimizer, self.loop.step_controls, self.loop.sync.on_step)
         for trainer in self.built_in, self.loop:
@@ -94,30 +96,30 @@ class Twins:
 @pytest.mark.parametrize(("optimizer", "rate"), [("sgd", 0.002), ("adamw", 0.0002)])
 def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two members have different classes. The loop is synced after each exchange, so that it has no delay either."""
-    monkeypatch.setattr("gossip.loop.model_sync.SQUARES_EVERY", 1)
+    monkeypatch.setattr("gossip.loop.model_sync.SECOND_MOMENTS_EVERY", 1)
     monkeypatch.setattr("gossip.rule.low_rank.Group", Unrounded)
     monkeypatch.setattr("gossip.rule.outer_momentum.LEVEL_MAX", 2**30)  # anchors are as good as unrounded too
     images = np.random.default_rng(1).integers(0, 128, (200, 28, 28, 1), np.uint8)
     labels = np.arange(200, dtype=np.uint16) % 10
-    members = [Twins(number, optimizer, rate, Dataset(images, labels, images, labels)) for number in range(2)]
-    start, policy, rates, corrected = members[0].built_in.x.copy(), members[0].loop.policy, [], 0
+    members = [TrainerPair(number, optimizer, rate, Dataset(images, labels, images, labels)) for number in range(2)]
+    start, policy, rates, corrected_steps = members[0].built_in.x.copy(), members[0].loop.policy, [], 0
     momenta = []
     for step in range(STEPS):
         for member in members:
             member.step()
-        for pair in [each.built_in for each in members], [each.loop for each in members]:
+        for pair in [member.built_in for member in members], [member.loop for member in members]:
             exchange(pair[step % 2], pair[1 - step % 2], 0.25, moments=optimizer == "adamw" and step % 3 == 2)
         for member in members:
             member.loop.sync.sync_now()
         momenta.append(policy.outer_momentum)
         rates.append(policy.rate_factor())
-        corrected += policy.controls.renormalisation > 0 and policy.controls.rank > 1
+        corrected_steps += policy.controls.renormalisation > 0 and policy.controls.rank > 1
     for member in members:
-        found = nn.utils.parameters_to_vector(member.model.parameters()).detach().numpy()
-        expected = member.built_in.x[: found.size]
+        actual = nn.utils.parameters_to_vector(member.model.parameters()).detach().numpy()
+        expected = member.built_in.x[: actual.size]
         # The kernels round the strength of renormalisation to hundredths.
-        assert np.linalg.norm(found - expected) < 5e-3 * np.linalg.norm(expected - start[: found.size])
-    assert corrected > STEPS / 3 and max(momenta) > 0.1
+        assert np.linalg.norm(actual - expected) < 5e-3 * np.linalg.norm(expected - start[: actual.size])
+    assert corrected_steps > STEPS / 3 and max(momenta) > 0.1
     assert min(rates) < 1.0 and (max(rates) > 1.0) == (optimizer == "adamw")
 
 
@@ -127,14 +129,14 @@ def test_members_need_a_rule_of_the_same_name(tmp_path: Path) -> None:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         return join(model, optimizer, ticket, steps=1000, listen="tcp://127.0.0.1:0", folder=folder, rule=rule)
 
-    numbers, mine = count(), Rule(name="mine")
-    for wrong in "mine", Rule:
+    numbers, custom_rule = count(), Rule(name="mine")
+    for invalid in "mine", Rule:
         with pytest.raises(SpecError, match=r"expected a gossip\.rule\.Rule"):
-            member(wrong)
-    with member(mine) as first:
+            member(invalid)
+    with member(custom_rule) as first:
         with pytest.raises(GossipError, match=r"'gossip'.*swarm has rule 'mine'"):
             member(None, first.ticket)
-        with member(mine, first.ticket) as second:
+        with member(custom_rule, first.ticket) as second:
             assert second.members == 2
 
 

@@ -19,13 +19,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 RATE = 1e-4
 
 
-def member(folder: Path, ticket: str = "", **more: Any) -> Any:
+def member(folder: Path, ticket: str = "", **options: Any) -> Any:
     model = torch.nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
-    return swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **more)
+    return swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
 
 
-def rates_in_steps(optimizer: Any) -> list[float]:
+def record_rates(optimizer: Any) -> list[float]:
     """Grows by the rate that each later step is made with."""
     rates: list[float] = []
     optimizer.register_step_pre_hook(lambda *_: rates.append(float(optimizer.param_groups[0]["lr"])))
@@ -33,14 +33,12 @@ def rates_in_steps(optimizer: Any) -> list[float]:
 
 
 @pytest.mark.parametrize("scaling", ["members", "none"])
-def test_the_factor_grows_with_a_second_member_and_is_applied_as_the_first_one_said(
-    tmp_path: Path, scaling: str
-) -> None:
+def test_rate_scale_grows_with_second_member_and_follows_founder_setting(tmp_path: Path, scaling: str) -> None:
     with (
         member(tmp_path / "a", steps=10**9, scaling=scaling) as first,
         member(tmp_path / "b", first.ticket) as second,
     ):
-        rates, deadline = rates_in_steps(second.optimizer), time.perf_counter() + 60.0
+        rates, deadline = record_rates(second.optimizer), time.perf_counter() + 60.0
         is_high = False
         while not is_high:
             assert time.perf_counter() < deadline, second.rate_scale
@@ -55,7 +53,7 @@ def test_the_factor_grows_with_a_second_member_and_is_applied_as_the_first_one_s
     assert (max(rates) > 1.2 * RATE) == (scaling == "members")
 
 
-def test_a_joiner_is_told_that_it_cannot_turn_scaling_on(tmp_path: Path) -> None:
+def test_joiner_is_warned_that_it_cannot_enable_scaling(tmp_path: Path) -> None:
     with (
         member(tmp_path / "a", steps=10**9) as first,
         pytest.warns(UserWarning, match="has no effect"),
@@ -65,7 +63,7 @@ def test_a_joiner_is_told_that_it_cannot_turn_scaling_on(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("rate", [0.5, "tensor"])
-def test_a_step_is_longer_and_a_scheduler_sees_the_users_own_rate(rate: Any) -> None:
+def test_scaled_rate_applies_to_step_but_is_hidden_from_scheduler(rate: Any) -> None:
     weight = torch.nn.Parameter(torch.zeros(1))
     weight.grad = torch.ones(1)
     optimizer = torch.optim.SGD([weight], lr=torch.tensor(0.5) if rate == "tensor" else rate)
@@ -80,7 +78,7 @@ def test_a_step_is_longer_and_a_scheduler_sees_the_users_own_rate(rate: Any) -> 
     assert weight.item() == -3 * (0.5 + 0.25) - 0.125
 
 
-def test_a_step_that_fails_leaves_no_factor_behind() -> None:
+def test_rate_is_restored_after_failed_step() -> None:
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.5)
     ScaledRate(optimizer, lambda: 3.0)
     with pytest.raises(ZeroDivisionError):
@@ -89,7 +87,7 @@ def test_a_step_that_fails_leaves_no_factor_behind() -> None:
     assert optimizer.param_groups[0]["lr"] == 0.5
 
 
-def test_what_cannot_be_scaled_is_refused_before_a_swarm_begins(tmp_path: Path) -> None:
+def test_invalid_scaling_is_refused_before_swarm_starts(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match=r"""scaling=True: expected "members" or "none\""""):
         member(tmp_path / "a", steps=10, scaling=True)
     model = torch.nn.Linear(4, 4)

@@ -13,7 +13,7 @@ from gossip.torch.sharding import shard_loader  # noqa: E402
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
 
 
-def batches_of(order: list[int], member: int, members: int) -> list[list[int]]:
+def sharded_batches(order: list[int], member: int, members: int) -> list[list[int]]:
     keys = [bytes([number]) * 32 for number in range(members)]
     loader = torch.utils.data.DataLoader(range(max(order) + 1), 4, sampler=order)
     shard_loader(loader, lambda data: SwarmSampler(data, lambda: keys[member], lambda: keys))
@@ -25,15 +25,15 @@ def test_repeated_batches_stay_together(prompts: int) -> None:
     """Each prompt comes twice, and each group of prompts three times. With two ranks, a group fills two batches."""
     groups = [[first + n // 2 for n in range(2 * prompts)] * 3 for first in range(0, 120, prompts)]
     order = np.ravel(groups).tolist()
-    one, other = (np.reshape(batches_of(order, member, 2), np.shape(groups)) for member in range(2))
-    assert all(group in groups for group in one.tolist() + other.tolist())
-    assert sorted([*np.unique(one), *np.unique(other)]) == list(range(120))
+    first_shard, second_shard = (np.reshape(sharded_batches(order, member, 2), np.shape(groups)) for member in range(2))
+    assert all(group in groups for group in first_shard.tolist() + second_shard.tolist())
+    assert sorted([*np.unique(first_shard), *np.unique(second_shard)]) == list(range(120))
 
 
-def test_short_last_batch_shifts_no_other() -> None:
-    batches = batches_of(list(range(102)), 0, 2)
+def test_incomplete_batch_stays_last() -> None:
+    batches = sharded_batches(list(range(102)), 0, 2)
     assert len(batches) == 26 and batches[-1] == [100, 101] and all(batch[0] % 4 == 0 for batch in batches)
 
 
-def test_order_is_unchanged_alone() -> None:
-    assert batches_of([5, 5, 1, 3, 3, 0], 0, 1) == [[5, 5, 1, 3], [3, 0]]
+def test_single_member_keeps_sampler_order() -> None:
+    assert sharded_batches([5, 5, 1, 3, 3, 0], 0, 1) == [[5, 5, 1, 3], [3, 0]]

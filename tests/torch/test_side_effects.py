@@ -58,9 +58,9 @@ class Plain:
         self.backward(x)
         self.optimizer.step()
 
-    def run(self, folder: Path, place: dict[str, Any]) -> None:
+    def run(self, folder: Path, join_options: dict[str, Any]) -> None:
         """place: arguments of `join`; empty for no swarm."""
-        with join(self.model, self.optimizer, steps=STEPS, **place) if place else nullcontext() as swarm:
+        with join(self.model, self.optimizer, steps=STEPS, **join_options) if join_options else nullcontext() as swarm:
             for epoch in range(EPOCHS):
                 with swarm.mean() if swarm else nullcontext():
                     assert not swarm or swarm.saved().steps == epoch * STEPS // EPOCHS
@@ -70,9 +70,11 @@ class Plain:
 
     def state(self) -> dict[str, Any]:
         return {
-            "values": {name: each.tolist() for name, each in self.model.state_dict().items()},
-            "gradients": [each.grad is not None and each.grad.tolist() for each in self.model.parameters()],
-            "modes": [(type(each), each.training) for each in self.model.modules()],
+            "values": {name: tensor.tolist() for name, tensor in self.model.state_dict().items()},
+            "gradients": [
+                parameter.grad is not None and parameter.grad.tolist() for parameter in self.model.parameters()
+            ],
+            "modes": [(type(module), module.training) for module in self.model.modules()],
             "schedule": (self.rates, self.schedule.state_dict()),
             "random": (torch.get_rng_state().tolist(), np.random.get_state()[2], random.getstate()),
         }
@@ -85,7 +87,7 @@ class Dampening(Plain):
 
 class TensorRate(Plain):
     def prepare(self) -> Any:
-        return optim.AdamW([{"params": each} for each in self.model.parameters()], torch.tensor(0.01))
+        return optim.AdamW([{"params": parameter} for parameter in self.model.parameters()], torch.tensor(0.01))
 
 
 class FrozenNorm(Plain):
@@ -172,7 +174,7 @@ class Lightning(Plain):
     def settings(self, callbacks: Any) -> dict[str, Any]:
         return {"max_epochs": EPOCHS}
 
-    def run(self, folder: Path, place: dict[str, Any]) -> None:
+    def run(self, folder: Path, join_options: dict[str, Any]) -> None:
         lightning, loop = pytest.importorskip("lightning"), self
 
         class Module(lightning.LightningModule):
@@ -184,7 +186,7 @@ class Lightning(Plain):
 
         module, settings = Module(), self.settings(lightning.pytorch.callbacks)
         module.model = self.model
-        settings.setdefault("callbacks", []).extend([lightning_callback(**place)] if place else [])
+        settings.setdefault("callbacks", []).extend([lightning_callback(**join_options)] if join_options else [])
         lightning.Trainer(
             accelerator="cpu", logger=lightning.pytorch.loggers.CSVLogger(folder), log_every_n_steps=0,
             enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False, **settings,
@@ -207,35 +209,37 @@ class LightningWithWeightAveraging(Lightning):
 
 
 class HuggingFace(Plain):
-    def run(self, folder: Path, place: dict[str, Any]) -> None:
-        transformers, callback = pytest.importorskip("transformers"), trainer_callback(**place)
+    def run(self, folder: Path, join_options: dict[str, Any]) -> None:
+        transformers, callback = pytest.importorskip("transformers"), trainer_callback(**join_options)
         arguments = transformers.TrainingArguments(
             str(folder), num_train_epochs=EPOCHS, report_to=[], save_strategy="no", use_cpu=True, disable_tqdm=True
         )
         trainer = transformers.Trainer(
-            self.model, arguments, train_dataset=[{"input": x} for x in X], callbacks=[callback] if place else [],
+            self.model, arguments, train_dataset=[{"input": x} for x in X], callbacks=[callback] if join_options else [],
             optimizers=(self.optimizer, self.schedule),
         )  # fmt: skip
         trainer.compute_loss = lambda model, batch, **_: self.loss(batch["input"])
         trainer.train()
 
 
-def with_subclasses(kind: type) -> list[type]:
-    return [kind, *(each for child in kind.__subclasses__() for each in with_subclasses(child))]
+def with_subclasses(loop_class: type) -> list[type]:
+    return [loop_class, *(subclass for child in loop_class.__subclasses__() for subclass in with_subclasses(child))]
 
 
-@pytest.mark.parametrize("kind", with_subclasses(Plain))
-def test_a_swarm_of_one_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str], kind: Any) -> None:
+@pytest.mark.parametrize("loop_class", with_subclasses(Plain))
+def test_single_member_swarm_matches_plain_training(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], loop_class: Any
+) -> None:
     """Bit for bit, and without a new warning."""
-    states, warned = [], []
-    for place in {}, {"listen": LISTEN, "folder": tmp_path / "run"}:
-        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as said:
-            (loop := kind()).run(tmp_path, place)
+    states, messages = [], []
+    for join_options in {}, {"listen": LISTEN, "folder": tmp_path / "run"}:
+        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
+            (loop := loop_class()).run(tmp_path, join_options)
         states.append(loop.state())
-        warned.append({str(each.message) for each in said if issubclass(each.category, UserWarning)})
-    assert [name for name, each in states[0].items() if each != states[1][name]] == []
-    expected = int(kind is Private)  # it says what it sends, and that its noise has a known seed
-    assert len(warned[1] - warned[0]) == capsys.readouterr().err.count("gossip:") == expected
+        messages.append({str(warning.message) for warning in caught if issubclass(warning.category, UserWarning)})
+    assert [name for name, value in states[0].items() if value != states[1][name]] == []
+    expected = int(loop_class is Private)  # it says what it sends, and that its noise has a known seed
+    assert len(messages[1] - messages[0]) == capsys.readouterr().err.count("gossip:") == expected
 
 
 class Detector(Plain):
@@ -243,9 +247,9 @@ class Detector(Plain):
         return self.model(x) if self.model.training else "boxes"
 
 
-@pytest.mark.parametrize("kind", [FrozenNorm, PhysicsInformed, Detector])
-def test_a_newcomers_loss_leaves_no_trace(tmp_path: Path, kind: Any) -> None:
-    first, loop = kind(), kind()
+@pytest.mark.parametrize("loop_class", [FrozenNorm, PhysicsInformed, Detector])
+def test_loss_callback_has_no_side_effects(tmp_path: Path, loop_class: Any) -> None:
+    first, loop = loop_class(), loop_class()
     loop.backward(X)
     before = loop.state()
     with (
@@ -261,8 +265,8 @@ def test_a_newcomers_loss_leaves_no_trace(tmp_path: Path, kind: Any) -> None:
 @pytest.mark.parametrize("has_loss", [False, True])
 def test_downloads_do_not_round_frozen_statistics(tmp_path: Path, has_loss: bool) -> None:
     first, other, variances = FrozenNorm(), FrozenNorm(), torch.logspace(-3, 2, 8)
-    for each in first, other:
-        each.model[1].running_var.copy_(variances)
+    for loop in first, other:
+        loop.model[1].running_var.copy_(variances)
     loss = (lambda: other.loss(X)) if has_loss else None
     with (
         join(first.model, first.optimizer, steps=100, listen=LISTEN, folder=tmp_path / "a") as swarm,
@@ -272,26 +276,26 @@ def test_downloads_do_not_round_frozen_statistics(tmp_path: Path, has_loss: bool
         assert torch.allclose(other.model[1].running_var, variances, rtol=0.01)
 
 
-def test_what_cannot_join_is_named(tmp_path: Path) -> None:
-    first, loop, place = Plain(), Plain(), {"steps": 100, "listen": LISTEN, "folder": tmp_path / "b"}
+def test_join_reports_invalid_optimizer_lazy_model_and_failing_loss(tmp_path: Path) -> None:
+    first, loop, join_options = Plain(), Plain(), {"steps": 100, "listen": LISTEN, "folder": tmp_path / "b"}
     with pytest.raises(SpecError, match="steps of a Sequential cannot be counted"):
-        join(loop.model, loop.model, **place)
+        join(loop.model, loop.model, **join_options)
     with pytest.raises(SpecError, match="lazy layers"):
-        join(lazy := nn.LazyLinear(2), optim.SGD(lazy.parameters()), **place)
+        join(lazy := nn.LazyLinear(2), optim.SGD(lazy.parameters()), **join_options)
     with (
         join(first.model, first.optimizer, steps=100, listen=LISTEN, folder=tmp_path / "a") as swarm,
         pytest.raises(SpecError, match="loss= has raised TypeError"),
     ):
-        join(loop.model, loop.optimizer, swarm.ticket, loss=loop.loss, **place)
+        join(loop.model, loop.optimizer, swarm.ticket, loss=loop.loss, **join_options)
 
 
 def test_a_rate_that_groups_share_is_scaled_once() -> None:
     weights, rate = [nn.Parameter(torch.zeros(())) for _ in range(3)], torch.tensor(0.5)
-    optimizer = optim.SGD([{"params": each} for each in weights], rate)
+    optimizer = optim.SGD([{"params": weight} for weight in weights], rate)
     ScaledRate(optimizer, lambda: 4.0)
     sum(weights).backward()
     optimizer.step()
-    assert [each.item() for each in weights] == [-2.0] * 3
+    assert [weight.item() for weight in weights] == [-2.0] * 3
     assert rate == 0.5 and all(group["lr"] is rate for group in optimizer.param_groups)
 
 

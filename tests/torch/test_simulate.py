@@ -15,13 +15,13 @@ from gossip.torch import simulate  # noqa: E402
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.filterwarnings("error:the final")]
 
 
-class Members:
+class MemberFactory:
     """Each member's data pull the outputs to its own number, and the held-out ones to 1."""
 
-    def __init__(self, figures: Any = lambda loss: loss) -> None:
+    def __init__(self, metrics: Any = lambda loss: loss) -> None:
         self.models: list[Any] = []
         self.progress: list[float] = []
-        self._figures = figures
+        self._metrics = metrics
 
     def __call__(self, number: int) -> Any:
         model, inputs = torch.nn.Linear(64, 64), torch.ones(1, 64)
@@ -34,11 +34,11 @@ class Members:
             (model(inputs + 0.1 * torch.randn(4, 64)) - number).square().mean().backward()
             optimizer.step()
 
-        return model, optimizer, step, lambda: self._figures((model(inputs) - 1).square().mean())
+        return model, optimizer, step, lambda: self._metrics((model(inputs) - 1).square().mean())
 
 
-def run_of(members: Any, folder: Path, /, **more: Any) -> Any:
-    return simulate(members, **{"members": 3, "steps": 300, "step_s": 0.1, "folder": folder} | more)
+def run_simulation(members: Any, folder: Path, /, **options: Any) -> Any:
+    return simulate(members, **{"members": 3, "steps": 300, "step_s": 0.1, "folder": folder} | options)
 
 
 @pytest.fixture(params=["small", "medium", "streamed"])
@@ -49,11 +49,11 @@ def size_class(request: Any, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def test_members_learn_together_and_end_with_one_model(size_class: str, tmp_path: Path) -> None:
-    members = Members()
-    run = run_of(members, tmp_path / "run", link="10 mbit/s", delay_s=0.02)
+    members = MemberFactory()
+    run = run_simulation(members, tmp_path / "run", link="10 mbit/s", delay_s=0.02)
     first, *others = (model.weight for model in members.models)
     assert run.loss < 0.05 and run.accuracy is None and len(others) == 2
-    assert all(first.allclose(each, atol=1e-3) if size_class == "small" else first.equal(each) for each in others)
+    assert all(first.allclose(weight, atol=1e-3) if size_class == "small" else first.equal(weight) for weight in others)
     assert members.progress[0] == 0.0 and members.progress[-1] > 0.9
     assert not list(run.folder.rglob("*.weights"))
 
@@ -66,71 +66,80 @@ def test_members_learn_together_and_end_with_one_model(size_class: str, tmp_path
 
 def test_a_seed_replays_the_run_and_leaves_the_generator_alone(tmp_path: Path) -> None:
     state = torch.get_rng_state()
-    digests = [run_of(Members(), tmp_path / f"{n}", seed=seed).result["digest"] for n, seed in enumerate([1, 1, 2])]
+    digests = [
+        run_simulation(MemberFactory(), tmp_path / f"{n}", seed=seed).result["digest"]
+        for n, seed in enumerate([1, 1, 2])
+    ]
     assert digests[0] == digests[1] != digests[2] and torch.get_rng_state().equal(state)
 
 
 def test_a_slow_link_limits_the_bytes(tmp_path: Path) -> None:
-    fast, slow = (run_of(Members(), tmp_path / link[0], link=link) for link in ("1 gbit/s", "64 kbit/s"))
+    fast, slow = (run_simulation(MemberFactory(), tmp_path / link[0], link=link) for link in ("1 gbit/s", "64 kbit/s"))
     fast_rate, slow_rate = (max(n["bytes_sent"] for n in run.nodes) / run.result["seconds"] for run in (fast, slow))
     assert slow_rate <= 8_000 < fast_rate
 
 
 def test_one_member_reports_its_accuracy(tmp_path: Path) -> None:
-    run = run_of(Members(lambda loss: {"accuracy": 1 / (1 + loss)}), tmp_path / "run", members=1, steps=100)
+    run = run_simulation(
+        MemberFactory(lambda loss: {"accuracy": 1 / (1 + loss)}), tmp_path / "run", members=1, steps=100
+    )
     assert run.accuracy == pytest.approx(0.5, abs=0.02) and run.loss is None
     assert run.result["seconds"] == pytest.approx(10, abs=0.5) and run.moments()[-1]["loss_mean"] is None
 
 
 @pytest.mark.parametrize("has_accuracy", [False, True])
 def test_output_shows_the_loss_and_counts_steps(has_accuracy: bool, tmp_path: Path) -> None:
-    members, shown = Members(lambda loss: {"loss": loss} | ({"accuracy": 0.5} if has_accuracy else {})), []
-    run = run_of(members, tmp_path / "run", steps=60, on_progress=shown.append)
-    last, worst = shown[-1], max(point["loss"] for point in run.curves()[-3:])
+    members, reports = MemberFactory(lambda loss: {"loss": loss} | ({"accuracy": 0.5} if has_accuracy else {})), []
+    run = run_simulation(members, tmp_path / "run", steps=60, on_progress=reports.append)
+    last, worst = reports[-1], max(point["loss"] for point in run.curves()[-3:])
     assert last.loss == pytest.approx(worst) and f"worst loss {worst:.4g}" in str(last)
     assert ("accuracy 50.0%" in str(last)) == ("accuracy" in str(last)) == has_accuracy
     picture = Path(run.result["picture"]).read_text(encoding="utf-8")
     assert "steps/s" in str(last) and "steps made by the whole swarm" in picture
-    assert "samples" not in "".join([*map(str, shown), picture]) and run.result["samples"] >= 60
+    assert "samples" not in "".join([*map(str, reports), picture]) and run.result["samples"] >= 60
     assert "all 60 steps have been made" in (run.folder / "events.jsonl").read_text(encoding="utf-8")
 
 
 def test_deviations_count_steps(tmp_path: Path) -> None:
-    deviations = run_of(Members(), tmp_path / "run", steps=6, step_s=0.001, together=True).result["deviations"]
-    assert deviations and all("more steps" in each and "samples" not in each for each in deviations)
+    deviations = run_simulation(MemberFactory(), tmp_path / "run", steps=6, step_s=0.001, together=True).result[
+        "deviations"
+    ]
+    assert deviations and all("more steps" in message and "samples" not in message for message in deviations)
 
 
 def test_members_that_never_join_are_reported(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="2 of 3 members made no step"):
-        run_of(Members(), tmp_path / "run", steps=40, delay_s=40)
+        run_simulation(MemberFactory(), tmp_path / "run", steps=40, delay_s=40)
 
 
 def test_members_that_share_a_model_are_refused(tmp_path: Path) -> None:
-    only = Members()(0)
+    shared_member = MemberFactory()(0)
     with pytest.raises(SpecError, match="members 0 and 1 the same parameters"):
-        run_of(lambda number: only, tmp_path / "run")
+        run_simulation(lambda number: shared_member, tmp_path / "run")
 
 
-def changed(place: int, value: Any) -> Any:
-    return lambda number: tuple(value if n == place else each for n, each in enumerate(Members()(number)))
+def factory_with_item(position: int, value: Any) -> Any:
+    return lambda number: tuple(value if n == position else item for n, item in enumerate(MemberFactory()(number)))
 
 
 @pytest.mark.parametrize(
-    ("members", "more", "message"),
+    ("members", "options", "message"),
     [
         (lambda number: torch.nn.Linear(1, 1), {}, r"returned Linear: expected \(model, optimizer, step, evaluate\)"),
-        (changed(2, lambda: None), {}, "step must take one argument"),
-        (changed(2, lambda progress: None), {}, r"has not called optimizer\.step"),
-        (changed(3, lambda: {"acc": 1}), {}, "evaluate returned {'acc': 1}: expected a loss"),
-        (changed(3, lambda: {"accuracy": 93}), {}, "from 0 to 1"),
-        (changed(0, torch.nn.Linear(1, 1)), {}, "this optimizer has none of the parameters"),
-        (Members(), {"link": "fast"}, "link='fast': expected a number and a unit"),
-        (Members(), {"members": 0}, "members=0: expected a whole number"),
-        (Members(), {"steps": 1e4}, "steps=10000.0: expected"),
-        (Members(), {"step_s": None}, "step_s=None: expected"),
-        (Members(), {"delay": 1}, "delay: unknown network setting"),
+        (factory_with_item(2, lambda: None), {}, "step must take one argument"),
+        (factory_with_item(2, lambda progress: None), {}, r"has not called optimizer\.step"),
+        (factory_with_item(3, lambda: {"acc": 1}), {}, "evaluate returned {'acc': 1}: expected a loss"),
+        (factory_with_item(3, lambda: {"accuracy": 93}), {}, "from 0 to 1"),
+        (factory_with_item(0, torch.nn.Linear(1, 1)), {}, "this optimizer has none of the parameters"),
+        (MemberFactory(), {"link": "fast"}, "link='fast': expected a number and a unit"),
+        (MemberFactory(), {"members": 0}, "members=0: expected a whole number"),
+        (MemberFactory(), {"steps": 1e4}, "steps=10000.0: expected"),
+        (MemberFactory(), {"step_s": None}, "step_s=None: expected"),
+        (MemberFactory(), {"delay": 1}, "delay: unknown network setting"),
     ],
 )
-def test_a_mistake_is_named(members: Any, more: dict[str, Any], message: str, tmp_path: Path) -> None:
+def test_invalid_arguments_raise_spec_error(
+    members: Any, options: dict[str, Any], message: str, tmp_path: Path
+) -> None:
     with pytest.raises(SpecError, match=message):
-        run_of(members, tmp_path / "run", **more)
+        run_simulation(members, tmp_path / "run", **options)

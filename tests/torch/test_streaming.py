@@ -29,16 +29,16 @@ class Member:
     def __init__(self, folder: Path, seed: int, dtype: Any) -> None:
         torch.manual_seed(seed)
         self.model, self.folder = torch.nn.Linear(1024, 1024, bias=False, dtype=dtype), folder
-        self.optimizer, self.start = torch.optim.Adam(self.model.parameters(), 1e-5), self.x
+        self.optimizer, self.initial_weights = torch.optim.Adam(self.model.parameters(), 1e-5), self.weights
         torch.manual_seed(ord(folder.name))
         self.model.weight.grad = torch.randn_like(self.model.weight)
 
     @property
-    def x(self) -> Any:
+    def weights(self) -> Any:
         return self.model.weight.detach().float().clone()
 
-    def join(self, ticket: str = "", **more: Any) -> Member:
-        self.swarm = join(self.model, self.optimizer, ticket, listen="tcp://127.0.0.1:0", folder=self.folder, **more)
+    def join(self, ticket: str = "", **options: Any) -> Member:
+        self.swarm = join(self.model, self.optimizer, ticket, listen="tcp://127.0.0.1:0", folder=self.folder, **options)
         return self
 
     def step(self, steps: int) -> Member:
@@ -52,10 +52,10 @@ class Member:
             while not self.swarm.is_over:
                 self.step(1)
             self.swarm._sync.sync_now()  # else the model lacks its half of the last exchanges
-            self.last = self.x
+            self.weights_before_mean = self.weights
 
     @property
-    def copies(self) -> list[str]:
+    def snapshot_files(self) -> list[str]:
         """Files with its weights, apart from the starting ones."""
         return [path.name for path in self.folder.glob("*.weights") if not path.name.startswith("start-")]
 
@@ -72,19 +72,19 @@ class Member:
         return self.swarm._node._call(lambda engine: engine._ledger.total_bytes("received")) / MODEL_BYTES
 
 
-New = Callable[..., Member]
+MakeMember = Callable[..., Member]
 
 
 @pytest.fixture(params=["streamed", "copied"])
-def new(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[New]:
+def make_member(request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeMember]:
     def make(name: str, seed: int = 0, dtype: Any = torch.float32) -> Member:
-        made.append(Member(tmp_path / name, seed, dtype))
-        return made[-1]
+        members.append(Member(tmp_path / name, seed, dtype))
+        return members[-1]
 
     monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if request.param == "streamed" else 2**24)
-    made: list[Member] = []
+    members: list[Member] = []
     yield make
-    for member in made:
+    for member in members:
         if hasattr(member, "swarm"):
             member.swarm._node.stop("the test is over")
 
@@ -95,151 +95,160 @@ def as_on_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.torch.tensors.Tensors.peek", lambda self, first, end: None)
 
 
-only_streamed = pytest.mark.parametrize("new", ["streamed"], indirect=True)
+only_streamed = pytest.mark.parametrize("make_member", ["streamed"], indirect=True)
 
 
-def until(is_so: Callable[[], bool]) -> None:
+def wait_until(condition: Callable[[], bool]) -> None:
     deadline = time.perf_counter() + 120
-    while not is_so():
+    while not condition():
         assert time.perf_counter() < deadline
         time.sleep(0.02)
 
 
 def finish(*members: Member) -> None:
-    until(lambda: all(each.swarm.members == len(members) for each in members))
+    wait_until(lambda: all(member.swarm.members == len(members) for member in members))
     with ThreadPoolExecutor(len(members)) as pool:
         list(pool.map(Member.finish, members))
 
 
 @pytest.mark.parametrize(("seed", "share_max"), [(0, 0.05), (1, 0.4)])
-def test_a_newcomer_gets_what_was_learnt_and_pays_little_with_the_same_start(
-    new: New, seed: int, share_max: float
+def test_newcomer_download_is_accurate_and_small_with_same_initial_weights(
+    make_member: MakeMember, seed: int, share_max: float
 ) -> None:
-    donor = new("a").join(steps=10**6).step(8)
+    donor = make_member("a").join(steps=10**6).step(8)
     donor.swarm._node.wait_until_counted(30.0)  # no offer follows
-    newcomer = new("b", seed)
-    newcomer.join(donor.swarm.ticket, loss=lambda: (newcomer.x - donor.x).norm())
-    assert (newcomer.x - donor.x).norm() < 0.25 * (donor.x - donor.start).norm()
+    newcomer = make_member("b", seed)
+    newcomer.join(donor.swarm.ticket, loss=lambda: (newcomer.weights - donor.weights).norm())
+    assert (newcomer.weights - donor.weights).norm() < 0.25 * (donor.weights - donor.initial_weights).norm()
     assert newcomer.received() < share_max + (0 if newcomer.is_streamed else 2 / 32)
 
 
 @pytest.mark.filterwarnings("error:the final averaging")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_three_members_end_with_the_very_same_model(new: New, dtype: Any) -> None:
-    first = new("a", dtype=dtype).join(steps=300)
-    members = first, *(new(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
-    for each in members:
-        each.optimizer.param_groups[0]["lr"] = 3e-4
+def test_three_members_end_with_the_very_same_model(make_member: MakeMember, dtype: Any) -> None:
+    first = make_member("a", dtype=dtype).join(steps=300)
+    members = first, *(make_member(name, dtype=dtype).join(first.swarm.ticket) for name in "bc")
+    for member in members:
+        member.optimizer.param_groups[0]["lr"] = 3e-4
     finish(*members)
-    mean, moved = sum(each.last for each in members) / 3, first.x - first.start
-    assert all(each.x.equal(first.x) for each in members) and (first.x - mean).norm() < 0.2 * moved.norm()
+    mean, moved = sum(member.weights_before_mean for member in members) / 3, first.weights - first.initial_weights
+    assert (
+        all(member.weights.equal(first.weights) for member in members)
+        and (first.weights - mean).norm() < 0.2 * moved.norm()
+    )
     assert not list(first.folder.glob("*.weights"))
 
 
-def test_an_incomplete_end_is_shown_and_warned_of(new: New, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+def test_incomplete_final_averaging_warns(
+    make_member: MakeMember, monkeypatch: pytest.MonkeyPatch, capsys: Any
+) -> None:
     monkeypatch.setattr("gossip.loop.means.STALLED_S", 1.0)
     monkeypatch.setattr("gossip.loop.means.STALLED_STEPS", 0)
     monkeypatch.setattr("gossip.loop.downloads.NOTICE_EVERY_S", 0.0)
-    first = new("a").join(steps=40)
-    late = new("b").join(first.swarm.ticket).step(3)
-    until(lambda: first.swarm.members == 2)
+    first = make_member("a").join(steps=40)
+    late = make_member("b").join(first.swarm.ticket).step(3)
+    wait_until(lambda: first.swarm.members == 2)
     with pytest.warns(UserWarning, match="incomplete: this member has its own model, and 1 of the other 1"):
         first.finish()
     assert "gossip: final averaging: " in capsys.readouterr().err
-    until(lambda: late.swarm.members == 1)
+    wait_until(lambda: late.swarm.members == 1)
     with pytest.warns(UserWarning, match="incomplete: this member has its own model"):
         late.finish()
 
 
-def test_exchanges_bring_what_another_member_learns(new: New) -> None:
-    first = new("a").join(steps=10**6)
-    other = new("b").join(first.swarm.ticket)
-    until(lambda: ((first.step(2).x - first.start) * other.step(2).model.weight.grad).mean() < -2e-5)
+def test_exchanges_transfer_peer_updates(make_member: MakeMember) -> None:
+    first = make_member("a").join(steps=10**6)
+    other = make_member("b").join(first.swarm.ticket)
+    wait_until(
+        lambda: ((first.step(2).weights - first.initial_weights) * other.step(2).model.weight.grad).mean() < -2e-5
+    )
 
 
-def test_running_variances_of_any_size_survive_the_end(
-    new: New, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_final_mean_preserves_extreme_running_variances(
+    make_member: MakeMember, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Also where the run folders are relative, and the loop changes its working directory."""
     monkeypatch.chdir(tmp_path)
-    a, b = members = new("a"), new("b")
+    a, b = members = make_member("a"), make_member("b")
     for member in members:
         member.model.norm, member.folder = torch.nn.BatchNorm1d(2), Path(member.folder.name)
     a.model.norm.running_var[:] = variances = torch.tensor([2e7, 1e-4])
     b.join(a.join(steps=20).swarm.ticket)
     monkeypatch.chdir(tmp_path / "a")
     finish(a, b)
-    assert a.x.equal(b.x) and b.model.norm.running_var.equal(variances)
+    assert a.weights.equal(b.weights) and b.model.norm.running_var.equal(variances)
 
 
-def test_alone_nothing_is_rounded(new: New) -> None:
-    finish(member := new("a").join(steps=10))
-    assert member.x.equal(member.last) and not member.x.equal(member.start)
+def test_single_member_final_model_is_not_quantized(make_member: MakeMember) -> None:
+    finish(member := make_member("a").join(steps=10))
+    assert member.weights.equal(member.weights_before_mean) and not member.weights.equal(member.initial_weights)
 
 
-def test_the_mean_is_shown_and_taken_back(new: New) -> None:
-    first = new("a").join(steps=10**6)
-    other = new("b").join(first.swarm.ticket)
-    until(lambda: other.swarm.members == 2)
+def test_mean_is_loaded_and_then_restored(make_member: MakeMember) -> None:
+    first = make_member("a").join(steps=10**6)
+    other = make_member("b").join(first.swarm.ticket)
+    wait_until(lambda: other.swarm.members == 2)
     first.model.weight.data += 1e-3
     with other.swarm.mean() as models:
-        assert models == 2 and torch.allclose(other.x, other.start + 5e-4, atol=2e-5)
-    assert other.x.equal(other.start)
+        assert models == 2 and torch.allclose(other.weights, other.initial_weights + 5e-4, atol=2e-5)
+    assert other.weights.equal(other.initial_weights)
 
 
-def test_a_member_comes_back_with_a_difference_from_its_first_weights(new: New) -> None:
-    first = new("a").join(steps=100)
-    other = new("b").join(first.swarm.ticket)
+def test_rejoining_member_downloads_difference_from_initial_weights(make_member: MakeMember) -> None:
+    first = make_member("a").join(steps=100)
+    other = make_member("b").join(first.swarm.ticket)
     with other.swarm:
         other.model.weight.data += 1e-2
-    until(lambda: first.swarm.members == 1)
+    wait_until(lambda: first.swarm.members == 1)
     first.step(10)
     first.swarm._node.wait_until_counted(30.0)
     first.swarm._node.recount()
     other.join(first.swarm.ticket)
-    assert (other.x - first.x).norm() < 0.1 * (first.x - first.start).norm() and other.received() < 0.25
+    assert (other.weights - first.weights).norm() < 0.1 * (
+        first.weights - first.initial_weights
+    ).norm() and other.received() < 0.25
 
 
 @pytest.mark.parametrize("copies_first", [True, False])
-def test_a_member_without_differences_gives_and_gets_the_model(
-    new: New, copies_first: bool, monkeypatch: pytest.MonkeyPatch
+def test_download_works_with_peer_without_difference_encoding(
+    make_member: MakeMember, copies_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As those of version 0.4.0."""
     monkeypatch.setattr("gossip.loop.limits.SMALL_MAX", 2**24)
-    own = type("Own", (Rule,), {})()
-    first = new("a").join(steps=10**6, rule=own if copies_first else None)
-    other = new("b", 1).join(first.swarm.ticket, rule=None if copies_first else own)
-    assert (other.x - first.x).norm() < 0.01 * first.x.norm()
+    custom_rule = type("Own", (Rule,), {})()
+    first = make_member("a").join(steps=10**6, rule=custom_rule if copies_first else None)
+    other = make_member("b", 1).join(first.swarm.ticket, rule=None if copies_first else custom_rule)
+    assert (other.weights - first.weights).norm() < 0.01 * first.weights.norm()
 
 
-def test_a_model_with_invalid_numbers_leaves(new: New) -> None:
-    member = new("a").join(steps=10**6)
+def test_nan_gradients_raise_error(make_member: MakeMember) -> None:
+    member = make_member("a").join(steps=10**6)
     member.model.weight.grad.fill_(torch.nan)
     with pytest.raises(GossipError, match="invalid numbers"):
         member.step(1000)
 
 
-def test_single_invalid_value_is_named_before_the_final_mean(new: New) -> None:
-    member = new("a").join(steps=3)
+def test_single_nan_is_reported_before_final_mean(make_member: MakeMember) -> None:
+    member = make_member("a").join(steps=3)
     member.model.weight.data.view(-1)[300] = torch.nan  # in a block that the rule's sample lacks
     with pytest.raises(GossipError, match=r"invalid numbers.*first in weight"), member.swarm:
         member.step(3)
 
 
-def test_a_replaced_parameter_is_reported_when_the_member_leaves(new: New) -> None:
-    member = new("a").join(steps=10**6)
+def test_a_replaced_parameter_is_reported_when_the_member_leaves(make_member: MakeMember) -> None:
+    member = make_member("a").join(steps=10**6)
     with pytest.raises(GossipError, match="other parameters than when it joined"), member.swarm:
-        member.model.weight = torch.nn.Parameter(member.x)
+        member.model.weight = torch.nn.Parameter(member.weights)
 
 
-def test_frozen_weights_that_differ_are_named_and_leave_the_model_untouched(new: New) -> None:
-    members = new("a"), new("b", 1)
+def test_different_frozen_weights_are_refused_without_changing_model(make_member: MakeMember) -> None:
+    members = make_member("a"), make_member("b", 1)
     for number, member in enumerate(members):
         for name, value in ("same", 1.0), ("other", 1.0 + number):
             member.model.register_parameter(name, torch.nn.Parameter(torch.full((9,), value), requires_grad=False))
     with pytest.raises(GossipError, match=r"frozen parameters with other values: other\. Load"):
         members[1].join(members[0].join(steps=100).swarm.ticket)
-    assert members[1].x.equal(members[1].start)
+    assert members[1].weights.equal(members[1].initial_weights)
 
 
 @pytest.mark.parametrize(
@@ -260,45 +269,47 @@ def test_a_model_beyond_a_limit_is_refused(
         join(model, torch.optim.AdamW(model.parameters()), steps=1, rule=rule)
 
 
-def test_a_full_disk_is_named(new: New, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_join_reports_full_disk(make_member: MakeMember, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     full = shutil.disk_usage(tmp_path)._replace(free=10**6)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
     with pytest.raises(GossipError, match="give join another folder"):
-        new("a").join(steps=10)
+        make_member("a").join(steps=10)
 
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
-def test_a_loss_that_raises_leaves_the_model_as_it_was(new: New, error: type[BaseException]) -> None:
+def test_a_loss_that_raises_leaves_the_model_as_it_was(make_member: MakeMember, error: type[BaseException]) -> None:
     def loss() -> float:
-        if not newcomer.x.equal(newcomer.start):  # it holds the donor's model
+        if not newcomer.weights.equal(newcomer.initial_weights):  # it holds the donor's model
             raise error("no loss")
         return 1.0
 
-    donor, newcomer = new("a").join(steps=10**6), new("b", 1)
+    donor, newcomer = make_member("a").join(steps=10**6), make_member("b", 1)
     with pytest.raises(GossipError if error is ValueError else error, match="no loss"):
         newcomer.join(donor.swarm.ticket, loss=loss)
-    assert newcomer.x.equal(newcomer.start) and not newcomer.copies
+    assert newcomer.weights.equal(newcomer.initial_weights) and not newcomer.snapshot_files
 
 
 # -- Models that only the user's thread can read -----------------------------------------------------------
 
 
 @pytest.mark.usefixtures("as_on_a_gpu")
-def test_a_founder_on_a_gpu_serves_newcomers_before_its_first_step(new: New) -> None:
+def test_a_founder_on_a_gpu_serves_newcomers_before_its_first_step(make_member: MakeMember) -> None:
     """Its loop does nothing meanwhile."""
-    first = new("a").join(steps=10**6)
-    other = new("b", 1).join(first.swarm.ticket)
-    assert (other.x - first.x).norm() < 0.01 * first.x.norm() and not first.copies
+    first = make_member("a").join(steps=10**6)
+    other = make_member("b", 1).join(first.swarm.ticket)
+    assert (other.weights - first.weights).norm() < 0.01 * first.weights.norm() and not first.snapshot_files
 
 
 @pytest.mark.usefixtures("as_on_a_gpu")
 @pytest.mark.parametrize(
-    ("new", "waits_with"),
+    ("make_member", "waits_with"),
     [("streamed", "step"), ("streamed", "members"), ("streamed", "is_over"), ("copied", "members")],
-    indirect=["new"],
+    indirect=["make_member"],
 )
-def test_a_member_on_a_gpu_serves_newcomers_while_its_loop_steps_or_waits(new: New, waits_with: str) -> None:
-    first, other = new("a").join(steps=10**6).step(8), new("b")
+def test_a_member_on_a_gpu_serves_newcomers_while_its_loop_steps_or_waits(
+    make_member: MakeMember, waits_with: str
+) -> None:
+    first, other = make_member("a").join(steps=10**6).step(8), make_member("b")
     first.swarm.catch_up(0.0)
     first.optimizer.param_groups[0]["lr"] = 0.0
 
@@ -308,59 +319,62 @@ def test_a_member_on_a_gpu_serves_newcomers_while_its_loop_steps_or_waits(new: N
 
     with first.swarm, ThreadPoolExecutor(1) as pool:
         joining = pool.submit(other.join, first.swarm.ticket)
-        until(has_joined)
-        assert (joining.result().x - first.x).norm() < 0.25 * (first.x - first.start).norm()
-        assert first.copies == (["shared.weights"] if first.is_streamed else [])
-    assert not first.copies
+        wait_until(has_joined)
+        assert (joining.result().weights - first.weights).norm() < 0.25 * (first.weights - first.initial_weights).norm()
+        assert first.snapshot_files == (["shared.weights"] if first.is_streamed else [])
+    assert not first.snapshot_files
 
 
 @only_streamed
 @pytest.mark.usefixtures("as_on_a_gpu")
 def test_a_snapshot_is_written_on_request_and_deleted_when_nobody_asks(
-    new: New, monkeypatch: pytest.MonkeyPatch
+    make_member: MakeMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with (member := new("a").join(steps=10**6).step(2)).swarm:
-        assert not member.copies and member.shared() is None
+    with (member := make_member("a").join(steps=10**6).step(2)).swarm:
+        assert not member.snapshot_files and member.shared() is None
         member.step(1)
-        assert member.copies and np.array_equal(member.shared()[0], member.x[0, :256])
+        assert member.snapshot_files and np.array_equal(member.shared()[0], member.weights[0, :256])
         with monkeypatch.context() as patch:
             patch.setattr("gossip.loop.whole_model.SNAPSHOT_IDLE_S", 0.0)
-            assert not member.step(1).copies
+            assert not member.step(1).snapshot_files
 
 
 @only_streamed
 @pytest.mark.usefixtures("as_on_a_gpu")
-def test_a_full_disk_ends_downloads_but_not_training(new: New, monkeypatch: pytest.MonkeyPatch) -> None:
-    member = new("a").join(steps=10**6).step(2)
+def test_a_full_disk_ends_downloads_but_not_training(make_member: MakeMember, monkeypatch: pytest.MonkeyPatch) -> None:
+    member = make_member("a").join(steps=10**6).step(2)
     full = shutil.disk_usage(member.folder)._replace(free=10**6)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: full)
     assert member.shared() is None
-    with pytest.warns(UserWarning, match="cannot download this member's model: .* GB free") as said:
+    with pytest.warns(UserWarning, match="cannot download this member's model: .* GB free") as caught:
         member.step(3)
-    assert len(said) == 1 and not member.copies
+    assert len(caught) == 1 and not member.snapshot_files
 
 
 @pytest.mark.usefixtures("as_on_a_gpu")
 @pytest.mark.filterwarnings("error:the final averaging", "error:swarm.mean")
-def test_members_on_gpus_get_the_mean_and_end_with_the_same_model(new: New) -> None:
-    first = new("a").join(steps=40)
-    other = new("b").join(first.swarm.ticket)
-    until(lambda: other.swarm.members == 2)
+def test_members_on_gpus_get_the_mean_and_end_with_the_same_model(make_member: MakeMember) -> None:
+    first = make_member("a").join(steps=40)
+    other = make_member("b").join(first.swarm.ticket)
+    wait_until(lambda: other.swarm.members == 2)
     first.model.weight.data += 1e-3
     first.step(1).swarm.catch_up(0.0)
 
     def mean_and_own() -> tuple[Any, Any]:
         with other.swarm.mean() as models:
             assert models == 2
-            mean = other.x
-        return mean, other.x
+            mean = other.weights
+        return mean, other.weights
 
     with ThreadPoolExecutor(1) as pool:
-        asking = pool.submit(mean_and_own)
-        until(lambda: first.swarm.members == 2 and asking.done())
-    mean, own = asking.result()
-    assert (mean - first.start).mean() == pytest.approx(5e-4, rel=0.2) and not other.copies
-    assert (own - other.start).mean() < 2e-4
+        mean_future = pool.submit(mean_and_own)
+        wait_until(lambda: first.swarm.members == 2 and mean_future.done())
+    mean, local = mean_future.result()
+    assert (mean - first.initial_weights).mean() == pytest.approx(5e-4, rel=0.2) and not other.snapshot_files
+    assert (local - other.initial_weights).mean() < 2e-4
     finish(first, other)
-    assert first.x.equal(other.x) and (first.x - (first.last + other.last) / 2).abs().mean() < 5e-5
+    assert (
+        first.weights.equal(other.weights)
+        and (first.weights - (first.weights_before_mean + other.weights_before_mean) / 2).abs().mean() < 5e-5
+    )
     assert not [*first.folder.glob("*.weights"), *other.folder.glob("*.weights")]

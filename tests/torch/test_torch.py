@@ -27,23 +27,23 @@ from tests.torch.fork_server import ForkServer  # noqa: E402
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 
 
-def model_of(seed: int) -> Any:
+def make_model(seed: int) -> Any:
     torch.manual_seed(seed)
     return torch.nn.Sequential(torch.nn.Linear(2, 16), torch.nn.ReLU(), torch.nn.Linear(16, 1))
 
 
-def join(model: Any, folder: Path, ticket: str = "", **more: Any) -> Any:
+def join(model: Any, folder: Path, ticket: str = "", **options: Any) -> Any:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    swarm = swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **more)
+    swarm = swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
     return swarm, optimizer
 
 
 def train(swarm: Any, optimizer: Any, model: Any, side: float) -> None:
     """y = x0 + x1, of which one member sees only x0 > 0 and the other only x0 < 0."""
-    draw = torch.Generator().manual_seed(int(side) + 5)
+    generator = torch.Generator().manual_seed(int(side) + 5)
     with swarm:
         while not swarm.is_over:
-            x = torch.rand(32, 2, generator=draw)
+            x = torch.rand(32, 2, generator=generator)
             x[:, 0] *= side
             loss = ((model(x).squeeze() - x.sum(1)) ** 2).mean()
             loss.backward()
@@ -52,11 +52,11 @@ def train(swarm: Any, optimizer: Any, model: Any, side: float) -> None:
             swarm.log(loss=loss)
 
 
-def test_two_models_learn_what_neither_sees_alone(tmp_path: Path) -> None:
-    models = model_of(1), model_of(2)
+def test_two_members_learn_from_disjoint_data(tmp_path: Path) -> None:
+    models = make_model(1), make_model(2)
     first, optimizer = join(models[0], tmp_path / "a", steps=1_500)
-    other, its_optimizer = join(models[1], tmp_path / "b", first.ticket)
-    thread = threading.Thread(target=train, args=(other, its_optimizer, models[1], -1.0))
+    other, second_optimizer = join(models[1], tmp_path / "b", first.ticket)
+    thread = threading.Thread(target=train, args=(other, second_optimizer, models[1], -1.0))
     thread.start()
     train(first, optimizer, models[0], 1.0)
     thread.join(60.0)
@@ -68,13 +68,13 @@ def test_two_models_learn_what_neither_sees_alone(tmp_path: Path) -> None:
             assert ((model(x).squeeze() - x.sum(1)) ** 2).mean() < 0.05
 
 
-def test_what_cannot_join_is_told_in_a_sentence(tmp_path: Path) -> None:
-    model = model_of(1)
+def test_join_refuses_invalid_arguments(tmp_path: Path) -> None:
+    model = make_model(1)
     with pytest.raises(GossipError, match="steps: expected the number"):
         join(model, tmp_path / "a")
     with pytest.raises(GossipError, match="steps: expected the number"):
         swarms.join(model, torch.optim.SGD(model.parameters(), lr=0.1), None, steps=None)  # as argparse leaves them
-    frozen = model_of(1).requires_grad_(False)
+    frozen = make_model(1).requires_grad_(False)
     with pytest.raises(GossipError, match="no parameters that require a gradient"):
         swarms.join(frozen, torch.optim.SGD(model.parameters(), lr=0.1), steps=10)
     swarm, _ = join(model, tmp_path / "a", steps=1_000)
@@ -85,9 +85,9 @@ def test_what_cannot_join_is_told_in_a_sentence(tmp_path: Path) -> None:
             join(torch.nn.Sequential(torch.nn.Linear(3, 16)), tmp_path / "b", swarm.ticket)
 
 
-def test_a_model_that_is_changed_is_told_of(tmp_path: Path) -> None:
+def test_replacing_layer_after_join_raises_error(tmp_path: Path) -> None:
     """A layer that is replaced would be trained by nobody's exchange."""
-    model = model_of(1)
+    model = make_model(1)
     swarm, optimizer = join(model, tmp_path / "a", steps=1_000)
     with pytest.raises(GossipError, match="other parameters than when it joined"), swarm:
         model[0] = torch.nn.Linear(2, 16)
@@ -95,7 +95,7 @@ def test_a_model_that_is_changed_is_told_of(tmp_path: Path) -> None:
             optimizer.step()
 
 
-def names_of(model: Any) -> tuple[str, ...]:
+def describe(model: Any) -> tuple[str, ...]:
     return user_model(model, torch.optim.AdamW(model.parameters())).names
 
 
@@ -121,28 +121,28 @@ def test_steps_of_a_base_optimizer_count(tmp_path: Path) -> None:
         assert swarm._trainer.steps == 3
 
 
-def test_norms_share_their_statistics() -> None:
+def test_batch_norm_statistics_are_exchanged() -> None:
     """Running means are exchanged, constants and counters are not."""
-    names = names_of(torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3)))
+    names = describe(torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3)))
     assert names == ("0.weight 3x2", "0.bias 3", "1.weight 3", "1.bias 3", "1.running_mean 3", "1.running_var 3")
 
 
 def test_statistics_do_not_share_a_block_with_weights() -> None:
     """A block's numbers are rounded by the largest of them, and a variance may be a thousand times a bias."""
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 1))
-    numbers = user_model(model, torch.optim.AdamW(model.parameters())).tensors
-    assert [piece.start for piece in numbers.pieces] == [0, 256]
+    flat_tensors = user_model(model, torch.optim.AdamW(model.parameters())).tensors
+    assert [bucket.start for bucket in flat_tensors.pieces] == [0, 256]
 
 
-def test_where_running_variances_are() -> None:
+def test_user_model_locates_running_means_and_variances() -> None:
     """Exchanges widen them by how far the means move."""
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
-    found = user_model(model, torch.optim.AdamW(model.parameters()))
-    assert found.running_variances == [(slice(256, 259), slice(259, 262)), (slice(262, 264), slice(264, 266))]
+    result = user_model(model, torch.optim.AdamW(model.parameters()))
+    assert result.running_variances == [(slice(256, 259), slice(259, 262)), (slice(262, 264), slice(264, 266))]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_an_old_change_leaves_a_running_variance_above_zero(dtype: Any) -> None:
+def test_stale_update_keeps_running_variance_positive(dtype: Any) -> None:
     """With non-IID data a fifth of all copies had one below, and members ended with a model that gave only NaN."""
     model = torch.nn.BatchNorm1d(2, dtype=dtype)
     mirror = Mirror(user_model(model, torch.optim.AdamW(model.parameters())).tensors, 512)
@@ -153,28 +153,28 @@ def test_an_old_change_leaves_a_running_variance_above_zero(dtype: Any) -> None:
     assert model.running_mean.tolist() == [-0.375, -0.375]
 
 
-def test_small_tensors_share_a_piece() -> None:
+def test_small_tensors_share_a_bucket() -> None:
     """Each copy costs a tenth of a millisecond, and a step of a small network takes 4."""
     tensors = [torch.zeros(3), torch.zeros(4, 2, 5, 5).to(memory_format=torch.channels_last), torch.zeros(())]
     tensors += [torch.zeros(300_000), torch.zeros(7, dtype=torch.bfloat16), torch.zeros(2, dtype=torch.bfloat16)]
-    numbers = Tensors(lambda: tensors)
-    assert [piece.stop - piece.start for piece in numbers.pieces] == [204, 262_144, 37_856, 9]
-    mirror = Mirror(numbers, 300_288)
-    mirror.copy[: numbers.size] = torch.arange(numbers.size).numpy()
+    flat_tensors = Tensors(lambda: tensors)
+    assert [bucket.stop - bucket.start for bucket in flat_tensors.pieces] == [204, 262_144, 37_856, 9]
+    mirror = Mirror(flat_tensors, 300_288)
+    mirror.copy[: flat_tensors.size] = torch.arange(flat_tensors.size).numpy()
     mirror.sync()
-    found = torch.cat([tensor.reshape(-1).float() for tensor in tensors])
-    assert torch.equal(found[:300_204], torch.arange(300_204.0))
-    assert torch.allclose(found[300_204:], torch.arange(300_204.0, numbers.size), rtol=0.01)
+    result = torch.cat([tensor.reshape(-1).float() for tensor in tensors])
+    assert torch.equal(result[:300_204], torch.arange(300_204.0))
+    assert torch.allclose(result[300_204:], torch.arange(300_204.0, flat_tensors.size), rtol=0.01)
 
 
 def test_the_sampler_assigns_every_sample_once() -> None:
     keys = [bytes([number]) * 32 for number in range(3)]
-    parts = [list(swarms.sampler.SwarmSampler(range(1_000), lambda key=key: key, lambda: keys)) for key in keys]
-    assert sorted(index for part in parts for index in part) == list(range(1_000))
-    assert all(len(part) > 200 for part in parts)
+    shards = [list(swarms.sampler.SwarmSampler(range(1_000), lambda key=key: key, lambda: keys)) for key in keys]
+    assert sorted(index for shard in shards for index in shard) == list(range(1_000))
+    assert all(len(shard) > 200 for shard in shards)
 
 
-def test_the_sampler_goes_on_within_an_epoch() -> None:
+def test_sampler_resumes_within_epoch() -> None:
     """After a crash the samples that were not seen yet come first, whoever has joined meanwhile."""
     members = [bytes(32)]
     before = swarms.sampler.SwarmSampler(range(1_000), lambda: bytes(32), lambda: members)
@@ -193,7 +193,7 @@ def test_data_without_a_length_cannot_be_sharded() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
-def test_small_changes_add_up_in_parameters_of_few_bits(dtype: Any) -> None:
+def test_small_changes_accumulate_in_any_dtype(dtype: Any) -> None:
     """Exchanges move a parameter by less than a bfloat16 can hold. The copy keeps what the model rounds away."""
     parameter = torch.nn.Parameter(torch.ones(400, 3, dtype=dtype))
     mirror = Mirror(Tensors(lambda: [parameter]), 1280)
@@ -204,9 +204,9 @@ def test_small_changes_add_up_in_parameters_of_few_bits(dtype: Any) -> None:
     assert mirror.copy[:1200].mean() == pytest.approx(1.01, abs=1e-4)
 
 
-def test_no_peer_makes_adams_steps_longer_than_their_bound() -> None:
+def test_peers_cannot_push_adam_step_beyond_bound() -> None:
     """Peers say that there are no gradients, and the second moments follow them as far as the first ones allow."""
-    network = model_of(1)
+    network = make_model(1)
     optimizer = torch.optim.AdamW(network.parameters(), lr=0.01, weight_decay=0.0)
     squares = user_model(network, optimizer).second_moments
     assert squares is not None
@@ -216,32 +216,32 @@ def test_no_peer_makes_adams_steps_longer_than_their_bound() -> None:
         optimizer.step()
         mirror.copy[:] = 0.0
         mirror.sync()
-    before = [each.detach().clone() for each in network.parameters()]
+    before = [parameter.detach().clone() for parameter in network.parameters()]
     optimizer.step()
-    longest = max(
+    largest_step = max(
         float((new.detach() - old).abs().max()) for new, old in zip(network.parameters(), before, strict=True)
     )
-    assert 0.2 < longest / (STEP_MAX * 0.01) < 1.2
+    assert 0.2 < largest_step / (STEP_MAX * 0.01) < 1.2
     for other in (torch.optim.SGD(network.parameters(), lr=0.1), torch.optim.Adam(network.parameters(), amsgrad=True)):
         assert user_model(network, other).second_moments is None
 
 
-def test_tensors_travel_in_pieces_whatever_their_shape() -> None:
-    """Scalars, empty ones, rows larger than a piece, and memory in another order than the numbers."""
+def test_mirror_handles_any_tensor_shape() -> None:
+    """Scalars, empty ones, rows larger than a bucket, and memory in another order than the numbers."""
     shapes = [(), (0,), (3, 300_000), (700, 500), (4, 5, 6, 7)]
     tensors = [torch.randn(shape) for shape in shapes]
     tensors[-1] = tensors[-1].to(memory_format=torch.channels_last)
-    numbers = Tensors(lambda: tensors)
-    mirror = Mirror(numbers, numbers.size + 7)
-    flat = torch.cat([each.reshape(-1) for each in tensors])
-    assert torch.equal(torch.from_numpy(mirror.copy[: numbers.size]), flat)
-    mirror.copy[: numbers.size] += 1.0
+    flat_tensors = Tensors(lambda: tensors)
+    mirror = Mirror(flat_tensors, flat_tensors.size + 7)
+    flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
+    assert torch.equal(torch.from_numpy(mirror.copy[: flat_tensors.size]), flat)
+    mirror.copy[: flat_tensors.size] += 1.0
     mirror.sync()
-    assert torch.allclose(torch.cat([each.reshape(-1) for each in tensors]), flat + 1.0, atol=1e-6)
+    assert torch.allclose(torch.cat([tensor.reshape(-1) for tensor in tensors]), flat + 1.0, atol=1e-6)
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an NVIDIA card")
-def test_from_a_card_and_back(tmp_path: Path) -> None:
+def test_mirror_syncs_with_real_cuda_device(tmp_path: Path) -> None:
     """Changes of exchanges and steps on the card meet, while copies are under way."""
     parameter = torch.nn.Parameter(torch.zeros(900, 1000, device="cuda"))
     mirror = Mirror(Tensors(lambda: [parameter]), 900_096)
@@ -254,41 +254,41 @@ def test_from_a_card_and_back(tmp_path: Path) -> None:
     assert torch.all(parameter == 400.0) and (mirror.copy[:900_000] == 400.0).all()
 
 
-def test_wrapped_models_are_the_same_model() -> None:
+def test_unwrapped_removes_compile_and_data_parallel() -> None:
     """torch.compile and DataParallel put words before the names."""
-    model = model_of(1)
+    model = make_model(1)
     assert swarms.joining.unwrapped(torch.nn.DataParallel(model)) is model
     assert swarms.joining.unwrapped(torch.compile(model, backend="eager")) is model
 
 
-def test_another_pretrained_model_is_noticed(tmp_path: Path) -> None:
+def test_different_frozen_backbone_is_refused(tmp_path: Path) -> None:
     """Only the last layer is exchanged, and it would mean nothing on top of other features."""
 
     def frozen(seed: int, dtype: Any = torch.float32) -> Any:
-        model = model_of(seed)
+        model = make_model(seed)
         model[0].requires_grad_(False).to(dtype)
         return model
 
-    assert names_of(frozen(1)) == names_of(frozen(1, torch.bfloat16))
+    assert describe(frozen(1)) == describe(frozen(1, torch.bfloat16))
     with join(frozen(1), tmp_path / "a", steps=1_000)[0] as swarm, pytest.raises(GossipError, match="frozen param"):
         join(frozen(2), tmp_path / "b", swarm.ticket)
 
 
 def test_a_model_of_thousands_of_tensors_fits_into_a_message() -> None:
-    class Many(torch.nn.Module):
+    class ManyLayers(torch.nn.Module):
         def __init__(self, last: int) -> None:
             super().__init__()
             layers = [torch.nn.Linear(2, 2) for _ in range(3_000)]
             self.a_name_of_some_length = torch.nn.ModuleList([*layers, torch.nn.Linear(2, last)])
 
-    names = names_of(Many(2))
+    names = describe(ManyLayers(2))
     assert names[0] == "3001 of a_name_of_some_length.#.weight 2x2" and len(names) == 3
-    assert names_of(Many(3))[:2] != names[:2]
+    assert describe(ManyLayers(3))[:2] != names[:2]
 
 
-def test_a_saved_member_comes_back(tmp_path: Path) -> None:
+def test_save_and_load_restore_member(tmp_path: Path) -> None:
     """The user's file holds the plain state_dicts; who the member is lies beside it, readable by its owner."""
-    model, file = model_of(1), tmp_path / "run.pt"
+    model, file = make_model(1), tmp_path / "run.pt"
     swarm, optimizer = join(model, tmp_path / "a", steps=100_000)
     with swarm:
         for _ in range(20):
@@ -296,25 +296,27 @@ def test_a_saved_member_comes_back(tmp_path: Path) -> None:
             optimizer.step()
         swarms.save(file, swarm)
     assert torch.load(file)["model"].keys() == model.state_dict().keys()
-    again = model_of(2)
-    its_optimizer = torch.optim.AdamW(again.parameters(), lr=0.01)
-    member = swarms.load(file, torch.compile(again, backend="eager"), its_optimizer)
-    assert torch.equal(again[0].weight, model[0].weight)
-    with swarms.join(again, its_optimizer, member, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as back:
-        assert back.key == swarm.key and back._trainer.steps == 20
+    restored_model = make_model(2)
+    second_optimizer = torch.optim.AdamW(restored_model.parameters(), lr=0.01)
+    member = swarms.load(file, torch.compile(restored_model, backend="eager"), second_optimizer)
+    assert torch.equal(restored_model[0].weight, model[0].weight)
+    with swarms.join(
+        restored_model, second_optimizer, member, listen="tcp://127.0.0.1:0", folder=tmp_path / "a"
+    ) as rejoined:
+        assert rejoined.key == swarm.key and rejoined._trainer.steps == 20
     with pytest.raises(GossipError, match=r"no scheduler in it"):
-        swarms.load(file, again, its_optimizer, scheduler=its_optimizer)
+        swarms.load(file, restored_model, second_optimizer, scheduler=second_optimizer)
     for damaged in (b"no", b"junk", b""):
         (tmp_path / "bad.pt").write_bytes(damaged)
         with pytest.raises(GossipError, match=r"bad.pt: cannot be loaded"):
-            swarms.load(tmp_path / "bad.pt", again, its_optimizer)
+            swarms.load(tmp_path / "bad.pt", restored_model, second_optimizer)
     with pytest.raises(GossipError, match=r"size mismatch for 0.weight"):
-        swarms.load(file, torch.nn.Sequential(torch.nn.Linear(3, 16), *again[1:]), its_optimizer)
+        swarms.load(file, torch.nn.Sequential(torch.nn.Linear(3, 16), *restored_model[1:]), second_optimizer)
 
 
-def test_workers_of_a_data_loader_do_no_harm(tmp_path: Path) -> None:
+def test_data_loader_workers_run_inside_swarm(tmp_path: Path) -> None:
     """They are forks of a process with a node in it."""
-    model = model_of(1)
+    model = make_model(1)
     data = torch.utils.data.TensorDataset(torch.rand(256, 2))
     swarm, optimizer = join(model, tmp_path / "a", steps=100_000)
     with swarm:
@@ -328,13 +330,13 @@ def test_workers_of_a_data_loader_do_no_harm(tmp_path: Path) -> None:
 
 def test_ctrl_c_leaves_the_model_usable(tmp_path: Path) -> None:
     """As in a notebook's cell: nothing hangs, and the model can join again."""
-    model = model_of(1)
+    model = make_model(1)
     swarm, optimizer = join(model, tmp_path / "a", steps=100_000)
     with pytest.raises(KeyboardInterrupt), swarm:
         optimizer.step()
         raise KeyboardInterrupt
-    with join(model, tmp_path / "b", steps=100_000)[0] as again:
-        assert again.members == 1
+    with join(model, tmp_path / "b", steps=100_000)[0] as rejoined:
+        assert rejoined.members == 1
 
 
 RANK = """
@@ -382,8 +384,8 @@ def test_two_ranks_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
     swarm = swarms.join(
         model, optimizer, steps=1_200, listen="tcp://127.0.0.1:0", folder=tmp_path / "a", scaling="members"
     )
-    own = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
-    ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), **own, RANK=rank) for rank in "01"]
+    environment = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
+    ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), **environment, RANK=rank) for rank in "01"]
     with swarm:
         while not swarm.is_over:
             x = torch.rand(16, 2)
@@ -407,14 +409,14 @@ def free_port() -> int:
 
 def test_an_optimizer_of_another_model_is_refused(tmp_path: Path) -> None:
     """As in a notebook whose cell has made the model anew: it ran, and nothing was learnt."""
-    optimizer = torch.optim.AdamW(model_of(1).parameters())
+    optimizer = torch.optim.AdamW(make_model(1).parameters())
     with pytest.raises(GossipError, match="none of the parameters that this model trains"):
-        swarms.join(model_of(1), optimizer, steps=100, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
+        swarms.join(make_model(1), optimizer, steps=100, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
 
 
-def test_some_parameters_belong_to_another_optimizer(tmp_path: Path) -> None:
+def test_sgd_over_part_of_model_can_be_saved(tmp_path: Path) -> None:
     """SGD with momentum for one layer: its state_dict failed, and so did every checkpoint."""
-    model = model_of(1)
+    model = make_model(1)
     optimizer = torch.optim.SGD(model[2].parameters(), lr=0.01, momentum=0.9)
     with swarms.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         for _ in range(20):
@@ -424,9 +426,9 @@ def test_some_parameters_belong_to_another_optimizer(tmp_path: Path) -> None:
     assert len(optimizer.state_dict()["state"]) == 2
 
 
-def test_numpys_numbers_are_saved_as_plain_ones(tmp_path: Path) -> None:
+def test_save_converts_numpy_scalars(tmp_path: Path) -> None:
     """torch.load refused the checkpoint of whoever had taken a learning rate from np.logspace."""
-    model = model_of(1)
+    model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=np.logspace(-3, -2, 3)[1])
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: np.float32(0.5) ** step)
     with swarms.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
@@ -446,9 +448,9 @@ def test_numpys_numbers_are_saved_as_plain_ones(tmp_path: Path) -> None:
         swarms.restore(tmp_path / "odd.pt", scheduler=scheduler)
 
 
-def test_a_compiled_step_counts(tmp_path: Path) -> None:
+def test_compiled_step_is_counted_without_warnings(tmp_path: Path) -> None:
     """torch.compile followed the step into the member's own threads and clocks, and warned of them."""
-    model = model_of(1)
+    model = make_model(1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     step = torch.compile(lambda: optimizer.step(), backend="eager")
     with warnings.catch_warnings(), join_with(model, optimizer, tmp_path / "a") as swarm:
@@ -460,28 +462,28 @@ def test_a_compiled_step_counts(tmp_path: Path) -> None:
         assert swarm._trainer.steps == 4
 
 
-def join_with(model: Any, optimizer: Any, folder: Path, ticket: Any = "", **more: Any) -> Any:
+def join_with(model: Any, optimizer: Any, folder: Path, ticket: Any = "", **options: Any) -> Any:
     steps = {} if ticket else {"steps": 100_000}
-    return swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **steps, **more)
+    return swarms.join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **steps, **options)
 
 
-def test_the_manuals_way_back_goes_on_in_the_data(tmp_path: Path) -> None:
+def test_restore_resumes_sampler_and_scheduler(tmp_path: Path) -> None:
     """A sampler exists only once `join` has returned, so `load` has to take it afterwards."""
     data, file = torch.utils.data.TensorDataset(torch.rand(64, 2)), tmp_path / "run.pt"
 
-    def parts(seed: int) -> Any:
-        model = model_of(seed)
+    def components(seed: int) -> Any:
+        model = make_model(seed)
         optimizer = torch.optim.AdamW(model.parameters())
         return model, optimizer, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 
-    model, optimizer, scheduler = parts(1)
+    model, optimizer, scheduler = components(1)
     with join_with(model, optimizer, tmp_path / "a") as swarm:
         sampler = swarm.sampler(data)
         seen = list(itertools.islice(sampler, 24))
         optimizer.step()
         scheduler.step()
         swarms.save(file, swarm, scheduler=scheduler, sampler=sampler)
-    model, optimizer, scheduler = parts(2)
+    model, optimizer, scheduler = components(2)
     member = swarms.load(file, model, optimizer)
     with join_with(model, optimizer, tmp_path / "a", member) as swarm:
         sampler = swarm.sampler(data)
@@ -489,31 +491,31 @@ def test_the_manuals_way_back_goes_on_in_the_data(tmp_path: Path) -> None:
         assert sorted([*seen, *sampler]) == list(range(64)) and scheduler.last_epoch == 1
 
 
-def test_a_notebooks_cell_that_runs_again(tmp_path: Path) -> None:
+def test_rerun_notebook_cell_rejoins_same_swarm(tmp_path: Path) -> None:
     """Its founder began a second swarm, alone, and the tickets that it had passed on were of the first one."""
-    model = model_of(1)
+    model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters())
     with join_with(model, optimizer, tmp_path / "a") as swarm:
         ticket, key = swarm.ticket, swarm.key
         for _ in range(30):
             optimizer.step()
-    for again in model, model_of(2):  # the cell with the loop alone, and the one that makes the model too
-        optimizer = torch.optim.AdamW(again.parameters())
-        with join_with(again, optimizer, tmp_path / "a") as swarm:
+    for restored_model in model, make_model(2):  # the cell with the loop alone, and the one that makes the model too
+        optimizer = torch.optim.AdamW(restored_model.parameters())
+        with join_with(restored_model, optimizer, tmp_path / "a") as swarm:
             assert swarm.key == key and swarm._trainer.steps == 30, "the same member"
-            assert (swarm.progress > 0) == (again is model), "a new model alone begins at the beginning"
-            other = model_of(3)
+            assert (swarm.progress > 0) == (restored_model is model), "a new model alone begins at the beginning"
+            other = make_model(3)
             with join_with(other, torch.optim.AdamW(other.parameters()), tmp_path / "b", ticket) as newcomer:
                 assert newcomer.members == 2, "the ticket is still good"
-                assert torch.allclose(other[0].weight, again[0].weight, atol=0.05)
+                assert torch.allclose(other[0].weight, restored_model[0].weight, atol=0.05)
     with pytest.raises(GossipError, match="a: holds a run that is over, or of another model or swarm"):
         join(torch.nn.Linear(2, 3), tmp_path / "a", steps=100_000)
 
 
-def test_a_run_that_is_over_is_not_gone_on_with(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_finished_run_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A loop of exactly the swarm's steps has ended the run: the next one is new."""
     monkeypatch.chdir(tmp_path)
-    model = model_of(1)
+    model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters())
     for folder in "torch", "torch-2":
         with swarms.join(model, optimizer, steps=50, listen="tcp://127.0.0.1:0") as swarm:
@@ -522,25 +524,28 @@ def test_a_run_that_is_over_is_not_gone_on_with(tmp_path: Path, monkeypatch: pyt
         assert (tmp_path / "runs" / folder).exists() and swarm.progress == 1
 
 
-def test_a_ticket_outlives_whom_it_names(tmp_path: Path) -> None:
+def test_ticket_stays_valid_after_founder_leaves(tmp_path: Path) -> None:
     """It was good for a day, and named the first member alone."""
-    models = [model_of(seed) for seed in range(3)]
+    models = [make_model(seed) for seed in range(3)]
     optimizers = [torch.optim.AdamW(model.parameters()) for model in models]
     first = join_with(models[0], optimizers[0], tmp_path / "a")
-    early = first.ticket
-    assert parse_ticket(early).expiry > time.time() + 300 * 24 * 3600
-    second = join_with(models[1], optimizers[1], tmp_path / "b", early)
+    early_ticket = first.ticket
+    assert parse_ticket(early_ticket).expiry > time.time() + 300 * 24 * 3600
+    second = join_with(models[1], optimizers[1], tmp_path / "b", early_ticket)
     deadline = time.perf_counter() + 20
     while len(parse_ticket(first.ticket).seeds) < 2 or second.members < 2:
         assert time.perf_counter() < deadline
         optimizers[1].step()
         time.sleep(0.01)
-    late = first.ticket
+    late_ticket = first.ticket
     first.__exit__(None, None, None)
     (tmp_path / "elsewhere").mkdir()
     with pytest.raises(GossipError, match="ask one that trains now for a new ticket"):
-        join_with(models[2], optimizers[2], tmp_path / "elsewhere" / "c", early)
-    for ticket, folder in (late, tmp_path / "elsewhere" / "d"), (early, tmp_path / "e"):  # this machine knows of others
+        join_with(models[2], optimizers[2], tmp_path / "elsewhere" / "c", early_ticket)
+    for ticket, folder in (
+        (late_ticket, tmp_path / "elsewhere" / "d"),
+        (early_ticket, tmp_path / "e"),
+    ):  # this machine knows of others
         with join_with(models[2], optimizers[2], folder, ticket) as third:
             assert third.members == 2
     second.__exit__(None, None, None)

@@ -32,26 +32,26 @@ class Interpolating(optim.Optimizer):
         super().__init__(parameters, {"lr": 0.001})
 
     def step(self) -> None:
-        for each in self.param_groups[0]["params"]:
-            state = self.state[each]
-            state["iterate"] = state.get("iterate", each.data) - 0.001 * each.grad
-            each.data.lerp_(state["iterate"], 0.5)
+        for parameter in self.param_groups[0]["params"]:
+            state = self.state[parameter]
+            state["iterate"] = state.get("iterate", parameter.data) - 0.001 * parameter.grad
+            parameter.data.lerp_(state["iterate"], 0.5)
 
 
 class Offloading(optim.Optimizer):
     """Has one optimizer for each master weight, no hooks, and no weights in its state_dict."""
 
     def __init__(self, parameters: Any) -> None:
-        self.masters = {each: each.detach().clone() for each in parameters}
-        self.parts = [optim.Adam([each]) for each in self.masters.values()]
+        self.masters = {parameter: parameter.detach().clone() for parameter in parameters}
+        self.parts = [optim.Adam([master]) for master in self.masters.values()]
 
-    param_groups = property(lambda self: [each.param_groups[0] for each in self.parts])
+    param_groups = property(lambda self: [part.param_groups[0] for part in self.parts])
 
     def step(self) -> None:
-        for (each, master), part in zip(self.masters.items(), self.parts, strict=True):
-            master.grad = each.grad
+        for (parameter, master), part in zip(self.masters.items(), self.parts, strict=True):
+            master.grad = parameter.grad
             part.step()
-            each.data.copy_(master)
+            parameter.data.copy_(master)
 
     def state_dict(self) -> Any:
         return {}
@@ -65,31 +65,33 @@ class Anchoring:
 
     def __init__(self, parameters: Any) -> None:
         self.optimizer = optim.SGD(parameters, 0.001)
-        self.anchors = [each.detach().clone() for each in self.optimizer.param_groups[0]["params"]]
+        self.anchors = [parameter.detach().clone() for parameter in self.optimizer.param_groups[0]["params"]]
 
     def step(self) -> None:
         self.optimizer.step()
-        for each, anchor in zip(self.optimizer.param_groups[0]["params"], self.anchors, strict=True):
-            each.data.lerp_(anchor, 0.5)
+        for parameter, anchor in zip(self.optimizer.param_groups[0]["params"], self.anchors, strict=True):
+            parameter.data.lerp_(anchor, 0.5)
 
 
 @pytest.mark.parametrize("is_streamed", [False, True])
-@pytest.mark.parametrize("kind", [Interpolating, Offloading, Anchoring])
-def test_exchange_survives_an_optimizers_copy(monkeypatch: pytest.MonkeyPatch, kind: Any, is_streamed: bool) -> None:
+@pytest.mark.parametrize("optimizer_class", [Interpolating, Offloading, Anchoring])
+def test_exchange_survives_an_optimizers_copy(
+    monkeypatch: pytest.MonkeyPatch, optimizer_class: Any, is_streamed: bool
+) -> None:
     monkeypatch.setattr(limits, "STREAMED_ABOVE", 0)
-    optimizer = kind((model := network()).parameters())
-    own = user_model(model, optimizer, rule=Rule() if is_streamed else None)
+    optimizer = optimizer_class((model := network()).parameters())
+    exchanged_model = user_model(model, optimizer, rule=Rule() if is_streamed else None)
     step(model, optimizer)
     if is_streamed:
-        own.device.check()
-        own.device.add(np.arange(4, dtype=np.int32), np.ones((4, 256), np.float32))
+        exchanged_model.device.check()
+        exchanged_model.device.add(np.arange(4, dtype=np.int32), np.ones((4, 256), np.float32))
     else:
-        mirror = Mirror(own.tensors, 1024)
+        mirror = Mirror(exchanged_model.tensors, 1024)
         mirror.copy += 1
         mirror.sync()
     step(model, optimizer, 3)
-    for now, before in zip(model.parameters(), network().parameters(), strict=True):
-        assert (now - before).mean().item() == pytest.approx(1, abs=0.4)
+    for after, before in zip(model.parameters(), network().parameters(), strict=True):
+        assert (after - before).mean().item() == pytest.approx(1, abs=0.4)
 
 
 @pytest.mark.parametrize("base", ["SGD", "AdamW", "NAdam", "Adamax", "Adagrad", "Adadelta", "RMSprop", "Rprop"])
@@ -102,10 +104,10 @@ def test_ordinary_state_is_not_taken_for_a_copy(base: str, steps: int) -> None:
 
 def test_master_weights_get_the_download_and_the_checkpoint(tmp_path: Path) -> None:
     optimizer = Offloading((model := network(2)).parameters())
-    with join(network(), tmp_path / "a") as first, join(model, tmp_path / "b", first.ticket, optimizer) as late:
+    with join(network(), tmp_path / "a") as first, join(model, tmp_path / "b", first.ticket, optimizer) as newcomer:
         step(model, optimizer, 3)
-        assert distance(model, network()) < 0.1 and late.saved().steps == 3
-        swarms.save(tmp_path / "run.pt", late)
+        assert distance(model, network()) < 0.1 and newcomer.saved().steps == 3
+        swarms.save(tmp_path / "run.pt", newcomer)
     optimizer = Offloading((model := network(3)).parameters())
     swarms.load(tmp_path / "run.pt", model, optimizer)
     step(model, optimizer)
@@ -121,26 +123,26 @@ def test_copies_end_equal_to_the_final_model(tmp_path: Path) -> None:
     first = join(model, tmp_path / "a", optimizer=optimizer, steps=100)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(finish, [first, join(network(), tmp_path / "b", first.ticket)]))
-    assert all(torch.equal(each, optimizer.state[each]["iterate"]) for each in model.parameters())
+    assert all(torch.equal(parameter, optimizer.state[parameter]["iterate"]) for parameter in model.parameters())
 
 
 def test_newcomer_that_restores_its_old_weights_is_stopped(tmp_path: Path) -> None:
     with join(network(), tmp_path / "a") as first:
-        late = join(network(2), tmp_path / "b", first.ticket)
-        with pytest.raises(SpecError, match="from before join"), late:
-            late.model.load_state_dict(network(2).state_dict())
-            step(late.model, late.optimizer)
+        newcomer = join(network(2), tmp_path / "b", first.ticket)
+        with pytest.raises(SpecError, match="from before join"), newcomer:
+            newcomer.model.load_state_dict(network(2).state_dict())
+            step(newcomer.model, newcomer.optimizer)
         first.catch_up(1.0)
         assert distance(first.model, network()) < 0.05
 
 
 def test_newcomer_that_clips_its_weights_is_not_stopped(tmp_path: Path) -> None:
-    with join(network(), tmp_path / "a") as first, join(network(2), tmp_path / "b", first.ticket) as late:
+    with join(network(), tmp_path / "a") as first, join(network(2), tmp_path / "b", first.ticket) as newcomer:
         for _ in range(15):
-            step(late.model, late.optimizer)
-            for each in late.model.parameters():
-                each.data.clamp_(-0.01, 0.01)
-        assert late.saved().steps == 15
+            step(newcomer.model, newcomer.optimizer)
+            for parameter in newcomer.model.parameters():
+                parameter.data.clamp_(-0.01, 0.01)
+        assert newcomer.saved().steps == 15
 
 
 def test_parameters_outside_the_model_are_exchanged_and_saved(tmp_path: Path) -> None:
@@ -174,8 +176,8 @@ def test_frozen_parameters_that_change_reach_latecomers(tmp_path: Path) -> None:
     with join(model := with_target(), tmp_path / "a") as first:
         model[1][0].weight.data.mul_(2)
         step(model[0], first.optimizer)
-        with join(with_target(), tmp_path / "b", first.ticket) as late:
-            assert distance(late.model[1], model[1]) < 0.05
+        with join(with_target(), tmp_path / "b", first.ticket) as newcomer:
+            assert distance(newcomer.model[1], model[1]) < 0.05
 
 
 def test_member_comes_back_when_frozen_parameters_changed_just_before_save(tmp_path: Path) -> None:
@@ -183,8 +185,8 @@ def test_member_comes_back_when_frozen_parameters_changed_just_before_save(tmp_p
         model[1][0].weight.data.mul_(2)
         swarms.save(tmp_path / "run.pt", first)
     optimizer = optim.AdamW((model := with_target()).parameters())
-    with join(model, tmp_path / "a", swarms.load(tmp_path / "run.pt", model, optimizer), optimizer) as again:
-        assert again.key == first.key
+    with join(model, tmp_path / "a", swarms.load(tmp_path / "run.pt", model, optimizer), optimizer) as rejoined:
+        assert rejoined.key == first.key
 
 
 def test_casts_merges_and_ties_do_not_count_as_frozen_changes() -> None:
@@ -212,7 +214,7 @@ def test_load_accepts_keys_that_a_quantized_layer_only_saves(tmp_path: Path) -> 
 
 @pytest.mark.parametrize(("name", "is_adam"), [("NAdam", True), ("RAdam", True), ("Adamax", False), ("RMSprop", False)])
 def test_adam_is_recognised_by_its_moments(name: str, is_adam: bool) -> None:
-    assert bool(adam.adams_among([getattr(optim, name)(network().parameters())])) == is_adam
+    assert bool(adam.find_adam_optimizers([getattr(optim, name)(network().parameters())])) == is_adam
 
 
 def test_quantized_second_moments_are_averaged() -> None:
@@ -226,6 +228,6 @@ def test_quantized_second_moments_are_averaged() -> None:
     mirror = Mirror(user_model(model, optimizer).second_moments, 512)
     mirror.copy[0] *= 5
     mirror.sync()
-    found = adam.moments_of([optimizer], with_quantized=True)[model.weight].squares().view(-1)
-    assert found[[0, 1, 299]].tolist() == pytest.approx([5, 1, 2])
-    assert not adam.moments_of([optimizer], with_quantized=False)
+    second_moments = adam.adam_moments([optimizer], with_quantized=True)[model.weight].squares().view(-1)
+    assert second_moments[[0, 1, 299]].tolist() == pytest.approx([5, 1, 2])
+    assert not adam.adam_moments([optimizer], with_quantized=False)

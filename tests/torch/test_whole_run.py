@@ -20,15 +20,15 @@ nn, optim = torch.nn, torch.optim
 
 
 def checkpoint(swarm: Any) -> Any:
-    swarm._count_the_last_steps()
+    swarm._flush_step_count()
     return copy.deepcopy((swarm.model.state_dict(), swarm.optimizer.state_dict()))
 
 
-def resumed(states: Any, folder: Path, ticket: str = "", **more: Any) -> Any:
+def resume(states: Any, folder: Path, ticket: str = "", **options: Any) -> Any:
     optimizer = optim.AdamW((model := network(9)).parameters())
     model.load_state_dict(states[0])
     optimizer.load_state_dict(states[1])
-    return join(model, folder, ticket, optimizer, **more)
+    return join(model, folder, ticket, optimizer, **options)
 
 
 def test_optimizers_state_dict_restores_the_progress_and_has_no_secrets(tmp_path: Path) -> None:
@@ -36,23 +36,23 @@ def test_optimizers_state_dict_restores_the_progress_and_has_no_secrets(tmp_path
         step(swarm.model, swarm.optimizer, 40)
         states, member = checkpoint(swarm), swarm.saved()
     assert not any(key in str(states) for key in (member.node_key, member.owner_key, member.swarm.key))
-    for name, more, progress in ("a", {}, 0.4), ("b", {}, 0.4), ("c", {"fresh": True}, 0), ("d", {"steps": 200}, 0):
-        with resumed(states, tmp_path / name, **{"steps": 100} | more) as again:
-            assert again.progress == pytest.approx(progress, abs=0.02), name
+    for name, options, progress in ("a", {}, 0.4), ("b", {}, 0.4), ("c", {"fresh": True}, 0), ("d", {"steps": 200}, 0):
+        with resume(states, tmp_path / name, **{"steps": 100} | options) as rejoined:
+            assert rejoined.progress == pytest.approx(progress, abs=0.02), name
 
 
 def test_newer_checkpoint_wins_when_its_member_returns_last(tmp_path: Path) -> None:
     with join(network(), tmp_path / "a", steps=20_000) as first:
-        with join(network(), tmp_path / "b", first.ticket) as other:
-            old = checkpoint(other)
+        with join(network(), tmp_path / "b", first.ticket) as peer:
+            old = checkpoint(peer)
         for _ in range(12_000):
             first.step()
         new = network(5).state_dict(), checkpoint(first)[1]
-    with resumed(old, tmp_path / "b", first.ticket) as behind:
+    with resume(old, tmp_path / "b", first.ticket) as behind:
         for _ in range(2_000):
             behind.step()
-        behind._count_the_last_steps()
-        with resumed(new, tmp_path / "a", steps=20_000) as ahead:
+        behind._flush_step_count()
+        with resume(new, tmp_path / "a", steps=20_000) as ahead:
             behind.optimizer.param_groups[0]["lr"] = 0.0
             step_until(lambda: behind.progress > 0.55 and distance(behind.model, ahead.model) < 0.2, behind)
             ahead.catch_up(1.0)
@@ -68,10 +68,10 @@ class Regression(nn.Module):
         return self.net(x) if labels is None else {"loss": (self.net(x) - labels).square().mean()}
 
 
-def hugging_face(folder: Path, place: Any, on_step: Any, resumes: bool = False, **more: Any) -> Any:
+def train_hugging_face(folder: Path, join_options: Any, on_step: Any, resumes: bool = False, **options: Any) -> Any:
     """Plans two epochs of four steps, with a linear schedule. on_step: takes the swarm and the relative rate."""
     transformers = pytest.importorskip("transformers")
-    callback = hooks.trainer_callback(has_own_data=True, listen=LISTEN, folder=folder / "run", **place)
+    callback = hooks.trainer_callback(has_own_data=True, listen=LISTEN, folder=folder / "run", **join_options)
 
     class Watch(transformers.TrainerCallback):
         def on_step_begin(self, *_: Any, optimizer: Any, **__: Any) -> None:
@@ -79,7 +79,7 @@ def hugging_face(folder: Path, place: Any, on_step: Any, resumes: bool = False, 
 
     arguments = transformers.TrainingArguments(
         str(folder), num_train_epochs=2, per_device_train_batch_size=4, learning_rate=0.01, save_strategy="epoch",
-        report_to=[], use_cpu=True, disable_tqdm=True, **more,
+        report_to=[], use_cpu=True, disable_tqdm=True, **options,
     )  # fmt: skip
     data = [{"x": x, "labels": x[:1]} for x in X]
     trainer = transformers.Trainer(Regression(), arguments, None, data, data, callbacks=[callback, Watch()])
@@ -90,10 +90,10 @@ def hugging_face(folder: Path, place: Any, on_step: Any, resumes: bool = False, 
     return trainer.model.net
 
 
-def with_lightning(folder: Path, place: Any, on_step: Any, resumes: bool = False, **more: Any) -> Any:
-    """As `hugging_face`."""
+def train_lightning(folder: Path, join_options: Any, on_step: Any, resumes: bool = False, **options: Any) -> Any:
+    """As `train_hugging_face`."""
     lightning = pytest.importorskip("lightning")
-    callback = hooks.lightning_callback(has_own_data=True, listen=LISTEN, folder=folder / "run", **place)
+    callback = hooks.lightning_callback(has_own_data=True, listen=LISTEN, folder=folder / "run", **join_options)
 
     class Module(Regression, lightning.LightningModule):
         def training_step(self, x: Any) -> Any:
@@ -106,7 +106,7 @@ def with_lightning(folder: Path, place: Any, on_step: Any, resumes: bool = False
 
     trainer = lightning.Trainer(
         accelerator="cpu", max_epochs=2, callbacks=[callback], logger=False, default_root_dir=folder,
-        enable_progress_bar=False, enable_model_summary=False, **more,
+        enable_progress_bar=False, enable_model_summary=False, **options,
     )  # fmt: skip
     saved = next(folder.rglob("*.ckpt")) if resumes else None
     trainer.fit(module := Module(), torch.utils.data.DataLoader(X, 4, shuffle=True), ckpt_path=saved)
@@ -114,12 +114,12 @@ def with_lightning(folder: Path, place: Any, on_step: Any, resumes: bool = False
     return module.net
 
 
-@pytest.mark.parametrize("train", [hugging_face, with_lightning])
+@pytest.mark.parametrize("train", [train_hugging_face, train_lightning])
 def test_trainer_with_little_data_trains_to_the_end_across_a_restart(tmp_path: Path, train: Any) -> None:
     rates = []
 
     def on_step(swarm: Any, rate: float) -> None:
-        swarm._count_the_last_steps()
+        swarm._flush_step_count()
         rates.append(rate)
         if len(rates) == 25:
             raise OSError("power cut")
@@ -130,12 +130,12 @@ def test_trainer_with_little_data_trains_to_the_end_across_a_restart(tmp_path: P
     assert rates == pytest.approx([1 - number / 40 for number in (*range(25), *range(24, 40))], abs=0.2)
 
 
-def beside_a_plain_loop(folder: Path, train: Any, **more: Any) -> float:
+def train_with_plain_peer(folder: Path, train: Any, **options: Any) -> float:
     """The distance between both final models. The loop makes most of its steps after the trainer's eighth."""
-    other, rates, may_finish = join(Regression(), folder / "other", steps=100), [], threading.Event()
-    other.optimizer.param_groups[0]["lr"] = 0.03
-    step(other.model, other.optimizer)
-    other._count_the_last_steps()
+    peer, rates, may_finish = join(Regression(), folder / "other", steps=100), [], threading.Event()
+    peer.optimizer.param_groups[0]["lr"] = 0.03
+    step(peer.model, peer.optimizer)
+    peer._flush_step_count()
 
     def on_step(swarm: Any, rate: float) -> None:
         rates.append(rate)
@@ -143,30 +143,30 @@ def beside_a_plain_loop(folder: Path, train: Any, **more: Any) -> float:
             may_finish.set()
 
     def finish() -> None:
-        with other:
+        with peer:
             may_finish.wait(60)
-            step_until(lambda: other.is_over, other)
+            step_until(lambda: peer.is_over, peer)
 
     with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(finish)
-        model = train(folder, {"ticket": other.ticket}, on_step, **more)
-        done.result()
+        future = pool.submit(finish)
+        model = train(folder, {"ticket": peer.ticket}, on_step, **options)
+        future.result()
     assert len(rates) == 8
-    return distance(model, other.model.net)
+    return distance(model, peer.model.net)
 
 
-@pytest.mark.parametrize("train", [hugging_face, with_lightning])
+@pytest.mark.parametrize("train", [train_hugging_face, train_lightning])
 def test_trainer_waits_for_the_final_model_after_max_steps(tmp_path: Path, train: Any) -> None:
-    assert beside_a_plain_loop(tmp_path, train, max_steps=8) < 0.02
+    assert train_with_plain_peer(tmp_path, train, max_steps=8) < 0.02
 
 
 def test_best_checkpoint_on_own_data_does_not_replace_the_final_model(tmp_path: Path) -> None:
     best = {"eval_strategy": "epoch", "load_best_model_at_end": True, "greater_is_better": True}
     with pytest.warns(match="load_best_model_at_end is skipped"):
-        assert beside_a_plain_loop(tmp_path, hugging_face, max_steps=8, **best) < 0.02
+        assert train_with_plain_peer(tmp_path, train_hugging_face, max_steps=8, **best) < 0.02
 
 
-def test_loop_that_leaves_early_is_told(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_leaving_early_prints_notice(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with join(network(), tmp_path / "a") as first, join(network(), tmp_path / "b", first.ticket):
         pass
     assert "without the final model" in capsys.readouterr().err
