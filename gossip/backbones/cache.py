@@ -17,7 +17,7 @@ from gossip.data.store import cache_folder
 from gossip.util.atomic_files import write_atomically
 
 READING = 1  # raise it when a photo's pixels or features are computed differently
-LENGTH_TOLERANCE = 1e-3
+NORM_TOLERANCE = 1e-3
 
 
 class FeatureCache:
@@ -37,7 +37,7 @@ class FeatureCache:
             return None
         features = np.frombuffer(stored, "<f4").reshape(1, -1, 1)
         with np.errstate(all="ignore"):
-            return features if abs(np.square(features).sum() - 1) < LENGTH_TOLERANCE else None
+            return features if abs(np.square(features).sum() - 1) < NORM_TOLERANCE else None
 
     def put(self, content: bytes, features: NDArray[np.float32]) -> None:
         """features: of length 1. Raises OSError."""

@@ -69,19 +69,19 @@ BACKBONES = {
 
 def find_backbone(name: str, sha256: str = "") -> Backbone:
     """The backbone of this name or repository. sha256: of the weights that it must have. Raises SpecError."""
-    known = {each.repository.lower(): each for each in BACKBONES.values()} | BACKBONES
-    found = known.get(name.strip().lower())
-    if found is None and sha256:
+    by_name = {entry.repository.lower(): entry for entry in BACKBONES.values()} | BACKBONES
+    match = by_name.get(name.strip().lower())
+    if match is None and sha256:
         raise SpecError(f"this version of gossip does not have the backbone {name}; upgrade it")
-    if found is None:
-        near = difflib.get_close_matches(name.lower(), BACKBONES, n=1, cutoff=0.4)
-        hint = f"did you mean {near[0]}? " if near else ""
+    if match is None:
+        suggestions = difflib.get_close_matches(name.lower(), BACKBONES, n=1, cutoff=0.4)
+        hint = f"did you mean {suggestions[0]}? " if suggestions else ""
         raise SpecError(
             f"no such backbone or folder; {hint}expected {', '.join(BACKBONES)}, {NONE}, or a folder with the weights"
         )
-    if sha256 and sha256 != found.sha256:
+    if sha256 and sha256 != match.sha256:
         raise SpecError(
-            f"the backbone {name} with the checksum {sha256[:12]}, but this version of gossip has {found.sha256[:12]}; "
+            f"the backbone {name} with the checksum {sha256[:12]}, but this version of gossip has {match.sha256[:12]}; "
             "use the version that the model was trained with"
         )
-    return found
+    return match

@@ -25,13 +25,13 @@ def add_network(graph: Graph, tensors: Tensors) -> None:
     graph.add("Add", graph.constant(positions))
     for block in weights.blocks:
         _attention(graph, block, tokens, width)
-        _perceptron(graph, block)
+        _mlp(graph, block)
     graph.add("Gather", graph.constant(np.array(0, np.int64)), axis=1)
     _norm(graph, weights.norm)
 
 
 def _attention(graph: Graph, block: Block, tokens: int, width: int) -> None:
-    before, normalised = graph.newest, _norm(graph, block.norm1)
+    residual, normalised = graph.newest, _norm(graph, block.norm1)
 
     def heads(layer: Layer, order: list[int]) -> str:
         _dense(graph, layer, normalised)
@@ -46,12 +46,12 @@ def _attention(graph: Graph, block: Block, tokens: int, width: int) -> None:
     graph.add("Transpose", perm=[0, 2, 1, 3])
     graph.add("Reshape", graph.integers(0, tokens, width))
     _dense(graph, block.output)
-    graph.add("Add", before)
+    graph.add("Add", residual)
 
 
-def _perceptron(graph: Graph, block: Block) -> None:
+def _mlp(graph: Graph, block: Block) -> None:
     """ONNX has the operator Gelu only from opset 20 on; runtimes recognise these five nodes as it."""
-    before = graph.newest
+    residual = graph.newest
     _norm(graph, block.norm2)
     hidden = _dense(graph, block.fc1)
     graph.add("Div", graph.scalar(math.sqrt(2)))
@@ -59,7 +59,7 @@ def _perceptron(graph: Graph, block: Block) -> None:
     graph.add("Mul", graph.add("Add", graph.scalar(1)), read=hidden)
     graph.add("Mul", graph.scalar(0.5))
     _dense(graph, block.fc2)
-    graph.add("Add", before)
+    graph.add("Add", residual)
 
 
 def _dense(graph: Graph, layer: Layer, read: str = "") -> str:

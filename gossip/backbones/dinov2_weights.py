@@ -84,7 +84,7 @@ def _bicubic(old: int, new: int) -> Floats:
     centres = (np.arange(new)[:, None] + 0.5) * old / new - 0.5
     taps = np.floor(centres).astype(int) + np.arange(-1, 3)
     d = np.abs(taps - centres)
-    shares = np.where(d <= 1, ((a + 2) * d - (a + 3)) * d * d + 1, a * (((d - 5) * d + 8) * d - 4))
+    coefficients = np.where(d <= 1, ((a + 2) * d - (a + 3)) * d * d + 1, a * (((d - 5) * d + 8) * d - 4))
     matrix = np.zeros((new, old), np.float32)
-    np.add.at(matrix, (np.arange(new)[:, None], taps.clip(0, old - 1)), shares)
+    np.add.at(matrix, (np.arange(new)[:, None], taps.clip(0, old - 1)), coefficients)
     return matrix

@@ -53,8 +53,8 @@ class Extractor:
     def features(self, photo: Photo) -> NDArray[np.float32]:
         """A photo as a sample: float32[1, features, 1], of length 1. Raises DataError."""
         features = self.load().features(np.ascontiguousarray(self.pixels(photo)))
-        length = max(float(np.linalg.norm(features)), 1e-12)
-        return (features / np.float32(length)).reshape(1, -1, 1)
+        norm = max(float(np.linalg.norm(features)), 1e-12)
+        return (features / np.float32(norm)).reshape(1, -1, 1)
 
     def features_of_all(self, photos: Iterable[Photo]) -> NDArray[np.float32]:
         """float32[n, 1, features, 1], computed on all cores. Raises DataError."""

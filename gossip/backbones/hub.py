@@ -23,7 +23,7 @@ from gossip.util.web import proxy_for
 
 FILE = "model.safetensors"
 PUBLIC_HUB = "https://huggingface.co"
-TRUE = ("1", "ON", "YES", "TRUE")  # in any case; every other value is false
+TRUE_VALUES = ("1", "ON", "YES", "TRUE")  # in any case; every other value is false
 # Variables that name a cache. The last three are those of older versions of huggingface_hub and transformers.
 CACHES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE", "PYTORCH_TRANSFORMERS_CACHE")
 # Constants of huggingface_hub during our downloads. Its Xet client writes to the home folder, which a service may not.
@@ -41,7 +41,7 @@ class HubError(DataError):
 def endpoint() -> str:
     """The URL of the hub or its mirror, without a final slash. Raises HubError if it is switched off or malformed."""
     offline = "HF_HUB_OFFLINE" if os.environ.get("HF_HUB_OFFLINE") else "TRANSFORMERS_OFFLINE"
-    if os.environ.get(offline, "").upper() in TRUE:
+    if os.environ.get(offline, "").upper() in TRUE_VALUES:
         raise HubError(f"{offline} is set", f"unset {offline}")
     text = os.environ.get("HF_ENDPOINT", "").strip().rstrip("/") or PUBLIC_HUB
     is_url = re.fullmatch(r"https?://([\w.-]+|\[[0-9a-f:.]+\])(:\d{1,5})?(/\S*)?", text, re.IGNORECASE | re.ASCII)
@@ -51,7 +51,7 @@ def endpoint() -> str:
     raise HubError("HF_ENDPOINT is malformed", "set it to https://HOST[:PORT][/PATH]")
 
 
-def url_of(backbone: Backbone, hub: str = PUBLIC_HUB) -> str:
+def weights_url(backbone: Backbone, hub: str = PUBLIC_HUB) -> str:
     """Of the file with the weights, in the pinned revision."""
     return f"{hub}/{backbone.repository}/resolve/{backbone.revision}/{FILE}"
 
@@ -59,26 +59,26 @@ def url_of(backbone: Backbone, hub: str = PUBLIC_HUB) -> str:
 def cache_folders() -> list[Path]:
     """The caches that the environment names, also those that another variable overrides, and the default one."""
     homes = (("HF_HOME", "hub"), ("XDG_CACHE_HOME", "huggingface/hub"))
-    texts = [os.environ[name] for name in CACHES if os.environ.get(name)]
-    texts += [f"{os.environ[name]}/{below}" for name, below in homes if os.environ.get(name)]
+    locations = [os.environ[name] for name in CACHES if os.environ.get(name)]
+    locations += [f"{os.environ[name]}/{subfolder}" for name, subfolder in homes if os.environ.get(name)]
     folders = []
-    for text in [*texts, "~/.cache/huggingface/hub"]:
+    for text in [*locations, "~/.cache/huggingface/hub"]:
         with suppress(RuntimeError):  # the user has no home folder
             folders.append(Path(os.path.expandvars(text)).expanduser())
     return folders
 
 
-def files_in(folder: Path, backbone: Backbone) -> list[Path]:
+def candidate_files(folder: Path, backbone: Backbone) -> list[Path]:
     """Paths that may have the weights, in a cache or in one repository's folder of a cache. Not all of them exist.
 
     A blob is named by its SHA-256. Snapshots are links to blobs, or copies where a file system has no links.
     """
-    found = []
+    paths = []
     for repository in (folder / f"models--{backbone.repository.replace('/', '--')}", folder):
-        found.append(repository / "blobs" / backbone.sha256)
+        paths.append(repository / "blobs" / backbone.sha256)
         with suppress(OSError):
-            found += [snapshot / FILE for snapshot in sorted((repository / "snapshots").iterdir())]
-    return found
+            paths += [snapshot / FILE for snapshot in sorted((repository / "snapshots").iterdir())]
+    return paths
 
 
 def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[], object]) -> Path:
@@ -90,9 +90,11 @@ def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[],
     try:
         from huggingface_hub import hf_hub_download
 
-        with _settings():
+        with _temporary_settings():
             # Some mirrors have only the branch main, which is as good if the checksum is the same.
-            revision = "main" if _status_of(url_of(backbone, hub), token) in (400, 403, 404) else backbone.revision
+            revision = (
+                "main" if _head_status(weights_url(backbone, hub), token) in (400, 403, 404) else backbone.revision
+            )
             on_answer()
             return Path(
                 hf_hub_download(
@@ -108,11 +110,11 @@ def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[],
     except Exception as error:  # each major version of huggingface_hub raises those of another HTTP library
         if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError | ConnectionError):
             raise
-        raise _explained(error, hub) from error
+        raise _to_hub_error(error, hub) from error
 
 
 @contextmanager
-def _settings() -> Iterator[None]:
+def _temporary_settings() -> Iterator[None]:
     """Apply SETTINGS. The user's program may use huggingface_hub too, so its own come back afterwards."""
     from huggingface_hub import constants
 
@@ -124,7 +126,7 @@ def _settings() -> Iterator[None]:
         vars(constants).update(before)
 
 
-def _status_of(url: str, token: str | bool) -> int:
+def _head_status(url: str, token: str | bool) -> int:
     """The HTTP status of one HEAD request. Without an answer, raises TimeoutError or the HTTP library's error.
 
     Behind a firewall that drops packets, a download would try each of the hub's addresses six times, for a minute each.
@@ -135,14 +137,14 @@ def _status_of(url: str, token: str | bool) -> int:
     timeout_s = max(constants.HF_HUB_ETAG_TIMEOUT, constants.HF_HUB_DOWNLOAD_TIMEOUT)
     answers = queue.SimpleQueue[int | Exception]()
 
-    def ask() -> None:
+    def send_request() -> None:
         try:
             get_hf_file_metadata(url, token=token, timeout=timeout_s)
             answers.put(200)
         except Exception as error:
-            answers.put(_status_in(error) or error)
+            answers.put(_error_status(error) or error)
 
-    threading.Thread(target=ask, name="hub", daemon=True).start()
+    threading.Thread(target=send_request, name="hub", daemon=True).start()
     try:
         answer = answers.get(timeout=timeout_s)
     except queue.Empty:
@@ -152,40 +154,45 @@ def _status_of(url: str, token: str | bool) -> int:
     return answer
 
 
-def _status_in(error: BaseException) -> int:
+def _error_status(error: BaseException) -> int:
     return getattr(getattr(error, "response", None), "status_code", 0)
 
 
-def _explained(error: BaseException, hub: str) -> HubError:
+def _to_hub_error(error: BaseException, hub: str) -> HubError:
     """The cause of a failed download, with the host that failed: the hub redirects downloads to other domains."""
     chain, url = [error], urlsplit(hub)
     while (inner := chain[-1].__cause__ or chain[-1].__context__) and inner not in chain:
         chain.append(inner)
-    for each in reversed(chain):
+    for exception in reversed(chain):
         with suppress(AttributeError, RuntimeError):  # it belongs to no request
-            url = urlsplit(str(each.request.url))  # type: ignore[attr-defined]
-    status, kinds = next(filter(None, map(_status_in, chain)), 0), " ".join(type(each).__name__ for each in chain)
-    detail = next((cause(each) for each in chain if isinstance(each, OSError) and each.errno), str(chain[-1]))
+            url = urlsplit(str(exception.request.url))  # type: ignore[attr-defined]
+    status, type_names = (
+        next(filter(None, map(_error_status, chain)), 0),
+        " ".join(type(exception).__name__ for exception in chain),
+    )
+    detail = next(
+        (cause(exception) for exception in chain if isinstance(exception, OSError) and exception.errno), str(chain[-1])
+    )
     proxy = "" if proxy_bypass(url.netloc) else proxy_for(url.scheme)
     if isinstance(error, ImportError):
         return HubError(f"a package is missing ({error})", "run pip install huggingface-hub socksio")
-    if "InvalidURL" in kinds or "proxy URL" in str(error):  # the error's own text may quote a password
+    if "InvalidURL" in type_names or "proxy URL" in str(error):  # the error's own text may quote a password
         return HubError("a proxy variable is malformed", "set it to http://HOST:PORT or socks5://HOST:PORT")
-    host, access = url.hostname, "check the connection"
+    host, access_remedy = url.hostname, "check the connection"
     if host != urlsplit(hub).hostname:
-        host, access = f"{host}, to which {urlsplit(hub).hostname} redirects,", f"allow {host} in the firewall"
+        host, access_remedy = f"{host}, to which {urlsplit(hub).hostname} redirects,", f"allow {host} in the firewall"
     if status == 429:
-        what, remedy = "limits the rate of requests (HTTP 429)", "try again in five minutes, or set HF_TOKEN"
-    elif status == 511 or "FileMetadataError" in kinds:
-        what, remedy = "does not answer as a model hub does", "log in to this network, or check HF_ENDPOINT"
+        problem, remedy = "limits the rate of requests (HTTP 429)", "try again in five minutes, or set HF_TOKEN"
+    elif status == 511 or "FileMetadataError" in type_names:
+        problem, remedy = "does not answer as a model hub does", "log in to this network, or check HF_ENDPOINT"
     elif status:
-        remedies = {401: "check HF_TOKEN", 403: access, 404: "check HF_ENDPOINT"}
-        what, remedy = f"does not send them (HTTP {status})", remedies.get(status, "try again later")
-    elif "SSLCertVerificationError" in kinds:
-        what = f"has a certificate that this machine does not trust ({detail})"
+        remedies = {401: "check HF_TOKEN", 403: access_remedy, 404: "check HF_ENDPOINT"}
+        problem, remedy = f"does not send them (HTTP {status})", remedies.get(status, "try again later")
+    elif "SSLCertVerificationError" in type_names:
+        problem = f"has a certificate that this machine does not trust ({detail})"
         remedy = "set SSL_CERT_FILE to your network's certificates"
-    elif re.search("Connect(ion)?Error|ProxyError|Timeout", kinds):
-        what, remedy = f"cannot be reached ({detail})", access
+    elif re.search("Connect(ion)?Error|ProxyError|Timeout", type_names):
+        problem, remedy = f"cannot be reached ({detail})", access_remedy
     else:
-        what, remedy = f"broke off the download ({detail.partition(os.linesep)[0]})", "run the command again"
-    return HubError(f"{host} {what}{proxy and f'; the request went through {proxy}'}", remedy)
+        problem, remedy = f"broke off the download ({detail.partition(os.linesep)[0]})", "run the command again"
+    return HubError(f"{host} {problem}{proxy and f'; the request went through {proxy}'}", remedy)

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from gossip.backbones.kernels.activations import HARD_SIGMOID, HARD_SWISH, RELU
 from gossip.backbones.kernels.arrays import Scratch, with_padded_channels
-from gossip.backbones.kernels.dense import Dense, without_tiny
+from gossip.backbones.kernels.dense import Dense, flush_tiny_weights
 from gossip.backbones.kernels.depthwise import SHAPES, average, depthwise, scale
 from gossip.backbones.kernels.layers import Floats, Tensors, check_pixels
 from gossip.backbones.kernels.windows import FirstConvolution
@@ -44,7 +44,7 @@ class _Block:
     def __init__(self, block: Block) -> None:
         self._activation = HARD_SWISH if block.hard_swish else RELU
         self._expand = Dense(block.expand, self._activation) if block.expand else None
-        self._weight = with_padded_channels(without_tiny(block.depthwise.weight[:, 0].transpose(1, 2, 0)))
+        self._weight = with_padded_channels(flush_tiny_weights(block.depthwise.weight[:, 0].transpose(1, 2, 0)))
         self._bias = with_padded_channels(block.depthwise.bias)
         self._shape = SHAPES.index((len(self._weight), block.stride))
         self._gate = (Dense(block.gate[0], RELU), Dense(block.gate[1], HARD_SIGMOID)) if block.gate else None

@@ -23,7 +23,7 @@ def add_network(graph: Graph, tensors: Tensors) -> None:
 
 
 def _block(graph: Graph, block: Block) -> None:
-    before, activation = graph.newest, "HardSwish" if block.hard_swish else "Relu"
+    residual, activation = graph.newest, "HardSwish" if block.hard_swish else "Relu"
     if block.expand:
         _convolution(graph, block.expand)
         graph.add(activation)
@@ -38,7 +38,7 @@ def _block(graph: Graph, block: Block) -> None:
         graph.add("Mul", graph.add("HardSigmoid", alpha=1 / 6, beta=0.5), read=ungated)
     _convolution(graph, block.project)
     if block.residual:
-        graph.add("Add", before)
+        graph.add("Add", residual)
 
 
 def _convolution(graph: Graph, layer: Layer, stride: int = 1, groups: int = 1) -> None:

@@ -39,18 +39,20 @@ class Graph:
             raise MissingExtraError(
                 f"an export needs the onnx package, which is not installed: {install_extra('onnx')}"
             ) from error
-        kind = onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
-        self._input = onnx.helper.make_tensor_value_info(name_of_input, kind, ["n", *sides])
+        element_type = onnx.helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
+        self._input = onnx.helper.make_tensor_value_info(name_of_input, element_type, ["n", *sides])
         self._nodes: list[NodeProto] = []
         self._constants: list[TensorProto] = []
         self.newest = name_of_input
 
-    def add(self, kind: str, *others: str, read: str = "", output: str = "", **attributes: Any) -> str:
+    def add(self, op_type: str, *other_inputs: str, read: str = "", output: str = "", **attributes: Any) -> str:
         """Add a node that reads `read`, by default the newest tensor. Returns its output, now the newest tensor."""
         from onnx import helper
 
-        output = output or f"{len(self._nodes)}.{kind.lower()}"
-        self._nodes.append(helper.make_node(kind, [read or self.newest, *others], [output], output, **attributes))
+        output = output or f"{len(self._nodes)}.{op_type.lower()}"
+        self._nodes.append(
+            helper.make_node(op_type, [read or self.newest, *other_inputs], [output], output, **attributes)
+        )
         self.newest = output
         return output
 

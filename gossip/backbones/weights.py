@@ -33,7 +33,7 @@ from gossip.platforms.locks import lock_file, open_folder_lock
 from gossip.util.atomic_files import write_atomically
 
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"
-UNFINISHED = f".download-{socket.gethostname()}-"  # a download's folder; NFS may lock for one machine only
+DOWNLOAD_PREFIX = f".download-{socket.gethostname()}-"  # a download's folder; NFS may lock for one machine only
 # Checksum -> a file that the user has named, and that could not be copied to the cache.
 _UNCOPIED: dict[str, Path] = {}
 
@@ -42,7 +42,7 @@ class WeightsError(DataError):
     """A backbone's weights are not on this machine, and cannot be downloaded."""
 
 
-class _Found(NamedTuple):
+class _VerifiedFile(NamedTuple):
     path: Path
     content: bytes  # verified
 
@@ -56,19 +56,19 @@ def named(text: str) -> Backbone | None:
     """
     if text.strip().lower() == NONE:
         return None
-    place = Path(text)
+    location = Path(text)
     with suppress(RuntimeError):  # ~ of an unknown user
-        place = place.expanduser()
+        location = location.expanduser()
     try:
         backbone = find_backbone(text)
     except SpecError:
-        if not text or not os.path.lexists(place):
+        if not text or not os.path.lexists(location):
             raise
         for backbone in BACKBONES.values():
-            if _adopt(place, backbone):
+            if _import_weights(location, backbone):
                 return backbone
-        raise SpecError(f"{text}: {_why_not_weights(place)}") from None
-    _adopt(place, backbone)
+        raise SpecError(f"{text}: {_describe_invalid_weights(location)}") from None
+    _import_weights(location, backbone)
     return backbone
 
 
@@ -82,23 +82,23 @@ def fetch(backbone: Backbone) -> Path:
 
     Raises WeightsError.
     """
-    return _obtain(backbone).path
+    return _find_or_download(backbone).path
 
 
 def tensors(backbone: Backbone) -> dict[str, NDArray[np.float32]]:
     """The float32 weights, read-only and aligned, by their names in the file. Raises WeightsError."""
-    content = _obtain(backbone).content
+    content = _find_or_download(backbone).content
     start = 8 + int.from_bytes(content[:8], "little")
-    found = {}
+    arrays = {}
     for name, entry in json.loads(content[8:start]).items():
         if entry.get("dtype") == "F32":
             first, end = entry["data_offsets"]
             # A copy, because a header of odd length misaligns the numbers, and a view would keep the file in memory.
-            found[name] = (
+            arrays[name] = (
                 np.frombuffer(content, "<f4", (end - first) // 4, start + first).reshape(entry["shape"]).copy()
             )
-            found[name].flags.writeable = False
-    return found
+            arrays[name].flags.writeable = False
+    return arrays
 
 
 def cache_file(backbone: Backbone) -> Path:
@@ -109,18 +109,18 @@ def cache_file(backbone: Backbone) -> Path:
 # -- Files on this machine ------------------------------------------------------------------------------------
 
 
-def _goals(backbone: Backbone) -> tuple[Path, Path]:
+def _cache_paths(backbone: Backbone) -> tuple[Path, Path]:
     """Where we may keep the weights, the better place first."""
     return cache_file(backbone), spare_folder() / "backbones" / cache_file(backbone).name
 
 
 def _local_files(backbone: Backbone) -> Iterator[Path]:
-    yield from _goals(backbone)
+    yield from _cache_paths(backbone)
     yield from _safetensors_in(cache_file(backbone).parent)  # copied there by hand
     if backbone.sha256 in _UNCOPIED:
         yield _UNCOPIED[backbone.sha256]
     for folder in hub.cache_folders():
-        yield from hub.files_in(folder, backbone)
+        yield from hub.candidate_files(folder, backbone)
 
 
 def _safetensors_in(folder: Path) -> list[Path]:
@@ -138,36 +138,36 @@ def _size(path: Path) -> int | None:
         return None
 
 
-def _first_intact(paths: Iterable[Path], backbone: Backbone) -> _Found | None:
+def _first_intact(paths: Iterable[Path], backbone: Backbone) -> _VerifiedFile | None:
     """Reads only files of the right size."""
     for path in paths:
         if _size(path) == backbone.bytes:
             with suppress(OSError):
                 content = path.read_bytes()
                 if hashlib.sha256(content).hexdigest() == backbone.sha256:
-                    return _Found(path, content)
+                    return _VerifiedFile(path, content)
     return None
 
 
-def _adopt(place: Path, backbone: Backbone) -> bool:
+def _import_weights(location: Path, backbone: Backbone) -> bool:
     """Copy the weights from a file or folder to the cache. Returns whether it has them."""
-    found = _first_intact([place, *_safetensors_in(place), *hub.files_in(place, backbone)], backbone)
-    if found and not _first_intact(_goals(backbone), backbone):
+    verified = _first_intact([location, *_safetensors_in(location), *hub.candidate_files(location, backbone)], backbone)
+    if verified and not _first_intact(_cache_paths(backbone), backbone):
         try:
-            _keep(backbone, found.content)
+            _store_in_cache(backbone, verified.content)
         except OSError:
-            _UNCOPIED[backbone.sha256] = found.path.absolute()
-    return found is not None
+            _UNCOPIED[backbone.sha256] = verified.path.absolute()
+    return verified is not None
 
 
-def _why_not_weights(place: Path) -> str:
+def _describe_invalid_weights(location: Path) -> str:
     """The complaint about a file or folder that has no backbone's weights."""
-    expected = " or ".join(f"{each.repository} ({each.bytes:,} bytes)" for each in BACKBONES.values())
-    in_cache = (path for backbone in BACKBONES.values() for path in hub.files_in(place, backbone))
-    for path in (place, place / FILE, *_safetensors_in(place), *in_cache):
+    expected = " or ".join(f"{backbone.repository} ({backbone.bytes:,} bytes)" for backbone in BACKBONES.values())
+    in_cache = (path for backbone in BACKBONES.values() for path in hub.candidate_files(location, backbone))
+    for path in (location, location / FILE, *_safetensors_in(location), *in_cache):
         if (size := _size(path)) is None:
             continue
-        name = "the file" if path == place else str(path.relative_to(place))
+        name = "the file" if path == location else str(path.relative_to(location))
         try:
             with path.open("rb") as file:
                 is_pointer = file.read(len(LFS_POINTER)) == LFS_POINTER
@@ -184,31 +184,31 @@ def _why_not_weights(place: Path) -> str:
     return f"no weights found there; expected the file {FILE} of {expected}"
 
 
-def _keep(backbone: Backbone, content: bytes) -> Path:
+def _store_in_cache(backbone: Backbone, content: bytes) -> Path:
     """Write the weights to the first place that takes them. Raises the cache's OSError."""
-    usual, spare = _goals(backbone)
+    primary, fallback = _cache_paths(backbone)
     try:
-        write_atomically(usual, content, durable=False)
-        return usual
+        write_atomically(primary, content, durable=False)
+        return primary
     except OSError:
         with suppress(OSError):
-            write_atomically(spare, content, durable=False)
-            return spare
+            write_atomically(fallback, content, durable=False)
+            return fallback
         raise
 
 
 # -- Downloads ------------------------------------------------------------------------------------------------
 
 
-def _obtain(backbone: Backbone) -> _Found:
-    if found := _first_intact(_local_files(backbone), backbone):
-        return found
+def _find_or_download(backbone: Backbone) -> _VerifiedFile:
+    if verified := _first_intact(_local_files(backbone), backbone):
+        return verified
     try:
-        endpoint, goal = hub.endpoint(), _goal_with_room(backbone)
-        with _alone_in(goal.parent):
-            return _first_intact(_goals(backbone), backbone) or _download(backbone, endpoint, goal)
+        endpoint, destination = hub.endpoint(), _writable_destination(backbone)
+        with _download_lock(destination.parent):
+            return _first_intact(_cache_paths(backbone), backbone) or _download(backbone, endpoint, destination)
     except hub.HubError as error:
-        raise _missing(backbone, error) from error
+        raise _missing_weights_error(backbone, error) from error
     except OSError as error:
         raise WeightsError(
             f"the weights of {backbone.name} need {_megabytes(backbone)}, but {cache_folder()} cannot be written "
@@ -216,61 +216,63 @@ def _obtain(backbone: Backbone) -> _Found:
         ) from error
 
 
-def _goal_with_room(backbone: Backbone) -> Path:
+def _writable_destination(backbone: Backbone) -> Path:
     """The first place that the download fits into; its folder exists. Raises the cache's OSError."""
     errors = []
-    for goal in _goals(backbone):
+    for destination in _cache_paths(backbone):
         try:
-            goal.parent.mkdir(parents=True, exist_ok=True)
-            if not os.access(goal.parent, os.W_OK):
+            destination.parent.mkdir(parents=True, exist_ok=True)
+            if not os.access(destination.parent, os.W_OK):
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES))
-            disk = shutil.disk_usage(goal.parent)  # some network file systems report a total of 0
+            disk = shutil.disk_usage(destination.parent)  # some network file systems report a total of 0
             if disk.total and disk.free < backbone.bytes:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            return goal
+            return destination
         except OSError as error:
             errors.append(error)
     raise errors[0]
 
 
 @contextmanager
-def _alone_in(folder: Path) -> Iterator[None]:
+def _download_lock(folder: Path) -> Iterator[None]:
     """Wait until no other process downloads into this folder. Without locks, each process downloads for itself."""
     with ExitStack() as stack:
         with suppress(OSError):
             descriptor = open_folder_lock(folder)
             stack.callback(os.close, descriptor)
             try:
-                is_alone = lock_file(descriptor)
+                has_lock = lock_file(descriptor)
             except BlockingIOError:
                 print(f"waiting for another process that downloads weights to {folder}", file=sys.stderr)
-                is_alone = lock_file(descriptor, wait=True)
-            if is_alone:
-                for left in folder.glob(f"{UNFINISHED}*"):  # by a process of this machine that was killed
-                    shutil.rmtree(left, ignore_errors=True)
+                has_lock = lock_file(descriptor, wait=True)
+            if has_lock:
+                for leftover in folder.glob(f"{DOWNLOAD_PREFIX}*"):  # by a process of this machine that was killed
+                    shutil.rmtree(leftover, ignore_errors=True)
         yield
 
 
-def _download(backbone: Backbone, endpoint: str, goal: Path) -> _Found:
+def _download(backbone: Backbone, endpoint: str, destination: Path) -> _VerifiedFile:
     """Raises HubError, and OSError if the file cannot be written."""
     host = urlsplit(endpoint).hostname
-    when = f"again, because {goal} is damaged" if goal.exists() else f"once, to {goal.parent}"
+    when = f"again, because {destination} is damaged" if destination.exists() else f"once, to {destination.parent}"
     line = f"downloading the weights of {backbone.name} ({_megabytes(backbone)}, {backbone.licence}) from {host} {when}"
-    with tempfile.TemporaryDirectory(prefix=UNFINISHED, dir=goal.parent, ignore_cleanup_errors=True) as folder:
+    with tempfile.TemporaryDirectory(
+        prefix=DOWNLOAD_PREFIX, dir=destination.parent, ignore_cleanup_errors=True
+    ) as folder:
         path = hub.download(backbone, endpoint, Path(folder), lambda: print(line, file=sys.stderr))
-        if not (found := _first_intact([path], backbone)):
+        if not (verified := _first_intact([path], backbone)):
             raise hub.HubError(f"{host} sent a truncated or altered file", "run the command again")
-        found = _Found(replace_file(path, goal), found.content)
-    if found.path != cache_file(backbone):
+        verified = _VerifiedFile(replace_file(path, destination), verified.content)
+    if verified.path != cache_file(backbone):
         print(
-            f"{cache_folder()} cannot be written, so the weights are kept in {found.path.parent}, until that is "
+            f"{cache_folder()} cannot be written, so the weights are kept in {verified.path.parent}, until that is "
             f"emptied; to keep them elsewhere: {CHOOSE_CACHE}",
             file=sys.stderr,
         )
-    return found
+    return verified
 
 
-def _missing(backbone: Backbone, error: hub.HubError) -> WeightsError:
+def _missing_weights_error(backbone: Backbone, error: hub.HubError) -> WeightsError:
     """The error, with a way that needs no network and works for every command."""
     path = cache_file(backbone)
     state = "are not on this machine"
@@ -279,7 +281,7 @@ def _missing(backbone: Backbone, error: hub.HubError) -> WeightsError:
     folder = "$GOSSIP_CACHE/backbones" if cache_folder() == NOWHERE else path.parent
     return WeightsError(
         f"the weights of {backbone.name} {state}, and {error.reason}; {error.remedy}, or download "
-        f"{hub.url_of(backbone)} elsewhere and copy it into {folder} (gossip train and gossip node also take "
+        f"{hub.weights_url(backbone)} elsewhere and copy it into {folder} (gossip train and gossip node also take "
         "--backbone FOLDER)"
     )
 

@@ -17,10 +17,12 @@ from gossip.training.building import model_of
 def run_of_photos(folder: Path, experiment: Experiment | None = None) -> RunFolder:
     """folder/run, by default of folder/photos. Its model knows red and blue, and takes all green photos for others."""
     changes = {"model.layers": ["dense classes"]}
-    wanted = experiment or experiment_for(write_photos(folder / "photos"), nodes=1, changes=changes, backbone="tiny")
-    plain = [np.full(TINY.shape, COLOURS[name], np.uint8) for name in wanted.recipe.classes]
-    rows = Extractor(TINY).features_of_all(plain).reshape(len(plain), -1) * wanted.recipe.std[0] * 3
-    biases = [-100 if name == "green" else 0 for name in wanted.recipe.classes]
-    run = RunFolder.create(wanted, folder / "run")
-    run.save_model(model_of(wanted), np.concatenate([rows.ravel(), biases], dtype=np.float32), wanted)
+    spec = experiment or experiment_for(write_photos(folder / "photos"), nodes=1, changes=changes, backbone="tiny")
+    solid_images = [np.full(TINY.shape, COLOURS[name], np.uint8) for name in spec.recipe.classes]
+    class_weights = (
+        Extractor(TINY).features_of_all(solid_images).reshape(len(solid_images), -1) * spec.recipe.std[0] * 3
+    )
+    biases = [-100 if name == "green" else 0 for name in spec.recipe.classes]
+    run = RunFolder.create(spec, folder / "run")
+    run.save_model(model_of(spec), np.concatenate([class_weights.ravel(), biases], dtype=np.float32), spec)
     return run

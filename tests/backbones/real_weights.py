@@ -23,23 +23,23 @@ def real_weights(
     be reached. The test gets an otherwise empty GOSSIP_CACHE, so it never reads the features of an earlier run. A child
     with another GOSSIP_CACHE finds the weights through HF_HUB_CACHE.
     """
-    shared = os.environ.get("GOSSIP_CACHE") or str(pytestconfig.rootpath / ".pytest_cache" / "weights")
-    own = tmp_path_factory.mktemp("real-weights")
+    shared_cache = os.environ.get("GOSSIP_CACHE") or str(pytestconfig.rootpath / ".pytest_cache" / "weights")
+    test_folder = tmp_path_factory.mktemp("real-weights")
     monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
-    monkeypatch.setenv("GOSSIP_CACHE", str(own / "cache"))
-    monkeypatch.setenv("HF_HUB_CACHE", str(own / "hub"))
+    monkeypatch.setenv("GOSSIP_CACHE", str(test_folder / "cache"))
+    monkeypatch.setenv("HF_HUB_CACHE", str(test_folder / "hub"))
 
     def provide(name: str) -> Backbone:
         backbone = BACKBONES[name]
         with monkeypatch.context() as patch:
-            patch.setenv("GOSSIP_CACHE", shared)
+            patch.setenv("GOSSIP_CACHE", shared_cache)
             try:
                 path = weights.fetch(backbone).resolve()
             except weights.WeightsError as error:
                 if not re.search("cannot be reached|certificate|HTTP [45]|OFFLINE", str(error)):
                     raise
                 pytest.skip(str(error))
-        blobs = own / "hub" / f"models--{backbone.repository.replace('/', '--')}" / "blobs"
+        blobs = test_folder / "hub" / f"models--{backbone.repository.replace('/', '--')}" / "blobs"
         _link(blobs / backbone.sha256, path)
         _link(weights.cache_file(backbone), path)
         return backbone

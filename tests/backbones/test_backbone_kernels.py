@@ -31,7 +31,7 @@ def normal(seed: int, *shape: int) -> np.ndarray:
     return np.random.default_rng(seed).standard_normal(shape, np.float32)
 
 
-def windows_of(image: np.ndarray, size: int, stride: int, padding: int) -> np.ndarray:
+def sliding_windows(image: np.ndarray, size: int, stride: int, padding: int) -> np.ndarray:
     """[windows, channels, size, size]."""
     image = np.pad(image, [(padding, padding), (padding, padding), (0, 0)])
     return sliding_window_view(image, (size, size), (0, 1))[::stride, ::stride].reshape(-1, image.shape[2], size, size)
@@ -39,11 +39,11 @@ def windows_of(image: np.ndarray, size: int, stride: int, padding: int) -> np.nd
 
 @pytest.mark.slow
 @pytest.mark.parametrize("activation", FORMULAS)
-def test_an_activation_is_exact_also_far_from_zero(activation: int) -> None:
+def test_activation_matches_formula_including_extreme_inputs(activation: int) -> None:
     x = np.r_[np.linspace(-10, 10, 2001), -1e30, -500, 500, 1e30].astype(np.float32)[:, None]
     identity = Dense(Layer(np.ones((1, 1), np.float32), np.zeros(1, np.float32)), activation)
-    found = identity(x, aligned(len(x), identity.outputs))[:, :1]
-    assert_allclose(found, FORMULAS[activation](x.astype(float)), rtol=1e-6, atol=3e-6)
+    actual = identity(x, aligned(len(x), identity.outputs))[:, :1]
+    assert_allclose(actual, FORMULAS[activation](x.astype(float)), rtol=1e-6, atol=3e-6)
 
 
 @pytest.mark.slow
@@ -65,7 +65,7 @@ def test_the_first_convolution_pads_after_it_normalises(size: int, stride: int, 
     pixels = np.random.default_rng(0).integers(0, 256, (28, 28, 3), np.uint8)
     layer = Layer(normal(1, 16, 3, size, size), normal(2, 16))
     expected = np.tensordot(
-        windows_of(normalised(pixels), size, stride, padding), layer.weight.transpose(1, 2, 3, 0), 3
+        sliding_windows(normalised(pixels), size, stride, padding), layer.weight.transpose(1, 2, 3, 0), 3
     )
     convolution = FirstConvolution(layer, activations.LINEAR, stride=stride, padding=padding)
     assert_allclose(convolution(pixels, aligned(*expected.shape)), expected + layer.bias, atol=2e-4)
@@ -78,7 +78,9 @@ def test_a_depthwise_convolution_pads_with_zeros(size: int, stride: int, out_sid
     side, shape = out_side * stride, depthwise.SHAPES.index((size, stride))
     x, weight, bias, out = normal(0, side**2, 32), normal(1, size, size, 32), normal(2, 32), aligned(out_side**2, 32)
     depthwise.depthwise(x, side, weight, bias, shape, activations.RELU, out)
-    expected = np.einsum("pcij,ijc->pc", windows_of(x.reshape(side, side, 32), size, stride, size // 2), weight) + bias
+    expected = (
+        np.einsum("pcij,ijc->pc", sliding_windows(x.reshape(side, side, 32), size, stride, size // 2), weight) + bias
+    )
     assert_allclose(out, expected.clip(0), atol=1e-5)
 
 
@@ -92,7 +94,7 @@ def test_channels_are_averaged_and_scaled() -> None:
 
 
 @pytest.mark.slow
-def test_layer_normalisation_bears_a_large_mean_and_a_constant_row() -> None:
+def test_layer_norm_handles_large_mean_and_constant_row() -> None:
     x, weight, bias, out = normal(0, 3, 48), normal(1, 48), normal(2, 48), aligned(3, 48)
     x[1] += 300
     x[2] = 1
@@ -104,7 +106,7 @@ def test_layer_normalisation_bears_a_large_mean_and_a_constant_row() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "gain"), [(1, 1), (37, 1), (37, 100)])
-def test_attention_is_a_softmax_also_of_large_scores(count: int, gain: int) -> None:
+def test_attention_matches_softmax_including_large_scores(count: int, gain: int) -> None:
     queries, keys, values = gain * normal(0, count, 32), normal(1, 37, 32), normal(2, 37, 32)
     out, scratch = aligned(count, 32), np.full((37 + 16 + 1, PANEL), np.nan, np.float32)
     transformer.attend(queries, keys, values, 2, scratch, out)
@@ -113,17 +115,17 @@ def test_attention_is_a_softmax_also_of_large_scores(count: int, gain: int) -> N
         assert_allclose(out[:, head], powers / powers.sum(1, keepdims=True) @ values[:, head], atol=1e-5 * gain)
 
 
-def test_each_thread_keeps_scratch_arrays_of_its_own() -> None:
+def test_scratch_arrays_are_thread_local() -> None:
     scratch = Scratch()
-    mine = scratch("x", 5, 16)
+    main_array = scratch("x", 5, 16)
     with ThreadPoolExecutor(1) as pool:
-        other = pool.submit(scratch, "x", 5, 16).result()
-    assert np.shares_memory(mine, scratch("x", 2, 32))
-    assert not np.shares_memory(mine, other)
-    assert mine.ctypes.data % 64 == other.ctypes.data % 64 == 0
+        thread_array = pool.submit(scratch, "x", 5, 16).result()
+    assert np.shares_memory(main_array, scratch("x", 2, 32))
+    assert not np.shares_memory(main_array, thread_array)
+    assert main_array.ctypes.data % 64 == thread_array.ctypes.data % 64 == 0
 
 
-def test_the_machine_code_is_stamped_with_the_sources_of_both_folders() -> None:
+def test_kernel_cache_key_covers_both_source_folders() -> None:
     """With the stamp of gossip/kernels/ alone, an upgrade of these kernels would go unnoticed."""
     file = transformer.attend._cache._cache_file
     assert file._source_stamp == compiling.SOURCES != training_kernels.SOURCES

@@ -35,18 +35,18 @@ def export(backbone: Backbone, folder: Path) -> Result:
     """Write model.safetensors with a random head, whose logits are of the order of 1, and export it to model.onnx."""
     layers = resolve_layers(("dense classes",), (1, backbone.features, 1), len(CLASSES))
     x = np.random.default_rng(0).standard_normal(list(layout_of(layers).values())[-1].end, np.float32) / 4
-    named = {"backbone": backbone.name, "backbone_sha256": backbone.sha256}
+    backbone_fields = {"backbone": backbone.name, "backbone_sha256": backbone.sha256}
     model = folder / "model.safetensors"
-    model.write_bytes(pack(layers, CLASSES, (0.0,), (0.25,), x, dtype="float32", **named))
+    model.write_bytes(pack(layers, CLASSES, (0.0,), (0.25,), x, dtype="float32", **backbone_fields))
     return CliRunner().invoke(cli, ["export", "--onnx", str(model), str(folder / "model.onnx"), "--json"])
 
 
 def check_against_predict(backbone: Backbone, folder: Path) -> None:
     """The photos are oblong, and are cropped as the docs say."""
     runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
-    ran = export(backbone, folder)
-    assert ran.exit_code == 0, ran
-    assert json.loads(ran.output.splitlines()[-1])["input"] == ["n", *backbone.shape]
+    result = export(backbone, folder)
+    assert result.exit_code == 0, result
+    assert json.loads(result.output.splitlines()[-1])["input"] == ["n", *backbone.shape]
     photos = sorted(tiny_backbone.write_photos(folder / "photos", count=1).glob("*/*.jpg"))
     size = backbone.side, backbone.side
     images = np.stack([ImageOps.fit(Image.open(photo), size, Image.Resampling.BICUBIC) for photo in photos])
@@ -54,13 +54,15 @@ def check_against_predict(backbone: Backbone, folder: Path) -> None:
     options.intra_op_num_threads = 1
     session = runtime.InferenceSession(folder / "model.onnx", options, providers=["CPUExecutionProvider"])
     (logits,) = session.run(["logits"], {"images": images})
-    theirs = np.exp(logits) / np.exp(logits).sum(1, keepdims=True)
-    _, ours = gossip.load_model(folder / "model.safetensors").predict(photos)
-    assert theirs == pytest.approx(ours, abs=2e-3)
-    assert np.ptp(ours, axis=0).max() > 0.05, "all photos alike: nothing was compared"
-    told = session.get_modelmeta().custom_metadata_map
-    assert (told["backbone"], told["backbone_sha256"]) == (backbone.name, backbone.sha256)
-    assert f"{backbone.side}x{backbone.side}" in told["preprocessing"] and told["preprocessing"] in ran.output
+    onnx_probabilities = np.exp(logits) / np.exp(logits).sum(1, keepdims=True)
+    _, expected = gossip.load_model(folder / "model.safetensors").predict(photos)
+    assert onnx_probabilities == pytest.approx(expected, abs=2e-3)
+    assert np.ptp(expected, axis=0).max() > 0.05, "all photos alike: nothing was compared"
+    metadata = session.get_modelmeta().custom_metadata_map
+    assert (metadata["backbone"], metadata["backbone_sha256"]) == (backbone.name, backbone.sha256)
+    assert (
+        f"{backbone.side}x{backbone.side}" in metadata["preprocessing"] and metadata["preprocessing"] in result.output
+    )
 
 
 def test_onnxruntime_agrees_with_predict(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -76,24 +78,24 @@ def test_onnxruntime_agrees_with_predict_on_real_weights(
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "message"),
     [({"name": "newer"}, "upgrade"), ({"sha256": "0" * 64}, "checksum"), ({"features": 7}, "gives 24 features")],
 )
-def test_another_backbone_is_refused(
-    changes: dict, words: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_export_refuses_mismatched_backbone(
+    changes: dict, message: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    ran = export(replace(tiny_backbone.install(monkeypatch, tmp_path), **changes), tmp_path)
-    assert isinstance(ran.exception, GossipError) and words in str(ran.exception)
+    result = export(replace(tiny_backbone.install(monkeypatch, tmp_path), **changes), tmp_path)
+    assert isinstance(result.exception, GossipError) and message in str(result.exception)
 
 
-def test_a_backbone_needs_no_graph_until_it_is_exported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_export_refuses_backbone_without_onnx_graph(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     backbone = replace(tiny_backbone.install(monkeypatch, tmp_path), module="gossip.backbones.without_graph")
     monkeypatch.setitem(BACKBONES, backbone.name, backbone)
-    ran = export(backbone, tmp_path)
-    assert isinstance(ran.exception, GossipError) and "no ONNX graph" in str(ran.exception)
+    result = export(backbone, tmp_path)
+    assert isinstance(result.exception, GossipError) and "no ONNX graph" in str(result.exception)
 
 
-def test_without_the_weights_nothing_is_written(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_export_without_weights_writes_no_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     backbone = tiny_backbone.install(monkeypatch, tmp_path)
     weights.cache_file(backbone).unlink()
     assert isinstance(export(backbone, tmp_path).exception, weights.WeightsError)

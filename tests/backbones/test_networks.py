@@ -68,7 +68,7 @@ def mobilenet(tensors: dict[str, Any], images: Any) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "reference"), [("dinov2-small", dinov2), ("mobilenetv3-large", mobilenet)])
-def test_features_are_those_of_the_reference(
+def test_features_match_pytorch_reference(
     name: str, reference: Callable, real_weights: Callable[[str], Backbone]
 ) -> None:
     """An error of 0.1 % is a cosine above 0.999999. A wrong epsilon or interpolation could hide in 0.999."""
@@ -82,14 +82,14 @@ def test_features_are_those_of_the_reference(
         expected = reference(tensors, torch.tensor(images, dtype=torch.float32).permute(0, 3, 1, 2)).numpy()
 
     network = Extractor(backbone).load()
-    found = np.stack([network.features(picture) for picture in pictures])
-    assert (found.dtype, found.shape) == (np.float32, (3, backbone.features))
-    assert np.all(np.linalg.norm(found - expected, axis=1) < 1e-3 * np.linalg.norm(expected, axis=1))
+    actual = np.stack([network.features(picture) for picture in pictures])
+    assert (actual.dtype, actual.shape) == (np.float32, (3, backbone.features))
+    assert np.all(np.linalg.norm(actual - expected, axis=1) < 1e-3 * np.linalg.norm(expected, axis=1))
     with ThreadPoolExecutor(3) as pool:
-        assert np.array_equal(list(pool.map(network.features, pictures)), found)
+        assert np.array_equal(list(pool.map(network.features, pictures)), actual)
 
 
 @pytest.mark.parametrize("pixels", [np.zeros((224, 224, 1), np.uint8), np.zeros((224, 224, 3), np.float32)])
-def test_other_pixels_never_reach_the_kernels(pixels: np.ndarray) -> None:
+def test_check_pixels_refuses_wrong_shape_or_dtype(pixels: np.ndarray) -> None:
     with pytest.raises(ValueError, match=r"pixels are \w+\[224, 224, \d\]; expected uint8\[224, 224, 3\]"):
         check_pixels(pixels, 224)

@@ -39,19 +39,19 @@ def folder(tmp_path: Path) -> Path:
     return write_photos(tmp_path / "photos")
 
 
-def test_photos_get_a_backbone_whose_checksum_is_hashed(folder: Path) -> None:
+def test_photo_experiment_records_backbone_and_checksum(folder: Path) -> None:
     experiment = gossip.experiment(folder)
     assert (experiment.model.backbone, experiment.recipe.shape) == ("tiny", (1, TINY.features, 1))
     assert from_canonical(experiment.canonical()).model.backbone_sha256 == TINY.sha256
     assert gossip.experiment(folder, backbone="none").recipe.shape == (64, 64, 3)
 
 
-def test_layers_for_pixels_get_no_backbone(folder: Path) -> None:
+def test_convolutional_layers_disable_default_backbone(folder: Path) -> None:
     layers = ["conv 4 3x3 same", "relu", "dense classes"]
     assert not gossip.experiment(folder, {"model.layers": layers}).model.backbone
 
 
-def test_tiny_images_and_tables_get_none_unless_images_ask_for_one() -> None:
+def test_small_images_and_tables_get_no_backbone_by_default() -> None:
     random, labels = np.random.RandomState(0), [0, 1] * 10
     digits, rows = random.randint(0, 255, (20, 28, 28), np.uint8), random.standard_normal((20, 5))
     assert not gossip.experiment(digits, labels).model.backbone and not gossip.experiment(rows, labels).model.backbone
@@ -60,9 +60,7 @@ def test_tiny_images_and_tables_get_none_unless_images_ask_for_one() -> None:
         gossip.experiment(rows, labels, backbone="tiny")
 
 
-def test_a_slow_backbone_is_chosen_only_while_its_photos_take_minutes(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_faster_backbone_is_chosen_when_extraction_would_be_slow(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(BACKBONES, "tiny")
     monkeypatch.setitem(BACKBONES, "large", replace(TINY, name="large", gflop=30.0))
     monkeypatch.setitem(BACKBONES, "tiny", TINY)
@@ -75,7 +73,7 @@ def test_a_slow_backbone_is_chosen_only_while_its_photos_take_minutes(
     assert choice.backbone == TINY and "large is more accurate, but would take 15 min" in choice.note
 
 
-def test_offline_photos_are_trained_on_as_pixels_only_on_request(
+def test_missing_weights_offline_do_not_fall_back_to_pixels(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
@@ -94,26 +92,26 @@ def test_only_new_and_damaged_features_are_computed_again(folder: Path, tmp_path
     assert Network.calls == 30 + 6 + 1
 
 
-@pytest.mark.parametrize("blow", [KeyboardInterrupt(), OSError(errno.ENOSPC, "No space left on device")])
+@pytest.mark.parametrize("error", [KeyboardInterrupt(), OSError(errno.ENOSPC, "No space left on device")])
 def test_ctrl_c_and_a_full_disk_lose_no_finished_photo(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, blow: BaseException
+    folder: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
     write, written = cache.write_atomically, []
 
-    def write_some(path: Path, content: bytes, durable: bool) -> None:
+    def failing_write(path: Path, content: bytes, durable: bool) -> None:
         if len(written) >= 10:
-            raise blow
+            raise error
         written.append(write(path, content, durable=durable))
 
-    with monkeypatch.context() as patch, pytest.raises(DataError if isinstance(blow, OSError) else KeyboardInterrupt):
-        patch.setattr(cache, "write_atomically", write_some)
+    with monkeypatch.context() as patch, pytest.raises(DataError if isinstance(error, OSError) else KeyboardInterrupt):
+        patch.setattr(cache, "write_atomically", failing_write)
         preparation_of(folder, backbone="tiny").run()
     Network.calls = 0
     assert preparation_of(folder, backbone="tiny").run().odd == ()
     assert Network.calls == 30 - len(written)
 
 
-def test_previews_show_the_held_out_photos_and_an_unreadable_one_is_named(folder: Path) -> None:
+def test_previews_match_held_out_photos_and_unreadable_ones_are_reported(folder: Path) -> None:
     for number in range(6):
         (folder / "red" / f"cut{number}.jpg").write_bytes((folder / "red" / f"0-{number}.jpg").read_bytes()[:700])
     prepared = preparation_of(folder, backbone="tiny").run()
@@ -125,7 +123,7 @@ def test_previews_show_the_held_out_photos_and_an_unreadable_one_is_named(folder
     assert preview(prepared.recipe.test_samples) is None
 
 
-def test_a_turned_a_transparent_and_a_very_large_photo_give_the_same_features(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_features_ignore_exif_rotation_transparency_and_size(monkeypatch: pytest.MonkeyPatch) -> None:
     def features(picture: Image.Image, kind: str = "JPEG", **options: object) -> np.ndarray:
         content = io.BytesIO()
         picture.save(content, kind, **options)
@@ -138,89 +136,92 @@ def test_a_turned_a_transparent_and_a_very_large_photo_give_the_same_features(mo
     exif = Image.Exif()
     exif[images.ORIENTATION] = 6
     monkeypatch.setattr(images, "PIXELS_MAX", 100_000)  # the large one has more, until it is decoded at an eighth
-    turned = features(upright.transpose(Image.Transpose.ROTATE_90), exif=exif)
-    for same in turned, features(Image.fromarray(transparent), "PNG"), features(upright.resize((960, 720))):
-        assert same @ features(upright) > 0.99
+    rotated = features(upright.transpose(Image.Transpose.ROTATE_90), exif=exif)
+    for variant in rotated, features(Image.fromarray(transparent), "PNG"), features(upright.resize((960, 720))):
+        assert variant @ features(upright) > 0.99
     assert features(upright.convert("L")) @ features(upright.convert("L").convert("RGB")) > 0.99
     assert features(upright.transpose(Image.Transpose.ROTATE_90)) @ features(upright) < 0.9
 
 
 def test_a_joiner_takes_the_swarms_backbone_and_shares_only_features(tmp_path: Path) -> None:
-    form = begin_with(Own(data=write_photos(tmp_path / "first", ("red",))), ["green", "blue"]).recipe
-    said, theirs = [], write_photos(tmp_path / "second", ("green", "blue"))
-    prepared = in_form(Own(data=theirs, say=said.append), form)
-    assert (prepared.recipe.backbone, prepared.recipe.std) == ("tiny", form.std) and "20 photos" in said[0]
-    content, count = parcel(load_dataset(form, str(prepared.folder)), 0.5)
+    recipe = begin_with(Own(data=write_photos(tmp_path / "first", ("red",))), ["green", "blue"]).recipe
+    notices, joiner_photos = [], write_photos(tmp_path / "second", ("green", "blue"))
+    prepared = in_form(Own(data=joiner_photos, say=notices.append), recipe)
+    assert (prepared.recipe.backbone, prepared.recipe.std) == ("tiny", recipe.std) and "20 photos" in notices[0]
+    content, count = parcel(load_dataset(recipe, str(prepared.folder)), 0.5)
     assert len(content) == count * (4 * TINY.features + 2)
     with pytest.raises(SpecError, match="this swarm's backbone is tiny, not none"):
-        in_form(Own(data=theirs, backbone="none"), form)
+        in_form(Own(data=joiner_photos, backbone="none"), recipe)
 
 
-def test_a_joiner_without_a_network_gets_one_error(
-    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    form = begin_with(Own(data=folder)).recipe
+def test_offline_joiner_needs_local_weights(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    recipe = begin_with(Own(data=folder)).recipe
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
     with pytest.raises(GossipError, match="weights of tiny"):
-        in_form(Own(data=folder), form)
-    assert in_form(Own(data=folder, backbone=str(tmp_path / "tiny")), form).odd == ()
+        in_form(Own(data=folder), recipe)
+    assert in_form(Own(data=folder, backbone=str(tmp_path / "tiny")), recipe).odd == ()
 
 
-def test_members_hold_out_the_same_copies_of_a_photo(folder: Path, tmp_path: Path) -> None:
+def test_held_out_split_is_independent_of_file_names(folder: Path, tmp_path: Path) -> None:
     first = begin_with(Own(data=folder))
     copy = Path(shutil.copytree(folder, tmp_path / "copy"))
     for path in [*copy.rglob("*.jpg")]:
         path.rename(path.with_name(f"other-{path.name}"))
     second = in_form(Own(data=copy), first.recipe)
-    mine, theirs = (load_dataset(first.recipe, str(each)) for each in (first.node.data_dir, second.folder))
-    assert {row.tobytes() for row in mine.test_images} == {row.tobytes() for row in theirs.test_images}
+    first_dataset, second_dataset = (
+        load_dataset(first.recipe, str(data_dir)) for data_dir in (first.node.data_dir, second.folder)
+    )
+    assert {row.tobytes() for row in first_dataset.test_images} == {row.tobytes() for row in second_dataset.test_images}
 
 
-def test_listed_photos_train_like_their_folder(folder: Path) -> None:
+def test_lists_of_paths_images_and_arrays_give_same_dataset(folder: Path) -> None:
     paths = sorted(folder.glob("*/*.jpg"))
     labels, pixels = [path.parent.name for path in paths], [np.asarray(Image.open(path)) for path in paths]
     forms = [
         paths,
         np.array([str(path) for path in paths]),
-        [Image.fromarray(each).quantize() for each in pixels],
-        [each[:, : 96 - number % 2] for number, each in enumerate(pixels)],
+        [Image.fromarray(image).quantize() for image in pixels],
+        [image[:, : 96 - number % 2] for number, image in enumerate(pixels)],
     ]
     expected = load_dataset(gossip.experiment(paths, labels).recipe)
     by_path = {str(path): Extractor(TINY).features(path) for path in paths}
     assert np.allclose(expected.test_images, [by_path[name] for name in expected.test_names], atol=1e-6)
     for form in forms:
-        found = load_dataset(gossip.experiment(form, labels).recipe)
-        assert (found.train_labels == expected.train_labels).all()
-        assert np.allclose(found.train_images, expected.train_images, atol=0.03)
+        dataset = load_dataset(gossip.experiment(form, labels).recipe)
+        assert (dataset.train_labels == expected.train_labels).all()
+        assert np.allclose(dataset.train_images, expected.train_images, atol=0.03)
     assert gossip.experiment(forms[3], labels, backbone="none").recipe.shape == (64, 64, 3)
     assert begin_with(Own(data=(paths, labels))).recipe.backbone == "tiny"
 
 
-def test_a_bad_list_of_photos_gets_one_error(folder: Path) -> None:
+def test_invalid_photo_list_raises_data_error(folder: Path) -> None:
     path = folder / "red" / "0-0.jpg"
     with Image.open(path) as closed:
         pass
-    for given, said in (
+    for inputs, message in (
         ([path, folder / "gone.jpg"], "gone.jpg: cannot be read"),
         ([path], "1 images and 2 labels"),
         ([path, 7], r"images\[1\]: a int"),
         ([closed, path], "closed or damaged"),
     ):
-        with pytest.raises(DataError, match=said):
-            gossip.experiment(given, ["a", "b"])
+        with pytest.raises(DataError, match=message):
+            gossip.experiment(inputs, ["a", "b"])
 
 
 def test_the_forecast_counts_only_photos_that_are_not_cached(folder: Path) -> None:
-    work = preparation_of(folder, backbone="tiny")
-    assert work.forecast().startswith("30 photos; computing their features with tiny")
-    assert f"the features of {30 - Network.calls} of them" in work.forecast(), "as after Ctrl-C"
-    work.run()
-    assert "computing" not in work.forecast()
-    told = preparation_of(write_photos(folder, count=2, seed=1), backbone="tiny").forecast()
-    assert told.startswith("36 photos; computing the features of 6 of them") and "Ctrl-C keeps what is done" in told
+    preparation = preparation_of(folder, backbone="tiny")
+    assert preparation.forecast().startswith("30 photos; computing their features with tiny")
+    assert f"the features of {30 - Network.calls} of them" in preparation.forecast(), "as after Ctrl-C"
+    preparation.run()
+    assert "computing" not in preparation.forecast()
+    forecast = preparation_of(write_photos(folder, count=2, seed=1), backbone="tiny").forecast()
+    assert (
+        forecast.startswith("36 photos; computing the features of 6 of them")
+        and "Ctrl-C keeps what is done" in forecast
+    )
 
 
-def test_a_file_with_features_says_that_its_backbone_is_fixed(
+def test_backbone_of_prepared_experiment_cannot_be_changed(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -39,23 +39,23 @@ ALTERED = WEIGHTS[:-1] + bytes([WEIGHTS[-1] ^ 1])
 REPOSITORY = "models--tests--tiny"
 
 
-class Hub:
-    """Serves `files`, in which a text is a redirect and a number a status. A connection breaks at the byte `cut_at`."""
+class FakeHub:
+    """Serves `files`, in which a text is a redirect and a number a status. A connection breaks at the byte `disconnect_at`."""
 
     def __init__(self) -> None:
         self.files: dict[str, bytes | str | int] = {PINNED: WEIGHTS}
         self.headers = {"X-Repo-Commit": TINY.revision, "ETag": TINY.sha256, "RateLimit": '"resolvers";r=0;t=240'}
-        self.cut_at: int | None = None
+        self.disconnect_at: int | None = None
         self.before_answer: Callable[[], object] = lambda: None
         self.on_pause: Callable[[float], object] = lambda seconds: None  # called in place of the client's sleep
         self.requests: list[tuple[str, int]] = []  # path and first byte of each GET
         self.tokens: set[str | None] = set()
-        owner = self
+        fake_hub = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_HEAD(self, first: int = 0) -> bytes:
-                owner.tokens.add(self.headers["Authorization"])
-                file, headers, body = owner.files.get(self.path, 404), dict(owner.headers), b""
+                fake_hub.tokens.add(self.headers["Authorization"])
+                file, headers, body = fake_hub.files.get(self.path, 404), dict(fake_hub.headers), b""
                 if isinstance(file, int):
                     self.send_response(file)
                 elif isinstance(file, str):
@@ -65,7 +65,7 @@ class Hub:
                     self.send_response(206 if first else 200)
                     headers["Content-Length"] = str(len(file) - first)
                     headers["Content-Range"] = f"bytes {first}-{len(file) - 1}/{len(file)}"
-                    body = file[first : owner.cut_at]
+                    body = file[first : fake_hub.disconnect_at]
                 for header in headers.items():
                     self.send_header(*header)
                 self.end_headers()
@@ -73,8 +73,8 @@ class Hub:
 
             def do_GET(self) -> None:
                 first = int((self.headers["Range"] or "0").removeprefix("bytes=").removesuffix("-"))
-                owner.requests.append((self.path, first))
-                owner.before_answer()
+                fake_hub.requests.append((self.path, first))
+                fake_hub.before_answer()
                 self.wfile.write(self.do_HEAD(first))
 
             def log_message(self, *_: object) -> None:
@@ -90,7 +90,7 @@ def only_loopback(host: str, port: int, *_: object) -> list[tuple]:
 
 
 @pytest.fixture(autouse=True)
-def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Hub]:
+def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeHub]:
     """A machine with empty caches, whose hub is ours."""
     for name in [*os.environ]:
         if (
@@ -99,7 +99,7 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Hub]:
             or name.lower().endswith("_proxy")
         ):
             monkeypatch.delenv(name)
-    server = Hub()
+    server = FakeHub()
     monkeypatch.setenv("HF_ENDPOINT", f"{server.url}/")
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("USERPROFILE", str(tmp_path))
@@ -123,13 +123,13 @@ def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Hub]:
     server.http.server_close()
 
 
-def put(path: Path | str, content: bytes = WEIGHTS) -> Path:
+def write_file(path: Path | str, content: bytes = WEIGHTS) -> Path:
     Path(path).parent.mkdir(parents=True, exist_ok=True)
     Path(path).write_bytes(content)
     return Path(path).absolute()
 
 
-def failure() -> str:
+def fetch_error() -> str:
     with pytest.raises(WeightsError) as caught:
         weights.fetch(TINY)
     assert "weights of tiny" in str(caught.value) and "recipe" not in str(caught.value)
@@ -137,7 +137,7 @@ def failure() -> str:
 
 
 @contextmanager
-def files_of_at_most(size: int) -> Iterator[None]:
+def file_size_limit(size: int) -> Iterator[None]:
     """Writes fail as they do at a quota, of which the free space says nothing. Python ignores SIGXFSZ."""
     resource = pytest.importorskip("resource", reason="needs POSIX")
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -151,8 +151,8 @@ def files_of_at_most(size: int) -> Iterator[None]:
 # -- Downloads ------------------------------------------------------------------------------------------------
 
 
-def test_weights_are_downloaded_once(server: Hub, capsys: pytest.CaptureFixture) -> None:
-    put(weights.cache_file(TINY).with_name(f"{weights.UNFINISHED}killed") / "part", WEIGHTS[:100])
+def test_weights_are_downloaded_once(server: FakeHub, capsys: pytest.CaptureFixture) -> None:
+    write_file(weights.cache_file(TINY).with_name(f"{weights.DOWNLOAD_PREFIX}killed") / "part", WEIGHTS[:100])
     assert not weights.is_here(TINY)
     path = weights.fetch(TINY)
     assert weights.is_here(TINY) and weights.fetch(TINY) == path and path.read_bytes() == WEIGHTS
@@ -166,8 +166,8 @@ def test_the_library_is_imported_only_for_a_download() -> None:
 
 
 @pytest.mark.parametrize("token", ["", "hf_given"])
-def test_only_a_token_in_the_environment_is_sent(server: Hub, token: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(constants, "HF_TOKEN_PATH", str(put("token", b"hf_stored")))
+def test_only_a_token_in_the_environment_is_sent(server: FakeHub, token: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_TOKEN_PATH", str(write_file("token", b"hf_stored")))
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_XET", False)
     monkeypatch.setenv("HF_TOKEN", token)
     weights.fetch(TINY)
@@ -175,63 +175,63 @@ def test_only_a_token_in_the_environment_is_sent(server: Hub, token: str, monkey
     assert not constants.HF_HUB_DISABLE_XET, "the program's own settings come back"
 
 
-def test_a_rate_limit_is_waited_out(server: Hub) -> None:
+def test_a_rate_limit_is_waited_out(server: FakeHub) -> None:
     server.files[PINNED] = 429
     server.on_pause = lambda seconds: seconds >= 240 and server.files.update({PINNED: WEIGHTS})
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
 @pytest.mark.parametrize(
-    ("status", "words"),
+    ("status", "message"),
     [(429, "limits the rate.*five minutes"), (503, "503.*later"), (404, "404"), (401, "HF_TOKEN"), (511, "log in")],
 )
-def test_a_failed_download_never_changes_what_is_trained(
-    server: Hub, status: int, words: str, monkeypatch: pytest.MonkeyPatch
+def test_failed_download_raises_instead_of_falling_back(
+    server: FakeHub, status: int, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither to pixels nor to a backbone that is here; the error offers both."""
     for name in BACKBONES.keys() - {"tiny"}:
         monkeypatch.delitem(BACKBONES, name)
     monkeypatch.setitem(BACKBONES, "other", replace(TINY, name="other", sha256=hashlib.sha256(ALTERED).hexdigest()))
-    put(weights.cache_file(BACKBONES["other"]), ALTERED)
+    write_file(weights.cache_file(BACKBONES["other"]), ALTERED)
     server.files = {PINNED: status}
-    with pytest.raises(WeightsError, match=f"{words}.*--backbone other is here already; --backbone none"):
+    with pytest.raises(WeightsError, match=f"{message}.*--backbone other is here already; --backbone none"):
         gossip.experiment(write_photos(Path("photos")))
 
 
-def test_a_blocked_host_behind_a_redirect_is_named(server: Hub) -> None:
+def test_error_names_blocked_redirect_host(server: FakeHub) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         server.files = {PINNED: f"http://localhost:{closed.getsockname()[1]}/file"}
-        error = failure()
+        error = fetch_error()
     assert "localhost, to which 127.0.0.1 redirects, cannot be reached" in error and "allow localhost in" in error
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs a POSIX system with openssl")
-def test_an_untrusted_certificate_is_named_and_the_advice_works(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    make = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=hub -addext subjectAltName=IP:"
-    subprocess.run(f"{make}127.0.0.1".split(), check=True, capture_output=True)
+def test_untrusted_certificate_is_reported_and_ssl_cert_file_fixes_it(
+    server: FakeHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = "openssl req -x509 -newkey ed25519 -nodes -keyout key -out cert -subj /CN=hub -addext subjectAltName=IP:"
+    subprocess.run(f"{command}127.0.0.1".split(), check=True, capture_output=True)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain("cert", "key")
     server.http.get_request = lambda: (context.wrap_socket(server.http.socket.accept()[0], server_side=True), "")
     monkeypatch.setenv("HF_ENDPOINT", server.url.replace("http", "https"))
-    error = failure()
+    error = fetch_error()
     assert "has a certificate that this machine does not trust" in error and "SSL_CERT_FILE" in error
     monkeypatch.setenv("SSL_CERT_FILE", "cert")
     close_session()
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
-def test_a_terminal_gets_a_bar_and_keeps_its_cursor(
-    capsys: pytest.CaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_progress_bar_keeps_cursor_visible(capsys: pytest.CaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-C ends the process without any cleanup."""
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     with download.progress_bar() as report:
         report("tiny", 1_000_000, 2_000_000)
-        during = capsys.readouterr().err
-    assert during.rfind("\x1b[?25h") > during.rfind("\x1b[?25l")
-    assert "1.0/2.0 MB" in during + capsys.readouterr().err
+        output = capsys.readouterr().err
+    assert output.rfind("\x1b[?25h") > output.rfind("\x1b[?25l")
+    assert "1.0/2.0 MB" in output + capsys.readouterr().err
 
 
 def test_tensors_are_aligned_after_a_header_of_any_length() -> None:
@@ -240,56 +240,56 @@ def test_tensors_are_aligned_after_a_header_of_any_length() -> None:
     assert np.array_equal(matrix, MATRIX) and matrix.flags.aligned and not matrix.flags.writeable
 
 
-def test_a_broken_download_is_resumed_through_a_redirect(server: Hub) -> None:
-    server.files, server.cut_at = {PINNED: "/cdn", "/cdn": WEIGHTS}, 500
-    assert "broke off" in failure()
-    server.requests, server.on_pause = [], lambda seconds: setattr(server, "cut_at", None)
+def test_a_broken_download_is_resumed_through_a_redirect(server: FakeHub) -> None:
+    server.files, server.disconnect_at = {PINNED: "/cdn", "/cdn": WEIGHTS}, 500
+    assert "broke off" in fetch_error()
+    server.requests, server.on_pause = [], lambda seconds: setattr(server, "disconnect_at", None)
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
     assert server.requests == [("/cdn", 0), ("/cdn", 500)]
 
 
 @pytest.mark.parametrize("path", [PINNED, MAIN])
 @pytest.mark.parametrize("content", [ALTERED, WEIGHTS[:-9], WEIGHTS + b"more"], ids=["altered", "short", "long"])
-def test_another_file_is_refused_and_not_kept(server: Hub, path: str, content: bytes) -> None:
+def test_corrupt_download_is_refused_and_deleted(server: FakeHub, path: str, content: bytes) -> None:
     server.files = {path: content}
-    error = failure()
+    error = fetch_error()
     assert "truncated or altered" in error
     assert not [*weights.cache_file(TINY).parent.iterdir()]
 
 
-def test_a_mirror_may_have_only_the_main_branch(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mirror_may_have_only_the_main_branch(server: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_ENDPOINT", f"{server.url}/mirror")
     server.files = {f"/mirror{MAIN}": WEIGHTS}
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
-def test_a_login_page_is_recognised(server: Hub) -> None:
+def test_a_login_page_is_recognised(server: FakeHub) -> None:
     server.files, server.headers = {PINNED: b"<html>"}, {}
-    assert "log in to this network" in failure()
+    assert "log in to this network" in fetch_error()
 
 
 @pytest.mark.parametrize("proxy", ["socks5://me:secret@{}", "socks://me:secret@{}", "http://me:secret/@{}"])
-def test_a_bad_proxy_is_not_bypassed(server: Hub, proxy: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bad_proxy_is_not_bypassed(server: FakeHub, proxy: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setenv("ALL_PROXY", proxy.format(f"127.0.0.1:{closed.getsockname()[1]}"))
-        error = failure().partition(", or download")[0]
+        error = fetch_error().partition(", or download")[0]
     assert ("(from ALL_PROXY)" if "socks5" in proxy else "proxy variable is malformed") in error
     assert "secret" not in error and not server.requests
 
 
 @pytest.mark.parametrize("name", ["http_proxy", "ALL_PROXY"])
-def test_a_proxy_is_used(server: Hub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_proxy_is_used(server: FakeHub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Our server is the proxy, so the hub's name is never looked up."""
     monkeypatch.setenv("HF_ENDPOINT", "http://hub.invalid")
     monkeypatch.setenv(name, server.url)
-    assert "went through the proxy 127.0.0.1" in failure()
+    assert "went through the proxy 127.0.0.1" in fetch_error()
     server.files = {f"http://hub.invalid{PINNED}": WEIGHTS}
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_without_a_network_the_error_is_quick_and_its_advice_works(
+def test_unreachable_hub_fails_quickly_and_manual_copy_works(
     is_silent: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
     """A port that refuses, and one that never answers."""
@@ -300,31 +300,31 @@ def test_without_a_network_the_error_is_quick_and_its_advice_works(
         if is_silent:
             port.listen()
         monkeypatch.setenv("HF_ENDPOINT", f"http://127.0.0.1:{port.getsockname()[1]}")
-        error = failure()
+        error = fetch_error()
         assert "127.0.0.1 cannot be reached" in error
         assert not capsys.readouterr().err
-        copy = put(Path(error.partition("copy it into ")[2].partition(" (gossip")[0], "model.safetensors"))
+        copy = write_file(Path(error.partition("copy it into ")[2].partition(" (gossip")[0], "model.safetensors"))
         assert weights.is_here(TINY) and weights.fetch(TINY) == copy
 
 
 @pytest.mark.parametrize("name", ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"])
-def test_the_hub_can_be_switched_off(server: Hub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_hub_can_be_switched_off(server: FakeHub, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for value in ("1", "on", "Yes", "TRUE"):
         monkeypatch.setenv(name, value)
-        error = failure()
+        error = fetch_error()
         assert f"{name} is set" in error and not server.requests
     monkeypatch.setenv(name, "0")
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1", "http://", "http://127.0.0.1:99999", "http://me:secret@127.0.0.1"])
-def test_a_malformed_endpoint_is_named(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_malformed_endpoint_is_reported(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_ENDPOINT", text)
-    error = failure()
+    error = fetch_error()
     assert "HF_ENDPOINT is malformed" in error and "secret" not in error
 
 
-def test_several_at_once_download_once(server: Hub) -> None:
+def test_concurrent_fetches_download_once(server: FakeHub) -> None:
     """Threads stand in for processes: flock excludes every other open file."""
     server.before_answer = lambda: time.sleep(0.05)
     with ThreadPoolExecutor(3) as pool:
@@ -336,12 +336,12 @@ def test_several_at_once_download_once(server: Hub) -> None:
 
 
 @pytest.mark.parametrize("content", [ALTERED, WEIGHTS[:100]], ids=["altered", "short"])
-def test_a_damaged_file_in_the_cache_is_named_or_replaced(
+def test_damaged_cache_file_is_reported_offline_and_replaced_online(
     content: bytes, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
-    path = put(weights.cache_file(TINY), content)
+    path = write_file(weights.cache_file(TINY), content)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    assert f"{path} are damaged" in failure()
+    assert f"{path} are damaged" in fetch_error()
     monkeypatch.delenv("HF_HUB_OFFLINE")
     assert weights.fetch(TINY) == path and path.read_bytes() == WEIGHTS
     assert f"{path} is damaged" in capsys.readouterr().err
@@ -360,30 +360,30 @@ def test_a_damaged_file_in_the_cache_is_named_or_replaced(
     ],
     ids=lambda text: text.partition("/")[0],
 )
-def test_a_hugging_face_cache_is_used(server: Hub, name: str, file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hugging_face_cache_is_used(server: FakeHub, name: str, file: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(name, "~/mine")
-    path = put(file)
-    put(f"mine/{REPOSITORY}/snapshots/older/model.safetensors", ALTERED)
+    path = write_file(file)
+    write_file(f"mine/{REPOSITORY}/snapshots/older/model.safetensors", ALTERED)
     assert weights.is_here(TINY) and weights.fetch(TINY) == path and not server.requests
 
 
-def test_a_cache_that_cannot_be_written_gives_way_to_the_temporary_folder(
-    server: Hub, tmp_path: Path, capsys: pytest.CaptureFixture
+def test_unwritable_cache_falls_back_to_temporary_folder(
+    server: FakeHub, tmp_path: Path, capsys: pytest.CaptureFixture
 ) -> None:
-    put("cache", b"a file, because root can write to any folder")
+    write_file("cache", b"a file, because root can write to any folder")
     assert weights.fetch(TINY).is_relative_to(tmp_path / "tmp") and "GOSSIP_CACHE" in capsys.readouterr().err
     assert weights.fetch(TINY).read_bytes() == WEIGHTS and len(server.requests) == 1
 
 
-def test_a_full_disk_is_noticed_before_the_download(server: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_noticed_before_the_download(server: FakeHub, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=10**9, free=100))
-    error = failure()
+    error = fetch_error()
     assert "No space left" in error and not server.requests
 
 
-def test_a_disk_that_becomes_full_is_named(server: Hub, capsys: pytest.CaptureFixture) -> None:
-    with files_of_at_most(600):
-        error = failure()
+def test_full_disk_during_download_is_reported(server: FakeHub, capsys: pytest.CaptureFixture) -> None:
+    with file_size_limit(600):
+        error = fetch_error()
     assert "cannot be written" in error
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
 
@@ -402,28 +402,28 @@ def test_a_disk_that_becomes_full_is_named(server: Hub, capsys: pytest.CaptureFi
         ("tiny/model.safetensors", "tiny"),
     ],
 )
-def test_a_local_copy_is_found_by_name_afterwards(server: Hub, file: str, text: str) -> None:
-    path = put(file)
+def test_a_local_copy_is_found_by_name_afterwards(server: FakeHub, file: str, text: str) -> None:
+    path = write_file(file)
     assert weights.named(text) == TINY
     path.unlink()
     assert weights.fetch(TINY).read_bytes() == WEIGHTS and not server.requests
 
 
-def test_a_local_copy_works_on_a_full_disk(server: Hub) -> None:
-    path = put("copy/model.safetensors")
-    with files_of_at_most(0):
+def test_a_local_copy_works_on_a_full_disk(server: FakeHub) -> None:
+    path = write_file("copy/model.safetensors")
+    with file_size_limit(0):
         backbone = weights.named("copy")
     assert backbone == TINY and weights.fetch(TINY) == path and not server.requests
 
 
 def test_a_name_wins_over_an_unrelated_folder() -> None:
-    put("tiny/model.safetensors", b"the result of a run")
-    put("none/model.safetensors")
+    write_file("tiny/model.safetensors", b"the result of a run")
+    write_file("none/model.safetensors")
     assert weights.named("tiny") == weights.named("Tests/Tiny") == TINY and weights.named("None") is None
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "words"),
+    ("name", "content", "message"),
     [
         ("model.safetensors", b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
         ("model.safetensors", ALTERED, "another checksum"),
@@ -432,23 +432,23 @@ def test_a_name_wins_over_an_unrelated_folder() -> None:
     ],
     ids=["pointer", "altered", "short", "none"],
 )
-def test_a_folder_without_the_weights_is_explained(name: str, content: bytes, words: str) -> None:
-    put(f"copy/{name}", content)
-    with pytest.raises(SpecError, match=words):
+def test_a_folder_without_the_weights_is_explained(name: str, content: bytes, message: str) -> None:
+    write_file(f"copy/{name}", content)
+    with pytest.raises(SpecError, match=message):
         weights.named("copy")
 
 
 @pytest.mark.parametrize(
     "text", ["", "nowhere", "~nobody-at-all/x", "a\0b", "x" * 5000], ids=lambda text: repr(text[:9])
 )
-def test_what_is_neither_a_name_nor_a_folder(text: str) -> None:
-    put("model.safetensors")
+def test_unknown_name_or_path_raises_spec_error(text: str) -> None:
+    write_file("model.safetensors")
     with pytest.raises(SpecError, match="no such backbone or folder"):
         weights.named(text)
 
 
 def test_a_huge_file_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    os.truncate(put("copy/model.safetensors"), 1 << 28)
+    os.truncate(write_file("copy/model.safetensors"), 1 << 28)
     monkeypatch.delattr(hashlib, "sha256")
     monkeypatch.delattr(Path, "read_bytes")
     with pytest.raises(SpecError, match="268,435,456 bytes"):

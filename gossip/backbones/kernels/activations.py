@@ -41,8 +41,8 @@ def activate(typing_context, activation, value):
             builder.branch(done)
         builder.position_at_end(done)
         result = builder.phi(VECTOR)
-        for arrival in results:
-            result.add_incoming(*arrival)
+        for incoming in results:
+            result.add_incoming(*incoming)
         return result
 
     return lanes(types.intp, lanes), emit
@@ -53,32 +53,32 @@ def power_of_two(typing_context, exponent):
     """2 ** exponent, for exponents up to 0; at least 2 ** -64."""
 
     def emit(context, builder, signature, args):
-        x = _larger(builder, args[0], _all(_EXPONENT_MIN))
-        rounded = builder.fadd(x, _all(_ROUNDER))
-        fraction = builder.fsub(x, builder.fsub(rounded, _all(_ROUNDER)))
-        words = ir.VectorType(ir.IntType(32), LANES)
-        whole = builder.shl(builder.bitcast(rounded, words), ir.Constant(words, [23] * LANES))
-        return builder.fmul(builder.bitcast(whole, VECTOR), _polynomial(builder, _POWER, fraction))
+        x = _maximum(builder, args[0], _splat(_EXPONENT_MIN))
+        rounded = builder.fadd(x, _splat(_ROUNDER))
+        fraction = builder.fsub(x, builder.fsub(rounded, _splat(_ROUNDER)))
+        int_vector = ir.VectorType(ir.IntType(32), LANES)
+        integer_power = builder.shl(builder.bitcast(rounded, int_vector), ir.Constant(int_vector, [23] * LANES))
+        return builder.fmul(builder.bitcast(integer_power, VECTOR), _polynomial(builder, _POWER, fraction))
 
     return lanes(lanes), emit
 
 
 @intrinsic
-def larger(typing_context, a, b):
+def fast_maximum(typing_context, a, b):
     """The larger one. Unlike `lanes.maximum` it may drop a NaN, and is one instruction on x86."""
 
     def emit(context, builder, signature, args):
-        return _larger(builder, *args)
+        return _maximum(builder, *args)
 
     return lanes(lanes, lanes), emit
 
 
 def _relu(builder, x):
-    return _larger(builder, x, _all(0))
+    return _maximum(builder, x, _splat(0))
 
 
 def _hard_sigmoid(builder, x):
-    return _smaller(builder, _relu(builder, multiply_add(builder, x, _all(1 / 6), _all(0.5))), _all(1))
+    return _minimum(builder, _relu(builder, multiply_add(builder, x, _splat(1 / 6), _splat(0.5))), _splat(1))
 
 
 def _hard_swish(builder, x):
@@ -87,27 +87,27 @@ def _hard_swish(builder, x):
 
 def _gelu(builder, x):
     """relu(x) - |x| * tail(|x|)."""
-    distance = _smaller(builder, _larger(builder, x, builder.fneg(x)), _all(_TAIL_END))
-    power = _polynomial(builder, _TAIL, distance)
+    magnitude = _minimum(builder, _maximum(builder, x, builder.fneg(x)), _splat(_TAIL_END))
+    power = _polynomial(builder, _TAIL, magnitude)
     for _ in range(4):
         power = builder.fmul(power, power)
-    return multiply_add(builder, builder.fdiv(distance, power), _all(-0.5), _relu(builder, x))
+    return multiply_add(builder, builder.fdiv(magnitude, power), _splat(-0.5), _relu(builder, x))
 
 
 def _polynomial(builder, coefficients, x):
-    total = _all(coefficients[-1])
+    total = _splat(coefficients[-1])
     for coefficient in coefficients[-2::-1]:
-        total = multiply_add(builder, total, x, _all(coefficient))
+        total = multiply_add(builder, total, x, _splat(coefficient))
     return total
 
 
-def _larger(builder, a, b):
+def _maximum(builder, a, b):
     return builder.select(builder.fcmp_ordered(">", a, b), a, b)
 
 
-def _smaller(builder, a, b):
+def _minimum(builder, a, b):
     return builder.select(builder.fcmp_ordered("<", a, b), a, b)
 
 
-def _all(number):
+def _splat(number):
     return ir.Constant(VECTOR, [float(number)] * LANES)

@@ -8,8 +8,8 @@ from pathlib import Path
 from gossip.kernels import compiling
 from gossip.kernels.cache_folder import shared_folder
 
-_OWN = b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))
-SOURCES = hashlib.sha256(compiling.SOURCES.encode() + _OWN).hexdigest()
+_LOCAL_SOURCES = b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))
+SOURCES = hashlib.sha256(compiling.SOURCES.encode() + _LOCAL_SOURCES).hexdigest()
 
 
 def kernel(function):

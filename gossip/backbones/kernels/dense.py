@@ -26,7 +26,7 @@ class Dense:
         self._panels = aligned(-(-len(weight) // PANEL), weight.shape[1], PANEL)
         for number, panel in enumerate(self._panels):
             part = weight[number * PANEL : (number + 1) * PANEL]
-            panel[:, : len(part)] = without_tiny(part).T
+            panel[:, : len(part)] = flush_tiny_weights(part).T
         self._bias = with_padded_channels(layer.bias)
         self._activation = activation
         self.outputs = len(self._bias)  # with padding
@@ -40,7 +40,7 @@ class Dense:
         return out
 
 
-def without_tiny(weight: Floats) -> Floats:
+def flush_tiny_weights(weight: Floats) -> Floats:
     """The weights, with 0 for those below WEIGHT_MIN."""
     return np.where(np.abs(weight) < WEIGHT_MIN, np.float32(0), weight)
 

@@ -41,14 +41,14 @@ def _sum_taps(typing_context, shape, bias, taps, source, rows, first, side, chan
     def emit(context, builder, signature, args):
         shape, bias, taps, source, rows, first, side, channels = args
         sums = [cgutils.alloca_once_value(builder, bias) for _ in range(COLUMNS)]
-        number = side.type
+        index_constant = side.type
 
         def vector(pointer, row, width, column):
             address = builder.gep(pointer, [builder.mul(builder.add(builder.mul(row, width), column), channels)])
             return builder.load(builder.bitcast(address, VECTOR.as_pointer()), align=4)
 
         def pixel(row, offset, may_be_outside):
-            column = builder.add(first, number(offset))
+            column = builder.add(first, index_constant(offset))
             if not may_be_outside:
                 return vector(source, row, side, column)
             inside = builder.icmp_unsigned("<", column, side)
@@ -56,13 +56,13 @@ def _sum_taps(typing_context, shape, bias, taps, source, rows, first, side, chan
             return builder.select(inside, value, ir.Constant(VECTOR, None))
 
         for index, (size, stride) in enumerate(SHAPES):
-            is_this = builder.icmp_signed("==", shape, number(index))
-            with builder.if_then(is_this), cgutils.for_range(builder, rows) as loop:
+            is_selected = builder.icmp_signed("==", shape, index_constant(index))
+            with builder.if_then(is_selected), cgutils.for_range(builder, rows) as loop:
                 for offset in range(-(size // 2), (COLUMNS - 1) * stride + size // 2 + 1):
                     value = pixel(loop.index, offset, not 0 <= offset < COLUMNS * stride)
                     for column, total in enumerate(sums):
                         if 0 <= (tap := offset - column * stride + size // 2) < size:
-                            factor = vector(taps, loop.index, number(size), number(tap))
+                            factor = vector(taps, loop.index, index_constant(size), index_constant(tap))
                             builder.store(multiply_add(builder, factor, value, builder.load(total)), total)
         return context.make_tuple(builder, result, [builder.load(total) for total in sums])
 

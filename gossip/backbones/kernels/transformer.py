@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from gossip.backbones.kernels.activations import larger, power_of_two
+from gossip.backbones.kernels.activations import fast_maximum, power_of_two
 from gossip.backbones.kernels.compiling import kernel
 from gossip.backbones.kernels.dense import PANEL
 from gossip.kernels import lanes
@@ -69,7 +69,7 @@ def _exponentiate(scores, rows):
     """Replace the first vector of each row of a panel by 2 ** (it - the largest of them), and return their sum."""
     largest, total = load(scores, 0), zeros()
     for row in range(rows):
-        largest = larger(largest, load(scores, row * VECTORS))
+        largest = fast_maximum(largest, load(scores, row * VECTORS))
     for row in range(rows):
         power = power_of_two(subtract(load(scores, row * VECTORS), largest))
         store(scores, row * VECTORS, power)

@@ -27,12 +27,12 @@ class FirstConvolution:
         """As `Dense`, of uint8[side, side, 3]. out: float32[windows, outputs]."""
         side = len(pixels) + 2 * self._padding
         image, windows = self._scratch("image", side, side, 3), self._scratch("windows", len(out), 3 * self._size**2)
-        _cut(np.array(pixels, np.uint8, order="C"), _LEVELS, self._size, self._stride, image, windows)
+        _im2col(np.array(pixels, np.uint8, order="C"), _LEVELS, self._size, self._stride, image, windows)
         return self._dense(windows, out, residual=residual)
 
 
 @kernel
-def _cut(pixels, levels, size, stride, image, windows):
+def _im2col(pixels, levels, size, stride, image, windows):
     """Copies whole vectors, so it reads past the end of `image` and writes past that of `windows`; see `aligned`."""
     side = len(image)
     padding = (side - len(pixels)) // 2
@@ -41,10 +41,10 @@ def _cut(pixels, levels, size, stride, image, windows):
         for x in range(0, 3 * len(pixels), 3):
             for colour in range(3):
                 target[x + colour] = at(levels, colour)[3 * source[x + colour]]
-    run, written = 3 * size, 0
+    row_values, written = 3 * size, 0
     for top in range(0, side - size + 1, stride):
         for left in range(0, side - size + 1, stride):
             for y in range(top, top + size):
-                for vector in range((run + LANES - 1) // LANES):
+                for vector in range((row_values + LANES - 1) // LANES):
                     store(at(windows, written), vector, load(at(image, (y * side + left) * 3), vector))
-                written += run
+                written += row_values
