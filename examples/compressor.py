@@ -23,8 +23,8 @@ class Signs(Compressor):
 
     def answer(self, offer, values, rng):
         scales = np.frombuffer(offer, "<f4", len(values))[:, None]
-        theirs = scales * np.frombuffer(offer, np.int8, offset=scales.nbytes).reshape(values.shape)
-        update = (theirs - values) / 2
+        partner_values = scales * np.frombuffer(offer, np.int8, offset=scales.nbytes).reshape(values.shape)
+        update = (partner_values - values) / 2
         return np.abs(update).mean(axis=1).astype("<f4").tobytes() + np.packbits(update > 0).tobytes()
 
     def apply(self, answer, blocks):
@@ -35,12 +35,16 @@ class Signs(Compressor):
 
 def curve(codec, samples=60_000, nodes=4):
     """Megabytes sent per node, and accuracy in percent, during a run. All codecs exchange at the same pace."""
-    digits = {"data": {"recipe": "glyphs", "shards": nodes}, "model": {"preset": "mlp"}}
-    pace = {"train.samples": samples, "exchange.every_steps": 4, "exchange.blocks": 0.25}
+    experiment = {"data": {"recipe": "glyphs", "shards": nodes}, "model": {"preset": "mlp"}}
+    overrides = {"train.samples": samples, "exchange.every_steps": 4, "exchange.blocks": 0.25}
     with tempfile.TemporaryDirectory() as folder:
         rule = Rule(codec=codec)
-        run = gossip.simulate(digits, pace, nodes=nodes, rule=rule, together=True, step_s=0.02, folder=f"{folder}/run")
-        return np.array([(each["bytes_sent"] / nodes / 1e6, 100 * each["accuracy_mean"]) for each in run.moments()]).T
+        run = gossip.simulate(
+            experiment, overrides, nodes=nodes, rule=rule, together=True, step_s=0.02, folder=f"{folder}/run"
+        )
+        return np.array(
+            [(point["bytes_sent"] / nodes / 1e6, 100 * point["accuracy_mean"]) for point in run.moments()]
+        ).T
 
 
 if __name__ == "__main__":

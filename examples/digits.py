@@ -16,10 +16,10 @@ from gossip.data.recipes import find_recipe
 from gossip.data.store import load_dataset
 
 
-def tensors_of(recipe: str) -> tuple[TensorDataset, TensorDataset]:
+def load_datasets(recipe: str) -> tuple[TensorDataset, TensorDataset]:
     """Images and labels to train on, and held-out ones."""
-    found = load_dataset(find_recipe(recipe))
-    pairs = (found.train_images, found.train_labels), (found.test_images, found.test_labels)
+    dataset = load_dataset(find_recipe(recipe))
+    pairs = (dataset.train_images, dataset.train_labels), (dataset.test_images, dataset.test_labels)
     train, test = (
         TensorDataset(torch.tensor(images).permute(0, 3, 1, 2) / 255, torch.tensor(labels.astype(int)))
         for images, labels in pairs
@@ -27,7 +27,7 @@ def tensors_of(recipe: str) -> tuple[TensorDataset, TensorDataset]:
     return train, test
 
 
-def model_of() -> nn.Sequential:
+def make_model() -> nn.Sequential:
     return nn.Sequential(
         nn.Conv2d(1, 16, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2),
         nn.Conv2d(16, 32, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2),
@@ -41,12 +41,12 @@ def main() -> None:
     parser.add_argument("--recipe", default="glyphs", help="a data set that gossip knows; glyphs are drawn here")
     parser.add_argument("--steps", type=int, default=8_000, help="of all machines together")
     parser.add_argument("--save", metavar="FILE", help="where to write the trained parameters")
-    given = parser.parse_args()
-    train, test = tensors_of(given.recipe)
-    model = model_of()
+    args = parser.parse_args()
+    train, test = load_datasets(args.recipe)
+    model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
-    with gossip.join(model, optimizer, given.join, steps=given.steps, name="digits") as swarm:
+    with gossip.join(model, optimizer, args.join, steps=args.steps, name="digits") as swarm:
         print(f"python examples/digits.py --join {swarm.ticket}", flush=True)
         while not swarm.is_over:
             for images, labels in DataLoader(train, 32, sampler=swarm.sampler(train)):
@@ -61,8 +61,8 @@ def main() -> None:
     with torch.no_grad():
         images, labels = test.tensors
         print(f"accuracy {(model(images).argmax(1) == labels).float().mean():.1%}")
-    if given.save:
-        torch.save(model.state_dict(), given.save)
+    if args.save:
+        torch.save(model.state_dict(), args.save)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ The layers before them are frozen: they are neither trained nor sent. Ends at 98
 import argparse
 
 import torch
-from digits import model_of, tensors_of
+from digits import load_datasets, make_model
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -20,17 +20,17 @@ parser.add_argument("model", help="what digits.py has saved")
 parser.add_argument("--join", metavar="TICKET", default="")
 parser.add_argument("--recipe", default="glyphs")
 parser.add_argument("--steps", type=int, default=2_000, help="of all machines together")
-given = parser.parse_args()
+args = parser.parse_args()
 
-train, test = tensors_of(given.recipe)
-model = model_of()
-model.load_state_dict(torch.load(given.model))
+train, test = load_datasets(args.recipe)
+model = make_model()
+model.load_state_dict(torch.load(args.model))
 model[:6].requires_grad_(False)
 model[-1] = nn.Linear(64, 2)
 optimizer = torch.optim.AdamW(model[6:].parameters(), lr=1e-3)
 
-with gossip.join(model, optimizer, given.join, steps=given.steps, name="odd-or-even") as swarm:
-    print(f"python examples/finetune.py {given.model} --join {swarm.ticket}", flush=True)
+with gossip.join(model, optimizer, args.join, steps=args.steps, name="odd-or-even") as swarm:
+    print(f"python examples/finetune.py {args.model} --join {swarm.ticket}", flush=True)
     while not swarm.is_over:
         for images, labels in DataLoader(train, 32, sampler=swarm.sampler(train)):
             loss = nn.functional.cross_entropy(model(images), labels % 2)

@@ -32,16 +32,16 @@ parser.add_argument("--batch", type=int, default=4, help=f"samples of {TOKENS} t
 parser.add_argument("--save", metavar="FOLDER", type=Path, help="by default, `model` in this member's run folder")
 parser.add_argument("--open-port", action="store_true", help="ask your router to let others in")
 parser.add_argument("--meet", metavar="HOST", default="", help="let others in through this meeting point")
-given = parser.parse_args()
-rate = given.rate or (5e-5 if given.full else 5e-4)
-if given.save and given.save.is_file():
-    parser.error(f"--save {given.save} is a file; expected a folder")
+args = parser.parse_args()
+rate = args.rate or (5e-5 if args.full else 5e-4)
+if args.save and args.save.is_file():
+    parser.error(f"--save {args.save} is a file; expected a folder")
 
 
 def read(path: Path) -> str:
     if path.is_dir():
-        files = sorted(each for each in path.rglob("[!.]*") if each.is_file())
-        texts = [each for each in files if each.suffix.lower() in (".txt", ".md")]
+        files = sorted(file for file in path.rglob("[!.]*") if file.is_file())
+        texts = [file for file in files if file.suffix.lower() in (".txt", ".md")]
         print(f"{path}: reading {len(texts)} of {len(files)} files, those that end in .txt or .md")
         return "\n\n".join(map(read, texts))
     try:
@@ -52,46 +52,50 @@ def read(path: Path) -> str:
 
 class PrintTicket(TrainerCallback):
     def on_train_begin(self, *_: object, **__: object) -> None:
-        swarm = together.swarm
-        given.save = given.save or swarm.folder / "model"
-        same = f"--model {shlex.quote(given.model)} --rate {rate:g} --batch {given.batch} --steps {swarm.total_steps}"
-        same += " --full" if given.full else ""
-        print(f"python examples/language_model.py THEIR-TEXT {same} --join {swarm.ticket}", flush=True)
+        swarm = gossip_callback.swarm
+        args.save = args.save or swarm.folder / "model"
+        shared_options = (
+            f"--model {shlex.quote(args.model)} --rate {rate:g} --batch {args.batch} --steps {swarm.total_steps}"
+        )
+        shared_options += " --full" if args.full else ""
+        print(f"python examples/language_model.py THEIR-TEXT {shared_options} --join {swarm.ticket}", flush=True)
 
 
-text, names = "\n\n".join(map(read, given.text)), ", ".join(map(str, given.text))
-tokenizer = AutoTokenizer.from_pretrained(given.model)
+text, names = "\n\n".join(map(read, args.text)), ", ".join(map(str, args.text))
+tokenizer = AutoTokenizer.from_pretrained(args.model)
 tokens = tokenizer(text, verbose=False)["input_ids"]
 samples = [{"input_ids": part, "labels": part} for part in torch.tensor(tokens).split(TOKENS) if len(part) == TOKENS]
 if len(samples) < 2:
     raise SystemExit(f"{names}: {len(tokens)} tokens; expected at least {2 * TOKENS}, so add more text")
 train, test = samples[: -len(samples) // 10], samples[-len(samples) // 10 :][:HELD_OUT_MAX]
 
-model = AutoModelForCausalLM.from_pretrained(given.model, dtype=torch.float32)
-if not given.full:
+model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
+if not args.full:
     torch.manual_seed(0)  # members with the same starting weights send each other only differences
     model = get_peft_model(model, LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM"))
-together = trainer_callback(
-    given.join, has_own_data=True, name="language-model", open_port=given.open_port, meet=given.meet or ()
+gossip_callback = trainer_callback(
+    args.join, has_own_data=True, name="language-model", open_port=args.open_port, meet=args.meet or ()
 )
-arguments = TrainingArguments(
+training_args = TrainingArguments(
     "runs/language-model-trainer",
-    max_steps=given.steps,
-    per_device_train_batch_size=given.batch,
-    per_device_eval_batch_size=given.batch,
+    max_steps=args.steps,
+    per_device_train_batch_size=args.batch,
+    per_device_eval_batch_size=args.batch,
     learning_rate=rate,
     logging_steps=10,
     save_strategy="no",
     report_to="none",
 )
-trainer = Trainer(model, arguments, train_dataset=train, eval_dataset=test, callbacks=[together, PrintTicket()])
+trainer = Trainer(
+    model, training_args, train_dataset=train, eval_dataset=test, callbacks=[gossip_callback, PrintTicket()]
+)
 before = trainer.evaluate()["eval_loss"]
 try:
     trainer.train()
 except GossipError as error:
     raise SystemExit(f"gossip: {error}") from error
 after = trainer.evaluate()["eval_loss"]
-(model if given.full else model.merge_and_unload()).save_pretrained(given.save)
-tokenizer.save_pretrained(given.save)
-print(f"saved the model in {given.save}")
+(model if args.full else model.merge_and_unload()).save_pretrained(args.save)
+tokenizer.save_pretrained(args.save)
+print(f"saved the model in {args.save}")
 print(f"loss on the end of {names}: {before:.3f} before, {after:.3f} after")

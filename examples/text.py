@@ -18,33 +18,33 @@ import gossip.torch as gossip
 LENGTH, LETTERS = 64, 128  # of a piece of text; letters beyond ASCII are one
 
 
-class Pieces(torch.utils.data.Dataset):
+class TextWindows(torch.utils.data.Dataset):
     """Every piece of the text with the letters that follow."""
 
     def __init__(self, path: Path):
         text = path.read_text(encoding="utf-8", errors="replace")
-        self.codes = torch.tensor([min(ord(letter), LETTERS - 1) for letter in text])
+        self.tokens = torch.tensor([min(ord(letter), LETTERS - 1) for letter in text])
 
     def __len__(self) -> int:
-        return (len(self.codes) - 1) // LENGTH
+        return (len(self.tokens) - 1) // LENGTH
 
-    def __getitem__(self, number: int):
-        piece = self.codes[number * LENGTH : (number + 1) * LENGTH + 1]
-        return piece[:-1], piece[1:]
+    def __getitem__(self, index: int):
+        window = self.tokens[index * LENGTH : (index + 1) * LENGTH + 1]
+        return window[:-1], window[1:]
 
 
 class Writer(nn.Module):
     def __init__(self, width: int = 96, layers: int = 2):
         super().__init__()
-        self.letters, self.places = nn.Embedding(LETTERS, width), nn.Embedding(LENGTH, width)
+        self.token_embedding, self.position_embedding = nn.Embedding(LETTERS, width), nn.Embedding(LENGTH, width)
         layer = nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
         self.layers = nn.TransformerEncoder(layer, layers, enable_nested_tensor=False)
-        self.next = nn.Linear(width, LETTERS)
+        self.head = nn.Linear(width, LETTERS)
 
-    def forward(self, codes: torch.Tensor) -> torch.Tensor:
-        mask = nn.Transformer.generate_square_subsequent_mask(codes.shape[1])
-        vectors = self.letters(codes) + self.places(torch.arange(codes.shape[1]))
-        return self.next(self.layers(vectors, mask=mask, is_causal=True))
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        mask = nn.Transformer.generate_square_subsequent_mask(tokens.shape[1])
+        vectors = self.token_embedding(tokens) + self.position_embedding(torch.arange(tokens.shape[1]))
+        return self.head(self.layers(vectors, mask=mask, is_causal=True))
 
 
 def main() -> None:
@@ -52,14 +52,14 @@ def main() -> None:
     parser.add_argument("text", type=Path)
     parser.add_argument("--join", metavar="TICKET", default="")
     parser.add_argument("--steps", type=int, default=4_000, help="of all machines together")
-    given = parser.parse_args()
-    data, model = Pieces(given.text), Writer()
+    args = parser.parse_args()
+    data, model = TextWindows(args.text), Writer()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    with gossip.join(model, optimizer, given.join, steps=given.steps, name="text") as swarm:
+    with gossip.join(model, optimizer, args.join, steps=args.steps, name="text") as swarm:
         print(f"python examples/text.py YOUR.txt --join {swarm.ticket}", flush=True)
         while not swarm.is_over:
-            for codes, following in DataLoader(data, 16, sampler=swarm.sampler(data)):
-                loss = nn.functional.cross_entropy(model(codes).transpose(1, 2), following)
+            for tokens, targets in DataLoader(data, 16, sampler=swarm.sampler(data)):
+                loss = nn.functional.cross_entropy(model(tokens).transpose(1, 2), targets)
                 loss.backward()
                 optimizer.step()
                 optimizer.zero_grad()
