@@ -1,1 +1,1 @@
-"""Lets a training loop that is not ours take part in a swarm."""
+"""Connects a user's own training loop to a swarm, independently of the library that it trains with."""

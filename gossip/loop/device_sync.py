@@ -1,4 +1,4 @@
-"""The user's thread, for a model without a copy: between two steps it does the exchanges' work on the tensors.
+"""Applies exchanges directly to a streamed model's tensors, on the user's thread between two steps.
 
 The node's threads only encode and decode. So an offer or an answer waits for the end of the current step.
 """
@@ -23,7 +23,7 @@ SAMPLE_EVERY_S = 2.0  # without an exchange, the model is sampled this often, so
 
 
 class DeviceSync(LoopSteps):
-    """Owns the `DeviceStore` of a streamed model."""
+    """Syncs a streamed model, which is too large to copy, through a `DeviceStore`."""
 
     store_thread = Where.LOOP
 
@@ -37,11 +37,14 @@ class DeviceSync(LoopSteps):
         clock: Callable[[], float],
     ) -> None:
         super().__init__(steps, clock)
-        self._device, self._store = device, DeviceStore(device, seed)
+        self._device = device
+        self._store = DeviceStore(device, seed)
         self.replica = Replica(self._store, seed, within_memory(policy, device.blocks * BLOCK))
         self.whole = StreamedModel(model, device, lambda: self.steps + self.replica.counts.exchanges, clock)
-        self._is_finite, self._rule_applied_at = True, steps
-        self._reads, self._read_at_s = self._store.reads, -math.inf
+        self._is_finite = True
+        self._rule_applied_at = steps
+        self._reads = self._store.reads
+        self._read_at_s = -math.inf
 
     @property
     def is_finite(self) -> bool:
@@ -49,7 +52,8 @@ class DeviceSync(LoopSteps):
 
     def on_step(self) -> None:
         self.wait_while_paused(math.inf)
-        self.do_jobs()  # first: an answer frees the slot for the exchange that this step's report begins
+        # Before counting, because an answer frees the slot for the exchange that this step's report starts.
+        self.do_jobs()
         self.count()
         self._sample_if_due()
 
@@ -69,7 +73,8 @@ class DeviceSync(LoopSteps):
 
     def apply_rule(self) -> None:
         with self.lock:
-            steps, self._rule_applied_at = self.steps - self._rule_applied_at, self.steps
+            steps = self.steps - self._rule_applied_at
+            self._rule_applied_at = self.steps
             if steps and self._store.is_finite():
                 self.replica.policy.on_steps(self._store.rule_values, steps, self.progress_at(self.steps))
 
@@ -88,5 +93,6 @@ class DeviceSync(LoopSteps):
                 self._device.check()
                 self._store.read_sample()
         if self._store.reads != self._reads:
-            self._reads, self._read_at_s = self._store.reads, self.clock()
+            self._reads = self._store.reads
+            self._read_at_s = self.clock()
             self._is_finite = self._is_finite and self._store.is_finite()

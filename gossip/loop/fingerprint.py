@@ -1,7 +1,7 @@
-"""What gives a model's weights their meaning, beside their shapes: its settings, and its frozen values.
+"""Checks that two members have compatible models, by comparing their settings and frozen parameters.
 
-A newcomer compares its fingerprint with one member's before its model is touched. Each member has passed that test
-itself, so one is enough. What only one of the two has is not compared, since libraries add settings over time.
+A newcomer compares its fingerprint with one member's before its model is changed. Each member has passed that check
+itself, so one is enough. Entries that only one side has are skipped, since libraries add settings over time.
 """
 
 from __future__ import annotations
@@ -16,20 +16,28 @@ import numpy as np
 from gossip.protocol.interface.messages import BODY_BYTES_MAX
 
 FLOATS = "floating-point numbers"  # the `storage` of a tensor that is not quantized
-SAME_PREFIX = "same"  # the setting that holds `join(same=...)`
-PROJECTIONS = 4  # of each segment of a tensor
-TOLERANCE = 0.01  # of a segment's norm: rounding to bfloat16 moves it by 0.002, and one other row of 256 by 0.09
-LISTED_MAX, VALUE_CHARS_MAX = 6, 60  # differences in a message; of a value
+SAME_PREFIX = "same"  # prefix of the settings that come from `join(same=...)`
+PROJECTIONS = 4  # random projections for each segment of a tensor
+# Allowed distance, relative to a segment's norm. Rounding to bfloat16 gives 0.002, and replacing one of 256 rows gives
+# 0.09.
+TOLERANCE = 0.01
+LISTED_MAX = 6  # differences listed in an error message
+VALUE_CHARS_MAX = 60  # longer values are truncated there
 
 
 class FrozenTensor(msgspec.Struct, frozen=True, array_like=True):
-    """sketch: float32[segments, 1 + PROJECTIONS], each segment's norm, and its sums with random signs."""
+    """A compact summary of a frozen tensor.
+
+    Attributes:
+        storage: FLOATS, or the name of the quantization.
+        sketch: float32[segments, 1 + PROJECTIONS], each segment's norm followed by its random projections.
+    """
 
     storage: str
     sketch: bytes
 
     def is_near(self, other: FrozenTensor) -> bool:
-        """Whether both have the same values, but for rounding."""
+        """Return whether both tensors have the same values, up to rounding."""
         if len(self.sketch) != len(other.sketch):
             return False
         local, remote = (np.frombuffer(tensor.sketch, "<f4").reshape(-1, 1 + PROJECTIONS) for tensor in (self, other))
@@ -39,13 +47,18 @@ class FrozenTensor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Fingerprint(msgspec.Struct, frozen=True):
-    """settings: plain JSON values, by the names that users know them by. frozen: by the tensors' names."""
+    """The properties of a model, other than its shapes, on which all members must agree.
+
+    Attributes:
+        settings: JSON values, keyed by the names shown to users.
+        frozen: Summaries of the frozen tensors, by name.
+    """
 
     settings: dict[str, Any] = {}
     frozen: dict[str, FrozenTensor] = {}
 
     def encode(self, still_frozen: Collection[str]) -> bytes:
-        """Make the body of a payload, with as many of these tensors as it can hold."""
+        """Serialise the settings, and as many of the tensors in `still_frozen` as fit into one message."""
         names = [name for name in still_frozen if name in self.frozen]
         while True:
             body = msgspec.msgpack.encode(Fingerprint(self.settings, {name: self.frozen[name] for name in names}))
@@ -57,34 +70,36 @@ class Fingerprint(msgspec.Struct, frozen=True):
 
     @classmethod
     def decode(cls, body: bytes) -> Fingerprint | None:
-        """Read another member's. Returns None for any other bytes."""
+        """Parse a peer's fingerprint. Return None if it is malformed."""
         try:
             return msgspec.msgpack.decode(body, type=cls)
         except (msgspec.DecodeError, ValueError, RecursionError):
             return None
 
     def difference(self, remote: Fingerprint) -> str:
-        """Say how the swarm's model differs from ours, and what to do; "" if it does not."""
+        """Return a message that explains the mismatch with the swarm's model, or "" if there is none."""
         if settings := list(self._differing_settings(remote)):
-            return f"{_format_list(settings, '; ')}. The same weights would mean something else here: use the swarm's values"
+            details = _format_list(settings, "; ")
+            return f"{details}. The same weights would mean something else here: use the swarm's values"
         pairs = {name: (tensor, remote.frozen[name]) for name, tensor in self.frozen.items() if name in remote.frozen}
         for name, (tensor, peer_tensor) in pairs.items():
             if tensor.storage != peer_tensor.storage:
                 return (
-                    f"ours keeps the frozen {name} as {_format_value(tensor.storage)}, the swarm's as {_format_value(peer_tensor.storage)}. "
+                    f"ours keeps the frozen {name} as {_format_value(tensor.storage)}, "
+                    f"the swarm's as {_format_value(peer_tensor.storage)}. "
                     "Load the model with the same quantization as the others"
                 )
         if names := [name for name, (tensor, peer_tensor) in pairs.items() if not tensor.is_near(peer_tensor)]:
             is_quantized = self.frozen[names[0]].storage != FLOATS
             advice = "quantize them from the same dtype" if is_quantized else "draw new ones with the same seed"
             return (
-                f"ours has frozen parameters with other values: {_format_list(names, ', ')}. Load the same weights as the "
-                f"others, and {advice}"
+                f"ours has frozen parameters with other values: {_format_list(names, ', ')}. "
+                f"Load the same weights as the others, and {advice}"
             )
         return ""
 
     def unmatched_keys(self, remote: Fingerprint) -> list[str]:
-        """The keys of `join(same=...)` that only one of both has passed."""
+        """Return the keys of `join(same=...)` that only one of the two members has passed."""
         return sorted(
             name for name in self.settings.keys() ^ remote.settings.keys() if name.startswith(f"{SAME_PREFIX}[")
         )
@@ -96,7 +111,7 @@ class Fingerprint(msgspec.Struct, frozen=True):
 
 
 def _first_difference(name: str, local: Any, remote: Any) -> str:
-    """Of two unequal JSON values."""
+    """Describe the first place at which two unequal JSON values differ."""
     if isinstance(local, list) and isinstance(remote, list):
         local, remote = dict(enumerate(local)), dict(enumerate(remote))
     if not (isinstance(local, dict) and isinstance(remote, dict)):
@@ -106,7 +121,7 @@ def _first_difference(name: str, local: Any, remote: Any) -> str:
 
 
 def _format_value(value: Any) -> str:
-    """A short, printable form: the value may come from another member."""
+    """Format a value for a message. It may come from a peer, so it is truncated and made printable."""
     text = "missing" if value is ... else json.dumps(value, ensure_ascii=False, default=repr, skipkeys=True)
     text = "".join(filter(str.isprintable, text))
     return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}..."

@@ -1,4 +1,4 @@
-"""The parameters that were frozen when a swarm began: which of them are trained by now, and whether the rest agree.
+"""Tracks which initially frozen parameters are trained by now, and checks that members agree on the rest.
 
 A swarm's experiment describes the model as it was then, and never changes. A member that unfreezes parameters starts
 its node again with a longer vector, and says in its status which ones it has added. The others do the same at their
@@ -15,17 +15,23 @@ from dataclasses import dataclass
 from gossip.loop.sketches import are_near
 from gossip.protocol.interface.messages import Status
 
-DIGEST = "frozen parameters "  # begins the last line of a model's description, if it has any
+DIGEST = "frozen parameters "  # prefix of the last line of a model's description, if the model has frozen parameters
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FrozenPart:
-    """Masks have a bit for each of these tensors, or for each few of them where they are very many.
+    """The tensors that were frozen when the swarm began.
 
-    unfrozen: those that are exchanged. possible: those that can be. newly_trained: returns the others that are trained now.
-    sketch: of all that are not exchanged. has_unstable_digest: it may differ between equal models, as after rounding
-    to float16, or quantization.
-    names: of these.
+    A mask has one bit for each of these tensors. If there are very many, adjacent tensors share a bit.
+
+    Attributes:
+        unfrozen: The mask of the tensors that are exchanged by now.
+        full_mask: The mask of all tensors that could be unfrozen.
+        newly_trained: Returns the mask of the tensors that the loop now trains, and that are not exchanged yet.
+        sketch: Random projections of the tensors that are not exchanged.
+        has_unstable_digest: Whether equal models may have different digests, as after quantization or rounding to
+            float16.
+        names: The names of the tensors that are not exchanged.
     """
 
     unfrozen: int = 0
@@ -37,27 +43,27 @@ class FrozenPart:
 
     @property
     def layout(self) -> int:
-        """A 64-bit number for the headers of payloads: 0 while nothing is unfrozen."""
+        """A 64-bit id of the vector's layout, for payload headers; 0 while nothing is unfrozen."""
         return zlib.crc32(mask_bytes(self.unfrozen)) << 32
 
     def status_fields(self) -> dict[str, bytes]:
-        """Fields of this member's status."""
+        """Return the fields of this member's status that describe its frozen tensors."""
         sketch = bytes([self.has_unstable_digest]) + self.sketch if self.sketch else b""
         return {"unfrozen": mask_bytes(self.unfrozen), "frozen_sketch": sketch}
 
     def has_same_layout(self, other: Status) -> bool:
-        """Whether that member's vector has the same layout."""
+        """Return whether the member with this status has unfrozen the same tensors."""
         return other.unfrozen == mask_bytes(self.unfrozen)
 
     def merged_mask(self, others: Sequence[Status]) -> int:
-        """The mask of all that this member or another one exchanges."""
+        """Return the mask of the tensors that this member or any of its peers has unfrozen."""
         mask = self.unfrozen
         for other in others:
             mask |= int.from_bytes(other.unfrozen, "little") & self.full_mask
         return mask
 
     def matches_by_sketch(self, others: Sequence[Status]) -> bool:
-        """Whether these are the swarm's parameters, though they are not described as they were when it began."""
+        """Return whether the frozen tensors match the swarm's by their sketches, although the digests differ."""
         sketches = [other.frozen_sketch for other in others if self.has_same_layout(other)]
         digest_may_differ = (
             bool(self.unfrozen) or self.has_unstable_digest or any(sketch.startswith(b"\1") for sketch in sketches)

@@ -19,31 +19,43 @@ from gossip.platforms.limits import available_memory
 from gossip.rule import Rule
 from gossip.rule.low_rank import MODEL_MAX
 
-SMALL_MAX = 1 << 19  # values
-STREAMED_ABOVE = MODEL_MAX  # values; a smaller model has a copy, which low-rank averaging needs
-STREAMED_MAX, COPIED_MAX = 16_000_000_000, MODEL_BLOCKS_MAX * BLOCK
-STREAMED_BYTES, COPIED_BYTES = 0.5, 20  # of memory for each value, at most
-ANCHOR_BYTES = 2  # more, for outer momentum
+SMALL_MAX = 1 << 19  # the most values that a small model has
+STREAMED_ABOVE = MODEL_MAX  # larger models are streamed; the others are copied, which low-rank averaging needs
+STREAMED_MAX = 16_000_000_000
+COPIED_MAX = MODEL_BLOCKS_MAX * BLOCK
+STREAMED_BYTES = 0.5  # peak extra memory for each value of a streamed model
+COPIED_BYTES = 20  # the same for a copied model
+ANCHOR_BYTES = 2  # further memory for each value, if outer momentum is used
 ADVICE = "freeze some layers, or train adapters such as LoRA"
 
 
 def within_memory(policy: PolicyConfig, values: int) -> PolicyConfig:
-    """For a streamed model with so many values: without outer momentum, if the memory for it is not free."""
+    """Return the policy for a streamed model of this size: outer momentum is turned off if memory is short."""
     if values * (STREAMED_BYTES + ANCHOR_BYTES) <= available_memory():
         return policy
     return replace(policy, rule=replace(policy.rule, outer_momentum=0.0))
 
 
 def is_streamed(values: int, rule: Rule | None) -> bool:
-    """For a model with so many exchanged values. Raises SpecError if it is beyond a limit, or the memory that is free.
+    """Return whether a model is streamed, that is, exchanged in place without a copy in CPU memory.
 
-    A user's own rule or codec is given the whole vector, so it needs a copy. rule: None asks for a copy too.
+    Args:
+        values: The number of exchanged values.
+        rule: The update rule. A custom rule or codec reads the whole vector, so it needs a copy. None forces one.
+
+    Raises:
+        SpecError: If the model exceeds a size limit or the free memory.
     """
     streams = values > STREAMED_ABOVE and type(rule) is Rule and type(rule.codec) is Lattice
-    if values > (most := STREAMED_MAX if streams else COPIED_MAX):
-        why = "" if streams else " with a rule or codec of your own"
-        raise SpecError(f"this model trains {values:,} parameters; expected at most {most:,}{why}: {ADVICE}")
-    if (needed := values * (STREAMED_BYTES if streams else COPIED_BYTES)) > (free := available_memory()):
+    values_max = STREAMED_MAX if streams else COPIED_MAX
+    if values > values_max:
+        condition = "" if streams else " with a rule or codec of your own"
+        raise SpecError(
+            f"this model trains {values:,} parameters; expected at most {values_max:,}{condition}: {ADVICE}"
+        )
+    needed = values * (STREAMED_BYTES if streams else COPIED_BYTES)
+    free = available_memory()
+    if needed > free:
         raise SpecError(
             f"exchanging {values:,} parameters takes {needed / 1e9:.2f} GB of memory beside the model, and "
             f"{free / 1e9:.2f} GB are free: {ADVICE}"

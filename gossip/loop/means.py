@@ -1,10 +1,11 @@
-"""Means of members' models, from downloads: for `swarm.mean()`, and at the end of a run, where all get the same one.
+"""Averages members' models by downloading them, for `swarm.mean()` and at the end of a run.
 
-Pairwise averaging would take several passes over a large model, and leave members apart by their rounding errors. Here
-each member also rounds its own difference as the others get it. It then names whose models its mean has, by a digest in
-its status, and stays until all others have done so. Every wait lasts as long as bytes keep moving.
+Pairwise averaging would take several passes over a large model, and rounding errors would leave members with different
+results. For the final mean, each member instead quantizes its own model exactly as its peers receive it. It then
+publishes a digest of the members in its mean, and stays until all peers have done so. A wait times out only when no
+more bytes arrive.
 
-Nothing here sleeps. Whatever takes time yields the seconds to wait, so the simulator runs it in virtual time.
+Slow operations are generators that yield the seconds to wait, so the simulator can run them in virtual time.
 """
 
 from __future__ import annotations
@@ -27,8 +28,11 @@ from gossip.protocol.node import Node
 from gossip.transfer.files import Bodies
 from gossip.transfer.transfer import ModelTransfer
 
-MEAN_MODELS_MAX = 8  # members whose models make a mean: with more, it hardly changes
-STALLED_S, STALLED_STEPS = 120.0, 10  # without progress: another member may be in a long step, or evaluate its model
+MEAN_MODELS_MAX = 8  # models downloaded for a mean; more would hardly change it
+# A wait without progress times out after these seconds plus the duration of these steps. A peer may be in a long step,
+# or evaluating its model.
+STALLED_S = 120.0
+STALLED_STEPS = 10
 POLL_S = 0.1
 
 Result = TypeVar("Result")
@@ -43,7 +47,7 @@ class MeanCounts(NamedTuple):
 
 
 class Peers(Protocol):
-    """The node, as the user's thread needs it for a mean. node.py describes these methods."""
+    """The node's operations that averaging needs. They are documented in `node.BackgroundNode`."""
 
     key: bytes
 
@@ -65,13 +69,18 @@ class Peers(Protocol):
 
 
 def statuses_of(node: Node, or_gone: bool) -> dict[bytes, Status]:
-    """By key, of the other members that have a model, the linked ones first. or_gone: of all that the node knows."""
+    """Return the status of each peer that has a model, by key, neighbours first.
+
+    Args:
+        node: The local node.
+        or_gone: Include all known peers, even those that have left.
+    """
     members = sorted(node.membership.members.values(), key=lambda member: member.key not in node.links.up)
     return {member.key: member.status for member in members if or_gone or is_trained(member)}
 
 
 def ignored_members(statuses: dict[bytes, Status]) -> set[bytes]:
-    """The members that count in no mean; none if that would be all."""
+    """Return the keys of the members to leave out of a mean, or an empty set if that would be all members."""
     ignored = {
         key
         for key, status in statuses.items()
@@ -81,7 +90,7 @@ def ignored_members(statuses: dict[bytes, Status]) -> set[bytes]:
 
 
 def wait_for(waits: Waits[Any]) -> None:
-    """Run it to its end in real time."""
+    """Run a generator of waits to its end, sleeping for each duration that it yields."""
     with closing(waits):
         for seconds in waits:
             time.sleep(seconds)
@@ -89,9 +98,11 @@ def wait_for(waits: Waits[Any]) -> None:
 
 @contextmanager
 def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_s: float) -> Iterator[MeanCounts]:
-    """See `LoopMember.mean`. For the user's thread, in real time."""
-    deadline, requests = sync.clock() + within_s, transfer.requests(Purpose.MEAN)
-    others, own_status = peers.statuses(), peers.own_status()
+    """Temporarily load the members' mean into the model, on the user's thread. See `LoopMember.mean`."""
+    deadline = sync.clock() + within_s
+    requests = transfer.requests(Purpose.MEAN)
+    others = peers.statuses()
+    own_status = peers.own_status()
     ignored = ignored_members(others | {peers.key: own_status}) | set(filter(own_status.is_ignoring, others))
     if not (members := [key for key in others if key not in ignored][:MEAN_MODELS_MAX]):
         yield MeanCounts(1, len(others))
@@ -116,16 +127,20 @@ def holding_mean(transfer: ModelTransfer, sync: LoopSteps, peers: Peers, within_
 
 
 class FinalMean:
-    """For the user's thread, after its last step. It does no exchanges meanwhile, so the model stays as it is."""
+    """Computes the final model on the user's thread, after the last step. No exchange changes the model meanwhile."""
 
     def __init__(self, transfer: ModelTransfer, sync: LoopSteps, peers: Peers) -> None:
-        self._transfer, self._peers, self._sync = transfer, peers, sync
+        self._transfer = transfer
+        self._peers = peers
+        self._sync = sync
         self._progress = Progress(peers.notify, STALLED_S + STALLED_STEPS * sync.step_s, sync.clock)
         self._requests = transfer.requests(Purpose.FINAL)
 
     def run(self) -> Waits[None]:
         """End the node, and give the model the mean. Warns if the members' models may differ."""
-        transfer, peers, sync = self._transfer, self._peers, self._sync
+        transfer = self._transfer
+        peers = self._peers
+        sync = self._sync
         sync.sync_now()
         with closing(transfer.new_bodies()) as bodies:
             with sync.whole.constant():
@@ -148,10 +163,9 @@ class FinalMean:
                 peers.set_status(final_mean=digest)
                 yield from self._wait("to get the mean", lambda status: bool(status.final_mean))
                 final_statuses = peers.statuses(or_gone=True)
-                yield from peers.end_run()  # first: nobody may be sent the mean as our own model
-            others |= {
-                key: status for key, status in final_statuses.items() if status.final_mean
-            }  # they have not waited for us
+                yield from peers.end_run()  # before writing the mean, so that no peer downloads it as our own model
+            # Include peers that have finished without waiting for us.
+            others |= {key: status for key, status in final_statuses.items() if status.final_mean}
             differing = sum(
                 not complete or key not in final_statuses or final_statuses[key].final_mean != digest for key in others
             )
@@ -171,7 +185,9 @@ class FinalMean:
             )
 
     def _gather(self, bodies: Bodies, sources: list[bytes]) -> Waits[None]:
-        local_key, others, received = self._peers.key, [key for key in sources if key != self._peers.key], 0
+        local_key = self._peers.key
+        others = [key for key in sources if key != self._peers.key]
+        received = 0
 
         def on_fragment(member: bytes, index: int, body: bytes) -> None:
             nonlocal received

@@ -1,4 +1,4 @@
-"""The object that a user's training loop works with: a model among its peers, whatever trains it."""
+"""Defines `LoopMember`, through which a user's training loop takes part in a swarm."""
 
 from __future__ import annotations
 
@@ -33,40 +33,48 @@ from gossip.protocol.interface.messages import FragmentRequest, fingerprint_inde
 from gossip.runs import RunLock
 from gossip.spec.experiment import Experiment, from_canonical, from_table
 
-FRAGMENT_TIMEOUT_S = 600.0  # for the next fragment of the swarm's model
-MEAN_WITHIN_S = 30.0  # for others' models to arrive
-FINGERPRINT_TIMEOUT_S, FINGERPRINTS_ASKED = (
-    60.0,
-    3,
-)  # for a fingerprint, which may wait behind fragments; of so many members
-LAST_COUNT_S = 1.0  # for the last steps to be counted
-COUNT_SHARE = 0.04  # of a long step, that the loop may wait until it is counted
+FRAGMENT_TIMEOUT_S = 600.0  # joining fails if no fragment of the swarm's model arrives for this long
+MEAN_WITHIN_S = 30.0  # default timeout for downloading peers' models in `mean`
+FINGERPRINT_TIMEOUT_S = 60.0  # long, because a fingerprint may be queued behind fragments
+FINGERPRINTS_ASKED = 3  # members asked for their fingerprints
+LAST_COUNT_S = 1.0  # timeout for the node to count the loop's last steps
+COUNT_SHARE = 0.04  # fraction of a long step's duration that the loop may wait for the node to count it
 LOSS_EVERY_S = 1.0  # reading a loss may wait for a GPU
-ASKED_MAX = 1_000  # times that a loop may ask whether the run is over without a step in between
-OTHER_LAYOUT_S = 60.0  # until the user is warned that a member does not exchange the parameters that were unfrozen
-CUT_OFF_S = 60.0  # that a member without steps left waits for a lost link to come back
-IDLE_S = 600.0  # that it waits while nobody makes a step: the others may be evaluating
-FIRST_STEP_S = 5.0  # that it waits for members without any step: news of their first ones takes a moment
+IDLE_POLLS_MAX = 1_000  # reads of `is_over` without a step, after which the loop counts as stuck
+OTHER_LAYOUT_S = 60.0  # warn if a peer has not adopted the unfrozen parameters after this long
+# Timeouts of `wait_for_end`.
+CUT_OFF_S = 60.0  # all links are lost
+IDLE_S = 600.0  # no member makes a step; long, because peers may be evaluating
+FIRST_STEP_S = 5.0  # no peer has reported a first step, which takes a moment to arrive
 
 Layout = tuple[tuple[str, ...], int]  # the swarm's description of the model, and the mask of frozen_part.py
 
 
 def check_scaling(scaling: str) -> None:
-    """Raises SpecError unless it names a way to scale the learning rate."""
+    """Raise SpecError unless `scaling` is "none" or "members"."""
     if scaling not in ("none", "members"):
         raise SpecError(f'scaling={scaling!r}: expected "members" or "none"')
 
 
 def loop_experiment(model: UserModel, steps: int, name: str, scaling: str = "none", **machine: str) -> Experiment:
-    """The experiment of a swarm of users' loops, in which a sample is a step. machine: keys of [node]."""
+    """Build the experiment for a swarm of users' loops, in which each step counts as one sample.
+
+    Args:
+        model: The model to exchange.
+        steps: The optimizer steps of all members together.
+        name: The run's name.
+        scaling: How the learning rate scales, "none" or "members".
+        **machine: Keys of the experiment's [node] section.
+    """
     train = {"samples": max(1, steps), "batch": 1, "momentum": model.momentum_coefficient, "scaling": scaling}
     return from_table({"name": name, "model": {"torch": list(model.names)}, "train": train, "node": machine})
 
 
 class LoopMember:
-    """A member from the moment it is made, when the model has the swarm's parameters, to the end of `with`.
+    """A training loop's membership in a swarm, as a context manager.
 
-    The model stays its owner's: it can be evaluated and saved at any time.
+    The constructor joins the swarm and loads its parameters into the model. The end of the `with` block leaves it. The
+    user can evaluate and save the model at any time.
     """
 
     def __init__(
@@ -78,9 +86,18 @@ class LoopMember:
         previous_member: SavedMember | None = None,
         scaling: str = "none",
     ) -> None:
-        """steps, name, scaling: of a new swarm. before: as which this very model has left a swarm. Raises GossipError.
+        """Start or join a swarm. If the run folder holds an unfinished run, resume as its member.
 
-        Where the run's folder is that of an unfinished run, the member of that run comes back.
+        Args:
+            model: The model to exchange.
+            options: The node's options, including the ticket.
+            steps: The total steps of a new swarm.
+            name: The name of a new swarm.
+            previous_member: The state with which this same model object last left a swarm.
+            scaling: How a new swarm scales the learning rate.
+
+        Raises:
+            GossipError: If an argument is invalid, or the swarm cannot be joined.
         """
         check_scaling(scaling)
         if not options.ticket and options.past is None and not (isinstance(steps, int) and steps > 0):
@@ -89,8 +106,10 @@ class LoopMember:
             )
         machine = {"listen": options.listen, "advertise": options.advertise, "upload": options.upload}
         warm_up()
-        self._experiment, lock = loop_experiment(model, steps, name, scaling, **machine), None
-        loaded_progress, options = options.progress, replace(options, progress=None)
+        self._experiment = loop_experiment(model, steps, name, scaling, **machine)
+        lock = None
+        loaded_progress = options.progress
+        options = replace(options, progress=None)
         if options.past is None:
             resumable = find_resumable_member(
                 options, self._experiment, lambda names: model.with_layout(names, 0) is not None
@@ -98,18 +117,21 @@ class LoopMember:
             if resumable is not None:
                 past, lock = resumable
                 if previous_member is not None and previous_member.node_key == past.node_key:
-                    past = previous_member  # with the notes that belong to the model as it is
+                    # Unlike the folder, it has the protocol state that matches the model in memory.
+                    past = previous_member
                 options = replace(options, past=past if loaded_progress is None else loaded_progress.applied_to(past))
             elif loaded_progress is not None and previous_member is None and not (options.ticket or options.fresh):
                 options = replace(options, progress=loaded_progress.for_new_swarm(self._experiment))
                 if options.progress is not None:
                     options.on_notice("a new swarm continues from the checkpoint's progress; fresh=True starts at 0")
         self.saved_on_exit: SavedMember | None = (
-            None  # who comes back if this model joins again; None after the run's end
+            None  # the state for rejoining with this model; None if the run has ended
         )
         self._next_loss_at = 0.0
-        self._process, self._thread = os.getpid(), threading.get_ident()
-        self._polls_since_step, self._is_alone = 0, False
+        self._process = os.getpid()
+        self._thread = threading.get_ident()
+        self._polls_since_step = 0
+        self._is_alone = False
         self._has_compared = False
         self._join(model, options, lock)
         try:
@@ -126,18 +148,22 @@ class LoopMember:
         self._trainer.close()
 
     def _check_model_matches_swarm(self, names: tuple[str, ...]) -> None:
-        """Raises ModelMismatchError unless settings and frozen values are the swarm's. names: the model's description."""
+        """Raise ModelMismatchError unless settings and frozen values match the swarm's.
+
+        `names` is the local model's description.
+        """
         self._compare_fingerprints(names)
         is_same = self._model.names in (names, without_external_tensors(names))
         if not is_same and not self._model.frozen.matches_by_sketch(self._node.others):
             raise ModelMismatchError(names, self._model.names)
 
     def _may_change_model(self, names: tuple[str, ...]) -> bool:
-        """Whether the node's jobs may be done while it joins. Raises as `_check_model_matches_swarm` does.
+        """Return whether the node's jobs may run while it joins. Raise ModelMismatchError for an incompatible model.
 
         Jobs write to a streamed model's tensors, and a model that is refused must stay as it was.
         """
-        frozen, others = self._model.frozen, self._node.others
+        frozen = self._model.frozen
+        others = self._node.others
         if not (others or self._trainer.transfer.is_loading):
             return True
         if frozen.merged_mask(others) != frozen.unfrozen:  # sketches can be compared once the node has started again
@@ -146,7 +172,7 @@ class LoopMember:
         return True
 
     def _compare_fingerprints(self, names: tuple[str, ...]) -> None:
-        """Once a member with our layout is known, raise ModelMismatchError if its model means something else."""
+        """Raise ModelMismatchError if the fingerprints differ. Runs once, when a peer with our layout is known."""
         local = self._options.fingerprint
         if self._has_compared or not (members := list(self._node.statuses())):
             return
@@ -159,9 +185,10 @@ class LoopMember:
             self._node.notify(f"not compared with all members, because only some pass it to join: {unmatched}")
 
     def _fetch_fingerprints(self, members: list[bytes]) -> list[Fingerprint]:
-        """Those that arrive until one of them has all our keys of `same`."""
+        """Download these members' fingerprints, until one has the same keys of `join(same=...)` as ours."""
         fingerprints: list[Fingerprint] = []
-        local, deadline = self._options.fingerprint, time.perf_counter() + FINGERPRINT_TIMEOUT_S
+        local = self._options.fingerprint
+        deadline = time.perf_counter() + FINGERPRINT_TIMEOUT_S
 
         def on_fragment(member: bytes, index: int, body: bytes) -> None:
             if (remote := Fingerprint.decode(body)) is not None:
@@ -176,10 +203,11 @@ class LoopMember:
         return fingerprints
 
     def _join(self, model: UserModel, options: LoopOptions, lock: RunLock | None) -> None:
-        """Enter the swarm. Where it describes other parameters as frozen than the model has, go by its description."""
+        """Join the swarm. If it began with other parameters frozen than this model has, adopt its layout."""
         may_begin = partial(self._may_change_model, model.names)
         if (past := options.past) is not None:
-            names, unfrozen = from_canonical(past.experiment.encode()).model.torch, int(past.unfrozen, 16)
+            names = from_canonical(past.experiment.encode()).model.torch
+            unfrozen = int(past.unfrozen, 16)
             if names and (names, unfrozen) != (model.names, 0):
                 model = model.with_layout(names, unfrozen) or model
         try:
@@ -196,11 +224,12 @@ class LoopMember:
         lock: RunLock | None = None,
         may_begin: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Start a node, and wait until it has a state; start it again while others exchange more parameters.
+        """Start a node and wait until it has a model. Restart it whenever peers have unfrozen more parameters.
 
         may_begin: see `LoopSteps.do_jobs`.
         """
-        progress, has_state = Progress(options.on_notice, FRAGMENT_TIMEOUT_S), bool(options.past and options.past.notes)
+        progress = Progress(options.on_notice, FRAGMENT_TIMEOUT_S)
+        has_state = bool(options.past and options.past.notes)
         self._start(model, options, lock)
         try:
             while True:
@@ -216,18 +245,20 @@ class LoopMember:
                     self._start(self._stop_for_unfreezing(self._node.unfrozen), replace(options, past=past))
                 elif is_ready:
                     return
-                elif not progress.should_continue(
-                    share := self._node.received, f"{share:.0%} of the swarm's model is here"
-                ):
-                    raise NetworkError(f"nothing of the swarm's model has come for {FRAGMENT_TIMEOUT_S:.0f} s")
-        except BaseException:  # Ctrl-C too: nobody holds the member that would end it
+                else:
+                    share = self._node.received
+                    if not progress.should_continue(share, f"{share:.0%} of the swarm's model is here"):
+                        raise NetworkError(f"no part of the swarm's model has arrived for {FRAGMENT_TIMEOUT_S:.0f} s")
+        except BaseException:  # including Ctrl-C, because the caller has no object with which to stop the node
             self._abort_join()
             raise
 
     def _start(self, model: UserModel, options: LoopOptions, lock: RunLock | None = None) -> None:
         model_spec = msgspec.structs.replace(self._experiment.model, torch=model.names)
-        self._model, self._options = model, options
-        steps = saved.steps if (saved := options.past or options.progress) else 0
+        self._model = model
+        self._options = options
+        saved = options.past or options.progress
+        steps = saved.steps if saved else 0
         self._trainer = LoopTrainer(model, secrets.randbits(63), steps, PolicyConfig(rule=options.rule))
         self._sync = self._trainer.sync
         self._trainer.policy.restore(options.past.policy if options.past else {})
@@ -237,7 +268,7 @@ class LoopMember:
         self._same_layout_at = time.perf_counter()
 
     def _stop_for_unfreezing(self, unfrozen: int) -> UserModel:
-        """End the node. Returns the model with these parameters too, for the next one."""
+        """Stop the node, and return the model with the mask `unfrozen`, for the restart."""
         self._node.stop_to_restart()
         self._trainer.close()
         model = self._model.with_layout(self._model.names, unfrozen)
@@ -245,7 +276,7 @@ class LoopMember:
         return model
 
     def _follow_unfreezing(self) -> None:
-        """Exchange the parameters too that this member or another one has unfrozen: see frozen_part.py."""
+        """Restart the node with a longer vector if any member has unfrozen parameters. See frozen_part.py."""
         frozen = self._model.frozen
         if not frozen.full_mask or self._node.is_over:
             return
@@ -261,11 +292,13 @@ class LoopMember:
         model = self._stop_for_unfreezing(unfrozen)
         old_trainer.sync.sync_now()
         self._start_and_wait(model, replace(self._options, past=past, ticket=""))
-        self._trainer.loss, self._trainer.accuracy = old_trainer.loss, old_trainer.accuracy
+        self._trainer.loss = old_trainer.loss
+        self._trainer.accuracy = old_trainer.accuracy
         self._sync.sync_now()
 
     def _warn_of_other_layouts(self) -> None:
-        frozen, now = self._model.frozen, time.perf_counter()
+        frozen = self._model.frozen
+        now = time.perf_counter()
         if not frozen.unfrozen or all(map(frozen.has_same_layout, self._node.others)):
             self._same_layout_at = max(self._same_layout_at, now)
         elif now > self._same_layout_at + OTHER_LAYOUT_S:
@@ -278,7 +311,7 @@ class LoopMember:
 
     @property
     def ticket(self) -> str:
-        """What others join with; keep it like a password."""
+        """The ticket with which others join this swarm. Keep it secret, like a password."""
         return self._node.ticket
 
     @property
@@ -289,28 +322,28 @@ class LoopMember:
 
     @property
     def progress(self) -> float:
-        """Of the whole swarm in its run, 0 to 1, for a schedule: latecomers get the same learning rate."""
+        """The completed fraction of the run, 0 to 1. A schedule based on it gives late joiners the same rate."""
         return self._node.progress
 
     @property
     def total_steps(self) -> int:
-        """Steps of all members together after which the run is over."""
+        """The length of the run, in optimizer steps of all members together."""
         return self._node.total_steps
 
     @property
     def members(self) -> int:
-        """How many train now, this one included; 1 while it is cut off from the others."""
+        """The number of members that are training, including this one; 1 while it is cut off from its peers."""
         self._serve_downloads()
         return 1 if self._node.cut_off_from else len(self._node.members)
 
     @property
     def rate_scale(self) -> float:
-        """How many times one member's learning rate the swarm can use now: 1 alone, more the better it mixes."""
+        """The factor by which the swarm can raise one member's learning rate: 1 alone, more when models mix well."""
         return self._node.rate_scale
 
     @property
     def scales_rate(self) -> bool:
-        """Whether the swarm was begun with scaling="members": its members apply `rate_scale`, and exchange for it."""
+        """Whether the swarm was started with scaling="members", so that its members apply `rate_scale`."""
         return self._sync.scales_rate
 
     @property
@@ -326,31 +359,34 @@ class LoopMember:
 
     @property
     def is_over(self) -> bool:
-        """Whether the swarm has made its steps, or its owner has ended it.
+        """Whether the swarm has made its steps, or its owner has ended the run.
 
-        Raises GossipError where the node failed, and where the loop asks and asks but never makes a step.
+        Raises:
+            GossipError: If the node has failed, or the loop keeps reading this property without making a step.
         """
         self._raise_failure()
         self._serve_downloads()
         self._polls_since_step += 1
-        if self._polls_since_step > ASKED_MAX:
+        if self._polls_since_step > IDLE_POLLS_MAX:
             raise GossipError(
-                f"the loop has asked {ASKED_MAX:,} times whether the run is over, and has made no step: is this "
+                f"the loop has asked {IDLE_POLLS_MAX:,} times whether the run is over, and has made no step: is this "
                 "member's part of the data smaller than a batch? If its steps replay a CUDA graph, call swarm.step() "
                 "after each"
             )
         return self._node.is_over or self._node.has_ended.is_set()
 
     def step(self) -> None:
-        """The optimizer has made a step. Waits only while the swarm's owner has paused the run.
+        """Count an optimizer step, and apply peers' updates. Blocks only while the run is paused.
 
-        Raises GossipError where the model holds invalid numbers: it leaves the swarm, and takes nothing along.
+        Raises:
+            GossipError: If the model holds NaN or infinity. The member then leaves without sending those values.
         """
         if os.getpid() != self._process:
             raise GossipError(
                 "this process is a fork of the one that joined the swarm; join in the process that trains"
             )
-        self._polls_since_step, self._thread = 0, threading.get_ident()
+        self._polls_since_step = 0
+        self._thread = threading.get_ident()
         if not self._node.is_over:
             self._sync.on_step()
             self._after_step()
@@ -358,21 +394,25 @@ class LoopMember:
             self._sync.after_last_step()
 
     def _serve_downloads(self) -> None:
-        """A loop that waits for others makes no steps, and newcomers may need its thread to read the model."""
+        """Serve newcomers while the loop only polls. Reading the model may need the user's thread."""
         if (os.getpid(), threading.get_ident()) == (self._process, self._thread) and not self._node.has_ended.is_set():
             self._sync.whole.refresh_shared()
 
     # -- For a loop in several processes, see torch/ranks.py --------------------------------------------
 
     def count(self) -> None:
-        """A step was made; `catch_up` will sync the model."""
+        """Count a step without syncing the model. Call `catch_up` to sync it."""
         self._polls_since_step = 0
         self._sync.count()
 
     def catch_up(self, patience_s: float) -> None:
-        """Sync the model now, unless the run is over, or paused for longer than patience_s.
+        """Apply all updates that have arrived from peers, unless the run is over.
 
-        Raises GossipError as `step` does.
+        Args:
+            patience_s: The timeout in seconds while the run is paused. Nothing is applied if it expires.
+
+        Raises:
+            GossipError: If the model holds NaN or infinity.
         """
         if not self._node.is_over and self._sync.wait_while_paused(patience_s):
             self._sync.sync_now()
@@ -380,6 +420,7 @@ class LoopMember:
 
     @property
     def layout(self) -> Layout:
+        """The swarm's description of the model, and the mask of the tensors unfrozen since it began."""
         return self._model.names, self._model.frozen.unfrozen
 
     @property
@@ -388,22 +429,23 @@ class LoopMember:
 
     @property
     def every(self) -> int:
-        """Steps between two syncs, as the node's pace asks."""
+        """The current number of steps between two syncs of the model."""
         return self._sync.every
 
     @property
     def key(self) -> bytes:
+        """This member's public key."""
         return self._node.key
 
     @property
     def keys(self) -> tuple[bytes, ...]:
-        """Of all members that train, this one included."""
+        """The public keys of all members that are training, including this one."""
         return self._node.members
 
     # ----------------------------------------------------------------------------------------------------
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
-        """Report how this member does. A loss may be a tensor: it is read about once a second."""
+        """Report this member's metrics to the swarm. The loss may be a tensor, and is read about once a second."""
         now = time.perf_counter()
         if loss is not None and now >= self._next_loss_at:
             self._next_loss_at = now + LOSS_EVERY_S
@@ -412,15 +454,21 @@ class LoopMember:
             self._trainer.accuracy = float(accuracy)
 
     def status(self) -> list[dict[str, Any]]:
-        """A record for each member, this one first: its loss, steps and traffic, as it reported them last."""
+        """Return a dict for each member, this one first, with its last reported loss, steps and traffic."""
         return self._node.records()
 
     @contextmanager
     def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:
-        """In this `with` block the model holds the mean of the members' models now, to be evaluated or saved.
+        """Load the mean of the members' models for the duration of a `with` block, to evaluate or save it.
 
-        Make no steps in it. The mean is of up to nine members, and of what came from them in time. `as` gets
-        the number of models in it. Ignored members are left out. Warns where others could not be reached.
+        Make no steps inside the block. The mean covers up to nine members, and leaves out those that the defence
+        ignores. Warns if peers could not be reached.
+
+        Args:
+            within_s: The timeout for the downloads, in seconds. Only what arrives in time is averaged.
+
+        Yields:
+            The number of models in the mean.
         """
         if not self._node.is_over:
             self.catch_up(within_s)
@@ -437,7 +485,7 @@ class LoopMember:
             yield models
 
     def saved(self) -> SavedMember | None:
-        """What this member needs to come back as the one it is; None once it has left."""
+        """Return the state needed to rejoin as the same member, or None once it has left."""
         return self._node.saved()
 
     def __enter__(self) -> Any:
@@ -447,7 +495,9 @@ class LoopMember:
         self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Leave the swarm. At the end of the run the members average a last time first, and the model gets the mean."""
-        self._sync.leave(is_consistent=exc_type is None)  # first of all: the final averaging waits for this copy
+        self._sync.leave(
+            is_consistent=exc_type is None
+        )  # must come first, because the final averaging waits for this sync
         if exc_type is None and not self._node.is_over:
             self._flush_step_count()
         self.saved_on_exit = None if self._node.is_over else self.saved()
@@ -457,7 +507,7 @@ class LoopMember:
                 f"this member leaves early, at {self.progress:.0%} of the run, without the final model. To get that, "
                 "train until swarm.is_over, or call swarm.wait_for_end() after the last step"
             )
-        with closing(self._trainer):  # last: the model may still have to get a download that was accepted
+        with closing(self._trainer):  # closed last, because an accepted download may still have to reach the model
             try:
                 if exc_type is None and is_over and self._node.failure is None:
                     if self._node.ends_by_download and (tensor := self._model.first_invalid()):
@@ -479,12 +529,13 @@ class LoopMember:
         wait_for(self._serve_until_end())
 
     def _serve_until_end(self, ignore_idle: bool = False) -> Waits[None]:
-        """Answer exchanges without steps. ignore_idle: also while the other members make none."""
+        """Answer exchanges without making steps. With `ignore_idle`, keep waiting even if no peer makes steps."""
         self._flush_step_count()
         if self._node.is_over or (self._sync.is_alone and not self._node.cut_off_from):
             return
         self._node.notify("this member has made its steps, and waits for the final model; Ctrl-C leaves without it")
-        linked_at, progress = time.perf_counter(), Progress(lambda _: None, math.inf if ignore_idle else IDLE_S)
+        linked_at = time.perf_counter()
+        progress = Progress(lambda _: None, math.inf if ignore_idle else IDLE_S)
         first_step_by = math.inf if ignore_idle else linked_at + FIRST_STEP_S + 2 * self._sync.step_s
         while (
             not self._node.has_ended.wait(0.1)
@@ -508,7 +559,7 @@ class LoopMember:
             self._node.set_spent(False)  # else another step would wait forever
 
     def _flush_step_count(self) -> None:
-        """A loop that makes as many steps as the swarm needs has ended the run, and not left it."""
+        """Have the node count all steps, so that a loop that made exactly the run's steps does not leave early."""
         if not self._node.has_ended.is_set():
             self._node.wait_until_counted(LAST_COUNT_S)
             self._node.recount()
@@ -520,7 +571,8 @@ class LoopMember:
             self._sync.do_jobs()  # the offer that this count has begun need not wait for another step
         if not self._sync.is_finite:
             self._leave_as_invalid(self._model.first_invalid())
-        was_alone, self._is_alone = self._is_alone, self._node.is_left_alone
+        was_alone = self._is_alone
+        self._is_alone = self._node.is_left_alone
         if self._is_alone and not was_alone and not self._node.is_over:
             self._node.notify(
                 "all other members have left, and this one trains on alone. If their data were different, the model "

@@ -29,7 +29,7 @@ class Sending(Protocol):
 
 
 class MemberLinks:
-    """The node's core sees neither the requests nor their replies."""
+    """Sends fragment requests over a node's links, and intercepts the replies before the protocol sees them."""
 
     def __init__(self, transport: Sending, spec_hash: bytes) -> None:
         self._transport = transport
@@ -38,12 +38,12 @@ class MemberLinks:
         self._awaited: dict[bytes, dict[int, Deliver]] = {}  # by peer and fragment
 
     def request(self, peer: bytes, request: FragmentRequest, deliver: Deliver) -> None:
-        """Ask for a fragment, from any thread. deliver: gets the reply or the link's end, on the node's thread."""
+        """Queue a request, from any thread. The node's thread calls `deliver` with the reply, or with LinkDown."""
         self._requests.put((peer, request, deliver))
         self._transport.wake()
 
     def send_requests(self) -> None:
-        """Call it on the node's thread, in each round."""
+        """Send the queued requests. The node's thread calls this in each iteration of its main loop."""
         while not self._requests.empty():
             peer, request, deliver = self._requests.get()
             if self._transport.send(peer, (wire.encode_message(request),), wire.kind_of_message(request)):
@@ -54,7 +54,7 @@ class MemberLinks:
                 deliver(LinkDown(peer, "the link was closed"))
 
     def takes(self, event: WireEvent) -> bool:
-        """Whether this event of the node's transport is the reply to a request, and has been delivered."""
+        """Deliver a transport event to the request that awaits it. Return True if the event was consumed."""
         if not isinstance(event, FramesReceived | LinkDown) or not (awaited := self._awaited.get(event.peer)):
             return False
         if isinstance(event, LinkDown):
@@ -67,11 +67,13 @@ class MemberLinks:
 
 
 class LiveRoutes:
-    """The `Routes` of one download, for the user's thread: the node's links, and its own to members that have none."""
+    """Implements `Routes` for one download. Uses the node's links, and dials members to which it has none."""
 
     def __init__(self, links: MemberLinks, transport: ZmqTransport, spec_hash: bytes) -> None:
-        """transport: with a key of its own, so that the node's links stay as they are. `close` closes it."""
-        self._links, self._transport, self._is_closed = links, transport, False
+        """Take ownership of `transport`. It needs a key of its own, so that it does not disturb the node's links."""
+        self._links = links
+        self._transport = transport
+        self._is_closed = False
         self._events: queue.SimpleQueue[Reply | WireEvent] = queue.SimpleQueue()  # also from the node's thread
         self._fetcher = Fetcher(transport, spec_hash, PayloadKind.FRAGMENT, self._events.put)
 

@@ -1,7 +1,8 @@
-"""A float32 copy, in CPU memory, of tensors that the user's loop changes. Exchanges change the copy at any time.
+"""Keeps a float32 copy of the user's tensors in CPU memory, which exchanges can change at any time.
 
-A sync adds to the tensors what has changed in the copy, and copies the sums back, bucket by bucket. A GPU does this
-during the loop's next steps. Peers move by the same displacement, so a bucket that is some steps old does no harm.
+A sync adds the copy's changes to the tensors, and copies the sums back. It works on one bucket, a contiguous range of
+the flattened tensors, at a time. A GPU does this during the loop's next steps. Both partners of an exchange move by the
+same amount, so a bucket that is a few steps old does no harm.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ class FlatTensors(Protocol):
     """
 
     size: int
-    pieces: list[slice]  # from 0 to size
+    pieces: list[slice]  # the buckets, which cover 0 to size
 
     def check(self) -> None:
-        """Called at the start of each sync. Raises SpecError where the user has replaced the tensors."""
+        """Look the tensors up again at the start of a sync. Raise SpecError if the user has replaced them."""
 
     def wait(self) -> None:
-        """Wait for the loop's queued work on each device whose copies would, so that they can be timed without it."""
+        """Wait for queued work on devices whose copies block, so that its time is not charged to the sync."""
 
     def peek(self, first: int, end: int) -> Vector | None:
-        """A copy of the values from `first` to before `end`, padded with zeros; None unless all are in CPU memory.
+        """Return a zero-padded copy of the values [first, end), or None unless all tensors are in CPU memory.
 
         This is the only method that other threads than the user's may call.
         """
@@ -44,22 +45,23 @@ class FlatTensors(Protocol):
         """Add a change, and begin to copy the sum. `change` may be overwritten afterwards."""
 
     def is_ready(self, bucket: int) -> bool:
-        """Whether `end` need not wait."""
+        """Return whether `end` would return without blocking."""
 
     def end(self, bucket: int, exact: Vector, rounded: Vector) -> None:
-        """Write the copy that `begin` began."""
+        """Finish the copy that `begin` started, and store it in `exact` and `rounded`."""
 
     def write(self, bucket: int, exact: Vector, rounded: Vector) -> None:
-        """Replace the values by `exact`, and write to `rounded` what they are now."""
+        """Overwrite a bucket with `exact`, and store the resulting values in `rounded`."""
 
 
 class Mirror:
-    """copy: float32[size], padded with zeros. Whoever calls a method or uses the copy holds the same lock."""
+    """Keeps `copy`, a zero-padded float32[size], in sync with the tensors. Callers must hold a common lock."""
 
     def __init__(self, tensors: FlatTensors, size: int) -> None:
         self.copy = np.zeros(size, np.float32)
-        self.synced = np.zeros(size, np.float32)  # the tensors at the last sync: they are owed copy - synced
-        self.is_finite = True  # of all values copied so far
+        # The tensors at the last sync; copy - synced is still to be added to them.
+        self.synced = np.zeros(size, np.float32)
+        self.is_finite = True  # whether all values copied so far were finite
         self._tensors = tensors
         bucket_size_max = max(bucket.stop - bucket.start for bucket in tensors.pieces)
         self._exact, self._rounded = np.empty((2, bucket_size_max), np.float32)
@@ -68,9 +70,17 @@ class Mirror:
         self.sync()
 
     def sync_some(self, has_time: Callable[[], bool] = lambda: True, blocking: bool = False) -> bool:
-        """Begin or end buckets, at least one, while there is time. True once the sync is complete.
+        """Advance the current sync while there is time.
 
-        waits: for a GPU too. Raises SpecError where the user has replaced the tensors.
+        Args:
+            has_time: Checked after each operation, so at least one is attempted.
+            blocking: Wait for a GPU's copies instead of returning.
+
+        Returns:
+            Whether the sync is complete.
+
+        Raises:
+            SpecError: If the user has replaced the tensors.
         """
         if self._next == 0:
             self._tensors.check()
@@ -99,7 +109,7 @@ class Mirror:
             self._tensors.write(index, self.copy[bucket], self.synced[bucket])
 
     def read(self) -> Vector:
-        """The tensors' values now, as a new vector. The copy stays as it is."""
+        """Return the tensors' current values as a new vector, without changing the copy."""
         self._cancel()
         values = np.zeros_like(self.copy)
         for index, bucket in enumerate(self._tensors.pieces):

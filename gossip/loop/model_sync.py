@@ -1,7 +1,7 @@
-"""The user's thread, for a model with a copy: syncs the model with x (mirror.py), and applies the update rule to x.
+"""Syncs a user's model with its CPU copy `x` (mirror.py), and applies the update rule to `x`.
 
-It never waits for exchanges. Syncs have a budget, a share of the loop's time. They come when the node's pace asks for
-one, and in between as far as the budget allows, so that updates reach the model sooner.
+This runs on the user's thread, and never waits for exchanges. Syncs have a budget, a fraction of the loop's time. One
+is due in each exchange period. Extra syncs use the remaining budget, so that updates reach the model sooner.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ from gossip.mixing.replica import Replica
 from gossip.protocol.exchanging.pacing import REPORT_S
 from gossip.training.interface import Where
 
-# Syncs with the largest budget once a peer is there; it fades over as many more. The rule cannot measure the
-# heterogeneity until the whole model was mixed three times.
+# This many syncs with a peer get the largest budget, which then decays over as many more. The rule cannot measure
+# heterogeneity until the whole model has been mixed three times.
 FIRST_SYNCS = 100
-STALL_MAX = 0.25  # of an ordinary step: a sync delays no step by more than that, and one bucket
+STALL_MAX = 0.25  # a sync delays a step by at most this fraction of its duration, plus one bucket
 # A sync is charged at most this multiple of the usual time. With PyTorch loaded, Python's garbage collector may take
 # half a second, which would otherwise end exchanges for many seconds.
 OUTLIER_RATIO = 5.0
-SECOND_MOMENTS_EVERY = 6  # syncs of the model to one of Adam's second moments, which change slowly
-ALONE_EVERY_S = 0.5  # between two syncs while there is no peer
+SECOND_MOMENTS_EVERY = 6  # Adam's second moments change slowly, so only every sixth sync includes them
+ALONE_EVERY_S = 0.5  # interval between syncs while there is no peer
 LAST_SYNC_S = 5.0  # how long the final averaging may wait for the current step, and a complete sync after it
 
 
 class ModelSync(LoopSteps):
-    """Owns the `ArrayStore` of a small or medium model. `lock` guards the mirrors too."""
+    """Syncs a small or medium model through an `ArrayStore`. `lock` also guards the mirrors."""
 
     whole: CopiedModel
     store_thread = Where.TRAINER
@@ -51,7 +51,8 @@ class ModelSync(LoopSteps):
     ) -> None:
         super().__init__(steps, clock)
         dim = model.tensors.size
-        self.mirror = Mirror(model.tensors, size := -(-dim // BLOCK) * BLOCK)
+        size = -(-dim // BLOCK) * BLOCK
+        self.mirror = Mirror(model.tensors, size)
         self._momentum = None if model.momentum is None else Mirror(model.momentum, size)
         self.second_moment_mirror = None if model.second_moments is None else Mirror(model.second_moments, size)
         self._mirrors = [
@@ -69,20 +70,22 @@ class ModelSync(LoopSteps):
         )
         self.replica = Replica(self.store, seed, policy)
         self.whole = CopiedModel(model, self.mirror, self.lock, lambda: self._must_overwrite)
-        self._tensors, self._has_norms = model.tensors, bool(model.running_variances)
+        self._tensors = model.tensors
+        self._has_norms = bool(model.running_variances)
         # A small model is synced in one go, with the rule's step. For a larger one the trainer's thread makes that
         # step, and what it changes arrives with the next sync.
         self.is_small = size <= limits.SMALL_MAX
         self._must_overwrite = False  # x came from other members, and is to replace the model
-        self._is_downloaded = False  # as a newcomer's, and not as the final mean
+        self._is_downloaded = False  # x is a newcomer's download, and not the final mean
         self._synced_at_s = clock()
-        self._sync_start_step = self._rule_applied_at = steps  # when the current sync began; that the rule has seen
-        self._completed_sync_start_step = self._completed_sync_end_step = (
-            steps  # when the last complete sync began, and ended
-        )
-        self._pending: list[Mirror] = []  # of the current sync; the model is taken last, so it is the least stale
+        self._sync_start_step = steps
+        self._rule_applied_at = steps  # the step up to which the update rule has been applied
+        self._completed_sync_start_step = self._completed_sync_end_step = steps
+        # Mirrors left in the current sync; the model goes last, so it is the least stale.
+        self._pending: list[Mirror] = []
         self._syncs = self._syncs_with_peers = self._exchanges_synced = 0
-        self._credit_s = self._cost_s = 0.0  # what syncing may take now, and what it usually takes after a step
+        self._credit_s = 0.0  # unspent time budget
+        self._cost_s = 0.0  # moving average of the time spent syncing after a step
         self._last_sync = threading.Condition(self.lock)  # see `stop_steps`
         self._last_sync_requested = self._has_left = False
 
@@ -93,7 +96,7 @@ class ModelSync(LoopSteps):
     @property
     def budget(self) -> float:
         warmup = 0.0 if self.is_alone else min(1.0, 2 - self._syncs_with_peers / FIRST_SYNCS)
-        urgency = max(self.replica.policy.controls.heterogeneity, warmup, self.scales_rate)
+        urgency = max(self.replica.policy.controls.heterogeneity, warmup, 1.0 if self.scales_rate else 0.0)
         return SYNC_SHARE + urgency * (SYNC_SHARE_MAX - SYNC_SHARE)
 
     def on_step(self) -> None:
@@ -124,7 +127,7 @@ class ModelSync(LoopSteps):
             self._sync_all()
 
     def after_last_step(self) -> None:
-        """Make the sync that `stop_steps` waits for, if it does."""
+        """Do the last sync, if `stop_steps` is waiting for it."""
         if self._last_sync_requested:
             with self.lock:
                 if self._last_sync_requested:
@@ -143,7 +146,7 @@ class ModelSync(LoopSteps):
                     self._sync_all(with_rule=False)
 
     def stop_steps(self) -> None:
-        """Make the user's next step wait. For the trainer's thread, with the lock, which is released for a last sync.
+        """Block the user's next step. Called on the trainer's thread with the lock, which is released for a last sync.
 
         The final averaging begins with x. After an ordinary sync, some buckets are many steps older than others: three
         members whose exact mean had 84 % accuracy ended at 51 to 64.
@@ -160,11 +163,9 @@ class ModelSync(LoopSteps):
                 self._apply_rule()
 
     def _apply_rule(self) -> None:
-        """Make the rule's step for the user's steps that have reached x. For either thread, with the lock."""
-        steps, self._rule_applied_at = (
-            self._completed_sync_end_step - self._rule_applied_at,
-            self._completed_sync_end_step,
-        )
+        """Apply the update rule for the steps that x now contains. The caller holds the lock."""
+        steps = self._completed_sync_end_step - self._rule_applied_at
+        self._rule_applied_at = self._completed_sync_end_step
         if steps and self.may_step.is_set():
             self.replica.policy.on_steps(self.store.x, steps, self.progress_at(self.steps))
 
@@ -183,7 +184,8 @@ class ModelSync(LoopSteps):
         started_at = self.clock()
         deadline = math.inf if self.is_small else started_at + self._credit_s
         if not self._pending:
-            self._sync_start_step, with_second_moments = self.steps, self._syncs % SECOND_MOMENTS_EVERY == 0
+            self._sync_start_step = self.steps
+            with_second_moments = self._syncs % SECOND_MOMENTS_EVERY == 0
             self._pending = [
                 mirror for mirror in self._mirrors if mirror is not self.second_moment_mirror or with_second_moments
             ]
@@ -206,21 +208,24 @@ class ModelSync(LoopSteps):
             return
         for mirror in self._mirrors:
             mirror.sync()
-        self._sync_start_step, self._pending, self._last_sync_requested = self.steps, [], False
+        self._sync_start_step = self.steps
+        self._pending = []
+        self._last_sync_requested = False
         self._last_sync.notify()
         self._on_synced(ends_period=True, with_rule=with_rule)
 
     def _on_synced(self, ends_period: bool, with_rule: bool = True) -> None:
-        self._syncs, self._exchanges_synced = self._syncs + 1, self.replica.counts.exchanges
-        self._syncs_with_peers += not self.is_alone
-        self._completed_sync_start_step, self._completed_sync_end_step, self._synced_at_s = (
-            self._sync_start_step,
-            self.steps,
-            self.clock(),
-        )
+        self._syncs = self._syncs + 1
+        self._exchanges_synced = self.replica.counts.exchanges
+        if not self.is_alone:
+            self._syncs_with_peers += 1
+        self._completed_sync_start_step = self._sync_start_step
+        self._completed_sync_end_step = self.steps
+        self._synced_at_s = self.clock()
         if self.is_small and with_rule:
             self._apply_rule()
-            # A rule's change goes to the model at once, unless this sync took several steps: a GPU would be waited for.
+            # Write the rule's change to the model at once. Skip that if this sync spanned several steps, because it
+            # would block on a GPU.
             if self._sync_start_step == self.steps and not np.array_equal(self.mirror.copy, self.mirror.synced):
                 self.mirror.sync()
         if ends_period:

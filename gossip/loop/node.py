@@ -1,4 +1,4 @@
-"""A node of the swarm on a thread beside the user's loop: the same main loop, links and codecs as any other."""
+"""Runs a node on a background thread beside the user's training loop."""
 
 from __future__ import annotations
 
@@ -51,21 +51,21 @@ from gossip.spec.sections import NodeSpec
 from gossip.training.effect_stages import EffectStages
 
 CLOSE_S = 5.0  # wait for the node's thread at the end
-FINAL_AVERAGING_TIMEOUT_S = 120.0  # for an exchange of the final averaging; the node itself gives up sooner
-CALL_TIMEOUT_S = 5.0  # for the result of a call on the node's thread
+FINAL_AVERAGING_TIMEOUT_S = 120.0  # timeout for one exchange of the final averaging; the node itself gives up sooner
+CALL_TIMEOUT_S = 5.0  # timeout for a call on the node's thread
 # People pass a loop's ticket on, and expect it to admit others as long as anybody trains. No run takes a year.
 TICKET_VALID_S = 365 * 24 * 3600.0
-RESTART_S = 15.0  # without a link before the user is told, where members may be restarting to unfreeze parameters
+RESTART_S = 15.0  # delay before reporting that all links are lost, if peers may be restarting to unfreeze parameters
 RESTART_REASON = "it restarts to exchange unfrozen parameters"
-TICKET_EVERY_S = 1.0  # until it names the present members again
+TICKET_EVERY_S = 1.0  # interval at which the ticket's member addresses are updated
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopOptions(NodeOptions):
     """The options of a node beside a user's own loop."""
 
-    past: SavedMember | None = None  # be this member again
-    progress: SavedProgress | None = None  # of the checkpoint that the model was loaded from
+    past: SavedMember | None = None  # the saved member to resume as
+    progress: SavedProgress | None = None  # from the checkpoint that the model was loaded from
     rule: Rule = field(default_factory=Rule)
     fingerprint: Fingerprint = field(default_factory=Fingerprint)
 
@@ -74,7 +74,7 @@ Wishes = LoopOptions  # its name up to version 0.3.0
 
 
 def first_difference(local_names: Sequence[str], swarm_names: Sequence[str]) -> str:
-    """Where two models differ, in words; "" where they do not."""
+    """Describe the first difference between two model descriptions, or return "" if they are equal."""
     for local, remote in zip_longest(local_names, swarm_names):
         if local is None or remote is None:
             return f"only ours has {local}" if remote is None else f"only the swarm's has {remote}"
@@ -84,7 +84,7 @@ def first_difference(local_names: Sequence[str], swarm_names: Sequence[str]) -> 
 
 
 class ModelMismatchError(SpecError):
-    """names: the swarm's description of its model."""
+    """The local model is incompatible with the swarm's. `names` is the swarm's description of its model."""
 
     def __init__(self, local_names: tuple[str, ...], names: tuple[str, ...], difference: str = "") -> None:
         super().__init__(f"this model is not the swarm's: {difference or first_difference(local_names, names)}")
@@ -92,37 +92,47 @@ class ModelMismatchError(SpecError):
 
 
 class BackgroundNode:
-    """Starts when it is made. Any thread may read its attributes, which are updated about once a second."""
+    """A node on its own thread. Any thread may read its attributes, which are updated about once a second."""
 
     def __init__(
         self, trainer: LoopTrainer, experiment: Experiment, options: LoopOptions, lock: RunLock | None = None
     ) -> None:
-        """experiment: of a new swarm; with a ticket, or as a member that comes back, its model and [node] count.
+        """Start the node's thread.
 
-        lock: on the folder of a member that comes back; released at the end.
+        Args:
+            trainer: The adapter for the user's loop.
+            experiment: The experiment of a new swarm. Joining or resuming uses only its model and [node] section.
+            options: The node's options.
+            lock: The lock on a resumed member's run folder. It is released when the node ends.
         """
-        self.failure: BaseException | None = None  # what ended it, if that was an error
+        self.failure: BaseException | None = None  # the error that ended the node, if any
         self.progress = 0.0
         self.rate_scale = 1.0
         self.received = 0.0  # the share of the swarm's model that has arrived
-        self._final_exchanges, self._is_cut_short = 0, False  # of the final averaging
-        self.total_steps = 0  # of all members, after which the run is over
-        self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
-        self.cut_off_from = 0  # members that we have no news of, because no link is left
+        self._final_exchanges = 0  # completed exchanges of the final averaging
+        self._is_cut_short = False  # the final averaging ended early
+        self.total_steps = 0  # the run's length, in steps of all members together
+        self.members: tuple[bytes, ...] = ()  # keys of the training members, including this one
+        self.cut_off_from = 0  # the number of members that are unreachable because no link is left
         self.is_left_alone = False  # all other members have left a run that is not over
-        self._linked_at, self._has_reported_cut_off = time.perf_counter(), False
-        self.others: tuple[Status, ...] = ()  # of the other members that train
-        self.unfrozen = trainer.model.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
+        self._linked_at = time.perf_counter()
+        self._has_reported_cut_off = False
+        self.others: tuple[Status, ...] = ()  # statuses of the training peers
+        # Mask of the tensors that any member has unfrozen; see frozen_part.py.
+        self.unfrozen = trainer.model.frozen.unfrozen
         self.key = b""
         self.ticket = ""
         self.folder: Path | None = None
-        self.is_over = False  # the run is: its steps are done, or its owner has stopped it
-        self.ends_by_download = False  # once it is: the node begins no exchanges, and stays until `end_run`
+        self.is_over = False  # the run's steps are done, or its owner has stopped it
+        self.ends_by_download = False  # if set, the node starts no exchanges after the run, and stays until `end_run`
         self.notify = options.on_notice  # shows a line to the user
         self.has_ended = threading.Event()
-        self._trainer, self._experiment, self._options = trainer, experiment, options
+        self._trainer = trainer
+        self._experiment = experiment
+        self._options = options
         self._frozen = trainer.model.frozen
-        self._counted_steps, self._count_changed = trainer.steps, threading.Condition()  # steps that are in `progress`
+        self._counted_steps = trainer.steps  # local steps that `progress` includes
+        self._count_changed = threading.Condition()
         past = options.past
         self._keys = KeyPair.new() if past is None else KeyPair.from_secret(bytes.fromhex(past.node_key))
         self._calls: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
@@ -130,25 +140,25 @@ class BackgroundNode:
         self._lock = lock
         self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None  # the hash in payloads, secret keys, our links
         self._ticket: Ticket | None = None
-        self._ticket_at = 0.0  # when `ticket` is to name the present members again
+        self._ticket_at = 0.0  # when the ticket's addresses are next updated
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
         self._is_stopped = False
         self._thread = threading.Thread(target=self._run_and_record_failure, name="gossip", daemon=True)
         self._thread.start()
 
     def stop(self, reason: str) -> None:
-        """Leave the swarm in order, now."""
+        """Leave the swarm gracefully, and wait for the node's thread to end."""
         self._is_stopped = True
         self._call(lambda engine: engine.handle(ev.StopRequested(reason)), timeout_s=0.0)
         self._thread.join(CLOSE_S)
 
     def stop_to_restart(self) -> None:
-        """End without telling the others: they would wait for minutes before they dial a member that has left."""
+        """Stop without notifying peers, which would wait for minutes before dialing a member that has left."""
         self._call(lambda engine: setattr(engine, "finished", RESTART_REASON))
         self._thread.join(2 * CLOSE_S)
 
     def fail(self, step: int, loss: float) -> None:
-        """The model is not finite: leave, and send nobody any of it."""
+        """Leave the swarm without sending any more of the model, because it is not finite."""
         self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), timeout_s=0.0)
 
     def refresh(self) -> None:
@@ -160,11 +170,11 @@ class BackgroundNode:
         self._call(lambda engine: engine.node.membership.set_status(**fields), timeout_s=0.0)
 
     def own_status(self) -> Status:
-        """What this member tells the others; an empty status once it has left."""
+        """Return the status that this member publishes, or an empty status once it has left."""
         return self._call(lambda engine: engine.node.membership.status) or Status()
 
     def set_spent(self, is_spent: bool) -> None:
-        """Say whether this member has made its last step."""
+        """Record whether this member has made its last step."""
         self._call(lambda engine: engine.node.life.set_spent(is_spent))
 
     def wait_until_counted(self, timeout_s: float) -> None:
@@ -173,7 +183,7 @@ class BackgroundNode:
             self._count_changed.wait_for(lambda: self._counted_steps >= self._trainer.steps, timeout_s)
 
     def recount(self) -> None:
-        """Bring the swarm's clock up to date now, which may end the run; by itself it counts some times a second."""
+        """Update the swarm's progress now, which may end the run. It otherwise updates a few times a second."""
 
         def count(engine: Engine) -> None:
             engine.notes()
@@ -183,7 +193,7 @@ class BackgroundNode:
         self._call(count)
 
     def end_run(self) -> Waits[bool]:
-        """Wait until the final averaging is over and the node has left. False if it had to be stopped."""
+        """Wait until the final averaging is over and the node has left. Return False if it had to be stopped."""
         self._call(lambda engine: engine.node.life.settling.release())
         progress = Progress(self.notify, FINAL_AVERAGING_TIMEOUT_S)
         while not (has_ended := self.has_ended.wait(1.0)):
@@ -198,14 +208,14 @@ class BackgroundNode:
         return has_ended
 
     def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
-        """By key, of the other members that have a model like ours, the linked ones first."""
+        """Return the status of each peer with our layout, by key, neighbours first. `or_gone` adds departed peers."""
 
         def find(engine: Engine) -> dict[bytes, Status]:
             all_statuses = statuses_of(engine.node, or_gone)
             return {key: status for key, status in all_statuses.items() if self._frozen.has_same_layout(status)}
 
         while (statuses := self._call(find)) is None and not self.has_ended.is_set():
-            pass  # its thread is busy, which must not pass for being alone
+            pass  # retry, because a timeout must not be mistaken for having no peers
         return statuses or {}
 
     def download(
@@ -228,19 +238,20 @@ class BackgroundNode:
                 yield 0.0  # polling the routes waits
 
     def records(self) -> list[dict[str, Any]]:
-        """Of this member, and then the others that we know, by key."""
+        """Return a status record for each known member, this one first."""
         return self._call(lambda engine: member_records(engine.node)) or []
 
     def saved(self) -> SavedMember | None:
-        """What this member needs to come back; None once it has left, or where its thread does not answer."""
-        notes, folder = self._call(lambda engine: engine.notes()), self.folder
+        """Return the state needed to rejoin, or None if the node has left or its thread does not respond."""
+        notes = self._call(lambda engine: engine.notes())
+        folder = self.folder
         if notes is None or folder is None or read_swarm_file(folder) is None:
             return None
         member = read_folder_member(folder, self._trainer.steps)
         return structs.replace(member, notes=notes, policy=self._trainer.policy.state())
 
     def _call(self, call: Callable[[Engine], Any], timeout_s: float = CALL_TIMEOUT_S) -> Any:
-        """Call it on the node's thread. Returns the result; None where that does not come in time."""
+        """Run `call` on the node's thread, and return its result, or None after a timeout."""
         if self.has_ended.is_set():
             return None
         future: Future[Any] = Future()
@@ -280,7 +291,10 @@ class BackgroundNode:
             self._swarm = spec_hash, engine.node.keys, links
             main.run(lambda: self._each_round(engine, live.entry, links), links.takes)
             live.addresses.write_now(engine.node)
-            outcome = "finished" if self.is_over else "left" if self._trainer.sync.is_finite else "failed"
+            if self.is_over:
+                outcome = "finished"
+            else:
+                outcome = "left" if self._trainer.sync.is_finite else "failed"
             accuracy = self._trainer.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
@@ -289,7 +303,10 @@ class BackgroundNode:
             live.folder.note(result=result)
 
     def _open_trainer(self, folder: Path) -> bool:
-        """Have the user's thread do that, since it reads the model. False if that has stopped the node instead."""
+        """Open the trainer on the user's thread, which may read the model.
+
+        Return False if the node is stopped first.
+        """
         is_open = threading.Event()
 
         def job() -> None:
@@ -303,7 +320,7 @@ class BackgroundNode:
         return True
 
     def _each_round(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:
-        """What the main loop does in each round for the user's thread."""
+        """Serve the user's thread, once in each iteration of the main loop."""
         links.send_requests()
         key = engine.node.keys.key
         if self._ticket is not None and not self._ticket.permit.is_made_with(key):  # the owner has banned a member
@@ -317,8 +334,10 @@ class BackgroundNode:
     def _publish(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
         self.progress = node.progress.fraction_with(self._trainer.steps)
-        self.rate_scale, self.received = node.rate_scale.value, node.joiner.share
-        self._final_exchanges, self._is_cut_short = node.life.settling.averaged, node.life.settling.is_cut_short
+        self.rate_scale = node.rate_scale.value
+        self.received = node.joiner.share
+        self._final_exchanges = node.life.settling.averaged
+        self._is_cut_short = node.life.settling.is_cut_short
         self.total_steps = node.progress.samples_total
         self.ends_by_download = node.life.settling.by_download
         self.is_over = self.is_over or node.life.settling.has_begun
@@ -327,7 +346,7 @@ class BackgroundNode:
         self.others = tuple(member.status for member in alive if member.has_trained)
         if self._frozen.full_mask:
             self.unfrozen |= self._frozen.merged_mask([member.status for member in alive])
-        if members != self.members:  # else the same object, so that a sampler sees at once that nothing has changed
+        if members != self.members:  # otherwise keep the same tuple, because samplers detect changes by identity
             left = [member for member in node.membership.members.gone() if member.key in self.members]
             self.is_left_alone = not self.others and any(
                 m.state == State.LEFT and not stopping.has_ended(m) for m in left
@@ -353,7 +372,8 @@ class BackgroundNode:
         if not members:
             if self._has_reported_cut_off:
                 self.notify("this member is no longer cut off")
-            self._linked_at, self._has_reported_cut_off = time.perf_counter(), False
+            self._linked_at = time.perf_counter()
+            self._has_reported_cut_off = False
         elif not self._has_reported_cut_off and (
             not self._frozen.full_mask or time.perf_counter() > self._linked_at + RESTART_S
         ):
@@ -364,7 +384,7 @@ class BackgroundNode:
         self.cut_off_from = members
 
     def _renew_ticket(self, node: Node) -> None:
-        """Let the ticket name members that train now, those first that we are linked with."""
+        """Update the ticket with the addresses of the current members, neighbours first."""
         local_addresses = node.links.reachability.addresses
         endpoints = [*([(local_addresses, self.key)] if local_addresses else []), *self._peer_endpoints(node)]
         if self._ticket is not None and endpoints and (seeds := tuple(endpoints[:SEEDS_MAX])) != self._ticket.seeds:
@@ -373,9 +393,9 @@ class BackgroundNode:
 
     @staticmethod
     def _peer_endpoints(node: Node, *, include_neighbours: bool = False) -> list[tuple[str, bytes]]:
-        """Addresses and keys of living members that can be dialed, those first that we are linked with.
+        """Return the address and key of each live peer that can be dialed, neighbours first.
 
-        or_linked: also of linked members that have no address.
+        With `include_neighbours`, neighbours without an address are included too.
         """
         alive = sorted(node.membership.alive(), key=lambda member: (member.key not in node.links.up, member.key))
         return [
@@ -387,12 +407,15 @@ class BackgroundNode:
     # -- Start-up ------------------------------------------------------------------------------------
 
     def _start(self, stack: contextlib.ExitStack) -> LiveNode:
-        """Found a swarm, join the ticket's, or be a member again. `stack` closes the node. Raises GossipError."""
-        options, saved, invitation = self._options, self._options.past, self._invitation()
+        """Start a swarm, join the ticket's swarm, or resume. `stack` closes the node. Raises GossipError."""
+        options = self._options
+        saved = self._options.past
+        invitation = self._invitation()
         past = None if saved is None else self._restore_run_folder(saved)
         live = stack.enter_context(LiveNode(self._keys, options, self._node_spec(), past, self._trainer.replica.rule))
         transport = live.transport
-        self._wake, self.key = transport.wake, transport.key
+        self._wake = transport.wake
+        self.key = transport.key
         # A member that never got the swarm's model must not go on alone.
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
         live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice)
@@ -413,14 +436,15 @@ class BackgroundNode:
         return live
 
     def _node_spec(self) -> NodeSpec:
-        """This machine's settings. A member that comes back prefers its old port to any: the others know that one."""
-        machine, past = self._experiment.node, self._options.past
+        """Return this machine's settings. A resumed member prefers its old port, which its peers know."""
+        machine = self._experiment.node
+        past = self._options.past
         if past is None or not machine.endpoint.endswith(":0"):
             return machine
         return machine.settled(listen=f"{machine.endpoint[:-1]}{past.port}")
 
     def _restore_run_folder(self, saved: SavedMember) -> Past:
-        """The earlier start of a saved member. Its run folder is created again if it is gone. Raises GossipError."""
+        """Open a saved member's run folder, and recreate it if it is gone. Raises GossipError."""
         experiment = from_canonical(saved.experiment.encode())
         self._check_same_model(experiment)
         folder = self._options.run_dir or Path(saved.folder)
@@ -432,17 +456,18 @@ class BackgroundNode:
         return Past(run=run, experiment=experiment, keys=self._keys, swarm=swarm or saved.swarm, options={})
 
     def _resume_settings(self, ledger: Ledger) -> dict[str, Any]:
-        """The settings with which a member that comes back continues its counts; none for a new member."""
+        """Return the node settings that restore a resumed member's counters; empty for a new member."""
         saved = self._options.past or self._options.progress
         if saved is None:
             return {}
-        steps, notes = saved.steps, saved.notes
+        steps = saved.steps
+        notes = saved.notes
         if notes:
             ledger.restore(notes["ledger"])
         return {"resumed": Resumed(steps=steps, samples=steps, notes=notes, has_state=bool(notes))}
 
     def _invitation(self) -> Ticket | None:
-        """The user's ticket, with the members that this machine knows too; None where it names nobody but ourselves."""
+        """Return the user's ticket, extended by the members known to this machine, or None if it names no peer."""
         if not self._options.ticket:
             return None
         search_folders = [] if self._options.run_dir is None else [self._options.run_dir.parent]

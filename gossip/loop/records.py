@@ -1,4 +1,4 @@
-"""What a member knows of everybody in its swarm, as plain data with the names that `gossip status --json` uses."""
+"""Converts members' statuses to plain dicts, with the keys that `gossip status --json` uses."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gossip.protocol.node import Node
 
 
 def member_records(node: Node) -> list[dict[str, Any]]:
-    """This member first, then the others by key, also those that have left or died."""
+    """Return a record for this member, then one for each peer in key order, including departed and dead peers."""
     local_record = _record(node.settings.key, "alive", node.membership.status) | {"is_self": True}
     peers = sorted(node.membership.members.values(), key=lambda member: member.key)
     return [local_record, *(_record(peer.key, State(peer.state).name.lower(), peer.status) for peer in peers)]
@@ -23,7 +23,7 @@ def _record(key: bytes, state: str, status: Status) -> dict[str, Any]:
         "phase": Phase(status.phase).name.lower(),
         "step": status.step,
         "steps_per_s": round(status.samples_per_s, 4),
-        "loss": round(status.loss, 5) if status.loss else None,  # 0 stands for none: it has logged no loss yet
+        "loss": round(status.loss, 5) if status.loss else None,  # 0 means that no loss was logged yet
         "accuracy": status.accuracy if status.accuracy >= 0 else None,
         "bytes_sent": status.bytes_sent,
         "bytes_received": status.bytes_received,

@@ -1,7 +1,7 @@
-"""Finds the member that a run folder is of, so that a loop that is started again goes on in the same swarm.
+"""Finds the run folder of an unfinished run, so that a restarted loop rejoins the same swarm.
 
-A notebook's cell that runs again, or a script after a restart, is the same member: others find it where it was, and the
-tickets that name it stay good. Its folder holds its keys and the members that it knew, but no model.
+A notebook cell or script that runs again becomes the same member. Peers find it at its old address, and tickets that
+name it stay valid. The folder holds its keys and its known peers, but no model.
 """
 
 from __future__ import annotations
@@ -26,23 +26,37 @@ from gossip.runs import RunFolder, RunLock
 from gossip.runs.swarmfile import read_swarm_file
 from gossip.spec import Experiment
 
-ModelMatcher = Callable[[tuple[str, ...]], bool]  # whether these are our model's names, but for what is frozen
+# Tests whether a description fits our model, whichever parameters are frozen.
+ModelMatcher = Callable[[tuple[str, ...]], bool]
 
 
 def find_resumable_member(
     options: NodeOptions, experiment: Experiment, matches_model: ModelMatcher
 ) -> tuple[SavedMember, RunLock] | None:
-    """The member of an unfinished run of this model, with the lock on its folder; None where a new run is to begin.
+    """Find an unfinished run of this model, and lock its folder.
 
-    It is of the ticket's swarm or, without a ticket, of one that was begun with the same `experiment`. Searches the
-    folder that the options name, or else all of runs/. Raises GossipError.
+    Args:
+        options: Name the folder to check; without one, all of runs/ is searched. With a ticket, the run must belong to
+            the ticket's swarm.
+        experiment: Without a ticket, the run must have been started with this experiment.
+        matches_model: Tests the run's model description.
+
+    Returns:
+        The saved member and the lock, or None if a new run should start.
+
+    Raises:
+        GossipError: If the ticket is invalid, or the named folder holds a run that cannot be resumed.
     """
     if options.fresh:
         return None
     swarm_id = parse_ticket(options.ticket).swarm_id.hex() if options.ticket else ""
     locked_folder = None
-    newest_first = [] if options.run_dir else sorted(RUNS.glob("*/swarm.json"), key=lambda file: -file.stat().st_mtime)
-    for folder in [options.run_dir] if options.run_dir else [file.parent for file in newest_first]:
+    if options.run_dir:
+        folders = [options.run_dir]
+    else:
+        newest_first = sorted(RUNS.glob("*/swarm.json"), key=lambda file: -file.stat().st_mtime)
+        folders = [file.parent for file in newest_first]
+    for folder in folders:
         try:
             if not _fits(folder, experiment, swarm_id, matches_model):
                 continue
@@ -68,15 +82,17 @@ def find_resumable_member(
         raise SpecError(f"{options.run_dir}: {problem}; choose another folder, or remove it")
     if locked_folder is not None and not swarm_id:
         warnings.warn(
-            f"{locked_folder} trains the same already, and this begins a swarm of its own; to train together, join with the "
-            f"ticket that `gossip ticket {shell.quote(locked_folder)}` prints",
+            f"{locked_folder} is already training this model, and this process starts a separate swarm; to train "
+            f"together, join with the ticket that `gossip ticket {shell.quote(locked_folder)}` prints",
             stacklevel=2,
         )
     return None
 
 
 def _fits(folder: Path, experiment: Experiment, swarm_id: str, matches_model: ModelMatcher) -> bool:
-    swarm, run = read_swarm_file(folder), RunFolder(folder)
+    """Return whether `folder` holds an unfinished run of this experiment, or of the swarm `swarm_id` if given."""
+    swarm = read_swarm_file(folder)
+    run = RunFolder(folder)
     if swarm is None or not run.node_key.exists() or run.is_finished:
         return False
     saved_experiment = run.experiment()
@@ -97,8 +113,9 @@ def _saved_unfrozen_mask(run: RunFolder) -> str:
 
 
 def read_folder_member(folder: Path, steps: int) -> SavedMember:
-    """The member of a run folder that has a swarm file, without the notes that belong to a model."""
-    run, swarm = RunFolder(folder), read_swarm_file(folder)
+    """Read a member's identity from a run folder with a swarm file. The protocol state (`notes`) is left empty."""
+    run = RunFolder(folder)
+    swarm = read_swarm_file(folder)
     assert swarm is not None
     endpoint = str(run.notes().get("node", {}).get("listen", ""))
     return SavedMember(

@@ -1,4 +1,4 @@
-"""Writes and reads what a member needs to come back as the one it was, beside the checkpoint that its user keeps.
+"""Saves and loads the state with which a member rejoins its swarm. It is stored beside the user's checkpoint.
 
 It holds secret keys, so only the file's owner may read it. The model and the optimizer are in the user's own file.
 """
@@ -22,30 +22,30 @@ from gossip.util.text import decode
 
 FORMAT = 1
 
-Mask = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{1,128}\Z")]  # of frozen_part.py
+Mask = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{1,128}\Z")]  # a bit mask in hex; see frozen_part.py
 
 
 class SavedMember(msgspec.Struct, frozen=True, kw_only=True):
     """A member of a swarm at the time of a checkpoint. Keys are hex text."""
 
     format: int = FORMAT
-    node_key: str  # secret: who has it can pass for this member
-    owner_key: str = ""  # secret, of the swarm's founder: signs the owner's commands
+    node_key: str  # secret: anyone who has it can impersonate this member
+    owner_key: str = ""  # secret: signs the owner's commands, and only the swarm's founder has it
     swarm: SwarmFile
     experiment: str  # the canonical spec
     steps: int
-    notes: dict[str, Any]  # from Engine.notes
-    folder: str  # of the run
-    port: int = 0  # that others dial
+    notes: dict[str, Any]  # the protocol's state, such as counters and progress
+    folder: str  # the run folder
+    port: int = 0  # the port that peers dial
     policy: dict[str, Any] = {}  # from ExchangePolicy.state
     unfrozen: Mask = "0"
 
     def write(self, path: Path) -> None:
-        """Raises OSError."""
+        """Write this member as JSON, readable only by the file's owner. Raises OSError."""
         write_atomically(path, msgspec.json.encode(self), mode=0o600)
 
     def current_swarm_file(self, folder: Path) -> SwarmFile | None:
-        """What this member's run folder knows of the swarm now: newer members. None where the folder is gone."""
+        """Read the run folder's swarm file, which may list newer members. Return None if it is gone or not ours."""
         swarm = read_swarm_file(folder) if (folder / "run.json").exists() else None
         if swarm is None or swarm.key != self.swarm.key:
             return None
@@ -56,14 +56,14 @@ class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a SavedMember that belongs to its model. It has no secrets, since people publish checkpoints."""
 
     swarm_id: str
-    total_steps: int  # that the swarm was begun with
+    total_steps: int  # the run's length when the swarm was started
     steps: int
     notes: dict[str, Any]
     unfrozen: Mask = "0"
 
     @classmethod
     def of(cls, member: SavedMember) -> SavedProgress:
-        """This member's progress."""
+        """Extract the progress from a saved member."""
         return cls(
             swarm_id=member.swarm.swarm_id,
             total_steps=from_canonical(member.experiment.encode()).train.samples,
@@ -82,28 +82,32 @@ class SavedProgress(msgspec.Struct, frozen=True, kw_only=True):
             return None
 
     def text(self) -> str:
-        """As JSON."""
+        """Serialise the progress as JSON."""
         return msgspec.json.encode(self).decode()
 
     def applied_to(self, member: SavedMember) -> SavedMember:
-        """A run folder's member with this progress; unchanged if it is of another swarm."""
+        """Return `member` with this progress, or unchanged if it belongs to another swarm."""
         if member.swarm.swarm_id != self.swarm_id:
             return member
         unfrozen = f"{int(member.unfrozen, 16) | int(self.unfrozen, 16):x}"
         return msgspec.structs.replace(member, steps=self.steps, notes=self.notes, unfrozen=unfrozen)
 
     def for_new_swarm(self, experiment: Experiment) -> SavedProgress | None:
-        """This progress without the old swarm's owner and members; None for a run of another length."""
+        """Return this progress without the old swarm's commands and member count, or None if the lengths differ."""
         if experiment.train.samples != self.total_steps:
             return None
         return msgspec.structs.replace(self, notes=self.notes | {"commands": {}, "company": 0})
 
 
 def read_saved_member(path: Path) -> SavedMember:
-    """Raises SpecError, one sentence."""
+    """Read a file that `SavedMember.write` wrote.
+
+    Raises:
+        SpecError: If the file is unreadable, damaged, or in another format.
+    """
     try:
         member = msgspec.json.decode(decode(path.read_bytes()), type=SavedMember)
-        ExchangePolicy(Layout(1), DEFAULT_POLICY).restore(member.policy)  # checks its form
+        ExchangePolicy(Layout(1), DEFAULT_POLICY).restore(member.policy)  # validates the policy's state
     except OSError as error:
         raise SpecError(f"{path}: cannot be read ({error.strerror})") from error
     except (KeyError, TypeError, ValueError, RecursionError) as error:

@@ -1,7 +1,7 @@
-"""Warns a member whose learning rate or inputs are of another order of magnitude than most others'.
+"""Warns a member whose learning rate or input scale differs from most peers' by an order of magnitude.
 
-Either may be harmless to the others, and then the defence says nothing: Adam's steps are the same for inputs from 0 to
-255. The common model still does not fit that member's data.
+The defence against bad updates may not notice such a mistake: Adam's steps are the same for inputs from 0 to 255. But
+the common model will not fit that member's data.
 """
 
 from __future__ import annotations
@@ -12,22 +12,24 @@ import zlib
 from collections.abc import Iterable, Iterator
 from statistics import median_low
 
-# A checksum of the optimizer's name, then log2 of the peak rate, the inputs' size and the present rate; NaN if unknown.
+# A checksum of the optimizer's name, then log2 of each of the peak rate, the inputs' root mean square and the current
+# rate. Unknown values are NaN.
 SCALES_FORMAT = struct.Struct("<Heee")
 RATE_RATIO = 9.0  # a mistyped digit gives 10, and scaling with the batch size rarely more than 8
 INPUT_RATIO = 16.0  # unscaled pixels give 100 or more, and members' ordinary data a few times
 
 
 class Scales:
-    """One member's. Each warning is given once.
+    """One member's learning rate and input scale. Each warning is given only once.
 
     Args:
-        optimizer: Its name: rates are compared only among members with the same one.
+        optimizer: The optimizer's name. Rates are compared only among members with the same one.
         rate: The peak learning rate; 0 if it is unknown.
     """
 
     def __init__(self, optimizer: str, rate: float) -> None:
-        self._optimizer, self._log_rate = zlib.crc32(optimizer.encode()) % 2**16, _log2(rate)
+        self._optimizer = zlib.crc32(optimizer.encode()) % 2**16
+        self._log_rate = _log2(rate)
         self._log_inputs = math.nan
         self._has_warned_of_rate = self._has_warned_of_inputs = False
 
@@ -36,18 +38,19 @@ class Scales:
         self._log_inputs = round(_log2(size), 0)
 
     def encode(self, present_rate: float = 0.0) -> bytes:
-        """For `Status.scales`. present_rate: where the schedule is now; 0 if it is unknown."""
+        """Serialise the scales for `Status.scales`. `present_rate` is the current learning rate, or 0 if unknown."""
         return SCALES_FORMAT.pack(self._optimizer, self._log_rate, self._log_inputs, _log2(present_rate))
 
     def warnings(self, others: Iterable[bytes]) -> Iterator[str]:
-        """Compare with the other members' `Status.scales`, and yield what is new."""
+        """Compare with the peers' `Status.scales`, and yield the warnings that were not given before."""
         peer_scales = [SCALES_FORMAT.unpack_from(encoded) for encoded in others if len(encoded) >= SCALES_FORMAT.size]
         rates = [rate for optimizer, rate, *_ in peer_scales if optimizer == self._optimizer]
         if not self._has_warned_of_rate and (peer_value := _deviating_peer_median(self._log_rate, rates, RATE_RATIO)):
             self._has_warned_of_rate = True
             yield (
-                f"the learning rate is {2**self._log_rate:.2g} here, and {peer_value:.2g} on other members. Check both for "
-                "a typing error: too high a rate can spoil the model, and too low a rate adds nothing to it"
+                f"the learning rate is {2**self._log_rate:.2g} here, and {peer_value:.2g} on other members. "
+                "Check both for a typing error: too high a rate can spoil the model, and too low a rate "
+                "adds nothing to it"
             )
         inputs = [size for _, _, size, _ in peer_scales]
         if not self._has_warned_of_inputs and (
@@ -61,18 +64,19 @@ class Scales:
 
 
 def is_rate_too_high(peer_scales: bytes, local_scales: bytes) -> bool:
-    """Whether a member's present learning rate is an order of magnitude above ours, by both `Status.scales`."""
+    """Return whether a peer's current learning rate is an order of magnitude above ours."""
     if min(len(peer_scales), len(local_scales)) < SCALES_FORMAT.size:
         return False
-    (peer_optimizer, *_, peer_rate), (optimizer, *_, rate) = (
-        SCALES_FORMAT.unpack_from(peer_scales),
-        SCALES_FORMAT.unpack_from(local_scales),
-    )
+    (peer_optimizer, *_, peer_rate) = SCALES_FORMAT.unpack_from(peer_scales)
+    (optimizer, *_, rate) = SCALES_FORMAT.unpack_from(local_scales)
     return bool(peer_optimizer == optimizer and peer_rate - rate >= math.log2(RATE_RATIO))
 
 
 def _deviating_peer_median(local_log: float, peer_logs: Iterable[float], ratio: float) -> float:
-    """The others' usual value if most of them differ from ours by this ratio, else 0. own, others: logarithms."""
+    """Return the median of the peers that differ from us by `ratio`, if they are the majority, and otherwise 0.
+
+    The first two arguments are base-2 logarithms. The result is not.
+    """
     finite_logs = [value for value in peer_logs if abs(value) < 128]
     deviating_logs = [value for value in finite_logs if abs(value - local_log) >= math.log2(ratio)]
     return 2 ** median_low(deviating_logs) if 2 * len(deviating_logs) > len(finite_logs) else 0.0

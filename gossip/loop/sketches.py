@@ -12,14 +12,20 @@ import numpy as np
 
 from gossip.loop.mirror import Vector
 
-TOLERANCE = 0.02  # of a tensor's root mean square; rounding to bfloat16 moves a projection by a tenth of that
-MAGNITUDE_MIN, MAGNITUDE_MAX = 1e-3, 6e4  # sizes beyond which float16 differs too much from wider types
+# Allowed difference, relative to a tensor's root mean square. Rounding to bfloat16 causes a tenth of that.
+TOLERANCE = 0.02
+MAGNITUDE_MIN, MAGNITUDE_MAX = 1e-3, 6e4  # outside this range, float16 differs too much from wider types
 
 
 def sketch(samples: Sequence[Vector], size: int) -> bytes:
-    """`size` bytes, an even number from 4: the logarithm of the tensors' scale, then projections, all float16.
+    """Summarise tensors in a few bytes.
 
-    samples: some values of each tensor, float32[any].
+    Args:
+        samples: A float32 sample of each tensor's values.
+        size: The length of the result in bytes; even, and at least 4.
+
+    Returns:
+        float16 values. The first is the logarithm of the tensors' scale, and the rest are random projections.
     """
     parts = [
         np.nan_to_num(sample).clip(-MAGNITUDE_MAX, MAGNITUDE_MAX).astype(np.float64)
@@ -31,14 +37,14 @@ def sketch(samples: Sequence[Vector], size: int) -> bytes:
     scales = [max(MAGNITUDE_MIN, float(np.sqrt(np.mean(sample**2)))) for sample in parts]
     values = np.concatenate([sample / scale for sample, scale in zip(parts, scales, strict=True)])
     summary = [np.log(scales).mean()]
-    for number in range(size // 2 - 1):  # from a hash, which is the same in every version of NumPy
+    for number in range(size // 2 - 1):  # the weights come from a hash, so they do not depend on NumPy's version
         weights = np.frombuffer(hashlib.shake_128(bytes([number])).digest(values.size), np.int8) + 0.5
         summary.append(np.dot(weights, values) / np.linalg.norm(weights))
     return np.array(summary, "<f2").tobytes()
 
 
 def are_near(local_sketch: bytes, peer_sketch: bytes) -> bool:
-    """Whether two sketches are of the same values. theirs: any bytes."""
+    """Return whether two sketches match. The peer's sketch may be arbitrary bytes."""
     if len(local_sketch) != len(peer_sketch):
         return False
     local_values, peer_values = (

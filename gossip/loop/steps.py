@@ -1,4 +1,4 @@
-"""The user's thread: counts its steps, waits while the run is paused, and does the jobs that only it may do.
+"""Runs on the user's thread: counts steps, waits while the run is paused, and does jobs that touch the tensors.
 
 No other thread touches the user's tensors through their library: a GPU's driver may not allow that, and the current
 device and autocast belong to one thread. A subclass brings the exchanges' updates to the tensors: through a copy of the
@@ -20,17 +20,20 @@ from gossip.protocol.exchanging.pacing import LONG_STEP_S, REPORT_S
 from gossip.training.interface import Where
 
 PAUSE_POLL_S = 0.2  # how often a waiting loop checks whether the run is over
-SYNC_SHARE, SYNC_SHARE_MAX = 0.02, 0.15  # of the loop's time, at a heterogeneity of 0 and of 1
+SYNC_SHARE, SYNC_SHARE_MAX = 0.02, 0.15  # fraction of the loop's time for syncs, with IID and with fully non-IID data
 
 Job = Callable[[], object]
 
 
 class LoopSteps(ABC):
-    """Methods are for the user's thread, unless they say otherwise. `lock` guards the replica."""
+    """Base class for the work between two optimizer steps.
+
+    Methods run on the user's thread, unless they say otherwise. `lock` guards the replica.
+    """
 
     replica: Replica
     whole: WholeModel
-    store_thread: Where  # on which exchanges work on the store
+    store_thread: Where  # the thread on which exchanges access the parameter store
 
     def __init__(self, steps: int, clock: Callable[[], float]) -> None:
         self.lock = threading.RLock()
@@ -40,32 +43,34 @@ class LoopSteps(ABC):
         self.is_over: Callable[[], bool] = lambda: False
         self.is_alone = True
         self.scales_rate = False  # the swarm's learning rate grows with its members
-        self.period = 1  # steps between two reports, as the node's pace asks
-        self.progress_at: Callable[[int], float] = lambda steps: 0.0  # of the run, estimated
+        self.period = 1  # steps between two reports to the node
+        self.progress_at: Callable[[int], float] = lambda steps: 0.0  # estimates the run's progress at a local step
         self.report_at = math.inf  # steps at which to report at once, because the end of the run is near
 
         # The node's threads read these.
         self.report_due = threading.Event()  # wakes the trainer's thread
-        self.steps = self.period_ended_at = steps  # made so far; at the sync that ended the last period
-        self.step_s = self.longest_gap_s = 0.0  # from one step to the next: a moving average, and the maximum
+        self.steps = steps
+        self.period_ended_at = steps  # the step at which the last period ended
+        self.step_s = self.longest_gap_s = 0.0  # moving average and maximum of the time between steps
 
-        self.clock, self._stepped_at_s = clock, clock()
-        self._jobs: deque[Job] = deque()  # the core bounds what it asks for at once
+        self.clock = clock
+        self._stepped_at_s = clock()
+        self._jobs: deque[Job] = deque()  # bounded, because the protocol limits its outstanding requests
         self._is_posted = threading.Event()
 
     @property
     @abstractmethod
     def is_finite(self) -> bool:
-        """Whether the model was, as far as it has been read."""
+        """Whether all values read from the model so far were finite."""
 
     @property
     def every(self) -> int:
-        """Steps in a period. The node's pace does not know yet how long the first steps take."""
+        """The steps in a period, capped by time because the node does not know the step duration at first."""
         return min(self.period, max(1, math.ceil(REPORT_S / self.step_s))) if self.step_s else self.period
 
     @property
     def has_long_steps(self) -> bool:
-        """Whether each single step is reported."""
+        """Whether steps are so slow that each one is reported to the node."""
         return self.step_s >= LONG_STEP_S
 
     @property
@@ -75,39 +80,40 @@ class LoopSteps(ABC):
 
     @abstractmethod
     def on_step(self) -> None:
-        """The optimizer has made a step. Waits while the run is paused; else it takes a small share of a step."""
+        """Count an optimizer step, and sync within the time budget. Blocks while the run is paused."""
 
     @abstractmethod
     def sync_now(self, *, takes_x: bool = False) -> None:
-        """Give the model all that has arrived, whatever the budget. takes_x: the store holds a final mean."""
+        """Apply all pending updates, regardless of the budget. `takes_x` says that the store holds the final mean."""
 
     @abstractmethod
     def after_last_step(self) -> None:
-        """The optimizer has made a step after the end of the run: do what the final averaging waits for."""
+        """Do the work that the final averaging waits for, when the optimizer steps after the end of the run."""
 
     @abstractmethod
     def apply_rule(self) -> None:
-        """Make the rule's step, unless the user's thread does. For the trainer's thread."""
+        """Apply the update rule on the trainer's thread, unless the user's thread does so."""
 
     def on_download(self) -> None:  # noqa: B027
-        """The store is about to get the swarm's model. For the store's thread, with the lock."""
+        """Prepare for the store to receive the swarm's model. Called on the store's thread, with the lock."""
 
     def leave(self, is_consistent: bool) -> None:  # noqa: B027
-        """The user makes no more steps. is_consistent: the model is as the last one left it, and others may have it."""
+        """Record that the loop has ended. If `is_consistent`, no step was interrupted, and peers may get the model."""
 
     def stop_steps(self) -> None:
-        """Make the user's next step wait. For the trainer's thread, with the lock."""
+        """Block the user's next step. Called on the trainer's thread, with the lock."""
         self.may_step.clear()
 
     def allow_steps(self) -> None:
-        """End the wait of the user's thread. For the trainer's thread."""
+        """Unblock the user's thread. Called on the trainer's thread."""
         self.may_step.set()
         self.post(lambda: None)
 
     def count(self) -> None:
         """Count a step, without a sync."""
         now = self.clock()
-        gap, self._stepped_at_s = now - self._stepped_at_s, now
+        gap = now - self._stepped_at_s
+        self._stepped_at_s = now
         self.steps += 1
         self.longest_gap_s = max(self.longest_gap_s, gap)
         self.step_s += (gap - self.step_s) * (0.1 if self.step_s else 1.0)
@@ -115,7 +121,7 @@ class LoopSteps(ABC):
             self.report_due.set()
 
     def wait_while_paused(self, timeout_s: float) -> bool:
-        """False where the run is over, or paused for longer."""
+        """Do jobs until steps are allowed. Return False if the run ends or the timeout expires first."""
         deadline = self.clock() + timeout_s
         while not self.may_step.is_set() and not self.is_over() and (left_s := deadline - self.clock()) > 0:
             self.do_jobs(min(left_s, PAUSE_POLL_S))
@@ -125,7 +131,7 @@ class LoopSteps(ABC):
     # -- Jobs ----------------------------------------------------------------------------------------
 
     def post(self, job: Job) -> None:
-        """Have the user's thread call `job` between two steps, with the lock. For any thread.
+        """Have the user's thread call `job` between two steps, with the lock. Any thread may post.
 
         Ctrl-C waits for the end of the job. A second one interrupts it, and the job is then called again later.
         """
@@ -154,7 +160,10 @@ class LoopSteps(ABC):
                     self._do_next_job()
 
     def _do_next_job(self) -> None:
-        """The node waits for every job, and the user may catch Ctrl-C and train on, so none may be lost."""
+        """Run one job, and requeue it if interrupted.
+
+        The node waits for every job, and training may continue after Ctrl-C.
+        """
         with ctrl_c_deferred():
             job = self._jobs.popleft()
             try:

@@ -1,6 +1,6 @@
 """Presents a user's loop to the node as a trainer (training/interface.py), whatever the size of its model.
 
-The user's thread makes the steps, and has its own part in steps.py. The trainer's thread reports them.
+The user's thread makes the steps, as steps.py describes. The trainer's thread reports them to the node.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from gossip.training.interface import ExchangeCpu, TrainerState, Where, steps_do
 from gossip.transfer.differences import Differences, starting_weights
 from gossip.transfer.transfer import Fragments, ModelTransfer
 
-TIMED_REPORTS = 3  # the duration of a step is their median
+TIMED_REPORTS = 3  # the step duration is the median over this many reports
 
 
 class LoopTrainer:
-    """A parameter store and a transfer for a user's model. Make it on the user's thread.
+    """Adapts a user's model to the node's trainer interface. Create it on the user's thread.
 
     Its defence has no common samples to try updates on, so it judges peers by their distance.
 
     Args:
-        model: Decides which store and which encoding of transfers it gets: see limits.py.
+        model: The user's model. Its size selects the parameter store and the encoding of downloads; see limits.py.
         seed: 0 to 2**63 - 1, for random rounding.
-        steps: That the user has made before, as this member.
+        steps: The steps that this member made before a restart.
         policy: The update rule and the defence.
         clock: Monotonic seconds.
     """
@@ -60,22 +60,34 @@ class LoopTrainer:
             if model.device is None
             else DeviceSync(model, model.device, seed, steps, policy, clock)
         )
-        self.model, self.replica, self.policy = model, self.sync.replica, self.sync.replica.policy
+        self.model = model
+        self.replica = self.sync.replica
+        self.policy = self.sync.replica.policy
         self.transfer = ModelTransfer(self.replica)
-        self.lock, self.store_thread = self.sync.lock, self.sync.store_thread
+        self.lock = self.sync.lock
+        self.store_thread = self.sync.store_thread
         self.exchange_cpu = ExchangeCpu()
         self.meanwhile: Callable[[], None] = lambda: None  # never called: the user's steps are on another thread
-        self.loss, self.accuracy = 0.0, -1.0  # as the user logged them last
-        self.batch, self.learning_rate, self.rate_scale = 1, 0.0, 1.0  # the core sets these; only the last one counts
+        self.loss = 0.0  # as last logged by the user
+        self.accuracy = -1.0  # negative until it is logged
+        # The protocol sets these three, but a user's loop only uses `rate_scale`.
+        self.batch = 1
+        self.learning_rate = 0.0
+        self.rate_scale = 1.0
         self._reported_steps = self._reported_period = steps
-        self._clock, self._reported_at_s = clock, clock()
+        self._clock = clock
+        self._reported_at_s = clock()
         self._step_times_s: deque[float] = deque(maxlen=TIMED_REPORTS)
 
     # -- Whole models, on the user's thread ------------------------------------------------------------
 
     def open(self, folder: Path) -> None:
-        """The node has its run folder, which keeps the starting weights. Raises SpecError where the disk is full."""
-        model, whole_model = self.model, self.sync.whole
+        """Store the starting weights in the run folder, if downloads need them.
+
+        Raises SpecError if the disk is full.
+        """
+        model = self.model
+        whole_model = self.sync.whole
         if model.sends_differences:
             start = starting_weights(model.form, whole_model.read, folder, model.frozen.layout)
             self.transfer.differences = Differences(start, whole_model.shared, is_coarse=model.is_streamed)
@@ -87,20 +99,22 @@ class LoopTrainer:
         return {"start_digests": self.transfer.digests, "is_streamed": self.model.is_streamed}
 
     def compare_donors(self, donors: tuple[bytes, ...]) -> ev.DonorsCompared:
-        """Judge donors by the user's loss, if there is one. The model is as it was afterwards."""
-        whole_model, loss = self.sync.whole, self.model.loss
+        """Compare the donors' models, by the user's loss if there is one. The local model is restored afterwards."""
+        whole_model = self.sync.whole
+        loss = self.model.loss
         if loss is None:
             return self.transfer.compare_donors(donors, None, whole_model.read)
 
         def evaluate_loss(model: Fragments) -> float:
             whole_model.write(model)
-            return found if math.isfinite(found := float(loss())) else math.inf
+            value = float(loss())
+            return value if math.isfinite(value) else math.inf
 
         with whole_model.set_aside() as read_local:
             return self.transfer.compare_donors(donors, evaluate_loss, read_local)
 
     def accept_download(self) -> None:
-        """On the store's thread. A model with a copy gets it at its next sync."""
+        """Load the downloaded model, on the store's thread. A copied model receives it at its next sync."""
         self.sync.on_download()
         self.transfer.accept(self.sync.whole.read if self.model.is_streamed else None)
 
@@ -109,7 +123,7 @@ class LoopTrainer:
         return holding_mean(self.transfer, self.sync, peers, within_s)
 
     def finish(self, peers: Peers) -> Waits[None]:
-        """The run is over: end the node, and give the model the members' mean."""
+        """Stop the node at the end of the run, and load the members' mean into the model."""
         if peers.ends_by_download:
             yield from FinalMean(self.transfer, self.sync, peers).run()
         else:  # the exchanges' mean lacks the steps that were made after the run's end
@@ -118,7 +132,7 @@ class LoopTrainer:
             self.transfer.differences.start.path.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """The node has ended: delete what was kept for downloads."""
+        """Delete the data kept for downloads, after the node has ended."""
         self.sync.whole.close()
         self.transfer.drop()
 
@@ -143,11 +157,11 @@ class LoopTrainer:
         self.sync.period = steps
 
     def step_controls(self) -> tuple[float, float]:
-        """For the next step, on any thread: the factor on the learning rate, and the strength of renormalisation."""
+        """Return the next step's learning rate factor and batch renormalisation strength. Any thread may call this."""
         return self.policy.rate_factor(self.rate_scale), self.policy.controls.renormalisation
 
     def begin(self, ramp_steps: int) -> None:
-        """The user steps from now on, at the rate of its own schedule."""
+        """Allow the user's loop to step. `ramp_steps` is ignored, because the loop has its own schedule."""
         self.policy.on_new_state()
         self.sync.allow_steps()
 
@@ -158,7 +172,7 @@ class LoopTrainer:
         return self.poll()
 
     def poll(self) -> ev.StepsDone | None:
-        """A report, if a period has ended or the swarm's clock needs one."""
+        """Return a report of the steps if a period has ended or the swarm's progress needs one, and otherwise None."""
         sync = self.sync
         sync.apply_rule()
         is_due = sync.has_long_steps or sync.steps >= sync.report_at or self._clock() > self._reported_at_s + REPORT_S
@@ -176,35 +190,41 @@ class LoopTrainer:
         self.sync.report_due.set()
 
     def _report(self) -> ev.StepsDone:
-        """A step counts until the next one: only the user knows how much of that is CPU time.
+        """Report the steps so far. Their duration is wall time, because the loop's CPU time is unknown.
 
         A loop also waits for others, evaluates and saves. The median keeps such a pause from counting as slow steps.
         It is taken over reports, since a GPU's steps return at once until one of them waits for all.
         """
-        now, steps = self._clock(), self.steps
+        now = self._clock()
+        steps = self.steps
         self._step_times_s.append((now - self._reported_at_s) / max(1, steps - self._reported_steps))
         step_s = statistics.median_low(self._step_times_s)
-        self._reported_steps, self._reported_at_s, self.sync.report_at = steps, now, math.inf
+        self._reported_steps = steps
+        self._reported_at_s = now
+        self.sync.report_at = math.inf
         return steps_done(self, self.loss, step_s, step_s)
 
     def set_progress(self, progress: float, per_step: float) -> None:
-        """Only reported steps end the run. So report halfway to its end, which makes the next estimate a better one."""
+        """Update the progress estimate, and schedule a report halfway to the run's end.
+
+        Only reported steps can end the run, and each report improves the estimate.
+        """
         reported = self._reported_steps
         self.sync.progress_at = lambda steps: progress + per_step * (steps - reported)
         self.sync.report_at = reported + (1.0 - progress) / per_step / 2 if per_step > 0 else math.inf
 
     def take_shared(self, parcel: bytes) -> None:
-        """Nothing: the user's loop has its own samples."""
+        """Ignore shared samples, because the user's loop loads its own data."""
 
     def state(self, into: TrainerState | None = None) -> TrainerState:
-        """No arrays: the user saves the model."""
+        """Return only the step count, because the user saves the model."""
         return TrainerState({}, {"steps": self.steps})
 
     def state_in_place(self) -> TrainerState:
         return self.state()
 
     def show_work(self, number: int) -> str:
-        """Nothing: only the user's loop knows its samples, and its steps."""
+        """Refuse an audit, because the node knows neither the loop's samples nor how it trains."""
         return "OWN_LOOP"
 
     def evaluate(self, *, full: bool) -> Evaluation:

@@ -1,4 +1,4 @@
-"""What a swarm knows of a user's model, whatever library trains it."""
+"""Describes a user's model to the swarm, independently of the library that trains it."""
 
 from __future__ import annotations
 
@@ -13,34 +13,35 @@ from gossip.loop.mirror import FlatTensors
 from gossip.mixing.device_model import DeviceModel
 from gossip.transfer.files import ModelForm
 
-EXTERNAL_PREFIX = "the optimizer's own tensor "  # begins the name of a trained tensor that the user's model lacks
+EXTERNAL_PREFIX = "the optimizer's own tensor "  # name prefix of a trained tensor that is not part of the model
 
 
 def without_external_tensors(names: Sequence[str]) -> tuple[str, ...]:
-    """A model's description as versions up to 0.5.0 have it. Their swarms do not exchange tensors outside the model."""
+    """Drop tensors outside the model from a description. Swarms of versions up to 0.5.0 do not exchange them."""
     return tuple(name for name in names if EXTERNAL_PREFIX not in name)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UserModel:
-    """What members exchange."""
+    """The tensors of a user's model that members exchange, and the callbacks that the node needs."""
 
-    names: tuple[str, ...]  # of its tensors, with shapes, such as "conv.weight 32x3x3x3"; the same for all members
+    names: tuple[str, ...]  # the model's description: lines such as "conv.weight 32x3x3x3", equal on all members
     tensors: FlatTensors  # the trained parameters first, then buffers
-    shapes: Sequence[Tensor] = ()  # of these tensors, for low-rank averaging
-    momentum: FlatTensors | None = None  # of the trained parameters, if it may be averaged
+    shapes: Sequence[Tensor] = ()  # position and shape of each tensor, for low-rank averaging
+    momentum: FlatTensors | None = None  # the optimizer's momentum, if it may be averaged
     momentum_coefficient: float = 0.0
-    second_moments: FlatTensors | None = None  # Adam's; they keep the lower bound of mixing/second_moments.py
+    second_moments: FlatTensors | None = None  # Adam's second moments, bounded below as in mixing/second_moments.py
     running_variances: Sequence[tuple[slice, slice]] = ()  # where each batch normalisation has its means and variances
     shared_buffers: Sequence[slice] = ()  # where `tensors` has other values that no optimizer trains
-    loss: Callable[[], float] | None = None  # of the model as it is now, on held-out samples
+    loss: Callable[[], float] | None = None  # evaluates the current model on held-out samples
     frozen: FrozenPart = field(default_factory=FrozenPart)
-    # This model for a swarm with these names and this mask of `frozen`; None if it differs in more than what is frozen.
+    # Rebuilds this model for a swarm's description and mask of unfrozen tensors. Returns None if the models differ in
+    # more than which tensors are frozen.
     with_layout: Callable[[tuple[str, ...], int], UserModel | None] = lambda names, unfrozen: None
     first_invalid: Callable[[], str] = str  # reads all tensors, and names one that is not finite; "" if all are
-    buffers_start: int | None = None  # where `tensors` has its buffers, in a block of their own; None without any
-    is_bfloat16: bool = False  # all of `tensors`
-    device: DeviceModel | None = None  # of a streamed model: exchanges work on that, and not on a copy
+    buffers_start: int | None = None  # offset of the buffers, which start a new block; None if there are none
+    is_bfloat16: bool = False  # whether all tensors are bfloat16
+    device: DeviceModel | None = None  # set for a streamed model, whose tensors exchanges access directly
     differences: bool | None = None  # whether it is transferred as differences; None leaves that to its size
 
     @property

@@ -1,4 +1,4 @@
-"""Reads and writes all of a user's model, for transfers: others download it, and it holds a mean or a donor's model.
+"""Reads and writes a user's whole model, to serve downloads and to load a mean or a donor's model temporarily.
 
 Downloads are served on the node's threads. These read tensors in CPU memory directly, and otherwise a copy that the
 user's thread has made.
@@ -25,49 +25,51 @@ from gossip.mixing.device_model import DeviceModel
 from gossip.transfer.files import Read, Snapshot
 from gossip.transfer.transfer import Fragments, assembled, rows_reader
 
-SNAPSHOT_SHARE = 0.02  # of the loop's time that writing snapshots for a download may take
-SNAPSHOT_IDLE_S = 15.0  # without a request, until a snapshot is deleted; a refused newcomer asks again within 10
+SNAPSHOT_SHARE = 0.02  # fraction of the loop's time that writing snapshots for downloads may take
+# A stale snapshot is deleted after this long without a request; a refused newcomer retries within 10 s.
+SNAPSHOT_IDLE_S = 15.0
 
 
 class WholeModel(ABC):
-    """Methods are for the user's thread, except `shared`."""
+    """Gives access to all values of a model. Only `shared` may be called outside the user's thread."""
 
     def __init__(self, model: UserModel) -> None:
         self._model = model
         self.is_set_aside = False  # the tensors hold another model for now
         self._served_copy: Read | None = None  # a copy that is shared in place of the tensors
-        self._serving_lock = threading.Lock()  # for `_served_copy`, and while it is read
+        self._serving_lock = threading.Lock()  # held while `_served_copy` is replaced or read
 
     @abstractmethod
     def read(self, blocks: Blocks) -> Vector:
-        """The model as exchanges see it, float32[n, BLOCK]."""
+        """Return these blocks as exchanges see them, as float32[n, BLOCK]."""
 
     @abstractmethod
     def write(self, fragments: Fragments) -> None:
         """Put another model into the tensors. Exchanges do not notice."""
 
     def open(self, start: Snapshot) -> None:  # noqa: B027
-        """The member has its starting weights, in its run folder."""
+        """Receive the file with the starting weights, once it is in the run folder."""
 
     def refresh_shared(self) -> None:  # noqa: B027
         """Make the copy that downloads wait for, or delete one that they no longer need."""
 
     def close(self) -> None:  # noqa: B027
-        """No more downloads are served."""
+        """Stop serving downloads."""
 
     def shared(self, blocks: Blocks) -> Vector | None:
-        """Consecutive blocks of our own model, on any thread; None until the user's thread has made a copy."""
+        """Return consecutive blocks for a peer's download, or None if the user's thread must make a copy first."""
         with self._serving_lock:
             return self._served_copy(blocks) if self._served_copy else self._read_for_download(blocks)
 
     @contextmanager
     def set_aside(self) -> Iterator[Read]:
-        """Within this context the tensors may hold another model. `as` reads our own, which is then restored."""
+        """Save the local model, and restore it when the context ends. Yields a function that reads the saved blocks."""
         with self._serving_copy() as read_local:
-            self.is_set_aside, should_restore = True, True
+            self.is_set_aside = True
+            should_restore = True
             try:
                 yield read_local
-            except GeneratorExit:  # the context was dropped, not left: the user has loaded another model, which stays
+            except GeneratorExit:  # the context was discarded without exiting: keep the model that the user has loaded
                 should_restore = False
                 raise
             finally:
@@ -76,14 +78,15 @@ class WholeModel(ABC):
                 self.is_set_aside = False
 
     def constant(self) -> AbstractContextManager[object]:
-        """Within this context every download gets the same values, as long as the tensors stay as they are."""
+        """Return a context in which all downloads get the same values, provided that the tensors do not change."""
         return self._serving_copy() if self._peek(np.zeros(1, np.int32)) is None else ExitStack()
 
     @contextmanager
     def _serving_copy(self) -> Iterator[Read]:
         with self._copy() as read_local:
             with self._serving_lock:
-                previous_copy, self._served_copy = self._served_copy, read_local
+                previous_copy = self._served_copy
+                self._served_copy = read_local
             try:
                 yield read_local
             finally:
@@ -99,15 +102,17 @@ class WholeModel(ABC):
 
     @abstractmethod
     def _copy(self) -> AbstractContextManager[Read]:
-        """A copy of the tensors as they are now."""
+        """Return a context that copies the tensors, and yields a function that reads the copy."""
 
 
 class CopiedModel(WholeModel):
-    """A model with a mirror. `is_ahead`: the mirror has the swarm's model, and the tensors do not have it yet."""
+    """A model with a CPU mirror. `is_ahead` returns True while the mirror holds a model that the tensors lack."""
 
     def __init__(self, model: UserModel, mirror: Mirror, lock: threading.RLock, is_ahead: Callable[[], bool]) -> None:
         super().__init__(model)
-        self._mirror, self._lock, self._is_ahead = mirror, lock, is_ahead
+        self._mirror = mirror
+        self._lock = lock
+        self._is_ahead = is_ahead
         self._local_values: Vector | None = None
 
     def read(self, blocks: Blocks) -> Vector:
@@ -120,11 +125,13 @@ class CopiedModel(WholeModel):
         self._mirror.write(values)
 
     def keep_statistics(self, x: Vector, local_values: Vector) -> None:
-        """Where a norm's statistics in x are our own but for a download's 8 bits, put ours there.
+        """Restore the local BatchNorm statistics in x, where they differ only by a download's 8-bit quantization.
 
         A frozen layer would never recover from that rounding, which turns small variances into 0.
         """
-        for spans in () if self._model.sends_differences else self._model.running_variances:
+        if self._model.sends_differences:
+            return
+        for spans in self._model.running_variances:
             indices = np.r_[spans]
             blocks, block_indices = np.unique(indices // BLOCK, return_inverse=True)
             quantization_steps = np.abs(x.reshape(-1, BLOCK)[blocks]).max(1) / 127
@@ -152,11 +159,14 @@ class StreamedModel(WholeModel):
         self, model: UserModel, device: DeviceModel, changes: Callable[[], int], clock: Callable[[], float]
     ) -> None:
         super().__init__(model)
-        self._device, self._changes, self._clock = device, changes, clock
+        self._device = device
+        self._changes = changes
+        self._clock = clock
         self._folder = Path()
-        self._snapshot: Snapshot | None = None  # what downloads get of a model on a GPU
-        self._is_start = False  # that is the file of the starting weights
-        self._snapshot_changes, self._renew_at = 0, 0.0
+        self._snapshot: Snapshot | None = None  # serves downloads of a model on a GPU
+        self._is_start = False  # whether the snapshot is the file of the starting weights
+        self._snapshot_changes = 0
+        self._renew_at = 0.0
         self._requested_at = self._failed_at = -math.inf
 
     def read(self, blocks: Blocks) -> Vector:
@@ -168,14 +178,17 @@ class StreamedModel(WholeModel):
             self._device.write(blocks, values)
 
     def open(self, start: Snapshot) -> None:
-        """A founder that waits for others before its first step can give them its starting weights."""
+        """Use newly written starting weights as the first snapshot, so that peers can join before the first step."""
         self._folder = start.path.parent
         if start.is_new:
-            self._snapshot, self._is_start, self._snapshot_changes = start, True, self._changes()
+            self._snapshot = start
+            self._is_start = True
+            self._snapshot_changes = self._changes()
 
     def refresh_shared(self) -> None:
         now = self._clock()
-        is_wanted, is_stale = now < self._requested_at + SNAPSHOT_IDLE_S, self._changes() != self._snapshot_changes
+        is_wanted = now < self._requested_at + SNAPSHOT_IDLE_S
+        is_stale = self._changes() != self._snapshot_changes
         if self._snapshot is not None and is_stale and (not is_wanted or now > self._renew_at):
             self._delete_snapshot()
         if (
@@ -185,14 +198,15 @@ class StreamedModel(WholeModel):
             and now > self._failed_at + SNAPSHOT_IDLE_S
         ):
             try:
-                self._snapshot, self._snapshot_changes = self._write_snapshot("shared.weights"), self._changes()
+                self._snapshot = self._write_snapshot("shared.weights")
+                self._snapshot_changes = self._changes()
             except SpecError as error:  # another member's request must not end this one's training
                 self._failed_at = now
                 warnings.warn(f"other members cannot download this member's model: {error}", stacklevel=1)
             self._renew_at = now + (self._clock() - now) / SNAPSHOT_SHARE
 
     def close(self) -> None:
-        """Also when the model was replaced: only a later request brings a new snapshot."""
+        """Delete the snapshot. A later request creates a new one, so this also serves after the model is replaced."""
         self._requested_at = -math.inf
         self._delete_snapshot()
 
@@ -200,7 +214,8 @@ class StreamedModel(WholeModel):
         with self._serving_lock:
             if self._snapshot is not None and not self._is_start:
                 self._snapshot.path.unlink(missing_ok=True)
-            self._snapshot, self._is_start = None, False
+            self._snapshot = None
+            self._is_start = False
 
     def _read_for_download(self, blocks: Blocks) -> Vector | None:
         if (values := self._peek(blocks)) is not None:
@@ -218,7 +233,8 @@ class StreamedModel(WholeModel):
 
     def _write_snapshot(self, name: str) -> Snapshot:
         self._device.check()
-        (path := self._folder / name).unlink(missing_ok=True)
+        path = self._folder / name
+        path.unlink(missing_ok=True)
         try:
             return Snapshot(self._model.form, self.read, path)
         except BaseException:  # a full disk, or Ctrl-C

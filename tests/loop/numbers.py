@@ -1,4 +1,4 @@
-"""A model of one NumPy vector, as a training loop's own."""
+"""A fake user model that consists of one NumPy vector, for tests of loops without PyTorch."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from gossip.loop.user_model import UserModel
 
 
 class Weights:
-    """`w` is the user's, in buckets of `bucket` numbers. With `delay`, a bucket is ready after so many questions."""
+    """Implements `FlatTensors` for the vector `w`. Like a GPU's copy, a bucket is ready only after `delay` polls."""
 
     def __init__(self, size: int = 700, start: float = 0.0, bucket: int = 300, delay: int = 0) -> None:
-        self.size, self.w = size, np.full(size, start, np.float32)
+        self.size = size
+        self.w = np.full(size, start, np.float32)
         self.pieces = [slice(first, min(size, first + bucket)) for first in range(0, size, bucket)]
-        self._delay, self._polls = delay, 0
+        self._delay = delay
+        self._polls = 0
         self._sums: dict[int, Vector] = {}
 
     def check(self) -> None: ...
@@ -31,7 +33,8 @@ class Weights:
 
     def begin(self, bucket: int, change: Vector) -> None:
         self.w[self.pieces[bucket]] += change
-        self._sums[bucket], self._polls = self.w[self.pieces[bucket]].copy(), 0
+        self._sums[bucket] = self.w[self.pieces[bucket]].copy()
+        self._polls = 0
 
     def is_ready(self, bucket: int) -> bool:
         self._polls += 1

@@ -19,7 +19,7 @@ from tests.loop.numbers import Weights, model
 
 @pytest.fixture(autouse=True)
 def ctrl_c_raises() -> Iterator[None]:
-    """A process that was started in the background ignores it."""
+    """Restore the default SIGINT handler, because a process started in the background ignores the signal."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -27,7 +27,8 @@ def ctrl_c_raises() -> Iterator[None]:
 
 @pytest.mark.parametrize(("presses", "expected"), [(1, "begun done next"), (2, "begun begun done next")])
 def test_ctrl_c_is_deferred_until_job_ends_unless_pressed_twice(presses: int, expected: str) -> None:
-    sync, calls = LoopTrainer(model(Weights()), seed=1).sync, []
+    sync = LoopTrainer(model(Weights()), seed=1).sync
+    calls = []
 
     def job() -> None:
         calls.append("begun")
@@ -46,14 +47,16 @@ def test_ctrl_c_is_deferred_until_job_ends_unless_pressed_twice(presses: int, ex
 
 def test_interrupted_donor_comparison_is_retried() -> None:
     """A member that is far behind makes no steps until it has the result."""
-    weights, errors = Weights(start=1.0), [KeyboardInterrupt()]
+    weights = Weights(start=1.0)
+    errors = [KeyboardInterrupt()]
 
     def loss() -> float:
         if errors:
             raise errors.pop()
         return 1.0
 
-    loop, results = LoopTrainer(model(weights, loss=loss), seed=1), queue.SimpleQueue[ev.Input]()
+    loop = LoopTrainer(model(weights, loss=loss), seed=1)
+    results = queue.SimpleQueue[ev.Input]()
     workers = LiveWorkers(loop, EffectStages(loop), 1, results.put, post_to_loop=loop.sync.post)
     workers.submit(ev.CompareDonors((b"donor",)))
     with pytest.raises(KeyboardInterrupt):
@@ -65,17 +68,19 @@ def test_interrupted_donor_comparison_is_retried() -> None:
 
 @pytest.mark.parametrize("method", ["offered", "_apply_blocks"])
 def test_interrupted_answer_counts_as_failed_exchange(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Some of it may have been applied, so it counts as lost. Its slot and its blocks are free again."""
+    """Part of the answer may have been applied, so it cannot be retried. Its slot and blocks must be released."""
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
     loop, other = (LoopTrainer(model(Weights(start=start)), seed=1) for start in (1.0, 1.001))
-    replica, peer = loop.replica, other.replica
+    replica = loop.replica
+    peer = other.replica
     answer, _ = peer.respond(peer.decode_offer(replica.encode_offer(replica.offer(7, 1.0)).body))
     effect = ev.Apply(b"peer", Header(PayloadKind.ANSWER, 0, 7, 0), peer.encode_answer(answer).body)
     decode, mix = EffectStages(loop).chain(effect)
-    decoded, results = decode.work(None), []
+    decoded = decode.work(None)
+    results = []
     loop.sync.post(lambda: results.append(mix.work(decoded)))
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(replica, method, interrupt)

@@ -1,4 +1,4 @@
-"""A training loop that is not ours takes part in a swarm: here plain NumPy, on threads of this process."""
+"""Tests `LoopMember` and `LoopTrainer` with NumPy training loops on threads of this process."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ pytestmark = pytest.mark.usefixtures("patient_loops")
 
 
 def step(member: LoopMember, weights: Weights, target: float) -> None:
-    """A member's own data pull its weights to its own goal, at a rate that falls to 0 as the run goes on."""
+    """Move the weights towards this member's target, at a rate that decays to 0 over the run."""
     weights.w -= 0.05 * (1 - member.progress) * (weights.w - target)
     member.log(loss=abs(target))
     member.step()
-    time.sleep(0.002)  # a step takes its time
+    time.sleep(0.002)  # simulates the computation
 
 
 def train(member: LoopMember, weights: Weights, target: float) -> None:
@@ -68,7 +68,7 @@ def train_in_thread(member: LoopMember, weights: Weights, target: float) -> thre
 
 
 def test_two_members_converge_between_their_targets(tmp_path: Path) -> None:
-    """One has data that say 0, the other 2: together they end near 1, with one model."""
+    """The targets are 0 and 2, so both members should end near 1."""
     weights = Weights(start=5.0), Weights(start=-3.0)
     first = LoopMember(model(weights[0]), options(tmp_path / "a"), 1_500, "numbers")
     second = LoopMember(model(weights[1]), options(tmp_path / "b", first.ticket), 0, "numbers")
@@ -78,12 +78,13 @@ def test_two_members_converge_between_their_targets(tmp_path: Path) -> None:
     thread.join(120.0)
     assert first.progress == pytest.approx(1.0, abs=0.05)
     assert all(0.6 < vector.w.mean() < 1.4 for vector in weights)
-    assert np.abs(weights[0].w - weights[1].w).max() < 0.1, "the last thing they did was to average"
+    assert np.abs(weights[0].w - weights[1].w).max() < 0.1, "the run ends with averaging"
 
 
 def test_progress_does_not_run_ahead_of_a_loop_that_stalls(tmp_path: Path) -> None:
     """A schedule that follows the progress would skip steps."""
-    with LoopMember(model(weights := Weights()), options(tmp_path / "a"), 1_000, "a") as member:
+    weights = Weights()
+    with LoopMember(model(weights), options(tmp_path / "a"), 1_000, "a") as member:
         for _ in range(300):
             step(member, weights, 1.0)
         for _ in range(5):
@@ -93,7 +94,8 @@ def test_progress_does_not_run_ahead_of_a_loop_that_stalls(tmp_path: Path) -> No
 
 
 def test_single_member_keeps_last_steps_when_exiting_late(tmp_path: Path) -> None:
-    with LoopMember(model(weights := Weights()), options(tmp_path / "a"), 20, "a") as member:
+    weights = Weights()
+    with LoopMember(model(weights), options(tmp_path / "a"), 20, "a") as member:
         for _ in range(20):
             weights.w += 1.0
             member.step()
@@ -102,13 +104,14 @@ def test_single_member_keeps_last_steps_when_exiting_late(tmp_path: Path) -> Non
 
 
 def train_and_count_steps(members: list[LoopMember], steps_s: list[float], steps: int) -> list[int]:
-    """How many steps each made of the `steps` of all, where one takes so long. Checks the progress that they read."""
-    step_counts, progress_errors = [0] * len(members), [0.0]
+    """Train each member with its step duration, check the progress that it reads, and return the step counts."""
+    step_counts = [0] * len(members)
+    progress_errors = [0.0]
 
     def train(number: int) -> None:
         with members[number] as member:
             while not member.is_over:
-                time.sleep(steps_s[number])  # a step takes its time
+                time.sleep(steps_s[number])  # simulates the computation
                 before = sum(step_counts)
                 member.step()
                 step_counts[number] += 1
@@ -119,13 +122,13 @@ def train_and_count_steps(members: list[LoopMember], steps_s: list[float], steps
         thread.start()
     for thread in threads:
         thread.join(120.0)
-    reporting_lag = 1.5 * sum(1 / step_s for step_s in steps_s)  # what is done until others hear of it
+    reporting_lag = 1.5 * sum(1 / step_s for step_s in steps_s)  # steps made before peers learn of them
     assert max(map(abs, progress_errors)) <= len(members) + reporting_lag, progress_errors
     return step_counts
 
 
 def test_slow_loop_makes_no_extra_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each is counted before the loop asks whether to make another one."""
+    """Each slow step is counted before the loop reads `is_over`."""
     monkeypatch.setattr("gossip.loop.member.COUNT_SHARE", 50.0)  # on a busy machine the count takes more than 8 ms
     member = LoopMember(model(Weights()), options(tmp_path / "a"), 4, "numbers")
     assert train_and_count_steps([member], [0.2], 4) == [4]
@@ -134,7 +137,7 @@ def test_slow_loop_makes_no_extra_step(tmp_path: Path, monkeypatch: pytest.Monke
 @pytest.mark.slow
 @pytest.mark.parametrize(("steps_s", "steps"), [([3.0, 3.0], 6), ([0.2, 2.0], 24), ([1.5, 0.5, 1.5], 12)])
 def test_slow_members_share_the_total_steps(tmp_path: Path, steps_s: list[float], steps: int) -> None:
-    """The step that another has under way at the end may be one too many."""
+    """Each member may finish one extra step that was in progress when the run ended."""
     first = LoopMember(model(Weights()), options(tmp_path / "0"), steps, "numbers")
     others = [
         LoopMember(model(Weights()), options(tmp_path / f"{number}", first.ticket), 0, "numbers")
@@ -145,7 +148,7 @@ def test_slow_members_share_the_total_steps(tmp_path: Path, steps_s: list[float]
 
 
 def test_killed_member_resumes_with_its_key_and_steps(tmp_path: Path) -> None:
-    """It goes on from its own checkpoint where the swarm is hardly further, and keeps its key and its steps."""
+    """The swarm is barely ahead, so the member continues from its own checkpoint."""
     weights = Weights(start=5.0), Weights(start=-3.0)
     first = LoopMember(model(weights[0]), options(tmp_path / "a"), 100_000, "numbers")
     second = LoopMember(model(weights[1]), options(tmp_path / "b", first.ticket), 0, "numbers")
@@ -158,7 +161,7 @@ def test_killed_member_resumes_with_its_key_and_steps(tmp_path: Path) -> None:
     assert saved is not None
     saved.policy["alignment"] = {"value": saved.policy.pop("persistence")}  # version 0.4.0 had this key instead
     saved.write(tmp_path / "member")
-    assert is_private(tmp_path / "member"), "it holds keys"
+    assert is_private(tmp_path / "member"), "the file holds secret keys"
     checkpoint = weights[1].w.copy()
     second._node.stop("as if killed")
 
@@ -168,8 +171,8 @@ def test_killed_member_resumes_with_its_key_and_steps(tmp_path: Path) -> None:
     rejoined = LoopMember(model(restarted_weights), options(tmp_path / "b", past=past), 0, "numbers")
     assert rejoined.key == second.key and rejoined._trainer.steps >= 40
     assert rejoined._trainer.policy.trust.distrusted == {b"bad"}
-    assert rejoined.saved().port == past.port > 0, "others dial it where it was"
-    assert np.abs(restarted_weights.w - checkpoint).max() < 0.5, "it goes on from its own model"
+    assert rejoined.saved().port == past.port > 0, "the old port is reused"
+    assert np.abs(restarted_weights.w - checkpoint).max() < 0.5, "the checkpoint's weights are kept"
     for _ in range(600):
         if first.members == 2:
             break
@@ -194,8 +197,9 @@ def test_a_newcomer_knows_the_progress_before_its_first_step(tmp_path: Path) -> 
 
 
 def test_report_interval_halves_towards_end_of_run() -> None:
-    """So a run of fast steps ends within a few of them, not half a second late."""
-    loop, reported = LoopTrainer(model(Weights()), seed=1, clock=lambda: 0.0), []
+    """This lets a run of fast steps end within a few steps of its length, instead of half a second late."""
+    loop = LoopTrainer(model(Weights()), seed=1, clock=lambda: 0.0)
+    reported = []
     loop.set_progress(0.0, 1 / 64)
     for _ in range(64):
         loop.sync.count()
@@ -207,7 +211,8 @@ def test_report_interval_halves_towards_end_of_run() -> None:
 
 @pytest.mark.parametrize("gaps_s", [(30, 1, 1, 1), (1, 1, 30, 1)], ids=["waits for others", "evaluates"])
 def test_reported_step_time_leaves_out_a_pause(gaps_s: tuple[float, ...]) -> None:
-    now, reported = 0.0, []
+    now = 0.0
+    reported = []
     loop = LoopTrainer(model(Weights()), seed=1, clock=lambda: now)
     for gap_s in gaps_s:
         now += gap_s
@@ -217,7 +222,7 @@ def test_reported_step_time_leaves_out_a_pause(gaps_s: tuple[float, ...]) -> Non
 
 
 def test_checkpoint_request_is_acknowledged_immediately() -> None:
-    """The node would report each second that it waits for one."""
+    """The user saves the model. Without an acknowledgement, the node would keep reporting a pending checkpoint."""
     result: queue.SimpleQueue[ev.Input] = queue.SimpleQueue()
     loop = LoopTrainer(model(Weights()), seed=1)
     workers = LiveWorkers(loop, EffectStages(loop), 1, result.put)
@@ -227,10 +232,10 @@ def test_checkpoint_request_is_acknowledged_immediately() -> None:
 
 
 def test_pause_syncs_whole_model_before_final_averaging() -> None:
-    """It began with a copy of which some buckets were many steps older than others."""
+    """After an ordinary sync, some buckets of the copy may be many steps older than others."""
     weights = Weights(bucket=100)
     loop = LoopTrainer(model(weights), seed=1)
-    loop.period = 100_000  # no copy is due
+    loop.period = 100_000  # no periodic sync is due
     loop.sync.is_over = lambda: not loop.sync.may_step.is_set()
     loop.begin(0)
 
@@ -253,7 +258,7 @@ def test_pause_syncs_whole_model_before_final_averaging() -> None:
 
 @pytest.mark.parametrize("extra_steps", [0, pytest.param(5, marks=pytest.mark.slow)])
 def test_final_model_includes_last_steps(tmp_path: Path, extra_steps: int) -> None:
-    """The end of `with` waited for the averaging, and that for a copy of the model, which then was an old one."""
+    """Leaving the `with` block must sync the model before it waits for the final averaging."""
     weights = Weights()
     with LoopMember(model(weights), options(tmp_path / "a"), 100, "numbers") as member:
         while not member.is_over:
@@ -261,7 +266,7 @@ def test_final_model_includes_last_steps(tmp_path: Path, extra_steps: int) -> No
             member.step()
             time.sleep(0.005)
         steps_at_end = weights.w[0]
-        for _ in range(extra_steps):  # of a loop that checks at the end of an epoch only
+        for _ in range(extra_steps):  # like a loop that checks `is_over` only after each epoch
             weights.w += 1.0
             member.step()
             time.sleep(0.2)
@@ -270,11 +275,12 @@ def test_final_model_includes_last_steps(tmp_path: Path, extra_steps: int) -> No
 
 def test_pause_requests_new_sync_after_multi_step_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SMALL_MAX", 0)
-    loop, waits = LoopTrainer(model(Weights()), seed=1), []
+    loop = LoopTrainer(model(Weights()), seed=1)
+    waits = []
     loop.begin(0)
     while not loop.sync._syncs:
         loop.sync.steps += 1
-        loop.sync._sync_some()  # without credit: one bucket
+        loop.sync._sync_some()  # without any time budget, this advances by one bucket
     monkeypatch.setattr(loop.sync._last_sync, "wait", lambda *args: waits.append(args))
     with loop.lock:
         loop.pause()
@@ -298,7 +304,8 @@ def test_pause_does_not_wait_after_loop_has_left(monkeypatch: pytest.MonkeyPatch
 
 def test_one_slow_sync_does_not_exhaust_sync_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python's garbage collector begins while the model is copied, and takes as long as a hundred steps."""
-    clock, weights = [0.0], Weights(start=1.0)
+    clock = [0.0]
+    weights = Weights(start=1.0)
     monkeypatch.setattr(model_sync, "FIRST_SYNCS", 1)
     loop = LoopTrainer(model(weights), seed=1, clock=lambda: clock[0])
     loop.sync.may_step.set()
@@ -327,7 +334,7 @@ def test_one_slow_sync_does_not_exhaust_sync_budget(monkeypatch: pytest.MonkeyPa
 
 
 def test_loop_options_are_parsed_like_node_options(tmp_path: Path) -> None:
-    """A place without tcp:// was refused here, and a rate that is none ended the node with its thread."""
+    """An address needs no tcp:// prefix, and an invalid upload rate is refused before the node starts."""
     node_options = LoopOptions(listen="127.0.0.1:0", upload="1 mbit/s", run_dir=tmp_path / "a")
     with LoopMember(model(Weights()), node_options, 1_000, "numbers") as member:
         assert member.ticket
@@ -336,7 +343,7 @@ def test_loop_options_are_parsed_like_node_options(tmp_path: Path) -> None:
 
 
 def test_join_and_mean_use_detour_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """To join, and to fetch a model for the mean without a link. The founder's address refuses all."""
+    """The founder advertises a closed port, so it can be reached only through the address mapping `Detour`."""
     monkeypatch.setattr(MemberLinks, "request", lambda self, peer, index, deliver: deliver(LinkDown(peer, "no link")))
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
@@ -355,8 +362,9 @@ def test_join_and_mean_use_detour_address(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_mean_includes_member_without_listening_port(tmp_path: Path) -> None:
-    """The other member only dials out, as behind NAT. A member that is alone holds the mean of all."""
-    with LoopMember(model(local_weights := Weights(start=4.0)), options(tmp_path / "a"), 10**6, "a") as first:
+    """The peer only dials out, as behind NAT. Before it joins, the mean has one model and gives no warning."""
+    local_weights = Weights(start=4.0)
+    with LoopMember(model(local_weights), options(tmp_path / "a"), 10**6, "a") as first:
         with warnings.catch_warnings(action="error"), first.mean() as models:
             assert models == 1
         node_options = LoopOptions(ticket=first.ticket, listen="none", run_dir=tmp_path / "b")
@@ -373,7 +381,7 @@ def test_mean_includes_member_without_listening_port(tmp_path: Path) -> None:
 
 
 def test_member_reports_being_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The only other member ends without a goodbye."""
+    """The only peer stops without announcing that it leaves."""
     monkeypatch.setattr(isolation, "GRACE_S", 0.05)
     notices: list[str] = []
     with LoopMember(model(Weights()), options(tmp_path / "a", on_notice=notices.append), 10**6, "a") as first:
@@ -428,9 +436,10 @@ def test_member_with_stale_checkpoint_downloads_swarm_model(tmp_path: Path) -> N
 
 
 def test_newcomer_evaluates_download_with_user_loss(tmp_path: Path) -> None:
-    """It evaluates it on samples of its own before it trains on it."""
+    """The loss is called on both the downloaded and the local weights."""
     first = LoopMember(model(Weights(start=5.0)), options(tmp_path / "a"), 1_000, "numbers")
-    local_weights, evaluated_means = Weights(start=1.0), []
+    local_weights = Weights(start=1.0)
+    evaluated_means = []
 
     def loss() -> float:
         evaluated_means.append(float(local_weights.w.mean()))
@@ -452,7 +461,7 @@ def test_newcomer_downloads_momentum(tmp_path: Path) -> None:
     )
     extra: dict[str, Any] = {"momentum": momentum[1], "momentum_coefficient": 0.9}
     with LoopMember(model(weights[1], **extra), options(tmp_path / "b", first.ticket), 0, "numbers"):
-        assert np.abs(momentum[1].w - 1.0).max() < 0.1, "a newcomer has the donors'"
+        assert np.abs(momentum[1].w - 1.0).max() < 0.1, "the newcomer has the donor's momentum"
     first.__exit__(None, None, None)
 
 
@@ -466,7 +475,7 @@ def test_mismatched_model_is_refused_with_the_difference(tmp_path: Path) -> None
 
 def test_nan_weights_raise_error(tmp_path: Path) -> None:
     weights = Weights()
-    with pytest.raises(GossipError, match=r"invalid numbers after \d+ steps"):  # noqa: SIM117 - the end counts too
+    with pytest.raises(GossipError, match=r"invalid numbers after \d+ steps"):  # noqa: SIM117 - leaving may raise it
         with LoopMember(model(weights), options(tmp_path / "a"), 10_000, "numbers") as member:
             while True:
                 weights.w[3] = np.nan
@@ -475,8 +484,8 @@ def test_nan_weights_raise_error(tmp_path: Path) -> None:
 
 
 def test_polling_is_over_without_steps_raises_error(tmp_path: Path) -> None:
-    """A part of the data that is smaller than a batch gives no batch, again and again."""
-    with pytest.raises(GossipError, match="made no step"):  # noqa: SIM117 - the end counts too
+    """This happens when a shard is smaller than a batch, so that every epoch is empty."""
+    with pytest.raises(GossipError, match="made no step"):  # noqa: SIM117 - leaving may raise it
         with LoopMember(model(Weights()), options(tmp_path / "a"), 10_000, "numbers") as member:
             while not member.is_over:
                 pass
@@ -504,7 +513,7 @@ def test_first_difference_describes_missing_tensor() -> None:
 
 @pytest.mark.slow
 def test_mean_loads_average_and_restores_local_model(tmp_path: Path) -> None:
-    """Each member's own model is off the mean; that is the one to evaluate and to keep."""
+    """Also checks that `status` reports each member's loss, steps and traffic."""
     weights = [Weights(size=20_000, start=start) for start in (0.0, 0.0, 0.0)]
     first = LoopMember(model(weights[0]), options(tmp_path / "0"), 100_000, "numbers")
     others = [LoopMember(model(weights[n]), options(tmp_path / f"{n}", first.ticket), 0, "numbers") for n in (1, 2)]
@@ -515,7 +524,7 @@ def test_mean_loads_average_and_restores_local_model(tmp_path: Path) -> None:
     with first.mean() as models:
         assert models == 3
         assert np.abs(weights[0].w - 1.0 - np.linspace(0, 1, 20_000)).max() < 0.03
-    assert np.array_equal(weights[0].w, local_weights), "it goes on from its own"
+    assert np.array_equal(weights[0].w, local_weights), "the local model is restored"
     others[0].log(loss=0.25)
     deadline = time.perf_counter() + 120
     while not any(record["loss"] == 0.25 for record in first.status()):
@@ -532,7 +541,7 @@ def test_mean_loads_average_and_restores_local_model(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("with_ticket", [False, True])
 def test_restarted_founder_rejoins_its_swarm(tmp_path: Path, with_ticket: bool) -> None:
-    """A new process has a new model, and its folder: it began a second swarm, alone."""
+    """The new process has only the run folder and an untrained model, and must not start a second swarm."""
     weights = Weights(start=5.0)
     first = LoopMember(model(weights), options(tmp_path / "a"), 100_000, "numbers")
     first_ticket = first.ticket
@@ -547,7 +556,7 @@ def test_restarted_founder_rejoins_its_swarm(tmp_path: Path, with_ticket: bool) 
 
     restarted_weights = Weights(start=-100.0)
     rejoined = LoopMember(
-        model(restarted_weights), options(tmp_path / "a", first_ticket * with_ticket), 100_000, "numbers"
+        model(restarted_weights), options(tmp_path / "a", first_ticket if with_ticket else ""), 100_000, "numbers"
     )
     assert rejoined.key == first.key and rejoined._trainer.steps <= steps_before, "the same member"
     assert np.abs(restarted_weights.w - 5.0).max() < 0.5, "with the swarm's model"
@@ -571,7 +580,7 @@ def test_folder_of_another_run_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_ban_revokes_old_tickets(tmp_path: Path) -> None:
-    """Its ticket is a new one at once, and admits; the old one says why it does not."""
+    """`ticket` changes at once to a valid one, and joining with the old ticket reports the revocation."""
     weights = [Weights(start=float(number)) for number in range(3)]
     first = LoopMember(model(weights[0]), options(tmp_path / "a"), 10**9, "numbers")
     old = first.ticket
@@ -584,7 +593,7 @@ def test_ban_revokes_old_tickets(tmp_path: Path) -> None:
             with pytest.raises(GossipError, match="programs of their own"):
                 swarm.roll_back("1 s ago")
         thread.join(120.0)
-        assert not thread.is_alive(), "it has ended"
+        assert not thread.is_alive(), "the banned member has stopped"
         wait_until(lambda: parse_ticket(first.ticket).has_later_key)
         with pytest.raises(GossipError, match="TICKET_REVOKED"):
             LoopMember(model(weights[2]), options(tmp_path / "c", old), 0, "numbers")
@@ -601,7 +610,7 @@ def wait_until(condition: Callable[[], bool], within_s: float = 120.0) -> None:
 
 
 def test_incremental_sync_copies_each_bucket_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is time for a bucket after each step. The whole model was copied anew for each bucket of its momentum."""
+    """There is time for one bucket per step. The model must not be copied again for each bucket of the momentum."""
     clock = itertools.count()
     monkeypatch.setattr(limits, "SMALL_MAX", 0)
     loop = LoopTrainer(
@@ -613,7 +622,7 @@ def test_incremental_sync_copies_each_bucket_once(monkeypatch: pytest.MonkeyPatc
 
 
 def stepping_loop(weights: Weights, rule: Rule, **extra: Any) -> LoopTrainer:
-    """A loop with a peer, whose steps take 10 ms and whose syncs take no time."""
+    """Return a loop with a peer, whose steps take 10 ms and whose syncs take no time."""
     loops: list[LoopTrainer] = []
 
     def clock() -> float:
@@ -629,7 +638,7 @@ def stepping_loop(weights: Weights, rule: Rule, **extra: Any) -> LoopTrainer:
 def test_rule_update_reaches_small_model_at_once_and_medium_model_at_next_sync(
     small_max: int, expected: list[float], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It sees x with the user's steps in it, and each of them once."""
+    """The rule sees x after the user's steps, and is told of each step exactly once."""
 
     class Clipping(Rule):
         def step(self, state: State, x: Any, steps: int) -> None:
@@ -637,7 +646,8 @@ def test_rule_update_reaches_small_model_at_once_and_medium_model_at_next_sync(
             x.clip(max=1.0, out=x)
 
     monkeypatch.setattr(limits, "SMALL_MAX", small_max)
-    weights, counted = Weights(), []
+    weights = Weights()
+    counted = []
     loop = stepping_loop(weights, Clipping())
     weights.w += 5.0
     loop.sync.count()
@@ -649,7 +659,8 @@ def test_rule_update_reaches_small_model_at_once_and_medium_model_at_next_sync(
 
 
 def test_sync_budget_starts_high_then_follows_heterogeneity() -> None:
-    weights, budgets = Weights(size=256), []
+    weights = Weights(size=256)
+    budgets = []
     loop = stepping_loop(weights, Rule())
     for step in range(400):
         budgets.append(loop.sync.budget)
@@ -662,7 +673,7 @@ def test_sync_budget_starts_high_then_follows_heterogeneity() -> None:
 
 @pytest.mark.parametrize("method", ["step", "exchange"])
 def test_an_error_in_the_users_rule_reaches_its_loop(tmp_path: Path, method: str) -> None:
-    """From either thread, and also where the loop never asks whether the run is over."""
+    """The error may occur on either thread, and must surface even if the loop never reads `is_over`."""
     broken = type("Broken", (Rule,), {method: lambda *_: 1 / 0})()
     with (
         LoopMember(model(Weights()), options(tmp_path / "a"), 10**6, "a") as first,
@@ -675,7 +686,7 @@ def test_an_error_in_the_users_rule_reaches_its_loop(tmp_path: Path, method: str
 
 
 def test_mirror_can_be_read_and_written_during_partial_sync() -> None:
-    """As when the others end the run between two of our steps. Taking their mean then ended in a KeyError."""
+    """This happens when peers end the run between two local steps."""
     weights = Weights(start=1.0)
     loop = LoopTrainer(model(weights), seed=1)
     loop.sync.store.x[:] += 1.0
@@ -685,13 +696,14 @@ def test_mirror_can_be_read_and_written_during_partial_sync() -> None:
     assert not weights.w.any()
     loop.sync.mirror.write(local_weights)
     loop.sync.sync_now()
-    assert (weights.w == 2.0).all(), "what exchanges have changed arrives once"
+    assert (weights.w == 2.0).all(), "the exchanges' change is applied once"
     loop.sync.sync_now(takes_x=True)
 
 
 def test_loop_ignores_a_peer_far_beyond_the_others() -> None:
     def moved_by(peer: bytes, offset: float) -> float:
-        peer_replica, before = Replica(ArrayStore(loop.sync.store.x + np.float32(offset))), loop.sync.store.x.copy()
+        peer_replica = Replica(ArrayStore(loop.sync.store.x + np.float32(offset)))
+        before = loop.sync.store.x.copy()
         peer_replica.coder.ranges[:] = loop.replica.coder.ranges[:] = 2 * offset
         exchange(peer_replica, loop.replica, 1.0, keys=(peer, b"own"))
         return float(np.sqrt(np.mean((loop.sync.store.x - before) ** 2)))

@@ -1,4 +1,4 @@
-"""The copy of a user's numbers: what exchanges change in one and steps in the other is never lost."""
+"""Tests that `Mirror` loses neither the loop's steps nor the exchanges' changes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ def test_sync_applies_each_change_exactly_once(seed: int, delay: int) -> None:
     """Steps of the loop, exchanges and syncs come in any order, also while a graphics card copies."""
     rng = random.Random(seed)
     weights = Weights(start=1.0, delay=delay)
-    mirror, total = Mirror(weights, 768), 1.0
+    mirror = Mirror(weights, 768)
+    total = 1.0
     for _ in range(200):
         change = rng.choice([-0.5, 0.25, 1.0])  # exact in float32
         match rng.choice(["step", "exchange", "sync", "sync"]):
@@ -36,7 +37,7 @@ def test_sync_applies_each_change_exactly_once(seed: int, delay: int) -> None:
 
 
 def test_sync_some_stops_when_time_is_up() -> None:
-    """One bucket at least, so that a round ends however slow a bucket is."""
+    """Each call still makes some progress, so the sync ends however slow a bucket is."""
     weights = Weights(bucket=100)
     mirror = Mirror(weights, 768)
     weights.w += 1.0

@@ -1,4 +1,4 @@
-"""Who is warned of a learning rate or inputs that differ from the others'."""
+"""Tests the warnings about a learning rate or input scale that differs from the peers'."""
 
 from __future__ import annotations
 
@@ -41,6 +41,7 @@ def test_missing_and_infinite_scales_are_skipped() -> None:
 
 
 def test_rate_is_too_high_only_until_it_is_corrected() -> None:
-    ours, mistyped = Scales("Adam", 0.01).encode(0.01), Scales("Adam", 0.1)
+    ours = Scales("Adam", 0.01).encode(0.01)
+    mistyped = Scales("Adam", 0.1)
     assert is_rate_too_high(mistyped.encode(0.1), ours) and not is_rate_too_high(ours, mistyped.encode(0.1))
     assert not is_rate_too_high(mistyped.encode(0.01), ours) and not is_rate_too_high(b"", ours)

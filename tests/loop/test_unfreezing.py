@@ -1,4 +1,4 @@
-"""Members start their nodes again with a longer vector when one of them unfreezes parameters: here plain NumPy."""
+"""Tests that members restart with a longer vector when one of them unfreezes parameters."""
 
 from __future__ import annotations
 
@@ -23,10 +23,11 @@ pytestmark = pytest.mark.usefixtures("patient_loops")
 
 
 class Network:
-    """Of its 1,400 numbers the second half is frozen at first."""
+    """A model of 1,400 values, whose second half is frozen at first."""
 
     def __init__(self) -> None:
-        self.w, self.is_unfrozen = np.ones(1_400, np.float32), False
+        self.w = np.ones(1_400, np.float32)
+        self.is_unfrozen = False
 
     def exchanged(self, names: tuple[str, ...] = (), unfrozen: int = 0) -> UserModel:
         weights = Weights(1_400 if unfrozen else 700)
@@ -54,9 +55,10 @@ def step_until(condition: Callable[[], bool], *loop_members: LoopMember) -> None
 def test_members_reconnect_after_unfreezing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, listen: str, unfreezing: tuple[int, ...]
 ) -> None:
-    """Also where both unfreeze in the same step, and where the second one only dials out, as behind NAT."""
+    """Covers both members unfreezing in the same step, and a member that only dials out, as behind NAT."""
     monkeypatch.setattr(isolation, "GRACE_S", 0.0)  # as if the restart were slow
-    networks, notices = (Network(), Network()), []
+    networks = (Network(), Network())
+    notices = []
     with LoopMember(networks[0].exchanged(), options(tmp_path / "a", on_notice=notices.append), 10**7, "a") as first:
         peer_options = replace(options(tmp_path / "b", first.ticket), listen=listen, on_notice=notices.append)
         with LoopMember(networks[1].exchanged(), peer_options, 0, "b") as other:
@@ -70,7 +72,7 @@ def test_members_reconnect_after_unfreezing(
 
 @pytest.mark.slow
 def test_warns_when_peer_keeps_old_layout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As one of version 0.3.0 would not."""
+    """A peer with version 0.3.0 never adopts unfrozen parameters."""
     monkeypatch.setattr(members, "OTHER_LAYOUT_S", 0.5)
     network = Network()
     with (
