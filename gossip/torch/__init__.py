@@ -1,4 +1,4 @@
-"""Any PyTorch model trains in a swarm, with one line around the user's own loop.
+"""Trains any PyTorch model in a swarm, with one `with` statement around the user's training loop.
 
 import gossip.torch as gossip
 
@@ -6,7 +6,7 @@ with gossip.join(model, optimizer, "TICKET", steps=100_000) as swarm:  # no tick
     loader = DataLoader(data, 64, sampler=swarm.sampler(data))
     while not swarm.is_over:
         for x, y in loader:
-            loss = loss_of(model(x), y)
+            loss = loss_fn(model(x), y)
             loss.backward()
             optimizer.step()  # peers' updates arrive here; never waits for the network
             optimizer.zero_grad()

@@ -15,7 +15,7 @@ from torch.optim import Adam, AdamW, Optimizer
 from gossip.torch.optimizers import inner_optimizers, parameter_owners, second_moment_bound
 from gossip.torch.side_effects import preserve_random_state
 
-MomentKeys = tuple[str, str]  # of the first and the second moment in a parameter's state
+MomentKeys = tuple[str, str]  # the keys of the first and second moment in a parameter's state
 
 _keys_by_class: dict[type, MomentKeys | None] = {}
 
@@ -33,24 +33,26 @@ class Moments(NamedTuple):
         return not stored.is_floating_point() or type(stored).dequantize is not torch.Tensor.dequantize
 
     def means(self) -> torch.Tensor:
-        """The first moments."""
+        """Return the first moments."""
         return self._read(0)
 
     def squares(self) -> torch.Tensor:
-        """The second moments: the optimizer's own tensor, or a float32 copy if that is quantized."""
+        """Return the second moments: the optimizer's own tensor, or a float32 copy if that is quantized."""
         return self._read(1)
 
     def bound(self) -> float | torch.Tensor:
-        """The least second moments, in multiples of the squared first ones."""
+        """Return the factor c of the lower bound: second moment >= c * first moment ** 2."""
         return second_moment_bound(self.group, self.state)
 
     def quantize(self, squares: torch.Tensor) -> None:
         """Store a changed copy of quantized second moments, which may be some steps old."""
-        squares, stored = squares.clamp(min=self.means().square() * self.bound()), self.state[self.keys[1]]
+        squares = squares.clamp(min=self.means().square() * self.bound())
+        stored = self.state[self.keys[1]]
         if stored.is_floating_point():
             stored.copy_(squares)
             return
-        levels, scales = self.state["qmap2"], self.state["absmax2"]
+        levels = self.state["qmap2"]
+        scales = self.state["absmax2"]
         blocks = _pad_to_rows(squares, len(scales))
         scales.copy_(blocks.amax(1))
         codes = torch.bucketize(blocks / scales[:, None].clamp(min=1e-38), (levels[1:] + levels[:-1]) / 2)
@@ -63,20 +65,28 @@ class Moments(NamedTuple):
             return stored
         if stored.is_floating_point():  # a tensor subclass, as torchao has them
             return stored.dequantize().float()
-        levels, scales = self.state[f"qmap{number + 1}"], self.state[f"absmax{number + 1}"]  # bitsandbytes's format
+        levels = self.state[f"qmap{number + 1}"]  # bitsandbytes's format
+        scales = self.state[f"absmax{number + 1}"]
         blocks = _pad_to_rows(levels[stored.int()], len(scales)) * scales[:, None]
         return blocks.view(-1)[: stored.numel()].view(stored.shape)
 
 
 def find_adam_optimizers(optimizers: Sequence[Optimizer]) -> Sequence[Optimizer]:
-    """Those whose second moments are averaged; none with amsgrad, which never forgets the largest."""
+    """Return the optimizers whose second moments are averaged.
+
+    The result is empty unless the first optimizer is a variant of Adam. It is also empty with amsgrad, whose running
+    maximum cannot be averaged.
+    """
     adams = [optimizer for optimizer in optimizers if _moment_keys(optimizer)]
     has_amsgrad = any(group.get("amsgrad") for optimizer in adams for group in optimizer.param_groups)
     return adams if optimizers[0] in adams and not has_amsgrad else []
 
 
 def adam_moments(adams: Sequence[Optimizer], with_quantized: bool) -> dict[torch.Tensor, Moments]:
-    """By parameter, for those that have had a gradient. Empty unless all can be read, or peers would get zeros."""
+    """Return the moments of each parameter that has had a gradient.
+
+    If any moments are in an unsupported format, the result is empty, because peers would otherwise get zeros.
+    """
     moments = {}
     for adam in adams:
         keys = _moment_keys(adam)
@@ -84,7 +94,8 @@ def adam_moments(adams: Sequence[Optimizer], with_quantized: bool) -> dict[torch
             state = getattr(adam, "state", {}).get(parameter, {})
             if keys is None or keys[1] not in state:
                 continue
-            moments[parameter], stored = Moments(group, state, keys), state[keys[1]]
+            moments[parameter] = Moments(group, state, keys)
+            stored = state[keys[1]]
             can_dequantize = with_quantized and (stored.is_floating_point() or "absmax2" in state)
             if stored.shape != parameter.shape or (moments[parameter].is_quantized and not can_dequantize):
                 return {}
@@ -119,7 +130,8 @@ def _probe(optimizer: Any) -> MomentKeys | None:
             [weight], **{key: value for key, value in optimizer.defaults.items() if key in constructor_arguments}
         )
         probe.step()
-    state, (beta1, beta2) = probe.state[weight], probe.param_groups[0]["betas"]
+    state = probe.state[weight]
+    (beta1, beta2) = probe.param_groups[0]["betas"]
     tensors = {key: value.float() for key, value in state.items() if getattr(value, "shape", None) == weight.shape}
     means, squares = (
         [key for key, value in tensors.items() if torch.allclose(value, expected, rtol=0.02)]
@@ -129,6 +141,6 @@ def _probe(optimizer: Any) -> MomentKeys | None:
 
 
 def _pad_to_rows(values: torch.Tensor, count: int) -> torch.Tensor:
-    """As so many rows, padded with zeros. Their length is a power of two."""
+    """Reshape values into `count` zero-padded rows whose length is a power of two."""
     size = 1 << (-(-values.numel() // count) - 1).bit_length()
     return nn.functional.pad(values.reshape(-1), (0, count * size - values.numel())).view(count, size)

@@ -18,7 +18,7 @@ from gossip.codec.interface import Blocks
 from gossip.kernels.blocks import BLOCK
 
 PART_BLOCKS_MAX = 1024  # blocks in a part: 1 MB, which stays in a core's cache
-PENDING_BYTES_MAX = 1 << 27  # of uploads without a download between them; an exchange has 40 MB at most
+PENDING_BYTES_MAX = 1 << 27  # wait for the device once this much is being uploaded; an exchange needs at most 40 MB
 
 # Sources of uploads that a device may still read. MPS reads them in place, and some versions do not keep them alive
 # (pytorch/pytorch#189690). They belong to no model, since an upload may outlast it.
@@ -28,10 +28,10 @@ _pending_uploads: dict[torch.device, list[torch.Tensor]] = {}
 class Part(NamedTuple):
     """Values of one tensor, counted in row-major order whatever its memory format."""
 
-    tensor: int  # its number
+    tensor: int  # the tensor's index
     first: int
     end: int
-    span_in_blocks: slice  # where they are in the flattened blocks that were asked for
+    span_in_blocks: slice  # the values' position within the requested blocks, flattened
     rows: Any = None  # int64[n]: only these blocks, counted from `first`. None for all values before `end`
 
     def read(self, tensor: torch.Tensor, out: torch.Tensor | None = None) -> torch.Tensor:
@@ -67,9 +67,10 @@ class Part(NamedTuple):
         return tensor.view(-1)[self.first : self.end].view(-1, BLOCK)
 
     def _coordinates(self, tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """As `torch.unravel_index`, which would upload the shape and wait for that."""
+        """Return the indices of the selected values. `torch.unravel_index` would block to upload the shape."""
         first_block = torch.arange(self.first, self.first + BLOCK, device=tensor.device)
-        flat_indices, coordinates = (self.rows[:, None] * BLOCK + first_block).view(-1), []
+        flat_indices = (self.rows[:, None] * BLOCK + first_block).view(-1)
+        coordinates = []
         for size in reversed(tensor.shape[1:]):
             outer = flat_indices.div(size, rounding_mode="trunc")
             coordinates.append(flat_indices.sub_(outer, alpha=size))
@@ -78,7 +79,9 @@ class Part(NamedTuple):
 
 
 def locate_blocks(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.int64]) -> Iterator[Part]:
-    """Divide blocks among the tensors, in order, into parts of at most PART_BLOCKS_MAX blocks. Their `rows` are NumPy arrays.
+    """Yield the parts of the tensors that hold these blocks, in order.
+
+    A part has at most PART_BLOCKS_MAX blocks, and its `rows` are a NumPy array.
 
     Args:
         blocks: int32[n], ascending, with n > 0.
@@ -98,8 +101,10 @@ def locate_blocks(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.in
             else []
         )
         for row, row_end in itertools.pairwise(edges):
-            offset, stop = int(offsets[row]), int(offsets[row_end - 1]) + BLOCK
-            first, last = max(start, offset), min(end, stop)
+            offset = int(offsets[row])
+            stop = int(offsets[row_end - 1]) + BLOCK
+            first = max(start, offset)
+            last = min(end, stop)
             span_in_blocks = slice(row * BLOCK + first - offset, row_end * BLOCK + last - stop)
             is_consecutive = stop - offset == (row_end - row) * BLOCK
             rows = None if is_consecutive else (offsets[row:row_end] - offset) // BLOCK
@@ -107,14 +112,14 @@ def locate_blocks(blocks: Blocks, starts: NDArray[np.int64], ends: NDArray[np.in
 
 
 def with_rows_on(device: torch.device, parts: Sequence[Part]) -> list[Part]:
-    """These parts with their `rows` on a device, after at most one upload."""
+    """Return these parts with their `rows` on a device, after at most one upload."""
     rows = [part.rows for part in parts if part.rows is not None]
     uploaded = iter(upload(np.concatenate(rows), device).split([len(indices) for indices in rows]) if rows else ())
     return [part if part.rows is None else part._replace(rows=next(uploaded)) for part in parts]
 
 
 def covering_views(array: Any, first: int, end: int, offset: int = 0) -> Iterator[tuple[Any, slice]]:
-    """A few views that cover `array.flatten()[first:end]`, each with its span in that range, counted from `offset`.
+    """Yield a few views that cover `array.flatten()[first:end]`, each with its span in that range plus `offset`.
 
     array: a tensor or a NumPy array, with any strides and at least one axis.
     """
@@ -127,11 +132,12 @@ def covering_views(array: Any, first: int, end: int, offset: int = 0) -> Iterato
         else:
             size = (end - first) // row_size * row_size
             yield array[row : row + size // row_size], slice(offset, offset + size)
-        first, offset = first + size, offset + size
+        first = first + size
+        offset = offset + size
 
 
 def strided_sample(tensor: torch.Tensor, count: int = 256) -> torch.Tensor:
-    """A float32 copy of about so many evenly spread values, on the tensor's device."""
+    """Return a float32 copy of about `count` evenly spaced values, on the tensor's device."""
     return tensor.detach().reshape(-1)[:: tensor.numel() // count | 1].to(torch.float32, copy=True)
 
 
@@ -139,7 +145,7 @@ def strided_sample(tensor: torch.Tensor, count: int = 256) -> torch.Tensor:
 
 
 def upload(array: NDArray[Any], device: torch.device) -> torch.Tensor:
-    """An array on a device, without waiting for it. The caller must not change the array afterwards."""
+    """Copy an array to a device without blocking. The caller must not change the array afterwards."""
     source = torch.from_numpy(np.require(array, requirements=["C", "W"]))
     if device.type == "cpu":
         return source
@@ -160,7 +166,7 @@ def download(tensor: torch.Tensor, out: NDArray[Any]) -> None:
 
 
 def wait_for(device: torch.device) -> None:
-    """Wait for the work that a device has queued; of CUDA, for that of the current stream."""
+    """Wait for a device's queued work. On CUDA, wait only for the current stream."""
     sources = _pending_uploads.pop(device, None)
     if device.type == "cuda":
         event = torch.cuda.Event(blocking=True)  # sleeps, whereas a stream's `synchronize` keeps a core busy
@@ -174,5 +180,5 @@ def wait_for(device: torch.device) -> None:
 
 
 def pinned_like(tensor: torch.Tensor) -> torch.Tensor:
-    """An empty tensor in page-locked CPU memory, whatever the user has made PyTorch's default device and type."""
+    """Return an empty tensor in pinned CPU memory, regardless of PyTorch's default device and dtype."""
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)

@@ -1,6 +1,6 @@
-"""Names the buffers that members do not exchange, and that differ between them.
+"""Warns of buffers that are not exchanged and differ between members.
 
-The swarm's parameters mean nothing with another random projection, or with a codebook that each member updates alone.
+The swarm's parameters would not fit a model with, for example, another random projection or its own codebook.
 """
 
 from __future__ import annotations
@@ -14,17 +14,20 @@ from gossip.loop.sketches import are_near, sketch
 from gossip.protocol.interface.messages import BUFFER_SKETCH_BYTES_MAX
 from gossip.torch.parameters import STATISTICS, sketch_sample
 
-GROUP_BYTES = 6  # of the sketch of a group of buffers: one in 4,000 that differ at random goes unnoticed
+GROUP_BYTES = 6  # sketch size for a group of buffers; it misses one random difference in 4,000
 LISTED_MAX = 6
-# What may differ without harm: caches, and the vectors of spectral normalisation, which converge by themselves.
+# Buffers that may differ: caches, and the vectors of spectral normalisation, which converge by themselves.
 HARMLESS = re.compile(r"cache|(^|\.)(weight)?_[uv]$")
 
 
 class Buffers:
-    """The same buffer of repeated layers is one group. Where there are too many groups, several share a sketch."""
+    """Compares a model's buffers with peers' buffers, by one sketch for each group of buffers.
+
+    The same buffer of repeated layers forms a group. If there are too many groups, several share a sketch.
+    """
 
     def __init__(self, model: nn.Module, shared: Sequence[str] = ()) -> None:
-        """shared: names of buffers that are exchanged."""
+        """Group the model's buffers, except those named in `shared`, which are exchanged."""
         self._model = model
         names_by_pattern: dict[str, list[str]] = {}
         modules = dict(model.named_modules())
@@ -39,16 +42,16 @@ class Buffers:
         ]
         for number, names in enumerate(names_by_pattern.values()):
             self._groups[number % len(self._groups)] += names
-        self._reported_groups: set[int] = set()  # groups
+        self._reported_groups: set[int] = set()
 
     def sketch(self) -> bytes:
-        """Of the buffers as they are now; empty for a model without any."""
+        """Return a sketch of the buffers' current values, which is empty if the model has none."""
         buffers = dict(self._model.named_buffers()) if self._groups else {}
         samples = [[sketch_sample(buffers[name]) for name in group if name in buffers] for group in self._groups]
         return b"".join(sketch(group_samples, GROUP_BYTES) for group_samples in samples)
 
     def new_warning(self, local_sketch: bytes, others: Iterable[bytes]) -> str:
-        """A warning of those that differ from other members' by these sketches, unless it was given; else ""."""
+        """Return a warning about buffers that differ from a peer's and were not reported before, or ""."""
         spans = [slice(start, start + GROUP_BYTES) for start in range(0, len(local_sketch), GROUP_BYTES)]
         peer_sketches = [peer for peer in others if len(peer) == len(local_sketch)]
         differing = {
@@ -67,5 +70,5 @@ class Buffers:
 
 
 def _is_loss_or_metric(module: nn.Module) -> bool:
-    """Whether it is a loss or a metric: each member may weight classes by its own data."""
+    """Return whether a module is a loss or a metric, whose class weights may depend on a member's own data."""
     return any(cls.__module__.startswith(("torch.nn.modules.loss", "torchmetrics")) for cls in type(module).__mro__)

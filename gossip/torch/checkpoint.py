@@ -1,4 +1,4 @@
-"""Saves and loads a member of a swarm: the user's model and optimizer in one file, and beside it who the member is."""
+"""Saves and loads checkpoints: the model and optimizer in one file, and the member's identity in a second."""
 
 from __future__ import annotations
 
@@ -30,12 +30,19 @@ EXTERNAL_KEY = "parameters_outside_the_model"
 
 
 def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
-    """Write the model's and the optimizer's state_dict to `path`, as torch.load reads them: {"model": ..., ...}.
+    """Save a checkpoint from which this member can rejoin its swarm.
 
-    others: whatever else has a state_dict, such as scheduler=scheduler, sampler=sampler. Beside the file lies
-    PATH.member, which holds secret keys: keep it to yourself, and the model can be given away without it. A crash
-    leaves the old files or the new ones. With DistributedDataParallel any rank may call it; the first one writes.
-    Raises SpecError where they cannot be written.
+    `torch.load` reads the file as `{"model": ..., "optimizer": ...}`. A second file, PATH.member, holds secret keys.
+    Keep it private; the model can be shared without it. A crash leaves each file either old or new. With
+    DistributedDataParallel any rank may call this, and the first rank writes.
+
+    Args:
+        path: The file to write.
+        swarm: The result of `join`.
+        **others: Further objects with a `state_dict`, such as `scheduler=scheduler, sampler=sampler`.
+
+    Raises:
+        SpecError: If a file cannot be written.
     """
     if isinstance(swarm, Ranks) and not swarm.is_first:
         return
@@ -51,7 +58,7 @@ def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
         file.parent.mkdir(parents=True, exist_ok=True)
         torch.save(states, temporary)
         replace_file(temporary, file)
-        if member is None:  # the run is over: nobody will come back
+        if member is None:  # the run is over, so the member cannot rejoin
             _member_file(file).unlink(missing_ok=True)
         else:
             member.write(_member_file(file))
@@ -61,13 +68,26 @@ def save(path: str | Path, swarm: Swarm | Ranks, **others: Any) -> None:
 
 
 def load(path: str | Path, model: nn.Module, optimizer: Optimizers, **others: Any) -> SavedMember | None:
-    """Restore what `save` has written. Returns what `join` takes in a ticket's place, to come back as the same member.
+    """Load a checkpoint that `save` wrote.
 
-    None where only the model is there: join with a ticket then. Raises SpecError, one sentence.
+    Args:
+        path: The file to read.
+        model: The model to restore.
+        optimizer: The optimizer to restore, or a list of several.
+        **others: Further objects to restore, under the names given to `save`.
+
+    Returns:
+        The saved member, which `join` accepts in place of a ticket. None if PATH.member is missing, in which case you
+        join with a ticket.
+
+    Raises:
+        SpecError: If the file cannot be read, or does not match these objects.
     """
     file = Path(path)
-    parts = _stateful_objects(module := unwrapped(model), optimizer, others)
-    is_lazy = any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers())))  # the file gives it its sizes
+    module = unwrapped(model)
+    parts = _stateful_objects(module, optimizer, others)
+    # Lazy layers get their sizes from the file.
+    is_lazy = any(map(nn.parameter.is_lazy, (*module.parameters(), *module.buffers())))
     values = None if is_lazy else TrainedValues(module, optimizer)
     with _reading(file, parts) as states:
         _load_state(parts.pop("model"), states["model"])
@@ -80,9 +100,14 @@ def load(path: str | Path, model: nn.Module, optimizer: Optimizers, **others: An
 
 
 def restore(path: str | Path, **parts: Any) -> None:
-    """Restore parts of what `save` has written, such as sampler=sampler: it exists only once `join` has returned.
+    """Restore selected objects from a checkpoint, such as a sampler, which exists only after `join`.
 
-    Raises SpecError, one sentence.
+    Args:
+        path: A file that `save` wrote.
+        **parts: The objects to restore, under the names given to `save`, such as `sampler=sampler`.
+
+    Raises:
+        SpecError: If the file cannot be read, or does not match these objects.
     """
     with _reading(Path(path), parts) as states:
         for name, part in parts.items():
@@ -90,7 +115,10 @@ def restore(path: str | Path, **parts: Any) -> None:
 
 
 def _load_state(part: Any, state: Any) -> None:
-    """Quantized layers save keys that they do not load, such as bitsandbytes's scales. Those must be equal already."""
+    """Load a state_dict.
+
+    Keys that quantized layers save but do not load, such as bitsandbytes's scales, must already be equal.
+    """
     if not isinstance(part, nn.Module) or (current_state := part.state_dict()).keys() != state.keys():
         part.load_state_dict(state)
         return
@@ -101,7 +129,7 @@ def _load_state(part: Any, state: Any) -> None:
 
 @contextlib.contextmanager
 def _reading(file: Path, parts: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Gives the file's state_dicts by name. Turns errors in reading and in loading them into SpecError."""
+    """Yield the file's state_dicts by name. Errors in reading or loading them become SpecError."""
     try:
         with _allow_numpy_types():
             states = torch.load(file, map_location="cpu", weights_only=True)
@@ -120,13 +148,13 @@ def _reading(file: Path, parts: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def _error_summary(error: Exception) -> str:
-    """What is wrong; where PyTorch heads a list of differences, the first of them too."""
+    """Return an error's first line, and also the second if the first only introduces a list."""
     lines = [line.strip() for line in (cause(error) or "it ends too soon").splitlines()]
     return " ".join(lines[: 2 if lines[0].endswith(":") else 1])
 
 
 def _stateful_objects(model: nn.Module, optimizer: Optimizers, others: dict[str, Any]) -> dict[str, Any]:
-    """Several optimizers are saved as optimizer, optimizer_1, and so on."""
+    """Return the objects of a checkpoint by key. Several optimizers are named optimizer, optimizer_1, and so on."""
     first, *extras = optimizer if isinstance(optimizer, Sequence) else [optimizer]
     return {
         "model": model,
@@ -137,7 +165,7 @@ def _stateful_objects(model: nn.Module, optimizer: Optimizers, others: dict[str,
 
 
 def _without_numpy_scalars(state: Any) -> Any:
-    """A state_dict with Python's numbers instead of NumPy's, such as a learning rate that np.logspace made.
+    """Replace NumPy scalars in a state_dict, such as a learning rate from np.logspace, by Python numbers.
 
     torch.load refuses those by default.
     """
@@ -149,7 +177,7 @@ def _without_numpy_scalars(state: Any) -> Any:
 
 
 def _allow_numpy_types() -> AbstractContextManager[Any]:
-    """Lets torch.load read NumPy's arrays, and numbers in files of earlier versions. PyTorch 2.5 and newer have it."""
+    """Let torch.load read NumPy arrays, and the NumPy scalars of older checkpoints. Needs PyTorch 2.5 or newer."""
     if not hasattr(torch.serialization, "safe_globals"):
         return contextlib.nullcontext()
     allowed: list[Any] = [np.ndarray, np.dtype, *{type(np.dtype(kind)) for kind in "?bBhHiIlLqQefd"}]

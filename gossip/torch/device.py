@@ -1,4 +1,4 @@
-"""A streamed model in PyTorch: `DeviceModel` of mixing/device_model.py.
+"""Implements `DeviceModel` (mixing/device_model.py) for PyTorch models that are too large to copy.
 
 The tensors' device only sketches, gathers and adds. `sketch` and `read` wait for one download from each device that
 holds some of their blocks. `add` and `add_to_squares` wait for nothing.
@@ -22,15 +22,15 @@ from gossip.torch.adam import adam_moments
 from gossip.torch.blocks import PART_BLOCKS_MAX, Part, download, locate_blocks, upload, wait_for, with_rows_on
 from gossip.torch.tensors import Tensors, preserve_float64
 
-DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # of a float32's mantissa
+DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}  # mantissa bits lost when converting from float32
 NOISE_PERIOD = 1 << 16
 SKETCHED_MAX = 1 << 20  # blocks whose sketches a device holds at once: 32 MB
 
-TensorLookup = Callable[[int], "torch.Tensor | None"]  # the tensor with this number, or its second moments
+TensorLookup = Callable[[int], "torch.Tensor | None"]  # maps a tensor's index to the tensor, or to its second moments
 
 
 class TorchModel:
-    """The methods are documented in `DeviceModel`."""
+    """Reads and updates blocks directly in a model's tensors. The methods are documented in `DeviceModel`."""
 
     def __init__(
         self,
@@ -39,8 +39,17 @@ class TorchModel:
         adams: Sequence[torch.optim.Optimizer],
         norms: Sequence[tuple[slice, slice]],
     ) -> None:
-        """trained: how many of the tensors. norms: where the vector has running means, and their variances."""
-        self._tensors, self._trained_count, self._adams = tensors, trained_count, adams
+        """Index the tensors by their position in the flat vector.
+
+        Args:
+            tensors: The trained parameters, followed by the buffers.
+            trained_count: The number of trained tensors.
+            adams: The optimizers whose second moments are averaged.
+            norms: The spans of each BatchNorm layer's running mean and variance.
+        """
+        self._tensors = tensors
+        self._trained_count = trained_count
+        self._adams = adams
         self._starts = np.array(tensors.starts, np.int64)
         self._ends = self._starts + [tensor.numel() for tensor in tensors.all()]
         indices = {(start, end): n for n, (start, end) in enumerate(zip(self._starts, self._ends, strict=True))}
@@ -59,10 +68,10 @@ class TorchModel:
 
     def check(self) -> None:
         self._tensors.check()
-        self._moments = adam_moments(self._adams, with_quantized=False)  # which would need a float32 copy
+        self._moments = adam_moments(self._adams, with_quantized=False)  # quantized moments would need a float32 copy
 
     def changed(self) -> list[torch.Tensor]:
-        """All tensors that exchanges write to."""
+        """Return all tensors that exchanges write to."""
         self.check()
         squares = map(self._squares, range(self._trained_count))
         return [*self._tensors.all(), *(moment for moment in squares if moment is not None)]
@@ -72,7 +81,7 @@ class TorchModel:
             wait_for(device)
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
-        result = np.zeros((end - first, SKETCH + with_squares), np.float32)
+        result = np.zeros((end - first, SKETCH + 1 if with_squares else SKETCH), np.float32)
         tensor_indices = np.flatnonzero((self._ends > first * BLOCK) & (self._starts < end * BLOCK)).tolist()
         for index, device in enumerate(dict.fromkeys(self._values(i).device for i in tensor_indices)):
             if index:  # a sketch is linear, so those of a block's parts add up
@@ -103,9 +112,12 @@ class TorchModel:
             for tensor, part in parts:
                 part.read(tensor, rows[part.span_in_blocks])
             if not is_cpu:
-                download(rows, fetched := np.empty_like(result) if index else result)
-                for _, part in parts if index else ():
-                    result[part.span_in_blocks] = fetched[part.span_in_blocks]
+                is_first_device = index == 0
+                fetched = result if is_first_device else np.empty_like(result)
+                download(rows, fetched)
+                if not is_first_device:
+                    for _, part in parts:
+                        result[part.span_in_blocks] = fetched[part.span_in_blocks]
         return [result[first * BLOCK : end * BLOCK].reshape(-1, BLOCK) for first, end in itertools.pairwise(edges)]
 
     def add(self, blocks: Blocks, change: Vector) -> None:
@@ -136,7 +148,7 @@ class TorchModel:
             variance.clamp_(min=0)
 
     def _updating_copies(self, part: Part) -> AbstractContextManager[None]:
-        """A context whose changes to a part reach the optimizers' copies too, which may be on another device."""
+        """Return a context that repeats changes to a part in the optimizers' weight copies, on any device."""
         if not (copies := self._tensors.copies):
             return nullcontext()
 
@@ -159,12 +171,12 @@ class TorchModel:
         return self._moments[parameter].squares()
 
     def _locate(self, blocks: Blocks, lookup: TensorLookup) -> list[tuple[torch.Tensor, Part]]:
-        """The parts of these blocks, each with its tensor if `lookup` has one. Autograd does not see changes to it."""
+        """Return (tensor, part) pairs for these blocks, skipping missing tensors. Autograd does not see writes."""
         parts = locate_blocks(blocks, self._starts, self._ends)
         return [(tensor.data, part) for part in parts if (tensor := lookup(part.tensor)) is not None]
 
     def _statistics(self, located: Sequence[tuple[torch.Tensor, Part]]) -> list[list[torch.Tensor]]:
-        """The mean and the variance of each batch normalisation that has values in these parts."""
+        """Return the mean and the variance of each batch normalisation that has values in these parts."""
         indices = {part.tensor for _, part in located}
         return [[self._values(index).data for index in pair] for pair in self._norms if not indices.isdisjoint(pair)]
 
@@ -193,7 +205,7 @@ class TorchModel:
                 if out.shape[1] > SKETCH:
                     self._read_on(device, first + begin + row, rows.view(-1), self._squares)
                     torch.sum(rows.view(-1, BLOCK), 1, out=sums[row : row + PART_BLOCKS_MAX, SKETCH])
-            if begin + SKETCHED_MAX < len(out):  # complete once the last download is
+            if begin + SKETCHED_MAX < len(out):  # the last, blocking download also completes this copy
                 torch.from_numpy(target).copy_(sums, non_blocking=True)
             else:
                 download(sums, target)
@@ -233,7 +245,7 @@ class _StochasticRounding:
 def _by_device(
     located: Sequence[tuple[torch.Tensor, Part]],
 ) -> Iterator[tuple[torch.device, list[tuple[torch.Tensor, Part]]]]:
-    """Each device with its parts, whose indices are uploaded."""
+    """Group the parts by device, and upload their row indices."""
     for device in dict.fromkeys(tensor.device for tensor, _ in located):
         tensors, parts = zip(*(pair for pair in located if pair[0].device == device), strict=True)
         yield device, list(zip(tensors, with_rows_on(device, parts), strict=True))
@@ -242,7 +254,10 @@ def _by_device(
 def _with_values(
     located: Sequence[tuple[torch.Tensor, Part]], values: Vector, is_reused: bool = False
 ) -> Iterator[tuple[torch.Tensor, Part, torch.Tensor]]:
-    """Each part with its share of float32[n, BLOCK], on its device. is_reused: the caller may change `values` later."""
+    """Yield each tensor and part with its share of `values`, float32[n, BLOCK], uploaded to its device.
+
+    `is_reused` says that the caller may change `values` later, so they are copied first.
+    """
     for device, parts in _by_device(located):
         part_values = upload(values.copy() if is_reused and device.type != "cpu" else values, device).view(-1)
         for tensor, part in parts:

@@ -12,20 +12,22 @@ import torch
 from gossip.loop.fingerprint import FLOATS, PROJECTIONS, FrozenTensor
 from gossip.loop.sketches import MAGNITUDE_MAX, MAGNITUDE_MIN
 
-SEGMENT_ROWS, SEGMENTS_MAX = 256, 128  # so one token's row stands out from the rounding of a whole embedding
-QUANTIZED_SEGMENTS = 8  # packed values may be a single column
-WIDTH = 1024  # values that share the first of their two random signs
+# Tensors are sketched in segments, so that one changed row of an embedding stands out from rounding errors.
+SEGMENT_ROWS = 256
+SEGMENTS_MAX = 128
+QUANTIZED_SEGMENTS = 8  # fewer for quantized tensors, whose packed values may form a single column
+WIDTH = 1024  # values are laid out in rows of this width, and get one random sign by column and one by row
 CONVERTED_VALUES_MAX = 1 << 22  # values that are converted to float32 at a time
 PLAIN_TYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 def is_unused(name: str) -> bool:
-    """Whether a frozen parameter is PEFT's original of a module that it trains a copy of, such as a random head."""
+    """Return whether a frozen parameter is an original that PEFT has replaced by a trained copy, such as a head."""
     return ".original_module." in name
 
 
 def stored_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """The ordinary tensors that hold a tensor's data, the largest first: quantized ones allow few operations."""
+    """Return the plain tensors that store a tensor's data, largest first. Quantized subclasses allow few operations."""
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()]
     parts = [getattr(tensor, name) for name in sorted(tensor.__tensor_flatten__()[0])]
@@ -34,7 +36,7 @@ def stored_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
 
 
 def frozen_tensors(model: torch.nn.Module) -> dict[str, FrozenTensor]:
-    """`frozen_tensor` of each frozen parameter that the model uses, by name."""
+    """Return a summary of each frozen parameter that the model uses, by name."""
     parameters = model.named_parameters()
     return {
         name: frozen_tensor(parameter)
@@ -45,7 +47,8 @@ def frozen_tensors(model: torch.nn.Module) -> dict[str, FrozenTensor]:
 
 def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
     """Describe how a tensor is stored, and sketch its values. Takes one pass over them."""
-    storage, device = storage_name(tensor), tensor.device.type
+    storage = storage_name(tensor)
+    device = tensor.device.type
     segments_max = SEGMENTS_MAX if storage == FLOATS else QUANTIZED_SEGMENTS
     with torch.autocast(device, enabled=False) if torch.amp.is_autocast_available(device) else nullcontext():
         rows = [_sketch(segment) for part in stored_tensors(tensor) for segment in _segments(part, segments_max)]
@@ -53,7 +56,7 @@ def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
 
 
 def storage_name(tensor: torch.Tensor) -> str:
-    """FLOATS, or the name of its quantization."""
+    """Return FLOATS for an ordinary tensor, and otherwise the name of its quantization."""
     if tensor.dtype in PLAIN_TYPES and not hasattr(tensor, "__tensor_flatten__"):
         return FLOATS
     if type(tensor) in (torch.Tensor, torch.nn.Parameter):
@@ -69,9 +72,13 @@ def _segments(tensor: torch.Tensor, segments_max: int) -> tuple[torch.Tensor, ..
 
 
 def _sketch(segment: torch.Tensor) -> torch.Tensor:
-    """float32[1 + PROJECTIONS]. The norm is at least that at which float16 still keeps its digits."""
+    """Return a segment's norm and projections, float32[1 + PROJECTIONS].
+
+    The norm is clamped from below, because float16 is imprecise for tiny values.
+    """
     signs = _signs(WIDTH + math.ceil(segment.numel() / WIDTH)).to(segment.device)
-    sums, norms = [], []
+    sums = []
+    norms = []
     for batch in segment.reshape(-1).split(CONVERTED_VALUES_MAX):
         values = batch.float().nan_to_num().clamp_(-MAGNITUDE_MAX, MAGNITUDE_MAX)
         if padding := -len(values) % WIDTH:
@@ -83,6 +90,6 @@ def _sketch(segment: torch.Tensor) -> torch.Tensor:
 
 
 def _signs(count: int) -> torch.Tensor:
-    """float32[count, PROJECTIONS], from a hash, which is the same in every version of PyTorch."""
+    """Return random signs, float32[count, PROJECTIONS]. They come from a hash, so all PyTorch versions agree."""
     bits = np.frombuffer(hashlib.shake_128(b"signs").digest(count * PROJECTIONS), np.uint8) & 1
     return torch.from_numpy(bits.astype(np.float32).reshape(count, PROJECTIONS) * 2 - 1)

@@ -1,11 +1,11 @@
-"""One line for those whose loop is somebody else's: Hugging Face's Trainer, and Lightning.
+"""Callbacks that train in a swarm with Hugging Face's Trainer or with Lightning.
 
     trainer = transformers.Trainer(model, args, train_dataset=data, callbacks=[gossip.torch.hooks.trainer_callback()])
     trainer = lightning.Trainer(callbacks=[gossip.torch.hooks.lightning_callback("TICKET")])
 
-Such a trainer plans for itself: so many steps, by which its learning rate falls. In a swarm all members together make
-them, so its learning rate follows the swarm's progress, and each member trains on its share of the data (sharding.py).
-With Accelerate, give `join` what `accelerator.prepare` returns.
+Such a trainer plans a number of steps, over which its learning rate decays. In a swarm, all members make these steps
+together. So the learning rate follows the swarm's progress, and each member trains on its shard (sharding.py).
+With Accelerate, pass the results of `accelerator.prepare` to `join`.
 """
 
 from __future__ import annotations
@@ -32,10 +32,20 @@ __all__ = ["lightning_callback", "trainer_callback"]
 def trainer_callback(
     ticket: str = "", *, evaluates_mean: bool = False, has_own_data: bool = False, **wishes: Any
 ) -> Any:
-    """For transformers.Trainer. ticket, wishes: as for `join`. The callback's `swarm` is the member while it trains.
+    """Create a callback that makes a `transformers.Trainer` train in a swarm.
 
-    evaluates_mean: what the trainer evaluates and saves, the best model too, is the members' mean at that time.
-    has_own_data: no other member has this dataset, so it is not divided among them.
+    Args:
+        ticket: The ticket of the swarm to join. Without one, a new swarm is started.
+        evaluates_mean: Evaluate and save the members' current mean instead of the local model. This includes the best
+            model.
+        has_own_data: No other member has this dataset, so it is not sharded.
+        **wishes: Further keyword arguments for `join`.
+
+    Returns:
+        The callback. Its attribute `swarm` is the `Swarm` during training, and otherwise None.
+
+    Raises:
+        MissingExtraError: If transformers is not installed.
     """
     try:
         from transformers import TrainerCallback
@@ -48,18 +58,18 @@ def trainer_callback(
             self._membership = Membership()
             self._watch: LoopWatch | None = None
             self._had_peers = self._skips_best = False
-            self._planned_steps = 0  # steps, for which the trainer has made its schedule
+            self._planned_steps = 0  # the length of the trainer's schedule
 
         @property
         def swarm(self) -> Swarm | None:
             return self._membership.swarm
 
         def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            self._leave(KeyboardInterrupt)  # the loop before this one ended without telling its callbacks
+            self._leave(KeyboardInterrupt)  # in case the previous run ended without calling its callbacks
             if getattr(args, "deepspeed", None):
                 raise SpecError("DeepSpeed spreads a model over processes, and a member of a swarm holds all of it")
             steps: dict[str, Any] = {} if ticket or "steps" in wishes else {"steps": state.max_steps}
-            model = kwargs["model"]  # the user's own, even where DistributedDataParallel trains it
+            model = kwargs["model"]  # not wrapped, even under DistributedDataParallel
             if distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1:
                 model = DistributedModel(model, distributed.group.WORLD)
             same = WithPreprocessor(wishes.get("same"), kwargs.get("processing_class") or kwargs.get("tokenizer"))
@@ -68,7 +78,8 @@ def trainer_callback(
             loop = caller_outside("transformers.trainer_callback")
             self._watch = LoopWatch(loop, lambda: self._membership.leave(KeyboardInterrupt))
             self._membership.begin(swarm, [] if has_own_data else [kwargs["train_dataloader"]])
-            self._had_peers, self._planned_steps = False, state.max_steps
+            self._had_peers = False
+            self._planned_steps = state.max_steps
             if has_own_data:
                 self._membership.extend_to_run_length(
                     self._planned_steps,
@@ -96,7 +107,8 @@ def trainer_callback(
                 control.should_save |= args.save_strategy == "steps"
                 # A member's own held-out data favour a model that has not learnt the others' data yet.
                 if args.load_best_model_at_end and has_own_data and self._had_peers and not evaluates_mean:
-                    args.load_best_model_at_end, self._skips_best = False, True
+                    args.load_best_model_at_end = False
+                    self._skips_best = True
             self.on_epoch_end(args, state, control)
             return control
 
@@ -114,7 +126,8 @@ def trainer_callback(
                 self._membership.discard_local_model()
             self._leave(KeyboardInterrupt if holds_best else None)
             if self._skips_best:
-                args.load_best_model_at_end, self._skips_best = True, False
+                args.load_best_model_at_end = True
+                self._skips_best = False
                 warnings.warn(
                     "load_best_model_at_end is skipped, because it judges by this member's own data: the model is the "
                     f"swarm's final one. This member's best checkpoint is {state.best_model_checkpoint}",
@@ -141,19 +154,30 @@ def trainer_callback(
 
 
 def _tolerate_datasets_folder() -> None:
-    """Trainer takes a folder datasets/, as in gossip's checkout, for Hugging Face's package, and needs its Dataset."""
+    """Add a dummy Dataset class if `datasets` is only a folder, which Trainer mistakes for Hugging Face's package."""
     with suppress(ImportError):
-        if getattr(module := importlib.import_module("datasets"), "__file__", None) is None:
+        module = importlib.import_module("datasets")
+        if getattr(module, "__file__", None) is None:
             vars(module).setdefault("Dataset", type("Dataset", (), {}))
 
 
 def lightning_callback(
     ticket: str = "", *, evaluates_mean: bool = False, has_own_data: bool = False, **wishes: Any
 ) -> Any:
-    """For lightning.Trainer. ticket, wishes: as for `join`.
+    """Create a callback that makes a `lightning.Trainer` train in a swarm.
 
-    evaluates_mean: what the trainer validates, and ModelCheckpoint saves then, is the members' mean at that time.
-    has_own_data: no other member has this dataset, so it is not divided among them.
+    Args:
+        ticket: The ticket of the swarm to join. Without one, a new swarm is started.
+        evaluates_mean: Validate the members' current mean instead of the local model. ModelCheckpoint then saves that
+            mean.
+        has_own_data: No other member has this dataset, so it is not sharded.
+        **wishes: Further keyword arguments for `join`.
+
+    Returns:
+        The callback. Its attribute `swarm` is the `Swarm` during training, and otherwise None.
+
+    Raises:
+        MissingExtraError: If Lightning is not installed.
     """
     try:
         from gossip.torch.lightning_hooks import GossipCallback

@@ -1,4 +1,4 @@
-"""`join`: a PyTorch model and its optimizer become a member of a swarm."""
+"""Defines `join`, which makes a PyTorch model and its optimizer a member of a swarm."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from gossip.torch.trained_values import TrainedValues
 
 @dataclass(frozen=True, slots=True)
 class DistributedModel:
-    """A model that all processes of a group train together, for trainers that do not show what they wrap it in."""
+    """A model with the process group that trains it, for trainers that hide their DistributedDataParallel wrapper."""
 
     module: nn.Module
     process_group: Any
@@ -53,33 +53,42 @@ def join(
     private_steps: int | None = None,
     same: Same = None,
 ) -> Swarm:
-    """Join the swarm of a ticket, and give the model its parameters; or begin one, whose `ticket` others join with.
+    """Join a swarm and load its parameters into the model, or start a new swarm.
 
-    Where the run's folder holds an unfinished run of this model, its member comes back into its swarm, unless fresh.
+    If the run folder holds an unfinished run of this model, its member rejoins that swarm. With
+    DistributedDataParallel, every rank calls `join`, and together they are one member.
 
-    ticket: or what `load` returned, to come back as the same member. steps: the optimizer steps of all members together
-    after which the run is over; a joiner takes the swarm's. listen, advertise, meet, open_port, upload: as for
-    `gossip node`. folder: of this node's run, runs/NAME unless given; `gossip status FOLDER` and the owner's commands
-    work on it. loss: returns the model's loss on a few samples that it does not train on; a newcomer judges with it
-    what members send. Raises GossipError.
+    Args:
+        model: The model to train.
+        optimizer: Its optimizer, or a list of several. Only the last one's steps are counted.
+        ticket: The ticket of the swarm to join, or the result of `load` to rejoin as the same member. Without one, a
+            new swarm is started, which others join with `swarm.ticket`.
+        steps: The length of the run, in optimizer steps of all members together. A joiner uses the swarm's value.
+        name: The name of a new run.
+        listen: The address to listen on, as for `gossip node`.
+        advertise: The address that peers should dial, as for `gossip node`.
+        meet: Meeting points through which peers can reach this member, as for `gossip node`.
+        open_port: Ask the router to forward a port, as for `gossip node`.
+        upload: A limit on the upload rate, such as `"1 mbit/s"`.
+        folder: This node's run folder; runs/NAME by default. `gossip status FOLDER` and the owner's commands use it.
+        loss: Returns the model's loss on a few held-out samples. A newcomer uses it to check its donors' models.
+        fresh: Do not resume an unfinished run.
+        scaling: With `"members"`, give the optimizer the learning rate for a single machine; each step multiplies it by
+            `swarm.rate_scale`. A joiner uses the swarm's setting.
+        renormalise: To the extent that the members' data are non-IID, train BatchNorm layers with the swarm's running
+            statistics, until the `with` block ends.
+        shared_buffers: Names of buffers to average like parameters, the same on all members. Running statistics are
+            always averaged.
+        rule: The update rule and its codec (docs/algorithm.md). Their names must be the same on all members.
+        private_steps: With Opacus, the most steps that this member makes in the run, across restarts.
+        same: Further settings on which members must agree, such as `{"classes": dataset.classes}`. A member with other
+            values is refused. Peers can read them.
 
-    scaling: with "members" the optimizer's learning rate is that of one member alone, and each step multiplies it by
-    `swarm.rate_scale`. It holds for the whole swarm: a joiner takes the swarm's.
+    Returns:
+        The `Swarm`, to be used as a context manager around the training loop.
 
-    renormalise: as far as the members' data are non-IID, BatchNorm layers train with the swarm's running statistics,
-    until the `with` block ends.
-
-    optimizer: or a list of several, of which the last one's steps count. shared_buffers: names of buffers that members
-    average like parameters, the same for all members; running statistics always are.
-
-    rule: the update rule and its codec (docs/algorithm.md). All members need the same names of both.
-
-    private_steps: with Opacus, the most steps that this member makes in the run, restarts included.
-
-    same: a dict of whatever else gives the weights their meaning, such as `{"classes": dataset.classes}`. A member
-    whose values differ from the swarm's is refused. Other members can read them.
-
-    A model in DistributedDataParallel joins with all its ranks together: each of them calls `join`.
+    Raises:
+        GossipError: If an argument is invalid, the model differs from the swarm's, or the swarm cannot be reached.
     """
     if not isinstance(rule, Rule | None):
         raise SpecError(f"rule={rule!r}: expected a gossip.rule.Rule, such as Rule() or Rule(codec=my_codec)")
@@ -98,7 +107,8 @@ def join(
     counts_steps = not isinstance(optimizer, CountedByCaller)
     wrapped = optimizer.optimizers if isinstance(optimizer, CountedByCaller) else optimizer
     optimizers = unwrap_optimizers(wrapped)
-    module, unwrapped_optimizer = unwrapped(model), optimizers if len(optimizers) > 1 else optimizers[0]
+    module = unwrapped(model)
+    unwrapped_optimizer = optimizers if len(optimizers) > 1 else optimizers[0]
     values = TrainedValues(module, wrapped)
 
     def create_swarm(is_rank: bool = False) -> Swarm:
@@ -130,7 +140,7 @@ def join(
 
 
 def unwrapped(model: nn.Module | DistributedModel) -> nn.Module:
-    """The user's own module: its parameters' names do not depend on what compiles it or spreads it over cards."""
+    """Return the module inside compile, data-parallel and Opacus wrappers, which change parameter names."""
     while True:
         if type(model).__name__ == "FullyShardedDataParallel":
             raise SpecError(

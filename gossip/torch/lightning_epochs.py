@@ -1,7 +1,8 @@
-"""Makes a Lightning trainer's epochs those of the swarm, for validation, callbacks and the user's own code.
+"""Aligns a Lightning trainer's epochs with the swarm's progress, for validation, callbacks and user code.
 
 Each of four members makes a quarter of the run's steps. So a member ends its epoch early once the swarm has completed
-it, and skips the epochs that it has missed. Only shuffled data are cut short: the end of others would never be read.
+it, and skips the epochs that it has missed. This is done only for shuffled data, because the last samples of
+unshuffled data would never be read.
 """
 
 from __future__ import annotations
@@ -16,9 +17,12 @@ from gossip.torch.sharding import find_loaders, is_shuffled
 
 
 class Epochs:
-    """Made when training starts. steps: that the trainer plans, in the swarm's unit; not positive or infinite if none.
+    """Controls a trainer's epoch counter. Create it when training starts.
 
-    is_by_steps: `max_steps` ends its run. With manual optimisation that counts each optimizer's steps, not batches.
+    Attributes:
+        steps: The steps that the trainer plans, as the swarm counts them. Not positive, or infinite, without a limit.
+        is_by_steps: Whether `max_steps` ends the run. With manual optimisation, it counts each optimizer's steps
+            instead of batches.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -32,13 +36,15 @@ class Epochs:
         self.is_by_steps = trainer.max_steps == self.steps != -1
         if not self.is_by_steps and self._max_epochs < trainer.max_epochs:
             self.steps = self.steps // trainer.max_epochs * self._max_epochs
-        self.stretch = 1.0  # how many times more epochs it makes than its schedules were made for
-        self.steps_per_batch = 1.0  # of several optimizers
-        self.until_validation, self.until_end = ExitStack(), ExitStack()  # restore the trainer's settings
+        self.stretch = 1.0  # ratio of the actual epochs to those that the schedules were made for
+        self.steps_per_batch = 1.0  # above 1 with several optimizers
+        # Closing these stacks restores the trainer's overridden settings.
+        self.until_validation = ExitStack()
+        self.until_end = ExitStack()
 
     @property
     def planned(self) -> float:
-        """Epochs of the run, of which the last may be a fraction; 0 if unknown."""
+        """The number of epochs in the run, which may be fractional; 0 if unknown."""
         if not self.is_by_steps:
             return max(0, self._max_epochs)
         batches = self._trainer.num_training_batches / self._trainer.accumulate_grad_batches
@@ -50,12 +56,14 @@ class Epochs:
         return bool(self._swa_callbacks) and self._trainer.current_epoch + 1 == self._max_epochs
 
     def extend(self, steps: int) -> bool:
-        """Give the trainer epochs for so many steps. False where `max_steps` or weight averaging fixes its length."""
+        """Raise `max_epochs` to cover `steps`. Return False if `max_steps` or weight averaging fixes the length."""
         if self._trainer.max_steps != -1 or self._swa_callbacks:
             return False
         per_epoch = self.steps // self._max_epochs
         epochs = math.ceil(steps / per_epoch)
-        self.stretch, self._max_epochs, self.steps = epochs / self._max_epochs, epochs, epochs * per_epoch
+        self.stretch = epochs / self._max_epochs
+        self._max_epochs = epochs
+        self.steps = epochs * per_epoch
         _override(self.until_end, self._trainer.fit_loop, "max_epochs", epochs)
         return True
 
@@ -67,16 +75,21 @@ class Epochs:
         return 0 <= trainer.max_steps <= trainer.global_step or (is_last_epoch and trainer.is_last_batch)
 
     def schedule_epoch(self, progress: float) -> int:
-        """The epoch whose learning rate is due. Where epochs end early, the trainer steps its schedules in time."""
+        """Return the epoch whose learning rate applies now. If epochs end early, the trainer's own count is right."""
         return self._trainer.current_epoch if self._may_end_early else self._swarm_epoch(progress)
 
     def sync_with_swarm(self, progress: float, members: int, batches: int) -> None:
-        """Call it before each batch. batches: of this epoch, with that one."""
-        trainer, swarm_epoch = self._trainer, self._swarm_epoch(progress)
+        """Skip or end epochs to keep up with the swarm, before a batch.
+
+        `batches` counts this epoch's batches, including that one.
+        """
+        trainer = self._trainer
+        swarm_epoch = self._swarm_epoch(progress)
         self._skip_to(swarm_epoch if batches == 1 else swarm_epoch - 1)  # the end of this epoch will add one
         if batches == trainer.num_training_batches:  # the next epoch is the one whose start is nearest
             self._skip_to(min(round(progress * self.planned), self._swarm_epoch(1.0)) - 1)
-        # About half of an equal share. Else a far too large max_epochs would have each batch validated.
+        # Require about half of this member's share of the epoch. Otherwise a very large max_epochs would cause a
+        # validation after each batch.
         is_long_enough = batches * (2 * members - 1) >= trainer.num_training_batches
         is_due = swarm_epoch > trainer.current_epoch and batches % trainer.accumulate_grad_batches == 0
         if is_due and is_long_enough and self._may_end_early:
@@ -99,7 +112,7 @@ class Epochs:
         return bool(loaders) and all(map(is_shuffled, loaders))
 
     def _swarm_epoch(self, progress: float) -> int:
-        """The epoch of the swarm's latest step."""
+        """Return the epoch of the swarm's latest step."""
         return max(0, math.ceil(min(progress, 1.0) * self.planned - 1e-6) - 1)
 
     def _end_epoch(self) -> None:
@@ -108,8 +121,12 @@ class Epochs:
             _override(self.until_validation, self._trainer, "val_check_batch", 1)
 
     def _skip_to(self, epoch: int) -> None:
-        """A validation that is skipped is made up for. Callbacks that must see each epoch do."""
-        trainer, counter = self._trainer, self._trainer.fit_loop.epoch_progress
+        """Advance the epoch counter.
+
+        A skipped validation runs later, and fine-tuning and SWA callbacks see every epoch.
+        """
+        trainer = self._trainer
+        counter = self._trainer.fit_loop.epoch_progress
         while trainer.current_epoch < epoch:
             counter.increment_processed()
             counter.increment_completed()

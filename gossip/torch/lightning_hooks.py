@@ -18,24 +18,22 @@ from gossip.torch.sharding import find_loaders
 from gossip.torch.side_effects import preserve_random_state
 from gossip.torch.swarm import CountedByCaller, Swarm
 
-PER_STEP_BATCHES_MIN = 3  # in a row after which a module has stepped a schedule, so that it counts as one of steps
+PER_STEP_BATCHES_MIN = 3  # a schedule that was stepped after this many batches in a row counts as a per-step schedule
 
 
 @dataclass(slots=True)
 class _ManualSchedule:
-    """Finds out what a schedule counts that the module steps itself: Lightning ignores its `interval` then."""
+    """Infers whether a manually stepped schedule counts steps or epochs, since Lightning ignores its `interval`."""
 
-    position: int  # its place after the last batch
+    position: int  # the schedule's step count after the last batch
     batches: int = 0
-    steps: int = 0  # that the module has made of it
-    epochs: int = 0  # that this trainer has completed
+    steps: int = 0  # how often the module has stepped the schedule
+    epochs: int = 0  # epochs that this trainer has completed
 
     def on_batch(self, new_position: int) -> None:
-        self.batches, self.steps, self.position = (
-            self.batches + 1,
-            self.steps + new_position - self.position,
-            new_position,
-        )
+        self.batches = self.batches + 1
+        self.steps = self.steps + new_position - self.position
+        self.position = new_position
 
     @property
     def interval(self) -> str:
@@ -46,16 +44,18 @@ class _ManualSchedule:
 
 
 class GossipCallback(Callback):
-    """Its `swarm` is the member while the trainer trains, in the processes that train."""
+    """Joins a swarm for the duration of `fit`. `swarm` is set only then, and only in the training processes."""
 
     def __init__(self, ticket: str, evaluates_mean: bool, has_own_data: bool, join_options: Mapping[str, Any]) -> None:
-        self._ticket, self._evaluates_mean, self._has_own_data = ticket, evaluates_mean, has_own_data
+        self._ticket = ticket
+        self._evaluates_mean = evaluates_mean
+        self._has_own_data = has_own_data
         self._join_options = join_options
         self._membership = Membership()
-        self._loaders: list[Any] = []  # that are sharded
+        self._loaders: list[Any] = []  # the loaders that are currently sharded
         self._epochs: Epochs | None = None
         self._manual_schedules: dict[int, _ManualSchedule] = {}
-        self._steps = 0  # that this trainer has made, as the swarm counts them
+        self._steps = 0  # this trainer's steps, as the swarm counts them
         self._resumed_epochs = 0  # added to `max_epochs` while a checkpoint is restored
 
     @property
@@ -63,7 +63,7 @@ class GossipCallback(Callback):
         return self._membership.swarm
 
     def state_dict(self) -> dict[str, Any]:
-        """For Lightning's checkpoints: the epochs that the trainer was given for the swarm's run."""
+        """Return the extended number of epochs, if any, for Lightning's checkpoints."""
         is_extended = self.swarm is not None and self._membership.is_extended
         return {"epochs": self._epochs.planned} if is_extended and self._epochs is not None else {}
 
@@ -87,7 +87,7 @@ class GossipCallback(Callback):
                 "together, such as lightning_callback(steps=100_000)"
             )
         optimizers = trainer.optimizers if module.automatic_optimization else CountedByCaller(trainer.optimizers)
-        # What DistributedDataParallel wraps has the same names, and says which ranks there are.
+        # Pass the DistributedDataParallel wrapper, if any, so that `join` finds the process group.
         swarm = join(trainer.strategy.model or module, optimizers, self._ticket, **steps, **self._join_options)
         self._membership.begin(swarm, [])
         if self._has_own_data:
@@ -95,7 +95,8 @@ class GossipCallback(Callback):
         self._shard(trainer)
         if any(loader.num_workers for loader in self._loaders):
             with preserve_random_state(module):
-                iter(trainer.fit_loop._data_fetcher)  # workers have read ahead already, from all of the data
+                # Restart the workers, which have prefetched from the unsharded data.
+                iter(trainer.fit_loop._data_fetcher)
         self._steps = self._steps_made(trainer)
         if not module.automatic_optimization:
             positions = [
@@ -126,20 +127,23 @@ class GossipCallback(Callback):
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, batch_index: int) -> None:
         if (swarm := self.swarm) is None or (epochs := self._epochs) is None:
             return
-        before, self._steps = self._steps, self._steps_made(trainer)
+        before = self._steps
+        self._steps = self._steps_made(trainer)
         if not module.automatic_optimization:
             epochs.steps_per_batch = self._steps / (trainer.fit_loop.total_batch_idx + 1) or 1.0
             for _ in range(before, self._steps):
                 swarm.step()
             for index, manual in self._manual_schedules.items():
                 manual.on_batch(schedule_position(trainer.lr_scheduler_configs[index].scheduler))
-        if isinstance(loss := outputs.get("loss") if isinstance(outputs, Mapping) else outputs, Tensor):
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if isinstance(loss, Tensor):
             swarm.log(loss=loss.detach().float().mean() * trainer.accumulate_grad_batches)  # Lightning has divided it
         if trainer.log_every_n_steps and trainer.global_step % trainer.log_every_n_steps == 0:
             for logger in trainer.loggers:
                 logger.log_metrics(self._membership.metrics(), step=trainer.global_step)
         has_ended = self._membership.has_ended(self._steps, epochs.is_last_batch)
-        if is_over := has_ended or (epochs.is_last_before_swa and batch_index + 1 == trainer.num_training_batches):
+        is_over = has_ended or (epochs.is_last_before_swa and batch_index + 1 == trainer.num_training_batches)
+        if is_over:
             epochs.end_run(swarm.progress)
         self._sync_with_swarm(trainer)
         if is_over:
@@ -155,7 +159,9 @@ class GossipCallback(Callback):
         if self._epochs is not None:
             self._epochs.until_validation.close()
             self._epochs.until_end.close()
-        self._loaders, self._manual_schedules, self._epochs = [], {}, None
+        self._loaders = []
+        self._manual_schedules = {}
+        self._epochs = None
         self._membership.leave(error)
 
     def _steps_made(self, trainer: Any) -> int:
@@ -165,17 +171,21 @@ class GossipCallback(Callback):
         return trainer.fit_loop.total_batch_idx + 1
 
     def _shard(self, trainer: Any) -> None:
-        """Divide the data, unless these loaders' are: reload_dataloaders_every_n_epochs makes new ones."""
+        """Shard any new training loaders. `reload_dataloaders_every_n_epochs` creates new ones during the run."""
         loaders = [] if self._has_own_data or self.swarm is None else find_loaders(trainer.train_dataloader)
         if loaders != self._loaders:
             self._loaders = loaders
             self._membership.shard(loaders)
 
     def _sync_with_swarm(self, trainer: Any, batches: int = 0) -> None:
-        """Bring schedules to the swarm's progress, and before a batch the epoch too. batches: see `Epochs.follow`."""
+        """Advance the schedules to the swarm's progress.
+
+        Before a batch, `batches` is set and the epoch advances too.
+        """
         if (swarm := self.swarm) is None or (epochs := self._epochs) is None:
             return
-        steps, progress = epochs.steps if 0 < epochs.steps < math.inf else swarm.total_steps, swarm.progress
+        steps = epochs.steps if 0 < epochs.steps < math.inf else swarm.total_steps
+        progress = swarm.progress
         if not self._membership.is_behind(self._steps, steps):
             return
         if batches:
@@ -187,7 +197,7 @@ class GossipCallback(Callback):
             manual.position += schedule_position(trainer.lr_scheduler_configs[index].scheduler) - before[index]
 
     def _counted_schedules(self, trainer: Any) -> list[Any]:
-        """Those of which it is known whether they count steps or epochs."""
+        """Return the schedules that are known to count either steps or epochs."""
         configs = enumerate(trainer.lr_scheduler_configs)
         return [
             scheduler_config.scheduler
@@ -205,9 +215,8 @@ class GossipCallback(Callback):
                 advance_schedule(
                     scheduler_config.scheduler, progress, round(steps / epochs.steps_per_batch) // frequency
                 )
-            elif interval == "epoch" and (length := math.ceil(round(epochs.planned / epochs.stretch, 6) / frequency)):
-                advance_schedule(
-                    scheduler_config.scheduler,
-                    epochs.schedule_epoch(progress) / epochs.stretch // frequency / length,
-                    length,
-                )
+            elif interval == "epoch":
+                length = math.ceil(round(epochs.planned / epochs.stretch, 6) / frequency)
+                if length:
+                    position = epochs.schedule_epoch(progress) / epochs.stretch // frequency
+                    advance_schedule(scheduler_config.scheduler, position / length, length)

@@ -1,7 +1,7 @@
-"""Notices that somebody else's training loop has ended silently, as after Ctrl-C or an error.
+"""Detects that a library's training loop has ended without notice, as after Ctrl-C or an error.
 
-Hugging Face's Trainer tells its callbacks nothing then. A notebook's process lives on, and its member would too: the
-others would leave it a part of the data on which nobody trains.
+Hugging Face's Trainer does not call its callbacks then. In a notebook the process lives on, so the member would stay in
+the swarm and keep a shard on which nobody trains.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ POLL_EVERY_S = 1.0
 
 
 class LoopWatch:
-    """Calls `on_end`, on a thread of its own, once a function that runs now has returned, unless `stop` was called."""
+    """Calls `on_end` from a background thread once a running function has returned, unless `stop` was called."""
 
     def __init__(self, frame: FrameType, on_end: Callable[[], None]) -> None:
-        """frame: the function's, on this thread."""
+        """Start watching `frame`, which must be on the calling thread's stack."""
         self._stopped = threading.Event()
         arguments = (frame, threading.get_ident(), on_end)
         threading.Thread(target=self._watch, args=arguments, name="gossip-watch", daemon=True).start()
@@ -37,7 +37,7 @@ class LoopWatch:
 
 
 def caller_outside(module: str) -> FrameType:
-    """The frame of the nearest caller that belongs neither to gossip's hooks nor to this module, given by its name."""
+    """Return the frame of the nearest caller outside both gossip.torch and the named module."""
     frame = sys._getframe(1)
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith((module, "gossip.torch.")):
         frame = frame.f_back

@@ -1,4 +1,4 @@
-"""What the callbacks for Hugging Face's Trainer and for Lightning share: their swarm, and schedules that follow it."""
+"""Shared by the Hugging Face and Lightning callbacks: manages the swarm, and advances learning rate schedules."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ from gossip.torch.swarm import Swarm
 
 
 def advance_schedule(schedule: Any, progress: float, steps: int) -> None:
-    """Bring a schedule of so many steps to the swarm's place in its run, if it is not as far yet.
+    """Advance a schedule of length `steps` to the swarm's progress, if it is behind.
 
-    Its trainer goes on to step it: so it stays one step short of its end, beyond which some fail and others rise again.
+    The trainer keeps stepping the schedule too. So its counter is held one step before the end, beyond which some
+    schedules raise an error and others rise again.
     """
     if (schedule := _unwrap_schedule(schedule)) is None:
         return
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # that the optimizer has made no step: a latecomer's has not
+        warnings.simplefilter("ignore")  # PyTorch warns if the optimizer has not stepped yet, as in a late joiner
         while schedule_position(schedule) < int(progress * steps + 1e-6):
             schedule.step()
     if (excess := schedule_position(schedule) - max(0, steps - 1)) > 0:
@@ -34,7 +35,7 @@ def advance_schedule(schedule: Any, progress: float, steps: int) -> None:
 
 
 def _unwrap_schedule(schedule: Any) -> Any:
-    """The schedule without what Accelerate wraps it in; None unless it counts steps."""
+    """Return the schedule without what Accelerate wraps it in; None unless it counts steps."""
     while hasattr(schedule, "scheduler"):
         schedule = schedule.scheduler
     counts_steps = isinstance(schedule, LRScheduler) and not isinstance(schedule, ReduceLROnPlateau)
@@ -42,12 +43,12 @@ def _unwrap_schedule(schedule: Any) -> Any:
 
 
 def schedule_position(schedule: Any) -> int:
-    """How often it was stepped; -1 if it does not count that."""
+    """Return how often a schedule was stepped, or -1 if it has no counter."""
     return next((scheduler.last_epoch for scheduler in _schedule_parts(schedule)), -1)
 
 
 def _schedule_parts(schedule: Any) -> Iterator[Any]:
-    """The schedule and its parts, as far as they have a `last_epoch`: a ChainedScheduler itself has none."""
+    """Yield the schedule and its nested schedules, if they have a `last_epoch`. A ChainedScheduler has none."""
     if hasattr(schedule, "last_epoch"):
         yield schedule
     for scheduler in getattr(schedule, "_schedulers", ()):
@@ -55,27 +56,29 @@ def _schedule_parts(schedule: Any) -> Iterator[Any]:
 
 
 class Membership:
-    """The swarm that a trainer is in while it trains. Its methods may be called when it is in none."""
+    """A trainer's membership in a swarm. `swarm` is None outside training."""
 
     def __init__(self) -> None:
         self.swarm: Swarm | None = None
         self._is_behind = False
         self._extended_from = math.inf  # the steps that the trainer had planned, if it was given more epochs
-        self._saved_counters: list[
-            tuple[Any, dict[str, int]]
-        ] = []  # its schedules' counters, as `advance_schedule` has set them
-        self._saved_rates: list[tuple[dict[str, Any], Any]] = []  # and their parameter groups
+        # The schedules' counters after the last `advance_schedule`.
+        self._saved_counters: list[tuple[Any, dict[str, int]]] = []
+        self._saved_rates: list[tuple[dict[str, Any], Any]] = []  # each parameter group with its rate at that time
         self._unshard_callbacks: list[Callable[[], None]] = []
-        self._mean: contextlib.ExitStack | None = None  # what gives the model its own numbers back
+        self._mean: contextlib.ExitStack | None = None  # closing it restores the local model
         self._lock = threading.Lock()  # `leave` may be called by a LoopWatch too
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy, such as that in a process which Lightning spawns, is in no swarm."""
+        """Pickle as an empty membership, for example for a process that Lightning spawns."""
         return Membership, ()
 
     def begin(self, swarm: Swarm, loaders: Iterable[Any]) -> None:
-        self.swarm, self._is_behind = swarm, False
-        self._extended_from, self._saved_counters, self._saved_rates = math.inf, [], []
+        self.swarm = swarm
+        self._is_behind = False
+        self._extended_from = math.inf
+        self._saved_counters = []
+        self._saved_rates = []
         self.shard(loaders)
 
     @property
@@ -90,12 +93,13 @@ class Membership:
         Args:
             planned: The trainer's steps.
             is_joiner: Another member has set the run's length.
-            extend: Gives the trainer epochs for so many steps. Returns False if it may not have more.
+            extend: Adds epochs to cover a number of steps. Returns False if the trainer's length is fixed.
         """
         assert self.swarm is not None
         total = self.swarm.total_steps
         if 0 < planned < total and not self.swarm.is_private and extend(total):
-            self._extended_from, self._is_behind = planned, True
+            self._extended_from = planned
+            self._is_behind = True
             print(
                 f"gossip: this trainer plans {planned:,} of the swarm's {total:,} steps, so it repeats its data until "
                 "the run is over; max_steps sets a limit",
@@ -109,7 +113,7 @@ class Membership:
             )
 
     def has_ended(self, steps_done: int, is_last: bool) -> bool:
-        """After a step: whether training is over. After the trainer's last one, waits for the end of the run."""
+        """Return whether training is over. After the trainer's last step, wait for the end of the run first."""
         assert self.swarm is not None
         is_budget_spent = steps_done >= self._extended_from and self.swarm.is_private  # Opacus was added after joining
         if (is_last or is_budget_spent) and not self.swarm.is_over:
@@ -118,7 +122,10 @@ class Membership:
 
     @contextlib.contextmanager
     def advancing_schedules(self, schedules: Iterable[Any]) -> Iterator[None]:
-        """Call `advance_schedule` within this. It undoes an extended trainer's own steps of schedules, which would end early."""
+        """Wrap calls of `advance_schedule`.
+
+        If the trainer was extended, this undoes its own scheduler steps, which would end the schedules early.
+        """
         if any(part.last_epoch != counters["last_epoch"] for part, counters in self._saved_counters):
             for part, counters in self._saved_counters:
                 vars(part).update(counters)
@@ -134,23 +141,23 @@ class Membership:
             self._saved_rates = [
                 (group, group["lr"] * 1) for scheduler in schedulers for group in scheduler.optimizer.param_groups
             ]
-            for scheduler in schedulers:  # what trainers log
+            for scheduler in schedulers:  # trainers log `_last_lr`
                 scheduler._last_lr = [group["lr"] * 1 for group in scheduler.optimizer.param_groups]
 
     def is_behind(self, steps_done: int, planned: int) -> bool:
-        """Whether the swarm is or was ahead of the trainer's own steps. Until then the trainer is left to itself."""
+        """Return whether the swarm has ever been ahead of the trainer's steps. Until then, schedules are untouched."""
         self._is_behind |= self.swarm is not None and self.swarm.progress * planned > steps_done + 0.5
         return self._is_behind
 
     def shard(self, loaders: Iterable[Any]) -> None:
-        """Divide the data of these loaders among the members, instead of those before."""
+        """Shard these loaders among the members, and restore the previously sharded ones."""
         while self._unshard_callbacks:
             self._unshard_callbacks.pop()()
         if self.swarm is not None:
             self._unshard_callbacks = [shard_loader(loader, self.swarm.sampler) for loader in loaders]
 
     def load_mean(self) -> None:
-        """The model holds the members' mean until `restore_local_model`, for what the trainer evaluates and saves meanwhile."""
+        """Load the members' mean for evaluation and saving, until `restore_local_model` is called."""
         if self.swarm is not None and self._mean is None:
             self._mean = contextlib.ExitStack()
             self._mean.enter_context(self.swarm.mean())
@@ -161,11 +168,11 @@ class Membership:
             self._mean = None
 
     def discard_local_model(self) -> None:
-        """The trainer has loaded another model, which stays."""
+        """Drop the saved local model, because the trainer has loaded another one that must stay."""
         self._mean = None
 
     def metrics(self) -> dict[str, float]:
-        """For the trainer's loggers."""
+        """Return the swarm's metrics for the trainer's loggers."""
         if self.swarm is None:
             return {}
         losses = [record["loss"] for record in self.swarm.status() if record["loss"] and record["state"] == "alive"]
@@ -173,10 +180,11 @@ class Membership:
         return {"swarm/members": float(self.swarm.members), "swarm/progress": self.swarm.progress, **loss}
 
     def leave(self, error: type[BaseException] | None = None) -> None:
-        """error: what has ended the loop, or would have the model stay as it is; else it gets the swarm's."""
-        with self._lock:  # to the end: who joins again has to wait until this member has left
+        """Leave the swarm. With an `error`, the model is left unchanged instead of getting the swarm's updates."""
+        with self._lock:  # held throughout, so that rejoining waits until this member has left
             self.restore_local_model()
             self.shard([])
-            swarm, self.swarm = self.swarm, None
+            swarm = self.swarm
+            self.swarm = None
             if swarm is not None:
                 swarm.__exit__(error, None, None)

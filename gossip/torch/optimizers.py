@@ -1,4 +1,4 @@
-"""The user's optimizers: one or several, whose parameter groups may change at any time."""
+"""Unwraps the user's optimizers, and hooks into their steps. Parameter groups may change at any time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ Optimizers: TypeAlias = Optimizer | Sequence[Optimizer]
 
 
 def unwrap_optimizers(optimizer: Optimizers) -> list[Optimizer]:
-    """The user's own, without what Accelerate, Lightning or Opacus wrap them in. Raises SpecError for other objects."""
+    """Return the optimizers as a list, without the wrappers of Accelerate, Lightning or Opacus.
+
+    Raises:
+        SpecError: If the list is empty, or an object neither is nor wraps an optimizer.
+    """
     optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
     if not optimizers:
         raise SpecError("there is no optimizer; expected one that trains the model, or a list of several")
@@ -27,7 +31,10 @@ def unwrap_optimizers(optimizer: Optimizers) -> list[Optimizer]:
 
 
 def _unwrapped(candidate: Any) -> Optimizer:
-    """A wrapper that skips `Optimizer.__init__` has no hooks, and may keep its optimizer under any name."""
+    """Return the optimizer that accepts step hooks.
+
+    A wrapper that skips `Optimizer.__init__` has no hooks, and may keep its optimizer under any name.
+    """
     if hasattr(candidate, "optimizer"):
         return _unwrapped(candidate.optimizer)
     attributes = getattr(candidate, "__dict__", {})
@@ -38,32 +45,32 @@ def _unwrapped(candidate: Any) -> Optimizer:
     inner = {value for value in attributes.values() if isinstance(value, Optimizer)}
     if len(inner) != 1:
         raise SpecError(
-            f"the steps of a {type(candidate).__name__} cannot be counted; expected a torch.optim.Optimizer. If it wraps "
-            "some, give join a list of these"
+            f"the steps of a {type(candidate).__name__} cannot be counted; expected a torch.optim.Optimizer. "
+            "If it wraps optimizers, give join a list of them"
         )
     return _unwrapped(inner.pop())
 
 
 def inner_optimizers(wrapper: Optimizer) -> list[Optimizer]:
-    """Those that it keeps in a list or a dict."""
+    """Return the optimizers that a wrapper keeps in a list or a dict."""
     values = [list(item.values()) if isinstance(item, Mapping) else item for item in vars(wrapper).values()]
-    return [
-        item for value in values if isinstance(value, list | tuple) for item in value if isinstance(item, Optimizer)
-    ]
+    containers = [value for value in values if isinstance(value, list | tuple)]
+    return [item for container in containers for item in container if isinstance(item, Optimizer)]
 
 
 def _with_hooks(wrapper: Any) -> Optimizer:
     """Give step hooks to a wrapper of many optimizers, such as torchao's CPUOffloadOptimizer."""
-    wrapper._optimizer_step_pre_hooks, wrapper._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
+    wrapper._optimizer_step_pre_hooks = OrderedDict()
+    wrapper._optimizer_step_post_hooks = OrderedDict()
     step = wrapper.step
     hooked = Optimizer.profile_hook_step(lambda _, *args, **kwargs: step(*args, **kwargs))
-    vars(hooked).update(vars(step))  # a scheduler has left its mark there
+    vars(hooked).update(vars(step))  # keep the attributes that a scheduler has set on `step`
     wrapper.step = MethodType(hooked, wrapper)
     return wrapper
 
 
 def stepping_optimizer(optimizer: Optimizer) -> Optimizer:
-    """The optimizer whose `step` is called: SAM has two steps of other names, which call that of its base optimizer."""
+    """Return the optimizer whose `step` is called. SAM's own two steps call that of its base optimizer."""
     while isinstance(base := getattr(optimizer, "base_optimizer", None), Optimizer):
         optimizer = base
     return optimizer
@@ -75,7 +82,7 @@ def is_capturing() -> bool:
 
 
 def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
-    """Have `call` follow each step once, until the returned stack is closed.
+    """Call `call` once after each step, until the returned stack is closed.
 
     Hooks run twice where a subclass's `step` calls that of its base. Capturing a CUDA graph is no step.
     """
@@ -91,14 +98,15 @@ def after_steps(optimizer: Optimizer, call: Callable[[], None]) -> ExitStack:
             is_due = False
             call()
 
-    hooks, untraced = ExitStack(), torch.compiler.disable  # torch.compile would warn of what it finds in them
+    hooks = ExitStack()
+    untraced = torch.compiler.disable  # tracing the hooks would cause warnings
     hooks.enter_context(stepping_optimizer(optimizer).register_step_pre_hook(untraced(before)))
     hooks.enter_context(stepping_optimizer(optimizer).register_step_post_hook(untraced(after)))
     return hooks
 
 
 def parameter_owners(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tuple[Optimizer, dict[str, Any]]]:
-    """For each parameter that these optimizers hold now: which one does, and in which group."""
+    """Map each parameter to the optimizer and the parameter group that currently hold it."""
     return {
         parameter: (optimizer, group)
         for optimizer in optimizers
@@ -108,7 +116,7 @@ def parameter_owners(optimizers: Sequence[Optimizer]) -> dict[nn.Parameter, tupl
 
 
 def second_moment_bound(group: Mapping[str, Any], state: Mapping[str, Any]) -> float | torch.Tensor:
-    """`least` of mixing/second_moments.py for a parameter of Adam, without waiting for its device.
+    """Return the lower-bound factor of mixing/second_moments.py for one parameter, without waiting for its device.
 
     A fused or capturable Adam counts its steps on the device. The count is 0 while GradScaler has skipped all of them.
     """

@@ -1,4 +1,4 @@
-"""Notices values that change where no gradient explains it, from a sample of each tensor.
+"""Detects changes to weights that do not come from gradients, by sampling each tensor.
 
 Version counters would not do: writes through `.data` leave them as they are.
 """
@@ -13,12 +13,14 @@ import torch
 from gossip.errors import SpecError
 from gossip.torch.blocks import strided_sample
 
-CHECK_EVERY_S = 5.0  # and after steps 1, 2, 4, and so on; a check waits for a GPU
-# A relative change that counts, in units of a type's precision: merging an adapter and taking it out again rounds.
-ROUNDINGS, CHANGE_MIN = 4, 1e-5
-WATCHED_STEPS = 12  # of a newcomer; Lookahead writes its copy back after five or six
-VALUES_MIN = 64  # with fewer, an ordinary step may lead back by chance
-DOWNLOAD_MIN = 0.05  # relative change by the download, below which the same holds
+CHECK_EVERY_S = 5.0  # checks also follow steps 1, 2, 4 and so on; each one waits for a GPU
+# A relative change counts if it exceeds both ROUNDINGS times the dtype's epsilon and CHANGE_MIN. Merging and unmerging
+# an adapter causes smaller rounding errors.
+ROUNDINGS = 4
+CHANGE_MIN = 1e-5
+WATCHED_STEPS = 12  # a newcomer's first steps that are checked; Lookahead writes its copy back after five or six
+VALUES_MIN = 64  # smaller models are not checked, because an ordinary step may undo the download by chance
+DOWNLOAD_MIN = 0.05  # nor are models whose download made a smaller relative change
 
 
 class FrozenChanges:
@@ -33,21 +35,25 @@ class FrozenChanges:
         self._samples = {
             tensor: strided_sample(tensor) for tensor in dense_parameters if tensor.data_ptr() not in trained
         }
-        self._steps, self._check_at = 0, 0.0
+        self._steps = 0
+        self._check_at = 0.0
 
     def on_step(self) -> None:
-        """Check, if that is due."""
+        """Count a step, and run `check` if it is due."""
         self._steps += 1
         if self._steps.bit_count() == 1 or time.perf_counter() > self._check_at:
             self.check()
 
     def ignore(self, exchanged: Iterable[torch.Tensor]) -> None:
-        """Stop watching these."""
+        """Stop watching tensors that are now exchanged."""
         for tensor in exchanged:
             self._samples.pop(tensor, None)
 
     def check(self) -> None:
-        """Update `changed`. Once one has changed beyond rounding, all that differ count, so members reconnect once."""
+        """Update `changed`.
+
+        Once any tensor has changed beyond rounding, all differing tensors are added, so that members restart only once.
+        """
         self._check_at = time.perf_counter() + CHECK_EVERY_S
         changes = {}
         for tensor, old_sample in self._samples.items():
@@ -73,10 +79,11 @@ class DownloadGuard:
     def __init__(self, parameters: Iterable[torch.Tensor]) -> None:
         self._parameters = [tensor for tensor in parameters if tensor.requires_grad and _is_plain(tensor)]
         self._initial_sample = self._read()
-        self._steps_left, self._distance = 0, 0.0
+        self._steps_left = 0
+        self._distance = 0.0
 
     def on_joined(self) -> None:
-        """The model has the swarm's weights."""
+        """Record how far the download has moved the weights."""
         self._distance = float((self._read() - self._initial_sample).norm())
         is_distinct = (
             len(self._initial_sample) >= VALUES_MIN
@@ -85,7 +92,7 @@ class DownloadGuard:
         self._steps_left = WATCHED_STEPS if is_distinct else 0
 
     def on_step(self) -> None:
-        """Call it before peers get the step. Raises SpecError if that has undone most of the download."""
+        """Raise SpecError if the last step has undone most of the download. Call this before the step is shared."""
         if not self._steps_left:
             return
         distance = float((self._read() - self._initial_sample).norm())
@@ -95,20 +102,21 @@ class DownloadGuard:
                 "models: the optimizer or the loop writes back a copy that gossip cannot find. Keep that copy in the "
                 "optimizer's state, one tensor for each parameter, and load checkpoints before join"
             )
-        self._steps_left, self._distance = self._steps_left - 1, distance
+        self._steps_left = self._steps_left - 1
+        self._distance = distance
 
     def _read(self) -> torch.Tensor:
         return _concatenate_on_cpu([strided_sample(tensor) for tensor in self._parameters])
 
 
 def _is_plain(tensor: torch.Tensor) -> bool:
-    """Not quantized, sparse or offloaded."""
+    """Return whether a tensor holds ordinary floats, and is not quantized, sparse or offloaded."""
     is_dense = type(tensor.data) is torch.Tensor and tensor.layout == torch.strided and not tensor.is_meta
     return is_dense and tensor.is_floating_point() and tensor.element_size() > 1
 
 
 def _concatenate_on_cpu(vectors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Their concatenation, with one download."""
+    """Concatenate vectors on the CPU, with a single transfer from their device."""
     return (
         torch.cat([tensor.to(vectors[0].device) for tensor in vectors]).cpu()
         if vectors

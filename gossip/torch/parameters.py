@@ -1,4 +1,4 @@
-"""What members exchange of a PyTorch model: its trained parameters and the statistics of its norms, as one vector."""
+"""Presents a PyTorch model's trained parameters and running statistics as the flat vector that members exchange."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from gossip.torch.tensors import Rows, Tensors
 from gossip.torch.trained_values import TrainedValues
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
-SAMPLE_SIZE = 1024  # numbers of a tensor that its digest or sketch is made from
+SAMPLE_SIZE = 1024  # values of a tensor that enter its digest or sketch
 NAMES_BYTES_MAX = 30_000  # a swarm's experiment is sent in one message of 64 KiB
 
 
@@ -45,12 +45,22 @@ def user_model(
     rule: Rule | None = None,
     values: TrainedValues | None = None,
 ) -> UserModel:
-    """What to exchange: tied parameters once, frozen ones not until somebody unfreezes them.
+    """Describe a PyTorch model as a `UserModel`.
 
-    Of torch.optim.SGD its momentum is averaged too, of Adam and AdamW the second moments: averaging the first ones
-    destroys training. Among several optimizers the first one decides which. Raises SpecError where nothing is to be
-    trained, where it is not in this process, or where `shared_buffers` names something that cannot be averaged.
-    rule: of a live member, whose model is streamed if it is large; loop/limits.py may refuse it.
+    Tied parameters are exchanged once, and frozen parameters only after a member unfreezes them. SGD's momentum and
+    Adam's second moments are averaged too. Averaging Adam's first moments would destroy training.
+
+    Args:
+        model: The unwrapped module.
+        optimizer: One optimizer or several. The first decides which optimizer state is averaged.
+        loss: Evaluates the model on held-out samples.
+        shared_buffers: Names of buffers to exchange in addition to running statistics.
+        rule: The update rule. Without one, even a large model is copied instead of streamed; see loop/limits.py.
+        values: The model's `TrainedValues`, if they exist already.
+
+    Raises:
+        SpecError: If the model has nothing to train, is too large or is not wholly in this process, or if a shared
+            buffer cannot be averaged.
     """
     values = values or TrainedValues(model, optimizer)
     parameters = dict(model.named_parameters()) | values.external
@@ -80,7 +90,13 @@ def user_model(
 
 @dataclass(frozen=True, slots=True)
 class _ModelBuilder:
-    """buffers: those that are exchanged. trained: the parameters that were when the swarm began, as `names` say."""
+    """Builds a `UserModel` for any set of unfrozen parameters.
+
+    Attributes:
+        buffers: The names of the exchanged buffers.
+        trained: The names of the parameters that were trained when the swarm began.
+        names: The swarm's description of the model.
+    """
 
     model: nn.Module
     optimizers: Sequence[Optimizer]
@@ -93,7 +109,7 @@ class _ModelBuilder:
     names: tuple[str, ...] = ()
 
     def description(self) -> tuple[str, ...]:
-        """Without the digest of the frozen parameters."""
+        """Return a line with the name and shape of each exchanged tensor."""
         tensors = [(name, parameter) for name, parameter in self.parameters.items() if name in self.trained]
         tensors += [(name, self.model.get_buffer(name)) for name in self.buffers]
         return tuple(_compact_names([f"{name} {_shape(tensor)}" for name, tensor in tensors]))
@@ -116,7 +132,7 @@ class _ModelBuilder:
         return None
 
     def exchanged(self, unfrozen: int) -> UserModel:
-        """unfrozen: a mask of `FrozenPart`."""
+        """Build the `UserModel` that also exchanges the tensors in the mask `unfrozen`; see `FrozenPart`."""
         frozen = [tensor for name, tensor in self.parameters.items() if name not in self.trained]
         count = min(len(frozen), 8 * UNFROZEN_BYTES_MAX)
         bits = {tensor: 1 << number * count // len(frozen) for number, tensor in enumerate(frozen)}
@@ -127,7 +143,7 @@ class _ModelBuilder:
         variances = {number for number, name in enumerate(statistics, len(trained)) if name.endswith("running_var")}
 
         def lower_bound(rows: Rows) -> torch.Tensor | None:
-            """A change is some steps old, and a variance may have shrunk since. Below 0, evaluations would give NaN."""
+            """Let a stale update at most halve a running variance. A negative variance would give NaN."""
             return rows.of(tensors.all()[rows.tensor]).float() / 2 if rows.tensor in variances else None
 
         tensors: Tensors = Tensors(
@@ -141,7 +157,8 @@ class _ModelBuilder:
         }
         coefficient = _momentum_coefficient(self.optimizers[0])
         positioned_tensors = zip(tensors.starts, tensors.all(), strict=True)
-        adams, norms = find_adam_optimizers(self.optimizers), _running_variances(spans)
+        adams = find_adam_optimizers(self.optimizers)
+        norms = _running_variances(spans)
         streams = is_streamed(tensors.size, self.rule)
         used = [tensor for name, tensor in self.parameters.items() if tensor in still_frozen and not is_unused(name)]
         is_rounded = any(tensor.dtype == torch.float16 or storage_name(tensor) != FLOATS for tensor in still_frozen)
@@ -183,7 +200,10 @@ class _ModelBuilder:
         return ""
 
     def _checked_buffers(self) -> list[torch.Tensor]:
-        """A model that moves to another device keeps its parameters, and gets new buffers."""
+        """Return the current buffers, after checking that no trained parameter was replaced.
+
+        Moving a model to another device keeps its parameters, but creates new buffers.
+        """
         current = [
             *self.model.parameters(),
             *(parameter for name, parameter in self.values.external.items() if name in self.trained),
@@ -206,20 +226,24 @@ def _running_variances(spans: Mapping[str, slice]) -> list[tuple[slice, slice]]:
 
 
 def _momentum_coefficient(optimizer: Optimizer) -> float:
-    """The coefficient of momentum that may be averaged; 0 for optimizers that have none."""
+    """Return SGD's momentum coefficient, or 0 for other optimizers."""
     if not isinstance(optimizer, SGD):
         return 0.0
     return min(0.999, max(float(group["momentum"]) for group in optimizer.param_groups))
 
 
 def _momentum(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Callable[[], list[torch.Tensor]]:
-    """Finds SGD's momentum. Before its first step it is 0, which SGD takes like none unless it has dampening."""
+    """Return a function that looks up SGD's momentum buffers.
+
+    Missing buffers are created as zeros, which SGD treats like no buffer unless it uses dampening.
+    """
     optimizers = [optimizer for optimizer in optimizers if isinstance(optimizer, SGD)]
     # An optimizer's state_dict fails where it has a state for parameters that it does not hold.
     placeholders: dict[nn.Parameter, dict[str, torch.Tensor]] = {}
 
     def find() -> list[torch.Tensor]:
-        buffers, owners = [], parameter_owners(optimizers)
+        buffers = []
+        owners = parameter_owners(optimizers)
         for parameter in trained:
             optimizer, group = owners.get(parameter, (None, {}))
             if optimizer and group["momentum"] and (not group["dampening"] or optimizer.state.get(parameter)):
@@ -241,7 +265,8 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
 
     def find() -> list[torch.Tensor]:
         nonlocal moments_by_parameter
-        second_moments, moments_by_parameter = [], adam_moments(adams, with_quantized=True)
+        second_moments = []
+        moments_by_parameter = adam_moments(adams, with_quantized=True)
         for index, parameter in enumerate(trained):
             squares = moments_by_parameter[parameter].squares() if parameter in moments_by_parameter else None
             if squares is not None:
@@ -271,17 +296,22 @@ def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter])
 
 
 def sketch_sample(tensor: torch.Tensor) -> Vector:
-    """Up to SAMPLED of its numbers, evenly spread, as float32; of complex numbers the real parts."""
+    """Return up to SAMPLE_SIZE evenly spaced values as float32. Complex values lose their imaginary parts."""
     return _digest_sample(tensor).real.float().numpy()
 
 
 def _digest_sample(tensor: torch.Tensor) -> torch.Tensor:
+    """Return evenly spaced values in their own dtype, on the CPU.
+
+    Digests are stored and compared with those of released versions, so this stride cannot change. That is why
+    `blocks.strided_sample`, whose odd stride reaches more columns of a matrix, is not used here.
+    """
     numbers = stored_tensors(tensor)[0].reshape(-1)
     return numbers[:: max(1, numbers.numel() // SAMPLE_SIZE)][:SAMPLE_SIZE].cpu()
 
 
 def _digest(frozen: Sequence[nn.Parameter]) -> str:
-    """Of some numbers of each, rounded to bfloat16: members may keep the same pretrained model in that type.
+    """Hash a sample of each frozen parameter, rounded to bfloat16, since members may load the model in that dtype.
 
     A copy in float16 has been rounded twice, and gets another digest. It is recognised by its sketch.
     """
@@ -297,7 +327,7 @@ def _hash_input(tensor: torch.Tensor, sample: torch.Tensor) -> bytes:
 
 
 def _compact_names(names: Sequence[str]) -> Sequence[str]:
-    """The names; of a model with thousands, like layers counted together, and a digest that knows their order."""
+    """Shorten a description that exceeds NAMES_BYTES_MAX: count similar layers, and add a digest of their order."""
     if sum(map(len, names)) <= NAMES_BYTES_MAX:
         return names
     parts = (name.rpartition(" ") for name in names)

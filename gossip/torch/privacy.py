@@ -1,4 +1,4 @@
-"""A member that trains with Opacus: lets only noised steps change its model, and no more of them than it has planned.
+"""Enforces Opacus's differential privacy: only noised steps may change the model, up to the planned number.
 
 Whatever exchanges compute from the model and the optimizer's state is then as private as these steps.
 """
@@ -37,7 +37,8 @@ def seed_secretly() -> None:
 
     The CPU generator uses only 32 bits of a seed, which others could search. So this replaces its whole state.
     """
-    torch.manual_seed(seed := secrets.randbits(64))
+    seed = secrets.randbits(64)
+    torch.manual_seed(seed)
     state = torch.get_rng_state()
     state.numpy()[TWISTER_BYTES] = list(secrets.token_bytes(TWISTER_BYTES.stop - TWISTER_BYTES.start))
     torch.set_rng_state(state)
@@ -45,24 +46,34 @@ def seed_secretly() -> None:
 
 
 class Privacy:
-    """Does nothing until Opacus wraps one of the optimizers, before `begin` or after it."""
+    """Guards a member's private steps. It is inactive until Opacus wraps an optimizer, before or after `begin`."""
 
     def __init__(
         self, model: nn.Module, optimizers: Sequence[Optimizer], shared_buffers: Sequence[str], planned: int | None
     ) -> None:
-        """planned: this member's steps in the whole run; None leaves that to its loop. Raises SpecError."""
-        self.planned, self._shared_buffers = planned, shared_buffers
+        """Detect Opacus, and validate the step limit.
+
+        Args:
+            model: The unwrapped module.
+            optimizers: The unwrapped optimizers.
+            shared_buffers: Must be empty with Opacus, because buffers get no noise.
+            planned: The most steps that this member may make in the run, or None for no limit.
+
+        Raises:
+            SpecError: If `planned` is invalid or is given without Opacus, or if buffers are shared with Opacus.
+        """
+        self.planned = planned
+        self._shared_buffers = shared_buffers
         self._spent = dict.fromkeys(map(stepping_optimizer, optimizers), 0)
-        self._probe_parameters = [
-            each
-            for optimizer in optimizers
-            for each in [p for p in parameter_owners([optimizer]) if p.requires_grad][:1]
-        ]
+        self._probe_parameters: list[nn.Parameter] = []  # the first trained parameter of each optimizer
+        for optimizer in optimizers:
+            trained = [parameter for parameter in parameter_owners([optimizer]) if parameter.requires_grad]
+            self._probe_parameters += trained[:1]
         self._summed_grads: list[object] = [False] * len(self._probe_parameters)
         names = [name.rpartition(".")[0] for name, _ in model.named_buffers() if name.endswith(STATISTICS)]
         self._norms = {model.get_submodule(name): name for name in names}
-        self._optimizers_by_wrapper: dict[Any, Optimizer] = {}  # by its DPOptimizer
-        self._noised: set[Optimizer] = set()  # during their steps
+        self._optimizers_by_wrapper: dict[Any, Optimizer] = {}  # the keys are DPOptimizers
+        self._noised: set[Optimizer] = set()  # optimizers whose current step has had noise added
         self._warned: set[str] = set()
         self._hooks = ExitStack()
         self.is_on = False
@@ -83,8 +94,10 @@ class Privacy:
     def begin(
         self, folder: Path, steps: int, notify: Callable[[str], object], on_batch: Callable[[], None]
     ) -> ExitStack:
-        """Watch the steps until the returned stack is closed. steps: made before, in case the folder was lost."""
-        self._file, self._notify, self._on_batch = folder.absolute() / STEP_COUNT_FILE, notify, on_batch
+        """Watch the steps until the returned stack is closed. `steps` is the count to use if the folder has none."""
+        self._file = folder.absolute() / STEP_COUNT_FILE
+        self._notify = notify
+        self._on_batch = on_batch
         self._spent = dict.fromkeys(self._spent, self._file.stat().st_size if self._file.exists() else steps)
         for optimizer in self._spent:
             self._hooks.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
@@ -93,7 +106,7 @@ class Privacy:
         return self._hooks
 
     def check(self) -> bool:
-        """Whether this member is private by now."""
+        """Check again for Opacus, and return whether this member trains with it."""
         if not self.is_on and self._summed_grads_changed():
             self._watch(self._new_wrappers(), "from now on ")
             for norm in self._norms:
@@ -106,16 +119,15 @@ class Privacy:
             warnings.warn(text, stacklevel=3)
 
     def _summed_grads_changed(self) -> bool:
-        """A DPOptimizer sets `summed_grad` on its parameters when it is made, and in each step."""
-        before, self._summed_grads = (
-            self._summed_grads,
-            [getattr(parameter, "summed_grad", False) for parameter in self._probe_parameters],
-        )
+        """Detect Opacus cheaply: a DPOptimizer sets `summed_grad` on its parameters when created, and in each step."""
+        before = self._summed_grads
+        self._summed_grads = [getattr(parameter, "summed_grad", False) for parameter in self._probe_parameters]
         return any(old is not new for old, new in zip(before, self._summed_grads, strict=True))
 
     def _new_wrappers(self) -> dict[Any, Optimizer]:
-        """Searches all objects: an optimizer does not know its wrapper, and `join` may never have seen that."""
-        classes = [opacus.DPOptimizer] if (opacus := sys.modules.get("opacus.optimizers")) else []
+        """Find new DPOptimizers through the garbage collector, because an optimizer has no reference to its wrapper."""
+        opacus = sys.modules.get("opacus.optimizers")
+        classes = [opacus.DPOptimizer] if opacus else []
         for cls in classes:
             classes += cls.__subclasses__()
         # Not gc.get_objects: holding a tuple that another thread is still building makes that thread fail.
@@ -153,7 +165,7 @@ class Privacy:
             self._hooks.callback(vars(wrapper).pop, "pre_step", None)
 
     def _pre_step(self, wrapper: Any, pre_step: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
-        """Opacus clips, adds noise and tells its accountant here. It skips the step if this returns False."""
+        """Wrap Opacus's `pre_step`, which clips, adds noise and updates the accountant. False skips the step."""
         self._on_batch()
         if self.planned and self._spent[self._optimizers_by_wrapper[wrapper]] >= self.planned:
             wrapper._check_skip_next_step()  # BatchMemoryManager queues an entry for each batch

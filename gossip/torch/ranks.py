@@ -1,7 +1,7 @@
-"""Processes that train one model together with DistributedDataParallel, as one member of a swarm.
+"""Makes the ranks of a DistributedDataParallel model act as one member of a swarm.
 
-The first rank is the member. After steps that all ranks know beforehand it gives the others the model's tensors, and
-whatever a loop may ask its swarm for. So all of them end their loops after the same step.
+The first rank runs the node. At steps that all ranks know in advance, it broadcasts the model's tensors and the swarm's
+attributes. So all ranks end their loops after the same step.
 """
 
 from __future__ import annotations
@@ -29,25 +29,27 @@ from gossip.torch.swarm import Swarm, hook_steps
 from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
 
-PAUSE_S = 5.0  # between two broadcasts while the run is paused: waiting ranks would take silence for a crash
-# How long the first rank waits in `mean` for the others, which may never call it; and after they did not.
-JOINT_MEAN_S, JOINT_MEAN_AGAIN_S = 10.0, 1.0
+PAUSE_S = 5.0  # interval of broadcasts while the run is paused, so that waiting ranks do not time out
+# How long the first rank waits in `mean` for the other ranks, which may never call it. The shorter timeout applies if
+# they did not call it last time.
+JOINT_MEAN_S = 10.0
+JOINT_MEAN_AGAIN_S = 1.0
 # Attributes of the first rank's Swarm that every rank has, as of the last broadcast.
 STATE_ATTRIBUTES = ("ticket", "folder", "progress", "total_steps", "members", "key", "keys", "is_over", "is_paused")
 TRAINING_ATTRIBUTES = ("scales_rate", "rate_scale", "step_share", "is_non_iid", "is_private")
 
 
 def message_device(model: nn.Module, backend: str) -> torch.device | None:
-    """Where the ranks' messages are put; None leaves it to PyTorch.
+    """Return the device for broadcasting objects, or None for PyTorch's default.
 
-    With NCCL that would take the current card, which is the first one on every rank unless the user has set it.
+    With NCCL the default is the current GPU, which is GPU 0 on every rank unless the user has set it.
     """
     device = next(model.parameters()).device
     return device if "nccl" in backend and device.type != "cpu" else None
 
 
 class Ranks:
-    """What `join` returns on each rank; the same attributes and methods as Swarm."""
+    """The result of `join` on each rank, with the same attributes and methods as `Swarm`."""
 
     is_over: bool
     is_paused: bool
@@ -66,23 +68,27 @@ class Ranks:
         rule: Rule | None = None,
         values: TrainedValues | None = None,
     ) -> None:
-        """group: of the ranks. join: called on the first one only. Raises GossipError on all ranks where it fails."""
-        self.model, self.optimizer = model, optimizer
+        """Call `join` on the first rank of `group`. If that fails, raise GossipError on all ranks."""
+        self.model = model
+        self.optimizer = optimizer
         self._group = group
-        self._rank, self._world_size = distributed.get_rank(self._group), distributed.get_world_size(self._group)
+        self._rank = distributed.get_rank(self._group)
+        self._world_size = distributed.get_world_size(self._group)
         self._values = values or TrainedValues(model, optimizer)
         self._user_model = user_model(model, optimizer, shared_buffers=shared_buffers, rule=rule, values=self._values)
         self._member: Swarm | None = None
-        self._steps, self._broadcast_at = 0, time.perf_counter()
+        self._steps = 0
+        self._broadcast_at = time.perf_counter()
         self.is_first = self._rank == 0  # the rank that exchanges
-        self._rendezvous, self._joint_mean_s = Rendezvous(group), JOINT_MEAN_S
+        self._rendezvous = Rendezvous(group)
+        self._joint_mean_s = JOINT_MEAN_S
         self._rendezvous.expect_all("join")
         self._run_and_broadcast(lambda _: setattr(self, "_member", join()))
         on_step = self.step if counts_steps else None
         self._hooks = hook_steps(model, optimizer, lambda: self._controls, on_step, renormalise, self.is_first)
 
     def step(self) -> None:
-        """The optimizer has made a step, on all ranks. Raises GossipError on all of them."""
+        """Count an optimizer step, and broadcast if that is due. All ranks call this, and all get any GossipError."""
         self._steps += 1
         self._rendezvous.on_step()
         if self._member is not None:
@@ -91,9 +97,10 @@ class Ranks:
             self._run_and_broadcast(lambda member: member.catch_up(PAUSE_S))
 
     def wait_for_end(self) -> None:
-        """As of any member. All ranks call it."""
+        """Wait for the end of the run without making steps. All ranks must call this."""
         self._rendezvous.expect_all("swarm.wait_for_end()")
-        waits, is_done = iter(()) if self._member is None else self._member._serve_until_end(), False
+        waits = iter(()) if self._member is None else self._member._serve_until_end()
+        is_done = False
 
         def wait_a_while(_: Swarm) -> None:
             nonlocal is_done
@@ -108,12 +115,12 @@ class Ranks:
             self._member.log(loss=loss, accuracy=accuracy)
 
     def status(self) -> list[dict[str, Any]]:
-        """On the first rank, a record for each member; none on the others."""
+        """Return a record for each member on the first rank, and an empty list on the other ranks."""
         return [] if self._member is None else self._member.status()
 
     @contextmanager
     def mean(self, within_s: float = MEAN_WITHIN_S) -> Iterator[int]:
-        """As of any member. Either all ranks call it, or only the first one."""
+        """Load the members' mean temporarily, like `Swarm.mean`. Either all ranks call this, or only the first."""
         is_joint = self._rendezvous.is_joint("swarm.mean()", self._joint_mean_s)
         self._joint_mean_s = JOINT_MEAN_S if is_joint else JOINT_MEAN_AGAIN_S
         if not is_joint:
@@ -133,11 +140,11 @@ class Ranks:
         self._broadcast_tensors()
 
     def saved(self) -> SavedMember | None:
-        """On the first rank, what this member needs to come back; None on the others."""
+        """Return the state needed to rejoin on the first rank, and None on the other ranks."""
         return None if self._member is None else self._member.saved()
 
     def sampler(self, data: Sized) -> SwarmSampler:
-        """Divides a dataset among the living members, and this member's part among its ranks."""
+        """Return a sampler that shards a dataset among the members, and this member's shard among its ranks."""
         return SwarmSampler(data, lambda: self.key, lambda: self.keys, self._rank, self._world_size)
 
     def __enter__(self) -> Any:
@@ -156,50 +163,62 @@ class Ranks:
             self._member.__exit__(exc_type, error, trace)
 
     def _run_and_broadcast(self, action: Callable[[Any], None]) -> None:
-        """The first rank calls `action` with its Swarm; then all take its state. Raises GossipError on all ranks."""
-        state, cause, started_at = None, None, time.perf_counter()
+        """Call `action` with the first rank's Swarm, and broadcast the new state.
+
+        Errors raise GossipError everywhere.
+        """
+        state = None
+        cause = None
+        started_at = time.perf_counter()
         if self.is_first:
             try:
                 action(self._member)
                 state = self._state(time.perf_counter() - started_at)
             except Exception as error:  # a user's rule may raise anything, and the other ranks must not wait forever
-                state, cause = str(error) if isinstance(error, GossipError) else repr(error), error
-        if isinstance(state := self._broadcast_object(state), str):
+                state = str(error) if isinstance(error, GossipError) else repr(error)
+                cause = error
+        state = self._broadcast_object(state)
+        if isinstance(state, str):
             raise GossipError(state) from cause
         attributes, self._controls, self._period, layout = state
         vars(self).update(attributes)
         self._broadcast_tensors(layout)
-        self._steps, self._broadcast_at = 0, time.perf_counter()
+        self._steps = 0
+        self._broadcast_at = time.perf_counter()
 
     def _state(self, sync_s: float) -> Any:
-        """What the first rank broadcasts. The next time is when the swarm wants a sync, and the budget allows one."""
+        """Return the state to broadcast, including the steps until the next broadcast, within the time budget."""
         assert self._member is not None
-        trainer, elapsed_s = self._member._trainer, max(1e-6, time.perf_counter() - self._broadcast_at)
+        trainer = self._member._trainer
+        elapsed_s = max(1e-6, time.perf_counter() - self._broadcast_at)
         period = max(trainer.sync.every, round(self._steps * sync_s / elapsed_s / trainer.sync.budget))
         attributes = {name: getattr(self._member, name) for name in (*STATE_ATTRIBUTES, *TRAINING_ATTRIBUTES)}
         return attributes, trainer.step_controls(), period, self._new_layout()
 
     def _broadcast_object(self, value: Any) -> Any:
-        objects, source_rank = [value], distributed.get_global_rank(self._group, 0)
+        objects = [value]
+        source_rank = distributed.get_global_rank(self._group, 0)
         device = message_device(self.model, distributed.get_backend(self._group))
         distributed.broadcast_object_list(objects, source_rank, group=self._group, device=device)
         return objects[0]
 
     def _new_layout(self) -> Layout | None:
-        """On the first rank, what it exchanges by now, unless the ranks know that."""
+        """Return the first rank's layout if it has changed since the last broadcast, and otherwise None."""
         current_layout = self._user_model.names, self._user_model.frozen.unfrozen
         return None if self._member is None or self._member.layout == current_layout else self._member.layout
 
     def _broadcast_tensors(self, layout: Layout | None = None) -> None:
-        """Take the first rank's model, and what exchanges change of its optimizer: else the ranks step apart."""
+        """Broadcast the first rank's model and averaged optimizer state, so that the ranks do not diverge."""
         source_rank = distributed.get_global_rank(self._group, 0)
         model = self._user_model = (layout and self._user_model.with_layout(*layout)) or self._user_model
         changed = model.device.changed() if isinstance(model.device, TorchModel) else []
-        for tensors in () if model.is_streamed else filter(None, (model.tensors, model.momentum, model.second_moments)):
-            tensors.check()
-            changed += tensors.all()  # type: ignore[attr-defined]
+        if not model.is_streamed:
+            for tensors in filter(None, (model.tensors, model.momentum, model.second_moments)):
+                tensors.check()
+                changed += tensors.all()  # type: ignore[attr-defined]
         for tensor in changed:
-            # Copies follow on each rank: they may be sharded, or offloaded to where NCCL cannot send them from.
+            # Each rank updates its optimizer's weight copies itself. They may be sharded, or offloaded to memory that
+            # NCCL cannot send from.
             with nullcontext() if self.is_first else self._values.copies.propagating_changes(tensor):
                 distributed.broadcast(tensor.data, source_rank, group=self._group)
         if isinstance(second_moments := model.second_moments, Tensors):

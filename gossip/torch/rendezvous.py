@@ -18,11 +18,11 @@ from torch.nn.parallel import DistributedDataParallel
 WARN_AFTER_S = 20.0
 POLL_S = 0.005
 
-_join_counts: Counter[tuple[int, ...]] = Counter()  # of this process, by the ranks of their group
+_join_counts: Counter[tuple[int, ...]] = Counter()  # how often this process has joined, by the group's ranks
 
 
 def find_process_group(model: nn.Module) -> Any:
-    """The ranks that train this model, wherever their DistributedDataParallel is; None unless there are several."""
+    """Return the process group of the DistributedDataParallel that trains this model, or None without several ranks."""
     if not (distributed.is_available() and distributed.is_initialized()):
         return None
     classes = [DistributedDataParallel]
@@ -40,14 +40,15 @@ def find_process_group(model: nn.Module) -> Any:
 
 
 class Rendezvous:
-    """Each rank of a process group makes one when it joins. Calls match if they follow the same step."""
+    """Checks that all ranks make the same call after the same step. Each rank creates one when it joins."""
 
     def __init__(self, group: Any) -> None:
         ranks = tuple(distributed.get_process_group_ranks(group))
         _join_counts[ranks] += 1
         store = distributed.distributed_c10d._get_default_store()
         self._store = distributed.PrefixStore(f"gossip {ranks} {_join_counts[ranks]}", store)
-        self._world_size, self._is_first = len(ranks), distributed.get_rank(group) == 0
+        self._world_size = len(ranks)
+        self._is_first = distributed.get_rank(group) == 0
         self._steps = 0
         self._calls: Counter[str] = Counter()  # since the last step
 
@@ -58,7 +59,8 @@ class Rendezvous:
 
     def expect_all(self, call: str) -> str:
         """Wait for the other ranks, and warn if they do not come soon. Returns the call's key in the store."""
-        if not self._wait_for_all(key := self._arrive(call), WARN_AFTER_S):
+        key = self._arrive(call)
+        if not self._wait_for_all(key, WARN_AFTER_S):
             warnings.warn(
                 f"rank {distributed.get_rank()} has waited {WARN_AFTER_S:g} s in {call} for the other ranks, and "
                 "keeps waiting; all ranks must get there after the same step",
@@ -67,16 +69,18 @@ class Rendezvous:
         return key
 
     def is_joint(self, call: str, timeout_s: float) -> bool:
-        """Whether all ranks make this call within the first one's timeout. All that do get the same answer."""
+        """Return whether all ranks make this call before the first rank times out. All callers get the same result."""
         if not self._is_first:
             return bool(self._store.get(f"{self.expect_all(call)} is joint") == b"True")
-        is_joint = self._wait_for_all(key := self._arrive(call), timeout_s)
+        key = self._arrive(call)
+        is_joint = self._wait_for_all(key, timeout_s)
         self._store.set(f"{key} is joint", str(is_joint))
         return is_joint
 
     def _arrive(self, call: str) -> str:
         self._calls[call] += 1
-        self._store.add(key := f"{call} {self._steps} {self._calls[call]}", 1)
+        key = f"{call} {self._steps} {self._calls[call]}"
+        self._store.add(key, 1)
         return key
 
     def _wait_for_all(self, key: str, timeout_s: float) -> bool:

@@ -4,9 +4,10 @@ The statistics of a batch tell a network which member's batch it is, and so whic
 on that, and in evaluation the hint is gone. A renormalised layer gives what the running statistics would, which
 exchanges average, while its gradients still pass through the batch's own statistics.
 
-A layer is given a subclass of its class. Unlike a hook, that makes torch.compile compile anew, and stays out of copies.
-Until the next step it uses the running statistics that its first `forward` found: activation checkpointing repeats
-that call, and needs equal results. A CUDA graph captures the plain layer, since replays would keep those statistics.
+To renormalise a layer, its class is replaced by a subclass. Unlike a hook, this makes torch.compile recompile, and is
+not passed on to copies of the model. Until the next step, the layer reuses the running statistics of its first
+`forward`, because activation checkpointing repeats that call and needs equal results. A CUDA graph captures the plain
+layer, since replays would keep those statistics.
 """
 
 from __future__ import annotations
@@ -29,17 +30,20 @@ BATCH_NORM_ARGUMENTS = ("running_mean", "running_var", "weight", "bias", "traini
 
 
 class Renormalisation:
-    """Switches the BatchNorm layers of a model."""
+    """Turns batch renormalisation on and off for a model's BatchNorm layers."""
 
     def __init__(self, model: nn.Module, announces: bool = True) -> None:
-        """announces: print a line to standard error when it is first switched on."""
-        self._model, self._announces = model, announces
+        """Start switched off. With `announces`, a line goes to standard error when it is first switched on."""
+        self._model = model
+        self._announces = announces
         self._layers: list[Any] | None = None  # None while all are switched off
 
     def set_strength(self, strength: float, skipped: Container[Any] = ()) -> None:
-        """From 0, which leaves the layers as they were, to 1. Call it after each step.
+        """Set the strength of renormalisation. Call this after each step.
 
-        skipped: weights of layers that must not change now.
+        Args:
+            strength: From 0 for plain BatchNorm to 1 for full renormalisation.
+            skipped: The weights of layers that must not change now.
         """
         if strength and self._layers is None:
             self._layers = [module for module in self._model.modules() if _is_supported(module)]
@@ -56,16 +60,16 @@ class Renormalisation:
             return
         self._announces = False
         unsupported = sum(not (_is_supported(layer) and _is_active(layer)) for layer in training)
-        print(
+        message = (
             "gossip: the members' data seem non-IID, so BatchNorm layers train with the swarm's running statistics "
             "(batch renormalisation). To turn that off, join with renormalise=False."
-            + bool(unsupported)
-            * (
-                f" {unsupported} of the {len(training)} layers cannot, which may cost accuracy: they are SyncBatchNorm or "
-                "TorchScript, or have momentum=None or no running statistics."
-            ),
-            file=sys.stderr,
         )
+        if unsupported:
+            message += (
+                f" {unsupported} of the {len(training)} layers cannot, which may cost accuracy: they are SyncBatchNorm "
+                "or TorchScript, or have momentum=None or no running statistics."
+            )
+        print(message, file=sys.stderr)
 
 
 def _is_batch_norm(layer: nn.Module) -> bool:
@@ -77,7 +81,7 @@ def _is_supported(layer: nn.Module) -> bool:
 
 
 def _is_active(layer: Any) -> bool:
-    """The user may change these settings at any time, as `swa_utils.update_bn` does."""
+    """Return whether a layer now updates its statistics with momentum. `swa_utils.update_bn` changes that midway."""
     is_tracking = layer.track_running_stats and layer.running_mean is not None
     return layer.training and is_tracking and layer.momentum is not None
 
@@ -86,7 +90,8 @@ def _set_layer_strength(layer: Any, strength: float) -> Any:
     original_class: Any = getattr(type(layer), "_gossip_class", type(layer))
     if strength and (mean := layer.running_mean) is not None:
         layer.__class__ = _renormalised_class(original_class)
-        # Means and variances, NaN until the next `forward`, and the strength: a float would be compiled for each value.
+        # The rows are means, variances (both NaN until the next `forward`) and the strength. A Python float for the
+        # strength would cause a recompilation for each value.
         layer._gossip_state = mean.new_full((3, len(mean)), torch.nan, dtype=torch.float32)
         layer._gossip_state[2] = strength
     elif vars(layer).pop("_gossip_state", None) is not None:
@@ -111,7 +116,7 @@ def _renormalised_class(cls: Any) -> Any:
             return cls.forward(layer, *args, **kwargs)
 
     def as_plain(layer: Any, protocol: int) -> tuple[Any, ...]:
-        """For pickle and deepcopy."""
+        """Make pickle and deepcopy produce the original class."""
         state = {name: value for name, value in layer.__getstate__().items() if name != "_gossip_state"}
         return copyreg._reconstructor, (cls, object, None), state  # type: ignore[attr-defined]
 
@@ -153,8 +158,9 @@ def _batch_norm(
     momentum: float = 0.1,
     eps: float = 1e-5,
 ) -> torch.Tensor:
-    """inputs: [samples, channels, ...]. r and d are as in algorithm 1 of the paper."""
-    reduced_dims, dtype = [0, *range(2, inputs.dim())], layer.running_mean.dtype
+    """Apply batch renormalisation to [samples, channels, ...]. r and d are as in algorithm 1 of the paper."""
+    reduced_dims = [0, *range(2, inputs.dim())]
+    dtype = layer.running_mean.dtype
     with torch.no_grad():
         state = layer._gossip_state.to(inputs.device)
         current_state = torch.stack([layer.running_mean.float(), layer.running_var.float(), state[2]])
@@ -167,8 +173,10 @@ def _batch_norm(
         inverse_std = (running_var + eps).rsqrt()
         r = ((variance + eps).sqrt() * inverse_std).clamp(1 / R_MAX, R_MAX)
         d = (offset * inverse_std).clamp(-D_MAX, D_MAX)
-        r, d = (1 + strength * (r - 1)).to(dtype), (strength * d).to(dtype)
+        r = (1 + strength * (r - 1)).to(dtype)
+        d = (strength * d).to(dtype)
     if weight is not None:
-        r, d = r * weight, d * weight
+        r = r * weight
+        d = d * weight
     bias = d if bias is None else d + bias
     return nn.functional.batch_norm(inputs, layer.running_mean, layer.running_var, r, bias, training, momentum, eps)

@@ -11,15 +11,15 @@ from torch.utils.data import Sampler
 from gossip.errors import SpecError
 from gossip.protocol.chunks.readers import Readers
 
-PARTS = 256  # the data is divided into so many parts
+PARTS = 256  # sample i belongs to part i % PARTS, and whole parts are assigned to members
 
 
 class SwarmSampler(Sampler[int]):
-    """The indices of this member's part, in a new random order each time. Living members divide all others.
+    """Yields the indices of this member's shard, in a new random order each epoch.
 
-    For a DataLoader: `sampler=swarm.sampler(data)`. Between two epochs parts move to members that have come, and from
-    those that are gone. `state_dict` keeps the place within an epoch: after `load_state_dict` the rest of it comes
-    first. A DataLoader with workers reads some batches ahead, and these count as seen.
+    Pass it to a DataLoader as `sampler=swarm.sampler(data)`. The shards are reassigned between epochs as members join
+    and leave. `state_dict` saves the position within an epoch, and `load_state_dict` resumes there. Batches that a
+    DataLoader's workers have prefetched count as seen.
     """
 
     def __init__(
@@ -30,33 +30,46 @@ class SwarmSampler(Sampler[int]):
         rank: int = 0,
         ranks: int = 1,
     ) -> None:
-        """rank, ranks: of a member's own processes, which divide its part equally."""
+        """Create the sampler for one process.
+
+        Args:
+            data: The dataset.
+            key: Returns this member's key.
+            members: Returns the keys of all current members.
+            rank: This process's rank within the member.
+            ranks: The member's number of processes, which split its shard equally.
+
+        Raises:
+            SpecError: If the dataset has no length.
+        """
         if not hasattr(data, "__len__"):
             raise SpecError(
                 "this dataset has no length, so it cannot be split among the members; expected one with len(data)"
             )
         self.epoch = 0
-        self._count, self._key, self._members = len(data), key, members
-        self._rank, self._ranks = rank, ranks
+        self._count = len(data)
+        self._key = key
+        self._members = members
+        self._rank = rank
+        self._ranks = ranks
         self._readers = Readers(min(PARTS, len(data)))
-        self._parts: list[int] = []  # of the epoch that is under way
-        self._shuffle_seed = ""  # what its order follows from
-        self._position = 0  # indices given in it
-        self._is_resuming = False  # the next epoch is the rest of this one
-        self._cached_members: Sequence[bytes] | None = None  # members that `owns` knows
-        self._cached_parts: frozenset[int] = frozenset()  # this member's parts, as they were divided among these
+        self._parts: list[int] = []  # this member's parts in the current epoch
+        self._shuffle_seed = ""
+        self._position = 0  # indices yielded in the current epoch
+        self._is_resuming = False  # the next iteration continues a restored epoch
+        self._cached_members: Sequence[bytes] | None = None  # the members at the last call of `owns`
+        self._cached_parts: frozenset[int] = frozenset()  # this member's parts at that time
 
     def __len__(self) -> int:
-        parts = self._parts if self._is_resuming else self._assigned_parts()
-        return self._length(parts) - self._position * self._is_resuming
+        if self._is_resuming:
+            return self._length(self._parts) - self._position
+        return self._length(self._assigned_parts())
 
     def __iter__(self) -> Iterator[int]:
         if not self._is_resuming:
-            self._parts, self._shuffle_seed, self._position = (
-                self._assigned_parts(),
-                f"{self._key().hex()} {self.epoch}",
-                0,
-            )
+            self._parts = self._assigned_parts()
+            self._shuffle_seed = f"{self._key().hex()} {self.epoch}"
+            self._position = 0
         self._is_resuming = False
         indices = [index for part in self._parts for index in range(part, self._count, min(PARTS, self._count))]
         random.Random(self._shuffle_seed).shuffle(indices)
@@ -71,15 +84,18 @@ class SwarmSampler(Sampler[int]):
         return {"epoch": self.epoch, "parts": list(self._parts), "order": self._shuffle_seed, "taken": self._position}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.epoch, self._position = int(state["epoch"]), int(state.get("taken", 0))
-        self._parts, self._shuffle_seed = list(state.get("parts", [])), str(state.get("order", ""))
+        self.epoch = int(state["epoch"])
+        self._position = int(state.get("taken", 0))
+        self._parts = list(state.get("parts", []))
+        self._shuffle_seed = str(state.get("order", ""))
         self._is_resuming = self._position > 0
 
     def owns(self, index: int) -> bool:
-        """Whether a sample is this member's now. Not for a member's own ranks, which divide its part by its order."""
+        """Return whether a sample is currently in this member's shard, on any of its ranks."""
         members = self._members()
         if members is not self._cached_members:
-            self._cached_members, self._cached_parts = members, frozenset(self._assigned_parts())
+            self._cached_members = members
+            self._cached_parts = frozenset(self._assigned_parts())
         return index % min(PARTS, self._count) in self._cached_parts
 
     def _assigned_parts(self) -> list[int]:
@@ -87,5 +103,5 @@ class SwarmSampler(Sampler[int]):
         return self._readers.read_by(self._key(), range(min(PARTS, self._count)))
 
     def _length(self, parts: Sequence[int]) -> int:
-        """How many indices each of this member's processes gets."""
+        """Return how many indices each of this member's processes gets."""
         return sum(len(range(part, self._count, min(PARTS, self._count))) for part in parts) // self._ranks

@@ -17,7 +17,7 @@ KEY = "gossip_progress"
 
 
 def loaded_progress(optimizer: Optimizer) -> SavedProgress | None:
-    """The progress in the checkpoint that this optimizer has loaded, if any."""
+    """Return the progress in the checkpoint that this optimizer has loaded, if any."""
     text = optimizer.param_groups[0].get(KEY)
     return None if text is None else SavedProgress.from_text(text)
 

@@ -13,7 +13,7 @@ from gossip.torch.optimizers import is_capturing
 
 
 def require_rates(optimizer: Optimizer) -> None:
-    """Raises SpecError unless each parameter group has a learning rate."""
+    """Raise SpecError unless each parameter group has a learning rate."""
     if any(group.get("lr") is None for group in optimizer.param_groups):
         raise SpecError(
             f'{type(optimizer).__name__} has no "lr" for scaling="members" to multiply; give it a learning rate, or '
@@ -22,34 +22,34 @@ def require_rates(optimizer: Optimizer) -> None:
 
 
 class ScaledRate:
-    """Between two steps the rates are the user's own, so schedulers, logs and checkpoints never see the factor.
+    """Scales the rates only during a step, so that schedulers, logs and checkpoints never see the factor.
 
     A step that a CUDA graph captures is not scaled: its replays would keep that factor forever.
     """
 
     def __init__(self, optimizer: Optimizer, factor: Callable[[], float]) -> None:
-        """optimizer: whose `step` is called. factor: asked before each step. Groups without a rate are left alone."""
-        self._optimizer, self._factor = optimizer, factor
-        self._original_rates: list[tuple[dict[str, Any], Any]] = []  # each group with its own rate, during a step
+        """Hook into the optimizer. `factor` is called before each step. Groups without a rate are left alone."""
+        self._optimizer = optimizer
+        self._factor = factor
+        self._original_rates: list[tuple[dict[str, Any], Any]] = []  # (group, unscaled rate), during a step
         self._hooks = [
             optimizer.register_step_pre_hook(_as_hook(self._scale)),
             optimizer.register_step_post_hook(_as_hook(self._restore)),
         ]
 
     def remove(self) -> None:
-        """Leave the optimizer as it was."""
+        """Restore the rates, and remove the hooks."""
         self._restore()
         for hook in self._hooks:
             hook.remove()
 
     def _scale(self) -> None:
-        self._restore()  # where the last step has raised, or a subclass's step calls that of its base
+        self._restore()  # in case the last step raised, or a subclass's step calls that of its base
         if (factor := self._factor()) == 1.0:
             return
         groups = [group for group in self._optimizer.param_groups if group.get("lr") is not None]
-        self._original_rates = [
-            (group, group["lr"] * 1) for group in groups
-        ]  # copies, all made first: groups may share a tensor
+        # `* 1` copies a tensor. All rates are copied first, because groups may share one.
+        self._original_rates = [(group, group["lr"] * 1) for group in groups]
         for group, rate in self._original_rates:
             set_rate(group, rate * factor)
 

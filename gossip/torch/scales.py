@@ -13,12 +13,15 @@ from torch.optim import Optimizer
 
 from gossip.loop.scales import Scales
 
-# The hook itself holds nothing, so that the model can still be copied and pickled.
+# The callbacks are stored here and not in the hook, so that the model can still be copied and pickled.
 _watched: weakref.WeakKeyDictionary[nn.Module, Callable[[float], None]] = weakref.WeakKeyDictionary()
 
 
 def optimizer_scales(optimizer: Optimizer, has_trained: bool) -> Scales:
-    """Take the peak rate of an optimizer's schedule. has_trained: a schedule by hand may have lowered the rate."""
+    """Return `Scales` with the optimizer's peak learning rate.
+
+    If the member `has_trained`, the current rate is not used, because a manual schedule may have lowered it.
+    """
     keys = ("max_lr", "initial_lr") if has_trained else ("max_lr", "initial_lr", "lr")
     rates = [float(group.get(key) or 0.0) for group in optimizer.param_groups for key in keys]
     name = type(optimizer).__name__
@@ -26,7 +29,7 @@ def optimizer_scales(optimizer: Optimizer, has_trained: bool) -> Scales:
 
 
 def present_rate(optimizer: Optimizer) -> float:
-    """The highest learning rate of its groups now; 0 if it has none."""
+    """Return the highest current learning rate of the optimizer's groups, or 0 if it has none."""
     return max((float(group.get("lr") or 0.0) for group in optimizer.param_groups), default=0.0)
 
 
@@ -36,7 +39,7 @@ def watch_inputs(model: nn.Module, on_size: Callable[[float], None]) -> Callable
     Its children are watched too, since Lightning does not call the model itself. Compiled models report nothing.
 
     Returns:
-        A function that removes the hooks, as the first call does.
+        A function that removes the hooks. The first forward pass also removes them.
     """
     modules = [child for child in (model, *model.children()) if not isinstance(child, torch.jit.ScriptModule)]
     handles = [child.register_forward_pre_hook(_measure, with_kwargs=True) for child in modules]

@@ -1,4 +1,4 @@
-"""Collects the settings that give a PyTorch model's weights their meaning, for loop/fingerprint.py.
+"""Collects the settings of a PyTorch model on which all members must agree, for loop/fingerprint.py.
 
 These are the configurations of Hugging Face models and PEFT adapters, the tokenizer, the hyperparameters of layers, and
 whatever the user passes as `same`. Settings that only affect loading, speed, regularisation or generation are left out.
@@ -36,7 +36,7 @@ IRRELEVANT = re.compile(
         # Generation.
         "(max|min)_length", "do_sample", "early_stopping", "num_(beam|return).*", "temperature", "top_[kp]",
         ".*_penalty", ".*no_repeat.*", "forced_.*", ".*suppress_tokens", "task_specific_params",
-        # Of adapters. The names of trained tensors show which modules have one.
+        # Adapter settings. The names of the trained tensors already show which modules have an adapter.
         "inference_mode", "task_type", "(target|exclude)_(modules|parameters)", "modules_to_save", "layers_pattern",
         "layers_to_transform", "(runtime|loftq|eva|corda|lora_ga|megatron)_config", "fan_in_fan_out",
     ))
@@ -45,15 +45,16 @@ LAYER_ATTRIBUTES = (
     "stride", "padding", "padding_mode", "dilation", "kernel_size", "num_groups", "eps", "negative_slope", "norm_first",
     "num_heads", "n_heads", "n_head", "nhead", "heads", "scaling", "scale", "alpha", "lora_alpha",
 )  # fmt: skip
-TYPED_LAYERS = ("torch.nn.modules.activation", "torch.nn.modules.pooling")  # no tensor shows which of these a layer is
+# The class names of these layers are compared, because no tensor reveals them.
+TYPED_LAYERS = ("torch.nn.modules.activation", "torch.nn.modules.pooling")
 INPUT_ATTRIBUTES = ("do_rescale", "rescale_factor", "do_normalize", "image_mean", "image_std", "sampling_rate")
 PROBE = "The Café sells 12 teas."  # shows how a tokenizer treats case, accents and digits
-VALUE_CHARS_MAX = 100_000  # of one setting as JSON; a longer one is compared by its digest
+VALUE_CHARS_MAX = 100_000  # a setting whose JSON is longer is compared by its digest
 
 
 @dataclasses.dataclass(frozen=True)
 class WithPreprocessor:
-    """A user's `same`, and the tokenizer or processor that a trainer has."""
+    """The argument `same` of `join`, together with a trainer's tokenizer or processor."""
 
     same: Any
     preprocessor: Any
@@ -66,7 +67,7 @@ def collect_settings(model: nn.Module, same: Same = None) -> dict[str, Any]:
     """Collect what members must agree on, as plain JSON values by name.
 
     Args:
-        model: Without what wraps it for compiling or for several cards.
+        model: The module, without compile or data-parallel wrappers.
         same: See `join`.
 
     Raises:
@@ -94,7 +95,10 @@ def _user_settings(same: Any) -> Settings:
 
 
 def _module_settings(prefix: str, module: nn.Module) -> Settings:
-    """Layers are not compared below a Hugging Face configuration: they differ between versions of that library."""
+    """Yield the settings of a module and its children.
+
+    The layers inside a Hugging Face model are skipped, because they differ between versions of that library.
+    """
     if isinstance(adapters := getattr(module, "peft_config", None), dict):
         for name, adapter in adapters.items():
             yield from _config_settings(f"{prefix}peft_config.{name}", vars(adapter))
@@ -119,7 +123,7 @@ def _module_settings(prefix: str, module: nn.Module) -> Settings:
 def _layer_settings(prefix: str, layer: nn.Module) -> Settings:
     if type(layer).__module__ in TYPED_LAYERS or type(layer) is nn.Identity:
         yield f"the layer {prefix.removesuffix('.')}", type(layer).__name__
-    elif not prefix or next(layer.parameters(), None) is None:  # their `alpha` is more likely the weight of a loss
+    elif not prefix or next(layer.parameters(), None) is None:  # here `alpha` is more likely a loss weight
         return
     for name in LAYER_ATTRIBUTES:
         if isinstance(value := vars(layer).get(name), int | float | str | tuple):
@@ -146,24 +150,26 @@ def _are_unnamed_labels(key: str, value: Any) -> bool:
 
 
 def _preprocessor_settings(preprocessor: Any, name: str = "tokenizer") -> Settings:
-    """Of a tokenizer, an image processor, a feature extractor, or a processor that holds these; else nothing."""
+    """Yield the settings of a tokenizer, image processor, feature extractor or processor. Other objects have none."""
     tokenizer = preprocessor if hasattr(preprocessor, "get_vocab") else getattr(preprocessor, "tokenizer", None)
     if tokenizer is not None and hasattr(tokenizer, "get_vocab"):
         vocabulary = tokenizer.get_vocab()
         yield f"the {name}'s vocabulary", f"{len(vocabulary):,} tokens with {_digest(vocabulary)}"
-        with suppress(Exception):  # tokenizers raises no narrower one for a word that it does not know
+        with suppress(Exception):  # tokenizers raises a plain Exception for an unknown word
             yield f'the {name}\'s tokens for "{PROBE}"', _to_json(tokenizer.tokenize(PROBE))
     for part in (
         preprocessor,
         *(getattr(preprocessor, attribute, None) for attribute in ("image_processor", "feature_extractor")),
     ):
-        for key in INPUT_ATTRIBUTES if hasattr(part, "save_pretrained") else ():
+        if not hasattr(part, "save_pretrained"):
+            continue
+        for key in INPUT_ATTRIBUTES:
             if (value := getattr(part, key, None)) is not None:
                 yield f"the processor's {key}", _to_json(value)
 
 
 def _to_json(value: Any) -> Any:
-    """As JSON that is the same in every process. Raises TypeError with the name of a type that has no such form."""
+    """Convert a value to JSON data that is equal in every process. Raises TypeError naming an unsupported type."""
     match value:
         case enum.Enum():
             return _to_json(value.value)
@@ -174,7 +180,8 @@ def _to_json(value: Any) -> Any:
         case int():
             return value if abs(value) < 2**63 else str(value)
         case float():
-            return float(f"{value:.6g}") if math.isfinite(value) else str(value)  # float32 and float64 agree so far
+            # Float32 and float64 agree to six digits.
+            return float(f"{value:.6g}") if math.isfinite(value) else str(value)
         case Mapping():
             return {str(_to_json(key)): _to_json(item) for key, item in value.items()}
         case set() | frozenset():

@@ -23,13 +23,13 @@ from torch.utils.data import (
 
 from gossip.torch.sampler import SwarmSampler
 
-REPEAT_WINDOW = 64  # batches after which a repetition still belongs to the first; those of other ranks lie between
+REPEAT_WINDOW = 64  # equal batches within this distance stay together; other ranks' batches lie between them
 
 
 class ShardedSampler(Sampler[int]):
-    """The indices of another sampler that belong to this member, passed over again until there are as many as before.
+    """Filters a sampler to this member's shard, and repeats it until it has yielded its original length.
 
-    The share changes as soon as members come or go. Where none of the indices belongs to this member, it takes all.
+    The shard changes as soon as members join or leave. If it contains none of the indices, all are yielded.
     """
 
     def __init__(self, base_sampler: Any, shard: SwarmSampler) -> None:
@@ -43,15 +43,17 @@ class ShardedSampler(Sampler[int]):
         return len(self.base_sampler)
 
     def set_epoch(self, epoch: int) -> None:
-        """A trainer that resumes goes on with that epoch's order."""
+        """Continue with this epoch's order, when a trainer resumes."""
         self._passes = max(self._passes, epoch)
 
     def __iter__(self) -> Iterator[int]:
-        length, yielded, owns = len(self), 0, self._shard.owns
+        length = len(self)
+        yielded = 0
+        owns = self._shard.owns
         while yielded < length:
             self._begin_pass()
             before = yielded
-            for index in self.base_sampler:  # to its end, where it may draw from the user's generator
+            for index in self.base_sampler:  # always exhaust it, because it may draw random numbers at its end
                 if yielded < length and owns(index):
                     yield index
                     yielded += 1
@@ -60,20 +62,21 @@ class ShardedSampler(Sampler[int]):
                 return
 
     def _begin_pass(self) -> None:
-        if hasattr(self.base_sampler, "set_epoch"):  # by which it shuffles: else each pass would have the same order
+        if hasattr(self.base_sampler, "set_epoch"):  # otherwise each pass would have the same order
             self.base_sampler.set_epoch(self._passes)
         self._passes += 1
 
 
 class BatchShardedSampler(ShardedSampler):
-    """This member's batches of a sampler whose order may matter: it repeats prompts, or groups by length or class."""
+    """Shards by whole batches, for a sampler whose order matters: it repeats prompts, or groups by length or class."""
 
     def __init__(self, base_sampler: Any, shard: SwarmSampler, batch_size: int) -> None:
         super().__init__(base_sampler, shard)
         self._batch_size = batch_size
 
     def __iter__(self) -> Iterator[int]:
-        length, size = len(self), self._batch_size
+        length = len(self)
+        size = self._batch_size
         remaining = full_length = length - length % size
         while True:
             self._begin_pass()
@@ -83,13 +86,13 @@ class BatchShardedSampler(ShardedSampler):
                 if remaining and self._shard.owns(number):
                     yield from group[:remaining]
                     remaining -= min(remaining, len(group))
-            if remaining in (0, before):  # a short batch comes last, where it shifts no other
+            if remaining in (0, before):  # an incomplete batch goes last, so that the other batches stay aligned
                 yield from order[:remaining] + order[full_length:]
                 return
 
 
 def _batch_groups(order: Sequence[int], size: int) -> Iterator[Sequence[int]]:
-    """Split indices between batches, but not between the repetitions of a batch or of an index."""
+    """Split indices at batch boundaries, keeping the repetitions of a batch or of an index in one group."""
     batches = [tuple(order[start : start + size]) for start in range(0, len(order), size)]
     first = last = 0
     for number, batch in enumerate(batches):
@@ -102,9 +105,14 @@ def _batch_groups(order: Sequence[int], size: int) -> Iterator[Sequence[int]]:
 
 
 def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callable[[], None]:
-    """Let this member's loader leave out what others train on. Returns what undoes it.
+    """Restrict a loader to this member's shard, or warn if that is not possible.
 
-    sampler: makes the swarm's sampler of a dataset. A loader that cannot be sharded is left alone, with a warning.
+    Args:
+        loader: The DataLoader, which is changed in place.
+        sampler: Creates the swarm's sampler for a dataset.
+
+    Returns:
+        A function that restores the loader.
     """
     batches: Any = getattr(loader, "batch_sampler", None)
     while hasattr(batches, "batch_sampler"):  # as Accelerate wraps it to divide batches among ranks
@@ -126,14 +134,17 @@ def shard_loader(loader: Any, sampler: Callable[[Any], SwarmSampler]) -> Callabl
 
 
 def is_shuffled(loader: Any) -> bool:
-    """Whether it is known to draw a new order for each epoch."""
+    """Return whether a loader is known to shuffle its data in each epoch."""
     is_random = isinstance(loader.sampler, RandomSampler | SubsetRandomSampler | WeightedRandomSampler)
     return is_random or getattr(loader.sampler, "shuffle", False) is True
 
 
 def find_loaders(loaders: Any) -> list[Any]:
-    """The DataLoaders in what a LightningModule may return for training: one, or a list or dict of them."""
+    """Return the DataLoaders in a LightningModule's training data, which may be nested lists and dicts."""
     if isinstance(loaders, DataLoader):
         return [loaders]
-    parts = loaders.values() if isinstance(loaders, dict) else loaders if isinstance(loaders, list | tuple) else ()
-    return [loader for part in parts for loader in find_loaders(part)]
+    if isinstance(loaders, dict):
+        loaders = list(loaders.values())
+    if not isinstance(loaders, list | tuple):
+        return []
+    return [loader for item in loaders for loader in find_loaders(item)]

@@ -18,8 +18,9 @@ Result = TypeVar("Result")
 
 @contextmanager
 def preserve_random_state(model: nn.Module) -> Iterator[None]:
-    """Restores the global generators of Python, NumPy and PyTorch, and those of the model's CUDA devices."""
-    python, numpy = random.getstate(), np.random.get_state()
+    """Restore the global generators of Python, NumPy, PyTorch and the model's CUDA devices on exit."""
+    python = random.getstate()
+    numpy = np.random.get_state()
     try:
         with torch.random.fork_rng(list({parameter.device for parameter in model.parameters() if parameter.is_cuda})):
             yield
@@ -29,7 +30,7 @@ def preserve_random_state(model: nn.Module) -> Iterator[None]:
 
 
 def evaluate(model: nn.Module, loss: Callable[[], float]) -> float:
-    """The user's `loss=`, called as `without_side_effects` does. Raises SpecError if it always fails."""
+    """Call the user's `loss=` through `without_side_effects`. Raises SpecError if it fails in every mode."""
 
     def loss_as_float() -> float:
         value = loss()
@@ -41,12 +42,12 @@ def evaluate(model: nn.Module, loss: Callable[[], float]) -> float:
 
 
 def without_side_effects(model: nn.Module, call: Callable[[], Result], name: str, expected: str) -> Result:
-    """Call a user's function in evaluation mode and without gradients, if it allows that.
+    """Call a user's function in evaluation mode without gradients, and retry in other modes if it fails.
 
     A physics-informed loss needs gradients, and detection models return a loss only in training mode.
 
     Raises:
-        SpecError: If it always fails. The message has its `name`, and ends with what is `expected` of it.
+        SpecError: If it fails in every mode. The message starts with `name`, and ends with what is `expected` of it.
     """
     for is_training, has_gradients in (False, False), (False, True), (True, True):
         with _preserve_model_state(model), preserve_random_state(model), torch.set_grad_enabled(has_gradients):
@@ -61,7 +62,7 @@ def without_side_effects(model: nn.Module, call: Callable[[], Result], name: str
 
 @contextmanager
 def _preserve_model_state(model: nn.Module) -> Iterator[None]:
-    """Restores each layer's mode, the gradients and the buffers."""
+    """Restore each layer's mode, the gradients and the buffers on exit."""
     modes = [(module, module.training) for module in model.modules()]
     gradients = [(parameter, parameter.grad) for parameter in model.parameters()]
     buffers = [(buffer, buffer.clone()) for buffer in model.buffers() if buffer.layout == torch.strided]

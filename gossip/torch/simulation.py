@@ -63,22 +63,22 @@ def simulate(
             `step(progress)` trains on one batch, `optimizer.step()` included; progress is the swarm's, from 0 to 1.
             `evaluate()` returns the loss on held-out samples, or a dict with `"loss"`, `"accuracy"` (0 to 1) or both.
             It runs in evaluation mode and without gradients, and takes no virtual time.
-        members: How many; 1 is one machine alone.
+        members: The number of members; 1 is one machine alone.
         steps: The optimizer steps of all members together.
         step_s: The seconds that one call of `step` takes on the machines that you have in mind.
         link: Each member's speed in both directions, such as `"10 mbit/s"`; the preset's unless given.
         preset: `"lan"`, `"wan"`, `"home"` or `"hostile"`. Without one, machines are equal and links have no limit.
-        seed: For the network, and for PyTorch's generators, which are restored afterwards.
-        time_s: Ends the run after so many virtual seconds.
+        seed: Seeds the simulated network and PyTorch's generators, which are restored afterwards.
+        time_s: Ends the run after this many virtual seconds.
         together: All members begin at once. Otherwise they join within a second, and download the first one's model.
         scaling: As for `join`.
         renormalise: As for `join`.
         shared_buffers: As for `join`.
         rule: As for `join`.
-        folder: For the run's events; a new one under runs/ unless given.
+        folder: The run folder; a new one under runs/ unless given.
         on_progress: Called about once a second with a `gossip.Progress`, which has the worst member's `loss` and
             `accuracy`; pass `print` to see it.
-        figures: Fields of `gossip.Conditions`, such as `delay_s=0.04` one way, or `upload_bytes_per_s`.
+        **figures: Fields of `gossip.Conditions`, such as `delay_s=0.04` one way, or `upload_bytes_per_s`.
 
     Returns:
         A `gossip.Run`: `loss` and `accuracy` at the end, and `curves()` and `moments()` against seconds and bytes.
@@ -106,8 +106,10 @@ def simulate(
         with torch.random.fork_rng():  # all begin with the same weights, and a restart does not repeat batches
             torch.manual_seed(seed)
             model, optimizer, step, evaluate = _validate_member(make_member(number))
-        module, optimizers = unwrapped(model), unwrap_optimizers(optimizer)
-        (values := TrainedValues(module, optimizer)).check_optimizer_trains_model()
+        module = unwrapped(model)
+        optimizers = unwrap_optimizers(optimizer)
+        values = TrainedValues(module, optimizer)
+        values.check_optimizer_trains_model()
         trained[number] = {parameter for parameter in module.parameters() if parameter.requires_grad}
         if overlapping := [other for other in trained if other != number and trained[other] & trained[number]]:
             raise SpecError(
@@ -137,7 +139,8 @@ def simulate(
             seed=seed,
             together=together,
         )
-    if idle := members - sum(node["steps"] > 0 for node in run.nodes[:members]):
+    idle = members - sum(node["steps"] > 0 for node in run.nodes[:members])
+    if idle:
         warnings.warn(
             f"{idle} of {members} members made no step: the run was over before they had joined. Check that delay_s is "
             "in seconds, give the run more steps, or pass together=True",

@@ -38,19 +38,18 @@ from gossip.torch.settings import Same, collect_settings
 from gossip.torch.tensors import Tensors
 from gossip.torch.trained_values import TrainedValues
 
-COMPARE_EVERY_S = 2.0  # between two comparisons with other members' buffers, which may wait for a graphics card
+# Interval for comparing buffers, learning rates and input scales with peers, which may wait for a GPU.
+COMPARE_EVERY_S = 2.0
 
-_departed_members: weakref.WeakKeyDictionary[nn.Module, SavedMember] = (
-    weakref.WeakKeyDictionary()
-)  # unfinished swarms, as whom
-_active_swarms: weakref.WeakKeyDictionary[nn.Module, weakref.ref[Swarm]] = (
-    weakref.WeakKeyDictionary()
-)  # models in a swarm
+# For each model that has left an unfinished run, the state with which it can rejoin.
+_departed_members: weakref.WeakKeyDictionary[nn.Module, SavedMember] = weakref.WeakKeyDictionary()
+# The swarm that each model is currently in.
+_active_swarms: weakref.WeakKeyDictionary[nn.Module, weakref.ref[Swarm]] = weakref.WeakKeyDictionary()
 
 
 @dataclass(frozen=True, slots=True)
 class CountedByCaller:
-    """Optimizers whose steps do not count by themselves: the caller calls `swarm.step`."""
+    """Marks optimizers whose steps are not counted automatically. The caller calls `swarm.step` instead."""
 
     optimizers: Sequence[Optimizer]
 
@@ -63,14 +62,24 @@ def hook_steps(
     renormalise: bool = True,
     announces: bool = True,
 ) -> ExitStack:
-    """Make a loop's steps follow `LoopTrainer.step_controls`, until the returned stack is closed.
+    """Install the hooks that scale the learning rate, renormalise BatchNorm layers and report steps.
 
-    on_step: called after each step of the last optimizer. announces: as for `Renormalisation`.
+    Args:
+        model: The unwrapped module.
+        optimizer: One optimizer or several.
+        controls: Returns the learning rate factor and the strength of renormalisation.
+        on_step: Called after each step of the last optimizer.
+        renormalise: Whether to use batch renormalisation.
+        announces: Whether to print a line when renormalisation is first switched on.
+
+    Returns:
+        A stack that removes the hooks when it is closed.
     """
-    optimizers, layers = unwrap_optimizers(optimizer), Renormalisation(model, announces)
+    optimizers = unwrap_optimizers(optimizer)
+    layers = Renormalisation(model, announces)
 
     def update_layers(stepped: Optimizer) -> None:
-        """Not those of other optimizers: a generator's backward pass may come after its discriminator's step."""
+        """Update the layers, except other optimizers': a GAN's backward pass may follow the discriminator's step."""
         others = (
             parameter_owners(optimizers).keys() - parameter_owners([stepped]).keys() if len(optimizers) > 1 else set()
         )
@@ -82,8 +91,9 @@ def hook_steps(
             hooks.callback(ScaledRate(stepping_optimizer(opt), lambda: controls()[0]).remove)
         if on_step is not None:
             hooks.enter_context(after_steps(optimizers[-1], on_step))
-        for opt in optimizers if renormalise else ():
-            hooks.enter_context(after_steps(opt, partial(update_layers, opt)))
+        if renormalise:
+            for opt in optimizers:
+                hooks.enter_context(after_steps(opt, partial(update_layers, opt)))
         return hooks.pop_all()
 
 
@@ -98,9 +108,13 @@ def _warn_of_loading(model: nn.Module, incompatible_keys: Any) -> None:
 
 
 class Swarm(LoopMember):
-    """A PyTorch model among its peers. Each step of its optimizer counts by itself; of several, those of the last.
+    """A PyTorch model's membership in a swarm, as returned by `join`.
 
-    model, optimizer: the user's own, without what wraps them.
+    Optimizer steps are counted automatically. With several optimizers, only the last one's steps count.
+
+    Attributes:
+        model: The user's module, without wrappers.
+        optimizer: The user's optimizer or list of optimizers, without wrappers.
     """
 
     def __init__(
@@ -121,33 +135,48 @@ class Swarm(LoopMember):
         values: TrainedValues | None = None,
         same: Same = None,
     ) -> None:
-        """counts_steps: False where the caller does. is_rank: the caller hooks the steps."""
+        """Join or start a swarm; see `join` for the arguments.
+
+        If `counts_steps` is False, the caller calls `step`. With `is_rank`, the caller installs the step hooks.
+        """
         if model in _active_swarms:
             raise SpecError("this model is in a swarm already; leave that one first")
-        optimizers, self._values = unwrap_optimizers(optimizer), values or TrainedValues(model, optimizer)
+        optimizers = unwrap_optimizers(optimizer)
+        self._values = values or TrainedValues(model, optimizer)
         self._values.check_optimizer_trains_model()
-        self.model, self.optimizer = model, optimizer
-        for opt in optimizers if scaling == "members" else ():
-            require_rates(stepping_optimizer(opt))
-        self._buffers, self._compare_at = Buffers(model, shared_buffers), 0.0
+        self.model = model
+        self.optimizer = optimizer
+        if scaling == "members":
+            for opt in optimizers:
+                require_rates(stepping_optimizer(opt))
+        self._buffers = Buffers(model, shared_buffers)
+        self._compare_at = 0.0
         if is_rank and private_steps is not None:
             raise SpecError("private_steps: expected a member of one process; end the ranks' loops yourself")
         privacy = Privacy(model, optimizers, shared_buffers, private_steps)
-        self._privacy, self._is_rank = privacy, is_rank
-        # Donors would learn of a private loss by which of them are trusted.
-        donor_loss = None if loss is None or privacy.is_on else lambda: 0.0 if privacy.is_on else loss()
+        self._privacy = privacy
+        self._is_rank = is_rank
+
+        def guarded_loss() -> Any:
+            # The choice of donors would leak a private loss, and Opacus may be added after joining.
+            return 0.0 if loss is None or privacy.is_on else loss()
+
+        donor_loss = None if loss is None or privacy.is_on else guarded_loss
         exchanged_model = user_model(model, optimizers, donor_loss, shared_buffers, options.rule, self._values)
-        self._guard, self._has_stepped = DownloadGuard(model.parameters()), False
+        self._guard = DownloadGuard(model.parameters())
+        self._has_stepped = False
         self._unexchanged_count = 0  # trained tensors that are not exchanged, as of the last warning
-        self._optimizers, options = optimizers, replace(options, progress=loaded_progress(optimizers[0]))
+        self._optimizers = optimizers
+        options = replace(options, progress=loaded_progress(optimizers[0]))
         options = replace(options, fingerprint=Fingerprint(collect_settings(model, same), frozen_tensors(model)))
         super().__init__(
             exchanged_model, options, steps, name, previous_member=_departed_members.pop(model, None), scaling=scaling
         )
         with ExitStack() as on_failure:
             on_failure.callback(self._abort_join)
-            for opt in optimizers if self.scales_rate else ():  # a joiner learns only now that its swarm scales
-                require_rates(stepping_optimizer(opt))
+            if self.scales_rate:  # a joiner learns this setting only now
+                for opt in optimizers:
+                    require_rates(stepping_optimizer(opt))
             privacy_hooks = privacy.begin(self.folder, self._trainer.steps, self._node.notify, self._on_batch)
             on_failure.enter_context(privacy_hooks)
             self._guard.on_joined()
@@ -155,7 +184,11 @@ class Swarm(LoopMember):
             self._compare_with_others()
             if (external := len(self._values.external)) > self._unexchanged_count:
                 self._node.notify(f"exchanging {external} of the optimizer's tensors too, which the model lacks")
-            controls, on_step = lambda: self._trainer.step_controls(), self.step if counts_steps else None
+
+            def controls() -> tuple[float, float]:
+                return self._trainer.step_controls()  # unfreezing replaces the trainer
+
+            on_step = self.step if counts_steps else None
             self._hooks = ExitStack() if is_rank else hook_steps(model, optimizer, controls, on_step, renormalise)
             self._hooks.enter_context(privacy_hooks)
             self._hooks.enter_context(save_progress(optimizers[0], self.saved))
@@ -176,7 +209,12 @@ class Swarm(LoopMember):
         return self._privacy.is_on
 
     def log(self, *, loss: Any = None, accuracy: float | None = None) -> None:
-        """Report how this member does, unless it trains with Opacus."""
+        """Report this member's metrics to the swarm. With Opacus, nothing is reported.
+
+        Args:
+            loss: The training loss, as a number or a tensor. It is read about once a second.
+            accuracy: The accuracy, from 0 to 1.
+        """
         if not self._privacy.check():
             super().log(loss=loss, accuracy=accuracy)
 
@@ -205,10 +243,10 @@ class Swarm(LoopMember):
         super().catch_up(patience_s)
 
     def saved(self) -> SavedMember | None:
-        """What this member needs to come back as the one it is; None once it has left."""
+        """Return the state needed to rejoin as the same member, or None once it has left."""
         if (member := super().saved()) is None or self.is_private:
             return member
-        self._values.frozen.check()  # else a change since the last check would pass for another pretrained model
+        self._values.frozen.check()  # otherwise a recent change would look like another pretrained model on rejoining
         return msgspec.structs.replace(
             member, unfrozen=f"{int(member.unfrozen, 16) | self._model.frozen.newly_trained():x}"
         )
@@ -236,13 +274,13 @@ class Swarm(LoopMember):
 
     def _check_what_is_exchanged(self) -> None:
         exchanged = set(cast(Tensors, self._model.tensors).all())
-        if (
-            unexchanged := sum(parameter not in exchanged for parameter in self._values.find_external_parameters())
-        ) > self._unexchanged_count:
+        unexchanged = sum(tensor not in exchanged for tensor in self._values.find_external_parameters())
+        if unexchanged > self._unexchanged_count:
             self._unexchanged_count = unexchanged
             warnings.warn(
-                f"gossip does not exchange {unexchanged} of the optimizer's tensors, which the model lacks, so members get "
-                "different ones; let all members give them to their optimizers before they join a new swarm",
+                f"gossip does not exchange {unexchanged} of the optimizer's tensors, which the model lacks, "
+                "so members get different ones; let all members give them to their optimizers "
+                "before they join a new swarm",
                 stacklevel=6,
             )
         if self.is_private and any(
@@ -254,7 +292,7 @@ class Swarm(LoopMember):
             )
 
     def sampler(self, data: Sized) -> SwarmSampler:
-        """Divides a dataset among the living members, for a DataLoader."""
+        """Return a sampler for a DataLoader, which shards a dataset among the current members."""
         if self._privacy.check():
             self._privacy.warn("other members know which samples swarm.sampler picks; use Opacus's Poisson sampling")
         return SwarmSampler(data, lambda: self._node.key, lambda: self._node.members)

@@ -1,9 +1,9 @@
-"""PyTorch tensors as one vector in buckets, on whatever device they are.
+"""Presents PyTorch tensors on any device as one flat vector, which is copied in buckets.
 
-A bucket holds rows of a large tensor, or several small tensors: a copy takes 0.1 ms however small it is. From an NVIDIA
-card, buckets travel on a stream of their own through pinned memory, so that the loop's next steps need not wait for
-them. With other devices a bucket takes one upload and one blocking download. Tensors of two bytes a number are added to
-in float32, then rounded.
+A bucket holds rows of a large tensor, or several small tensors, because even the smallest copy takes 0.1 ms. On CUDA,
+buckets are copied on a separate stream through pinned memory, so that the loop's next steps need not wait. On other
+devices a bucket takes one upload and one blocking download. Additions to 16-bit tensors are computed in float32, and
+then rounded.
 """
 
 from __future__ import annotations
@@ -22,34 +22,37 @@ from gossip.loop.mirror import Vector
 from gossip.torch.blocks import covering_views, download, pinned_like, upload, wait_for
 from gossip.torch.weight_copies import WeightCopies
 
-BUCKET_SIZE = 1 << 18  # numbers: 1 MB, which stays in a core's cache while it is copied
+BUCKET_SIZE = 1 << 18  # values in a bucket: 1 MB, which stays in a core's cache while it is copied
 
 
 class Rows(NamedTuple):
     """Some rows of a tensor, which lie in one bucket."""
 
-    tensor: int  # its number
+    tensor: int  # the tensor's index
     first: int
     end: int
 
     def of(self, tensor: torch.Tensor) -> torch.Tensor:
-        """These rows of a tensor of that shape. A view takes as long as a sum of thousands of numbers: few are made."""
+        """Return these rows of `tensor`.
+
+        Slicing is skipped if possible, as it costs as much as thousands of additions.
+        """
         return tensor if not tensor.dim() or self.end - self.first == tensor.shape[0] else tensor[self.first : self.end]
 
 
 class _InFlight(NamedTuple):
     """The sums that `begin` made, on their way to the CPU's memory."""
 
-    exact: Sequence[torch.Tensor]  # of each part of the bucket, or of all as one vector
-    dtype: torch.dtype  # of the tensors themselves
-    event: Any = None  # of the card's stream: set once the copy is complete
+    exact: Sequence[torch.Tensor]  # one tensor for each part of the bucket, or one for all
+    dtype: torch.dtype  # the dtype of the user's tensors
+    event: Any = None  # a CUDA event that is set once the copy is complete
 
 
 class _View(NamedTuple):
     """A tensor in CPU memory, as other threads may read it."""
 
     memory: tuple[Any, ...]  # its address, type and strides, which tell whether the view is still valid
-    array: NDArray[Any]  # with at least one axis; of int16 for bfloat16
+    array: NDArray[Any]  # has at least one axis; bfloat16 is viewed as int16
 
 
 class Tensors:
@@ -63,25 +66,33 @@ class Tensors:
         copies: WeightCopies | None = None,
         on_change: Callable[[int], None] = lambda index: None,
     ) -> None:
-        """find: returns the tensors as they are now, always as many and of the same shapes. apart: the number of the
-        first one that must not share a block with those before it, since a block is rounded by its largest number.
-        least: for some rows, the values that a change must not take them below, asked before it; None for no limit.
-        copies: those that are to change along with the tensors. on_change: takes the number of one that was added to.
+        """Divide the tensors into buckets.
+
+        Args:
+            find: Returns the current tensors. Their number and shapes must not change.
+            buffers_index: The index of the first buffer. It starts a new block, because a block is quantized relative
+                to its largest value.
+            lower_bound: Called before rows change. Returns their minimum values, or None for no limit.
+            copies: The optimizers' weight copies, which get the same changes.
+            on_change: Called with a tensor's index after an addition to it.
         """
-        self._lower_bound, self.copies, self.on_change = lower_bound, copies, on_change
+        self._lower_bound = lower_bound
+        self.copies = copies
+        self.on_change = on_change
         self._find = find
         self._tensors = find()
         self._in_flight: dict[int, _InFlight] = {}
         self._views: Sequence[_View] | None = _numpy_views(self._tensors, None)
         self._streams: dict[torch.device, Any] = {}
-        self._parts: list[list[Rows]] = []  # of each bucket
+        self._parts: list[list[Rows]] = []  # the rows in each bucket
         self.pieces: list[slice] = []
         self.size = 0
-        self.starts: list[int] = []  # of each tensor
+        self.starts: list[int] = []  # each tensor's offset in the vector
         bucket_type = None  # device and type of the last bucket
         for index, tensor in enumerate(self._tensors):
             if index == buffers_index:
-                self.size, bucket_type = -(-self.size // BLOCK) * BLOCK, None
+                self.size = -(-self.size // BLOCK) * BLOCK
+                bucket_type = None
             self.starts.append(self.size)
             rows = tensor.shape[0] if tensor.dim() else 1
             row_size = tensor.numel() // max(1, rows)
@@ -95,21 +106,22 @@ class Tensors:
                 else:
                     self._parts.append([part])
                     self.pieces.append(slice(self.size, end))
-                self.size, bucket_type = end, (tensor.device, tensor.dtype)
+                self.size = end
+                bucket_type = (tensor.device, tensor.dtype)
 
     def check(self) -> None:
-        """Raises SpecError where the user has replaced the tensors by others."""
+        """Look the tensors up again. Raises SpecError if the user has replaced them."""
         self._tensors = self._find()
         self._views = _numpy_views(self._tensors, self._views)
         if self.copies is not None:
             self.copies.refresh()
 
     def all(self) -> Sequence[torch.Tensor]:
-        """The tensors as they were at the last `check`."""
+        """Return the tensors as they were at the last `check`."""
         return self._tensors
 
     def devices(self) -> set[torch.device]:
-        """Where the tensors are."""
+        """Return the devices that hold the tensors."""
         return {tensor.device for tensor in self._tensors}
 
     def wait(self) -> None:
@@ -122,7 +134,8 @@ class Tensors:
             return None
         result = np.zeros(end - first, np.float32)
         for index in range(max(0, bisect.bisect(self.starts, first) - 1), bisect.bisect_left(self.starts, end)):
-            array, start = views[index].array, self.starts[index]
+            array = views[index].array
+            start = self.starts[index]
             for view, span in covering_views(
                 array, max(0, first - start), min(array.size, end - start), max(0, start - first)
             ):
@@ -133,7 +146,8 @@ class Tensors:
     @torch.no_grad()
     def begin(self, bucket: int, change: Vector) -> None:
         views = self._bucket_views(bucket)
-        device, dtype = views[0].device, views[0].dtype
+        device = views[0].device
+        dtype = views[0].dtype
         if device.type == "cpu":
             sums = self._add(bucket, views, torch.from_numpy(change) if change.any() else None)
             self._in_flight[bucket] = _InFlight(sums, dtype)
@@ -181,7 +195,7 @@ class Tensors:
         return sums
 
     def _updating_copies(self, bucket: int) -> ExitStack:
-        """A context whose changes to a bucket reach the optimizers' copies too."""
+        """Return a context that repeats changes to a bucket in the optimizers' weight copies."""
         stack = ExitStack()
         if self.copies:
             for rows in self._parts[bucket]:
@@ -189,17 +203,19 @@ class Tensors:
         return stack
 
     def _begin_on_cuda(self, bucket: int, views: Sequence[torch.Tensor], change: Vector) -> _InFlight:
-        """Add on the loop's own stream, between two of its steps; copy there and back on another."""
-        device, values = views[0].device, None
+        """Add the change on the loop's stream, and do both transfers on a separate stream."""
+        device = views[0].device
+        values = None
         if device not in self._streams:
             self._streams[device] = torch.cuda.Stream(device)
-        copy_stream, compute_stream = self._streams[device], torch.cuda.current_stream(device)
+        copy_stream = self._streams[device]
+        compute_stream = torch.cuda.current_stream(device)
         if change.any():
             with torch.cuda.stream(copy_stream):
                 values = upload(change, device)  # through a copy in pinned memory
             compute_stream.wait_stream(copy_stream)
             values.record_stream(compute_stream)
-        exact = _concatenate(self._add(bucket, views, values))  # which the next steps do not touch
+        exact = _concatenate(self._add(bucket, views, values))  # a new tensor, so later steps cannot change it
         fetched = pinned_like(exact)
         copy_stream.wait_stream(compute_stream)
         with torch.cuda.stream(copy_stream):
@@ -209,7 +225,7 @@ class Tensors:
         return _InFlight([fetched], views[0].dtype, event)
 
     def _bucket_views(self, bucket: int) -> list[torch.Tensor]:
-        """The parts of the user's tensors that lie in this bucket.
+        """Return the parts of the user's tensors that lie in this bucket.
 
         Autograd does not see changes to them: between two optimizers' steps, a graph may still wait for its backward.
         """
@@ -217,12 +233,12 @@ class Tensors:
 
 
 def preserve_float64(original: torch.Tensor, values: torch.Tensor) -> torch.Tensor:
-    """The float32 values `values`, except that the float64 values `original` stay where they round to these."""
+    """Convert float32 `values` to float64, keeping each `original` value that rounds to the same float32."""
     return torch.where(original.float() == values, original, values.double())
 
 
 def _numpy_views(tensors: Sequence[torch.Tensor], cached_views: Sequence[_View] | None) -> list[_View] | None:
-    """NumPy views of all tensors, of which `cached_views` ones are reused. None unless each can have one."""
+    """Return NumPy views of all tensors, reusing valid cached views, or None if any tensor cannot be viewed."""
     views = []
     for index, tensor in enumerate(tensors):
         if not tensor.is_cpu:
@@ -240,17 +256,17 @@ def _numpy_views(tensors: Sequence[torch.Tensor], cached_views: Sequence[_View] 
 
 
 def _concatenate(parts: Sequence[torch.Tensor]) -> torch.Tensor:
-    """A new float32 vector of their values, on their device."""
+    """Concatenate tensors into a new float32 vector on their device."""
     return torch.cat([part.reshape(-1) for part in parts]).float()
 
 
 def _split(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """The numbers of a bucket as its parts, which have these shapes: views."""
+    """Split a flat vector into views with the shapes of `like`."""
     parts = flat.split([part.numel() for part in like])
     return [part.view(template.shape) for part, template in zip(parts, like, strict=True)]
 
 
 def _round(exact: Vector, rounded: Vector, dtype: torch.dtype) -> None:
-    """What float32 numbers are in a tensor of this type."""
+    """Round `exact` to `dtype`, and store the result in the float32 array `rounded`."""
     values = torch.from_numpy(exact)
     torch.from_numpy(rounded).copy_(values if dtype == torch.float32 else values.to(dtype))

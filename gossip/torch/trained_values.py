@@ -1,4 +1,4 @@
-"""Finds what a loop trains apart from those parameters of its model that have gradients."""
+"""Finds the values that a loop trains besides the model's trainable parameters."""
 
 from __future__ import annotations
 
@@ -16,29 +16,33 @@ from gossip.torch.weight_copies import WeightCopies
 
 
 class TrainedValues:
-    """Make it before the model gets other weights, while an optimizer's copies still equal them.
+    """Tracks weight copies, updated frozen parameters, and parameters outside the model.
+
+    Create it before the model gets other weights, while the optimizer's copies still equal them.
 
     Args:
         model: The user's own module.
-        optimizer: One or several, with whatever wraps them.
+        optimizer: One optimizer or several, including their wrappers.
 
     Attributes:
         copies: The optimizers' copies of the weights.
         frozen: Finds the frozen parameters that the loop updates.
-        outside: Trained parameters that the model lacks, such as a loss's, under names of our own.
+        external: Trained parameters outside the model, such as a loss's, under generated names.
     """
 
     def __init__(self, model: nn.Module, optimizer: Any) -> None:
-        self._model, self._optimizers = model, unwrap_optimizers(optimizer)
+        self._model = model
+        self._optimizers = unwrap_optimizers(optimizer)
         if any(map(nn.parameter.is_lazy, (*model.parameters(), *model.buffers()))):
             raise SpecError("this model has lazy layers whose sizes are not known yet; call it on one batch, then join")
-        self.copies, self.frozen = WeightCopies(model, optimizer), FrozenChanges(model.parameters())
+        self.copies = WeightCopies(model, optimizer)
+        self.frozen = FrozenChanges(model.parameters())
         self.external = {
             f"{EXTERNAL_PREFIX}{number}": parameter for number, parameter in enumerate(self.find_external_parameters())
         }
 
     def find_external_parameters(self) -> list[nn.Parameter]:
-        """What `external` would hold now."""
+        """Return the parameters that the optimizers currently train, and that are not part of the model."""
         model_tensors = {
             tensor for parameter in self._model.parameters() for tensor in (parameter, *self.copies.of(parameter))
         }
@@ -49,11 +53,9 @@ class TrainedValues:
         ]
 
     def check_optimizer_trains_model(self) -> None:
-        """Raises SpecError unless the optimizers train some of the model, or master weights of it."""
-        trained, owners = (
-            [parameter for parameter in self._model.parameters() if parameter.requires_grad],
-            parameter_owners(self._optimizers),
-        )
+        """Raise SpecError unless the optimizers train some of the model's parameters, or their master weights."""
+        trained = [parameter for parameter in self._model.parameters() if parameter.requires_grad]
+        owners = parameter_owners(self._optimizers)
         # Equal values of the same type on the same device may be those of an earlier model with the same seed.
         has_masters = any(
             (copy.dtype, copy.device, type(copy)) != (parameter.dtype, parameter.device, type(parameter))
@@ -67,7 +69,7 @@ class TrainedValues:
             )
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        """The values of `external`."""
+        """Return the values of the external parameters."""
         return {name: parameter.detach() for name, parameter in self.external.items()}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:

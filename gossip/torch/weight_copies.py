@@ -20,19 +20,21 @@ from torch.optim import Optimizer
 from gossip.loop.mirror import Vector
 from gossip.torch.blocks import strided_sample
 
-# A copy's distance from the weights, relative to the longer of both. Zeros have 1, and unrelated values 1 to 1.4.
+# The largest distance of a copy from the weights, relative to the larger norm. Zeros have a distance of 1, and
+# unrelated values 1 to 1.4.
 DISTANCE_MAX = 0.7
 MASTER_DISTANCE_MAX = 0.01  # master weights differ by rounding only
 VALUES_MIN = 32  # fewer values may be close by chance, and have to be as close as master weights
-DEPTH_MAX = 8  # of containers and wrapped optimizers
-# Never copies, though weight decay can make moments resemble the weights, and a number may equal a scalar parameter.
+DEPTH_MAX = 8  # how deep containers and wrapped optimizers are searched
+# These keys never hold copies, although weight decay can make moments resemble the weights, and a rate or step count
+# may equal a scalar parameter.
 IGNORED_KEYS = ("momentum_buffer", "exp_avg", "exp_avg_sq", "step", "lr", "initial_lr")
 
 KeyPath = tuple[str, ...]  # the attributes and keys that lead to a tensor, without indices and parameters
 
 
 class _TensorRef(NamedTuple):
-    """A tensor of an optimizer, by its place: a step may replace it."""
+    """Refers to an optimizer's tensor by container and key, because a step may replace the tensor itself."""
 
     container: Any
     key: Any
@@ -44,17 +46,18 @@ class _TensorRef(NamedTuple):
 
 
 class WeightCopies:
-    """Whoever changes a parameter does so within `propagating_changes`.
+    """Tracks the optimizers' copies of the weights. Change parameters only within `propagating_changes`.
 
     Args:
         model: The user's own module.
-        optimizer: One or several, with whatever wraps them.
+        optimizer: One optimizer or several, including their wrappers.
     """
 
     def __init__(self, model: nn.Module, optimizer: Any) -> None:
         self._roots = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
         self._parameters = dict.fromkeys(model.parameters())
-        self._owners: dict[KeyPath, Sequence[torch.Tensor | None]] = {}  # of each tensor there; None if it is no copy
+        # For each tensor at a path, the parameter that it copies, or None.
+        self._owners: dict[KeyPath, Sequence[torch.Tensor | None]] = {}
         self._attempts: Counter[KeyPath] = Counter()
         self._copies: dict[torch.Tensor, list[_TensorRef]] = {}
         self.were_updated = False
@@ -64,14 +67,18 @@ class WeightCopies:
         return bool(self._copies)
 
     def refresh(self) -> None:
-        """Look again: optimizers make their state in their first step, and `load_state_dict` replaces it."""
+        """Search for copies again.
+
+        Optimizers create their state in the first step, and `load_state_dict` replaces it.
+        """
         refs_by_path: dict[KeyPath, list[_TensorRef]] = {}
         seen: set[int] = set()
         for number, root in enumerate(self._roots):
             for path, ref in _find_tensors(root, (str(number),), None, seen):
                 refs_by_path.setdefault(path, []).append(ref)
         optimized = {ref.tensor for path, refs in refs_by_path.items() if path[-1] == "params" for ref in refs}
-        self._copies, assigned = {}, set(self._parameters)
+        self._copies = {}
+        assigned = set(self._parameters)
         for path, refs in refs_by_path.items():
             refs = [ref for ref in refs if ref.tensor not in assigned]
             if len(refs) != len(self._owners.get(path, ())):
@@ -82,7 +89,7 @@ class WeightCopies:
                     self._copies.setdefault(owner if ref.owner is None else ref.owner, []).append(ref)
 
     def of(self, parameter: torch.Tensor) -> list[torch.Tensor]:
-        """The copies of a parameter, and those of its master weights."""
+        """Return the copies of a parameter, and those of its master weights."""
         direct = [ref.tensor for ref in self._copies.get(parameter, ())]
         return [*direct, *(copy for master in direct for copy in self.of(master))]
 
@@ -97,7 +104,7 @@ class WeightCopies:
 
         Args:
             tensor: The parameter.
-            read: Returns the part that changes, of a tensor of its shape.
+            read: Selects the changing part from a tensor of the parameter's shape.
             write: Puts that part back, unless `read` returns a view.
         """
         if tensor not in self._copies:
@@ -105,7 +112,8 @@ class WeightCopies:
             return
         before = read(tensor.data).to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
         yield
-        change, self.were_updated = read(tensor.data) - before, True
+        change = read(tensor.data) - before
+        self.were_updated = True
         for copy in self.of(tensor):
             view = copy.data.view(tensor.shape)
             write(view, read(view).add_(change.to(copy.device)))
@@ -117,7 +125,10 @@ class WeightCopies:
                 copy.data.view(parameter.shape).copy_(parameter.data)
 
     def on_final_model(self) -> None:
-        """Keep an optimizer's `eval()` from leading away from the common model. Alone, nothing changes."""
+        """Set the copies to the final model, so that an optimizer's `eval()` keeps it.
+
+        Does nothing if no peer's update has reached the copies.
+        """
         if self.were_updated:
             self.refresh()
             self.overwrite()
@@ -125,9 +136,13 @@ class WeightCopies:
     def _identify(
         self, path: KeyPath, refs: Sequence[_TensorRef], optimized: set[torch.Tensor]
     ) -> Sequence[torch.Tensor | None]:
-        """The parameter that each tensor is a copy of. They are judged together, since a bias may be all zeros."""
+        """Return the parameter that each tensor copies, or None.
+
+        They are tested together, as a bias may be all zeros.
+        """
         self._attempts[path] += 1
-        if not self._owners.get(path) and self._attempts[path].bit_count() > 1:  # ever rarer: reading waits for a GPU
+        # Back off exponentially, because reading waits for a GPU.
+        if not self._owners.get(path) and self._attempts[path].bit_count() > 1:
             return ()
         is_master = path[-1] == "params"
         unmatched = [
@@ -162,7 +177,7 @@ class WeightCopies:
 
 
 class _SampleCache(dict[torch.Tensor, Vector]):
-    """Some values of each tensor, read once."""
+    """Caches a sample of each tensor's values."""
 
     def __missing__(self, tensor: torch.Tensor) -> Vector:
         return self.setdefault(tensor, strided_sample(tensor).cpu().numpy())
@@ -175,19 +190,19 @@ def _could_be_copy(ref: _TensorRef, parameter: torch.Tensor) -> bool:
 
 
 def _distance(first: Vector, second: Vector) -> float:
-    """Relative to the longer vector; infinite if a value is not finite."""
+    """Return the distance of two vectors relative to the larger norm, or infinity if a value is not finite."""
     if not (np.isfinite(first).all() and np.isfinite(second).all()):
         return np.inf
     difference, *norms = (
         float(np.linalg.norm(vector.astype(np.float64))) for vector in (first - second, first, second)
     )
-    return difference and difference / max(norms)
+    return difference / max(norms) if difference else 0.0
 
 
 def _find_tensors(
     value: Any, path: KeyPath, owner: torch.Tensor | None, seen: set[int], depth: int = 0
 ) -> Iterator[tuple[KeyPath, _TensorRef]]:
-    """The dense floating-point tensors in an optimizer, its containers, and the optimizers that it wraps."""
+    """Yield the dense floating-point tensors in an optimizer, its containers, and the optimizers that it wraps."""
     if depth > DEPTH_MAX or id(value) in seen:
         return
     seen.add(id(value))
@@ -195,7 +210,8 @@ def _find_tensors(
     if not depth or isinstance(value, Optimizer) or hasattr(type(value), "zero_grad"):
         # PyTorch's optimizers write no copy back, but a wrapper may keep one in their state.
         is_built_in = not depth and type(value).__module__.startswith("torch.optim.")
-        value, owner = {} if isinstance(value, nn.Module) else getattr(value, "__dict__", {}), None
+        value = {} if isinstance(value, nn.Module) else getattr(value, "__dict__", {})
+        owner = None
         items = [("param_groups", value["param_groups"])] if is_built_in else value.items()
     elif isinstance(value, Mapping):
         items = value.items()
@@ -204,10 +220,8 @@ def _find_tensors(
     for key, item in items:
         if isinstance(key, str) and key in IGNORED_KEYS:
             continue
-        item_path, item_owner = (
-            (*path, key) if isinstance(key, str) else path,
-            key if isinstance(key, torch.Tensor) else owner,
-        )
+        item_path = (*path, key) if isinstance(key, str) else path
+        item_owner = key if isinstance(key, torch.Tensor) else owner
         if not isinstance(item, torch.Tensor):
             yield from _find_tensors(item, item_path, item_owner, seen, depth + 1)
         elif type(item) in (torch.Tensor, nn.Parameter) and item.is_floating_point() and item.layout == torch.strided:

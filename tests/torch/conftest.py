@@ -1,4 +1,4 @@
-"""What the tests with PyTorch share. They are one xdist group, so that the trainers' packages are imported once."""
+"""Fixtures for the PyTorch tests. These run in one xdist group, so that large packages are imported only once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
 
 @pytest.fixture(autouse=True)
 def seeded_on_one_thread() -> None:
-    """On busy cores, OpenMP's threads wait for each other so long that a tiny model's step takes 0.3 s."""
+    """Seed PyTorch and use one thread. On busy cores, OpenMP makes even a tiny model's step take 0.3 s."""
     torch = pytest.importorskip("torch")
     torch.manual_seed(0)
     torch.set_num_threads(1)

@@ -26,23 +26,24 @@ class Process:
     """The standard input and output of a script that runs."""
 
     def __init__(self, stdin: int, stdout: int) -> None:
-        self.stdin, self.stdout = os.fdopen(stdin, "w", buffering=1), os.fdopen(stdout)
+        self.stdin = os.fdopen(stdin, "w", buffering=1)
+        self.stdout = os.fdopen(stdout)
 
     def read_json(self) -> Any:
-        """The next list or string that it prints in JSON, among what its trainer prints."""
+        """Return the next JSON list or string that the script prints, skipping other output."""
         for line in self.stdout:
             if line.startswith(("[", '"')):
                 return json.loads(line)
         raise AssertionError("the script has ended; see its standard error")
 
     def resume(self) -> None:
-        """Send the line that it waits for."""
+        """Send a newline to a script that is waiting on its standard input."""
         self.stdin.write("\n")
 
 
 class ForkServer:
     def __init__(self, folder: Path) -> None:
-        """folder: an empty one. Scripts can import what those in the checkout's top folder can, datasets/ too."""
+        """Start the server in an empty folder. The checkout's root, including datasets/, is on the scripts' path."""
         self._processes: list[Process] = []
         self._socket, server_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with server_socket:
@@ -55,8 +56,9 @@ class ForkServer:
             )
 
     def start(self, script: str, folder: Path, *arguments: str, **environment: str) -> Process:
-        """Like `python -c script arguments` in this folder."""
-        (child_stdin, stdin), (stdout, child_stdout) = os.pipe(), os.pipe()
+        """Run a script in `folder`, like `python -c script arguments`."""
+        (child_stdin, stdin) = os.pipe()
+        (stdout, child_stdout) = os.pipe()
         request = json.dumps([script, str(folder), arguments, environment]).encode()
         socket.send_fds(self._socket, [request], [child_stdin, child_stdout])
         os.close(child_stdin)

@@ -42,5 +42,5 @@ def step_until(condition: Callable[[], Any], swarm: Any) -> None:
 
 
 def distance(first: Any, second: Any) -> float:
-    """Between the first layers of two networks, relative to the norm of one; about 1.4 with different seeds."""
+    """Return the relative distance between two networks' first layers; about 1.4 with different seeds."""
     return float((first[0].weight - second[0].weight).detach().norm() / first[0].weight.detach().norm())

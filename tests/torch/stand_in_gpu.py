@@ -1,8 +1,8 @@
-"""A GPU for machines without one. Its tensors compute on the CPU, and it checks every operation as a device would.
+"""A fake GPU, whose tensors compute on the CPU while every operation is checked as on a real device.
 
-They claim to be on CUDA or MPS. To PyTorch's C++ they are on the "lazy" device, which every build knows. Checked are:
-operands on different devices, the order of CUDA's streams, and the sources of uploads that are still under way. A
-download that does not block delivers NaN until something has waited for it.
+The tensors report a CUDA or MPS device. PyTorch's C++ code sees the "lazy" device, which every build supports. The fake
+detects operands on different devices, missing synchronisation between CUDA streams, and upload sources that are freed
+or changed too early. A non-blocking download holds NaN until it has been waited for.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ BLOCKING_OPERATIONS = {
 
 
 class OnGpu(torch.Tensor):
-    """Works only within `stand_in`."""
+    """A tensor on the fake GPU. It works only within `stand_in`."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl
 
@@ -41,7 +41,8 @@ class OnGpu(torch.Tensor):
     def __new__(cls, values: torch.Tensor, device: torch.device) -> OnGpu:
         layout = values.shape, values.stride(), values.storage_offset()
         tensor = torch.Tensor._make_wrapper_subclass(cls, *layout, dtype=values.dtype, device=f"lazy:{device.index}")
-        tensor.on_cpu, tensor.fake_device = values, device
+        tensor.on_cpu = values
+        tensor.fake_device = device
         return tensor
 
     @classmethod
@@ -57,10 +58,11 @@ class OnGpu(torch.Tensor):
 
 
 class Stream:
-    """`clock` is a vector clock: how many operations of each stream come before this one's next."""
+    """A fake CUDA stream. Its vector clock counts the operations of each stream that precede its next one."""
 
     def __init__(self, gpu: Gpu) -> None:
-        self.gpu, self.clock = gpu, Counter[Stream]()
+        self.gpu = gpu
+        self.clock = Counter[Stream]()
 
     def wait_stream(self, other: Stream) -> None:
         self.clock |= other.clock
@@ -70,40 +72,47 @@ class Stream:
 
 
 class Event:
-    """Is complete when it is asked for the second time."""
+    """A fake CUDA event, which completes when it is queried for the second time."""
 
     def __init__(self, gpu: Gpu) -> None:
-        self.gpu, self.was_queried = gpu, False
+        self.gpu = gpu
+        self.was_queried = False
 
     def record(self, stream: Stream) -> Event:
         self.clock = stream.clock.copy()
         return self
 
     def query(self) -> bool:
-        is_complete, self.was_queried = self.was_queried, True
+        is_complete = self.was_queried
+        self.was_queried = True
         if is_complete:
             self.gpu.complete(self.clock)
         return is_complete
 
     def synchronize(self) -> None:
-        self.gpu.counts["waits"] += not self.was_queried
+        if not self.was_queried:
+            self.gpu.counts["waits"] += 1
         self.gpu.complete(self.clock)
 
 
 class Gpu(TorchDispatchMode):
-    """counts: "uploads", "downloads", and "waits" of the CPU, be they for one of these or not."""
+    """Runs and checks the fake GPU's operations. `counts` has the "uploads", "downloads" and all CPU "waits"."""
 
     def __init__(self, kind: str) -> None:
         super().__init__()
-        self.kind, self.stream, self.counts = kind, Stream(self), Counter[str]()
+        self.kind = kind
+        self.stream = Stream(self)
+        self.counts = Counter[str]()
         self.operations: set[Any] = set()
-        self.largest_bytes = 0  # of a new tensor
+        self.largest_bytes = 0  # size of the largest tensor allocated
         self.freed_too_early = 0
-        self._pending_copies: list[tuple[Stream, int, Any]] = []  # with the function that ends each copy
+        # (stream, operation number, function that completes the copy).
+        self._pending_copies: list[tuple[Stream, int, Any]] = []
 
     def take_counts(self) -> tuple[int, int, int]:
-        """Uploads, downloads and waits since the last call."""
-        counts, self.counts = self.counts, Counter()
+        """Return the numbers of uploads, downloads and waits since the last call."""
+        counts = self.counts
+        self.counts = Counter()
         return counts["uploads"], counts["downloads"], counts["waits"]
 
     def synchronize(self) -> None:
@@ -111,7 +120,8 @@ class Gpu(TorchDispatchMode):
         self.complete(self.stream.clock)
 
     def complete(self, clock: Counter[Stream]) -> None:
-        copies, self._pending_copies = self._pending_copies, []
+        copies = self._pending_copies
+        self._pending_copies = []
         for stream, number, finish_copy in copies:
             if number <= clock[stream]:
                 finish_copy()
@@ -120,14 +130,16 @@ class Gpu(TorchDispatchMode):
 
     @contextlib.contextmanager
     def using(self, stream: Stream) -> Iterator[None]:
-        before, self.stream = self.stream, stream
+        before = self.stream
+        self.stream = stream
         yield
         self.stream = before
 
     def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = dict(kwargs or {})
         tensors = [operand for operand in tree_leaves((args, kwargs)) if isinstance(operand, torch.Tensor)]
-        gpu_tensors, target = [operand for operand in tensors if isinstance(operand, OnGpu)], kwargs.get("device")
+        gpu_tensors = [operand for operand in tensors if isinstance(operand, OnGpu)]
+        target = kwargs.get("device")
         if not gpu_tensors and (target is None or target.type != "lazy"):
             return operation(*args, **kwargs)
         self.operations.add(operation)
@@ -147,8 +159,9 @@ class Gpu(TorchDispatchMode):
         )
         if operation.overloadpacket in BLOCKING_OPERATIONS:
             self.synchronize()
-        for operand in () if operation.is_view else gpu_tensors:
-            self._use(operand)
+        if not operation.is_view:
+            for operand in gpu_tensors:
+                self._use(operand)
         result = operation(*tree_map(_on_cpu, args), **tree_map(_on_cpu, kwargs))
         if operation._schema.is_mutable:
             changed = kwargs.get("out", args[0])
@@ -161,20 +174,23 @@ class Gpu(TorchDispatchMode):
         assert self.kind != "mps" or values.dtype != torch.float64, "MPS has no float64"
         self.largest_bytes = max(self.largest_bytes, values.nbytes)
         values.untyped_storage().streams = {self.stream}
-        self._on_written(tensor := OnGpu(values, device))
+        tensor = OnGpu(values, device)
+        self._on_written(tensor)
         return tensor
 
     def _on_written(self, tensor: OnGpu) -> None:
         tensor.on_cpu.untyped_storage().written = self.stream, self.stream.clock[self.stream]
 
     def _use(self, tensor: OnGpu) -> None:
-        writer, number = (memory := tensor.on_cpu.untyped_storage()).written
+        memory = tensor.on_cpu.untyped_storage()
+        writer, number = memory.written
         assert self.stream.clock[writer] >= number, "this stream has not waited for the one that wrote the tensor"
         if self.stream not in memory.streams:
             weakref.finalize(memory, self._on_freed, memory.streams, self.stream)
 
     def _on_freed(self, recorded: set[Stream], using_stream: Stream) -> None:
-        self.freed_too_early += using_stream not in recorded
+        if using_stream not in recorded:
+            self.freed_too_early += 1
 
     def _transfer(self, target: Any, source: Any, non_blocking: bool = False) -> Any:
         is_upload = isinstance(target, OnGpu)
@@ -199,7 +215,7 @@ class Gpu(TorchDispatchMode):
 
 
 class _DeviceRedirect(TorchFunctionMode):
-    """Calls that name the device go to the one that this build of PyTorch accepts."""
+    """Redirects calls for the faked device to the "lazy" device, and fakes pinned memory."""
 
     def __init__(self, kind: str) -> None:
         super().__init__()
@@ -220,7 +236,7 @@ class _DeviceRedirect(TorchFunctionMode):
 
 @contextlib.contextmanager
 def stand_in(kind: str) -> Iterator[Gpu]:
-    """On this thread, `torch.device(kind, number)` exists. kind: "cuda" or "mps"."""
+    """Provide a fake "cuda" or "mps" device on this thread."""
     gpu = Gpu(kind)
     cuda = {"Stream": lambda _: Stream(gpu), "Event": lambda **_: Event(gpu), "current_stream": lambda _: gpu.stream}
     with (

@@ -27,7 +27,7 @@ Y = X[:, :1] * X[:, 1:2] * 4
 
 
 def pretrained(seed: int = 1) -> Any:
-    """Layers 0 and 2 are frozen."""
+    """Return a model whose layers 0 and 2 are frozen."""
     torch.manual_seed(seed)
     model = nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 1))
     model[:4].requires_grad_(False)
@@ -91,7 +91,7 @@ def test_members_agree_when_unfreezing_at_different_times(tmp_path: Path) -> Non
 
 
 def test_newcomers_and_resumed_members_get_unfrozen_layer(tmp_path: Path) -> None:
-    """Whether their layer is still frozen, is unfrozen already, or comes from a checkpoint."""
+    """The newcomer's layer may be still frozen, already unfrozen, or loaded from a checkpoint."""
     with join(pretrained(), tmp_path / "a") as first:
         unfreeze(first, 2)
         step_until(lambda: distance(first.model[2], pretrained()[2]) > 0.1, first)
@@ -115,16 +115,17 @@ def test_newcomers_and_resumed_members_get_unfrozen_layer(tmp_path: Path) -> Non
 
 
 def test_a_model_that_was_never_frozen_is_refused(tmp_path: Path) -> None:
-    """It would make all the others exchange their backbones."""
+    """Admitting it would make all members exchange their frozen backbones."""
     with join(pretrained(), tmp_path / "a") as first, pytest.raises(GossipError, match=r"ours has 0\.weight"):
         join(pretrained().requires_grad_(True), tmp_path / "b", first.ticket)
 
 
 def test_model_description_matches_released_versions() -> None:
-    """Their members and saved loops compare these lines."""
+    """Peers and checkpoints of earlier versions compare these lines."""
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model.register_buffer("waves", torch.ones(3))
-    model[0].weight.data, model[0].bias.data = torch.tensor([[0.1, 0.2], [0.3, 0.4]]), torch.tensor([0.5, 0.6])
+    model[0].weight.data = torch.tensor([[0.1, 0.2], [0.3, 0.4]])
+    model[0].bias.data = torch.tensor([0.5, 0.6])
     model[0].requires_grad_(False)
     assert user_model(model, adam(model)).names == (
         "1.weight 2", "1.bias 2", "1.running_mean 2", "1.running_var 2", "frozen parameters 8ccdb5935892d0b6",
@@ -139,7 +140,7 @@ def test_frozen_backbone_matches_across_dtypes(tmp_path: Path, types: tuple[Any,
         return model
 
     with join(with_backbone_dtype(types[0]), tmp_path / "a") as first:
-        for _ in range(2):  # and it can come back
+        for _ in range(2):  # the second time, it rejoins
             with join(with_backbone_dtype(types[1]), tmp_path / "b", first.ticket) as other:
                 assert other.members == 2
         with pytest.raises(GossipError, match="frozen parameters"):
@@ -156,7 +157,8 @@ def test_adamw_over_a_part_of_the_model_can_be_saved(tmp_path: Path) -> None:
 
 def test_several_optimizers_are_scaled_counted_and_saved(tmp_path: Path) -> None:
     model = pretrained().requires_grad_(True)
-    optimizers, rates = [adam(model[:4]), adam(model[4])], []
+    optimizers = [adam(model[:4]), adam(model[4])]
+    rates = []
     with join(model, tmp_path / "a", optimizer=optimizers) as swarm:
         swarm._trainer.policy.controls = swarm._trainer.policy.controls._replace(rate=0.5)
         assert swarm.step_share == 0.5
@@ -175,7 +177,8 @@ def test_several_optimizers_are_scaled_counted_and_saved(tmp_path: Path) -> None
 def test_sync_keeps_pending_backward_pass_valid() -> None:
     """In a GAN the generator's graph is made before the discriminator's step, and used after it."""
     model = pretrained().requires_grad_(True)
-    mirror, pending_loss = Mirror(user_model(model, adam(model)).tensors, 1536), model(X).sum()
+    mirror = Mirror(user_model(model, adam(model)).tensors, 1536)
+    pending_loss = model(X).sum()
     mirror.copy[:] += 0.001
     mirror.sync()
     pending_loss.backward()
@@ -183,7 +186,10 @@ def test_sync_keeps_pending_backward_pass_valid() -> None:
 
 
 def model_with_buffers(seed: int) -> Any:
-    """And with buffers that may differ: a loss's class weights, a counter, and those of spectral normalisation."""
+    """Return a model with the random buffer "waves", and with buffers that may differ between members.
+
+    Those are a loss's class weights, a counter, and the vectors of spectral normalisation.
+    """
     torch.manual_seed(seed)
     model = nn.Sequential(nn.utils.parametrizations.spectral_norm(nn.Linear(8, 4)), nn.Linear(4, 1))
     model[1].loss = nn.CrossEntropyLoss(torch.rand(3))
@@ -227,8 +233,9 @@ def test_buffers_and_frozen_parameters_of_any_kind_can_join(tmp_path: Path) -> N
 
 
 def test_pinned_memory_ignores_the_default_device_and_type(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a card nothing can be pinned, so that one argument is dropped."""
-    empty, template = torch.empty, torch.ones(3)
+    """Pinning needs a GPU, so the test drops the argument `pin_memory`."""
+    empty = torch.empty
+    template = torch.ones(3)
     monkeypatch.setattr(torch, "empty", lambda *shape, pin_memory, **options: empty(*shape, **options))
     torch.set_default_dtype(torch.bfloat16)
     try:
@@ -240,7 +247,7 @@ def test_pinned_memory_ignores_the_default_device_and_type(monkeypatch: pytest.M
 
 
 def test_message_device_is_model_device_with_nccl() -> None:
-    """The device "meta" stands in for a card."""
+    """The device "meta" stands in for a GPU."""
     model = nn.Linear(2, 2, device="meta")
     assert ranks.message_device(model, "nccl") == torch.device("meta")
     assert ranks.message_device(model, "gloo") is None

@@ -48,7 +48,7 @@ def streamed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.contextmanager
 def checked_fake_gpu(kind: str) -> Iterator[Gpu]:
-    """A stand-in on which every operation must be one that MPS has."""
+    """Provide a fake GPU, and check afterwards that MPS supports every operation that was used."""
     with stand_in(kind) as gpu:
         yield gpu
     assert not [operation for operation in gpu.operations if not exists_on_mps(operation)]
@@ -80,7 +80,7 @@ class CallRecorder(torch.overrides.TorchFunctionMode):
 
 
 def assorted_tensors(*devices: Any, dtype: Any = torch.float32) -> list[Any]:
-    """Tensors of all shapes and memory formats, in random order, on these devices in turn."""
+    """Return tensors of all shapes and memory formats, in random order, on these devices in turn."""
     shapes = [(3,), (), (0,), (9, 100), (256,), (7,), (2600,), (70, 30), (8, 12, 5, 5)]
     tensors = [torch.randn(shape).to(dtype).to(devices[n % len(devices)]) for n, shape in enumerate(shapes)]
     tensors[-2:] = tensors[-2].T, tensors[-1].to(memory_format=torch.channels_last)
@@ -107,14 +107,14 @@ def network() -> Any:
 
 
 def move_to_device(model: Any, optimizer: Any, device: Any) -> tuple[Any, Any]:
-    """A model and its fused AdamW on a device, where that keeps its count of steps too."""
+    """Move a model and its fused AdamW to a device, including the optimizer's step counts."""
     new_optimizer = torch.optim.AdamW(model.to(device).parameters(), fused=True)
     new_optimizer.load_state_dict(optimizer.state_dict())
     return model, new_optimizer
 
 
 def trained_model(seed: int, device: Any) -> tuple[Any, Any]:
-    """Has made two steps of its own from common weights."""
+    """Return a model and its optimizer after two random steps from common starting weights."""
     model = network()
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     torch.manual_seed(seed)
@@ -127,7 +127,8 @@ def trained_model(seed: int, device: Any) -> tuple[Any, Any]:
 
 
 def check_every_call(tensors: Any) -> None:
-    model, expected = make_device_model(tensors), as_blocks(tensors)
+    model = make_device_model(tensors)
+    expected = as_blocks(tensors)
     is_value = as_blocks([torch.ones(tensor.shape) for tensor in tensors])
     for blocks in random_blocks(model.blocks), random_blocks(model.blocks), np.arange(1, model.blocks, dtype=np.int32):
         change = torch.randn(blocks.size, 256).numpy()
@@ -136,7 +137,8 @@ def check_every_call(tensors: Any) -> None:
         subset, first = model.read([blocks, blocks[:1]])
         assert np.array_equal(subset, expected[blocks]) and np.array_equal(first, subset[:1])
         model.write(blocks, np.negative(subset, out=subset))
-        expected[blocks], subset[:] = subset, 0.0
+        expected[blocks] = subset
+        subset[:] = 0.0
         assert np.array_equal(as_blocks(tensors), expected)
         assert np.allclose(model.sketch(int(blocks[1]), model.blocks), sketch_of(expected[blocks[1] :]), atol=1e-4)
 
@@ -160,7 +162,8 @@ def test_device_model_supports_tensors_on_several_devices(gpu: Gpu) -> None:
 
 def test_each_call_makes_a_fixed_number_of_transfers(gpu: Gpu) -> None:
     model = user_model(*trained_model(1, torch.device(gpu.kind, 0)), rule=Rule()).device
-    subset, all_blocks = random_blocks(model.blocks), np.arange(model.blocks, dtype=np.int32)
+    subset = random_blocks(model.blocks)
+    all_blocks = np.arange(model.blocks, dtype=np.int32)
     model.sketch(0, 1)  # uploads the signs
     for call, uploads_downloads_waits in [
         (model.check, (0, 0, 0)),
@@ -188,13 +191,14 @@ def test_an_exchange_waits_four_times(gpu: Gpu, with_moments: bool) -> None:
         model.add(np.arange(model.blocks, dtype=np.int32), 1e-3 * torch.randn(model.blocks, 256).numpy())
     gpu.take_counts()
     assert exchange(a, b, 0.4, with_square_means=with_moments)
-    assert gpu.take_counts() == (3 + 4 * (1 + with_moments), 4, 4)
+    assert gpu.take_counts() == (3 + (8 if with_moments else 4), 4, 4)
 
 
 def test_temporaries_do_not_grow_with_the_model(gpu: Gpu, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip.torch.device.SKETCHED_MAX", 1500)
     tensors = [torch.randn(1024, 1024).to(torch.device(gpu.kind, 0)).T]
-    model, expected = make_device_model(tensors), sketch_of(as_blocks(tensors))
+    model = make_device_model(tensors)
+    expected = sketch_of(as_blocks(tensors))
     gpu.take_counts()
     gpu.largest_bytes = 0
     assert np.allclose(model.sketch(0, 4096), expected, atol=1e-4) and gpu.take_counts() == (1, 3, 1)
@@ -204,8 +208,10 @@ def test_temporaries_do_not_grow_with_the_model(gpu: Gpu, monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_updates_below_16_bit_precision_accumulate(device: Any, dtype: Any) -> None:
-    model, state = make_device_model([torch.ones(300, 256, dtype=dtype).to(device)]), torch.get_rng_state()
-    blocks, change = np.arange(0, 300, 2, dtype=np.int32), torch.finfo(dtype).eps / 20
+    model = make_device_model([torch.ones(300, 256, dtype=dtype).to(device)])
+    state = torch.get_rng_state()
+    blocks = np.arange(0, 300, 2, dtype=np.int32)
+    change = torch.finfo(dtype).eps / 20
     for _ in range(10):
         model.add(blocks, np.full((150, 256), change, np.float32))
     assert (model.read([blocks])[0] - 1).mean() == pytest.approx(10 * change, rel=0.03)
@@ -215,7 +221,8 @@ def test_updates_below_16_bit_precision_accumulate(device: Any, dtype: Any) -> N
 def test_running_variances_are_widened_and_stay_positive(device: Any) -> None:
     layer = nn.BatchNorm1d(2).to(device)
     model = user_model(layer, torch.optim.SGD(layer.parameters()), rule=Rule()).device
-    block, values = np.ones(1, np.int32), np.zeros((1, 256), np.float32)
+    block = np.ones(1, np.int32)
+    values = np.zeros((1, 256), np.float32)
     values[0, :4] = 2, 0, 0, -5
     model.add(block, values.copy())
     assert layer.running_var.cpu().tolist() == [5.0, 0.5]
@@ -229,7 +236,9 @@ def test_running_variances_are_widened_and_stay_positive(device: Any) -> None:
 def test_a_bucket_takes_one_upload_and_one_download(gpu: Gpu) -> None:
     """On CUDA the loop waits for neither."""
     tensors = assorted_tensors(torch.device(gpu.kind, 0))
-    flat, expected, is_mps = Tensors(lambda: tensors), as_blocks(tensors).ravel(), gpu.kind == "mps"
+    flat = Tensors(lambda: tensors)
+    expected = as_blocks(tensors).ravel()
+    is_mps = gpu.kind == "mps"
     mirror = Mirror(flat, expected.size)
     mirror.copy[: flat.size] += 1.0
     gpu.take_counts()
@@ -280,8 +289,10 @@ def test_float64_tensors_keep_their_precision(device: Any) -> None:
     if device.type == "mps":
         pytest.skip("MPS has no float64")
     start = torch.randn(4, 256, dtype=torch.float64)
-    tensors, blocks = [start.clone().to(device)], np.array([0, 2], np.int32)
-    mirror, model = Mirror(Tensors(lambda: tensors), 1024), make_device_model(tensors)
+    tensors = [start.clone().to(device)]
+    blocks = np.array([0, 2], np.int32)
+    mirror = Mirror(Tensors(lambda: tensors), 1024)
+    model = make_device_model(tensors)
     mirror.copy[0] += 1.0
     mirror.sync()
     mirror.overwrite()
@@ -292,7 +303,7 @@ def test_float64_tensors_keep_their_precision(device: Any) -> None:
 
 
 def second_moments_after_negative_update(model: Any, optimizer: Any) -> Iterator[Any]:
-    """The second moments once a peer has taken them far below 0, in a streamed model and then in one with a copy."""
+    """Yield the second moments after a large negative update, first for a streamed model, then for a copied one."""
     streamed = user_model(model, optimizer, rule=Rule()).device
     blocks = np.arange(streamed.trained_blocks, dtype=np.int32)
     streamed.add_to_squares(blocks, np.full((blocks.size, 256), -9.0, np.float32))
@@ -315,11 +326,13 @@ def test_second_moments_stay_above_their_bound(device: Any) -> None:
 def test_16_bit_second_moments_are_rounded_without_bias(device: Any, dtype: Any, sign: int) -> None:
     """Rounding to the nearest number would drop these changes, and rounding down would raise Adam's steps."""
     layer = nn.Linear(256, 300, bias=False, dtype=dtype).to(device)
-    optimizer, weight = torch.optim.Adam(layer.parameters()), layer.weight
+    optimizer = torch.optim.Adam(layer.parameters())
+    weight = layer.weight
     moments = {"exp_avg": torch.zeros_like(weight), "exp_avg_sq": torch.full_like(weight, 1.5)}
     optimizer.state[weight] = {"step": torch.tensor(1.0), **moments}
     model = user_model(layer, optimizer, rule=Rule()).device
-    blocks, change = np.arange(0, 300, 2, dtype=np.int32), sign * torch.finfo(dtype).eps / 20
+    blocks = np.arange(0, 300, 2, dtype=np.int32)
+    change = sign * torch.finfo(dtype).eps / 20
     for _ in range(10):
         model.add_to_squares(blocks, np.full((150, 256), change, np.float32))
     assert (model.read([], [blocks])[0] - 1.5).mean() == pytest.approx(10 * change, rel=0.03)
@@ -327,7 +340,8 @@ def test_16_bit_second_moments_are_rounded_without_bias(device: Any, dtype: Any,
 
 def test_a_first_step_that_overflows_in_float16_leaves_no_nan(device: Any) -> None:
     """Fused AdamW then has a state, and counts 0 steps."""
-    model, scaler = nn.Linear(64, 64), torch.amp.GradScaler("cpu", init_scale=2.0**30)
+    model = nn.Linear(64, 64)
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**30)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     with torch.autocast("cpu", torch.float16):
         scaler.scale(model(torch.randn(8, 64)).float().square().mean()).backward()
@@ -340,17 +354,21 @@ def test_a_first_step_that_overflows_in_float16_leaves_no_nan(device: Any) -> No
 
 def test_second_moments_read_as_zero_before_the_first_step(device: Any) -> None:
     layer = nn.Linear(64, 64).to(device)
-    model = user_model(layer, optimizer := torch.optim.Adam(layer.parameters()), rule=Rule()).device
-    model.add_to_squares(blocks := random_blocks(model.blocks), np.ones((blocks.size, 256), np.float32))
+    optimizer = torch.optim.Adam(layer.parameters())
+    model = user_model(layer, optimizer, rule=Rule()).device
+    blocks = random_blocks(model.blocks)
+    model.add_to_squares(blocks, np.ones((blocks.size, 256), np.float32))
     assert not model.read([], [blocks])[0].any() and not optimizer.state
 
 
 def test_the_users_defaults_and_autocast_change_nothing(device: Any) -> None:
     def results(settings: Any) -> list[Any]:
         torch.manual_seed(0)
-        tensors, blocks = assorted_tensors(device, dtype=torch.float16), random_blocks(30)
+        tensors = assorted_tensors(device, dtype=torch.float16)
+        blocks = random_blocks(30)
         with settings:
-            model, mirror = make_device_model(tensors), Mirror(Tensors(lambda: tensors), 33 * 256)
+            model = make_device_model(tensors)
+            mirror = Mirror(Tensors(lambda: tensors), 33 * 256)
             model.add(blocks, np.full((20, 256), 0.1, np.float32))
             model.wait()
             mirror.copy += 0.1
@@ -383,7 +401,8 @@ def test_hooks_do_nothing_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPa
         optimizer.step()
         return layer(torch.tensor([[1.0, 1.0], [3.0, 3.0]])) - layer.bias, layer.bias[0].item()
 
-    layer, steps = nn.BatchNorm1d(2), list[int]()
+    layer = nn.BatchNorm1d(2)
+    steps = list[int]()
     optimizer = torch.optim.SGD(layer.parameters(), 1.0)
     ScaledRate(optimizer, lambda: 2.0)
     Renormalisation(layer, announces=False).set_strength(1.0)
@@ -403,7 +422,9 @@ def test_hooks_do_nothing_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPa
 def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: Path, monkeypatch: Any) -> None:
     """On MPS a second thread can abort the process, and autocast and the current device belong to one thread."""
     monkeypatch.setattr("gossip.loop.limits.STREAMED_ABOVE", 0 if size == "streamed" else 2**24)
-    tickets, has_joined, start = queue.Queue[str](), threading.Event(), threading.Thread.start
+    tickets = queue.Queue[str]()
+    has_joined = threading.Event()
+    start = threading.Thread.start
     calls: dict[threading.Thread, CallRecorder] = {}
     evaluators = set()
 
@@ -412,7 +433,8 @@ def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: 
             with calls.setdefault(thread, CallRecorder()):
                 run()
 
-        run, thread.run = thread.run, watched
+        run = thread.run
+        thread.run = watched
         start(thread)
 
     def loss() -> float:
@@ -423,7 +445,8 @@ def test_only_the_users_threads_touch_the_model(size: str, kind: str, tmp_path: 
         optimizer = torch.optim.Adam(model.parameters(), 1e-5)
         model.weight.grad = torch.randn_like(model.weight)
         ticket, options = ("", {"steps": 60}) if name == "a" else (tickets.get(timeout=60), {})
-        folder, deadline = tmp_path / name, time.perf_counter() + 120
+        folder = tmp_path / name
+        deadline = time.perf_counter() + 120
         with join(model, optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, loss=loss, **options) as swarm:
             optimizer.step()
             if ticket:

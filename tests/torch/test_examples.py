@@ -1,4 +1,4 @@
-"""Each file in examples/ runs as its first lines say, for a few steps. Skipped where PyTorch is not installed."""
+"""Runs each script in examples/ for a few steps. Skipped where PyTorch is not installed."""
 
 from __future__ import annotations
 
@@ -50,10 +50,12 @@ def test_text_example_learns(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("extra_options", [[], ["--full"]])
 def test_a_language_model_is_fine_tuned_and_saved(tmp_path: Path, extra_options: list[str]) -> None:
-    transformers, _ = pytest.importorskip("transformers"), pytest.importorskip("peft")
+    transformers = pytest.importorskip("transformers")
+    _ = pytest.importorskip("peft")
     transformers.set_seed(1)
     config = transformers.GPT2Config(vocab_size=384, n_positions=128, n_embd=32, n_layer=1, n_head=2)
-    (initial_model := transformers.GPT2LMHeadModel(config)).save_pretrained(tmp_path / "tiny")
+    initial_model = transformers.GPT2LMHeadModel(config)
+    initial_model.save_pretrained(tmp_path / "tiny")
     transformers.ByT5Tokenizer().save_pretrained(tmp_path / "tiny")
     (tmp_path / "notes").mkdir()
     (tmp_path / "notes" / "a.txt").write_text("the cat sat in the café. " * 60, encoding="utf-16")

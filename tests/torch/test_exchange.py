@@ -1,4 +1,4 @@
-"""The tests of the exchange again, on a `DeviceStore` of a PyTorch module, and what only such a store has."""
+"""Runs the exchange tests of test_replica.py on a PyTorch `DeviceStore`, and adds tests specific to PyTorch."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def make_store(module: Any, optimizer: Any, seed: int) -> DeviceStore:
 
 
 def torch_store(x: np.ndarray, seed: int, adam: Adam | None) -> DeviceStore:
-    """Three tensors that share the memory of x. Two blocks each lie in two of them."""
+    """Return a store of three tensors that share x's memory. Two blocks straddle a boundary between tensors."""
 
     def tensors(vector: np.ndarray) -> list[Any]:
         first, matrix, rest = map(torch.from_numpy, np.split(vector, [100, 900]))
@@ -70,7 +70,7 @@ def test_averaged_running_variances_match_pooled_samples() -> None:
 
 @pytest.mark.parametrize("rate", [1e-3, 1e-5])
 def test_bfloat16_members_exchange_with_few_failures(rate: float) -> None:
-    """At the low rate most steps are below the last digit, and members differ by their rounding."""
+    """At the low rate, most steps are below bfloat16's precision, so members differ mainly by rounding."""
     members = []
     for seed in range(2):
         torch.manual_seed(0)

@@ -1,4 +1,4 @@
-"""Members whose equal weights would mean different things are refused, or warned."""
+"""Tests that members with incompatible settings or frozen weights are refused or warned."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ nn = torch.nn
 
 
 def difference(local: Any, remote: Any, local_same: Any = None, remote_same: Any = None) -> str:
-    """Of two models' settings, after those of the second have been sent."""
+    """Describe how two models' settings differ, after encoding and decoding those of the second."""
     received = Fingerprint.decode(Fingerprint(collect_settings(remote, remote_same)).encode(()))
     return Fingerprint(collect_settings(local, local_same)).difference(received)
 
@@ -43,7 +43,8 @@ def with_lora(**config: Any) -> Any:
 
 
 def tokenizer(words: str, lowercases: bool = False) -> Any:
-    tokenizers, transformers = pytest.importorskip("tokenizers"), pytest.importorskip("transformers")
+    tokenizers = pytest.importorskip("tokenizers")
+    transformers = pytest.importorskip("transformers")
     inner = tokenizers.Tokenizer(tokenizers.models.WordLevel({w: n for n, w in enumerate(words.split())}, "?"))
     inner.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     if lowercases:
@@ -69,7 +70,9 @@ def test_same_refuses_what_cannot_be_compared(same: Any, message: str) -> None:
 
 
 def test_same_compares_the_order_of_keys_only_where_they_are_passed_as_a_sequence() -> None:
-    model, local, remote = pretrained(), {"a": 0, "b": 1}, {"b": 1, "a": 0}
+    model = pretrained()
+    local = {"a": 0, "b": 1}
+    remote = {"b": 1, "a": 0}
     assert not difference(model, model, {"map": local, "std": 0.1}, {"map": remote, "std": torch.tensor(0.1)})
     assert difference(model, model, {"map": local.keys()}, {"map": remote.keys()})
     assert '["c"] is missing here' in difference(model, model, {"map": local}, {"map": local | {"c": 2}})
@@ -105,7 +108,8 @@ def test_lora_classifiers_with_different_random_heads_train_together(tmp_path: P
 
 
 def test_tokenizer_difference_is_reported() -> None:
-    model, remote = pretrained(), WithPreprocessor(None, tokenizer("? the sells"))
+    model = pretrained()
+    remote = WithPreprocessor(None, tokenizer("? the sells"))
     assert not difference(model, model, {"tokenizer": tokenizer("? the sells")}, remote)
     assert "vocabulary" in difference(model, model, {"tokenizer": tokenizer("? sells the")}, remote)
     assert "tokens for" in difference(model, model, {"tokenizer": tokenizer("? the sells", True)}, remote)
@@ -146,7 +150,8 @@ def test_both_members_are_warned_of_different_rates_and_input_scales(
     tmp_path: Path, capsys: Any, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr("gossip.torch.swarm.COMPARE_EVERY_S", 0.0)
-    model, printed = pretrained(), []
+    model = pretrained()
+    printed = []
 
     def are_warned() -> bool:
         printed.append(capsys.readouterr().err)

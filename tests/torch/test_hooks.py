@@ -1,4 +1,4 @@
-"""Other people's trainers, with their real packages, on a tiny model. Skipped where they are not installed."""
+"""Tests the integration with Hugging Face's Trainer, Accelerate and Lightning. Skipped where these are missing."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Y = X.sum(1, keepdim=True)
 
 
 class Sum(torch.nn.Module):
-    """Learns to add, as Trainer wants a model: it returns its loss."""
+    """A model that learns to add its inputs. It returns its loss, as Trainer expects."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,7 +39,7 @@ def has_converged(model: Any) -> bool:
 
 
 def test_trainer_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
-    """The swarm makes 600 steps where the trainer has planned 5,000: it ends then, and its rate falls to 0."""
+    """The swarm's run has 600 steps, although the trainer has planned 5,000."""
     transformers = pytest.importorskip("transformers")
     callback = hooks.trainer_callback(steps=600, listen="tcp://127.0.0.1:0", folder=tmp_path / "run")
     arguments = transformers.TrainingArguments(
@@ -54,7 +54,7 @@ def test_trainer_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
 
 
 def test_advance_schedule_moves_forward_to_swarm_progress() -> None:
-    """And never goes back. One that watches a figure is left alone: it knows no steps."""
+    """A schedule never moves back. ReduceLROnPlateau counts no steps, and is left alone."""
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=1.0)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 100)
     hooks.advance_schedule(schedule, 0.4, 100)
@@ -101,7 +101,7 @@ def test_lightning_stops_and_decays_rate_with_swarm(tmp_path: Path) -> None:
     data = torch.utils.data.TensorDataset(X, Y)
     trainer.fit(module, torch.utils.data.DataLoader(data, batch_size=16))
     assert 500 < trainer.global_step < 3_000 and has_converged(module.model)
-    assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.002, "it ends with the run"
+    assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.002, "the schedule ends with the run"
 
 
 TRAINER = """
@@ -124,12 +124,12 @@ class Model(torch.nn.Module):
         self.layer = torch.nn.Linear(8, 1)
     def forward(self, x, labels=None):
         time.sleep(0.02)
-        found = self.layer(x).squeeze(-1)
-        return {"loss": (found - labels).pow(2).mean(), "logits": found}
+        logits = self.layer(x).squeeze(-1)
+        return {"loss": (logits - labels).pow(2).mean(), "logits": logits}
 
 class Watch(transformers.TrainerCallback):
-    def on_step_end(self, args, state, control, **given):
-        rates.append(given["lr_scheduler"].get_last_lr()[0])
+    def on_step_end(self, args, state, control, **kwargs):
+        rates.append(kwargs["lr_scheduler"].get_last_lr()[0])
         if state.global_step == 1 and state.is_world_process_zero:
             print(json.dumps(hook.swarm.ticket if hook.swarm else ""), flush=True)
             sys.stdin.readline()
@@ -141,33 +141,32 @@ arguments = transformers.TrainingArguments(
     name + ".out", per_device_train_batch_size=8, num_train_epochs=int(os.environ.get("EPOCHS", 4)),
     report_to="none", use_cpu=True, disable_tqdm=True,
     ddp_backend="gloo" if "RANK" in os.environ else None, **evaluation)
-whole = Data()
-trainer = transformers.Trainer(Model(), arguments, train_dataset=whole, eval_dataset=[whole[n] for n in range(64)],
+dataset = Data()
+trainer = transformers.Trainer(Model(), arguments, train_dataset=dataset, eval_dataset=[dataset[n] for n in range(64)],
                                callbacks=[hook, Watch()])
 seen.clear()
 trainer.train()
 weights = [round(float(value), 5) for part in trainer.model.parameters() for value in part.flatten()]
-kept = trainer.state.best_model_checkpoint
-if kept:
+best_path = trainer.state.best_model_checkpoint
+best_weights = []
+if best_path:
     from safetensors.torch import load_file
-    parts = load_file(kept + "/model.safetensors").values()
-    kept = [round(float(value), 5) for part in parts for value in part.flatten()]
-print(json.dumps([seen, rates, sorted(weights), sorted(kept or []), trainer.state.global_step]), flush=True)
+    parts = load_file(best_path + "/model.safetensors").values()
+    best_weights = [round(float(value), 5) for part in parts for value in part.flatten()]
+print(json.dumps([seen, rates, sorted(weights), sorted(best_weights), trainer.state.global_step]), flush=True)
 """
 
 
 def test_two_trainers_share_the_work(forks: ForkServer, tmp_path: Path) -> None:
-    """Both draw the same order, and plan all steps for themselves: 256 here, which they make together."""
+    """Both trainers shuffle in the same order and plan 256 steps, which they must split between them."""
     pytest.importorskip("transformers")
     first = forks.start(TRAINER, tmp_path, "first", "", "")
     other = forks.start(TRAINER, tmp_path, "other", first.read_json(), "")
     other.read_json()
     first.resume()
     other.resume()
-    (seen, rates, weights, _, steps), (second_seen, second_rates, second_weights, _, second_steps) = (
-        first.read_json(),
-        other.read_json(),
-    )
+    seen, rates, weights, _, steps = first.read_json()
+    second_seen, second_rates, second_weights, _, second_steps = other.read_json()
     assert not set(second_seen[8:]) & set(seen[len(seen) // 2 :]), "each trains on its own part"
     assert rates[-1] < 0.05 * rates[0] and second_rates[-1] < 0.05 * rates[0], "the schedule ends with the run"
     # Each hears of the other's steps late: about 263 in all, and more on a busy machine. Unshared, they would be 512.
@@ -176,7 +175,7 @@ def test_two_trainers_share_the_work(forks: ForkServer, tmp_path: Path) -> None:
 
 
 def test_load_best_model_at_end_is_not_overwritten(forks: ForkServer, tmp_path: Path) -> None:
-    """Trainer loads it at the very end. It is the members' mean at some time."""
+    """Trainer loads the best checkpoint last. With `evaluates_mean`, that is an earlier mean of the members."""
     pytest.importorskip("transformers")
     first = forks.start(TRAINER, tmp_path, "first", "", "best")
     other = forks.start(TRAINER, tmp_path, "other", first.read_json(), "best")
@@ -189,7 +188,7 @@ def test_load_best_model_at_end_is_not_overwritten(forks: ForkServer, tmp_path: 
 
 
 def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) -> None:
-    """torchrun starts a process per card: each began a swarm of its own, or none but the first exchanged."""
+    """torchrun starts one process for each GPU. They must join once, and all get the exchanges' updates."""
     pytest.importorskip("transformers")
     environment = {
         "MASTER_ADDR": "127.0.0.1",
@@ -208,16 +207,14 @@ def test_ranks_of_a_trainer_are_one_member(forks: ForkServer, tmp_path: Path) ->
     for member in (ranks[0], other):
         member.resume()
     ranks[1].resume()
-    (seen, _, weights, _, steps), (second_seen, _, second_weights, _, second_steps) = (
-        ranks[0].read_json(),
-        ranks[1].read_json(),
-    )
+    (seen, _, weights, _, steps) = ranks[0].read_json()
+    (second_seen, _, second_weights, _, second_steps) = ranks[1].read_json()
     peer_seen, _, peer_weights, _, peer_steps = other.read_json()
-    assert steps == second_steps and weights == second_weights, "one model on both"
-    assert not set(seen[16:48]) & set(second_seen[16:48]), "they divide the member's part"
-    assert not set(peer_seen[8:]) & set(seen[len(seen) // 2 :]), "and the members the whole"
+    assert steps == second_steps and weights == second_weights, "both ranks have the same model"
+    assert not set(seen[16:48]) & set(second_seen[16:48]), "the ranks split the member's shard"
+    assert not set(peer_seen[8:]) & set(seen[len(seen) // 2 :]), "the members split the data"
     assert weights == pytest.approx(peer_weights, abs=0.01)
-    assert 300 <= steps + peer_steps <= 430, "a step of all ranks is one: 320 are planned"
+    assert 300 <= steps + peer_steps <= 430, "a joint step counts once; 320 are planned"
 
 
 def free_port() -> int:
@@ -226,7 +223,7 @@ def free_port() -> int:
 
 
 def test_interrupted_trainer_leaves_swarm_and_can_restart(tmp_path: Path) -> None:
-    """Trainer tells its callbacks nothing of Ctrl-C: the member stayed, and the notebook's cell could not run again."""
+    """Trainer does not report Ctrl-C to its callbacks, but a notebook cell must be able to run again."""
     transformers = pytest.importorskip("transformers")
 
     class StopButton(transformers.TrainerCallback):  # type: ignore[misc]
@@ -248,7 +245,7 @@ def test_interrupted_trainer_leaves_swarm_and_can_restart(tmp_path: Path) -> Non
         trainer.train()
     deadline = time.perf_counter() + 20
     while callback.swarm is not None:
-        assert time.perf_counter() < deadline, "it has left the swarm"
+        assert time.perf_counter() < deadline, "the member did not leave the swarm"
         time.sleep(0.05)
     trainer.train()
     assert callback.swarm is None and trainer.state.global_step >= 10
@@ -258,7 +255,8 @@ def lightning_module(lightning: Any, schedule: Any, interval: str) -> Any:
     class Module(lightning.LightningModule):  # type: ignore[misc]
         def __init__(self) -> None:
             super().__init__()
-            self.model, self.seen = Sum(), []
+            self.model = Sum()
+            self.seen = []
 
         def training_step(self, batch: Any, number: int) -> Any:
             self.seen += batch[0][:, 0].tolist()
@@ -282,7 +280,7 @@ def fit(lightning: Any, module: Any, folder: Path, callbacks: list[Any], **train
 
 
 def test_lightning_without_epoch_limit_needs_steps(tmp_path: Path) -> None:
-    """max_epochs=-1 trains until somebody stops it: here the swarm, whose steps have to be given."""
+    """With max_epochs=-1 only the swarm ends the run, so the callback must be given its length."""
     lightning = pytest.importorskip("lightning")
     options: dict[str, Any] = {"listen": "tcp://127.0.0.1:0", "folder": tmp_path / "run"}
     module = lightning_module(lightning, lambda o: torch.optim.lr_scheduler.LinearLR(o, 1.0, 0.0, 300), "step")
@@ -295,7 +293,7 @@ def test_lightning_without_epoch_limit_needs_steps(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("interval", ["step", "epoch"])
 def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) -> None:
-    """Its schedule ends with the run, though this trainer makes only some of its steps, and fails beyond its end."""
+    """The trainer makes only some of the run's steps. OneCycleLR raises an error if stepped beyond its end."""
     lightning = pytest.importorskip("lightning")
     length = 640 if interval == "step" else 40
 
@@ -303,7 +301,7 @@ def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) 
         return torch.optim.lr_scheduler.OneCycleLR(optimizer, max_lr=0.05, total_steps=length)
 
     other = Sum()
-    wrapper = torch.nn.ModuleDict({"model": other})  # with the module's names
+    wrapper = torch.nn.ModuleDict({"model": other})  # gives the parameters the same names as in the LightningModule
     optimizer = torch.optim.AdamW(other.parameters(), lr=0.05)
     swarm = join(wrapper, optimizer, steps=640, listen="tcp://127.0.0.1:0", folder=tmp_path / "other")
 
@@ -322,14 +320,14 @@ def test_lightning_schedule_ends_with_shared_run(tmp_path: Path, interval: str) 
     trainer = fit(lightning, module, tmp_path, [callback], max_epochs=40)
     thread.join(60)
     assert trainer.global_step < 620
-    assert len(set(module.seen[:256])) < 256, "its own part, passed over again"
+    assert len(set(module.seen[:256])) < 256, "the trainer repeats its shard"
     assert trainer.lr_scheduler_configs[0].scheduler.get_last_lr()[0] < 0.005
     with torch.no_grad():
         assert torch.allclose(other(X, Y)["logits"], module.model(X, Y)["logits"], atol=0.05)
 
 
 def test_lightning_validates_and_logs_the_swarms_model(tmp_path: Path) -> None:
-    """A member's own model is off the members' mean, which is what they end with. Then it trains on from its own."""
+    """Validation uses the members' mean, and training then continues from the local model."""
     lightning = pytest.importorskip("lightning")
     from lightning.pytorch.loggers import CSVLogger
 
@@ -412,22 +410,21 @@ def test_ranks_of_lightning_are_one_member(forks: ForkServer, tmp_path: Path) ->
     other.read_json()
     for member in (ranks[0], other):
         member.resume()
-    (seen, weights, steps, rate), (second_seen, second_weights, second_steps, _) = (
-        ranks[0].read_json(),
-        ranks[1].read_json(),
-    )
+    (seen, weights, steps, rate) = ranks[0].read_json()
+    (second_seen, second_weights, second_steps, _) = ranks[1].read_json()
     peer_seen, peer_weights, peer_steps, peer_rate = other.read_json()
-    assert steps == second_steps and weights == second_weights, "one model on both"
-    assert not set(seen[16:48]) & set(second_seen[16:48]), "they divide the member's part"
-    assert not set(peer_seen[16:]) & set(seen[len(seen) // 2 :]), "and the members the whole"
+    assert steps == second_steps and weights == second_weights, "both ranks have the same model"
+    assert not set(seen[16:48]) & set(second_seen[16:48]), "the ranks split the member's shard"
+    assert not set(peer_seen[16:]) & set(seen[len(seen) // 2 :]), "the members split the data"
     assert weights == pytest.approx(peer_weights, abs=0.01), "all end with the members' mean"
-    assert 300 <= steps + peer_steps <= 375 and min(steps, peer_steps) > 30, "a step of both ranks is one"
+    assert 300 <= steps + peer_steps <= 375 and min(steps, peer_steps) > 30, "a joint step counts once"
     assert max(rate, peer_rate) < 0.003, "the schedule ends with the run"
 
 
 def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
-    """LoRA beside a pretrained model: members end with one adapter, and the model under it stays as it was."""
-    transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
+    """With LoRA, members end with the same adapter, and the base model is unchanged."""
+    transformers = pytest.importorskip("transformers")
+    peft = pytest.importorskip("peft")
 
     def lora_model(seed: int) -> Any:
         torch.manual_seed(1)
@@ -476,7 +473,7 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
     transformers.Trainer(model, arguments, train_dataset=data, callbacks=[callback, Watch()]).train()
     thread.join(60)
     adapter, peer_adapter = select_tensors(model, True), select_tensors(other, True)
-    assert exchanged == [sum(tensor.numel() for tensor in adapter.values())], "not the model under it"
+    assert exchanged == [sum(tensor.numel() for tensor in adapter.values())], "the base model is not exchanged"
     for name, tensor in adapter.items():
         assert not torch.equal(tensor, untrained[name])
         assert torch.allclose(tensor, peer_adapter[name], atol=0.01), name
@@ -487,24 +484,25 @@ def test_only_adapters_are_exchanged(tmp_path: Path) -> None:
 EXAMPLE = """
 import runpy, sys
 
-def say(*words, **how):
-    print(*words, **how)
-    if "THEIR-TEXT" in str(words):
+def print_and_wait(*args, **kwargs):
+    print(*args, **kwargs)
+    if "THEIR-TEXT" in str(args):
         sys.stdin.readline()
 
-runpy.run_path(sys.argv.pop(1), {"print": say}, "__main__")
+runpy.run_path(sys.argv.pop(1), {"print": print_and_wait}, "__main__")
 """
 
 
 def read_join_arguments(member: Process) -> list[str]:
-    """The words with which another one joins this member of the example."""
+    """Return the command-line arguments that the example prints for others to join with."""
     line = next(line for line in member.stdout if line.startswith("python examples/language_model.py THEIR-TEXT"))
     return line.split()[3:]
 
 
 def test_language_model_example_trains_with_two_members(forks: ForkServer, tmp_path: Path) -> None:
-    """Two members run it as its first lines say, each on a text of its own."""
-    transformers, tokenizers = pytest.importorskip("transformers"), pytest.importorskip("tokenizers")
+    """Each member runs the example as documented, on its own text."""
+    transformers = pytest.importorskip("transformers")
+    tokenizers = pytest.importorskip("tokenizers")
     pytest.importorskip("peft")
     letters = tokenizers.Tokenizer(
         tokenizers.models.WordLevel({letter: n for n, letter in enumerate("?abcdefgh")}, "?")

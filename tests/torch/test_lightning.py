@@ -30,7 +30,8 @@ class Module(lightning.LightningModule):  # type: ignore[name-defined, misc]
     def __init__(self) -> None:
         super().__init__()
         torch.manual_seed(1)
-        self.backbone, self.head = torch.nn.Linear(4, 8), torch.nn.Linear(8, 1)
+        self.backbone = torch.nn.Linear(4, 8)
+        self.head = torch.nn.Linear(8, 1)
         self.seen: dict[int, set[int]] = {}
 
     def loss(self, x: Any) -> Any:
@@ -61,7 +62,8 @@ def test_the_callback_takes_a_rule(tmp_path: Path) -> None:
         def controls(self, state: Any, progress: float) -> Any:
             return super().controls(state, progress)._replace(rate=0.0)
 
-    fit(module := Module(), lightning_callback(listen=LISTEN, folder=tmp_path / "a", rule=ZeroRateRule()), max_steps=4)
+    module = Module()
+    fit(module, lightning_callback(listen=LISTEN, folder=tmp_path / "a", rule=ZeroRateRule()), max_steps=4)
     assert torch.equal(module.head.weight, Module().head.weight)
 
 
@@ -173,10 +175,13 @@ def test_a_backbone_is_unfrozen_at_the_swarms_epoch(tmp_path: Path) -> None:
 class FakeSwarm:
     """Stands in for a swarm in which three others step as fast as this member. Its final mean has a bias of 7."""
 
-    members, steps_before = 4, 0
+    members = 4
+    steps_before = 0
 
     def __init__(self, model: Any, optimizers: Any, ticket: str, steps: int) -> None:
-        self.model, self.total_steps, self.steps = model, steps, self.steps_before
+        self.model = model
+        self.total_steps = steps
+        self.steps = self.steps_before
         optimizers[0].register_step_post_hook(lambda *_: setattr(self, "steps", self.steps + 4))
 
     progress = property(lambda self: min(1.0, self.steps / self.total_steps))
@@ -190,15 +195,18 @@ class FakeSwarm:
 
 
 class Scheduled(Module):
-    """Has a cosine schedule of 8 epochs, and notes its rates and validations."""
+    """Has a cosine schedule of 8 epochs, and records its rates and validations."""
 
     def __init__(self, shuffles: bool = True) -> None:
         super().__init__()
-        self.shuffles, self.rates, self.validated = shuffles, [], []
+        self.shuffles = shuffles
+        self.rates = []
+        self.validated = []
 
     def training_step(self, batch: Any, number: int) -> Any:
         self.rates.append(self.optimizers().param_groups[0]["lr"])
-        self.last_loss = (loss := super().training_step(batch, number)).item()
+        loss = super().training_step(batch, number)
+        self.last_loss = loss.item()
         return loss
 
     def train_dataloader(self) -> Any:
@@ -211,7 +219,8 @@ class Scheduled(Module):
         self.validated.append(self.current_epoch)
 
     def configure_optimizers(self) -> Any:
-        return [optimizer := super().configure_optimizers()], [torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 8)]
+        optimizer = super().configure_optimizers()
+        return [optimizer], [torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 8)]
 
 
 @pytest.fixture
@@ -231,7 +240,8 @@ LIMITS = [
 @pytest.mark.parametrize("shuffles", [True, False])
 @pytest.mark.parametrize("limits", LIMITS)
 def test_epochs_follow_swarm_progress(fit_in_fake_swarm: Any, limits: Any, shuffles: bool) -> None:
-    trainer = fit_in_fake_swarm(module := Scheduled(shuffles), check_val_every_n_epoch=4, **limits)
+    module = Scheduled(shuffles)
+    trainer = fit_in_fake_swarm(module, check_val_every_n_epoch=4, **limits)
     assert list(dict.fromkeys(module.rates)) == pytest.approx(COSINE)
     assert module.validated == [3, 7]
     assert trainer.global_step == 32 and module.head.bias == 7, "no step follows the final mean"
@@ -242,21 +252,26 @@ def test_epochs_follow_swarm_progress(fit_in_fake_swarm: Any, limits: Any, shuff
 
 def test_a_latecomer_skips_epochs(fit_in_fake_swarm: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeSwarm, "steps_before", 84)
-    fit_in_fake_swarm(module := Scheduled(), max_epochs=8)
+    module = Scheduled()
+    fit_in_fake_swarm(module, max_epochs=8)
     assert module.validated == [5, 6, 7] and list(dict.fromkeys(module.rates)) == pytest.approx(COSINE[5:])
 
 
 @pytest.mark.parametrize(("shuffles", "has_norm"), [(True, False), (True, True), (False, True)])
 def test_weights_are_averaged_over_the_swarms_epochs(fit_in_fake_swarm: Any, shuffles: bool, has_norm: bool) -> None:
-    module, averaging = Scheduled(shuffles), lightning.pytorch.callbacks.StochasticWeightAveraging(0.01, 5)
-    module.backbone = torch.nn.Sequential(module.backbone, *[norm := torch.nn.BatchNorm1d(8)] * has_norm)
+    module = Scheduled(shuffles)
+    averaging = lightning.pytorch.callbacks.StochasticWeightAveraging(0.01, 5)
+    norm = torch.nn.BatchNorm1d(8)
+    layers = [module.backbone, norm] if has_norm else [module.backbone]
+    module.backbone = torch.nn.Sequential(*layers)
     fit_in_fake_swarm(module, averaging, max_epochs=8)
     assert averaging.n_averaged == 4 and module.head.bias == averaging._average_model.head.bias
-    assert norm.num_batches_tracked == 16 * has_norm and norm.momentum == 0.1
+    assert norm.num_batches_tracked == (16 if has_norm else 0) and norm.momentum == 0.1
 
 
 def test_accumulation_does_not_divide_the_reported_loss(fit_in_fake_swarm: Any) -> None:
-    fit_in_fake_swarm(module := Scheduled(), max_epochs=2, accumulate_grad_batches=4)
+    module = Scheduled()
+    fit_in_fake_swarm(module, max_epochs=2, accumulate_grad_batches=4)
     assert module.reported == pytest.approx(module.last_loss)
 
 

@@ -27,15 +27,17 @@ from gossip.errors import SpecError  # noqa: E402
 from gossip.protocol.ending import final_averaging  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.filterwarnings("ignore::UserWarning")]
-EPOCH, TIMEOUT_S = 8, 120.0  # steps; a wait that only a failing test reaches
+EPOCH = 8  # steps in an epoch
+TIMEOUT_S = 120.0  # only a failing test waits this long
 
 
 class Loop:
-    """The program of Opacus's tutorials."""
+    """A training loop like those in Opacus's tutorials."""
 
     def __init__(self, folder: Path, batch: int = 4, data_seed: int = 1, middle_layer: Any = None) -> None:
         torch.manual_seed(0)
-        self.folder, self.engine = folder, opacus.PrivacyEngine(accountant="rdp")
+        self.folder = folder
+        self.engine = opacus.PrivacyEngine(accountant="rdp")
         self.model = self.module = nn.Sequential(nn.Linear(4, 8), middle_layer or nn.Tanh(), nn.Linear(8, 2))
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.5)
         self.x = torch.randn(EPOCH * batch, 4, generator=torch.Generator().manual_seed(data_seed))
@@ -64,7 +66,8 @@ class Loop:
     def epoch(self, swarm: Any = None, loader: Any = None) -> None:
         for x, y in loader or self.loader:
             self.optimizer.zero_grad()
-            (loss := self.criterion(self.module(x), y)).backward()
+            loss = self.criterion(self.module(x), y)
+            loss.backward()
             if swarm:
                 swarm.log(loss=loss.item(), accuracy=self.x.mean().sigmoid())
             self.optimizer.step()
@@ -85,7 +88,7 @@ def wait_until(condition: Callable[[], Any]) -> None:
 
 @contextmanager
 def interrupted(swarm: Any) -> Iterator[Any]:
-    """Leaves without waiting for anybody."""
+    """Yield the swarm, and then leave it as after Ctrl-C, without waiting for peers."""
     try:
         yield swarm
     finally:
@@ -103,7 +106,7 @@ def interrupted(swarm: Any) -> Iterator[Any]:
     ],
 )
 def test_steps_beyond_private_steps_are_skipped(tmp_path: Path, batch: int, settings: Any) -> None:
-    """Three epochs with a plan of two give the model and the account of two epochs without gossip."""
+    """Three epochs with a limit of two give the same model and privacy accounting as two epochs without gossip."""
 
     def train(loop: Loop, epochs: int, swarm: Any = None) -> None:
         rate = torch.optim.lr_scheduler.ExponentialLR(loop.optimizer, 0.5)
@@ -117,14 +120,16 @@ def test_steps_beyond_private_steps_are_skipped(tmp_path: Path, batch: int, sett
             rate.step()
             noise.step()
 
-    train(reference := Loop(tmp_path, batch).private(**settings), 2)
-    with (loop := Loop(tmp_path, batch).private(**settings)).join(private_steps=2 * EPOCH) as swarm:
+    reference = Loop(tmp_path, batch).private(**settings)
+    train(reference, 2)
+    loop = Loop(tmp_path, batch).private(**settings)
+    with loop.join(private_steps=2 * EPOCH) as swarm:
         train(loop, 3, swarm)
     assert swarm._trainer.steps == 2 * EPOCH
     assert torch.equal(loop.weights(), reference.weights())
     assert loop.engine.accountant.history == reference.engine.accountant.history
     loop.epoch()
-    assert loop.accounted_steps() == 3 * EPOCH, "after the block the optimizer is the user's again"
+    assert loop.accounted_steps() == 3 * EPOCH, "the limit ends with the block"
 
 
 class InputAccumulator(nn.Module):
@@ -138,7 +143,7 @@ class InputAccumulator(nn.Module):
 
 
 def received_from(loop: Loop, order: str) -> dict[str, Any]:
-    """What a newcomer gets from a member whose gradients are fixed, but for what depends on clocks."""
+    """Return the status, weights and experiment that a newcomer receives from a member with fixed gradients."""
 
     def fix_gradients(*_: Any) -> None:
         for parameter in loop.module.parameters():
@@ -158,7 +163,7 @@ def received_from(loop: Loop, order: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("order", ["before", "after", "never"])
 def test_messages_depend_on_private_data_only_through_gradients(tmp_path: Path, monkeypatch: Any, order: str) -> None:
-    """order: when make_private is called, relative to `join`. Without it, the difference must show."""
+    """`order` says when make_private is called, relative to `join`. With "never", the data must show."""
     monkeypatch.setattr("gossip.torch.swarm.COMPARE_EVERY_S", 0.0)
     first, second = (received_from(Loop(tmp_path / str(n), 4 * n, n, InputAccumulator()), order) for n in (1, 2))
     timing_fields = {"sequence", "samples_per_s", "swarm_samples", "run_s", "bytes_sent", "bytes_received"}
@@ -173,8 +178,11 @@ def test_a_fast_member_waits_for_a_slow_one(tmp_path: Path, monkeypatch: Any, is
     """The slow one begins after the fast one's last step. If both are private, the run ends short of its length."""
     monkeypatch.setattr(final_averaging, "PATIENCE_S", TIMEOUT_S / 3)
     monkeypatch.setattr("gossip.protocol.run_state.clock.PROVISIONAL_S", 0.0)
-    fast, slow = Loop(tmp_path / "fast").private(), Loop(tmp_path / "slow", data_seed=2)
-    first, loss_calls, exit_future = fast.join(private_steps=EPOCH), [], Future[None]()
+    fast = Loop(tmp_path / "fast").private()
+    slow = Loop(tmp_path / "slow", data_seed=2)
+    first = fast.join(private_steps=EPOCH)
+    loss_calls = []
+    exit_future = Future[None]()
     with (slow.private() if is_private else slow).join(
         first.ticket, loss=lambda: loss_calls.append(1) or 1.0
     ) as second:
@@ -187,7 +195,7 @@ def test_a_fast_member_waits_for_a_slow_one(tmp_path: Path, monkeypatch: Any, is
         for _ in range(3):
             slow.epoch(second)
         assert not exit_future.done() and not second.is_over
-        if not is_private:  # only its own clock reaches the end
+        if not is_private:  # end the run by shortening it for this member only
             second.catch_up(TIMEOUT_S)
             second._node._call(lambda engine: setattr(engine.node.progress, "samples_total", EPOCH), TIMEOUT_S)
             wait_until(lambda: second._node.is_over)
@@ -198,9 +206,12 @@ def test_a_fast_member_waits_for_a_slow_one(tmp_path: Path, monkeypatch: Any, is
 
 
 def test_restart_keeps_spent_step_count(tmp_path: Path, capsys: Any) -> None:
-    """Not from an older checkpoint, nor from none. Without its folder, a member has the checkpoint's count."""
-    folder, file, planned = tmp_path / "run", tmp_path / "run.pt", 2 * EPOCH + 3
-    with interrupted((loop := Loop(folder).private()).join(private_steps=planned)) as swarm:
+    """The count survives an older or missing checkpoint. If the run folder is lost, the checkpoint's count applies."""
+    folder = tmp_path / "run"
+    file = tmp_path / "run.pt"
+    planned = 2 * EPOCH + 3
+    loop = Loop(folder).private()
+    with interrupted(loop.join(private_steps=planned)) as swarm:
         loop.epoch()
         gossip.save(file, swarm, accountant=loop.engine.accountant)
         loop.epoch()
@@ -227,7 +238,8 @@ def test_updates_without_noise_are_refused(tmp_path: Path) -> None:
         Loop(tmp_path).private().join(private_steps=0)
     with pytest.raises(SpecError, match="shared_buffers would be sent"):
         Loop(tmp_path, middle_layer=InputAccumulator()).private().join(shared_buffers=["1.total"])
-    loop = Loop(tmp_path, middle_layer=(norm := nn.BatchNorm1d(8).requires_grad_(False))).private()  # Opacus allows it
+    norm = nn.BatchNorm1d(8).requires_grad_(False)
+    loop = Loop(tmp_path, middle_layer=norm).private()  # Opacus allows it
     with loop.join():
         norm.eval()
         loop.epoch()
@@ -240,7 +252,8 @@ def test_updates_without_noise_are_refused(tmp_path: Path) -> None:
 
 
 def test_make_private_after_join_is_detected(tmp_path: Path) -> None:
-    with (loop := Loop(tmp_path)).join() as swarm:
+    loop = Loop(tmp_path)
+    with loop.join() as swarm:
         loop.private().epoch()
         loop.private(noise_multiplier=2.0).epoch()
         swarm.log(loss=1.0, accuracy=0.5)
@@ -248,7 +261,8 @@ def test_make_private_after_join_is_detected(tmp_path: Path) -> None:
 
 
 def test_predictable_noise_gets_one_warning(tmp_path: Path) -> None:
-    with (loop := Loop(tmp_path).private()).join() as swarm:
+    loop = Loop(tmp_path).private()
+    with loop.join() as swarm:
         for seed, expected in (gossip.seed_secretly, 0), (lambda: torch.manual_seed(0), 1):
             seed()
             with warnings.catch_warnings(record=True, action="always") as caught:

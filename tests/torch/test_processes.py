@@ -1,4 +1,4 @@
-"""A member's other processes: its ranks, and the workers of its DataLoader."""
+"""Tests a member's other processes: its ranks, and the workers of its DataLoader."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ timeout = datetime.timedelta(seconds=60)
 torch.distributed.init_process_group("gloo", store=store, rank=rank, world_size=2, timeout=timeout)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
-forms = torch.compile(model, backend="eager"), torch.nn.ModuleList([model]), model.module
-assert all(rendezvous.find_process_group(each) is not None for each in forms)
+variants = torch.compile(model, backend="eager"), torch.nn.ModuleList([model]), model.module
+assert all(rendezvous.find_process_group(variant) is not None for variant in variants)
 assert rendezvous.find_process_group(torch.nn.Linear(2, 1)) is None
 ranks.JOINT_MEAN_S = 0.1
-with gossip.join(forms[0], optimizer, steps=1000, listen="tcp://127.0.0.1:0") as swarm:
+with gossip.join(variants[0], optimizer, steps=1000, listen="tcp://127.0.0.1:0") as swarm:
     for step in range(4):
         model(torch.rand(4, 2)).sum().backward()
         optimizer.step()

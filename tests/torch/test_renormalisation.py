@@ -30,7 +30,8 @@ nn = torch.nn
 @pytest.mark.parametrize("is_compiled", [False, True])
 def test_renormalised_training_output_matches_eval_output(affine: bool, is_compiled: bool) -> None:
     torch.manual_seed(1)
-    layer, inputs = nn.BatchNorm2d(3, affine=affine), 1.5 * torch.randn(8, 3, 4, 4) + 2
+    layer = nn.BatchNorm2d(3, affine=affine)
+    inputs = 1.5 * torch.randn(8, 3, 4, 4) + 2
     run_forward = torch.compile(layer, backend="aot_eager") if is_compiled else layer
     assert abs(float(run_forward(inputs).detach().mean())) < 1e-4
     plain = copy.deepcopy(layer)
@@ -41,8 +42,11 @@ def test_renormalised_training_output_matches_eval_output(affine: bool, is_compi
 
 
 def test_changing_strength_does_not_recompile() -> None:
-    layer, inputs, graphs = nn.BatchNorm1d(3, momentum=0.0), 1.5 * torch.randn(32, 3) + 2, []
-    full, plain = layer.eval()(inputs), layer.train()(inputs)
+    layer = nn.BatchNorm1d(3, momentum=0.0)
+    inputs = 1.5 * torch.randn(32, 3) + 2
+    graphs = []
+    full = layer.eval()(inputs)
+    plain = layer.train()(inputs)
     run_forward = torch.compile(layer, backend=lambda graph, _: graphs.append(graph) or graph)
     renormalisation = Renormalisation(layer)
     for strength in (0.1, 0.35, 0.8, 1.0):
@@ -62,10 +66,11 @@ def test_copies_use_original_class_and_notice_is_printed_once(capsys: pytest.Cap
 
 
 class WithActivation(nn.BatchNorm1d):
-    """Calls the function itself, as timm's layers do."""
+    """Calls `functional.batch_norm` directly, as timm's layers do."""
 
     def forward(self, x):
-        means, variances = self.running_mean, self.running_var
+        means = self.running_mean
+        variances = self.running_var
         return nn.functional.batch_norm(x, means, variances, self.weight, self.bias, self.training).relu()
 
 
@@ -77,7 +82,8 @@ class Shifted(nn.BatchNorm1d):
 @pytest.mark.parametrize("layer_class", [WithActivation, Shifted])
 @pytest.mark.parametrize("is_compiled", [False, True])
 def test_layers_with_their_own_forward_are_renormalised(layer_class: type, is_compiled: bool) -> None:
-    layer, inputs = layer_class(3), 1.5 * torch.randn(32, 3) + 1
+    layer = layer_class(3)
+    inputs = 1.5 * torch.randn(32, 3) + 1
     Renormalisation(layer).set_strength(1.0)
     run_forward = torch.compile(layer, backend="eager", fullgraph=True) if is_compiled else layer
     assert torch.allclose(run_forward(inputs), layer_class(3).eval()(inputs), atol=1e-4)
@@ -86,7 +92,7 @@ def test_layers_with_their_own_forward_are_renormalised(layer_class: type, is_co
 @pytest.mark.parametrize("layer_class", [nn.BatchNorm1d, WithActivation])
 @pytest.mark.parametrize("is_reentrant", [False, True])
 def test_checkpointing_gives_the_same_gradients(layer_class: type, is_reentrant: bool) -> None:
-    """Also with two batches, and another optimizer's step, before the backward pass."""
+    """Two forward passes and another optimizer's step come before the backward pass."""
     gradients = []
     for run_forward in lambda model, x: model(x), lambda model, x: checkpoint(model, x, use_reentrant=is_reentrant):
         torch.manual_seed(1)
@@ -105,8 +111,10 @@ def test_checkpointing_gives_the_same_gradients(layer_class: type, is_reentrant:
 @pytest.mark.parametrize("layer_class", [nn.BatchNorm1d, WithActivation])
 @pytest.mark.parametrize("convert", [torch.jit.script, torch.fx.symbolic_trace])
 def test_renormalised_model_can_be_scripted_and_traced(layer_class: type, convert) -> None:
-    model, inputs = nn.Sequential(layer_class(3)), torch.randn(8, 3) + 1
-    (renormalisation := Renormalisation(model)).set_strength(1.0)
+    model = nn.Sequential(layer_class(3))
+    inputs = torch.randn(8, 3) + 1
+    renormalisation = Renormalisation(model)
+    renormalisation.set_strength(1.0)
     convert(model)(inputs)
     renormalisation.set_strength(1.0)
     assert torch.allclose(convert(model.eval())(inputs), expected := model(inputs))
@@ -115,7 +123,8 @@ def test_renormalised_model_can_be_scripted_and_traced(layer_class: type, conver
 
 
 def test_later_changes_to_layer_settings_are_respected() -> None:
-    layer, inputs = nn.BatchNorm1d(3), torch.randn(2, 8, 3) + 1
+    layer = nn.BatchNorm1d(3)
+    inputs = torch.randn(2, 8, 3) + 1
     Renormalisation(layer).set_strength(1.0)
     torch.optim.swa_utils.update_bn(inputs, layer)
     layer.track_running_stats = False
@@ -132,13 +141,11 @@ def test_notice_counts_unsupported_layers(capsys: pytest.CaptureFixture[str]) ->
 def test_kernel_gradients_match_pytorch() -> None:
     layers = ["dense 4", "batchnorm", "relu", "dense classes"]
     experiment = from_table({"name": "t", "data": {"recipe": "mnist"}, "model": {"layers": layers}})
-    model, rng = model_of(experiment), np.random.default_rng(1)
+    model = model_of(experiment)
+    rng = np.random.default_rng(1)
     x = model.init(1)
     kernel_tensors = list(named_parameters(x, model.layout).values())
-    for tensor in (
-        *kernel_tensors[2:4],
-        *kernel_tensors[6:],
-    ):  # of the normalisation: scales, biases, means and variances
+    for tensor in (*kernel_tensors[2:4], *kernel_tensors[6:]):  # BatchNorm's scales, biases, means and variances
         tensor[:] = rng.uniform(0.5, 2.0, 4)
     images, labels = rng.integers(0, 128, (20, 28, 28, 1), np.uint8), rng.integers(0, 10, 20, np.uint16)
     gradient = np.zeros_like(x)
@@ -168,7 +175,8 @@ def test_non_iid_data_enable_renormalisation_until_exit(tmp_path: Path) -> None:
         return swarms.join(models[number], optimizer, ticket, listen="tcp://127.0.0.1:0", folder=folder, **options)
 
     with member(0, steps=10**9) as first, member(1, first.ticket, renormalise=False) as second:
-        inputs, deadline = torch.randn(32, 8), time.perf_counter() + 60.0
+        inputs = torch.randn(32, 8)
+        deadline = time.perf_counter() + 60.0
         while type(models[0][1]) is nn.BatchNorm1d or not second.is_non_iid:
             assert time.perf_counter() < deadline
             for label, swarm in enumerate((first, second)):
@@ -187,18 +195,21 @@ import sys, time, torch, gossip.torch as gossip
 from torch import distributed, nn
 distributed.init_process_group("gloo", f"file://{sys.argv[2]}.store", rank=int(sys.argv[3]), world_size=2)
 torch.manual_seed(distributed.get_rank())
-own = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))
-model, inputs, renormalised = nn.parallel.DistributedDataParallel(own), torch.randn(32, 8), 0
+module = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))
+model = nn.parallel.DistributedDataParallel(module)
+inputs = torch.randn(32, 8)
+renormalised = 0
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
 with gossip.join(model, optimizer, sys.argv[1], folder=sys.argv[2], listen="tcp://127.0.0.1:0") as swarm:
     while renormalised < 30:
         nn.functional.cross_entropy(model(inputs), (inputs[:, 0] > 0).long()).backward()
         optimizer.step()
         optimizer.zero_grad()
-        renormalised += type(own[1]) is not nn.BatchNorm1d
+        if type(module[1]) is not nn.BatchNorm1d:
+            renormalised += 1
         time.sleep(0.005)
-    weights = own[3].weight[0].tolist()
-print([int(type(own[1]) is nn.BatchNorm1d), *weights], flush=True)
+    weights = module[3].weight[0].tolist()
+print([int(type(module[1]) is nn.BatchNorm1d), *weights], flush=True)
 distributed.destroy_process_group()
 """
 
@@ -206,10 +217,12 @@ distributed.destroy_process_group()
 def test_all_ranks_switch_in_the_same_step_and_stay_equal(forks: ForkServer, tmp_path: Path) -> None:
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 2))
-    optimizer, inputs = torch.optim.AdamW(model.parameters(), lr=1e-4), torch.randn(32, 8)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+    inputs = torch.randn(32, 8)
     with swarms.join(model, optimizer, steps=10**9, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
         ranks = [forks.start(RANK, tmp_path, swarm.ticket, str(tmp_path / "b"), rank) for rank in "01"]
-        deadline, has_seen_peer = time.perf_counter() + 120.0, False
+        deadline = time.perf_counter() + 120.0
+        has_seen_peer = False
         while not has_seen_peer or swarm.members > 1:
             assert time.perf_counter() < deadline
             has_seen_peer |= swarm.members > 1

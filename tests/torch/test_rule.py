@@ -31,23 +31,27 @@ from tests.torch.fork_server import ForkServer  # noqa: E402
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 nn = torch.nn
 
-STEPS, BATCH = 80, 32
-HIDDEN_1, HIDDEN_2 = 18, 32  # units: the trained parameters fill whole blocks, so both trainers have the same vector
+STEPS = 80
+BATCH = 32
+# With these layer widths the parameters fill whole blocks, so both trainers have the same vector.
+HIDDEN_1 = 18
+HIDDEN_2 = 32
 
 
 class RoundRobinRule(Rule):
-    """Rounding errors would decide between blocks with equal drift, as all have after Adam's first step."""
+    """Gives all blocks equal priority. Otherwise rounding errors would break the ties after Adam's first step."""
 
     def offer(self, state: Any, drift: np.ndarray) -> np.ndarray:
         return np.zeros_like(drift)
 
 
 class Unrounded(Group):
-    """Projections in float32: any grid would turn rounding errors into whole steps."""
+    """Sends projections in float32, because quantization would amplify rounding differences."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.direction_bytes, self.rounded_bytes = 4 * self.directions, 4 * self.projections
+        self.direction_bytes = 4 * self.directions
+        self.rounded_bytes = 4 * self.projections
         self.encode_directions = self.encode_rounded = np.ndarray.tobytes
         self.decode_directions = self.decode_rounded = lambda data: np.frombuffer(data, np.float32).copy()
 
@@ -56,7 +60,7 @@ POLICY = PolicyConfig(rule=RoundRobinRule(codec=Float32(), distance_full=0.02))
 
 
 class TrainerPair:
-    """One member twice: as the built-in trainer, and as a PyTorch loop that gets the same batches."""
+    """The built-in trainer and an equivalent PyTorch loop, which get the same batches."""
 
     def __init__(self, number: int, optimizer: str, rate: float, data: Dataset) -> None:
         layers = [f"dense {HIDDEN_1}", "relu", "batchnorm", f"dense {HIDDEN_2}", "relu", "dense classes"]
@@ -72,7 +76,8 @@ class TrainerPair:
         optimizer_class = (
             torch.optim.AdamW if optimizer == "adamw" else partial(torch.optim.SGD, momentum=spec.train.momentum)
         )
-        self.optimizer, self._time = optimizer_class(self.model.parameters(), lr=rate, weight_decay=0.0), 0.0
+        self.optimizer = optimizer_class(self.model.parameters(), lr=rate, weight_decay=0.0)
+        self._time = 0.0
         self.loop = LoopTrainer(user_model(self.model, self.optimizer), number, 0, POLICY, lambda: self._time)
         hook_steps(self.model, self.optimizer, self.loop.step_controls, self.loop.sync.on_step)
         for trainer in self.built_in, self.loop:
@@ -98,11 +103,15 @@ def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkey
     """Two members have different classes. The loop is synced after each exchange, so that it has no delay either."""
     monkeypatch.setattr("gossip.loop.model_sync.SECOND_MOMENTS_EVERY", 1)
     monkeypatch.setattr("gossip.rule.low_rank.Group", Unrounded)
-    monkeypatch.setattr("gossip.rule.outer_momentum.LEVEL_MAX", 2**30)  # anchors are as good as unrounded too
+    # Makes the quantization of outer momentum negligible.
+    monkeypatch.setattr("gossip.rule.outer_momentum.LEVEL_MAX", 2**30)
     images = np.random.default_rng(1).integers(0, 128, (200, 28, 28, 1), np.uint8)
     labels = np.arange(200, dtype=np.uint16) % 10
     members = [TrainerPair(number, optimizer, rate, Dataset(images, labels, images, labels)) for number in range(2)]
-    start, policy, rates, corrected_steps = members[0].built_in.x.copy(), members[0].loop.policy, [], 0
+    start = members[0].built_in.x.copy()
+    policy = members[0].loop.policy
+    rates = []
+    corrected_steps = 0
     momenta = []
     for step in range(STEPS):
         for member in members:
@@ -113,7 +122,8 @@ def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkey
             member.loop.sync.sync_now()
         momenta.append(policy.outer_momentum)
         rates.append(policy.rate_factor())
-        corrected_steps += policy.controls.renormalisation > 0 and policy.controls.rank > 1
+        if policy.controls.renormalisation > 0 and policy.controls.rank > 1:
+            corrected_steps += 1
     for member in members:
         actual = nn.utils.parameters_to_vector(member.model.parameters()).detach().numpy()
         expected = member.built_in.x[: actual.size]
@@ -125,11 +135,13 @@ def test_both_trainers_follow_one_trajectory(optimizer: str, rate: float, monkey
 
 def test_members_need_a_rule_of_the_same_name(tmp_path: Path) -> None:
     def member(rule: Any, ticket: str = "") -> Any:
-        model, folder = nn.Linear(4, 4), tmp_path / f"{next(numbers)}"
+        model = nn.Linear(4, 4)
+        folder = tmp_path / f"{next(numbers)}"
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         return join(model, optimizer, ticket, steps=1000, listen="tcp://127.0.0.1:0", folder=folder, rule=rule)
 
-    numbers, custom_rule = count(), Rule(name="mine")
+    numbers = count()
+    custom_rule = Rule(name="mine")
     for invalid in "mine", Rule:
         with pytest.raises(SpecError, match=r"expected a gossip\.rule\.Rule"):
             member(invalid)

@@ -1,4 +1,4 @@
-"""`scaling="members"` in a user's own loop. Skipped where PyTorch is not installed."""
+"""Tests `scaling="members"` in a user's own loop. Skipped where PyTorch is not installed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def member(folder: Path, ticket: str = "", **options: Any) -> Any:
 
 
 def record_rates(optimizer: Any) -> list[float]:
-    """Grows by the rate that each later step is made with."""
+    """Return a list to which each later step appends its learning rate."""
     rates: list[float] = []
     optimizer.register_step_pre_hook(lambda *_: rates.append(float(optimizer.param_groups[0]["lr"])))
     return rates
@@ -38,7 +38,8 @@ def test_rate_scale_grows_with_second_member_and_follows_founder_setting(tmp_pat
         member(tmp_path / "a", steps=10**9, scaling=scaling) as first,
         member(tmp_path / "b", first.ticket) as second,
     ):
-        rates, deadline = record_rates(second.optimizer), time.perf_counter() + 60.0
+        rates = record_rates(second.optimizer)
+        deadline = time.perf_counter() + 60.0
         is_high = False
         while not is_high:
             assert time.perf_counter() < deadline, second.rate_scale

@@ -1,4 +1,4 @@
-"""Dividing a trainer's data keeps what its sampler's order means."""
+"""Tests that sharding keeps the batches and groups of a custom sampler intact."""
 
 from __future__ import annotations
 

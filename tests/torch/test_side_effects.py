@@ -24,11 +24,13 @@ from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))
-LISTEN, EPOCHS, STEPS = "tcp://127.0.0.1:0", 3, 12
+LISTEN = "tcp://127.0.0.1:0"
+EPOCHS = 3
+STEPS = 12
 
 
 class Plain:
-    """An ordinary training program. Each subclass differs in one habit."""
+    """An ordinary training program. Each subclass changes one aspect of it."""
 
     def __init__(self) -> None:
         for seed in torch.manual_seed, np.random.seed, random.seed:
@@ -37,7 +39,8 @@ class Plain:
         self.loader = torch.utils.data.DataLoader(X, 8, shuffle=True)
         self.optimizer = self.prepare()
         parts = [lr_scheduler.LinearLR(self.optimizer), lr_scheduler.CosineAnnealingLR(self.optimizer, STEPS)]
-        self.schedule, self.rates = lr_scheduler.ChainedScheduler(parts), []
+        self.schedule = lr_scheduler.ChainedScheduler(parts)
+        self.rates = []
 
     def prepare(self) -> Any:
         return optim.SGD(self.model.parameters(), 0.05, momentum=0.9, weight_decay=0.01, nesterov=True)
@@ -51,7 +54,8 @@ class Plain:
 
     def backward(self, x: Any) -> Any:
         self.optimizer.zero_grad()
-        (loss := self.loss(x)).backward()
+        loss = self.loss(x)
+        loss.backward()
         return loss
 
     def step(self, x: Any) -> None:
@@ -59,7 +63,7 @@ class Plain:
         self.optimizer.step()
 
     def run(self, folder: Path, join_options: dict[str, Any]) -> None:
-        """place: arguments of `join`; empty for no swarm."""
+        """Train in a swarm with these arguments of `join`, or without a swarm if they are empty."""
         with join(self.model, self.optimizer, steps=STEPS, **join_options) if join_options else nullcontext() as swarm:
             for epoch in range(EPOCHS):
                 with swarm.mean() if swarm else nullcontext():
@@ -175,7 +179,8 @@ class Lightning(Plain):
         return {"max_epochs": EPOCHS}
 
     def run(self, folder: Path, join_options: dict[str, Any]) -> None:
-        lightning, loop = pytest.importorskip("lightning"), self
+        lightning = pytest.importorskip("lightning")
+        loop = self
 
         class Module(lightning.LightningModule):
             def training_step(self, x: Any) -> Any:
@@ -184,7 +189,8 @@ class Lightning(Plain):
             def configure_optimizers(self) -> Any:
                 return [loop.optimizer], [{"scheduler": loop.schedule, "interval": loop.interval}]
 
-        module, settings = Module(), self.settings(lightning.pytorch.callbacks)
+        module = Module()
+        settings = self.settings(lightning.pytorch.callbacks)
         module.model = self.model
         settings.setdefault("callbacks", []).extend([lightning_callback(**join_options)] if join_options else [])
         lightning.Trainer(
@@ -210,13 +216,14 @@ class LightningWithWeightAveraging(Lightning):
 
 class HuggingFace(Plain):
     def run(self, folder: Path, join_options: dict[str, Any]) -> None:
-        transformers, callback = pytest.importorskip("transformers"), trainer_callback(**join_options)
+        transformers = pytest.importorskip("transformers")
+        callback = trainer_callback(**join_options)
         arguments = transformers.TrainingArguments(
             str(folder), num_train_epochs=EPOCHS, report_to=[], save_strategy="no", use_cpu=True, disable_tqdm=True
         )
         trainer = transformers.Trainer(
-            self.model, arguments, train_dataset=[{"input": x} for x in X], callbacks=[callback] if join_options else [],
-            optimizers=(self.optimizer, self.schedule),
+            self.model, arguments, train_dataset=[{"input": x} for x in X],
+            callbacks=[callback] if join_options else [], optimizers=(self.optimizer, self.schedule),
         )  # fmt: skip
         trainer.compute_loss = lambda model, batch, **_: self.loss(batch["input"])
         trainer.train()
@@ -230,15 +237,17 @@ def with_subclasses(loop_class: type) -> list[type]:
 def test_single_member_swarm_matches_plain_training(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], loop_class: Any
 ) -> None:
-    """Bit for bit, and without a new warning."""
-    states, messages = [], []
+    """The state must be equal bit for bit, and there must be no new warning."""
+    states = []
+    messages = []
     for join_options in {}, {"listen": LISTEN, "folder": tmp_path / "run"}:
         with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
-            (loop := loop_class()).run(tmp_path, join_options)
+            loop = loop_class()
+            loop.run(tmp_path, join_options)
         states.append(loop.state())
         messages.append({str(warning.message) for warning in caught if issubclass(warning.category, UserWarning)})
     assert [name for name, value in states[0].items() if value != states[1][name]] == []
-    expected = int(loop_class is Private)  # it says what it sends, and that its noise has a known seed
+    expected = 1 if loop_class is Private else 0  # Opacus adds a notice, and a warning about the seed
     assert len(messages[1] - messages[0]) == capsys.readouterr().err.count("gossip:") == expected
 
 
@@ -264,7 +273,9 @@ def test_loss_callback_has_no_side_effects(tmp_path: Path, loop_class: Any) -> N
 
 @pytest.mark.parametrize("has_loss", [False, True])
 def test_downloads_do_not_round_frozen_statistics(tmp_path: Path, has_loss: bool) -> None:
-    first, other, variances = FrozenNorm(), FrozenNorm(), torch.logspace(-3, 2, 8)
+    first = FrozenNorm()
+    other = FrozenNorm()
+    variances = torch.logspace(-3, 2, 8)
     for loop in first, other:
         loop.model[1].running_var.copy_(variances)
     loss = (lambda: other.loss(X)) if has_loss else None
@@ -277,11 +288,14 @@ def test_downloads_do_not_round_frozen_statistics(tmp_path: Path, has_loss: bool
 
 
 def test_join_reports_invalid_optimizer_lazy_model_and_failing_loss(tmp_path: Path) -> None:
-    first, loop, join_options = Plain(), Plain(), {"steps": 100, "listen": LISTEN, "folder": tmp_path / "b"}
+    first = Plain()
+    loop = Plain()
+    join_options = {"steps": 100, "listen": LISTEN, "folder": tmp_path / "b"}
     with pytest.raises(SpecError, match="steps of a Sequential cannot be counted"):
         join(loop.model, loop.model, **join_options)
     with pytest.raises(SpecError, match="lazy layers"):
-        join(lazy := nn.LazyLinear(2), optim.SGD(lazy.parameters()), **join_options)
+        lazy = nn.LazyLinear(2)
+        join(lazy, optim.SGD(lazy.parameters()), **join_options)
     with (
         join(first.model, first.optimizer, steps=100, listen=LISTEN, folder=tmp_path / "a") as swarm,
         pytest.raises(SpecError, match="loss= has raised TypeError"),
@@ -290,7 +304,8 @@ def test_join_reports_invalid_optimizer_lazy_model_and_failing_loss(tmp_path: Pa
 
 
 def test_a_rate_that_groups_share_is_scaled_once() -> None:
-    weights, rate = [nn.Parameter(torch.zeros(())) for _ in range(3)], torch.tensor(0.5)
+    weights = [nn.Parameter(torch.zeros(())) for _ in range(3)]
+    rate = torch.tensor(0.5)
     optimizer = optim.SGD([{"params": weight} for weight in weights], rate)
     ScaledRate(optimizer, lambda: 4.0)
     sum(weights).backward()
@@ -301,7 +316,8 @@ def test_a_rate_that_groups_share_is_scaled_once() -> None:
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
 def test_a_chained_schedule_follows_the_swarm_and_stays_at_its_end() -> None:
-    plain, member = Plain().schedule, Plain().schedule
+    plain = Plain().schedule
+    member = Plain().schedule
     for _ in range(STEPS // 2):
         plain.step()
     follow(member, 0.5, STEPS)

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.fi
 
 
 class MemberFactory:
-    """Each member's data pull the outputs to its own number, and the held-out ones to 1."""
+    """A `make_member` whose member n trains its outputs towards n. The held-out target is 1."""
 
     def __init__(self, metrics: Any = lambda loss: loss) -> None:
         self.models: list[Any] = []
@@ -24,7 +24,8 @@ class MemberFactory:
         self._metrics = metrics
 
     def __call__(self, number: int) -> Any:
-        model, inputs = torch.nn.Linear(64, 64), torch.ones(1, 64)
+        model = torch.nn.Linear(64, 64)
+        inputs = torch.ones(1, 64)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.03)
         self.models.append(model)
 
@@ -89,9 +90,11 @@ def test_one_member_reports_its_accuracy(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("has_accuracy", [False, True])
 def test_output_shows_the_loss_and_counts_steps(has_accuracy: bool, tmp_path: Path) -> None:
-    members, reports = MemberFactory(lambda loss: {"loss": loss} | ({"accuracy": 0.5} if has_accuracy else {})), []
+    members = MemberFactory(lambda loss: {"loss": loss} | ({"accuracy": 0.5} if has_accuracy else {}))
+    reports = []
     run = run_simulation(members, tmp_path / "run", steps=60, on_progress=reports.append)
-    last, worst = reports[-1], max(point["loss"] for point in run.curves()[-3:])
+    last = reports[-1]
+    worst = max(point["loss"] for point in run.curves()[-3:])
     assert last.loss == pytest.approx(worst) and f"worst loss {worst:.4g}" in str(last)
     assert ("accuracy 50.0%" in str(last)) == ("accuracy" in str(last)) == has_accuracy
     picture = Path(run.result["picture"]).read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Live members whose models are not small, streamed or copied: joining, the mean, coming back, the end, and limits."""
+"""Tests live members with medium (copied) and large (streamed) models: joining, means, resuming and limits."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ MODEL_BYTES = 4 * 2**20
 
 
 class Member:
-    """Its data move every weight in a direction of its own."""
+    """A member with a constant random gradient, which differs from those of its peers."""
 
     def __init__(self, folder: Path, seed: int, dtype: Any) -> None:
         torch.manual_seed(seed)
-        self.model, self.folder = torch.nn.Linear(1024, 1024, bias=False, dtype=dtype), folder
-        self.optimizer, self.initial_weights = torch.optim.Adam(self.model.parameters(), 1e-5), self.weights
+        self.model = torch.nn.Linear(1024, 1024, bias=False, dtype=dtype)
+        self.folder = folder
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 1e-5)
+        self.initial_weights = self.weights
         torch.manual_seed(ord(folder.name))
         self.model.weight.grad = torch.randn_like(self.model.weight)
 
@@ -56,11 +58,11 @@ class Member:
 
     @property
     def snapshot_files(self) -> list[str]:
-        """Files with its weights, apart from the starting ones."""
+        """The names of its weight files, except the starting weights."""
         return [path.name for path in self.folder.glob("*.weights") if not path.name.startswith("start-")]
 
     def shared(self) -> Any:
-        """The first block, as a download would get it now."""
+        """Return the first block, as a download would get it now."""
         return self.swarm._sync.whole.shared(np.zeros(1, np.int32))
 
     @property
@@ -68,7 +70,7 @@ class Member:
         return self.swarm._model.is_streamed
 
     def received(self) -> float:
-        """As a share of the model in float32."""
+        """Return the bytes received, as a fraction of the model's size in float32."""
         return self.swarm._node._call(lambda engine: engine._ledger.total_bytes("received")) / MODEL_BYTES
 
 
@@ -131,7 +133,8 @@ def test_three_members_end_with_the_very_same_model(make_member: MakeMember, dty
     for member in members:
         member.optimizer.param_groups[0]["lr"] = 3e-4
     finish(*members)
-    mean, moved = sum(member.weights_before_mean for member in members) / 3, first.weights - first.initial_weights
+    mean = sum(member.weights_before_mean for member in members) / 3
+    moved = first.weights - first.initial_weights
     assert (
         all(member.weights.equal(first.weights) for member in members)
         and (first.weights - mean).norm() < 0.2 * moved.norm()
@@ -167,11 +170,12 @@ def test_exchanges_transfer_peer_updates(make_member: MakeMember) -> None:
 def test_final_mean_preserves_extreme_running_variances(
     make_member: MakeMember, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Also where the run folders are relative, and the loop changes its working directory."""
+    """The run folders are relative, and the loop changes its working directory, which must work too."""
     monkeypatch.chdir(tmp_path)
     a, b = members = make_member("a"), make_member("b")
     for member in members:
-        member.model.norm, member.folder = torch.nn.BatchNorm1d(2), Path(member.folder.name)
+        member.model.norm = torch.nn.BatchNorm1d(2)
+        member.folder = Path(member.folder.name)
     a.model.norm.running_var[:] = variances = torch.tensor([2e7, 1e-4])
     b.join(a.join(steps=20).swarm.ticket)
     monkeypatch.chdir(tmp_path / "a")
@@ -180,7 +184,8 @@ def test_final_mean_preserves_extreme_running_variances(
 
 
 def test_single_member_final_model_is_not_quantized(make_member: MakeMember) -> None:
-    finish(member := make_member("a").join(steps=10))
+    member = make_member("a").join(steps=10)
+    finish(member)
     assert member.weights.equal(member.weights_before_mean) and not member.weights.equal(member.initial_weights)
 
 
@@ -213,7 +218,7 @@ def test_rejoining_member_downloads_difference_from_initial_weights(make_member:
 def test_download_works_with_peer_without_difference_encoding(
     make_member: MakeMember, copies_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As those of version 0.4.0."""
+    """Members of version 0.4.0 cannot encode a model as a difference from the starting weights."""
     monkeypatch.setattr("gossip.loop.limits.SMALL_MAX", 2**24)
     custom_rule = type("Own", (Rule,), {})()
     first = make_member("a").join(steps=10**6, rule=custom_rule if copies_first else None)
@@ -283,7 +288,8 @@ def test_a_loss_that_raises_leaves_the_model_as_it_was(make_member: MakeMember, 
             raise error("no loss")
         return 1.0
 
-    donor, newcomer = make_member("a").join(steps=10**6), make_member("b", 1)
+    donor = make_member("a").join(steps=10**6)
+    newcomer = make_member("b", 1)
     with pytest.raises(GossipError if error is ValueError else error, match="no loss"):
         newcomer.join(donor.swarm.ticket, loss=loss)
     assert newcomer.weights.equal(newcomer.initial_weights) and not newcomer.snapshot_files
@@ -294,7 +300,7 @@ def test_a_loss_that_raises_leaves_the_model_as_it_was(make_member: MakeMember, 
 
 @pytest.mark.usefixtures("as_on_a_gpu")
 def test_a_founder_on_a_gpu_serves_newcomers_before_its_first_step(make_member: MakeMember) -> None:
-    """Its loop does nothing meanwhile."""
+    """The founder's thread is idle meanwhile, so it cannot make a snapshot."""
     first = make_member("a").join(steps=10**6)
     other = make_member("b", 1).join(first.swarm.ticket)
     assert (other.weights - first.weights).norm() < 0.01 * first.weights.norm() and not first.snapshot_files
@@ -309,12 +315,16 @@ def test_a_founder_on_a_gpu_serves_newcomers_before_its_first_step(make_member: 
 def test_a_member_on_a_gpu_serves_newcomers_while_its_loop_steps_or_waits(
     make_member: MakeMember, waits_with: str
 ) -> None:
-    first, other = make_member("a").join(steps=10**6).step(8), make_member("b")
+    first = make_member("a").join(steps=10**6).step(8)
+    other = make_member("b")
     first.swarm.catch_up(0.0)
     first.optimizer.param_groups[0]["lr"] = 0.0
 
     def has_joined() -> bool:
-        first.step(1) if waits_with == "step" else getattr(first.swarm, waits_with)
+        if waits_with == "step":
+            first.step(1)
+        else:
+            getattr(first.swarm, waits_with)
         return joining.done()
 
     with first.swarm, ThreadPoolExecutor(1) as pool:
@@ -330,7 +340,8 @@ def test_a_member_on_a_gpu_serves_newcomers_while_its_loop_steps_or_waits(
 def test_a_snapshot_is_written_on_request_and_deleted_when_nobody_asks(
     make_member: MakeMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with (member := make_member("a").join(steps=10**6).step(2)).swarm:
+    member = make_member("a").join(steps=10**6).step(2)
+    with member.swarm:
         assert not member.snapshot_files and member.shared() is None
         member.step(1)
         assert member.snapshot_files and np.array_equal(member.shared()[0], member.weights[0, :256])

@@ -1,4 +1,4 @@
-"""A PyTorch model in a swarm, with one line around its own loop. Skipped where PyTorch is not installed."""
+"""Tests `gossip.torch`: joining, the flat vector, the sampler and checkpoints. Skipped without PyTorch."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def join(model: Any, folder: Path, ticket: str = "", **options: Any) -> Any:
 
 
 def train(swarm: Any, optimizer: Any, model: Any, side: float) -> None:
-    """y = x0 + x1, of which one member sees only x0 > 0 and the other only x0 < 0."""
+    """Learn y = x0 + x1 from samples whose x0 has the sign of `side`."""
     generator = torch.Generator().manual_seed(int(side) + 5)
     with swarm:
         while not swarm.is_over:
@@ -86,7 +86,7 @@ def test_join_refuses_invalid_arguments(tmp_path: Path) -> None:
 
 
 def test_replacing_layer_after_join_raises_error(tmp_path: Path) -> None:
-    """A layer that is replaced would be trained by nobody's exchange."""
+    """The new layer would silently be left out of exchanges."""
     model = make_model(1)
     swarm, optimizer = join(model, tmp_path / "a", steps=1_000)
     with pytest.raises(GossipError, match="other parameters than when it joined"), swarm:
@@ -100,7 +100,7 @@ def describe(model: Any) -> tuple[str, ...]:
 
 
 class Sam(torch.optim.Optimizer):
-    """Its own `step` is never called (Foret et al. 2021, as it is mostly written)."""
+    """Mimics the usual implementation of SAM (Foret et al. 2021), whose own `step` is never called."""
 
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, {"rho": 0.05})
@@ -111,7 +111,7 @@ class Sam(torch.optim.Optimizer):
 
 
 def test_steps_of_a_base_optimizer_count(tmp_path: Path) -> None:
-    """They were not seen, and the run never ended."""
+    """If these steps were not counted, the run would never end."""
     network = torch.nn.Linear(2, 1)
     optimizer = Sam(network.parameters())
     with swarms.join(network, optimizer, steps=3, listen="tcp://127.0.0.1:0", folder=tmp_path / "run") as swarm:
@@ -128,14 +128,14 @@ def test_batch_norm_statistics_are_exchanged() -> None:
 
 
 def test_statistics_do_not_share_a_block_with_weights() -> None:
-    """A block's numbers are rounded by the largest of them, and a variance may be a thousand times a bias."""
+    """A block is quantized relative to its largest value, and a variance may be a thousand times a bias."""
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 1))
     flat_tensors = user_model(model, torch.optim.AdamW(model.parameters())).tensors
     assert [bucket.start for bucket in flat_tensors.pieces] == [0, 256]
 
 
 def test_user_model_locates_running_means_and_variances() -> None:
-    """Exchanges widen them by how far the means move."""
+    """Exchanges need both, because they increase a variance according to the shift of its mean."""
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(3), torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
     result = user_model(model, torch.optim.AdamW(model.parameters()))
     assert result.running_variances == [(slice(256, 259), slice(259, 262)), (slice(262, 264), slice(264, 266))]
@@ -143,7 +143,7 @@ def test_user_model_locates_running_means_and_variances() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_stale_update_keeps_running_variance_positive(dtype: Any) -> None:
-    """With non-IID data a fifth of all copies had one below, and members ended with a model that gave only NaN."""
+    """Without the bound, a fifth of all syncs with non-IID data gave a negative variance, and so NaN outputs."""
     model = torch.nn.BatchNorm1d(2, dtype=dtype)
     mirror = Mirror(user_model(model, torch.optim.AdamW(model.parameters())).tensors, 512)
     mirror.copy[256:260] -= 0.375  # exchanges lower means and variances, while the user's steps lower one of them too
@@ -154,7 +154,7 @@ def test_stale_update_keeps_running_variance_positive(dtype: Any) -> None:
 
 
 def test_small_tensors_share_a_bucket() -> None:
-    """Each copy costs a tenth of a millisecond, and a step of a small network takes 4."""
+    """Each copy takes 0.1 ms, and a whole step of a small network only 4 ms."""
     tensors = [torch.zeros(3), torch.zeros(4, 2, 5, 5).to(memory_format=torch.channels_last), torch.zeros(())]
     tensors += [torch.zeros(300_000), torch.zeros(7, dtype=torch.bfloat16), torch.zeros(2, dtype=torch.bfloat16)]
     flat_tensors = Tensors(lambda: tensors)
@@ -205,7 +205,7 @@ def test_small_changes_accumulate_in_any_dtype(dtype: Any) -> None:
 
 
 def test_peers_cannot_push_adam_step_beyond_bound() -> None:
-    """Peers say that there are no gradients, and the second moments follow them as far as the first ones allow."""
+    """Peers send second moments of 0, which are clamped to the bound given by the first moments."""
     network = make_model(1)
     optimizer = torch.optim.AdamW(network.parameters(), lr=0.01, weight_decay=0.0)
     squares = user_model(network, optimizer).second_moments
@@ -227,7 +227,7 @@ def test_peers_cannot_push_adam_step_beyond_bound() -> None:
 
 
 def test_mirror_handles_any_tensor_shape() -> None:
-    """Scalars, empty ones, rows larger than a bucket, and memory in another order than the numbers."""
+    """Covers scalars, empty tensors, rows larger than a bucket, and the channels-last format."""
     shapes = [(), (0,), (3, 300_000), (700, 500), (4, 5, 6, 7)]
     tensors = [torch.randn(shape) for shape in shapes]
     tensors[-1] = tensors[-1].to(memory_format=torch.channels_last)
@@ -242,7 +242,7 @@ def test_mirror_handles_any_tensor_shape() -> None:
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs an NVIDIA card")
 def test_mirror_syncs_with_real_cuda_device(tmp_path: Path) -> None:
-    """Changes of exchanges and steps on the card meet, while copies are under way."""
+    """Neither steps nor exchanges are lost while asynchronous copies are in progress."""
     parameter = torch.nn.Parameter(torch.zeros(900, 1000, device="cuda"))
     mirror = Mirror(Tensors(lambda: [parameter]), 900_096)
     for _ in range(200):
@@ -255,7 +255,7 @@ def test_mirror_syncs_with_real_cuda_device(tmp_path: Path) -> None:
 
 
 def test_unwrapped_removes_compile_and_data_parallel() -> None:
-    """torch.compile and DataParallel put words before the names."""
+    """Both wrappers add prefixes to parameter names."""
     model = make_model(1)
     assert swarms.joining.unwrapped(torch.nn.DataParallel(model)) is model
     assert swarms.joining.unwrapped(torch.compile(model, backend="eager")) is model
@@ -287,8 +287,9 @@ def test_a_model_of_thousands_of_tensors_fits_into_a_message() -> None:
 
 
 def test_save_and_load_restore_member(tmp_path: Path) -> None:
-    """The user's file holds the plain state_dicts; who the member is lies beside it, readable by its owner."""
-    model, file = make_model(1), tmp_path / "run.pt"
+    """The checkpoint holds plain state_dicts, and the member's identity is in a second file."""
+    model = make_model(1)
+    file = tmp_path / "run.pt"
     swarm, optimizer = join(model, tmp_path / "a", steps=100_000)
     with swarm:
         for _ in range(20):
@@ -315,7 +316,7 @@ def test_save_and_load_restore_member(tmp_path: Path) -> None:
 
 
 def test_data_loader_workers_run_inside_swarm(tmp_path: Path) -> None:
-    """They are forks of a process with a node in it."""
+    """The workers are forked from a process in which a node is running."""
     model = make_model(1)
     data = torch.utils.data.TensorDataset(torch.rand(256, 2))
     swarm, optimizer = join(model, tmp_path / "a", steps=100_000)
@@ -369,7 +370,7 @@ with gossip.join(model, optimizer, sys.argv[1], folder=sys.argv[2], listen="tcp:
             if swarm.is_over:
                 break
             assert are_equal(), "exchanges average the momentum of all ranks, not only of the first"
-weights = torch.cat([each.reshape(-1) for each in model.parameters()]).tolist()
+weights = torch.cat([parameter.reshape(-1) for parameter in model.parameters()]).tolist()
 print(rank, *(f"{value:.6f}" for value in weights), flush=True)
 distributed.destroy_process_group()
 """
@@ -408,14 +409,14 @@ def free_port() -> int:
 
 
 def test_an_optimizer_of_another_model_is_refused(tmp_path: Path) -> None:
-    """As in a notebook whose cell has made the model anew: it ran, and nothing was learnt."""
+    """This happens when a notebook cell recreates only the model. Training would silently learn nothing."""
     optimizer = torch.optim.AdamW(make_model(1).parameters())
     with pytest.raises(GossipError, match="none of the parameters that this model trains"):
         swarms.join(make_model(1), optimizer, steps=100, listen="tcp://127.0.0.1:0", folder=tmp_path / "a")
 
 
 def test_sgd_over_part_of_model_can_be_saved(tmp_path: Path) -> None:
-    """SGD with momentum for one layer: its state_dict failed, and so did every checkpoint."""
+    """`state_dict` fails if an optimizer has momentum for parameters that it does not hold."""
     model = make_model(1)
     optimizer = torch.optim.SGD(model[2].parameters(), lr=0.01, momentum=0.9)
     with swarms.join(model, optimizer, steps=1_000, listen="tcp://127.0.0.1:0", folder=tmp_path / "a") as swarm:
@@ -427,7 +428,7 @@ def test_sgd_over_part_of_model_can_be_saved(tmp_path: Path) -> None:
 
 
 def test_save_converts_numpy_scalars(tmp_path: Path) -> None:
-    """torch.load refused the checkpoint of whoever had taken a learning rate from np.logspace."""
+    """torch.load refuses NumPy scalars, such as a learning rate from np.logspace."""
     model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=np.logspace(-3, -2, 3)[1])
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: np.float32(0.5) ** step)
@@ -449,13 +450,14 @@ def test_save_converts_numpy_scalars(tmp_path: Path) -> None:
 
 
 def test_compiled_step_is_counted_without_warnings(tmp_path: Path) -> None:
-    """torch.compile followed the step into the member's own threads and clocks, and warned of them."""
+    """torch.compile would warn if it traced the hooks, which use threads and clocks."""
     model = make_model(1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     step = torch.compile(lambda: optimizer.step(), backend="eager")
     with warnings.catch_warnings(), join_with(model, optimizer, tmp_path / "a") as swarm:
         warnings.simplefilter("error")
-        warnings.filterwarnings("ignore", "`torch.jit", DeprecationWarning)  # PyTorch's own, of its first compilation
+        # PyTorch emits this during its first compilation.
+        warnings.filterwarnings("ignore", "`torch.jit", DeprecationWarning)
         for _ in range(4):
             model(torch.rand(4, 2)).sum().backward()
             step()
@@ -468,8 +470,9 @@ def join_with(model: Any, optimizer: Any, folder: Path, ticket: Any = "", **opti
 
 
 def test_restore_resumes_sampler_and_scheduler(tmp_path: Path) -> None:
-    """A sampler exists only once `join` has returned, so `load` has to take it afterwards."""
-    data, file = torch.utils.data.TensorDataset(torch.rand(64, 2)), tmp_path / "run.pt"
+    """A sampler exists only after `join`, so the manual restores it separately."""
+    data = torch.utils.data.TensorDataset(torch.rand(64, 2))
+    file = tmp_path / "run.pt"
 
     def components(seed: int) -> Any:
         model = make_model(seed)
@@ -492,18 +495,19 @@ def test_restore_resumes_sampler_and_scheduler(tmp_path: Path) -> None:
 
 
 def test_rerun_notebook_cell_rejoins_same_swarm(tmp_path: Path) -> None:
-    """Its founder began a second swarm, alone, and the tickets that it had passed on were of the first one."""
+    """If the founder started a second swarm, the tickets that it has handed out would stop working."""
     model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters())
     with join_with(model, optimizer, tmp_path / "a") as swarm:
-        ticket, key = swarm.ticket, swarm.key
+        ticket = swarm.ticket
+        key = swarm.key
         for _ in range(30):
             optimizer.step()
-    for restored_model in model, make_model(2):  # the cell with the loop alone, and the one that makes the model too
+    for restored_model in model, make_model(2):  # rerun only the loop, and then also the model's creation
         optimizer = torch.optim.AdamW(restored_model.parameters())
         with join_with(restored_model, optimizer, tmp_path / "a") as swarm:
             assert swarm.key == key and swarm._trainer.steps == 30, "the same member"
-            assert (swarm.progress > 0) == (restored_model is model), "a new model alone begins at the beginning"
+            assert (swarm.progress > 0) == (restored_model is model), "a new model without peers restarts at 0"
             other = make_model(3)
             with join_with(other, torch.optim.AdamW(other.parameters()), tmp_path / "b", ticket) as newcomer:
                 assert newcomer.members == 2, "the ticket is still good"
@@ -513,7 +517,7 @@ def test_rerun_notebook_cell_rejoins_same_swarm(tmp_path: Path) -> None:
 
 
 def test_finished_run_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A loop of exactly the swarm's steps has ended the run: the next one is new."""
+    """A loop that makes exactly the swarm's steps finishes the run, so the next `join` starts a new one."""
     monkeypatch.chdir(tmp_path)
     model = make_model(1)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -525,7 +529,7 @@ def test_finished_run_is_not_resumed(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_ticket_stays_valid_after_founder_leaves(tmp_path: Path) -> None:
-    """It was good for a day, and named the first member alone."""
+    """A ticket lasts for a year, and is updated with the addresses of the current members."""
     models = [make_model(seed) for seed in range(3)]
     optimizers = [torch.optim.AdamW(model.parameters()) for model in models]
     first = join_with(models[0], optimizers[0], tmp_path / "a")
@@ -542,10 +546,8 @@ def test_ticket_stays_valid_after_founder_leaves(tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     with pytest.raises(GossipError, match="ask one that trains now for a new ticket"):
         join_with(models[2], optimizers[2], tmp_path / "elsewhere" / "c", early_ticket)
-    for ticket, folder in (
-        (late_ticket, tmp_path / "elsewhere" / "d"),
-        (early_ticket, tmp_path / "e"),
-    ):  # this machine knows of others
+    # The early ticket works beside run folders that list other members.
+    for ticket, folder in (late_ticket, tmp_path / "elsewhere" / "d"), (early_ticket, tmp_path / "e"):
         with join_with(models[2], optimizers[2], folder, ticket) as third:
             assert third.members == 2
     second.__exit__(None, None, None)

@@ -1,4 +1,4 @@
-"""All that a loop trains is exchanged, and no optimizer undoes an exchange."""
+"""Tests that everything a loop trains is exchanged, and that no optimizer's weight copy undoes an exchange."""
 
 from __future__ import annotations
 
@@ -22,11 +22,12 @@ from gossip.torch.trained_values import TrainedValues  # noqa: E402
 from tests.torch.small_loop import distance, join, network, step, step_until  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
-nn, optim = torch.nn, torch.optim
+nn = torch.nn
+optim = torch.optim
 
 
 class Interpolating(optim.Optimizer):
-    """Steps a second iterate, which it makes in its first step, and moves the weights towards that."""
+    """Like a schedule-free optimizer, updates a lazily created second iterate, and moves the weights towards it."""
 
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, {"lr": 0.001})
@@ -79,7 +80,8 @@ def test_exchange_survives_an_optimizers_copy(
     monkeypatch: pytest.MonkeyPatch, optimizer_class: Any, is_streamed: bool
 ) -> None:
     monkeypatch.setattr(limits, "STREAMED_ABOVE", 0)
-    optimizer = optimizer_class((model := network()).parameters())
+    model = network()
+    optimizer = optimizer_class(model.parameters())
     exchanged_model = user_model(model, optimizer, rule=Rule() if is_streamed else None)
     step(model, optimizer)
     if is_streamed:
@@ -103,12 +105,14 @@ def test_ordinary_state_is_not_taken_for_a_copy(base: str, steps: int) -> None:
 
 
 def test_master_weights_get_the_download_and_the_checkpoint(tmp_path: Path) -> None:
-    optimizer = Offloading((model := network(2)).parameters())
+    model = network(2)
+    optimizer = Offloading(model.parameters())
     with join(network(), tmp_path / "a") as first, join(model, tmp_path / "b", first.ticket, optimizer) as newcomer:
         step(model, optimizer, 3)
         assert distance(model, network()) < 0.1 and newcomer.saved().steps == 3
         swarms.save(tmp_path / "run.pt", newcomer)
-    optimizer = Offloading((model := network(3)).parameters())
+    model = network(3)
+    optimizer = Offloading(model.parameters())
     swarms.load(tmp_path / "run.pt", model, optimizer)
     step(model, optimizer)
     assert distance(model, network()) < 0.1
@@ -119,7 +123,8 @@ def test_copies_end_equal_to_the_final_model(tmp_path: Path) -> None:
         with swarm:
             step_until(lambda: swarm.is_over, swarm)
 
-    optimizer = Interpolating((model := network()).parameters())
+    model = network()
+    optimizer = Interpolating(model.parameters())
     first = join(model, tmp_path / "a", optimizer=optimizer, steps=100)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(finish, [first, join(network(), tmp_path / "b", first.ticket)]))
@@ -158,8 +163,9 @@ def test_parameters_outside_the_model_are_exchanged_and_saved(tmp_path: Path) ->
 
 
 def test_swarm_without_outside_parameters_admits_a_member_with_a_warning(tmp_path: Path) -> None:
-    """Earlier versions began such swarms."""
-    optimizer = optim.Adam((model := network(2)).parameters())
+    """Swarms started by versions up to 0.5.0 exchange no parameters outside the model."""
+    model = network(2)
+    optimizer = optim.Adam(model.parameters())
     with (
         join(network()[1:], tmp_path / "a") as first,
         pytest.warns(match="does not exchange 2 of the optimizer's tensors"),
@@ -173,7 +179,8 @@ def with_target() -> Any:
 
 
 def test_frozen_parameters_that_change_reach_latecomers(tmp_path: Path) -> None:
-    with join(model := with_target(), tmp_path / "a") as first:
+    model = with_target()
+    with join(model, tmp_path / "a") as first:
         model[1][0].weight.data.mul_(2)
         step(model[0], first.optimizer)
         with join(with_target(), tmp_path / "b", first.ticket) as newcomer:
@@ -181,10 +188,12 @@ def test_frozen_parameters_that_change_reach_latecomers(tmp_path: Path) -> None:
 
 
 def test_member_comes_back_when_frozen_parameters_changed_just_before_save(tmp_path: Path) -> None:
-    with join(model := with_target(), tmp_path / "a") as first:
+    model = with_target()
+    with join(model, tmp_path / "a") as first:
         model[1][0].weight.data.mul_(2)
         swarms.save(tmp_path / "run.pt", first)
-    optimizer = optim.AdamW((model := with_target()).parameters())
+    model = with_target()
+    optimizer = optim.AdamW(model.parameters())
     with join(model, tmp_path / "a", swarms.load(tmp_path / "run.pt", model, optimizer), optimizer) as rejoined:
         assert rejoined.key == first.key
 
@@ -192,7 +201,8 @@ def test_member_comes_back_when_frozen_parameters_changed_just_before_save(tmp_p
 def test_casts_merges_and_ties_do_not_count_as_frozen_changes() -> None:
     model = with_target()
     model[1][3].weight.data = model[0][3].weight.data
-    frozen = TrainedValues(model, optimizer := optim.Adam(model.parameters())).frozen
+    optimizer = optim.Adam(model.parameters())
+    frozen = TrainedValues(model, optimizer).frozen
     step(model[0], optimizer)
     model[1][0].bfloat16().weight.add_(0.01).sub_(0.01)
     frozen.check()
@@ -218,9 +228,11 @@ def test_adam_is_recognised_by_its_moments(name: str, is_adam: bool) -> None:
 
 
 def test_quantized_second_moments_are_averaged() -> None:
-    """In the format of bitsandbytes: a code for each value, and a scale for each 256."""
-    optimizer = optim.Adam((model := nn.Linear(150, 2, bias=False)).parameters())
-    codes, levels = torch.full((2, 150), 255, dtype=torch.uint8), torch.linspace(0, 1, 256)
+    """The state is in bitsandbytes's format: one byte for each value, and one scale for every 256 values."""
+    model = nn.Linear(150, 2, bias=False)
+    optimizer = optim.Adam(model.parameters())
+    codes = torch.full((2, 150), 255, dtype=torch.uint8)
+    levels = torch.linspace(0, 1, 256)
     optimizer.state[model.weight] = {
         "step": 9, "exp_avg": codes * 0, "qmap1": levels, "absmax1": torch.ones(2),
         "exp_avg_sq": codes, "qmap2": levels, "absmax2": torch.tensor([1.0, 2.0]),

@@ -16,7 +16,8 @@ from gossip.torch import hooks  # noqa: E402
 from tests.torch.small_loop import LISTEN, X, distance, join, network, step, step_until  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.usefixtures("patient_loops")]
-nn, optim = torch.nn, torch.optim
+nn = torch.nn
+optim = torch.optim
 
 
 def checkpoint(swarm: Any) -> Any:
@@ -25,7 +26,8 @@ def checkpoint(swarm: Any) -> Any:
 
 
 def resume(states: Any, folder: Path, ticket: str = "", **options: Any) -> Any:
-    optimizer = optim.AdamW((model := network(9)).parameters())
+    model = network(9)
+    optimizer = optim.AdamW(model.parameters())
     model.load_state_dict(states[0])
     optimizer.load_state_dict(states[1])
     return join(model, folder, ticket, optimizer, **options)
@@ -34,7 +36,8 @@ def resume(states: Any, folder: Path, ticket: str = "", **options: Any) -> Any:
 def test_optimizers_state_dict_restores_the_progress_and_has_no_secrets(tmp_path: Path) -> None:
     with join(network(), tmp_path / "a", steps=100) as swarm:
         step(swarm.model, swarm.optimizer, 40)
-        states, member = checkpoint(swarm), swarm.saved()
+        states = checkpoint(swarm)
+        member = swarm.saved()
     assert not any(key in str(states) for key in (member.node_key, member.owner_key, member.swarm.key))
     for name, options, progress in ("a", {}, 0.4), ("b", {}, 0.4), ("c", {"fresh": True}, 0), ("d", {"steps": 200}, 0):
         with resume(states, tmp_path / name, **{"steps": 100} | options) as rejoined:
@@ -69,7 +72,7 @@ class Regression(nn.Module):
 
 
 def train_hugging_face(folder: Path, join_options: Any, on_step: Any, resumes: bool = False, **options: Any) -> Any:
-    """Plans two epochs of four steps, with a linear schedule. on_step: takes the swarm and the relative rate."""
+    """Train for two epochs of four steps with a linear schedule. `on_step` gets the swarm and the relative rate."""
     transformers = pytest.importorskip("transformers")
     callback = hooks.trainer_callback(has_own_data=True, listen=LISTEN, folder=folder / "run", **join_options)
 
@@ -91,7 +94,7 @@ def train_hugging_face(folder: Path, join_options: Any, on_step: Any, resumes: b
 
 
 def train_lightning(folder: Path, join_options: Any, on_step: Any, resumes: bool = False, **options: Any) -> Any:
-    """As `train_hugging_face`."""
+    """Train like `train_hugging_face`, but with Lightning."""
     lightning = pytest.importorskip("lightning")
     callback = hooks.lightning_callback(has_own_data=True, listen=LISTEN, folder=folder / "run", **join_options)
 
@@ -101,7 +104,8 @@ def train_lightning(folder: Path, join_options: Any, on_step: Any, resumes: bool
             return self(x, x[:, :1])
 
         def configure_optimizers(self) -> Any:
-            schedule = optim.lr_scheduler.LinearLR(optimizer := optim.AdamW(self.parameters(), 0.01), 1, 0, 8)
+            optimizer = optim.AdamW(self.parameters(), 0.01)
+            schedule = optim.lr_scheduler.LinearLR(optimizer, 1, 0, 8)
             return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
     trainer = lightning.Trainer(
@@ -109,7 +113,8 @@ def train_lightning(folder: Path, join_options: Any, on_step: Any, resumes: bool
         enable_progress_bar=False, enable_model_summary=False, **options,
     )  # fmt: skip
     saved = next(folder.rglob("*.ckpt")) if resumes else None
-    trainer.fit(module := Module(), torch.utils.data.DataLoader(X, 4, shuffle=True), ckpt_path=saved)
+    module = Module()
+    trainer.fit(module, torch.utils.data.DataLoader(X, 4, shuffle=True), ckpt_path=saved)
     assert trainer.max_epochs == 2
     return module.net
 
@@ -131,8 +136,10 @@ def test_trainer_with_little_data_trains_to_the_end_across_a_restart(tmp_path: P
 
 
 def train_with_plain_peer(folder: Path, train: Any, **options: Any) -> float:
-    """The distance between both final models. The loop makes most of its steps after the trainer's eighth."""
-    peer, rates, may_finish = join(Regression(), folder / "other", steps=100), [], threading.Event()
+    """Return the distance between the final models. The peer makes most of its steps after the trainer's eighth."""
+    peer = join(Regression(), folder / "other", steps=100)
+    rates = []
+    may_finish = threading.Event()
     peer.optimizer.param_groups[0]["lr"] = 0.03
     step(peer.model, peer.optimizer)
     peer._flush_step_count()
