@@ -1,7 +1,7 @@
-"""Keeps each photo's features on the disk, so that they are computed once, whatever its name or folder.
+"""Caches each photo's features on disk, so that they are computed only once.
 
-A photo has a file of its own, named by the hash of its content. So several processes need no lock, on a network file
-system either, and an interrupted one loses only the photos that it was working on.
+Each photo has its own cache file, named by the hash of its content. So processes need no lock, even on a network file
+system, and an interrupted process loses only the photos that it was working on.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gossip.backbones.catalog import Backbone
 from gossip.data.store import cache_folder
 from gossip.util.atomic_files import write_atomically
 
-READING = 1  # raise it when a photo's pixels or features are computed differently
+READING = 1  # the cache's version: increase it when pixels or features are computed differently
 NORM_TOLERANCE = 1e-3
 
 
@@ -28,7 +28,7 @@ class FeatureCache:
         self._bytes = 4 * backbone.features
 
     def get(self, content: bytes) -> NDArray[np.float32] | None:
-        """float32[1, features, 1] of the photo with this content; None where they are missing or damaged."""
+        """Return the features, float32[1, features, 1], for a photo's bytes, or None if they are missing or damaged."""
         try:
             stored = self._path(content).read_bytes()
         except OSError:
@@ -40,7 +40,7 @@ class FeatureCache:
             return features if abs(np.square(features).sum() - 1) < NORM_TOLERANCE else None
 
     def put(self, content: bytes, features: NDArray[np.float32]) -> None:
-        """features: of length 1. Raises OSError."""
+        """Store a photo's features, which must have unit norm. Raises OSError."""
         path = self._path(content)
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(path, features.astype("<f4").tobytes(), durable=False)

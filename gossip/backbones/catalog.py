@@ -24,14 +24,15 @@ class Backbone:
     bytes: int
     sha256: str
     licence: str
-    module: str  # has its forward pass, as the class `Network`
-    side: int  # pixels of the square that it reads
-    features: int  # numbers for each photo
-    gflop: float  # of one forward pass; where memory limits the speed, what a matrix product does in the same time
+    module: str  # the module that implements the forward pass, in a class `Network`
+    side: int  # width and height of the input, in pixels
+    features: int  # size of the feature vector
+    # Cost of one forward pass. For a memory-bound network, the matrix-product work that takes equally long.
+    gflop: float
 
     @property
     def shape(self) -> tuple[int, int, int]:
-        """Of the image that it reads: height, width, channels."""
+        """The input's height, width and channels."""
         return self.side, self.side, 3
 
 
@@ -68,7 +69,15 @@ BACKBONES = {
 
 
 def find_backbone(name: str, sha256: str = "") -> Backbone:
-    """The backbone of this name or repository. sha256: of the weights that it must have. Raises SpecError."""
+    """Look up a backbone.
+
+    Args:
+        name: Its name or Hugging Face repository, in any case.
+        sha256: The checksum that its weights must have, if any.
+
+    Raises:
+        SpecError: If the name is unknown, or the checksum differs.
+    """
     by_name = {entry.repository.lower(): entry for entry in BACKBONES.values()} | BACKBONES
     match = by_name.get(name.strip().lower())
     if match is None and sha256:

@@ -30,7 +30,7 @@ class Network:
         self._forward(np.zeros((SIDE, SIDE, 3), np.uint8), self._blocks[-1:])  # compiles the kernels, or loads them
 
     def features(self, pixels: NDArray[np.uint8]) -> Floats:
-        """float32[384] of uint8[224, 224, 3]. Raises ValueError for other pixels."""
+        """Return float32[384] features for a uint8[224, 224, 3] image. Raises ValueError for any other input."""
         check_pixels(pixels, SIDE)
         return self._forward(pixels, self._blocks)
 
@@ -55,18 +55,21 @@ class _Norm:
 
 class _Block:
     def __init__(self, block: Block) -> None:
-        self._norm1, self._norm2 = _Norm(block.norm1), _Norm(block.norm2)
-        self._query, self._key, self._value = Dense(block.query), Dense(block.key), Dense(block.value)
+        self._norm1 = _Norm(block.norm1)
+        self._norm2 = _Norm(block.norm2)
+        self._query = Dense(block.query)
+        self._key = Dense(block.key)
+        self._value = Dense(block.value)
         self._output = Dense(block.output)
         # The hidden layer is computed in parts as wide as a token, so that its values stay in the second-level cache.
         width, hidden = block.fc2.weight.shape
-        self._parts = [
-            (
-                Dense(Layer(block.fc1.weight[first : first + width], block.fc1.bias[first : first + width]), GELU),
-                Dense(Layer(block.fc2.weight[:, first : first + width], block.fc2.bias * np.float32(first == 0))),
-            )
-            for first in range(0, hidden, width)
-        ]
+        self._parts = []
+        for first in range(0, hidden, width):
+            units = slice(first, first + width)
+            bias_factor = np.float32(1 if first == 0 else 0)  # the output bias is added only once
+            fc1 = Dense(Layer(block.fc1.weight[units], block.fc1.bias[units]), GELU)
+            fc2 = Dense(Layer(block.fc2.weight[:, units], block.fc2.bias * bias_factor))
+            self._parts.append((fc1, fc2))
 
     def update(self, x: Floats, count: int, scratch: Scratch) -> None:
         """Replace the first `count` tokens of x, float32[tokens, width], by the block's outputs."""
@@ -74,7 +77,9 @@ class _Block:
         normed = self._norm1(x, scratch("normed", tokens, width))
         keys = self._key(normed, scratch("keys", tokens, width))
         values = self._value(normed, scratch("values", tokens, width))
-        x, normed, hidden = x[:count], normed[:count], scratch("hidden", count, width)
+        x = x[:count]
+        normed = normed[:count]
+        hidden = scratch("hidden", count, width)
         queries = self._query(normed, hidden)
         attend(queries, keys, values, HEADS, scratch("scores", tokens + width // HEADS + 1, PANEL), normed)
         self._output(normed, x, residual=True)

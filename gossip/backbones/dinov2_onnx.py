@@ -12,7 +12,7 @@ from gossip.backbones.onnx_graph import Graph
 
 
 def add_network(graph: Graph, tensors: Tensors) -> None:
-    """See `onnx_graph`."""
+    """Append the network to a graph that ends in normalised images; see `onnx_graph`."""
     weights = prepare(tensors)
     tokens, width = weights.positions.shape
     graph.add("Conv", *map(graph.constant, weights.patches), kernel_shape=[PATCH] * 2, strides=[PATCH] * 2)
@@ -31,7 +31,8 @@ def add_network(graph: Graph, tensors: Tensors) -> None:
 
 
 def _attention(graph: Graph, block: Block, tokens: int, width: int) -> None:
-    residual, normalised = graph.newest, _norm(graph, block.norm1)
+    residual = graph.newest
+    normalised = _norm(graph, block.norm1)
 
     def heads(layer: Layer, order: list[int]) -> str:
         _dense(graph, layer, normalised)
@@ -50,7 +51,7 @@ def _attention(graph: Graph, block: Block, tokens: int, width: int) -> None:
 
 
 def _mlp(graph: Graph, block: Block) -> None:
-    """ONNX has the operator Gelu only from opset 20 on; runtimes recognise these five nodes as it."""
+    """Append a block's MLP. GELU is written as five nodes that runtimes fuse, because the operator needs opset 20."""
     residual = graph.newest
     _norm(graph, block.norm2)
     hidden = _dense(graph, block.fc1)

@@ -43,7 +43,7 @@ class Weights:
 
 
 def prepare(tensors: Tensors) -> Weights:
-    """The weights, from the tensors of transformers' Dinov2Model."""
+    """Build the weights from the tensors of transformers' Dinov2Model."""
     depth = sum(name.endswith(".norm1.weight") for name in tensors)
     return Weights(
         patches=Layer.named(tensors, "embeddings.patch_embeddings.projection"),
@@ -71,7 +71,7 @@ def _block(tensors: Tensors, prefix: str) -> Block:
 
 
 def _interpolated(positions: Floats) -> Floats:
-    """The position embeddings of the class token and a square grid, resized to GRID by GRID."""
+    """Return the position embeddings of the class token and a square grid, resized to GRID by GRID."""
     side = round((len(positions) - 1) ** 0.5)
     resize = _bicubic(side, GRID)
     rows = np.tensordot(resize, positions[1:].reshape(side, side, -1), axes=1)
@@ -79,7 +79,7 @@ def _interpolated(positions: Floats) -> Floats:
 
 
 def _bicubic(old: int, new: int) -> Floats:
-    """float32[new, old]: PyTorch's bicubic resizing along one axis (Keys 1981, a = -0.75; no antialiasing)."""
+    """Return the [new, old] matrix of PyTorch's bicubic resizing (Keys 1981, a = -0.75; no antialiasing)."""
     a = -0.75
     centres = (np.arange(new)[:, None] + 0.5) * old / new - 0.5
     taps = np.floor(centres).astype(int) + np.arange(-1, 3)

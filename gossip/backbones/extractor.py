@@ -22,10 +22,10 @@ Photo = str | Path | bytes | NDArray[np.uint8]
 
 
 class Network(Protocol):
-    """A backbone's forward pass. Its class is called with the weights, as `weights.tensors` gives them."""
+    """A backbone's forward pass. The constructor takes the result of `weights.tensors`."""
 
     def features(self, pixels: NDArray[np.uint8]) -> NDArray[np.float32]:
-        """float32[features] of uint8[side, side, 3]. Uses one core and releases the GIL; threads call it at once."""
+        """Return float32[features] for uint8[side, side, 3]. Is thread-safe, uses one core, and releases the GIL."""
 
 
 class Extractor:
@@ -37,7 +37,7 @@ class Extractor:
         self._loading = threading.Lock()
 
     def load(self) -> Network:
-        """Download the weights if they are not here, and read them. Raises DataError."""
+        """Return the network, downloading and reading its weights if necessary. Raises DataError."""
         with self._loading:
             if self._network is None:
                 tensors = weights.tensors(self.backbone)
@@ -45,19 +45,19 @@ class Extractor:
             return self._network
 
     def pixels(self, photo: Photo) -> NDArray[np.uint8]:
-        """What the backbone sees: the upright photo's central square, uint8[side, side, 3]. Raises DataError."""
+        """Return the backbone's input: the upright photo's centre crop, uint8[side, side, 3]. Raises DataError."""
         if isinstance(photo, np.ndarray):
             return resize_pixels(photo, self.backbone.shape, "photo")
         return read_image(photo, self.backbone.shape, fit="photo")
 
     def features(self, photo: Photo) -> NDArray[np.float32]:
-        """A photo as a sample: float32[1, features, 1], of length 1. Raises DataError."""
+        """Return a photo's features, float32[1, features, 1], with unit norm. Raises DataError."""
         features = self.load().features(np.ascontiguousarray(self.pixels(photo)))
         norm = max(float(np.linalg.norm(features)), 1e-12)
         return (features / np.float32(norm)).reshape(1, -1, 1)
 
     def features_of_all(self, photos: Iterable[Photo]) -> NDArray[np.float32]:
-        """float32[n, 1, features, 1], computed on all cores. Raises DataError."""
+        """Return the features of n photos, float32[n, 1, features, 1], using all cores. Raises DataError."""
         self.load()
         pool = ThreadPoolExecutor(available_cores())
         try:

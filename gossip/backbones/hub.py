@@ -23,23 +23,30 @@ from gossip.util.web import proxy_for
 
 FILE = "model.safetensors"
 PUBLIC_HUB = "https://huggingface.co"
-TRUE_VALUES = ("1", "ON", "YES", "TRUE")  # in any case; every other value is false
+TRUE_VALUES = ("1", "ON", "YES", "TRUE")  # case-insensitive; every other value is false
 # Variables that name a cache. The last three are those of older versions of huggingface_hub and transformers.
 CACHES = ("HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "TRANSFORMERS_CACHE", "PYTORCH_TRANSFORMERS_CACHE")
-# Constants of huggingface_hub during our downloads. Its Xet client writes to the home folder, which a service may not.
+# Overrides of huggingface_hub's constants during our downloads. Its Xet client writes to the home folder, which may be
+# read-only for a service.
 SETTINGS = {"HF_HUB_DISABLE_TELEMETRY": True, "HF_HUB_DISABLE_XET": True, "HF_HUB_OFFLINE": False}
 
 
 class HubError(DataError):
-    """A download has failed. reason: a clause, such as "huggingface.co cannot be reached". remedy: an instruction."""
+    """A download has failed.
+
+    Attributes:
+        reason: A clause such as "huggingface.co cannot be reached".
+        remedy: What the user should do.
+    """
 
     def __init__(self, reason: str, remedy: str) -> None:
         super().__init__(reason, remedy)
-        self.reason, self.remedy = reason, remedy
+        self.reason = reason
+        self.remedy = remedy
 
 
 def endpoint() -> str:
-    """The URL of the hub or its mirror, without a final slash. Raises HubError if it is switched off or malformed."""
+    """Return the hub's or mirror's URL without a final slash. Raises HubError in offline mode, or if malformed."""
     offline = "HF_HUB_OFFLINE" if os.environ.get("HF_HUB_OFFLINE") else "TRANSFORMERS_OFFLINE"
     if os.environ.get(offline, "").upper() in TRUE_VALUES:
         raise HubError(f"{offline} is set", f"unset {offline}")
@@ -52,12 +59,12 @@ def endpoint() -> str:
 
 
 def weights_url(backbone: Backbone, hub: str = PUBLIC_HUB) -> str:
-    """Of the file with the weights, in the pinned revision."""
+    """Return the URL of a backbone's weights at the pinned revision."""
     return f"{hub}/{backbone.repository}/resolve/{backbone.revision}/{FILE}"
 
 
 def cache_folders() -> list[Path]:
-    """The caches that the environment names, also those that another variable overrides, and the default one."""
+    """Return all Hugging Face caches that environment variables name, even overridden ones, and the default cache."""
     homes = (("HF_HOME", "hub"), ("XDG_CACHE_HOME", "huggingface/hub"))
     locations = [os.environ[name] for name in CACHES if os.environ.get(name)]
     locations += [f"{os.environ[name]}/{subfolder}" for name, subfolder in homes if os.environ.get(name)]
@@ -69,7 +76,7 @@ def cache_folders() -> list[Path]:
 
 
 def candidate_files(folder: Path, backbone: Backbone) -> list[Path]:
-    """Paths that may have the weights, in a cache or in one repository's folder of a cache. Not all of them exist.
+    """Return the paths at which a cache, or one repository's folder in it, may hold the weights.
 
     A blob is named by its SHA-256. Snapshots are links to blobs, or copies where a file system has no links.
     """
@@ -82,9 +89,20 @@ def candidate_files(folder: Path, backbone: Backbone) -> list[Path]:
 
 
 def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[], object]) -> Path:
-    """The file that the hub sends, in `folder` and not verified. Raises HubError, and OSError if it cannot be written.
+    """Download a backbone's weights. huggingface_hub shows progress, retries, and waits out rate limits.
 
-    on_answer: called once the hub has answered. huggingface_hub shows progress, retries, and waits out rate limits.
+    Args:
+        backbone: The backbone to download.
+        hub: The hub's URL.
+        folder: The destination.
+        on_answer: Called once the hub has responded.
+
+    Returns:
+        The downloaded file, which is not verified yet.
+
+    Raises:
+        HubError: If the download fails.
+        OSError: If the file cannot be written.
     """
     token = os.environ.get("HF_TOKEN", "").strip() or False  # never a stored one: all backbones are public
     try:
@@ -107,7 +125,7 @@ def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[],
                     cache_dir=folder,  # a copy in the usual cache has failed the checksum
                 )
             )
-    except Exception as error:  # each major version of huggingface_hub raises those of another HTTP library
+    except Exception as error:  # each major version of huggingface_hub uses another HTTP library's exceptions
         if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError | ConnectionError):
             raise
         raise _to_hub_error(error, hub) from error
@@ -115,7 +133,7 @@ def download(backbone: Backbone, hub: str, folder: Path, on_answer: Callable[[],
 
 @contextmanager
 def _temporary_settings() -> Iterator[None]:
-    """Apply SETTINGS. The user's program may use huggingface_hub too, so its own come back afterwards."""
+    """Apply SETTINGS temporarily, because the user's program may use huggingface_hub too."""
     from huggingface_hub import constants
 
     before = {name: getattr(constants, name, None) for name in SETTINGS}
@@ -127,7 +145,7 @@ def _temporary_settings() -> Iterator[None]:
 
 
 def _head_status(url: str, token: str | bool) -> int:
-    """The HTTP status of one HEAD request. Without an answer, raises TimeoutError or the HTTP library's error.
+    """Return the HTTP status of a HEAD request. Without a response, raise TimeoutError or the HTTP library's error.
 
     Behind a firewall that drops packets, a download would try each of the hub's addresses six times, for a minute each.
     The request runs in a thread, because a socket's timeout covers neither all addresses nor the lookup of the name.
@@ -159,17 +177,16 @@ def _error_status(error: BaseException) -> int:
 
 
 def _to_hub_error(error: BaseException, hub: str) -> HubError:
-    """The cause of a failed download, with the host that failed: the hub redirects downloads to other domains."""
-    chain, url = [error], urlsplit(hub)
+    """Explain a failed download, and name the host that failed, since the hub redirects to other domains."""
+    chain = [error]
+    url = urlsplit(hub)
     while (inner := chain[-1].__cause__ or chain[-1].__context__) and inner not in chain:
         chain.append(inner)
     for exception in reversed(chain):
-        with suppress(AttributeError, RuntimeError):  # it belongs to no request
+        with suppress(AttributeError, RuntimeError):  # the exception has no request
             url = urlsplit(str(exception.request.url))  # type: ignore[attr-defined]
-    status, type_names = (
-        next(filter(None, map(_error_status, chain)), 0),
-        " ".join(type(exception).__name__ for exception in chain),
-    )
+    status = next(filter(None, map(_error_status, chain)), 0)
+    type_names = " ".join(type(exception).__name__ for exception in chain)
     detail = next(
         (cause(exception) for exception in chain if isinstance(exception, OSError) and exception.errno), str(chain[-1])
     )
@@ -178,21 +195,29 @@ def _to_hub_error(error: BaseException, hub: str) -> HubError:
         return HubError(f"a package is missing ({error})", "run pip install huggingface-hub socksio")
     if "InvalidURL" in type_names or "proxy URL" in str(error):  # the error's own text may quote a password
         return HubError("a proxy variable is malformed", "set it to http://HOST:PORT or socks5://HOST:PORT")
-    host, access_remedy = url.hostname, "check the connection"
+    host = url.hostname
+    access_remedy = "check the connection"
     if host != urlsplit(hub).hostname:
-        host, access_remedy = f"{host}, to which {urlsplit(hub).hostname} redirects,", f"allow {host} in the firewall"
+        access_remedy = f"allow {host} in the firewall"
+        host = f"{host}, to which {urlsplit(hub).hostname} redirects,"
     if status == 429:
-        problem, remedy = "limits the rate of requests (HTTP 429)", "try again in five minutes, or set HF_TOKEN"
+        problem = "limits the rate of requests (HTTP 429)"
+        remedy = "try again in five minutes, or set HF_TOKEN"
     elif status == 511 or "FileMetadataError" in type_names:
-        problem, remedy = "does not answer as a model hub does", "log in to this network, or check HF_ENDPOINT"
+        problem = "does not answer as a model hub does"
+        remedy = "log in to this network, or check HF_ENDPOINT"
     elif status:
         remedies = {401: "check HF_TOKEN", 403: access_remedy, 404: "check HF_ENDPOINT"}
-        problem, remedy = f"does not send them (HTTP {status})", remedies.get(status, "try again later")
+        problem = f"does not send them (HTTP {status})"
+        remedy = remedies.get(status, "try again later")
     elif "SSLCertVerificationError" in type_names:
         problem = f"has a certificate that this machine does not trust ({detail})"
         remedy = "set SSL_CERT_FILE to your network's certificates"
     elif re.search("Connect(ion)?Error|ProxyError|Timeout", type_names):
-        problem, remedy = f"cannot be reached ({detail})", access_remedy
+        problem = f"cannot be reached ({detail})"
+        remedy = access_remedy
     else:
-        problem, remedy = f"broke off the download ({detail.partition(os.linesep)[0]})", "run the command again"
-    return HubError(f"{host} {problem}{proxy and f'; the request went through {proxy}'}", remedy)
+        problem = f"broke off the download ({detail.partition(os.linesep)[0]})"
+        remedy = "run the command again"
+    proxy_note = f"; the request went through {proxy}" if proxy else ""
+    return HubError(f"{host} {problem}{proxy_note}", remedy)

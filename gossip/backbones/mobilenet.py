@@ -25,12 +25,13 @@ class Network:
         weights = prepare(tensors)
         self._stem = FirstConvolution(weights.stem, HARD_SWISH, stride=2, padding=1)
         self._blocks = [_Block(block) for block in weights.blocks]
-        self._last, self._head = Dense(weights.last, HARD_SWISH), Dense(weights.head, HARD_SWISH)
+        self._last = Dense(weights.last, HARD_SWISH)
+        self._head = Dense(weights.head, HARD_SWISH)
         self._scratch = Scratch()
         self.features(np.zeros((SIDE, SIDE, 3), np.uint8))  # compiles the kernels, or loads them
 
     def features(self, pixels: NDArray[np.uint8]) -> Floats:
-        """float32[1280] of uint8[224, 224, 3]. Raises ValueError for other pixels."""
+        """Return float32[1280] features for a uint8[224, 224, 3] image. Raises ValueError for any other input."""
         check_pixels(pixels, SIDE)
         scratch = self._scratch
         x = self._stem(pixels, scratch("x", (SIDE // 2) ** 2, self._stem.outputs))
@@ -49,11 +50,13 @@ class _Block:
         self._shape = SHAPES.index((len(self._weight), block.stride))
         self._gate = (Dense(block.gate[0], RELU), Dense(block.gate[1], HARD_SIGMOID)) if block.gate else None
         self._project = Dense(block.project)
-        self._stride, self._residual = block.stride, block.residual
+        self._stride = block.stride
+        self._residual = block.residual
 
     def __call__(self, x: Floats, scratch: Scratch) -> Floats:
-        """The outputs for x, float32[pixels, channels]. Both are the scratch array "x"."""
-        pixels, channels = len(x) // self._stride**2, len(self._bias)
+        """Apply the block to x, float32[pixels, channels]. Input and output both use the scratch array "x"."""
+        pixels = len(x) // self._stride**2
+        channels = len(self._bias)
         expanded = self._expand(x, scratch("expanded", len(x), channels)) if self._expand else x
         y = scratch("y", pixels, channels)
         depthwise(expanded, math.isqrt(len(x)), self._weight, self._bias, self._shape, self._activation, y)

@@ -8,7 +8,7 @@ from gossip.backbones.onnx_graph import Graph
 
 
 def add_network(graph: Graph, tensors: Tensors) -> None:
-    """See `onnx_graph`."""
+    """Append the network to a graph that ends in normalised images; see `onnx_graph`."""
     weights = prepare(tensors)
     _convolution(graph, weights.stem, stride=2)
     graph.add("HardSwish")
@@ -23,7 +23,8 @@ def add_network(graph: Graph, tensors: Tensors) -> None:
 
 
 def _block(graph: Graph, block: Block) -> None:
-    residual, activation = graph.newest, "HardSwish" if block.hard_swish else "Relu"
+    residual = graph.newest
+    activation = "HardSwish" if block.hard_swish else "Relu"
     if block.expand:
         _convolution(graph, block.expand)
         graph.add(activation)

@@ -44,7 +44,7 @@ class Weights:
 
 
 def prepare(tensors: Tensors) -> Weights:
-    """The weights, from the tensors of timm's mobilenetv3_large_100."""
+    """Build the weights from the tensors of timm's mobilenetv3_large_100."""
     return Weights(
         stem=_folded(tensors, "conv_stem", "bn1"),
         blocks=tuple(

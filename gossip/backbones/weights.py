@@ -1,7 +1,7 @@
 """Finds a backbone's weights on this machine, or downloads them from the Hugging Face hub.
 
-A file counts by its size and checksum, whatever its name and origin, and is verified whenever it is read. Downloads and
-copies are kept in the folder "backbones" of gossip's cache, or of the temporary folder where the cache has no room.
+A file is identified by its size and checksum, and is verified whenever it is read. Downloads and copies are kept in
+the folder "backbones" of gossip's cache, or of the temporary folder if the cache has no room.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ from gossip.platforms.locks import lock_file, open_folder_lock
 from gossip.util.atomic_files import write_atomically
 
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"
-DOWNLOAD_PREFIX = f".download-{socket.gethostname()}-"  # a download's folder; NFS may lock for one machine only
+# Names a download's temporary folder. It includes the host, because locks on NFS may cover only one machine.
+DOWNLOAD_PREFIX = f".download-{socket.gethostname()}-"
 # Checksum -> a file that the user has named, and that could not be copied to the cache.
 _UNCOPIED: dict[str, Path] = {}
 
@@ -48,11 +49,18 @@ class _VerifiedFile(NamedTuple):
 
 
 def named(text: str) -> Backbone | None:
-    """The backbone that a user means by a name, or by a file or folder with its weights; None for "none".
+    """Resolve the user's choice of backbone.
 
-    A folder may be a clone of the repository, or a Hugging Face cache or a part of one. Its weights are copied to our
-    cache, where later commands find them by name. A name wins over a folder of that name with anything else in it.
-    Raises SpecError.
+    Args:
+        text: A backbone's name, "none", or a file or folder with weights. A folder may be a clone of the repository, or
+            all or part of a Hugging Face cache. Its weights are copied to gossip's cache, where later commands find
+            them by name. A name takes precedence over an unrelated folder of that name.
+
+    Returns:
+        The backbone, or None for "none".
+
+    Raises:
+        SpecError: If the text is neither a known name nor the path of known weights.
     """
     if text.strip().lower() == NONE:
         return None
@@ -73,20 +81,21 @@ def named(text: str) -> Backbone | None:
 
 
 def is_here(backbone: Backbone) -> bool:
-    """Whether `fetch` probably needs no network. Reads no file."""
+    """Return whether a local file has the weights' size, so that `fetch` probably needs no network."""
     return any(_size(path) == backbone.bytes for path in _local_files(backbone))
 
 
 def fetch(backbone: Backbone) -> Path:
-    """The verified file with the weights. A missing or damaged one is downloaded, with progress on standard error.
+    """Return the verified weights file. If it is missing or damaged, download it, with progress on standard error.
 
-    Raises WeightsError.
+    Raises:
+        WeightsError: If the download fails.
     """
     return _find_or_download(backbone).path
 
 
 def tensors(backbone: Backbone) -> dict[str, NDArray[np.float32]]:
-    """The float32 weights, read-only and aligned, by their names in the file. Raises WeightsError."""
+    """Return the float32 weights, read-only and aligned, by their names in the file. Raises WeightsError."""
     content = _find_or_download(backbone).content
     start = 8 + int.from_bytes(content[:8], "little")
     arrays = {}
@@ -102,7 +111,7 @@ def tensors(backbone: Backbone) -> dict[str, NDArray[np.float32]]:
 
 
 def cache_file(backbone: Backbone) -> Path:
-    """Where the weights are kept if the cache can be written. The file may not exist."""
+    """Return the weights' path in the cache. The file may not exist."""
     return cache_folder() / "backbones" / f"{backbone.name}-{backbone.sha256[:8]}.safetensors"
 
 
@@ -110,7 +119,7 @@ def cache_file(backbone: Backbone) -> Path:
 
 
 def _cache_paths(backbone: Backbone) -> tuple[Path, Path]:
-    """Where we may keep the weights, the better place first."""
+    """Return the weights' path in the cache, and the fallback path in the temporary folder."""
     return cache_file(backbone), spare_folder() / "backbones" / cache_file(backbone).name
 
 
@@ -131,7 +140,7 @@ def _safetensors_in(folder: Path) -> list[Path]:
 
 
 def _size(path: Path) -> int | None:
-    """None for anything but a regular file."""
+    """Return a regular file's size, or None for any other path."""
     try:
         return path.stat().st_size if path.is_file() else None
     except OSError:
@@ -139,7 +148,7 @@ def _size(path: Path) -> int | None:
 
 
 def _first_intact(paths: Iterable[Path], backbone: Backbone) -> _VerifiedFile | None:
-    """Reads only files of the right size."""
+    """Return the first file with the backbone's checksum. Only files of the right size are read."""
     for path in paths:
         if _size(path) == backbone.bytes:
             with suppress(OSError):
@@ -150,7 +159,7 @@ def _first_intact(paths: Iterable[Path], backbone: Backbone) -> _VerifiedFile | 
 
 
 def _import_weights(location: Path, backbone: Backbone) -> bool:
-    """Copy the weights from a file or folder to the cache. Returns whether it has them."""
+    """Copy the weights from a file or folder to the cache. Return whether they were found there."""
     verified = _first_intact([location, *_safetensors_in(location), *hub.candidate_files(location, backbone)], backbone)
     if verified and not _first_intact(_cache_paths(backbone), backbone):
         try:
@@ -161,7 +170,7 @@ def _import_weights(location: Path, backbone: Backbone) -> bool:
 
 
 def _describe_invalid_weights(location: Path) -> str:
-    """The complaint about a file or folder that has no backbone's weights."""
+    """Explain why a file or folder holds no known backbone's weights."""
     expected = " or ".join(f"{backbone.repository} ({backbone.bytes:,} bytes)" for backbone in BACKBONES.values())
     in_cache = (path for backbone in BACKBONES.values() for path in hub.candidate_files(location, backbone))
     for path in (location, location / FILE, *_safetensors_in(location), *in_cache):
@@ -185,7 +194,7 @@ def _describe_invalid_weights(location: Path) -> str:
 
 
 def _store_in_cache(backbone: Backbone, content: bytes) -> Path:
-    """Write the weights to the first place that takes them. Raises the cache's OSError."""
+    """Write the weights to the cache, or else to the fallback path. If both fail, raise the first OSError."""
     primary, fallback = _cache_paths(backbone)
     try:
         write_atomically(primary, content, durable=False)
@@ -204,7 +213,8 @@ def _find_or_download(backbone: Backbone) -> _VerifiedFile:
     if verified := _first_intact(_local_files(backbone), backbone):
         return verified
     try:
-        endpoint, destination = hub.endpoint(), _writable_destination(backbone)
+        endpoint = hub.endpoint()
+        destination = _writable_destination(backbone)
         with _download_lock(destination.parent):
             return _first_intact(_cache_paths(backbone), backbone) or _download(backbone, endpoint, destination)
     except hub.HubError as error:
@@ -217,7 +227,7 @@ def _find_or_download(backbone: Backbone) -> _VerifiedFile:
 
 
 def _writable_destination(backbone: Backbone) -> Path:
-    """The first place that the download fits into; its folder exists. Raises the cache's OSError."""
+    """Return the first writable path with enough space, and create its folder. Else raise the first OSError."""
     errors = []
     for destination in _cache_paths(backbone):
         try:
@@ -246,13 +256,13 @@ def _download_lock(folder: Path) -> Iterator[None]:
                 print(f"waiting for another process that downloads weights to {folder}", file=sys.stderr)
                 has_lock = lock_file(descriptor, wait=True)
             if has_lock:
-                for leftover in folder.glob(f"{DOWNLOAD_PREFIX}*"):  # by a process of this machine that was killed
+                for leftover in folder.glob(f"{DOWNLOAD_PREFIX}*"):  # left by a killed process on this machine
                     shutil.rmtree(leftover, ignore_errors=True)
         yield
 
 
 def _download(backbone: Backbone, endpoint: str, destination: Path) -> _VerifiedFile:
-    """Raises HubError, and OSError if the file cannot be written."""
+    """Download and verify the weights, and move them into place. Raises HubError, or OSError on a failed write."""
     host = urlsplit(endpoint).hostname
     when = f"again, because {destination} is damaged" if destination.exists() else f"once, to {destination.parent}"
     line = f"downloading the weights of {backbone.name} ({_megabytes(backbone)}, {backbone.licence}) from {host} {when}"
@@ -273,7 +283,7 @@ def _download(backbone: Backbone, endpoint: str, destination: Path) -> _Verified
 
 
 def _missing_weights_error(backbone: Backbone, error: hub.HubError) -> WeightsError:
-    """The error, with a way that needs no network and works for every command."""
+    """Build the error for a failed download, with instructions for copying the weights by hand."""
     path = cache_file(backbone)
     state = "are not on this machine"
     if _size(path) is not None:

@@ -1,4 +1,4 @@
-"""A run of photos with the tiny backbone, whose model is set by hand."""
+"""Creates a finished run on photos with the tiny backbone, without training."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossip.training.building import model_of
 
 
 def run_of_photos(folder: Path, experiment: Experiment | None = None) -> RunFolder:
-    """folder/run, by default of folder/photos. Its model knows red and blue, and takes all green photos for others."""
+    """Create folder/run, by default for folder/photos. Its model gets red and blue right, and green always wrong."""
     changes = {"model.layers": ["dense classes"]}
     spec = experiment or experiment_for(write_photos(folder / "photos"), nodes=1, changes=changes, backbone="tiny")
     solid_images = [np.full(TINY.shape, COLOURS[name], np.uint8) for name in spec.recipe.classes]

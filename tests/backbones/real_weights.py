@@ -1,4 +1,4 @@
-"""The real weights, for slow tests: `from real_weights import real_weights as real_weights`."""
+"""A fixture that provides the real weights. Import it as `from real_weights import real_weights as real_weights`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gossip.backbones.catalog import BACKBONES, Backbone
 def real_weights(
     monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
 ) -> Callable[[str], Backbone]:
-    """`real_weights(name)` gives that backbone, whose weights this process and its children then find without the hub.
+    """Return a function that takes a backbone's name, and makes its weights available to this process and its children.
 
     They are downloaded once for all tests, into $GOSSIP_CACHE or pytest's cache; the test is skipped if the hub cannot
     be reached. The test gets an otherwise empty GOSSIP_CACHE, so it never reads the features of an earlier run. A child

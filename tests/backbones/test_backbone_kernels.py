@@ -1,4 +1,4 @@
-"""The backbones' kernels against the same formulas in NumPy. Slow only because they have to be compiled."""
+"""Compares the backbones' kernels with NumPy. The tests are slow only because the kernels must be compiled."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def normal(seed: int, *shape: int) -> np.ndarray:
 
 
 def sliding_windows(image: np.ndarray, size: int, stride: int, padding: int) -> np.ndarray:
-    """[windows, channels, size, size]."""
+    """Return the zero-padded image's windows, as [windows, channels, size, size]."""
     image = np.pad(image, [(padding, padding), (padding, padding), (0, 0)])
     return sliding_window_view(image, (size, size), (0, 1))[::stride, ::stride].reshape(-1, image.shape[2], size, size)
 
@@ -50,11 +50,14 @@ def test_activation_matches_formula_including_extreme_inputs(activation: int) ->
 @pytest.mark.parametrize(("rows", "inputs", "outputs"), [(1, 24, 72), (49, 40, 16), (BAND + 3, 7, 40)])
 @pytest.mark.parametrize("residual", [False, True])
 def test_a_dense_layer_of_any_size_writes_only_its_rows(rows: int, inputs: int, outputs: int, residual: bool) -> None:
-    x, layer = normal(0, rows, inputs), Layer(normal(1, outputs, inputs), normal(2, outputs))
+    x = normal(0, rows, inputs)
+    layer = Layer(normal(1, outputs, inputs), normal(2, outputs))
     before = with_padded_channels(normal(3, rows + 1, outputs))
     out = before.copy()
     Dense(layer)(with_padded_channels(x), out[:rows], residual=residual)
-    expected = with_padded_channels(x @ layer.weight.T + layer.bias) + residual * before[:rows]
+    expected = with_padded_channels(x @ layer.weight.T + layer.bias)
+    if residual:
+        expected += before[:rows]
     assert_allclose(out[:rows], expected, atol=2e-5)
     assert np.array_equal(out[rows], before[rows])
 
@@ -75,8 +78,12 @@ def test_the_first_convolution_pads_after_it_normalises(size: int, stride: int, 
 @pytest.mark.parametrize(("size", "stride"), depthwise.SHAPES)
 @pytest.mark.parametrize("out_side", [7, 21])
 def test_a_depthwise_convolution_pads_with_zeros(size: int, stride: int, out_side: int) -> None:
-    side, shape = out_side * stride, depthwise.SHAPES.index((size, stride))
-    x, weight, bias, out = normal(0, side**2, 32), normal(1, size, size, 32), normal(2, 32), aligned(out_side**2, 32)
+    side = out_side * stride
+    shape = depthwise.SHAPES.index((size, stride))
+    x = normal(0, side**2, 32)
+    weight = normal(1, size, size, 32)
+    bias = normal(2, 32)
+    out = aligned(out_side**2, 32)
     depthwise.depthwise(x, side, weight, bias, shape, activations.RELU, out)
     expected = (
         np.einsum("pcij,ijc->pc", sliding_windows(x.reshape(side, side, 32), size, stride, size // 2), weight) + bias
@@ -86,7 +93,8 @@ def test_a_depthwise_convolution_pads_with_zeros(size: int, stride: int, out_sid
 
 @pytest.mark.slow
 def test_channels_are_averaged_and_scaled() -> None:
-    x, mean = normal(0, 49, 48), aligned(1, 48)
+    x = normal(0, 49, 48)
+    mean = aligned(1, 48)
     expected = x * x.mean(0)
     depthwise.average(x, mean)
     depthwise.scale(x, mean)
@@ -95,7 +103,10 @@ def test_channels_are_averaged_and_scaled() -> None:
 
 @pytest.mark.slow
 def test_layer_norm_handles_large_mean_and_constant_row() -> None:
-    x, weight, bias, out = normal(0, 3, 48), normal(1, 48), normal(2, 48), aligned(3, 48)
+    x = normal(0, 3, 48)
+    weight = normal(1, 48)
+    bias = normal(2, 48)
+    out = aligned(3, 48)
     x[1] += 300
     x[2] = 1
     transformer.layer_norm(x, weight, bias, 1e-6, out)
@@ -107,8 +118,11 @@ def test_layer_norm_handles_large_mean_and_constant_row() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("count", "gain"), [(1, 1), (37, 1), (37, 100)])
 def test_attention_matches_softmax_including_large_scores(count: int, gain: int) -> None:
-    queries, keys, values = gain * normal(0, count, 32), normal(1, 37, 32), normal(2, 37, 32)
-    out, scratch = aligned(count, 32), np.full((37 + 16 + 1, PANEL), np.nan, np.float32)
+    queries = gain * normal(0, count, 32)
+    keys = normal(1, 37, 32)
+    values = normal(2, 37, 32)
+    out = aligned(count, 32)
+    scratch = np.full((37 + 16 + 1, PANEL), np.nan, np.float32)
     transformer.attend(queries, keys, values, 2, scratch, out)
     for head in (slice(0, 16), slice(16, 32)):
         powers = np.exp(queries[:, head].astype(float) @ keys[:, head].T / 4)
@@ -126,7 +140,7 @@ def test_scratch_arrays_are_thread_local() -> None:
 
 
 def test_kernel_cache_key_covers_both_source_folders() -> None:
-    """With the stamp of gossip/kernels/ alone, an upgrade of these kernels would go unnoticed."""
+    """With a key from gossip/kernels/ alone, stale machine code would survive an upgrade of these kernels."""
     file = transformer.attend._cache._cache_file
     assert file._source_stamp == compiling.SOURCES != training_kernels.SOURCES
     assert Path(file._cache_path).is_dir()

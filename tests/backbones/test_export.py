@@ -42,7 +42,7 @@ def export(backbone: Backbone, folder: Path) -> Result:
 
 
 def check_against_predict(backbone: Backbone, folder: Path) -> None:
-    """The photos are oblong, and are cropped as the docs say."""
+    """Check that onnxruntime and `predict` agree on non-square photos, cropped as the manual describes."""
     runtime = pytest.importorskip("onnxruntime", reason="onnxruntime is not installed: the export is not checked")
     result = export(backbone, folder)
     assert result.exit_code == 0, result
@@ -57,7 +57,7 @@ def check_against_predict(backbone: Backbone, folder: Path) -> None:
     onnx_probabilities = np.exp(logits) / np.exp(logits).sum(1, keepdims=True)
     _, expected = gossip.load_model(folder / "model.safetensors").predict(photos)
     assert onnx_probabilities == pytest.approx(expected, abs=2e-3)
-    assert np.ptp(expected, axis=0).max() > 0.05, "all photos alike: nothing was compared"
+    assert np.ptp(expected, axis=0).max() > 0.05, "the predictions are too similar for a meaningful test"
     metadata = session.get_modelmeta().custom_metadata_map
     assert (metadata["backbone"], metadata["backbone_sha256"]) == (backbone.name, backbone.sha256)
     assert (

@@ -1,4 +1,4 @@
-"""Both forward passes with their real weights, against PyTorch."""
+"""Compares both backbones' forward passes with PyTorch, using the real weights."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from gossip.backbones.catalog import Backbone
 from gossip.backbones.extractor import Extractor
 from gossip.backbones.kernels.layers import check_pixels
 
-# Table 1 of Howard et al. 2019: stride, hard-swish, squeeze-and-excitation, residual. The first is timm's block name.
+# Table 1 of Howard et al. 2019. Each entry has timm's block name, the stride, and flags for hard-swish,
+# squeeze-and-excitation and a residual connection.
 MOBILENET = """
     0.0 1 0 0 1    1.0 2 0 0 0    1.1 1 0 0 1    2.0 2 0 1 0    2.1 1 0 1 1
     2.2 1 0 1 1    3.0 2 1 0 0    3.1 1 1 0 1    3.2 1 1 0 1    3.3 1 1 0 1
@@ -34,7 +35,7 @@ def dinov2(tensors: dict[str, Any], images: Any) -> Any:
 
 
 def mobilenet(tensors: dict[str, Any], images: Any) -> Any:
-    """timm's, where it is installed; else the paper's, without folding anything."""
+    """Compute reference features with timm if it is installed, or else from the paper, without folding BatchNorm."""
     from torch.nn import functional
 
     if importlib.util.find_spec("timm"):
@@ -43,7 +44,8 @@ def mobilenet(tensors: dict[str, Any], images: Any) -> Any:
         return model.forward_head(model.forward_features(images), pre_logits=True)
 
     def layer(x: Any, name: str, norm: str = "", stride: int = 1) -> Any:
-        weight, bias = tensors[f"{name}.weight"], tensors.get(f"{name}.bias")
+        weight = tensors[f"{name}.weight"]
+        bias = tensors.get(f"{name}.bias")
         x = functional.conv2d(x, weight, bias, stride, weight.shape[2] // 2, groups=x.shape[1] // weight.shape[1])
         parts = ("running_mean", "running_var", "weight", "bias")
         return functional.batch_norm(x, *(tensors[f"{norm}.{part}"] for part in parts)) if norm else x
@@ -51,7 +53,8 @@ def mobilenet(tensors: dict[str, Any], images: Any) -> Any:
     x = functional.hardswish(layer(images, "conv_stem", "bn1", 2))
     for name, *numbers in np.reshape(MOBILENET.split(), (-1, 5)):
         stride, is_hard, is_gated, is_residual = map(int, numbers)
-        block, activation = f"blocks.{name}.", functional.hardswish if is_hard else functional.relu
+        block = f"blocks.{name}."
+        activation = functional.hardswish if is_hard else functional.relu
         if name == "0.0":
             y = layer(activation(layer(x, block + "conv_dw", block + "bn1")), block + "conv_pw", block + "bn2")
         else:
@@ -71,9 +74,13 @@ def mobilenet(tensors: dict[str, Any], images: Any) -> Any:
 def test_features_match_pytorch_reference(
     name: str, reference: Callable, real_weights: Callable[[str], Backbone]
 ) -> None:
-    """An error of 0.1 % is a cosine above 0.999999. A wrong epsilon or interpolation could hide in 0.999."""
+    """The tolerance of 0.1 % means a cosine above 0.999999.
+
+    A wrong epsilon or interpolation could still reach 0.999.
+    """
     torch = pytest.importorskip("torch")
-    backbone, rng = real_weights(name), np.random.default_rng(0)
+    backbone = real_weights(name)
+    rng = np.random.default_rng(0)
     blurred = Image.fromarray(rng.integers(0, 256, (9, 9, 3), np.uint8)).resize((224, 224))
     pictures = np.stack([blurred, rng.integers(0, 256, backbone.shape, np.uint8), np.zeros(backbone.shape, np.uint8)])
     images = (pictures / 255 - [0.485, 0.456, 0.406]) / [0.229, 0.224, 0.225]

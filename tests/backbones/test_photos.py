@@ -1,4 +1,4 @@
-"""Photos become features: which backbone is chosen, what is computed once, and what members must agree on."""
+"""Tests training on photos: the choice of backbone, the feature cache, and agreement between members."""
 
 from __future__ import annotations
 
@@ -52,8 +52,10 @@ def test_convolutional_layers_disable_default_backbone(folder: Path) -> None:
 
 
 def test_small_images_and_tables_get_no_backbone_by_default() -> None:
-    random, labels = np.random.RandomState(0), [0, 1] * 10
-    digits, rows = random.randint(0, 255, (20, 28, 28), np.uint8), random.standard_normal((20, 5))
+    random = np.random.RandomState(0)
+    labels = [0, 1] * 10
+    digits = random.randint(0, 255, (20, 28, 28), np.uint8)
+    rows = random.standard_normal((20, 5))
     assert not gossip.experiment(digits, labels).model.backbone and not gossip.experiment(rows, labels).model.backbone
     assert gossip.experiment(digits, labels, backbone="tiny").model.backbone == "tiny"
     with pytest.raises(SpecError, match="these data are a table"):
@@ -96,7 +98,8 @@ def test_only_new_and_damaged_features_are_computed_again(folder: Path, tmp_path
 def test_ctrl_c_and_a_full_disk_lose_no_finished_photo(
     folder: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
-    write, written = cache.write_atomically, []
+    write = cache.write_atomically
+    written = []
 
     def failing_write(path: Path, content: bytes, durable: bool) -> None:
         if len(written) >= 10:
@@ -135,7 +138,8 @@ def test_features_ignore_exif_rotation_transparency_and_size(monkeypatch: pytest
     transparent[36:, 48:] = 0
     exif = Image.Exif()
     exif[images.ORIENTATION] = 6
-    monkeypatch.setattr(images, "PIXELS_MAX", 100_000)  # the large one has more, until it is decoded at an eighth
+    # The large photo exceeds this unless it is decoded at an eighth of its size.
+    monkeypatch.setattr(images, "PIXELS_MAX", 100_000)
     rotated = features(upright.transpose(Image.Transpose.ROTATE_90), exif=exif)
     for variant in rotated, features(Image.fromarray(transparent), "PNG"), features(upright.resize((960, 720))):
         assert variant @ features(upright) > 0.99
@@ -145,7 +149,8 @@ def test_features_ignore_exif_rotation_transparency_and_size(monkeypatch: pytest
 
 def test_a_joiner_takes_the_swarms_backbone_and_shares_only_features(tmp_path: Path) -> None:
     recipe = begin_with(Own(data=write_photos(tmp_path / "first", ("red",))), ["green", "blue"]).recipe
-    notices, joiner_photos = [], write_photos(tmp_path / "second", ("green", "blue"))
+    notices = []
+    joiner_photos = write_photos(tmp_path / "second", ("green", "blue"))
     prepared = in_form(Own(data=joiner_photos, say=notices.append), recipe)
     assert (prepared.recipe.backbone, prepared.recipe.std) == ("tiny", recipe.std) and "20 photos" in notices[0]
     content, count = parcel(load_dataset(recipe, str(prepared.folder)), 0.5)
@@ -176,7 +181,8 @@ def test_held_out_split_is_independent_of_file_names(folder: Path, tmp_path: Pat
 
 def test_lists_of_paths_images_and_arrays_give_same_dataset(folder: Path) -> None:
     paths = sorted(folder.glob("*/*.jpg"))
-    labels, pixels = [path.parent.name for path in paths], [np.asarray(Image.open(path)) for path in paths]
+    labels = [path.parent.name for path in paths]
+    pixels = [np.asarray(Image.open(path)) for path in paths]
     forms = [
         paths,
         np.array([str(path) for path in paths]),

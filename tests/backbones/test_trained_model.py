@@ -1,4 +1,4 @@
-"""A model with a backbone after its run: from Python, in gossip predict and gossip eval, and on the board."""
+"""Tests a model with a backbone after its run: from Python, in gossip predict and gossip eval, and on the board."""
 
 from __future__ import annotations
 
@@ -47,9 +47,11 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
 
 
 def test_predict_accepts_all_photo_input_types(run: RunFolder, tmp_path: Path) -> None:
-    model, path = load_model(run.model), tmp_path / "photos" / "red" / "0-3.jpg"
+    model = load_model(run.model)
+    path = tmp_path / "photos" / "red" / "0-3.jpg"
     assert (model.backbone, model.shape, model.is_of_table, model.columns) == ("tiny", TINY.shape, False, ())
-    pixels, features = np.asarray(Image.open(path)), model.extractor.features(path)
+    pixels = np.asarray(Image.open(path))
+    features = model.extractor.features(path)
     single_inputs = [
         path,
         str(path),
@@ -77,7 +79,8 @@ def test_predict_accepts_all_photo_input_types(run: RunFolder, tmp_path: Path) -
 
 
 def test_grey_arrays_are_photos_even_if_as_wide_as_the_features(run: RunFolder) -> None:
-    model, grey = load_model(run.model), np.random.RandomState(0).randint(0, 255, (40, TINY.features), np.uint8)
+    model = load_model(run.model)
+    grey = np.random.RandomState(0).randint(0, 255, (40, TINY.features), np.uint8)
     expected = model.predict(np.dstack([grey] * 3))[1]
     for inputs, count in ((grey, 1), (grey / 255, 1), (grey[..., None], 1), (np.stack([grey] * 2), 2)):
         probabilities = model.predict(inputs)[1]
@@ -103,7 +106,7 @@ def test_predict_refuses_invalid_input(run: RunFolder) -> None:
 def test_model_file_needs_matching_weights_only_for_photos(
     run: RunFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Missing weights are one error, not each photo's. Features need none. Other weights are never used."""
+    """Missing weights give one error, and not one for each photo. Predicting from features needs no weights."""
     features = load_model(run.model).extractor.features(RED)
     monkeypatch.setenv("GOSSIP_CACHE", str(tmp_path / "empty"))
     assert load_model(run.model).predict(features)[0] == ["red"]
@@ -128,7 +131,8 @@ def test_predict_skips_unreadable_photos_and_caches_features(run: RunFolder, tmp
     new_photos = write_photos(tmp_path / "new", ("blue", "red"), count=3, seed=1)
     (new_photos / "blue" / "0.jpg").write_bytes((new_photos / "blue" / "1-0.jpg").read_bytes()[:700])
     (new_photos / "phone.heic").write_bytes(b"ftypheic")
-    before, report = Network.calls, result("predict", run.path, new_photos, "--out", tmp_path / "a.csv")
+    before = Network.calls
+    report = result("predict", run.path, new_photos, "--out", tmp_path / "a.csv")
     assert {entry["name"] for entry in report["unreadable"]} == {"blue/0.jpg", "phone.heic"}
     assert (report["files"]["found"], report["files"]["read"], len(report["files"]["left_out"])) == (8, 6, 2)
     packed = shutil.make_archive(str(tmp_path / "packed"), "zip", new_photos)
@@ -144,7 +148,7 @@ def test_predict_skips_unreadable_photos_and_caches_features(run: RunFolder, tmp
 
 
 def test_only_a_few_photos_are_read_ahead() -> None:
-    """So the memory does not grow with their number, and Ctrl-C does not wait for all of them."""
+    """This bounds the memory, and lets Ctrl-C return without waiting for all photos."""
     started: list[Any] = []
     photos = read_all(lambda number: started.append(number) or RED, 100_000, lambda done, total: None)
     next(photos)
@@ -153,7 +157,7 @@ def test_only_a_few_photos_are_read_ahead() -> None:
 
 
 def first_tile(sheet: Path) -> str:
-    """The strongest colour of a sheet's first picture; "" for grey."""
+    """Return the dominant colour of a contact sheet's first picture, or "" for grey."""
     colour = Image.open(sheet).getpixel((80, 80))
     return ("red", "green", "blue")[np.argmax(colour)] if len({*colour}) > 1 else ""
 
@@ -181,7 +185,7 @@ def test_eval_on_folder_skips_unknown_classes_and_unreadable_files(run: RunFolde
     assert (report["samples"], report["accuracy"], first_tile(tmp_path / "wrong.png")) == (8, 0.5, "green")
     printed = gossip("eval", run.model, "--data-dir", new_photos).output
     assert "does not know, left out: 4 (pink)" in printed and "cannot be read, left out: 1 (green/0.jpg)" in printed
-    assert result("eval", run.model, "--data-dir", tmp_path / "cache")["samples"] == 6, "the prepared data's place"
+    assert result("eval", run.model, "--data-dir", tmp_path / "cache")["samples"] == 6, "prepared data work too"
 
 
 def test_eval_extracts_features_from_pixel_dataset(run: RunFolder, tmp_path: Path) -> None:
@@ -201,24 +205,20 @@ def test_eval_uses_all_photos_of_a_members_folder(tmp_path: Path, monkeypatch: p
     result("eval", run.path, "--mistakes", tmp_path / "a.png")
     peer_photos = write_photos(tmp_path / "theirs", ("blue", "green"), seed=1)
     report = result("eval", run.model, "--data-dir", peer_photos, "--mistakes", tmp_path / "b.png")
-    assert (report["samples"], report["accuracy"]) == (20, 0.5), (
-        "all count, not only those that a member would hold out"
-    )
+    assert (report["samples"], report["accuracy"]) == (20, 0.5), "all photos count, not only held-out ones"
     assert first_tile(tmp_path / "a.png") == first_tile(tmp_path / "b.png") == "green"
 
 
 def test_the_board_loads_a_backbone_once_and_never_waits_for_it(
     run: RunFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A failed download is said, and tried again for the next photo."""
+    """A failed download is reported, and retried for the next photo."""
     client = TestClient(application(tmp_path, "key"), base_url="http://localhost:7780")
     client.get("/?key=key")
-    photo, may_finish_loading, loads, tensors = (
-        tmp_path / "photos" / "red" / "0-0.jpg",
-        threading.Event(),
-        [],
-        weights.tensors,
-    )
+    photo = tmp_path / "photos" / "red" / "0-0.jpg"
+    may_finish_loading = threading.Event()
+    loads = []
+    tensors = weights.tensors
     expected = load_model(run.path).extractor.features(photo).ravel().tolist()
 
     def blocking_load(backbone: Any) -> Any:

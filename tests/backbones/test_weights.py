@@ -1,4 +1,4 @@
-"""Weights from folders, caches and a hub of our own on loopback."""
+"""Tests loading weights from folders, caches and a fake Hugging Face hub on localhost."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ REPOSITORY = "models--tests--tiny"
 
 
 class FakeHub:
-    """Serves `files`, in which a text is a redirect and a number a status. A connection breaks at the byte `disconnect_at`."""
+    """Serves `files`: bytes are content, a string is a redirect, and an int is an HTTP status.
+
+    A response ends early at the byte `disconnect_at`, if that is set.
+    """
 
     def __init__(self) -> None:
         self.files: dict[str, bytes | str | int] = {PINNED: WEIGHTS}
@@ -55,7 +58,9 @@ class FakeHub:
         class Handler(BaseHTTPRequestHandler):
             def do_HEAD(self, first: int = 0) -> bytes:
                 fake_hub.tokens.add(self.headers["Authorization"])
-                file, headers, body = fake_hub.files.get(self.path, 404), dict(fake_hub.headers), b""
+                file = fake_hub.files.get(self.path, 404)
+                headers = dict(fake_hub.headers)
+                body = b""
                 if isinstance(file, int):
                     self.send_response(file)
                 elif isinstance(file, str):
@@ -91,7 +96,7 @@ def only_loopback(host: str, port: int, *_: object) -> list[tuple]:
 
 @pytest.fixture(autouse=True)
 def server(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeHub]:
-    """A machine with empty caches, whose hub is ours."""
+    """Start a fake hub, and point the environment to it and to empty caches."""
     for name in [*os.environ]:
         if (
             name.startswith(("HF_", "TRANSFORMERS_", "XDG_", "SSL_"))
@@ -138,7 +143,7 @@ def fetch_error() -> str:
 
 @contextmanager
 def file_size_limit(size: int) -> Iterator[None]:
-    """Writes fail as they do at a quota, of which the free space says nothing. Python ignores SIGXFSZ."""
+    """Make writes fail as at a disk quota, although there is free space. Python ignores SIGXFSZ."""
     resource = pytest.importorskip("resource", reason="needs POSIX")
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
@@ -188,7 +193,7 @@ def test_a_rate_limit_is_waited_out(server: FakeHub) -> None:
 def test_failed_download_raises_instead_of_falling_back(
     server: FakeHub, status: int, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither to pixels nor to a backbone that is here; the error offers both."""
+    """The error suggests raw pixels or a cached backbone, but neither is chosen automatically."""
     for name in BACKBONES.keys() - {"tiny"}:
         monkeypatch.delitem(BACKBONES, name)
     monkeypatch.setitem(BACKBONES, "other", replace(TINY, name="other", sha256=hashlib.sha256(ALTERED).hexdigest()))
@@ -241,9 +246,11 @@ def test_tensors_are_aligned_after_a_header_of_any_length() -> None:
 
 
 def test_a_broken_download_is_resumed_through_a_redirect(server: FakeHub) -> None:
-    server.files, server.disconnect_at = {PINNED: "/cdn", "/cdn": WEIGHTS}, 500
+    server.files = {PINNED: "/cdn", "/cdn": WEIGHTS}
+    server.disconnect_at = 500
     assert "broke off" in fetch_error()
-    server.requests, server.on_pause = [], lambda seconds: setattr(server, "disconnect_at", None)
+    server.requests = []
+    server.on_pause = lambda seconds: setattr(server, "disconnect_at", None)
     assert weights.fetch(TINY).read_bytes() == WEIGHTS
     assert server.requests == [("/cdn", 0), ("/cdn", 500)]
 
@@ -264,7 +271,8 @@ def test_a_mirror_may_have_only_the_main_branch(server: FakeHub, monkeypatch: py
 
 
 def test_a_login_page_is_recognised(server: FakeHub) -> None:
-    server.files, server.headers = {PINNED: b"<html>"}, {}
+    server.files = {PINNED: b"<html>"}
+    server.headers = {}
     assert "log in to this network" in fetch_error()
 
 
@@ -292,7 +300,7 @@ def test_a_proxy_is_used(server: FakeHub, name: str, monkeypatch: pytest.MonkeyP
 def test_unreachable_hub_fails_quickly_and_manual_copy_works(
     is_silent: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
 ) -> None:
-    """A port that refuses, and one that never answers."""
+    """The hub's port either refuses connections or never responds."""
     for name in ("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"):
         monkeypatch.setattr(constants, name, 0.2)
     with socket.socket() as port:

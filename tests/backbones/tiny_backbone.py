@@ -33,7 +33,7 @@ TINY = Backbone(
 
 
 class Network:
-    calls = 0  # of `features`, by all instances
+    calls = 0  # calls of `features`, over all instances
 
     def __init__(self, tensors: dict[str, np.ndarray]) -> None:
         self._matrix = tensors["matrix"]
@@ -58,7 +58,7 @@ def install(monkeypatch: pytest.MonkeyPatch, folder: Path) -> Backbone:
 
 
 def write_experiment(folder: Path) -> Path:
-    """An endless experiment on features. They are in folder/cache, which no process takes for its cache."""
+    """Write an endless experiment on photo features. These are stored in folder/cache, outside any process's cache."""
     folder.mkdir()
     with pytest.MonkeyPatch.context() as patch:
         install(patch, folder)
@@ -68,7 +68,7 @@ def write_experiment(folder: Path) -> Path:
 
 
 def write_photos(folder: Path, classes: tuple[str, ...] = tuple(COLOURS), count: int = 10, seed: int = 0) -> Path:
-    """A subfolder for each of these COLOURS, with noisy JPEGs of 96 by 72 pixels. Returns `folder`."""
+    """Write a subfolder of noisy 96 by 72 JPEGs for each class in COLOURS, and return `folder`."""
     for name in classes:
         (folder / name).mkdir(parents=True, exist_ok=True)
         for number in range(count):

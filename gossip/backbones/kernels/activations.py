@@ -1,4 +1,4 @@
-"""Activation functions and powers of two, of vectors."""
+"""Activation functions and exp2 on SIMD vectors, as Numba intrinsics."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _ROUNDER = 1.5 * 2**23 + 127  # adding it leaves a rounded number, plus float32'
 
 @intrinsic
 def activate(typing_context, activation, value):
-    """The function that `activation`, a constant above, names."""
+    """Apply the activation function selected by one of the constants above."""
 
     def emit(context, builder, signature, args):
         activation, x = args
@@ -50,7 +50,7 @@ def activate(typing_context, activation, value):
 
 @intrinsic
 def power_of_two(typing_context, exponent):
-    """2 ** exponent, for exponents up to 0; at least 2 ** -64."""
+    """Return 2 ** exponent for exponents up to 0, clamped to at least 2 ** -64."""
 
     def emit(context, builder, signature, args):
         x = _maximum(builder, args[0], _splat(_EXPONENT_MIN))
@@ -65,7 +65,7 @@ def power_of_two(typing_context, exponent):
 
 @intrinsic
 def fast_maximum(typing_context, a, b):
-    """The larger one. Unlike `lanes.maximum` it may drop a NaN, and is one instruction on x86."""
+    """Return the elementwise maximum. Unlike `lanes.maximum` it may drop a NaN, and is one instruction on x86."""
 
     def emit(context, builder, signature, args):
         return _maximum(builder, *args)
@@ -86,7 +86,7 @@ def _hard_swish(builder, x):
 
 
 def _gelu(builder, x):
-    """relu(x) - |x| * tail(|x|)."""
+    """Compute GELU as relu(x) - |x| * tail(|x|)."""
     magnitude = _minimum(builder, _maximum(builder, x, builder.fneg(x)), _splat(_TAIL_END))
     power = _polynomial(builder, _TAIL, magnitude)
     for _ in range(4):

@@ -12,12 +12,12 @@ from gossip.kernels.lanes import LANES
 
 
 def padded(channels: int) -> int:
-    """The next multiple of 16."""
+    """Round a number of channels up to a multiple of 16."""
     return -(-channels // LANES) * LANES
 
 
 def aligned(*shape: int) -> Floats:
-    """Zeros that start at a cache line. Memory for one more vector follows them."""
+    """Return zeros that start at a cache line, followed by spare memory for one more vector."""
     size = math.prod(shape)
     memory = np.zeros(size + 2 * LANES, np.float32)
     start = -memory.ctypes.data // memory.itemsize % LANES
@@ -25,7 +25,7 @@ def aligned(*shape: int) -> Floats:
 
 
 def with_padded_channels(values: Floats) -> Floats:
-    """An aligned copy whose last axis is padded."""
+    """Return an aligned copy whose last axis is padded."""
     copy = aligned(*values.shape[:-1], padded(values.shape[-1]))
     copy[..., : values.shape[-1]] = values
     return copy
@@ -38,7 +38,7 @@ class Scratch(threading.local):
         self._memory: dict[str, Floats] = {}
 
     def __call__(self, name: str, *shape: int) -> Floats:
-        """An aligned array with any content. Arrays of the same name may share their memory."""
+        """Return an aligned, uninitialised array. Arrays of the same name may share their memory."""
         size = math.prod(shape)
         if name not in self._memory or self._memory[name].size < size:
             self._memory[name] = aligned(size)

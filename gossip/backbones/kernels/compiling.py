@@ -1,4 +1,4 @@
-"""The decorator `kernel` for this folder. A change here does not make those of gossip/kernels/ compile again."""
+"""Compiles the backbones' kernels with their own cache key, so that editing them does not recompile gossip/kernels/."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SOURCES = hashlib.sha256(compiling.SOURCES.encode() + _LOCAL_SOURCES).hexdigest(
 
 
 def kernel(function):
-    """As `gossip.kernels.compiling.kernel`; the machine code is kept until a source of either folder changes."""
+    """Compile like `gossip.kernels.compiling.kernel`, caching the code until a source in either folder changes."""
     compiled = compiling.kernel(function)
     cache = compiled._cache
     folder = shared_folder(SOURCES) or cache.cache_path

@@ -12,16 +12,18 @@ from gossip.kernels.lanes import LANES, add, ahead, at, load, prefetch, store
 from gossip.kernels.tile import ADD, PLAIN, ROWS, VECTORS, ZEROS, multiply
 
 PANEL = VECTORS * LANES  # outputs of one tile
-BAND = 264  # rows that stay in the second-level cache while all panels pass: a multiple of ROWS, and all of 257 tokens
-PREFETCHES_MAX = 64  # cache lines of the next panel that one tile asks for
-WEIGHT_MIN = 1e-15  # smaller ones become 0: their products could be denormals, which are slow
+# Rows processed together, which stay in the L2 cache across all panels. It is a multiple of ROWS, and covers DINOv2's
+# 257 tokens.
+BAND = 264
+PREFETCHES_MAX = 64  # cache lines of the next panel that one tile prefetches
+WEIGHT_MIN = 1e-15  # smaller weights become 0, because their products could be denormals, which are slow
 
 
 class Dense:
     """A layer whose weights are packed in the order in which they are read: float32[panels, inputs, PANEL]."""
 
     def __init__(self, layer: Layer, activation: int = LINEAR) -> None:
-        """layer.weight: float32[outputs, ...]; the other axes are the inputs."""
+        """Pack a layer's weights, float32[outputs, ...]. All axes but the first are flattened into inputs."""
         weight = layer.weight.reshape(len(layer.bias), -1)
         self._panels = aligned(-(-len(weight) // PANEL), weight.shape[1], PANEL)
         for number, panel in enumerate(self._panels):
@@ -32,22 +34,27 @@ class Dense:
         self.outputs = len(self._bias)  # with padding
 
     def __call__(self, x: Floats, out: Floats, *, residual: bool = False) -> Floats:
-        """Write the outputs of x, float32[rows, inputs or more], to out, float32[rows, outputs], and return that.
+        """Apply the layer to x, and return `out`.
 
-        residual: add them to what is in `out`; only for a layer without an activation.
+        Args:
+            x: float32[rows, inputs or more].
+            out: float32[rows, outputs], which receives the result.
+            residual: Add the result to `out` instead. Only for a layer without an activation.
         """
         _dense(x, self._panels, self._bias, self._activation, ADD if residual else ZEROS, out)
         return out
 
 
 def flush_tiny_weights(weight: Floats) -> Floats:
-    """The weights, with 0 for those below WEIGHT_MIN."""
+    """Return the weights, with 0 for those below WEIGHT_MIN."""
     return np.where(np.abs(weight) < WEIGHT_MIN, np.float32(0), weight)
 
 
 @kernel
 def _dense(x, panels, bias, activation, start, out):
-    (rows, outputs), x_row, inputs = out.shape, x.shape[1], panels.shape[1]
+    (rows, outputs) = out.shape
+    x_row = x.shape[1]
+    inputs = panels.shape[1]
     lines = inputs * VECTORS
     for band in range(0, rows, BAND):
         for first in range(0, outputs, PANEL):

@@ -1,4 +1,4 @@
-"""Depthwise convolutions, and what squeeze-and-excitation does channel by channel."""
+"""Kernels for depthwise convolutions, and for the pooling and scaling of squeeze-and-excitation."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SHAPES = ((3, 1), (3, 2), (5, 1), (5, 2))  # size and stride
 
 @intrinsic
 def _sum_taps(typing_context, shape, bias, taps, source, rows, first, side, channels):
-    """COLUMNS neighbouring outputs of 16 channels, for the size and stride SHAPES[shape].
+    """Compute COLUMNS adjacent outputs of 16 channels, for the size and stride SHAPES[shape].
 
     `taps` and `source` point to the first of `rows` rows of the weights and of the image. `first` is the column of the
     first output's centre. The code is unrolled for each shape, so that an input is loaded once for all its outputs.
@@ -61,7 +61,8 @@ def _sum_taps(typing_context, shape, bias, taps, source, rows, first, side, chan
                 for offset in range(-(size // 2), (COLUMNS - 1) * stride + size // 2 + 1):
                     value = pixel(loop.index, offset, not 0 <= offset < COLUMNS * stride)
                     for column, total in enumerate(sums):
-                        if 0 <= (tap := offset - column * stride + size // 2) < size:
+                        tap = offset - column * stride + size // 2
+                        if 0 <= tap < size:
                             factor = vector(taps, loop.index, index_constant(size), index_constant(tap))
                             builder.store(multiply_add(builder, factor, value, builder.load(total)), total)
         return context.make_tuple(builder, result, [builder.load(total) for total in sums])
@@ -76,7 +77,8 @@ def depthwise(x, side, weight, bias, shape, activation, out):
     x: float32[side * side, channels]. weight: float32[size, size, channels]. out: float32[(side / stride) ** 2,
     channels]; side / stride is a multiple of COLUMNS.
     """
-    (size, stride), channels = SHAPES[shape], len(bias)
+    (size, stride) = SHAPES[shape]
+    channels = len(bias)
     out_side = side // stride
     for row in range(out_side):
         top = row * stride - size // 2
@@ -94,7 +96,7 @@ def depthwise(x, side, weight, bias, shape, activation, out):
 
 @kernel
 def average(x, out):
-    """out, float32[1, channels], is the mean of the rows of x."""
+    """Write the mean of the rows of x to out, float32[1, channels]."""
     rows, channels = x.shape
     for channel in range(0, channels, LANES):
         total = zeros()
@@ -105,7 +107,7 @@ def average(x, out):
 
 @kernel
 def scale(x, factors):
-    """x *= factors, float32[1, channels]."""
+    """Multiply each row of x in place by factors, float32[1, channels]."""
     rows, channels = x.shape
     for row in range(rows):
         values = at(x, row * channels)

@@ -1,4 +1,4 @@
-"""What the prepared weights of all backbones consist of. The forward passes and the ONNX export read the same ones."""
+"""Layer weights and input normalisation, shared by the backbones' forward passes and their ONNX export."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ STD = np.array([0.229, 0.224, 0.225], np.float32)
 
 
 class Layer(NamedTuple):
-    """Weights in PyTorch's layout, and bias: float32[outputs].
+    """A layer's parameters, in PyTorch's layout.
 
-    weight: float32[outputs, inputs] of a dense layer, [outputs, inputs / groups, height, width] of a convolution, and
-    [outputs] of a layer normalisation.
+    Attributes:
+        weight: float32[outputs, inputs] for a dense layer, [outputs, inputs / groups, height, width] for a convolution,
+            and [outputs] for a layer normalisation.
+        bias: float32[outputs].
     """
 
     weight: Floats
@@ -29,20 +31,20 @@ class Layer(NamedTuple):
 
     @classmethod
     def named(cls, tensors: Tensors, name: str) -> Layer:
-        """The tensors NAME.weight and NAME.bias."""
+        """Build a layer from the tensors NAME.weight and NAME.bias."""
         return cls(tensors[f"{name}.weight"], tensors[f"{name}.bias"])
 
     def scaled(self, factors: Floats) -> Layer:
-        """The layer whose outputs are this one's times factors: float32[outputs]."""
+        """Return this layer with its outputs multiplied by factors, float32[outputs]."""
         return Layer(self.weight * factors.reshape(-1, *[1] * (self.weight.ndim - 1)), self.bias * factors)
 
 
 def normalised(pixels: NDArray[np.uint8]) -> Floats:
-    """What a network reads, of uint8[..., 3]."""
+    """Normalise uint8[..., 3] pixels with ImageNet's mean and standard deviation."""
     return np.asarray((pixels / np.float32(255) - MEAN) / STD, np.float32)
 
 
 def check_pixels(pixels: NDArray[np.uint8], side: int) -> None:
-    """Raises ValueError unless they are uint8[side, side, 3]; the kernels check nothing."""
+    """Raise ValueError unless the pixels are uint8[side, side, 3]. The kernels themselves check nothing."""
     if pixels.dtype != np.uint8 or pixels.shape != (side, side, 3):
         raise ValueError(f"pixels are {pixels.dtype}{list(pixels.shape)}; expected uint8[{side}, {side}, 3]")

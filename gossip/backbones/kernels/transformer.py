@@ -21,7 +21,9 @@ def layer_norm(x, weight, bias, epsilon, out):
     """out = (x - mean) / sqrt(variance + epsilon) * weight + bias, row by row; the channels have no padding."""
     rows, channels = x.shape
     for row in range(rows):
-        values, total, squares = at(x, row * channels), zeros(), zeros()
+        values = at(x, row * channels)
+        total = zeros()
+        squares = zeros()
         for vector in range(channels // LANES):
             total = add(total, load(values, vector))
         mean = splat(sum_lanes(total) / channels)
@@ -59,15 +61,17 @@ def attend(queries, keys, values, heads, scratch, out):
                 store(totals, vector, _exponentiate(ahead(scores, vector * LANES), tokens))
             _product(at(values, head), np.intp(1), channels, size, tokens, scores, vectors, panel)
             for query in range(count):
-                target, factor = at(out, (first + query) * channels + head), np.float32(1) / totals[query]
+                target = at(out, (first + query) * channels + head)
+                factor = np.float32(1) / totals[query]
                 for channel in range(size):
                     target[channel] = panel[channel * PANEL + query] * factor
 
 
 @kernel
 def _exponentiate(scores, rows):
-    """Replace the first vector of each row of a panel by 2 ** (it - the largest of them), and return their sum."""
-    largest, total = load(scores, 0), zeros()
+    """Replace the first vector v of each row of a panel by 2 ** (v - maximum over rows), and return their sum."""
+    largest = load(scores, 0)
+    total = zeros()
     for row in range(rows):
         largest = fast_maximum(largest, load(scores, row * VECTORS))
     for row in range(rows):

@@ -11,7 +11,8 @@ from gossip.backbones.kernels.dense import Dense
 from gossip.backbones.kernels.layers import Floats, Layer, normalised
 from gossip.kernels.lanes import LANES, at, load, store
 
-_LEVELS = normalised(np.arange(256, dtype=np.uint8)[:, None])  # float32[256, 3]
+# The normalised value for each byte and channel, float32[256, 3].
+_LEVELS = normalised(np.arange(256, dtype=np.uint8)[:, None])
 
 
 class FirstConvolution:
@@ -19,12 +20,14 @@ class FirstConvolution:
 
     def __init__(self, layer: Layer, activation: int, *, stride: int, padding: int) -> None:
         self._dense = Dense(Layer(layer.weight.transpose(0, 2, 3, 1), layer.bias), activation)
-        self._size, self._stride, self._padding = layer.weight.shape[2], stride, padding
+        self._size = layer.weight.shape[2]
+        self._stride = stride
+        self._padding = padding
         self._scratch = Scratch()
         self.outputs = self._dense.outputs
 
     def __call__(self, pixels: NDArray[np.uint8], out: Floats, *, residual: bool = False) -> Floats:
-        """As `Dense`, of uint8[side, side, 3]. out: float32[windows, outputs]."""
+        """Convolve uint8[side, side, 3] pixels into out, float32[windows, outputs]. `residual` is as for `Dense`."""
         side = len(pixels) + 2 * self._padding
         image, windows = self._scratch("image", side, side, 3), self._scratch("windows", len(out), 3 * self._size**2)
         _im2col(np.array(pixels, np.uint8, order="C"), _LEVELS, self._size, self._stride, image, windows)
@@ -33,7 +36,10 @@ class FirstConvolution:
 
 @kernel
 def _im2col(pixels, levels, size, stride, image, windows):
-    """Copies whole vectors, so it reads past the end of `image` and writes past that of `windows`; see `aligned`."""
+    """Normalise the pixels into `image`, and copy each window to a row of `windows`.
+
+    Whole vectors are copied, so both arrays need the spare memory that `aligned` leaves after them.
+    """
     side = len(image)
     padding = (side - len(pixels)) // 2
     for y in range(len(pixels)):
@@ -41,7 +47,8 @@ def _im2col(pixels, levels, size, stride, image, windows):
         for x in range(0, 3 * len(pixels), 3):
             for colour in range(3):
                 target[x + colour] = at(levels, colour)[3 * source[x + colour]]
-    row_values, written = 3 * size, 0
+    row_values = 3 * size
+    written = 0
     for top in range(0, side - size + 1, stride):
         for left in range(0, side - size + 1, stride):
             for y in range(top, top + size):
