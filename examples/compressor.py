@@ -1,4 +1,4 @@
-"""Adds a compressor, and plots its bytes against accuracy beside the default's and float32's. Downloads no data.
+"""Defines a custom compressor, and plots accuracy against bytes for it and two built-in codecs. Downloads no data.
 
 pip install matplotlib; python examples/compressor.py
 """
@@ -13,9 +13,10 @@ from gossip.rule import Rule
 
 
 class Signs(Compressor):
-    """Offers 8 bits per value. Answers with the signs of the update, and its mean size in each block."""
+    """Sends 8 bits per value in an offer. The answer holds the update's signs and its mean magnitude per block."""
 
-    name, bits = "signs", 8.125  # the larger message: 256 bytes and a float32 per block
+    name = "signs"
+    bits = 8.125  # per value in the larger message: 256 bytes and one float32 for each block
 
     def offer(self, values, rng):
         scales = np.abs(values).max(axis=1, keepdims=True) / 127 + 1e-30
@@ -34,7 +35,10 @@ class Signs(Compressor):
 
 
 def curve(codec, samples=60_000, nodes=4):
-    """Megabytes sent per node, and accuracy in percent, during a run. All codecs exchange at the same pace."""
+    """Simulate a run, and return the megabytes sent per node and the accuracy in percent over time.
+
+    All codecs exchange equally often.
+    """
     experiment = {"data": {"recipe": "glyphs", "shards": nodes}, "model": {"preset": "mlp"}}
     overrides = {"train.samples": samples, "exchange.every_steps": 4, "exchange.blocks": 0.25}
     with tempfile.TemporaryDirectory() as folder:

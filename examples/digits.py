@@ -1,8 +1,8 @@
-"""Reads digits. Start it on one machine, and with the ticket that it prints on any others.
+"""Trains a digit classifier. Start it on one machine, and join from others with the ticket that it prints.
 
     python examples/digits.py [--join TICKET] [--recipe mnist] [--steps 8000] [--save digits.pt]
 
-Two processes with 8,000 steps together end at 98 to 99 % on drawn digits.
+Two processes with 8,000 steps together end at 98 to 99 % on synthetic digits.
 """
 
 import argparse
@@ -17,7 +17,7 @@ from gossip.data.store import load_dataset
 
 
 def load_datasets(recipe: str) -> tuple[TensorDataset, TensorDataset]:
-    """Images and labels to train on, and held-out ones."""
+    """Return the training set and the test set."""
     dataset = load_dataset(find_recipe(recipe))
     pairs = (dataset.train_images, dataset.train_labels), (dataset.test_images, dataset.test_labels)
     train, test = (
@@ -38,8 +38,8 @@ def make_model() -> nn.Sequential:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--join", metavar="TICKET", default="")
-    parser.add_argument("--recipe", default="glyphs", help="a data set that gossip knows; glyphs are drawn here")
-    parser.add_argument("--steps", type=int, default=8_000, help="of all machines together")
+    parser.add_argument("--recipe", default="glyphs", help="a built-in data set; glyphs are synthetic digits")
+    parser.add_argument("--steps", type=int, default=8_000, help="total steps of all machines")
     parser.add_argument("--save", metavar="FILE", help="where to write the trained parameters")
     args = parser.parse_args()
     train, test = load_datasets(args.recipe)

@@ -1,4 +1,4 @@
-"""Takes a model that knows ten digits, and teaches its last two layers to tell odd from even.
+"""Fine-tunes the last two layers of a digit classifier to tell odd digits from even ones.
 
     python examples/digits.py --save digits.pt
     python examples/finetune.py digits.pt [--join TICKET] [--steps 2000]
@@ -16,10 +16,10 @@ from torch.utils.data import DataLoader
 import gossip.torch as gossip
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-parser.add_argument("model", help="what digits.py has saved")
+parser.add_argument("model", help="a file written by digits.py --save")
 parser.add_argument("--join", metavar="TICKET", default="")
 parser.add_argument("--recipe", default="glyphs")
-parser.add_argument("--steps", type=int, default=2_000, help="of all machines together")
+parser.add_argument("--steps", type=int, default=2_000, help="total steps of all machines")
 args = parser.parse_args()
 
 train, test = load_datasets(args.recipe)

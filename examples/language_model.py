@@ -19,14 +19,15 @@ from gossip.errors import GossipError
 from gossip.torch.hooks import trainer_callback
 from gossip.util.text import decode
 
-TOKENS, HELD_OUT_MAX = 128, 64  # of a sample; samples
+TOKENS = 128  # length of a sample
+HELD_OUT_MAX = 64  # the most samples used for evaluation
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("text", type=Path, nargs="+", help="text files, or folders with .txt and .md files")
 parser.add_argument("--join", metavar="TICKET", default="")
 parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M", help="from the Hugging Face Hub, or a folder")
 parser.add_argument("--full", action="store_true", help="train all weights, and not LoRA matrices")
-parser.add_argument("--steps", type=int, default=200, help="of all machines together")
+parser.add_argument("--steps", type=int, default=200, help="total steps of all machines")
 parser.add_argument("--rate", type=float, help="learning rate: 5e-4, or 5e-5 with --full")
 parser.add_argument("--batch", type=int, default=4, help=f"samples of {TOKENS} tokens in a step")
 parser.add_argument("--save", metavar="FOLDER", type=Path, help="by default, `model` in this member's run folder")
@@ -61,13 +62,15 @@ class PrintTicket(TrainerCallback):
         print(f"python examples/language_model.py THEIR-TEXT {shared_options} --join {swarm.ticket}", flush=True)
 
 
-text, names = "\n\n".join(map(read, args.text)), ", ".join(map(str, args.text))
+text = "\n\n".join(map(read, args.text))
+names = ", ".join(map(str, args.text))
 tokenizer = AutoTokenizer.from_pretrained(args.model)
 tokens = tokenizer(text, verbose=False)["input_ids"]
 samples = [{"input_ids": part, "labels": part} for part in torch.tensor(tokens).split(TOKENS) if len(part) == TOKENS]
 if len(samples) < 2:
     raise SystemExit(f"{names}: {len(tokens)} tokens; expected at least {2 * TOKENS}, so add more text")
-train, test = samples[: -len(samples) // 10], samples[-len(samples) // 10 :][:HELD_OUT_MAX]
+train = samples[: -len(samples) // 10]
+test = samples[-len(samples) // 10 :][:HELD_OUT_MAX]
 
 model = AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
 if not args.full:

@@ -1,4 +1,4 @@
-"""Learns to continue a text, letter by letter, with a small transformer.
+"""Trains a small character-level transformer on a text.
 
     python examples/text.py book.txt [--join TICKET] [--steps 4000]
 
@@ -15,11 +15,12 @@ from torch.utils.data import DataLoader
 
 import gossip.torch as gossip
 
-LENGTH, LETTERS = 64, 128  # of a piece of text; letters beyond ASCII are one
+LENGTH = 64  # context length
+LETTERS = 128  # vocabulary size; all non-ASCII characters share the last token
 
 
 class TextWindows(torch.utils.data.Dataset):
-    """Every piece of the text with the letters that follow."""
+    """Consecutive windows of a text, each with its next-character targets."""
 
     def __init__(self, path: Path):
         text = path.read_text(encoding="utf-8", errors="replace")
@@ -36,7 +37,8 @@ class TextWindows(torch.utils.data.Dataset):
 class Writer(nn.Module):
     def __init__(self, width: int = 96, layers: int = 2):
         super().__init__()
-        self.token_embedding, self.position_embedding = nn.Embedding(LETTERS, width), nn.Embedding(LENGTH, width)
+        self.token_embedding = nn.Embedding(LETTERS, width)
+        self.position_embedding = nn.Embedding(LENGTH, width)
         layer = nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
         self.layers = nn.TransformerEncoder(layer, layers, enable_nested_tensor=False)
         self.head = nn.Linear(width, LETTERS)
@@ -51,9 +53,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("text", type=Path)
     parser.add_argument("--join", metavar="TICKET", default="")
-    parser.add_argument("--steps", type=int, default=4_000, help="of all machines together")
+    parser.add_argument("--steps", type=int, default=4_000, help="total steps of all machines")
     args = parser.parse_args()
-    data, model = TextWindows(args.text), Writer()
+    data = TextWindows(args.text)
+    model = Writer()
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     with gossip.join(model, optimizer, args.join, steps=args.steps, name="text") as swarm:
         print(f"python examples/text.py YOUR.txt --join {swarm.ticket}", flush=True)
