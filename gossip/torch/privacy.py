@@ -10,7 +10,7 @@ import secrets
 import sys
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,10 +23,10 @@ from torch.optim import Optimizer
 from gossip.errors import SpecError
 from gossip.torch.optimizers import after_steps, parameter_owners, stepping_optimizer
 from gossip.torch.parameters import STATISTICS
+from gossip.util.atomic_files import write_atomically
 
-STEP_COUNT_FILE = (
-    "private.steps"  # in a run folder: a byte is appended before each step, so a crash cannot lower the count
-)
+STEP_COUNT_FILE = "private.steps"  # in the run folder
+RESERVED_FRACTION = 0.01  # steps reserved ahead, relative to those spent: 10,000 steps take fewer than 600 writes
 TWISTER_BYTES = slice(24, 24 + 624 * 8)  # where the state of PyTorch's CPU generator has its Mersenne Twister's words
 
 _secret_seeds: set[int] = set()
@@ -43,6 +43,36 @@ def seed_secretly() -> None:
     state.numpy()[TWISTER_BYTES] = list(secrets.token_bytes(TWISTER_BYTES.stop - TWISTER_BYTES.start))
     torch.set_rng_state(state)
     _secret_seeds.add(seed)
+
+
+class StepCountFile:
+    """Stores a number of steps as the size of a file, so that not even a power failure lowers it.
+
+    Waiting for the disk can take longer than a step. So each write also reserves some future steps, and `close`
+    returns the unused ones. After a crash they count as spent.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._steps = 0
+        self._reserved = 0  # the size of the last write
+
+    def read(self, default: int = 0) -> int:
+        """Return the stored count, or `default` if there is no file."""
+        return self._path.stat().st_size if self._path.exists() else default
+
+    def record(self, steps: int) -> None:
+        """Make sure that a count of at least `steps` is on the disk. Call this before the step. Raises OSError."""
+        self._steps = steps
+        if steps > self.read():
+            self._reserved = steps + int(steps * RESERVED_FRACTION)
+            write_atomically(self._path, b"." * self._reserved)
+
+    def close(self) -> None:
+        """Lower the count to the recorded steps, unless another process has changed the file."""
+        with suppress(OSError):  # a count that is too high is safe
+            if self._steps < self._reserved == self.read():
+                write_atomically(self._path, b"." * self._steps)
 
 
 class Privacy:
@@ -95,10 +125,11 @@ class Privacy:
         self, folder: Path, steps: int, notify: Callable[[str], object], on_batch: Callable[[], None]
     ) -> ExitStack:
         """Watch the steps until the returned stack is closed. `steps` is the count to use if the folder has none."""
-        self._file = folder.absolute() / STEP_COUNT_FILE
+        self._file = StepCountFile(folder.absolute() / STEP_COUNT_FILE)
+        self._hooks.callback(self._file.close)
         self._notify = notify
         self._on_batch = on_batch
-        self._spent = dict.fromkeys(self._spent, self._file.stat().st_size if self._file.exists() else steps)
+        self._spent = dict.fromkeys(self._spent, self._file.read(default=steps))
         for optimizer in self._spent:
             self._hooks.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
             self._hooks.enter_context(after_steps(optimizer, partial(self._noised.discard, optimizer)))
@@ -184,8 +215,7 @@ class Privacy:
                 "gossip.torch.seed_secretly() after all other seeding and pass no noise_generator, or use secure_mode"
             )
         self._spent[self._optimizers_by_wrapper[wrapper]] += 1
-        with self._file.open("ab") as file:
-            file.write(b"." * (self.spent - file.tell()))
+        self._file.record(self.spent)
         self._noised.add(self._optimizers_by_wrapper[wrapper])
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import stat
 import threading
 import time
 import warnings
@@ -25,6 +27,7 @@ from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
 import gossip.torch as gossip  # noqa: E402
 from gossip.errors import SpecError  # noqa: E402
 from gossip.protocol.ending import final_averaging  # noqa: E402
+from gossip.torch.privacy import STEP_COUNT_FILE, StepCountFile  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch"), pytest.mark.filterwarnings("ignore::UserWarning")]
 EPOCH = 8  # steps in an epoch
@@ -229,6 +232,45 @@ def test_restart_keeps_spent_step_count(tmp_path: Path, capsys: Any) -> None:
         pass
     shutil.rmtree(folder)
     assert steps_after_restart(True) == EPOCH + 3
+
+
+@pytest.fixture
+def synced_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Record the size of each file that the test's thread syncs to the disk."""
+    sizes: list[int] = []
+    test_thread = threading.current_thread()
+
+    def fsync(descriptor: int) -> None:
+        status = os.fstat(descriptor)
+        if threading.current_thread() is test_thread and stat.S_ISREG(status.st_mode):
+            sizes.append(status.st_size)
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    return sizes
+
+
+def test_step_count_is_synced_before_each_step_and_exact_after_exit(tmp_path: Path, synced_sizes: list[int]) -> None:
+    """A power failure loses unsynced data, and a lower count would let the member exceed its privacy budget."""
+
+    def check_synced_count(*_: Any) -> None:
+        assert synced_sizes[-1] >= loop.accounted_steps()
+
+    loop = Loop(tmp_path).private()
+    loop.optimizer.original_optimizer.register_step_pre_hook(check_synced_count)
+    count_file = tmp_path / STEP_COUNT_FILE
+    with interrupted(loop.join()):
+        for _ in range(13):
+            loop.epoch()
+        assert count_file.stat().st_size > 13 * EPOCH, "a step is reserved"
+    assert count_file.stat().st_size == 13 * EPOCH
+
+
+def test_step_count_file_syncs_rarely_and_reserves_at_most_one_percent(tmp_path: Path, synced_sizes: list[int]) -> None:
+    count_file = StepCountFile(tmp_path / STEP_COUNT_FILE)
+    for steps in range(1, 10_001):
+        count_file.record(steps)
+        assert steps <= synced_sizes[-1] <= 1.01 * steps
+    assert len(synced_sizes) < 600
 
 
 def test_updates_without_noise_are_refused(tmp_path: Path) -> None:
