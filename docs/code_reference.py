@@ -1,11 +1,10 @@
-"""The reference that is generated while the site is built: thresholds from comments, the API from docstrings."""
+"""Generates reference pages while the site is built: thresholds from comments, and the API from docstrings."""
 
 from __future__ import annotations
 
 import ast
 import inspect
-import re
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from dataclasses import is_dataclass
 from importlib import import_module
 from itertools import takewhile
@@ -29,8 +28,8 @@ API = {
     "gossip.errors": ("GossipError", "SpecError", "DataError", "NetworkError", "MissingExtraError", "DataWarning"),
 }
 # Users get these from a function, and never call their constructors.
-RETURNED = {"Swarm", "Experiment", "TrainedModel"}
-# The members to show, of classes whose other members only gossip itself uses.
+HIDDEN_CONSTRUCTORS = {"Swarm", "Experiment", "TrainedModel"}
+# For these classes, only the listed members are shown. The others are internal.
 MEMBERS = {
     "gossip.Conditions": "",
     "gossip.Experiment": "hash, layers, to_toml",
@@ -41,66 +40,58 @@ MEMBERS = {
 }
 
 
-def fields_of(kind: type) -> list[tuple[str, str, str]]:
-    """Name, default and comment of each field. A comment above adjacent fields is given with the first."""
-    source = inspect.getsource(kind)
+def fields_of(cls: type) -> list[tuple[str, str, str]]:
+    """Return the name, default and comment of each field. A comment above several fields goes to the first."""
+    source = inspect.getsource(cls)
     lines, rows = [line.strip() for line in source.splitlines()], []
     for node in ast.iter_child_nodes(ast.parse(source).body[0]):
         if isinstance(node, ast.AnnAssign):
-            above = takewhile(lambda line: line.startswith("#"), reversed(lines[: node.lineno - 1]))
-            comment = [line.partition("# ")[2] for line in (*reversed(list(above)), lines[node.lineno - 1])]
+            comments_above = takewhile(lambda line: line.startswith("#"), reversed(lines[: node.lineno - 1]))
+            comment = [line.partition("# ")[2] for line in (*reversed(list(comments_above)), lines[node.lineno - 1])]
             default = "" if node.value is None or isinstance(node.value, ast.Call) else f"`{ast.unparse(node.value)}`"
             rows.append((f"`{ast.unparse(node.target)}`", default, prose(" ".join(comment))))
     return rows
 
 
 def thresholds() -> Iterator[str]:
+    """Yield the Markdown blocks of the page of thresholds."""
     yield "A field without a description shares the one above it."
     for title, name in THRESHOLDS.items():
         module = import_module(name)
         yield f"## {title}"
         yield inspect.getdoc(module) or ""
-        own = [kind for kind in vars(module).values() if inspect.isclass(kind) and kind.__module__ == name]
-        for kind in own:
-            if rows := [row for row in fields_of(kind) if row[1]]:
-                yield f"### {kind.__name__}"
-                yield inspect.getdoc(kind) or ""
+        classes = [cls for cls in vars(module).values() if inspect.isclass(cls) and cls.__module__ == name]
+        for cls in classes:
+            if rows := [row for row in fields_of(cls) if row[1]]:
+                yield f"### {cls.__name__}"
+                yield inspect.getdoc(cls) or ""
                 yield table(("field", "default", "meaning"), rows)
 
 
 def api() -> Iterator[str]:
-    for name, more in API.items():
+    """Yield the Markdown blocks of the API reference."""
+    for name, extra_names in API.items():
         module = import_module(name)
         yield f"## {name}"
         yield f"```{{currentmodule}} {name}\n```"
-        members = {each: getattr(module, each) for each in (*getattr(module, "__all__", ()), *more)}
-        for each, member in sorted(members.items(), key=lambda item: inspect.isclass(item[1])):
-            yield from api_entry(f"{name}.{each}", member)
+        members = {
+            member_name: getattr(module, member_name) for member_name in (*getattr(module, "__all__", ()), *extra_names)
+        }
+        for member_name, member in sorted(members.items(), key=lambda item: inspect.isclass(item[1])):
+            yield from api_entry(f"{name}.{member_name}", member)
 
 
 def api_entry(name: str, member: Any) -> Iterator[str]:
+    """Yield the autodoc directive for a function or class, and a table of its commented fields."""
     if inspect.isfunction(member):
         yield f"```{{eval-rst}}\n.. autofunction:: {name}\n```"
         return
-    signature = "()" if member.__name__ in RETURNED else ""
+    signature = "()" if member.__name__ in HIDDEN_CONSTRUCTORS else ""
     options = "   :members:\n   :inherited-members: tuple, BaseException"
     if name in MEMBERS:
         options = f"   :members: {MEMBERS[name]}" if MEMBERS[name] else ""
     yield f"```{{eval-rst}}\n.. autoclass:: {name}{signature}\n{options}\n```"
     if is_dataclass(member) or issubclass(member, tuple):
         rows = fields_of(member)
-        if member.__name__ not in RETURNED and any(comment for _, _, comment in rows):
+        if member.__name__ not in HIDDEN_CONSTRUCTORS and any(comment for _, _, comment in rows):
             yield table((f"field of `{member.__name__}`", "default", "meaning"), rows)
-
-
-def with_argument_list(docstring: str, arguments: Collection[str]) -> str:
-    """As reStructuredText, with a list item for each sentence that begins with arguments' names and a colon."""
-    name = "(?:" + "|".join([*arguments, "Everything else"]) + ")"
-    paragraphs = []
-    for paragraph in docstring.split("\n\n"):
-        if not paragraph.startswith((" ", ">>>")):
-            paragraph = " ".join(paragraph.split()).replace("|", r"\|")
-            paragraph = re.sub(rf"(?:^|(?<=\.) )({name}(?:, {name})*): ", r"\n\n- **\1**: ", paragraph)
-            paragraph = paragraph.replace(". Raises ", ".\n\nRaises ").strip()
-        paragraphs.append(paragraph)
-    return "\n\n".join(paragraphs)

@@ -6,7 +6,6 @@ Sphinx directives: the hooks below add the navigation and the generated referenc
 
 from __future__ import annotations
 
-import inspect
 import re
 import sys
 from collections.abc import Iterator
@@ -25,7 +24,7 @@ import gossip
 
 project = "gossip"
 release = gossip.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "docs/index"
 include_patterns = ["*.md", "docs/**.md", "analysis/*.md", "datasets/*.md", "deploy/*.md"]
 exclude_patterns = [".*", "build", "runs"]
@@ -36,6 +35,8 @@ default_role = "literal"
 autodoc_mock_imports = ["torch"]
 autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
+napoleon_numpy_docstring = False
+napoleon_use_ivar = True  # otherwise a name under "Attributes:" may be documented twice
 maximum_signature_line_length = 100
 toc_object_entries_show_parents = "hide"
 
@@ -48,7 +49,7 @@ html_css_files = ["site.css"]
 
 
 def navigation(index: str) -> Iterator[str]:
-    """A hidden toctree for each section of the index, with the pages that it lists."""
+    """Yield a hidden toctree for each section of the index, with the pages that the section lists."""
     for section in index.split("\n## ")[1:]:
         links = re.findall(r"^- \[(.+?)\]\((.+?)\.md\)", section, re.MULTILINE)
         entries = "\n".join(f"{title} <{target}>" for title, target in links)
@@ -56,6 +57,7 @@ def navigation(index: str) -> Iterator[str]:
 
 
 def extend_page(app: Sphinx, name: str, source: list[str]) -> None:
+    """Append the navigation to the index, and the generated text to the reference pages."""
     parts = [source[0]]
     if name == root_doc:
         parts += navigation(source[0])
@@ -63,20 +65,14 @@ def extend_page(app: Sphinx, name: str, source: list[str]) -> None:
         parts += code_reference.thresholds()
     elif name == "docs/reference/api":
         with mock(autodoc_mock_imports):
-            # A mock cannot stand in a union of types, as this class does.
+            # Optimizer appears in a type union, which needs a real class instead of a mock.
             import_module("torch.optim").Optimizer = type("Optimizer", (), {"__module__": "torch.optim"})
             parts += code_reference.api()
     source[0] = "\n\n".join(parts)
 
 
-def list_arguments(app: Sphinx, what: str, name: str, member: Any, options: Any, lines: list[str]) -> None:
-    function = member.__init__ if inspect.isclass(member) else member
-    arguments = inspect.signature(function).parameters if inspect.isfunction(function) else ()
-    lines[:] = [*code_reference.with_argument_list("\n".join(lines), arguments).splitlines(), ""]
-
-
 def skip_tuple_field(app: Sphinx, what: str, name: str, member: Any, skip: bool, options: Any) -> bool | None:
-    """A table lists the fields of a named tuple, whose own docstrings say nothing."""
+    """Skip the fields of named tuples. Their docstrings are placeholders, and a table lists them instead."""
     return True if str(member.__doc__).startswith("Alias for field") else None
 
 
@@ -87,6 +83,5 @@ def write_start_page(app: Sphinx, error: Exception | None) -> None:
 
 def setup(app: Sphinx) -> None:
     app.connect("source-read", extend_page)
-    app.connect("autodoc-process-docstring", list_arguments)
     app.connect("autodoc-skip-member", skip_tuple_field)
     app.connect("build-finished", write_start_page)
