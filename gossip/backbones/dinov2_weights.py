@@ -11,7 +11,7 @@ from gossip.backbones.kernels.layers import Floats, Layer, Tensors
 PATCH = 14  # pixels on a side
 GRID = 16  # patches on a side
 HEADS = 6
-EPSILON = 1e-6  # of all layer normalisations
+EPSILON = 1e-6  # epsilon of all layer normalisations
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

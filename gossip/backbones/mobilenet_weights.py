@@ -11,7 +11,7 @@ import numpy as np
 
 from gossip.backbones.kernels.layers import Floats, Layer, Tensors
 
-EPSILON = 1e-5  # of batch normalisation
+EPSILON = 1e-5  # epsilon of batch normalisation
 # (blocks, stride of the first one, whether the activation is hard-swish); all other sizes are those of the tensors.
 STAGES = ((1, 1, False), (2, 2, False), (3, 2, False), (4, 2, True), (2, 1, True), (3, 2, True))
 
@@ -26,7 +26,7 @@ class Block:
 
     expand: Layer | None  # None: no such layer, and no activation after it
     depthwise: Layer  # float32[channels, 1, k, k]
-    stride: int  # of `depthwise`
+    stride: int  # the stride of `depthwise`
     gate: tuple[Layer, Layer] | None  # squeeze and excite
     project: Layer
     hard_swish: bool  # the activation is z * hard_sigmoid(z), else ReLU

@@ -126,7 +126,8 @@ class Download:
                 self._on_event(event)
 
     def _send_requests(self, peer: bytes, source: _Source) -> None:
-        if (now := self._clock()) > min(source.requested_at.values(), default=now) + REPLY_TIMEOUT_S:
+        now = self._clock()
+        if now > min(source.requested_at.values(), default=now) + REPLY_TIMEOUT_S:
             source.requeue_requests()
         while source.missing and len(source.requested_at) < source.window and now >= source.next_request_at:
             index = source.missing.popleft()

@@ -174,7 +174,10 @@ class LoopMember:
     def _compare_fingerprints(self, names: tuple[str, ...]) -> None:
         """Raise ModelMismatchError if the fingerprints differ. Runs once, when a peer with our layout is known."""
         local = self._options.fingerprint
-        if self._has_compared or not (members := list(self._node.statuses())):
+        if self._has_compared:
+            return
+        members = list(self._node.statuses())
+        if not members:
             return
         self._has_compared = True
         if not (others := self._fetch_fingerprints(members[:FINGERPRINTS_ASKED])):
@@ -495,9 +498,8 @@ class LoopMember:
         self, exc_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Leave the swarm. At the end of the run the members average a last time first, and the model gets the mean."""
-        self._sync.leave(
-            is_consistent=exc_type is None
-        )  # must come first, because the final averaging waits for this sync
+        # This comes first, because the final averaging waits for this sync.
+        self._sync.leave(is_consistent=exc_type is None)
         if exc_type is None and not self._node.is_over:
             self._flush_step_count()
         self.saved_on_exit = None if self._node.is_over else self.saved()

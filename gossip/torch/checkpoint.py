@@ -119,7 +119,8 @@ def _load_state(part: Any, state: Any) -> None:
 
     Keys that quantized layers save but do not load, such as bitsandbytes's scales, must already be equal.
     """
-    if not isinstance(part, nn.Module) or (current_state := part.state_dict()).keys() != state.keys():
+    current_state = part.state_dict() if isinstance(part, nn.Module) else None
+    if current_state is None or current_state.keys() != state.keys():
         part.load_state_dict(state)
         return
     for key in getattr(part.load_state_dict(state, strict=False), "unexpected_keys", ()):

@@ -67,7 +67,7 @@ def user_model(
     trained = frozenset(name for name, parameter in parameters.items() if parameter.requires_grad)
     if trained <= values.external.keys():
         raise SpecError("this model has no parameters that require a gradient; expected some to train")
-    is_streamed(sum(parameters[name].numel() for name in trained), rule)
+    is_streamed(sum(parameters[name].numel() for name in trained), rule)  # raises if the model is too large
     for name, parameter in parameters.items():
         if parameter.is_meta:
             raise SpecError(f"{name} is on the meta device: expected a model whose weights are all loaded")
@@ -85,7 +85,7 @@ def user_model(
     builder = _ModelBuilder(model, unwrap_optimizers(optimizer), loss, parameters, buffers, trained, rule, values)
     frozen = [parameter for name, parameter in parameters.items() if name not in trained]
     names = (*builder.description(), *([DIGEST + _digest(frozen)] if frozen else []))
-    return replace(builder, names=names).exchanged(0)
+    return replace(builder, names=names).build(0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +117,9 @@ class _ModelBuilder:
     def with_layout(self, names: tuple[str, ...], unfrozen: int) -> UserModel | None:
         """See `UserModel.with_layout`."""
         if names == self.names:
-            return self.exchanged(unfrozen)
-        if (external := self.trained & self.values.external.keys()) and names == without_external_tensors(names):
+            return self.build(unfrozen)
+        external = self.trained & self.values.external.keys()
+        if external and names == without_external_tensors(names):
             internal = {name: parameter for name, parameter in self.parameters.items() if name not in external}
             builder = replace(self, parameters=internal, trained=self.trained - external)
             digest = self.names[len(self.description()) :]
@@ -128,23 +129,29 @@ class _ModelBuilder:
         swarm_trained = frozenset(line.rpartition(" ")[0] for line in names).intersection(self.parameters)
         for builder in replace(self, names=names), replace(self, names=names, trained=swarm_trained):
             if builder.description() == names[:-1] and len(builder.trained) < len(self.parameters):
-                return builder.exchanged(unfrozen)
+                return builder.build(unfrozen)
         return None
 
-    def exchanged(self, unfrozen: int) -> UserModel:
+    def build(self, unfrozen: int) -> UserModel:
         """Build the `UserModel` that also exchanges the tensors in the mask `unfrozen`; see `FrozenPart`."""
         frozen = [tensor for name, tensor in self.parameters.items() if name not in self.trained]
-        count = min(len(frozen), 8 * UNFROZEN_BYTES_MAX)
-        bits = {tensor: 1 << number * count // len(frozen) for number, tensor in enumerate(frozen)}
-        unfrozen_tensors = {tensor for tensor, bit in bits.items() if bit & unfrozen and tensor.is_floating_point()}
-        trained = [tensor for tensor in self.parameters.values() if tensor not in bits or tensor in unfrozen_tensors]
-        still_frozen = {tensor: bit for tensor, bit in bits.items() if tensor not in unfrozen_tensors}
+        bit_count = min(len(frozen), 8 * UNFROZEN_BYTES_MAX)
+        mask_bits = {tensor: 1 << (index * bit_count // len(frozen)) for index, tensor in enumerate(frozen)}
+        unfrozen_tensors = {
+            tensor for tensor, bit in mask_bits.items() if bit & unfrozen and tensor.is_floating_point()
+        }
+        trained = [
+            tensor for tensor in self.parameters.values() if tensor not in mask_bits or tensor in unfrozen_tensors
+        ]
+        still_frozen = {tensor: bit for tensor, bit in mask_bits.items() if tensor not in unfrozen_tensors}
         statistics = {name: self.model.get_buffer(name) for name in self.buffers}
-        variances = {number for number, name in enumerate(statistics, len(trained)) if name.endswith("running_var")}
+        variance_indices = {
+            index for index, name in enumerate(statistics, len(trained)) if name.endswith("running_var")
+        }
 
         def lower_bound(rows: Rows) -> torch.Tensor | None:
             """Let a stale update at most halve a running variance. A negative variance would give NaN."""
-            return rows.of(tensors.all()[rows.tensor]).float() / 2 if rows.tensor in variances else None
+            return rows.of(tensors.all()[rows.tensor]).float() / 2 if rows.tensor in variance_indices else None
 
         tensors: Tensors = Tensors(
             lambda: [*trained, *self._checked_buffers()], len(trained), lower_bound, self.values.copies
@@ -160,28 +167,31 @@ class _ModelBuilder:
         adams = find_adam_optimizers(self.optimizers)
         norms = _running_variances(spans)
         streams = is_streamed(tensors.size, self.rule)
-        used = [tensor for name, tensor in self.parameters.items() if tensor in still_frozen and not is_unused(name)]
+        used_frozen = [
+            tensor for name, tensor in self.parameters.items() if tensor in still_frozen and not is_unused(name)
+        ]
         is_rounded = any(tensor.dtype == torch.float16 or storage_name(tensor) != FLOATS for tensor in still_frozen)
+        frozen_sketch = b""
+        if still_frozen:
+            frozen_sketch = sketch([sketch_sample(tensor) for tensor in used_frozen], FROZEN_SKETCH_BYTES_MAX - 1)
         return UserModel(
             names=self.names,
             tensors=tensors,
             shapes=[Tensor.of(start, tensor.shape) for start, tensor in positioned_tensors if tensor.numel()],
             running_variances=norms,
-            momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient and not streams else None,
+            momentum=Tensors(_momentum_lookup(self.optimizers, trained)) if coefficient and not streams else None,
             momentum_coefficient=coefficient,
             second_moments=_second_moments(adams, trained) if adams and not streams else None,
             loss=None if self.loss is None else functools.partial(evaluate, self.model, self.loss),
             shared_buffers=[span for name, span in spans.items() if not name.endswith(STATISTICS)],
             frozen=FrozenPart(
                 unfrozen=unfrozen,
-                full_mask=(1 << count) - 1,
+                full_mask=(1 << bit_count) - 1,
                 newly_trained=lambda: sum(
                     {bit for tensor, bit in still_frozen.items() if tensor.requires_grad or tensor in changed}
                 ),
-                sketch=sketch([sketch_sample(tensor) for tensor in used], FROZEN_SKETCH_BYTES_MAX - 1)
-                if still_frozen
-                else b"",
-                has_unstable_digest=is_rounded or len(used) < len(still_frozen),
+                sketch=frozen_sketch,
+                has_unstable_digest=is_rounded or len(used_frozen) < len(still_frozen),
                 names=[name for name, tensor in self.parameters.items() if tensor in still_frozen],
             ),
             buffers_start=tensors.starts[len(trained)] if statistics else None,
@@ -211,9 +221,8 @@ class _ModelBuilder:
         if len(current) != len(self.parameters) or any(map(operator.is_not, current, self.parameters.values())):
             original = set(self.parameters.values())
             trained = [parameter for name, parameter in self.parameters.items() if name in self.trained]
-            if not {*current}.issuperset(trained) or any(
-                parameter.requires_grad and parameter not in original for parameter in current
-            ):
+            has_new_parameters = any(parameter.requires_grad and parameter not in original for parameter in current)
+            if not set(current).issuperset(trained) or has_new_parameters:
                 raise SpecError(
                     "the model has other parameters than when it joined the swarm: leave it, and join again"
                 )
@@ -232,7 +241,9 @@ def _momentum_coefficient(optimizer: Optimizer) -> float:
     return min(0.999, max(float(group["momentum"]) for group in optimizer.param_groups))
 
 
-def _momentum(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Callable[[], list[torch.Tensor]]:
+def _momentum_lookup(
+    optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]
+) -> Callable[[], list[torch.Tensor]]:
     """Return a function that looks up SGD's momentum buffers.
 
     Missing buffers are created as zeros, which SGD treats like no buffer unless it uses dampening.

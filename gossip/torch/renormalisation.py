@@ -125,9 +125,8 @@ def _renormalised_class(cls: Any) -> Any:
         "_gossip_class": cls,
         "__reduce_ex__": as_plain,
         "__module__": cls.__module__,  # by which torch.fx recognises PyTorch's own layers
-        "__prepare_scriptable__": lambda layer: _set_layer_strength(
-            layer, 0.0
-        ),  # for torch.jit.script, until the next step
+        # torch.jit.script gets the plain layer, which stays until the next step.
+        "__prepare_scriptable__": lambda layer: _set_layer_strength(layer, 0.0),
     }
     return type(cls.__name__, (cls,), attributes)
 

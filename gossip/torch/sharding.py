@@ -35,9 +35,8 @@ class ShardedSampler(Sampler[int]):
     def __init__(self, base_sampler: Any, shard: SwarmSampler) -> None:
         self.base_sampler = base_sampler
         self._shard = shard
-        self._passes = int(
-            getattr(base_sampler, "epoch", 0)
-        )  # a loader that is made anew each epoch gets another order
+        # Start at the sampler's epoch, so that a loader that is recreated each epoch gets a new order.
+        self._passes = int(getattr(base_sampler, "epoch", 0))
 
     def __len__(self) -> int:
         return len(self.base_sampler)

@@ -162,7 +162,11 @@ class WeightCopies:
             is_possible = candidates and not (is_master and min(distances) > MASTER_DISTANCE_MAX)
             owners.append(candidates[int(np.argmin(distances))] if is_possible else None)
             unmatched = [parameter for parameter in unmatched if parameter is not owners[-1]]
-        pairs = [(values[a.tensor], values[b]) for a, b in zip(refs, owners, strict=True) if b is not None]
+        pairs = [
+            (values[ref_to_copy.tensor], values[owner])
+            for ref_to_copy, owner in zip(refs, owners, strict=True)
+            if owner is not None
+        ]
         if not pairs:
             return owners
         copies, weights = (np.concatenate(samples) for samples in zip(*pairs, strict=True))

@@ -60,9 +60,8 @@ def train(member: LoopMember, weights: Weights, target: float) -> None:
 
 
 def train_in_thread(member: LoopMember, weights: Weights, target: float) -> threading.Thread:
-    thread = threading.Thread(
-        target=train, args=(member, weights, target), daemon=True
-    )  # or a failed test hangs at exit
+    # A daemon thread, so that a failed test does not hang at exit.
+    thread = threading.Thread(target=train, args=(member, weights, target), daemon=True)
     thread.start()
     return thread
 

@@ -41,7 +41,7 @@ def test_missing_and_infinite_scales_are_skipped() -> None:
 
 
 def test_rate_is_too_high_only_until_it_is_corrected() -> None:
-    ours = Scales("Adam", 0.01).encode(0.01)
+    reference = Scales("Adam", 0.01).encode(0.01)
     mistyped = Scales("Adam", 0.1)
-    assert is_rate_too_high(mistyped.encode(0.1), ours) and not is_rate_too_high(ours, mistyped.encode(0.1))
-    assert not is_rate_too_high(mistyped.encode(0.01), ours) and not is_rate_too_high(b"", ours)
+    assert is_rate_too_high(mistyped.encode(0.1), reference) and not is_rate_too_high(reference, mistyped.encode(0.1))
+    assert not is_rate_too_high(mistyped.encode(0.01), reference) and not is_rate_too_high(b"", reference)

@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from gossip.errors import SpecError  # noqa: E402
 from gossip.torch import join  # noqa: E402
-from gossip.torch.hooks import follow, lightning_callback, trainer_callback  # noqa: E402
+from gossip.torch.hooks import advance_schedule, lightning_callback, trainer_callback  # noqa: E402
 from gossip.torch.scaled_rate import ScaledRate  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("torch")]
@@ -320,9 +320,9 @@ def test_a_chained_schedule_follows_the_swarm_and_stays_at_its_end() -> None:
     member = Plain().schedule
     for _ in range(STEPS // 2):
         plain.step()
-    follow(member, 0.5, STEPS)
+    advance_schedule(member, 0.5, STEPS)
     assert member.get_last_lr() == plain.get_last_lr()
     for _ in range(4):
-        follow(member, 1.0, STEPS)
+        advance_schedule(member, 1.0, STEPS)
         member.step()
     assert member.get_last_lr() == [0.0]

@@ -330,7 +330,7 @@ def test_data_loader_workers_run_inside_swarm(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_leaves_the_model_usable(tmp_path: Path) -> None:
-    """As in a notebook's cell: nothing hangs, and the model can join again."""
+    """After a notebook cell is interrupted, nothing may hang, and the model must be able to join again."""
     model = make_model(1)
     swarm, optimizer = join(model, tmp_path / "a", steps=100_000)
     with pytest.raises(KeyboardInterrupt), swarm:
