@@ -11,7 +11,7 @@ from gossip.backbones.kernels.layers import Floats, Layer, Tensors
 PATCH = 14  # pixels on a side
 GRID = 16  # patches on a side
 HEADS = 6
-EPSILON = 1e-6  # of all layer normalisations
+EPSILON = 1e-6  # epsilon of all layer normalisations
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,7 +43,7 @@ class Weights:
 
 
 def prepare(tensors: Tensors) -> Weights:
-    """The weights, from the tensors of transformers' Dinov2Model."""
+    """Build the weights from the tensors of transformers' Dinov2Model."""
     depth = sum(name.endswith(".norm1.weight") for name in tensors)
     return Weights(
         patches=Layer.named(tensors, "embeddings.patch_embeddings.projection"),
@@ -71,7 +71,7 @@ def _block(tensors: Tensors, prefix: str) -> Block:
 
 
 def _interpolated(positions: Floats) -> Floats:
-    """The position embeddings of the class token and a square grid, resized to GRID by GRID."""
+    """Return the position embeddings of the class token and a square grid, resized to GRID by GRID."""
     side = round((len(positions) - 1) ** 0.5)
     resize = _bicubic(side, GRID)
     rows = np.tensordot(resize, positions[1:].reshape(side, side, -1), axes=1)
@@ -79,12 +79,12 @@ def _interpolated(positions: Floats) -> Floats:
 
 
 def _bicubic(old: int, new: int) -> Floats:
-    """float32[new, old]: PyTorch's bicubic resizing along one axis (Keys 1981, a = -0.75; no antialiasing)."""
+    """Return the [new, old] matrix of PyTorch's bicubic resizing (Keys 1981, a = -0.75; no antialiasing)."""
     a = -0.75
     centres = (np.arange(new)[:, None] + 0.5) * old / new - 0.5
     taps = np.floor(centres).astype(int) + np.arange(-1, 3)
     d = np.abs(taps - centres)
-    shares = np.where(d <= 1, ((a + 2) * d - (a + 3)) * d * d + 1, a * (((d - 5) * d + 8) * d - 4))
+    coefficients = np.where(d <= 1, ((a + 2) * d - (a + 3)) * d * d + 1, a * (((d - 5) * d + 8) * d - 4))
     matrix = np.zeros((new, old), np.float32)
-    np.add.at(matrix, (np.arange(new)[:, None], taps.clip(0, old - 1)), shares)
+    np.add.at(matrix, (np.arange(new)[:, None], taps.clip(0, old - 1)), coefficients)
     return matrix

@@ -8,7 +8,7 @@ from gossip.backbones.onnx_graph import Graph
 
 
 def add_network(graph: Graph, tensors: Tensors) -> None:
-    """See `onnx_graph`."""
+    """Append the network to a graph that ends in normalised images; see `onnx_graph`."""
     weights = prepare(tensors)
     _convolution(graph, weights.stem, stride=2)
     graph.add("HardSwish")
@@ -23,7 +23,8 @@ def add_network(graph: Graph, tensors: Tensors) -> None:
 
 
 def _block(graph: Graph, block: Block) -> None:
-    before, activation = graph.newest, "HardSwish" if block.hard_swish else "Relu"
+    residual = graph.newest
+    activation = "HardSwish" if block.hard_swish else "Relu"
     if block.expand:
         _convolution(graph, block.expand)
         graph.add(activation)
@@ -38,7 +39,7 @@ def _block(graph: Graph, block: Block) -> None:
         graph.add("Mul", graph.add("HardSigmoid", alpha=1 / 6, beta=0.5), read=ungated)
     _convolution(graph, block.project)
     if block.residual:
-        graph.add("Add", before)
+        graph.add("Add", residual)
 
 
 def _convolution(graph: Graph, layer: Layer, stride: int = 1, groups: int = 1) -> None:

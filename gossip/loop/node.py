@@ -1,4 +1,4 @@
-"""A node of the swarm on a thread beside the user's loop: the same main loop, links and codecs as any other."""
+"""Runs a node on a background thread beside the user's training loop."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from gossip.loop.means import Waits, statuses_of
 from gossip.loop.member_links import LiveRoutes, MemberLinks
 from gossip.loop.notices import Notices
 from gossip.loop.records import member_records
-from gossip.loop.resuming import member_in
+from gossip.loop.resuming import read_folder_member
 from gossip.loop.saved_member import SavedMember, SavedProgress
 from gossip.loop.scales import is_rate_too_high
 from gossip.loop.trainer import LoopTrainer
@@ -51,21 +51,21 @@ from gossip.spec.sections import NodeSpec
 from gossip.training.effect_stages import EffectStages
 
 CLOSE_S = 5.0  # wait for the node's thread at the end
-SETTLE_S = 120.0  # for an exchange of the final averaging; the node itself gives up sooner
-ANSWER_S = 5.0  # for the result of a call on the node's thread
+FINAL_AVERAGING_TIMEOUT_S = 120.0  # timeout for one exchange of the final averaging; the node itself gives up sooner
+CALL_TIMEOUT_S = 5.0  # timeout for a call on the node's thread
 # People pass a loop's ticket on, and expect it to admit others as long as anybody trains. No run takes a year.
 TICKET_VALID_S = 365 * 24 * 3600.0
-RESTART_S = 15.0  # without a link before the user is told, where members may be restarting to unfreeze parameters
-RESTARTS = "it restarts to exchange unfrozen parameters"
-TICKET_EVERY_S = 1.0  # until it names the present members again
+RESTART_S = 15.0  # delay before reporting that all links are lost, if peers may be restarting to unfreeze parameters
+RESTART_REASON = "it restarts to exchange unfrozen parameters"
+TICKET_EVERY_S = 1.0  # interval at which the ticket's member addresses are updated
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopOptions(NodeOptions):
     """The options of a node beside a user's own loop."""
 
-    past: SavedMember | None = None  # be this member again
-    progress: SavedProgress | None = None  # of the checkpoint that the model was loaded from
+    past: SavedMember | None = None  # the saved member to resume as
+    progress: SavedProgress | None = None  # from the checkpoint that the model was loaded from
     rule: Rule = field(default_factory=Rule)
     fingerprint: Fingerprint = field(default_factory=Fingerprint)
 
@@ -73,56 +73,66 @@ class LoopOptions(NodeOptions):
 Wishes = LoopOptions  # its name up to version 0.3.0
 
 
-def first_difference(ours: Sequence[str], theirs: Sequence[str]) -> str:
-    """Where two models differ, in words; "" where they do not."""
-    for own, other in zip_longest(ours, theirs):
-        if own is None or other is None:
-            return f"only ours has {own}" if other is None else f"only the swarm's has {other}"
-        if own != other:
-            return f"ours has {own}, the swarm's {other}"
+def first_difference(local_names: Sequence[str], swarm_names: Sequence[str]) -> str:
+    """Describe the first difference between two model descriptions, or return "" if they are equal."""
+    for local, remote in zip_longest(local_names, swarm_names):
+        if local is None or remote is None:
+            return f"only ours has {local}" if remote is None else f"only the swarm's has {remote}"
+        if local != remote:
+            return f"ours has {local}, the swarm's {remote}"
     return ""
 
 
-class OtherModelError(SpecError):
-    """names: the swarm's description of its model."""
+class ModelMismatchError(SpecError):
+    """The local model is incompatible with the swarm's. `names` is the swarm's description of its model."""
 
-    def __init__(self, ours: tuple[str, ...], names: tuple[str, ...], how: str = "") -> None:
-        super().__init__(f"this model is not the swarm's: {how or first_difference(ours, names)}")
+    def __init__(self, local_names: tuple[str, ...], names: tuple[str, ...], difference: str = "") -> None:
+        super().__init__(f"this model is not the swarm's: {difference or first_difference(local_names, names)}")
         self.names = names
 
 
 class BackgroundNode:
-    """Starts when it is made. Any thread may read its attributes, which are updated about once a second."""
+    """A node on its own thread. Any thread may read its attributes, which are updated about once a second."""
 
     def __init__(
         self, trainer: LoopTrainer, experiment: Experiment, options: LoopOptions, lock: RunLock | None = None
     ) -> None:
-        """experiment: of a new swarm; with a ticket, or as a member that comes back, its model and [node] count.
+        """Start the node's thread.
 
-        lock: on the folder of a member that comes back; released at the end.
+        Args:
+            trainer: The adapter for the user's loop.
+            experiment: The experiment of a new swarm. Joining or resuming uses only its model and [node] section.
+            options: The node's options.
+            lock: The lock on a resumed member's run folder. It is released when the node ends.
         """
-        self.failure: BaseException | None = None  # what ended it, if that was an error
+        self.failure: BaseException | None = None  # the error that ended the node, if any
         self.progress = 0.0
         self.rate_scale = 1.0
         self.received = 0.0  # the share of the swarm's model that has arrived
-        self._averaged, self._is_cut_short = 0, False  # of the final averaging
-        self.total_steps = 0  # of all members, after which the run is over
-        self.members: tuple[bytes, ...] = ()  # keys of those that train, our own included
-        self.cut_off_from = 0  # members that we have no news of, because no link is left
+        self._final_exchanges = 0  # completed exchanges of the final averaging
+        self._is_cut_short = False  # the final averaging ended early
+        self.total_steps = 0  # the run's length, in steps of all members together
+        self.members: tuple[bytes, ...] = ()  # keys of the training members, including this one
+        self.cut_off_from = 0  # the number of members that are unreachable because no link is left
         self.is_left_alone = False  # all other members have left a run that is not over
-        self._linked_at, self._said_cut_off = time.perf_counter(), False
-        self.others: tuple[Status, ...] = ()  # of the other members that train
-        self.unfrozen = trainer.model.frozen.unfrozen  # the mask of what any member exchanges: frozen_part.py
+        self._linked_at = time.perf_counter()
+        self._has_reported_cut_off = False
+        self.others: tuple[Status, ...] = ()  # statuses of the training peers
+        # Mask of the tensors that any member has unfrozen; see frozen_part.py.
+        self.unfrozen = trainer.model.frozen.unfrozen
         self.key = b""
         self.ticket = ""
         self.folder: Path | None = None
-        self.is_over = False  # the run is: its steps are done, or its owner has stopped it
-        self.ends_by_download = False  # once it is: the node begins no exchanges, and stays until `end_run`
+        self.is_over = False  # the run's steps are done, or its owner has stopped it
+        self.ends_by_download = False  # if set, the node starts no exchanges after the run, and stays until `end_run`
         self.notify = options.on_notice  # shows a line to the user
         self.has_ended = threading.Event()
-        self._trainer, self._experiment, self._options = trainer, experiment, options
+        self._trainer = trainer
+        self._experiment = experiment
+        self._options = options
         self._frozen = trainer.model.frozen
-        self._counted, self._counting = trainer.steps, threading.Condition()  # steps that are in `progress`
+        self._counted_steps = trainer.steps  # local steps that `progress` includes
+        self._count_changed = threading.Condition()
         past = options.past
         self._keys = KeyPair.new() if past is None else KeyPair.from_secret(bytes.fromhex(past.node_key))
         self._calls: queue.SimpleQueue[tuple[Callable[[Engine], Any], Future[Any]]] = queue.SimpleQueue()
@@ -130,26 +140,26 @@ class BackgroundNode:
         self._lock = lock
         self._swarm: tuple[bytes, SwarmKeys, MemberLinks] | None = None  # the hash in payloads, secret keys, our links
         self._ticket: Ticket | None = None
-        self._ticket_at = 0.0  # when `ticket` is to name the present members again
+        self._ticket_at = 0.0  # when the ticket's addresses are next updated
         trainer.sync.is_over = lambda: self.is_over or self.has_ended.is_set()
         self._is_stopped = False
-        self._thread = threading.Thread(target=self._guarded, name="gossip", daemon=True)
+        self._thread = threading.Thread(target=self._run_and_record_failure, name="gossip", daemon=True)
         self._thread.start()
 
     def stop(self, reason: str) -> None:
-        """Leave the swarm in order, now."""
+        """Leave the swarm gracefully, and wait for the node's thread to end."""
         self._is_stopped = True
-        self._call(lambda engine: engine.handle(ev.StopRequested(reason)), patience_s=0.0)
+        self._call(lambda engine: engine.handle(ev.StopRequested(reason)), timeout_s=0.0)
         self._thread.join(CLOSE_S)
 
     def stop_to_restart(self) -> None:
-        """End without telling the others: they would wait for minutes before they dial a member that has left."""
-        self._call(lambda engine: setattr(engine, "finished", RESTARTS))
+        """Stop without notifying peers, which would wait for minutes before dialing a member that has left."""
+        self._call(lambda engine: setattr(engine, "finished", RESTART_REASON))
         self._thread.join(2 * CLOSE_S)
 
     def fail(self, step: int, loss: float) -> None:
-        """The model is not finite: leave, and send nobody any of it."""
-        self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), patience_s=0.0)
+        """Leave the swarm without sending any more of the model, because it is not finite."""
+        self._call(lambda engine: engine.handle(ev.TrainingFailed(step, loss)), timeout_s=0.0)
 
     def refresh(self) -> None:
         """Update now the attributes that are otherwise updated about once a second."""
@@ -157,23 +167,23 @@ class BackgroundNode:
 
     def set_status(self, **fields: Any) -> None:
         """Change fields of this member's status."""
-        self._call(lambda engine: engine.node.membership.set_status(**fields), patience_s=0.0)
+        self._call(lambda engine: engine.node.membership.set_status(**fields), timeout_s=0.0)
 
     def own_status(self) -> Status:
-        """What this member tells the others; an empty status once it has left."""
+        """Return the status that this member publishes, or an empty status once it has left."""
         return self._call(lambda engine: engine.node.membership.status) or Status()
 
     def set_spent(self, is_spent: bool) -> None:
-        """Say whether this member has made its last step."""
+        """Record whether this member has made its last step."""
         self._call(lambda engine: engine.node.life.set_spent(is_spent))
 
-    def wait_until_counted(self, patience_s: float) -> None:
+    def wait_until_counted(self, timeout_s: float) -> None:
         """Wait until `progress` includes this member's last step."""
-        with self._counting:
-            self._counting.wait_for(lambda: self._counted >= self._trainer.steps, patience_s)
+        with self._count_changed:
+            self._count_changed.wait_for(lambda: self._counted_steps >= self._trainer.steps, timeout_s)
 
     def recount(self) -> None:
-        """Bring the swarm's clock up to date now, which may end the run; by itself it counts some times a second."""
+        """Update the swarm's progress now, which may end the run. It otherwise updates a few times a second."""
 
         def count(engine: Engine) -> None:
             engine.notes()
@@ -183,11 +193,13 @@ class BackgroundNode:
         self._call(count)
 
     def end_run(self) -> Waits[bool]:
-        """Wait until the final averaging is over and the node has left. False if it had to be stopped."""
+        """Wait until the final averaging is over and the node has left. Return False if it had to be stopped."""
         self._call(lambda engine: engine.node.life.settling.release())
-        progress = Progress(self.notify, SETTLE_S)
+        progress = Progress(self.notify, FINAL_AVERAGING_TIMEOUT_S)
         while not (has_ended := self.has_ended.wait(1.0)):
-            if not progress.goes_on(self._averaged, f"final averaging: {self._averaged} exchanges are done"):
+            if not progress.should_continue(
+                self._final_exchanges, f"final averaging: {self._final_exchanges} exchanges are done"
+            ):
                 break
             yield 0.0
         self.stop("the loop has ended")
@@ -196,56 +208,61 @@ class BackgroundNode:
         return has_ended
 
     def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
-        """By key, of the other members that have a model like ours, the linked ones first."""
+        """Return the status of each peer with our layout, by key, neighbours first. `or_gone` adds departed peers."""
 
         def find(engine: Engine) -> dict[bytes, Status]:
-            known = statuses_of(engine.node, or_gone)
-            return {key: status for key, status in known.items() if self._frozen.has_layout_of(status)}
+            all_statuses = statuses_of(engine.node, or_gone)
+            return {key: status for key, status in all_statuses.items() if self._frozen.has_same_layout(status)}
 
-        while (found := self._call(find)) is None and not self.has_ended.is_set():
-            pass  # its thread is busy, which must not pass for being alone
-        return found or {}
+        while (statuses := self._call(find)) is None and not self.has_ended.is_set():
+            pass  # retry, because a timeout must not be mistaken for having no peers
+        return statuses or {}
 
     def download(
-        self, members: Sequence[bytes], requests: Sequence[FragmentRequest], take: Take, goes_on: Callable[[], bool]
+        self,
+        members: Sequence[bytes],
+        requests: Sequence[FragmentRequest],
+        on_fragment: Take,
+        should_continue: Callable[[], bool],
     ) -> Waits[None]:
         """Ask each of these members for these fragments: see downloads.py."""
-        known = self._call(lambda engine: self._others(engine.node, or_linked=True)) or []
-        if self._swarm is None or not (endpoints := [each for each in known if each[1] in members]):
+        reachable = self._call(lambda engine: self._peer_endpoints(engine.node, include_neighbours=True)) or []
+        if self._swarm is None or not (endpoints := [endpoint for endpoint in reachable if endpoint[1] in members]):
             return
         spec_hash, keys, links = self._swarm
         permit = mint_permit(keys.key, valid_for_s=PERMIT_S, now=time.time())
         transport = open_transport(KeyPair.new(), self._options, Ledger())
         with contextlib.closing(LiveRoutes(links, transport, spec_hash)) as routes:
             transport.use_permit(permit)
-            for _ in Download(routes, requests, take, time.perf_counter).run(endpoints, goes_on):
+            for _ in Download(routes, requests, on_fragment, time.perf_counter).run(endpoints, should_continue):
                 yield 0.0  # polling the routes waits
 
     def records(self) -> list[dict[str, Any]]:
-        """Of this member, and then the others that we know, by key."""
+        """Return a status record for each known member, this one first."""
         return self._call(lambda engine: member_records(engine.node)) or []
 
     def saved(self) -> SavedMember | None:
-        """What this member needs to come back; None once it has left, or where its thread does not answer."""
-        notes, folder = self._call(lambda engine: engine.notes()), self.folder
+        """Return the state needed to rejoin, or None if the node has left or its thread does not respond."""
+        notes = self._call(lambda engine: engine.notes())
+        folder = self.folder
         if notes is None or folder is None or read_swarm_file(folder) is None:
             return None
-        member = member_in(folder, self._trainer.steps)
+        member = read_folder_member(folder, self._trainer.steps)
         return structs.replace(member, notes=notes, policy=self._trainer.policy.state())
 
-    def _call(self, call: Callable[[Engine], Any], patience_s: float = ANSWER_S) -> Any:
-        """Call it on the node's thread. Returns the result; None where that does not come in time."""
+    def _call(self, call: Callable[[Engine], Any], timeout_s: float = CALL_TIMEOUT_S) -> Any:
+        """Run `call` on the node's thread, and return its result, or None after a timeout."""
         if self.has_ended.is_set():
             return None
-        answer: Future[Any] = Future()
-        self._calls.put((call, answer))
+        future: Future[Any] = Future()
+        self._calls.put((call, future))
         self._wake()
         try:
-            return answer.result(patience_s)
+            return future.result(timeout_s)
         except TimeoutError:
             return None
 
-    def _guarded(self) -> None:
+    def _run_and_record_failure(self) -> None:
         try:
             self._run()
         except BaseException as error:  # the user's thread raises it
@@ -263,8 +280,8 @@ class BackgroundNode:
                 return
             stages = EffectStages(self._trainer, live.ledger.record_gain)
             stages.fingerprint = self._options.fingerprint.encode(self._frozen.names)
-            own = self._trainer.settings | self._resumed(live.ledger)
-            main = MainLoop(live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **own)
+            settings = self._trainer.settings | self._resume_settings(live.ledger)
+            main = MainLoop(live, self._trainer, stages, live.observe, post_to_loop=self._trainer.sync.post, **settings)
             stack.callback(main.workers.close, CLOSE_S)
             engine = main.engine
             engine.layout = self._frozen.layout
@@ -274,16 +291,22 @@ class BackgroundNode:
             self._swarm = spec_hash, engine.node.keys, links
             main.run(lambda: self._each_round(engine, live.entry, links), links.takes)
             live.addresses.write_now(engine.node)
-            outcome = "finished" if self.is_over else "left" if self._trainer.sync.is_finite else "failed"
+            if self.is_over:
+                outcome = "finished"
+            else:
+                outcome = "left" if self._trainer.sync.is_finite else "failed"
             accuracy = self._trainer.accuracy
             result = main.result("node", outcome, accuracy, looked_at=0) | ({"accuracy": None} if accuracy < 0 else {})
             live.observe("finished", result)
-            if result.get("cut_off_from") and engine.finished != RESTARTS:
+            if result.get("cut_off_from") and engine.finished != RESTART_REASON:
                 self.notify("this member has ended cut off from the others, so its model is not the swarm's")
             live.folder.note(result=result)
 
     def _open_trainer(self, folder: Path) -> bool:
-        """Have the user's thread do that, since it reads the model. False if that has stopped the node instead."""
+        """Open the trainer on the user's thread, which may read the model.
+
+        Return False if the node is stopped first.
+        """
         is_open = threading.Event()
 
         def job() -> None:
@@ -297,7 +320,7 @@ class BackgroundNode:
         return True
 
     def _each_round(self, engine: Engine, entry: Entry, links: MemberLinks) -> None:
-        """What the main loop does in each round for the user's thread."""
+        """Serve the user's thread, once in each iteration of the main loop."""
         links.send_requests()
         key = engine.node.keys.key
         if self._ticket is not None and not self._ticket.permit.is_made_with(key):  # the owner has banned a member
@@ -305,24 +328,26 @@ class BackgroundNode:
             self.ticket = self._ticket.text()
         self._publish(engine.node)
         while not self._calls.empty():
-            call, answer = self._calls.get()
-            answer.set_result(call(engine))
+            call, future = self._calls.get()
+            future.set_result(call(engine))
 
     def _publish(self, node: Node) -> None:
         """Update the attributes that the user's thread may read at any time."""
         self.progress = node.progress.fraction_with(self._trainer.steps)
-        self.rate_scale, self.received = node.rate_scale.value, node.joiner.share
-        self._averaged, self._is_cut_short = node.life.settling.averaged, node.life.settling.is_cut_short
+        self.rate_scale = node.rate_scale.value
+        self.received = node.joiner.share
+        self._final_exchanges = node.life.settling.averaged
+        self._is_cut_short = node.life.settling.is_cut_short
         self.total_steps = node.progress.samples_total
         self.ends_by_download = node.life.settling.by_download
         self.is_over = self.is_over or node.life.settling.has_begun
         alive = node.membership.alive()
         members = tuple(sorted([self.key, *(member.key for member in alive if member.has_trained)]))
         self.others = tuple(member.status for member in alive if member.has_trained)
-        if self._frozen.possible:
-            self.unfrozen |= self._frozen.wanted([member.status for member in alive])
-        if members != self.members:  # else the same object, so that a sampler sees at once that nothing has changed
-            left = [each for each in node.membership.members.gone() if each.key in self.members]
+        if self._frozen.full_mask:
+            self.unfrozen |= self._frozen.merged_mask([member.status for member in alive])
+        if members != self.members:  # otherwise keep the same tuple, because samplers detect changes by identity
+            left = [member for member in node.membership.members.gone() if member.key in self.members]
             self.is_left_alone = not self.others and any(
                 m.state == State.LEFT and not stopping.has_ended(m) for m in left
             )
@@ -338,55 +363,63 @@ class BackgroundNode:
             and is_rate_too_high(member.status.scales, node.membership.status.scales)
         ]
         self._trainer.sync.is_alone = not node.links.up
-        if node.life.done.steps != self._counted:
-            with self._counting:
-                self._counted = node.life.done.steps
-                self._counting.notify()
+        if node.life.done.steps != self._counted_steps:
+            with self._count_changed:
+                self._counted_steps = node.life.done.steps
+                self._count_changed.notify()
 
     def _notify_if_cut_off(self, members: int) -> None:
         if not members:
-            if self._said_cut_off:
+            if self._has_reported_cut_off:
                 self.notify("this member is no longer cut off")
-            self._linked_at, self._said_cut_off = time.perf_counter(), False
-        elif not self._said_cut_off and (
-            not self._frozen.possible or time.perf_counter() > self._linked_at + RESTART_S
+            self._linked_at = time.perf_counter()
+            self._has_reported_cut_off = False
+        elif not self._has_reported_cut_off and (
+            not self._frozen.full_mask or time.perf_counter() > self._linked_at + RESTART_S
         ):
-            self._said_cut_off = True
+            self._has_reported_cut_off = True
             self.notify(
                 "no link to any other member: this one is cut off, trains alone, and keeps trying to reach them"
             )
         self.cut_off_from = members
 
     def _renew_ticket(self, node: Node) -> None:
-        """Let the ticket name members that train now, those first that we are linked with."""
-        own = node.links.reachability.addresses
-        endpoints = [*([(own, self.key)] if own else []), *self._others(node)]
+        """Update the ticket with the addresses of the current members, neighbours first."""
+        local_addresses = node.links.reachability.addresses
+        endpoints = [*([(local_addresses, self.key)] if local_addresses else []), *self._peer_endpoints(node)]
         if self._ticket is not None and endpoints and (seeds := tuple(endpoints[:SEEDS_MAX])) != self._ticket.seeds:
             self._ticket = replace(self._ticket, seeds=seeds)
             self.ticket = self._ticket.text()
 
     @staticmethod
-    def _others(node: Node, *, or_linked: bool = False) -> list[tuple[str, bytes]]:
-        """Addresses and keys of living members that can be dialed, those first that we are linked with.
+    def _peer_endpoints(node: Node, *, include_neighbours: bool = False) -> list[tuple[str, bytes]]:
+        """Return the address and key of each live peer that can be dialed, neighbours first.
 
-        or_linked: also of linked members that have no address.
+        With `include_neighbours`, neighbours without an address are included too.
         """
         alive = sorted(node.membership.alive(), key=lambda member: (member.key not in node.links.up, member.key))
-        return [(each.address, each.key) for each in alive if each.address or (or_linked and each.key in node.links.up)]
+        return [
+            (member.address, member.key)
+            for member in alive
+            if member.address or (include_neighbours and member.key in node.links.up)
+        ]
 
     # -- Start-up ------------------------------------------------------------------------------------
 
     def _start(self, stack: contextlib.ExitStack) -> LiveNode:
-        """Found a swarm, join the ticket's, or be a member again. `stack` closes the node. Raises GossipError."""
-        options, saved, invitation = self._options, self._options.past, self._invitation()
-        past = None if saved is None else self._past_of(saved)
-        live = stack.enter_context(LiveNode(self._keys, options, self._machine(), past, self._trainer.replica.rule))
+        """Start a swarm, join the ticket's swarm, or resume. `stack` closes the node. Raises GossipError."""
+        options = self._options
+        saved = self._options.past
+        invitation = self._invitation()
+        past = None if saved is None else self._restore_run_folder(saved)
+        live = stack.enter_context(LiveNode(self._keys, options, self._node_spec(), past, self._trainer.replica.rule))
         transport = live.transport
-        self._wake, self.key = transport.wake, transport.key
+        self._wake = transport.wake
+        self.key = transport.key
         # A member that never got the swarm's model must not go on alone.
         has_state = saved is not None and (bool(saved.notes) or invitation is None)
         live.enter(None if options.ticket else self._experiment, invitation, has_state=has_state, say=options.on_notice)
-        self._compare(live.entry.experiment)
+        self._check_same_model(live.entry.experiment)
         self._trainer.sync.scales_rate = live.entry.experiment.train.scaling == "members"
         live.open_folder()
         self.folder = live.folder.path
@@ -394,55 +427,57 @@ class BackgroundNode:
             with contextlib.suppress(OSError):  # a copy of this member trains there, as its user intended
                 self._lock = RunLock.take(self.folder)
         live.folder.note(node={"listen": transport.endpoint, "unfrozen": f"{self._frozen.unfrozen:x}"})
-        own = [(transport.address, transport.key)] if transport.address else []
-        self._ticket = live.entry.ticket([*own, *live.entry.seeds], TICKET_VALID_S)
+        local_seeds = [(transport.address, transport.key)] if transport.address else []
+        self._ticket = live.entry.ticket([*local_seeds, *live.entry.seeds], TICKET_VALID_S)
         self.ticket = self._ticket.text()
         if not live.entry.seeds and virtual_network() and (note := ticket_note([transport.address])):
             self.notify(note)
         live.open_log("node", Notices(self.notify), shard=0)
         return live
 
-    def _machine(self) -> NodeSpec:
-        """This machine's settings. A member that comes back prefers its old port to any: the others know that one."""
-        machine, past = self._experiment.node, self._options.past
+    def _node_spec(self) -> NodeSpec:
+        """Return this machine's settings. A resumed member prefers its old port, which its peers know."""
+        machine = self._experiment.node
+        past = self._options.past
         if past is None or not machine.endpoint.endswith(":0"):
             return machine
         return machine.settled(listen=f"{machine.endpoint[:-1]}{past.port}")
 
-    def _past_of(self, saved: SavedMember) -> Past:
-        """The earlier start of a saved member. Its run folder is created again if it is gone. Raises GossipError."""
+    def _restore_run_folder(self, saved: SavedMember) -> Past:
+        """Open a saved member's run folder, and recreate it if it is gone. Raises GossipError."""
         experiment = from_canonical(saved.experiment.encode())
-        self._compare(experiment)
+        self._check_same_model(experiment)
         folder = self._options.run_dir or Path(saved.folder)
-        swarm = saved.swarm_in(folder)
+        swarm = saved.current_swarm_file(folder)
         run = RunFolder(folder) if swarm is not None else RunFolder.create(experiment, self._options.run_dir)
         keep_keys(run, self._keys)
         if saved.owner_key and not run.owner_key.exists():
             OwnerKey(bytes.fromhex(saved.owner_key)).save(run.owner_key)
         return Past(run=run, experiment=experiment, keys=self._keys, swarm=swarm or saved.swarm, options={})
 
-    def _resumed(self, ledger: Ledger) -> dict[str, Any]:
-        """The settings with which a member that comes back continues its counts; none for a new member."""
+    def _resume_settings(self, ledger: Ledger) -> dict[str, Any]:
+        """Return the node settings that restore a resumed member's counters; empty for a new member."""
         saved = self._options.past or self._options.progress
         if saved is None:
             return {}
-        steps, notes = saved.steps, saved.notes
+        steps = saved.steps
+        notes = saved.notes
         if notes:
             ledger.restore(notes["ledger"])
         return {"resumed": Resumed(steps=steps, samples=steps, notes=notes, has_state=bool(notes))}
 
     def _invitation(self) -> Ticket | None:
-        """The user's ticket, with the members that this machine knows too; None where it names nobody but ourselves."""
+        """Return the user's ticket, extended by the members known to this machine, or None if it names no peer."""
         if not self._options.ticket:
             return None
-        beside = [] if self._options.run_dir is None else [self._options.run_dir.parent]
-        ticket = with_known_members(parse_ticket(self._options.ticket), RUNS, *beside)
+        search_folders = [] if self._options.run_dir is None else [self._options.run_dir.parent]
+        ticket = with_known_members(parse_ticket(self._options.ticket), RUNS, *search_folders)
         others = tuple(endpoint for endpoint in ticket.seeds if endpoint[1] != self._keys.public)
         return replace(ticket, seeds=others) if others else None
 
-    def _compare(self, experiment: Experiment) -> None:
-        theirs = experiment.model.torch
-        if not theirs:
+    def _check_same_model(self, experiment: Experiment) -> None:
+        swarm_names = experiment.model.torch
+        if not swarm_names:
             raise NetworkError("this ticket is of a swarm that trains an experiment: gossip node --join TICKET")
-        if theirs != self._experiment.model.torch:
-            raise OtherModelError(self._experiment.model.torch, theirs)
+        if swarm_names != self._experiment.model.torch:
+            raise ModelMismatchError(self._experiment.model.torch, swarm_names)

@@ -10,46 +10,53 @@ import numpy as np
 import torch
 
 from gossip.loop.fingerprint import FLOATS, PROJECTIONS, FrozenTensor
-from gossip.loop.sketches import LARGEST, SMALLEST
+from gossip.loop.sketches import MAGNITUDE_MAX, MAGNITUDE_MIN
 
-SEGMENT_ROWS, SEGMENTS_MAX = 256, 128  # so one token's row stands out from the rounding of a whole embedding
-QUANTIZED_SEGMENTS = 8  # packed values may be a single column
-WIDTH = 1024  # values that share the first of their two random signs
-PIECE = 1 << 22  # values that are converted to float32 at a time
+# Tensors are sketched in segments, so that one changed row of an embedding stands out from rounding errors.
+SEGMENT_ROWS = 256
+SEGMENTS_MAX = 128
+QUANTIZED_SEGMENTS = 8  # fewer for quantized tensors, whose packed values may form a single column
+WIDTH = 1024  # values are laid out in rows of this width, and get one random sign by column and one by row
+CONVERTED_VALUES_MAX = 1 << 22  # values that are converted to float32 at a time
 PLAIN_TYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 def is_unused(name: str) -> bool:
-    """Whether a frozen parameter is PEFT's original of a module that it trains a copy of, such as a random head."""
+    """Return whether a frozen parameter is an original that PEFT has replaced by a trained copy, such as a head."""
     return ".original_module." in name
 
 
 def stored_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """The ordinary tensors that hold a tensor's data, the largest first: quantized ones allow few operations."""
+    """Return the plain tensors that store a tensor's data, largest first. Quantized subclasses allow few operations."""
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()]
     parts = [getattr(tensor, name) for name in sorted(tensor.__tensor_flatten__()[0])]
-    inner = [each for part in parts if isinstance(part, torch.Tensor) for each in stored_tensors(part)]
-    return sorted(inner, key=lambda each: -each.numel())
+    inner = [leaf for part in parts if isinstance(part, torch.Tensor) for leaf in stored_tensors(part)]
+    return sorted(inner, key=lambda leaf: -leaf.numel())
 
 
 def frozen_tensors(model: torch.nn.Module) -> dict[str, FrozenTensor]:
-    """`frozen_tensor` of each frozen parameter that the model uses, by name."""
+    """Return a summary of each frozen parameter that the model uses, by name."""
     parameters = model.named_parameters()
-    return {name: frozen_tensor(each) for name, each in parameters if not (each.requires_grad or is_unused(name))}
+    return {
+        name: frozen_tensor(parameter)
+        for name, parameter in parameters
+        if not (parameter.requires_grad or is_unused(name))
+    }
 
 
 def frozen_tensor(tensor: torch.Tensor) -> FrozenTensor:
     """Describe how a tensor is stored, and sketch its values. Takes one pass over them."""
-    storage, device = storage_of(tensor), tensor.device.type
+    storage = storage_name(tensor)
+    device = tensor.device.type
     segments_max = SEGMENTS_MAX if storage == FLOATS else QUANTIZED_SEGMENTS
     with torch.autocast(device, enabled=False) if torch.amp.is_autocast_available(device) else nullcontext():
         rows = [_sketch(segment) for part in stored_tensors(tensor) for segment in _segments(part, segments_max)]
     return FrozenTensor(storage, b"".join(row.cpu().numpy().astype("<f4").tobytes() for row in rows))
 
 
-def storage_of(tensor: torch.Tensor) -> str:
-    """FLOATS, or the name of its quantization."""
+def storage_name(tensor: torch.Tensor) -> str:
+    """Return FLOATS for an ordinary tensor, and otherwise the name of its quantization."""
     if tensor.dtype in PLAIN_TYPES and not hasattr(tensor, "__tensor_flatten__"):
         return FLOATS
     if type(tensor) in (torch.Tensor, torch.nn.Parameter):
@@ -57,28 +64,32 @@ def storage_of(tensor: torch.Tensor) -> str:
     return f"{type(tensor).__name__} {getattr(tensor, 'quant_type', '')}".strip()
 
 
-def _segments(tensor: torch.Tensor, most: int) -> tuple[torch.Tensor, ...]:
+def _segments(tensor: torch.Tensor, segments_max: int) -> tuple[torch.Tensor, ...]:
     if not tensor.numel():
         return ()
     values = torch.atleast_1d(torch.view_as_real(tensor) if tensor.is_complex() else tensor)
-    return values.chunk(1 if values.dim() == 1 else min(most, math.ceil(len(values) / SEGMENT_ROWS)))
+    return values.chunk(1 if values.dim() == 1 else min(segments_max, math.ceil(len(values) / SEGMENT_ROWS)))
 
 
 def _sketch(segment: torch.Tensor) -> torch.Tensor:
-    """float32[1 + PROJECTIONS]. The norm is at least that at which float16 still keeps its digits."""
+    """Return a segment's norm and projections, float32[1 + PROJECTIONS].
+
+    The norm is clamped from below, because float16 is imprecise for tiny values.
+    """
     signs = _signs(WIDTH + math.ceil(segment.numel() / WIDTH)).to(segment.device)
-    sums, norms = [], []
-    for piece in segment.reshape(-1).split(PIECE):
-        values = piece.float().nan_to_num().clamp_(-LARGEST, LARGEST)
+    sums = []
+    norms = []
+    for batch in segment.reshape(-1).split(CONVERTED_VALUES_MAX):
+        values = batch.float().nan_to_num().clamp_(-MAGNITUDE_MAX, MAGNITUDE_MAX)
         if padding := -len(values) % WIDTH:
             values = torch.nn.functional.pad(values, (0, padding))
         sums.append(values.view(-1, WIDTH) @ signs[:WIDTH])
         norms.append(values.norm())
-    norm = torch.stack(norms).norm().clamp(min=SMALLEST * math.sqrt(segment.numel()))
+    norm = torch.stack(norms).norm().clamp(min=MAGNITUDE_MIN * math.sqrt(segment.numel()))
     return torch.cat([norm[None], (torch.cat(sums) * signs[WIDTH:]).sum(0)])
 
 
 def _signs(count: int) -> torch.Tensor:
-    """float32[count, PROJECTIONS], from a hash, which is the same in every version of PyTorch."""
+    """Return random signs, float32[count, PROJECTIONS]. They come from a hash, so all PyTorch versions agree."""
     bits = np.frombuffer(hashlib.shake_128(b"signs").digest(count * PROJECTIONS), np.uint8) & 1
     return torch.from_numpy(bits.astype(np.float32).reshape(count, PROJECTIONS) * 2 - 1)

@@ -1,4 +1,4 @@
-"""What members exchange of a PyTorch model: its trained parameters and the statistics of its norms, as one vector."""
+"""Presents a PyTorch model's trained parameters and running statistics as the flat vector that members exchange."""
 
 from __future__ import annotations
 
@@ -21,66 +21,82 @@ from gossip.loop.frozen_part import DIGEST, FrozenPart
 from gossip.loop.limits import is_streamed
 from gossip.loop.mirror import Vector
 from gossip.loop.sketches import sketch
-from gossip.loop.user_model import UserModel, without_outside
+from gossip.loop.user_model import UserModel, without_external_tensors
 from gossip.protocol.interface.messages import FROZEN_SKETCH_BYTES_MAX, UNFROZEN_BYTES_MAX
 from gossip.rule import Rule
-from gossip.torch.adam import Moments, adams_among, moments_of
+from gossip.torch.adam import Moments, adam_moments, find_adam_optimizers
 from gossip.torch.device import TorchModel
-from gossip.torch.frozen_values import is_unused, storage_of, stored_tensors
-from gossip.torch.optimizers import OneOrMore, holders, listed
+from gossip.torch.frozen_values import is_unused, storage_name, stored_tensors
+from gossip.torch.optimizers import Optimizers, parameter_owners, unwrap_optimizers
 from gossip.torch.side_effects import evaluate
 from gossip.torch.tensors import Rows, Tensors
 from gossip.torch.trained_values import TrainedValues
 
 STATISTICS = ("running_mean", "running_var")  # buffers that training changes
-SAMPLED = 1024  # numbers of a tensor that its digest or sketch is made from
+SAMPLE_SIZE = 1024  # values of a tensor that enter its digest or sketch
 NAMES_BYTES_MAX = 30_000  # a swarm's experiment is sent in one message of 64 KiB
 
 
 def user_model(
     model: nn.Module,
-    optimizer: OneOrMore,
+    optimizer: Optimizers,
     loss: Callable[[], float] | None = None,
     shared_buffers: Sequence[str] = (),
     rule: Rule | None = None,
     values: TrainedValues | None = None,
 ) -> UserModel:
-    """What to exchange: tied parameters once, frozen ones not until somebody unfreezes them.
+    """Describe a PyTorch model as a `UserModel`.
 
-    Of torch.optim.SGD its momentum is averaged too, of Adam and AdamW the second moments: averaging the first ones
-    destroys training. Among several optimizers the first one decides which. Raises SpecError where nothing is to be
-    trained, where it is not in this process, or where `shared_buffers` names something that cannot be averaged.
-    rule: of a live member, whose model is streamed if it is large; loop/limits.py may refuse it.
+    Tied parameters are exchanged once, and frozen parameters only after a member unfreezes them. SGD's momentum and
+    Adam's second moments are averaged too. Averaging Adam's first moments would destroy training.
+
+    Args:
+        model: The unwrapped module.
+        optimizer: One optimizer or several. The first decides which optimizer state is averaged.
+        loss: Evaluates the model on held-out samples.
+        shared_buffers: Names of buffers to exchange in addition to running statistics.
+        rule: The update rule. Without one, even a large model is copied instead of streamed; see loop/limits.py.
+        values: The model's `TrainedValues`, if they exist already.
+
+    Raises:
+        SpecError: If the model has nothing to train, is too large or is not wholly in this process, or if a shared
+            buffer cannot be averaged.
     """
     values = values or TrainedValues(model, optimizer)
-    parameters = dict(model.named_parameters()) | values.outside
-    trained = frozenset(name for name, each in parameters.items() if each.requires_grad)
-    if trained <= values.outside.keys():
+    parameters = dict(model.named_parameters()) | values.external
+    trained = frozenset(name for name, parameter in parameters.items() if parameter.requires_grad)
+    if trained <= values.external.keys():
         raise SpecError("this model has no parameters that require a gradient; expected some to train")
-    is_streamed(sum(parameters[name].numel() for name in trained), rule)
-    for name, each in parameters.items():
-        if each.is_meta:
+    is_streamed(sum(parameters[name].numel() for name in trained), rule)  # raises if the model is too large
+    for name, parameter in parameters.items():
+        if parameter.is_meta:
             raise SpecError(f"{name} is on the meta device: expected a model whose weights are all loaded")
-        if name in trained and type(each).__name__ == "DTensor":
+        if name in trained and type(parameter).__name__ == "DTensor":
             raise SpecError(f"{name} is spread over processes, and a member of a swarm is one process")
-        if name in trained and not each.is_floating_point():
-            raise SpecError(f"{name} is of {_type_of(each)}: expected parameters of floating-point numbers")
-    floats = [name for name, each in model.named_buffers() if each.is_floating_point()]
-    if isinstance(shared_buffers, str) or not {*shared_buffers} <= {*floats}:
+        if name in trained and not parameter.is_floating_point():
+            raise SpecError(f"{name} is of {_dtype_name(parameter)}: expected parameters of floating-point numbers")
+    float_buffers = [name for name, buffer in model.named_buffers() if buffer.is_floating_point()]
+    if isinstance(shared_buffers, str) or not {*shared_buffers} <= {*float_buffers}:
         raise SpecError(
             f"shared_buffers={shared_buffers!r}: expected a list of names from model.named_buffers(), of buffers with "
             "floating-point numbers; give all members the same values in other buffers"
         )
     buffers = [name for name, _ in model.named_buffers() if name.endswith(STATISTICS) or name in shared_buffers]
-    parts = _Parts(model, listed(optimizer), loss, parameters, buffers, trained, rule, values)
-    frozen = [each for name, each in parameters.items() if name not in trained]
-    names = (*parts.description(), *([DIGEST + _digest(frozen)] if frozen else []))
-    return replace(parts, names=names).exchanged(0)
+    builder = _ModelBuilder(model, unwrap_optimizers(optimizer), loss, parameters, buffers, trained, rule, values)
+    frozen = [parameter for name, parameter in parameters.items() if name not in trained]
+    names = (*builder.description(), *([DIGEST + _digest(frozen)] if frozen else []))
+    return replace(builder, names=names).build(0)
 
 
 @dataclass(frozen=True, slots=True)
-class _Parts:
-    """buffers: those that are exchanged. trained: the parameters that were when the swarm began, as `names` say."""
+class _ModelBuilder:
+    """Builds a `UserModel` for any set of unfrozen parameters.
+
+    Attributes:
+        buffers: The names of the exchanged buffers.
+        trained: The names of the parameters that were trained when the swarm began.
+        names: The swarm's description of the model.
+    """
 
     model: nn.Module
     optimizers: Sequence[Optimizer]
@@ -93,98 +109,120 @@ class _Parts:
     names: tuple[str, ...] = ()
 
     def description(self) -> tuple[str, ...]:
-        """Without the digest of the frozen parameters."""
-        tensors = [(name, each) for name, each in self.parameters.items() if name in self.trained]
+        """Return a line with the name and shape of each exchanged tensor."""
+        tensors = [(name, parameter) for name, parameter in self.parameters.items() if name in self.trained]
         tensors += [(name, self.model.get_buffer(name)) for name in self.buffers]
-        return tuple(_shortened([f"{name} {_shape(each)}" for name, each in tensors]))
+        return tuple(_compact_names([f"{name} {_shape(tensor)}" for name, tensor in tensors]))
 
-    def remade(self, names: tuple[str, ...], unfrozen: int) -> UserModel | None:
-        """See `UserModel.remade`."""
+    def with_layout(self, names: tuple[str, ...], unfrozen: int) -> UserModel | None:
+        """See `UserModel.with_layout`."""
         if names == self.names:
-            return self.exchanged(unfrozen)
-        if (outside := self.trained & self.values.outside.keys()) and names == without_outside(names):
-            inside = {name: each for name, each in self.parameters.items() if name not in outside}
-            parts = replace(self, parameters=inside, trained=self.trained - outside)
+            return self.build(unfrozen)
+        external = self.trained & self.values.external.keys()
+        if external and names == without_external_tensors(names):
+            internal = {name: parameter for name, parameter in self.parameters.items() if name not in external}
+            builder = replace(self, parameters=internal, trained=self.trained - external)
             digest = self.names[len(self.description()) :]
-            return replace(parts, names=(*parts.description(), *digest)).remade(names, unfrozen)
+            return replace(builder, names=(*builder.description(), *digest)).with_layout(names, unfrozen)
         if not names[-1].startswith(DIGEST):
             return None
-        named = frozenset(line.rpartition(" ")[0] for line in names).intersection(self.parameters)
-        for parts in replace(self, names=names), replace(self, names=names, trained=named):
-            if parts.description() == names[:-1] and len(parts.trained) < len(self.parameters):
-                return parts.exchanged(unfrozen)
+        swarm_trained = frozenset(line.rpartition(" ")[0] for line in names).intersection(self.parameters)
+        for builder in replace(self, names=names), replace(self, names=names, trained=swarm_trained):
+            if builder.description() == names[:-1] and len(builder.trained) < len(self.parameters):
+                return builder.build(unfrozen)
         return None
 
-    def exchanged(self, unfrozen: int) -> UserModel:
-        """unfrozen: a mask of `FrozenPart`."""
-        frozen = [each for name, each in self.parameters.items() if name not in self.trained]
-        count = min(len(frozen), 8 * UNFROZEN_BYTES_MAX)
-        bits = {each: 1 << number * count // len(frozen) for number, each in enumerate(frozen)}
-        added = {each for each, bit in bits.items() if bit & unfrozen and each.is_floating_point()}
-        trained = [each for each in self.parameters.values() if each not in bits or each in added]
-        rest = {each: bit for each, bit in bits.items() if each not in added}
+    def build(self, unfrozen: int) -> UserModel:
+        """Build the `UserModel` that also exchanges the tensors in the mask `unfrozen`; see `FrozenPart`."""
+        frozen = [tensor for name, tensor in self.parameters.items() if name not in self.trained]
+        bit_count = min(len(frozen), 8 * UNFROZEN_BYTES_MAX)
+        mask_bits = {tensor: 1 << (index * bit_count // len(frozen)) for index, tensor in enumerate(frozen)}
+        unfrozen_tensors = {
+            tensor for tensor, bit in mask_bits.items() if bit & unfrozen and tensor.is_floating_point()
+        }
+        trained = [
+            tensor for tensor in self.parameters.values() if tensor not in mask_bits or tensor in unfrozen_tensors
+        ]
+        still_frozen = {tensor: bit for tensor, bit in mask_bits.items() if tensor not in unfrozen_tensors}
         statistics = {name: self.model.get_buffer(name) for name in self.buffers}
-        variances = {number for number, name in enumerate(statistics, len(trained)) if name.endswith("running_var")}
+        variance_indices = {
+            index for index, name in enumerate(statistics, len(trained)) if name.endswith("running_var")
+        }
 
-        def at_least(rows: Rows) -> torch.Tensor | None:
-            """A change is some steps old, and a variance may have shrunk since. Below 0, evaluations would give NaN."""
-            return rows.of(tensors.all()[rows.tensor]).float() / 2 if rows.tensor in variances else None
+        def lower_bound(rows: Rows) -> torch.Tensor | None:
+            """Let a stale update at most halve a running variance. A negative variance would give NaN."""
+            return rows.of(tensors.all()[rows.tensor]).float() / 2 if rows.tensor in variance_indices else None
 
         tensors: Tensors = Tensors(
-            lambda: [*trained, *self._checked_buffers()], len(trained), at_least, self.values.copies
+            lambda: [*trained, *self._checked_buffers()], len(trained), lower_bound, self.values.copies
         )
-        self.values.frozen.ignore(added)
+        self.values.frozen.ignore(unfrozen_tensors)
         changed = self.values.frozen.changed
         spans = {
-            name: slice(start, start + each.numel())
-            for (name, each), start in zip(statistics.items(), tensors.starts[len(trained) :], strict=True)
+            name: slice(start, start + tensor.numel())
+            for (name, tensor), start in zip(statistics.items(), tensors.starts[len(trained) :], strict=True)
         }
         coefficient = _momentum_coefficient(self.optimizers[0])
-        placed = zip(tensors.starts, tensors.all(), strict=True)
-        adams, norms = adams_among(self.optimizers), _running_variances(spans)
+        positioned_tensors = zip(tensors.starts, tensors.all(), strict=True)
+        adams = find_adam_optimizers(self.optimizers)
+        norms = _running_variances(spans)
         streams = is_streamed(tensors.size, self.rule)
-        used = [each for name, each in self.parameters.items() if each in rest and not is_unused(name)]
-        is_rounded = any(each.dtype == torch.float16 or storage_of(each) != FLOATS for each in rest)
+        used_frozen = [
+            tensor for name, tensor in self.parameters.items() if tensor in still_frozen and not is_unused(name)
+        ]
+        is_rounded = any(tensor.dtype == torch.float16 or storage_name(tensor) != FLOATS for tensor in still_frozen)
+        frozen_sketch = b""
+        if still_frozen:
+            frozen_sketch = sketch([sketch_sample(tensor) for tensor in used_frozen], FROZEN_SKETCH_BYTES_MAX - 1)
         return UserModel(
             names=self.names,
             tensors=tensors,
-            shapes=[Tensor.of(start, each.shape) for start, each in placed if each.numel()],
+            shapes=[Tensor.of(start, tensor.shape) for start, tensor in positioned_tensors if tensor.numel()],
             running_variances=norms,
-            momentum=Tensors(_momentum(self.optimizers, trained)) if coefficient and not streams else None,
+            momentum=Tensors(_momentum_lookup(self.optimizers, trained)) if coefficient and not streams else None,
             momentum_coefficient=coefficient,
             second_moments=_second_moments(adams, trained) if adams and not streams else None,
             loss=None if self.loss is None else functools.partial(evaluate, self.model, self.loss),
             shared_buffers=[span for name, span in spans.items() if not name.endswith(STATISTICS)],
             frozen=FrozenPart(
                 unfrozen=unfrozen,
-                possible=(1 << count) - 1,
-                thawed=lambda: sum({bit for each, bit in rest.items() if each.requires_grad or each in changed}),
-                sketch=sketch([sampled(each) for each in used], FROZEN_SKETCH_BYTES_MAX - 1) if rest else b"",
-                has_unstable_digest=is_rounded or len(used) < len(rest),
-                names=[name for name, each in self.parameters.items() if each in rest],
+                full_mask=(1 << bit_count) - 1,
+                newly_trained=lambda: sum(
+                    {bit for tensor, bit in still_frozen.items() if tensor.requires_grad or tensor in changed}
+                ),
+                sketch=frozen_sketch,
+                has_unstable_digest=is_rounded or len(used_frozen) < len(still_frozen),
+                names=[name for name, tensor in self.parameters.items() if tensor in still_frozen],
             ),
             buffers_start=tensors.starts[len(trained)] if statistics else None,
-            is_bfloat16=all(each.dtype == torch.bfloat16 for each in tensors.all()),
+            is_bfloat16=all(tensor.dtype == torch.bfloat16 for tensor in tensors.all()),
             device=TorchModel(tensors, len(trained), adams, norms) if streams else None,
-            remade=self.remade,
+            with_layout=self.with_layout,
             first_invalid=lambda: self._first_invalid(tensors.all()),
         )
 
     def _first_invalid(self, exchanged: Sequence[torch.Tensor]) -> str:
         """See `UserModel.first_invalid`. The extremes show any NaN or infinity, and take no memory."""
-        names = {each: name for name, each in (*self.parameters.items(), *self.model.named_buffers())}
-        for each in exchanged:
-            if each.numel() and not (each.detach().min().isfinite() & each.detach().max().isfinite()):
-                return names.get(each, "a buffer")
+        names = {tensor: name for name, tensor in (*self.parameters.items(), *self.model.named_buffers())}
+        for tensor in exchanged:
+            if tensor.numel() and not (tensor.detach().min().isfinite() & tensor.detach().max().isfinite()):
+                return names.get(tensor, "a buffer")
         return ""
 
     def _checked_buffers(self) -> list[torch.Tensor]:
-        """A model that moves to another device keeps its parameters, and gets new buffers."""
-        now = [*self.model.parameters(), *(each for name, each in self.values.outside.items() if name in self.trained)]
-        if len(now) != len(self.parameters) or any(map(operator.is_not, now, self.parameters.values())):
-            known = set(self.parameters.values())
-            trained = [each for name, each in self.parameters.items() if name in self.trained]
-            if not {*now}.issuperset(trained) or any(each.requires_grad and each not in known for each in now):
+        """Return the current buffers, after checking that no trained parameter was replaced.
+
+        Moving a model to another device keeps its parameters, but creates new buffers.
+        """
+        current = [
+            *self.model.parameters(),
+            *(parameter for name, parameter in self.values.external.items() if name in self.trained),
+        ]
+        if len(current) != len(self.parameters) or any(map(operator.is_not, current, self.parameters.values())):
+            original = set(self.parameters.values())
+            trained = [parameter for name, parameter in self.parameters.items() if name in self.trained]
+            has_new_parameters = any(parameter.requires_grad and parameter not in original for parameter in current)
+            if not set(current).issuperset(trained) or has_new_parameters:
                 raise SpecError(
                     "the model has other parameters than when it joined the swarm: leave it, and join again"
                 )
@@ -197,103 +235,121 @@ def _running_variances(spans: Mapping[str, slice]) -> list[tuple[slice, slice]]:
 
 
 def _momentum_coefficient(optimizer: Optimizer) -> float:
-    """The coefficient of momentum that may be averaged; 0 for optimizers that have none."""
+    """Return SGD's momentum coefficient, or 0 for other optimizers."""
     if not isinstance(optimizer, SGD):
         return 0.0
     return min(0.999, max(float(group["momentum"]) for group in optimizer.param_groups))
 
 
-def _momentum(optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Callable[[], list[torch.Tensor]]:
-    """Finds SGD's momentum. Before its first step it is 0, which SGD takes like none unless it has dampening."""
-    optimizers = [each for each in optimizers if isinstance(each, SGD)]
+def _momentum_lookup(
+    optimizers: Sequence[Optimizer], trained: Sequence[nn.Parameter]
+) -> Callable[[], list[torch.Tensor]]:
+    """Return a function that looks up SGD's momentum buffers.
+
+    Missing buffers are created as zeros, which SGD treats like no buffer unless it uses dampening.
+    """
+    optimizers = [optimizer for optimizer in optimizers if isinstance(optimizer, SGD)]
     # An optimizer's state_dict fails where it has a state for parameters that it does not hold.
-    spare: dict[nn.Parameter, dict[str, torch.Tensor]] = {}
+    placeholders: dict[nn.Parameter, dict[str, torch.Tensor]] = {}
 
     def find() -> list[torch.Tensor]:
-        found, held = [], holders(optimizers)
-        for each in trained:
-            optimizer, group = held.get(each, (None, {}))
-            if optimizer and group["momentum"] and (not group["dampening"] or optimizer.state.get(each)):
-                state = optimizer.state[each]
-                spare.pop(each, None)
+        buffers = []
+        owners = parameter_owners(optimizers)
+        for parameter in trained:
+            optimizer, group = owners.get(parameter, (None, {}))
+            if optimizer and group["momentum"] and (not group["dampening"] or optimizer.state.get(parameter)):
+                state = optimizer.state[parameter]
+                placeholders.pop(parameter, None)
             else:
-                state = spare.setdefault(each, {})
+                state = placeholders.setdefault(parameter, {})
             if state.get("momentum_buffer") is None:
-                state["momentum_buffer"] = torch.zeros_like(each)
-            found.append(state["momentum_buffer"])
-        return found
+                state["momentum_buffer"] = torch.zeros_like(parameter)
+            buffers.append(state["momentum_buffer"])
+        return buffers
 
     return find
 
 
 def _second_moments(adams: Sequence[Optimizer], trained: Sequence[nn.Parameter]) -> Tensors:
-    held: dict[torch.Tensor, Moments] = {}
-    spare: dict[int, torch.Tensor] = {}  # for parameters that no Adam holds, or that have had no gradient yet
+    moments_by_parameter: dict[torch.Tensor, Moments] = {}
+    placeholders: dict[int, torch.Tensor] = {}  # for parameters that no Adam holds, or that have had no gradient yet
 
     def find() -> list[torch.Tensor]:
-        nonlocal held
-        found, held = [], moments_of(adams, with_quantized=True)
-        for number, each in enumerate(trained):
-            squares = held[each].squares() if each in held else None
+        nonlocal moments_by_parameter
+        second_moments = []
+        moments_by_parameter = adam_moments(adams, with_quantized=True)
+        for index, parameter in enumerate(trained):
+            squares = moments_by_parameter[parameter].squares() if parameter in moments_by_parameter else None
             if squares is not None:
-                spare.pop(number, None)
-            elif number not in spare:
-                spare[number] = torch.zeros_like(each, requires_grad=False)
-            found.append(spare[number] if squares is None else squares)
-        return found
+                placeholders.pop(index, None)
+            elif index not in placeholders:
+                placeholders[index] = torch.zeros_like(parameter, requires_grad=False)
+            second_moments.append(placeholders[index] if squares is None else squares)
+        return second_moments
 
-    def at_least(rows: Rows) -> torch.Tensor | None:
-        if rows.tensor in spare or not (moments := held[trained[rows.tensor]]).state:  # the user may have reset it
+    def lower_bound(rows: Rows) -> torch.Tensor | None:
+        if (
+            rows.tensor in placeholders or not (moments := moments_by_parameter[trained[rows.tensor]]).state
+        ):  # the user may have reset it
             return None
         return rows.of(moments.means()).float().square().mul_(moments.bound())
 
-    def store(number: int) -> None:
-        if number not in spare and (moments := held[trained[number]]).state and moments.is_quantized:
-            moments.quantize(tensors.all()[number])
+    def store(index: int) -> None:
+        if (
+            index not in placeholders
+            and (moments := moments_by_parameter[trained[index]]).state
+            and moments.is_quantized
+        ):
+            moments.quantize(tensors.all()[index])
 
-    tensors = Tensors(find, least=at_least, on_change=store)
+    tensors = Tensors(find, lower_bound=lower_bound, on_change=store)
     return tensors
 
 
-def sampled(tensor: torch.Tensor) -> Vector:
-    """Up to SAMPLED of its numbers, evenly spread, as float32; of complex numbers the real parts."""
-    return _some_of(tensor).real.float().numpy()
+def sketch_sample(tensor: torch.Tensor) -> Vector:
+    """Return up to SAMPLE_SIZE evenly spaced values as float32. Complex values lose their imaginary parts."""
+    return _digest_sample(tensor).real.float().numpy()
 
 
-def _some_of(tensor: torch.Tensor) -> torch.Tensor:
+def _digest_sample(tensor: torch.Tensor) -> torch.Tensor:
+    """Return evenly spaced values in their own dtype, on the CPU.
+
+    Digests are stored and compared with those of released versions, so this stride cannot change. That is why
+    `blocks.strided_sample`, whose odd stride reaches more columns of a matrix, is not used here.
+    """
     numbers = stored_tensors(tensor)[0].reshape(-1)
-    return numbers[:: max(1, numbers.numel() // SAMPLED)][:SAMPLED].cpu()
+    return numbers[:: max(1, numbers.numel() // SAMPLE_SIZE)][:SAMPLE_SIZE].cpu()
 
 
 def _digest(frozen: Sequence[nn.Parameter]) -> str:
-    """Of some numbers of each, rounded to bfloat16: members may keep the same pretrained model in that type.
+    """Hash a sample of each frozen parameter, rounded to bfloat16, since members may load the model in that dtype.
 
     A copy in float16 has been rounded twice, and gets another digest. It is recognised by its sketch.
     """
-    found = hashlib.sha256()
-    for each in frozen:
-        found.update(_hashed(each, _some_of(each)))
-    return found.hexdigest()[:16]
+    digest = hashlib.sha256()
+    for parameter in frozen:
+        digest.update(_hash_input(parameter, _digest_sample(parameter)))
+    return digest.hexdigest()[:16]
 
 
-def _hashed(tensor: torch.Tensor, some: torch.Tensor) -> bytes:
-    kept = some.to(torch.bfloat16).view(torch.int16) if some.is_floating_point() else some
-    return f"{_shape(tensor)} ".encode() + kept.numpy().tobytes()
+def _hash_input(tensor: torch.Tensor, sample: torch.Tensor) -> bytes:
+    rounded = sample.to(torch.bfloat16).view(torch.int16) if sample.is_floating_point() else sample
+    return f"{_shape(tensor)} ".encode() + rounded.numpy().tobytes()
 
 
-def _shortened(names: Sequence[str]) -> Sequence[str]:
-    """The names; of a model with thousands, like layers counted together, and a digest that knows their order."""
+def _compact_names(names: Sequence[str]) -> Sequence[str]:
+    """Shorten a description that exceeds NAMES_BYTES_MAX: count similar layers, and add a digest of their order."""
     if sum(map(len, names)) <= NAMES_BYTES_MAX:
         return names
     parts = (name.rpartition(" ") for name in names)
-    alike = Counter(f"{re.sub(r'[0-9]+', '#', path)} {shape}" for path, _, shape in parts)
+    pattern_counts = Counter(f"{re.sub(r'[0-9]+', '#', path)} {shape}" for path, _, shape in parts)
     order = hashlib.sha256("\n".join(names).encode()).hexdigest()[:16]
-    return [*(f"{count} of {name}" for name, count in alike.items()), f"tensors in the order {order}"]
+    return [*(f"{count} of {name}" for name, count in pattern_counts.items()), f"tensors in the order {order}"]
 
 
 def _shape(tensor: torch.Tensor) -> str:
     return "x".join(map(str, tensor.shape)) or "1"
 
 
-def _type_of(tensor: torch.Tensor) -> str:
+def _dtype_name(tensor: torch.Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")

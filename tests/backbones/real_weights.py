@@ -1,4 +1,4 @@
-"""The real weights, for slow tests: `from real_weights import real_weights as real_weights`."""
+"""A fixture that provides the real weights. Import it as `from real_weights import real_weights as real_weights`."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ from gossip.backbones.catalog import BACKBONES, Backbone
 def real_weights(
     monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
 ) -> Callable[[str], Backbone]:
-    """`real_weights(name)` gives that backbone, whose weights this process and its children then find without the hub.
+    """Return a function that takes a backbone's name, and makes its weights available to this process and its children.
 
     They are downloaded once for all tests, into $GOSSIP_CACHE or pytest's cache; the test is skipped if the hub cannot
     be reached. The test gets an otherwise empty GOSSIP_CACHE, so it never reads the features of an earlier run. A child
     with another GOSSIP_CACHE finds the weights through HF_HUB_CACHE.
     """
-    shared = os.environ.get("GOSSIP_CACHE") or str(pytestconfig.rootpath / ".pytest_cache" / "weights")
-    own = tmp_path_factory.mktemp("real-weights")
+    shared_cache = os.environ.get("GOSSIP_CACHE") or str(pytestconfig.rootpath / ".pytest_cache" / "weights")
+    test_folder = tmp_path_factory.mktemp("real-weights")
     monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
-    monkeypatch.setenv("GOSSIP_CACHE", str(own / "cache"))
-    monkeypatch.setenv("HF_HUB_CACHE", str(own / "hub"))
+    monkeypatch.setenv("GOSSIP_CACHE", str(test_folder / "cache"))
+    monkeypatch.setenv("HF_HUB_CACHE", str(test_folder / "hub"))
 
     def provide(name: str) -> Backbone:
         backbone = BACKBONES[name]
         with monkeypatch.context() as patch:
-            patch.setenv("GOSSIP_CACHE", shared)
+            patch.setenv("GOSSIP_CACHE", shared_cache)
             try:
                 path = weights.fetch(backbone).resolve()
             except weights.WeightsError as error:
                 if not re.search("cannot be reached|certificate|HTTP [45]|OFFLINE", str(error)):
                     raise
                 pytest.skip(str(error))
-        blobs = own / "hub" / f"models--{backbone.repository.replace('/', '--')}" / "blobs"
+        blobs = test_folder / "hub" / f"models--{backbone.repository.replace('/', '--')}" / "blobs"
         _link(blobs / backbone.sha256, path)
         _link(weights.cache_file(backbone), path)
         return backbone

@@ -26,41 +26,43 @@ class Process:
     """The standard input and output of a script that runs."""
 
     def __init__(self, stdin: int, stdout: int) -> None:
-        self.stdin, self.stdout = os.fdopen(stdin, "w", buffering=1), os.fdopen(stdout)
+        self.stdin = os.fdopen(stdin, "w", buffering=1)
+        self.stdout = os.fdopen(stdout)
 
     def read_json(self) -> Any:
-        """The next list or string that it prints in JSON, among what its trainer prints."""
+        """Return the next JSON list or string that the script prints, skipping other output."""
         for line in self.stdout:
             if line.startswith(("[", '"')):
                 return json.loads(line)
         raise AssertionError("the script has ended; see its standard error")
 
     def resume(self) -> None:
-        """Send the line that it waits for."""
+        """Send a newline to a script that is waiting on its standard input."""
         self.stdin.write("\n")
 
 
 class ForkServer:
     def __init__(self, folder: Path) -> None:
-        """folder: an empty one. Scripts can import what those in the checkout's top folder can, datasets/ too."""
+        """Start the server in an empty folder. The checkout's root, including datasets/, is on the scripts' path."""
         self._processes: list[Process] = []
-        self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs:
+        self._socket, server_socket = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with server_socket:
             self._server = subprocess.Popen(
-                [sys.executable, __file__, str(theirs.fileno()), str(CHECKOUT), *sys.path],
+                [sys.executable, __file__, str(server_socket.fileno()), str(CHECKOUT), *sys.path],
                 cwd=folder,
                 env=os.environ | {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
-                pass_fds=[theirs.fileno()],
+                pass_fds=[server_socket.fileno()],
                 process_group=0,
             )
 
     def start(self, script: str, folder: Path, *arguments: str, **environment: str) -> Process:
-        """Like `python -c script arguments` in this folder."""
-        (its_stdin, stdin), (stdout, its_stdout) = os.pipe(), os.pipe()
+        """Run a script in `folder`, like `python -c script arguments`."""
+        (child_stdin, stdin) = os.pipe()
+        (stdout, child_stdout) = os.pipe()
         request = json.dumps([script, str(folder), arguments, environment]).encode()
-        socket.send_fds(self._socket, [request], [its_stdin, its_stdout])
-        os.close(its_stdin)
-        os.close(its_stdout)
+        socket.send_fds(self._socket, [request], [child_stdin, child_stdout])
+        os.close(child_stdin)
+        os.close(child_stdout)
         self._processes.append(Process(stdin, stdout))
         return self._processes[-1]
 

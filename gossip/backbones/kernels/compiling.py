@@ -1,4 +1,4 @@
-"""The decorator `kernel` for this folder. A change here does not make those of gossip/kernels/ compile again."""
+"""Compiles the backbones' kernels with their own cache key, so that editing them does not recompile gossip/kernels/."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from pathlib import Path
 from gossip.kernels import compiling
 from gossip.kernels.cache_folder import shared_folder
 
-_OWN = b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))
-SOURCES = hashlib.sha256(compiling.SOURCES.encode() + _OWN).hexdigest()
+_LOCAL_SOURCES = b"".join(path.read_bytes() for path in sorted(Path(__file__).parent.glob("*.py")))
+SOURCES = hashlib.sha256(compiling.SOURCES.encode() + _LOCAL_SOURCES).hexdigest()
 
 
 def kernel(function):
-    """As `gossip.kernels.compiling.kernel`; the machine code is kept until a source of either folder changes."""
+    """Compile like `gossip.kernels.compiling.kernel`, caching the code until a source in either folder changes."""
     compiled = compiling.kernel(function)
     cache = compiled._cache
     folder = shared_folder(SOURCES) or cache.cache_path
