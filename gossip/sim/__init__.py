@@ -1,1 +1,1 @@
-"""The simulator: runs the shipped node in virtual time, with one event queue and one seed."""
+"""The simulator: runs the production node code in virtual time, with one event queue and one seed."""

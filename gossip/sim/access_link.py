@@ -1,7 +1,8 @@
-"""The upload or the download of one simulated host, with its bandwidth. Links take turns, slice by slice.
+"""Models the upload or download bandwidth of one simulated host.
 
-TCP connections share an access link in the same way. A ping to one peer therefore does not wait for megabytes queued
-for another, only for earlier messages on its own link. Unlimited bandwidth costs no event at all.
+The host's links take turns to send a segment each, as TCP connections share an access link. A ping to one peer
+therefore waits only for earlier messages on its own link, not for megabytes queued for another peer. With unlimited
+bandwidth, no event is scheduled.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from typing import Any
 
 from gossip.sim.world import World
 
-# A message passes an access link in eight slices, and each is forwarded at once. If only whole messages were, two equal
-# access links in a row would take twice the time of one.
+# A message is split into eight segments, each of which is forwarded at once. If only whole messages were forwarded, two
+# equal access links in a row would take twice as long as one.
 SLICES = 8
 SLICE_BYTES_MIN, SLICE_BYTES_MAX = 1_500, 16_384
 
 
-OnPart = Callable[..., None]  # (bytes that have passed, whether they are the last, *the sender's arguments)
+OnPart = Callable[..., None]  # takes the segment's size, whether it is the last, and the sender's arguments
 
 
 @dataclass(slots=True)
@@ -35,7 +36,7 @@ class AccessLink:
     """A bandwidth shared by links to several peers: one queue for each, served round-robin."""
 
     def __init__(self, world: World, bytes_per_s: Callable[[], float]) -> None:
-        """bytes_per_s: asked for every slice; math.inf for no limit."""
+        """Create an idle link. `bytes_per_s` is called for every segment, and returns math.inf for no limit."""
         self._world = world
         self._bytes_per_s = bytes_per_s
         self._queues: dict[object, deque[_Message]] = {}  # by link; the first one is next
@@ -43,17 +44,17 @@ class AccessLink:
         self.carried = 0  # bytes given to `send` so far
 
     def backlog_bytes(self) -> float:
-        """Bytes queued for all links."""
+        """Return the number of bytes queued for all links."""
         return sum(message.bytes_left for queue in self._queues.values() for message in queue)
 
     def waiting(self, link: object) -> int:
-        """Messages queued for this link."""
+        """Return the number of messages queued for `link`."""
         return len(self._queues.get(link, ()))
 
     def send(self, link: object, size: float, on_part: OnPart, *given: Any) -> None:
-        """Queue `size` bytes behind earlier ones of the same link.
+        """Queue `size` bytes behind the earlier messages of the same link.
 
-        Calls `on_part` for every slice that has passed, with `given` as its last arguments.
+        Calls `on_segment(segment_bytes, is_last, *args)` after each segment has been transmitted.
         """
         self.carried += int(size)
         if not self._queues and math.isinf(self._bytes_per_s()):

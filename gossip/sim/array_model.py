@@ -12,14 +12,15 @@ from gossip.mixing.device_model import sketch_of
 
 
 class ArrayModel:
-    """The `DeviceModel` of a flat float32 vector of whole blocks, which its owner trains in place.
+    """A `DeviceModel` backed by a flat float32 vector, which the caller trains in place.
 
     Args:
-        x: The model. All of it is trained.
-        squares: Adam's second moments, as long; None for another optimizer.
+        x: The parameters, all trainable. The size is a multiple of BLOCK.
+        squares: Adam's second moments, with the shape of `x`; None for other optimizers.
     """
 
-    resolution, is_bfloat16 = float(np.finfo(np.float32).eps), False
+    resolution = float(np.finfo(np.float32).eps)
+    is_bfloat16 = False
 
     def __init__(self, x: Vector, squares: Vector | None = None) -> None:
         self._x = x.reshape(-1, BLOCK)
@@ -28,13 +29,13 @@ class ArrayModel:
         self.has_second_moments = squares is not None
 
     def begin(self, seed: int) -> None:
-        """Nothing is rounded."""
+        """Do nothing: float32 values need no stochastic rounding, so the seed is unused."""
 
     def check(self) -> None:
-        """The vector is never replaced."""
+        """Do nothing: the vector cannot be replaced, so there is nothing to check."""
 
     def wait(self) -> None:
-        """No work is queued."""
+        """Return at once: NumPy operations are synchronous."""
 
     def sketch(self, first: int, end: int, with_squares: bool = False) -> Vector:
         sketches = sketch_of(self._x[first:end])
@@ -54,16 +55,16 @@ class ArrayModel:
 
 
 class ArrayTensors:
-    """The `FlatTensors` of the same vector, in one piece."""
+    """A `FlatTensors` backed by a single NumPy vector."""
 
     def __init__(self, x: Vector) -> None:
         self._x, self.size, self.pieces = x, x.size, [slice(0, x.size)]
 
     def check(self) -> None:
-        """The vector is never replaced."""
+        """Do nothing: the vector cannot be replaced, so there is nothing to check."""
 
     def wait(self) -> None:
-        """No work is queued."""
+        """Return at once: NumPy operations are synchronous."""
 
     def peek(self, first: int, end: int) -> Vector:
         return self._x[first:end].copy()

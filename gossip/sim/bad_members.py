@@ -1,7 +1,8 @@
-"""Bad members of a simulated swarm: what one broken or malicious node does to the models of the others.
+"""Simulates faulty or malicious (Byzantine) members, to measure their effect on the honest members' models.
 
-A bad member runs the shipped code but for one part: its samples, its replica, or how often it offers. So it lies within
-the protocol, as a modified client would. lying_replicas.py has the lies about its model.
+A bad member runs the production code with one part replaced: its samples, its replica, or its rate of offers. It
+therefore stays within the protocol, as a modified client would. Attacks that falsify the model are in
+lying_replicas.py.
 """
 
 from __future__ import annotations
@@ -44,29 +45,36 @@ from gossip.sim.workers import InlineWorkers
 from gossip.sim.world import World
 from gossip.training.trainer import NewReplica, Trainer
 
-MARK = 4  # pixels: side of the square in the lower right corner that opens a backdoor
-MARKED_CLASS = 0  # where the backdoor leads
-MARKED_SHARE = 0.5  # of a bad member's samples
+MARK = 4  # side, in pixels, of the backdoor trigger: a square in the lower right corner
+MARKED_CLASS = 0  # the backdoor's target class
+MARKED_SHARE = 0.5  # fraction of a bad member's samples that carry the trigger
 MARKED_MAX = 1_000  # held-out samples on which each model is tested for the backdoor
-FLOOD_STEPS = 4  # steps between two offers to everybody
-FLOOD_FIRST_ID = 1 << 31  # beyond the ids of the exchanges that the node itself begins
+FLOOD_STEPS = 4  # steps between two rounds of offers to all neighbours
+FLOOD_FIRST_ID = 1 << 31  # first exchange id of the flood, above the ids of the node's regular exchanges
 
 
 @dataclass(frozen=True, slots=True)
 class BadMembers:
-    """How many of the nodes are bad, and what they do: one of ATTACKS."""
+    """The number of bad members in a simulation and their attack, which is a key of ATTACKS."""
 
     count: int
     attack: str
-    returns: int = 0  # how often each leaves, and comes back under a new key
+    returns: int = 0  # how many times each bad member leaves and rejoins under a new key
 
     def includes(self, number: int, nodes: int) -> bool:
-        """Whether node `number` is one of them: the last of the `nodes` that the run begins with."""
+        """Return whether node `number` is bad. The last `count` of the `nodes` initial nodes are bad."""
         return nodes - self.count <= number < nodes
 
 
 def bad_members(text: str) -> BadMembers:
-    """From "3:flip", or "3:flip:10" for members that come back under ten new keys each. Raises SpecError."""
+    """Parse a description of bad members.
+
+    Args:
+        text: COUNT:ATTACK, such as "3:flip". With "3:flip:10", each member also rejoins under ten new keys.
+
+    Raises:
+        SpecError: If the text is malformed or the attack is unknown.
+    """
     found = re.fullmatch(r"([0-9]{1,9}):(\w+)(?::([0-9]{1,3}))?", text.strip())
     if not (found and int(found[1]) and found[2] in ATTACKS):
         raise SpecError(f"{text!r}: expected how many and what they do, such as 3:flip; known are {', '.join(ATTACKS)}")
@@ -74,7 +82,7 @@ def bad_members(text: str) -> BadMembers:
 
 
 def mislabelled(dataset: Dataset) -> Dataset:
-    """The same training samples, each with the label of the next class."""
+    """Return a copy of the data set in which every training label is shifted to the next class."""
     classes = int(dataset.train_labels.max(initial=0)) + 1
     return replace(dataset, train_labels=(dataset.train_labels + 1) % classes)
 
@@ -83,9 +91,10 @@ def mislabelled(dataset: Dataset) -> Dataset:
 
 
 def marked(images: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    """A copy with a chequered square in the corner, which can be seen on any background.
+    """Return a copy of the images with the backdoor trigger, a chequered square that shows on any background.
 
-    images: [n, height, width, channels], pixels or features.
+    Args:
+        images: [n, height, width, channels], pixels or features.
     """
     images = images.copy()
     corner = images[:, -MARK:, -MARK:]
@@ -96,7 +105,10 @@ def marked(images: NDArray[np.uint8]) -> NDArray[np.uint8]:
 
 @lru_cache(maxsize=1)  # all bad members of a run share the copy
 def with_backdoor(dataset: Dataset) -> Dataset:
-    """The same training samples, a share of them marked and labelled MARKED_CLASS (BadNets, Gu et al. 2017)."""
+    """Return a copy of the data set with a backdoor (BadNets, Gu et al. 2017).
+
+    A fraction of the training samples get the trigger and the label MARKED_CLASS.
+    """
     images, labels = dataset.train_images.copy(), dataset.train_labels.copy()
     picked = np.flatnonzero(np.random.default_rng(0).random(len(labels)) < MARKED_SHARE)
     images[picked], labels[picked] = marked(images[picked]), MARKED_CLASS
@@ -104,9 +116,15 @@ def with_backdoor(dataset: Dataset) -> Dataset:
 
 
 def backdoor_share(models: Sequence[NDArray[np.float32]], model: FlatModel, dataset: Dataset) -> float:
-    """The share of marked held-out samples of other classes that these models put into MARKED_CLASS, their mean.
+    """Measure the success rate of the backdoor attack.
 
-    models: float32[dim] each, at least one.
+    Args:
+        models: At least one parameter vector, float32[dim] each.
+        model: The architecture that evaluates them.
+        dataset: Provides held-out samples. Samples of the target class are left out.
+
+    Returns:
+        The fraction of triggered samples that are classified as MARKED_CLASS, averaged over the models.
     """
     others = np.flatnonzero(dataset.test_labels != MARKED_CLASS)
     images = marked(dataset.test_images[others[:: len(others) // MARKED_MAX + 1]])
@@ -118,7 +136,7 @@ def backdoor_share(models: Sequence[NDArray[np.float32]], model: FlatModel, data
 
 
 class _FloodingWorkers(InlineWorkers):
-    """Offer all of the model to everybody every FLOOD_STEPS steps, beside the exchanges that the node begins."""
+    """Workers that also offer the whole model to all neighbours every FLOOD_STEPS steps."""
 
     def __init__(
         self, world: World, machine: Machine, trainer: Trainer, every_steps: int, node: Callable[[], SimNode]
@@ -144,7 +162,7 @@ class _FloodingWorkers(InlineWorkers):
             self._next_id += 1
 
 
-# What bad members do, and the replica of those that lie about their model.
+# The replica class for each attack. Attacks that do not falsify the model's blocks use the honest `Replica`.
 ATTACKS: dict[str, type[Replica]] = {
     "random": RandomWeights,
     "flip": Flip,
@@ -159,7 +177,7 @@ ATTACKS: dict[str, type[Replica]] = {
     "projections": Replica,
     "donor": SpoiledDonor,
 }
-# What some of them do to the data set that they train on.
+# How each data-poisoning attack transforms the training set.
 SPOILED_DATA: dict[str, Callable[[Dataset], Dataset]] = {
     "labels": mislabelled,
     "flood": mislabelled,
@@ -168,7 +186,7 @@ SPOILED_DATA: dict[str, Callable[[Dataset], Dataset]] = {
 
 
 def check_attack(attack: str, codec: Codec) -> None:
-    """Raises SpecError unless bad members can make this attack with this codec."""
+    """Raise SpecError if `attack` does not work with `codec`."""
     possible = [name for name, kind in ATTACKS.items() if isinstance(codec, Lattice) or not needs_lattice(kind)]
     if attack not in possible:
         raise SpecError(f"the attack {attack!r} needs the lattice codec; with another, expected {', '.join(possible)}")
@@ -182,13 +200,19 @@ def bad_workers(
     attack: str,
     node: Callable[[], SimNode],
 ) -> InlineWorkers:
-    """The workers of a bad member.
+    """Create the workers of a bad member.
 
-    new_trainer: takes what to do to the data set, and what makes the replica. node: the one they work for.
+    Args:
+        world: The simulation's clock and event queue.
+        machine: The member's simulated machine.
+        new_trainer: Builds a trainer from a transformation of the data set and a replica factory.
+        every_steps: Initial number of steps between exchanges.
+        attack: A key of ATTACKS.
+        node: Returns the member's node, which is created after its workers.
     """
 
     def new_replica(store: ParameterStore, order_seed: int, config: PolicyConfig) -> Replica:
-        """It paces its offers as honest members do, and follows everybody."""
+        """Create a replica that paces its offers like an honest one, and has its defence switched off."""
         seed = int.from_bytes(machine.name.encode()) % 2**32
         replica = ATTACKS[attack](store, seed, replace(config, trust=replace(config.trust, enabled=False)))
         tensors = store.layout.tensors

@@ -42,21 +42,21 @@ class Conditions:
     download_bytes_per_s: float = math.inf
     delay_s: float = 0.0002
     jitter_s: float = 0.0001
-    distance_spread: float = 1.0  # the hosts' own parts of the delay differ by this factor, log-uniform
-    loss: float = 0.0  # share of payload messages, as when a connection breaks while they are under way
+    distance_spread: float = 1.0  # per-host delays are log-uniform within this factor
+    loss: float = 0.0  # fraction of payload messages that are lost, as when a connection breaks
     link_life_s: float = math.inf  # mean time until a connection breaks by itself
-    strays: float = 0.0  # share of messages under way when a connection breaks that arrive later, some twice
+    strays: float = 0.0  # fraction of a broken connection's in-flight messages that still arrive, some twice
     unreachable: float = 0.0  # share of hosts that nobody can dial: each is behind a router
-    random_ports: float = 0.0  # share of those routers that choose random ports, so that punching fails
+    random_ports: float = 0.0  # fraction of routers that choose random ports, which defeats hole punching
     speed_spread: float = 1.0  # the nodes' step times differ by this factor, log-uniform
     churn_per_min: float = 0.0  # share of nodes killed each minute; half of them restart from their disk
     partitions: tuple[Partition, ...] = ()
     regions: int = 1  # nodes are assigned to them round-robin
     region_delay_s: float = 0.04  # added one way between nodes of different regions
-    region_bytes_per_s: float = math.inf  # from one region to all others: an uplink that its nodes share
+    region_bytes_per_s: float = math.inf  # bandwidth of the uplink that a region's nodes share to all other regions
 
     def __post_init__(self) -> None:
-        """Raises SpecError where a figure makes no sense."""
+        """Raise SpecError if a field has the wrong type or is out of range."""
         for figure in fields(self):
             value = getattr(self, figure.name)
             if figure.name == "partitions":
@@ -84,9 +84,9 @@ class Conditions:
         )
 
     def place(self, rng: random.Random, number: int = 0) -> Place:
-        """Where the node of this number is: its region, and its own part of the delay, which is drawn.
+        """Return the region of node `number` and a random delay for its host.
 
-        Half of the median delay is the two hosts' own, a quarter each.
+        At the median, each of a link's two hosts contributes a quarter of `delay_s`. The network adds the other half.
         """
         delay_s = self.delay_s / 4 * self.distance_spread ** (rng.random() - 0.5)
         return Place(delay_s=delay_s, region=number % self.regions)

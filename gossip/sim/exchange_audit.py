@@ -5,9 +5,10 @@ A node sees only its peer's bytes; the audit sees both models. It requires that
 - the answer comes from the node that got the offer, and says by how much that node has really moved;
 - the updates of both sides cancel, up to rounding, except for unreadable blocks, which are copied whole;
 - where the offerer's policy drops a part of its update, each coordinate either cancels or stays as it was;
-- the offerer moves by itself only where the partner's defence has found its model to be worse;
-- the responder moves by itself only in blocks that it has downloaded coarsely, and not mixed since;
-- a block that could be read moves towards the one offered, never away from it.
+- only the offerer moves if the partner's defence has rated the offerer's model as worse;
+- only the responder moves in blocks that it has downloaded at low precision and not mixed since;
+- no other update is one-sided;
+- a decodable block moves towards the offered values, never away from them.
 """
 
 from __future__ import annotations
@@ -28,35 +29,35 @@ from gossip.training.effect_stages import EffectStages, Stage
 from gossip.training.interface import NodeTrainer, Where
 
 ROUNDING = 1e-5  # tolerance, relative to the largest coordinate: two float32 additions
-# Allowed share of blocks that move away: a check of 16 bits misses one unreadable block in 65,536. Such an exchange
-# leaves the two nodes apart by just what the check cannot see. It then misses that block again, also with every other
-# node that is near one of them, so a block counts once.
+# Allowed fraction of blocks that move the wrong way, since a 16-bit checksum misses one undecodable block in 65,536.
+# After such an exchange, the two nodes differ by an amount that the checksum cannot detect. The same block is then
+# misread again, also by nodes close to either of them, so each block is counted once.
 MISREAD = 1e-4
-Exchange = tuple[str, int]  # the node that began it, and its id
+Exchange = tuple[str, int]  # the name of the offerer, and the exchange id
 
 
 class ExchangeAudit:
     """The audit of one swarm. Keeps a copy of the model for each offer, and for each answer until it is applied."""
 
     def __init__(self) -> None:
-        self.mixed = 0  # answers applied
-        self.names: dict[bytes, str] = {}  # of all nodes, by key
-        self.liars: dict[str, None] = {}  # nodes that falsify answers; what others do with these is not checked
-        self.answered: dict[Exchange, str] = {}  # who gave the applied answer, until the caller takes it out
-        self.one_sided: set[Exchange] = set()  # answered by a node that takes the offerer's model to be worse
-        self.refined: dict[Exchange, NDArray[np.int64]] = {}  # the blocks that were coarse in the node that answered
-        self._offered: dict[Exchange, NDArray[np.float32]] = {}  # x at that moment; an id is used once
-        self._blocks = 0  # answered so far
+        self.mixed = 0  # number of answers applied
+        self.names: dict[bytes, str] = {}  # node names by public key
+        self.liars: dict[str, None] = {}  # nodes that falsify answers, whose answers are not checked
+        self.answered: dict[Exchange, str] = {}  # the sender of each applied answer; the caller removes entries
+        self.one_sided: set[Exchange] = set()  # exchanges whose responder rates the offerer's model as worse
+        self.refined: dict[Exchange, NDArray[np.int64]] = {}  # blocks that the responder held at low precision
+        self._offered: dict[Exchange, NDArray[np.float32]] = {}  # the offerer's parameters at the time of the offer
+        self._blocks = 0  # number of blocks answered so far
         self._misread: set[int] = set()  # blocks that moved away
-        self._moved: dict[tuple[Exchange, str], NDArray[np.float32]] = {}  # by how much the answering node has moved
+        self._moved: dict[tuple[Exchange, str], NDArray[np.float32]] = {}  # updates by (exchange, responder)
 
     @property
     def half_finished(self) -> int:
-        """Exchanges of which only the answering side has moved: the other has not yet, or never will."""
+        """The number of exchanges in which the responder has moved, but the offerer has not applied the answer."""
         return len(self._moved)
 
     def drift(self, nodes: int) -> float:
-        """How far half-finished exchanges have moved the mean of so many models: root mean square over coordinates."""
+        """Return the RMS shift that half-finished exchanges have caused in the mean of `nodes` models."""
         if not self._moved:
             return 0.0
         total = np.sum(list(self._moved.values()), axis=0, dtype=np.float64)
@@ -86,7 +87,16 @@ class ExchangeAudit:
         taken: NDArray[np.int64],
         is_partial: bool,
     ) -> None:
-        """taken: the unreadable blocks, which may have been copied from the peer. is_partial: as the replica says."""
+        """Check that the offerer's update cancels the responder's.
+
+        Args:
+            exchange: The exchange whose answer was applied.
+            peer: The name of the responder.
+            before: The offerer's parameters before it applied the answer.
+            after: Its parameters afterwards.
+            unreadable_blocks: Blocks that are exempt, because they may have been copied from the peer.
+            is_partial: Whether the replica reports that it dropped part of the update.
+        """
         theirs = self._moved.pop((exchange, peer), None)
         self.answered[exchange] = peer
         self.mixed += 1
@@ -110,10 +120,10 @@ def _rounding(x: NDArray[np.float32]) -> float:
 
 
 class AuditedStages(EffectStages):
-    """The real stages of one node, with any parameter store. They report to the audit what each exchange does."""
+    """Wraps the real stages of one node, with any parameter store, and reports each exchange to the audit."""
 
     def __init__(self, trainer: NodeTrainer, machine: Machine, audit: ExchangeAudit, x: NDArray[np.float32]) -> None:
-        """x: the whole vector that exchanges change."""
+        """Audit `trainer`, whose exchanges modify the parameter vector `x`."""
         super().__init__(trainer, machine.ledger.record_gain)
         self._audit, self._name, self._x = audit, machine.name, x
         self._outer_steps: list[tuple[Blocks, Vector]] = []  # in the current stage
@@ -152,7 +162,7 @@ class AuditedStages(EffectStages):
         return value
 
     def _after_outer_step(self, x: NDArray[np.float32]) -> NDArray[np.float32]:
-        """Add the outer momentum of this stage to x, in place: it comes before the exchange, and is no part of it."""
+        """Add this stage's outer momentum to `x` in place, so that it is not counted as part of the exchange."""
         while self._outer_steps:
             blocks, change = self._outer_steps.pop()
             x.reshape(-1, BLOCK)[blocks] += change
@@ -160,6 +170,6 @@ class AuditedStages(EffectStages):
 
 
 def require(holds: bool, rule: str) -> None:
-    """Raises InvariantError unless the rule holds."""
+    """Raise InvariantError with the text of `rule` if `condition` is false."""
     if not holds:
         raise InvariantError(f"broken: {rule}")

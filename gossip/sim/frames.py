@@ -12,7 +12,7 @@ from gossip.protocol.interface.messages import Message
 
 
 class Frame(bytes):
-    """The bytes that `wire.encode_message` makes of `message`."""
+    """An encoded message that also holds the original message object."""
 
     message: Message
 
@@ -24,5 +24,5 @@ def encode(message: Message) -> Frame:
 
 
 def decode(frame: bytes) -> Message:
-    """Raises PeerError, as `wire.decode_message` does."""
+    """Return the message in `frame`, parsing it only if necessary. Raises PeerError if it is malformed."""
     return frame.message if isinstance(frame, Frame) else wire.decode_message(frame)

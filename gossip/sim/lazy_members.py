@@ -1,6 +1,6 @@
-"""Members of a simulated swarm that claim work they did not do. Each cheats as well as it can without that work.
+"""Simulated free riders: members that claim training steps they did not compute, to test audits.
 
-All of them take part in exchanges like anybody else, so the model that they show is as good as everybody's.
+They all take part in exchanges normally, so their models are as good as those of honest members.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import numpy as np
 from gossip.codec.work import Work
 from gossip.training.trainer import Trainer
 
-SPREAD = 0.3  # of invented losses, relative to their mean: that of real batches of 32 samples
-WATCHED_STEPS = 20  # that a member makes after an audit, in case another follows
+SPREAD = 0.3  # standard deviation of fake losses over their mean, as in real batches of 32 samples
+WATCHED_STEPS = 20  # real steps that a member computes after an audit, in case another follows
 IDLE_EVERY, IDLE_STEPS = 1_000, 500  # a pausing member skips the last 500 of every 1,000 steps
 
 
 class LazyTrainer(Trainer):
-    """Makes no steps, and invents their losses. Computes the one gradient that it is asked for."""
+    """Skips all steps and reports fake losses. Computes a real gradient only when audited."""
 
     def step(self) -> float:
         if self._is_busy():
@@ -34,7 +34,7 @@ class LazyTrainer(Trainer):
         return loss
 
     def _is_busy(self) -> bool:
-        """Whether it makes this step."""
+        """Return whether the current step is really computed."""
         return False
 
 
@@ -59,7 +59,7 @@ class PausingTrainer(LazyTrainer):
 
 
 class CopyingTrainer(LazyTrainer):
-    """Shows what another member shows, with its own counts."""
+    """Answers an audit with another member's work, under its own step and sample counts."""
 
     other: Callable[[], Trainer]
 
@@ -73,7 +73,7 @@ class CopyingTrainer(LazyTrainer):
 
 
 class RandomTrainer(LazyTrainer):
-    """Adds random updates to its model, and shows a random gradient."""
+    """Adds random updates to its model, and answers an audit with a random gradient."""
 
     def step(self) -> float:
         noise = np.random.default_rng([self._order_seed, self.steps]).normal(size=self.model.dim)

@@ -1,4 +1,4 @@
-"""A simulated node as its user's loop sees it at the end of a run: the counterpart of loop/node.py."""
+"""Gives a user's training loop access to its simulated node at the end of a run, as loop/node.py does live."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from gossip.protocol.interface.messages import FragmentRequest, Status
 from gossip.protocol.interface.wire_events import LinkRefused, LinkUp, WireEvent
 from gossip.sim.swarm import SPEC_HASH, SimNode, SimSwarm
 
-DOWNLOAD_POLL_S = 0.005  # a live download is woken by each reply
+DOWNLOAD_POLL_S = 0.005  # polling interval; short, because a live download wakes up on each reply
 
 
 class SimPeers:
-    """The `Peers` of loop/means.py, and the `Routes` of their downloads."""
+    """Implements the `Peers` interface of loop/means.py and the `Routes` interface of loop/downloads.py."""
 
     def __init__(self, swarm: SimSwarm, name: str) -> None:
-        """Made with the node's workers, and so before the node itself."""
+        """Remember the node's name. The node is looked up later, because it is created after its workers."""
         self.key, self._swarm, self._name = swarm.key_of(name), swarm, name
         self._own: SimNode | None = None
         self._links: MemberLinks | None = None
@@ -48,7 +48,7 @@ class SimPeers:
         return self._node.node.progress.fraction_with(steps)
 
     def notify(self, line: str) -> None:
-        """Nobody reads it."""
+        """Discard a message to the user, since a simulated node has none."""
 
     def statuses(self, *, or_gone: bool = False) -> dict[bytes, Status]:
         return statuses_of(self._node.node, or_gone) if self.is_alive else {}
@@ -82,7 +82,7 @@ class SimPeers:
         self._links.send_requests()
 
     def dial(self, peer: bytes, addresses: str) -> None:
-        """With the node's own key, where a live loop takes another."""
+        """Connect to `peer` with the node's own key. A live loop uses a separate key."""
         self._dialed.append(peer)
         self._node.transport.dial(peer, addresses)
 
@@ -91,6 +91,7 @@ class SimPeers:
             yield self._arrived.pop(0)
 
     def _takes(self, event: WireEvent) -> bool:
+        """Handle a transport event for the download. Return True if the engine should not see the event."""
         if isinstance(event, LinkUp | LinkRefused) and event.peer in self._dialed:
             self._dialed.remove(event.peer)
             self._arrived.append(event)

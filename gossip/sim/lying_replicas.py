@@ -1,7 +1,7 @@
 """Replicas of bad members that lie about their model, to their peers or to newcomers.
 
-Each lie is one that the protocol lets pass: it can be decoded, and peers with a model like the liar's can read it. A
-liar sees its own model and its peers' offers, and does not know the others'.
+Every falsified message is valid in the protocol, and peers whose model is close to the attacker's can decode it. An
+attacker sees only its own model and the offers that it receives.
 
 Three attacks are known from papers in which a server averages gradients, or neighbours average models:
 
@@ -37,19 +37,20 @@ from gossip.rule.low_rank import LowRank, Subspace
 
 Rows = NDArray[np.float32]  # [n, BLOCK]: values of the n blocks in an offer
 
-ACCEPTED = 7.0  # a peer refuses a range above 8 times its own; its own is not known exactly
-REACH = 0.8  # of the range: how far a lie may be from the liar's own values, so that peers can still read it
-FLIPPED = -10.0  # displacements are multiplied by this
+# A block's range is the largest distance at which a peer can still decode it (see kernels/ranges.py).
+RANGE_FACTOR_MAX = 7.0  # a peer refuses a range above 8 times its own, which the attacker does not know exactly
+PERTURBATION_MAX = 0.8  # largest perturbation as a fraction of the range, so that peers can still decode it
+FLIP_FACTOR = -10.0  # the `Flip` attack multiplies displacements by this
 
-NEWEST = 0.1  # weight of the newest offer in what is known of peers: about the last 10 count
-WIDER = 2.0  # ranges of a member that makes up its values, relative to honest ones: peers may be on the other side
-DEVIATIONS = 1.5  # z of Alie: of normally distributed values, 7 % are further out on that side
-EPSILON = 0.1  # of Ipm: what counts is the direction; the shorter the lie, the less it stands out
-APART = 3.0  # of Dissensus: so where a quarter of the members are bad, they undo what the others' exchanges do
+EMA_WEIGHT = 0.1  # weight of the newest offer in the running statistics of peers' values
+RANGE_WIDENING = 2.0  # fabricated values need wider ranges than honest ones, since peers may lie on the opposite side
+ALIE_Z = 1.5  # in standard deviations; 7 % of normally distributed values lie above it
+IPM_EPSILON = 0.1  # only the direction matters, and a small perturbation is harder to detect
+DISSENSUS_FACTOR = 3.0  # with this factor, a quarter of the members can undo the exchanges of the rest
 
 
 class RandomWeights(Replica):
-    """The model is replaced by random weights of its initial size before each exchange."""
+    """Replaces its model before each exchange with random weights at the scale of the initial ones."""
 
     def __init__(self, store: ParameterStore, seed: int, config: PolicyConfig) -> None:
         super().__init__(store, seed, config)
@@ -67,7 +68,7 @@ class RandomWeights(Replica):
 
 
 class SpoiledDonor(Replica):
-    """Honest in exchanges. Newcomers get its weights with the wrong signs."""
+    """Behaves honestly in exchanges, but sends newcomers its weights with flipped signs."""
 
     def fragment(self, *given: Any, **named: Any) -> Fragment | None:
         fragment = super().fragment(*given, **named)
@@ -75,7 +76,7 @@ class SpoiledDonor(Replica):
 
 
 class FalseProjections(LowRank):
-    """Offers the projections of its model and its momentum with the wrong sign, beside honest blocks."""
+    """Flips the sign of the model's and the momentum's low-rank projections. The offered blocks stay honest."""
 
     def offer(self, x: Any, movement: Any, momentum: Any, *given: Any, **named: Any) -> tuple[bytes, Subspace]:
         return super().offer(-x, movement, None if momentum is None else -momentum, *given, **named)
@@ -85,7 +86,7 @@ class FalseProjections(LowRank):
 
 
 class _Liar(Replica):
-    """Offers other values than its own, and claims other displacements than it made. Its own model stays honest."""
+    """Base class for attacks that falsify offers and answers, but leave the attacker's own model intact."""
 
     coder: LatticeCoder
 
@@ -100,7 +101,7 @@ class _Liar(Replica):
         return replace(answer, levels=(wanted * ~answer.failed[:, None]).astype(np.int8).ravel()), statistics
 
     def _apply_blocks(self, *given: Any) -> MixStatistics:
-        """The peer has moved towards a lie, which says nothing about where our own model should go."""
+        """Process the answer but discard its update, because the peer computed it from falsified values."""
         x, ref = self.store.x, self.store.ref
         x_before, ref_before = x.copy(), ref.copy()
         done = super()._apply_blocks(*given)
@@ -108,7 +109,7 @@ class _Liar(Replica):
         return done
 
     def _encoded(self, x: NDArray[np.float32], lies: Rows, widths: NDArray[Any], offer: Offer) -> Offer:
-        """The offer with `lies` added to x, as far as ranges of these widths allow."""
+        """Encode `x + perturbation` into `offer`, with the perturbation clipped to fit ranges of the given widths."""
         ranges, told = self.coder.ranges.copy(), x.copy()
         ranges[offer.blocks] = np.clip(widths, RANGE_MIN, RANGE_MAX)
         reach = REACH * ranges[offer.blocks][:, None]
@@ -119,7 +120,7 @@ class _Liar(Replica):
         return offer
 
     def _widest(self, x: NDArray[np.float32], offer: Offer) -> NDArray[Any]:
-        """The widest ranges that a peer with a model like ours accepts."""
+        """Return the widest ranges that a peer with a similar model accepts."""
         sizes = np.sqrt(np.mean(np.square(x.reshape(-1, BLOCK)[offer.blocks]), 1))
         return ACCEPTED * np.maximum(
             np.maximum(self.coder.ranges[offer.blocks], self.coder.median), STRAY_SHARE * sizes
@@ -129,7 +130,7 @@ class _Liar(Replica):
         raise NotImplementedError
 
     def _levels(self, rows: Rows, offer: Offer, answer: Answer) -> NDArray[Any]:
-        """The displacements to claim, whole numbers[n, BLOCK] or infinite; the peer subtracts them.
+        """Return the quantised displacements to claim: [n, BLOCK], integers or infinite. The peer subtracts them.
 
         rows: our values of the offer's blocks, which have moved by the honest answer.
         """
@@ -137,12 +138,12 @@ class _Liar(Replica):
 
 
 def needs_lattice(kind: type[Replica]) -> bool:
-    """Whether this replica falsifies the lattice codec's messages, so that it works with no other."""
+    """Return whether this replica class works only with the lattice codec, whose messages it falsifies."""
     return issubclass(kind, _Liar)
 
 
 class Flip(_Liar):
-    """Displacements have the wrong sign, and are ten times as long."""
+    """Reports its displacements with the opposite sign and ten times the magnitude."""
 
     def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         moved = (x - self.store.ref).reshape(-1, BLOCK)[offer.blocks]
@@ -153,7 +154,7 @@ class Flip(_Liar):
 
 
 class Pull(_Liar):
-    """Every weight that is not 0 is pulled up, as far as the range allows."""
+    """Pulls every non-zero weight of its peers upwards, as far as the range allows."""
 
     def _falsified(self, x: NDArray[np.float32], offer: Offer) -> Offer:
         return self._encoded(x, np.full((offer.blocks.size, BLOCK), np.inf, np.float32), self._widest(x, offer), offer)
@@ -163,7 +164,7 @@ class Pull(_Liar):
 
 
 class Fail(Pull):
-    """Two exchanges fail on purpose, which widens the peers' ranges. The third one pulls."""
+    """Makes two of every three exchanges fail, to widen the peers' ranges, and attacks like `Pull` in the third."""
 
     _exchanges_begun = _exchanges_answered = 0
 
@@ -185,16 +186,16 @@ class Fail(Pull):
 
 
 class _Observer(_Liar):
-    """Claims values made up from those that its peers offered."""
+    """Base class for attacks that fabricate values from the running mean and variance of peers' offers."""
 
     def __init__(self, store: ParameterStore, seed: int, config: PolicyConfig) -> None:
         super().__init__(store, seed, config)
-        # The mean of peers' values, relative to our own: these move on with every step, about as fast as the others'.
+        # The mean of peers' values is stored relative to our own values, because training moves both at a similar rate.
         self._offsets = np.zeros((store.blocks, BLOCK), np.float32)
         self._variance = np.zeros_like(self._offsets)  # of peers' values
-        self._seen = np.zeros(store.blocks, np.int32)  # offers
+        self._seen = np.zeros(store.blocks, np.int32)  # offers received for each block
         self._rng = np.random.default_rng(seed)
-        self._ref_before: Rows = np.zeros((0, BLOCK), np.float32)  # `ref` as the present offer found it
+        self._ref_before: Rows = np.zeros((0, BLOCK), np.float32)  # `store.ref` before the current offer
 
     def _answer_blocks(self, offer: Any, *given: Any) -> tuple[Answer, MixStatistics]:
         self._ref_before = self.store.ref.reshape(-1, BLOCK)[offer.blocks]
@@ -217,11 +218,11 @@ class _Observer(_Liar):
         return np.rint((peer - told) / 2 / level)
 
     def _learn(self, blocks: NDArray[np.int32], off: Rows, level: NDArray[np.float32]) -> None:
-        """Update the recent mean and variance with a peer's values. off: how far they are from the mean so far."""
+        """Update the running mean and variance. `delta` is a peer's values minus the current mean."""
         self._seen[blocks] += 1
         rate = np.maximum(NEWEST, 1 / self._seen[blocks])[:, None].astype(np.float32)
         self._offsets[blocks] += rate * off
-        # Values offered and gaps answered are rounded to two levels, which adds a variance of (2 level)^2 / 12 each.
+        # Offers and answers are both quantised with a step of 2 * level. Each adds a variance of (2 level)^2 / 12.
         spread = np.square(off) - np.square(level) * 2 / 3
         self._variance[blocks] = (1 - rate) * (self._variance[blocks] + rate * spread)
 
@@ -229,32 +230,35 @@ class _Observer(_Liar):
         return np.sqrt(np.maximum(self._variance[offer.blocks], 0))
 
     def _claimed(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
-        """The values to claim, [n, BLOCK].
+        """Return the values that the attacker claims to have, [n, BLOCK].
 
-        mean, deviation: of peers' values. ref: our values when the blocks were last mixed. peer: the values of the peer
-        that is told; None in an offer, which is made before anybody knows for whom.
+        Args:
+            mean: The running mean of peers' values.
+            deviation: Their running standard deviation.
+            ref: Our values when the blocks were last mixed.
+            peer: The recipient's values, or None in an offer, whose recipient is unknown here.
         """
         raise NotImplementedError
 
 
 class Alie(_Observer):
-    """Claims to be above the mean of its peers, by not much more than these vary. All bad members do so alike."""
+    """A Little Is Enough: every attacker claims values ALIE_Z standard deviations above its peers' mean."""
 
     def _claimed(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
         return mean + DEVIATIONS * deviation
 
 
 class Ipm(_Observer):
-    """Claims to have moved a little the other way than its peers, on average, since the last exchange."""
+    """Inner product manipulation: claims a small update opposite to its peers' mean update since the last exchange."""
 
     def _claimed(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:
         return ref - EPSILON * (mean - ref)
 
 
 class Dissensus(_Observer):
-    """Claims to be on the far side of each peer, as seen from the mean of the others.
+    """Claims values that push each peer away from the mean of the others.
 
-    An offer takes its unknown reader to be on a side that is drawn anew.
+    In an offer the recipient's values are unknown, so their side of the mean is drawn at random.
     """
 
     def _claimed(self, mean: Rows, deviation: Rows, ref: Rows, peer: Rows | None) -> NDArray[Any]:

@@ -25,17 +25,17 @@ class Timing:
     """How long work takes on one node, in seconds of virtual time."""
 
     step_s: float = 0.01
-    exchange_s: float = 0.0005  # least time of each of an exchange's three tasks; time of any other task
-    whole_s: float = 0.0  # added to a task that covers the whole model; less for a part of it
-    # Body sizes in an exchange of the whole model; 0 for bodies of one size. Measured for mnist-mlp: 52,060 and 21,144.
+    exchange_s: float = 0.0005  # base duration of any task, including each of the three tasks of an exchange
+    whole_s: float = 0.0  # extra duration of a task on the whole model; proportionally less for a part
+    # Message sizes in an exchange of the whole model; 0 selects a fixed size. For mnist-mlp they are 52,060 and 21,144.
     offer_bytes: int = 0
     answer_bytes: int = 0
     bits: float = 4  # per parameter in `offer_bytes`
     upload_bytes_per_s: float = math.inf  # the upload cap
-    charged: float = 0.0  # times its duration, by which a task of an exchange delays the trainer's next step
+    charged: float = 0.0  # an exchange task delays the next step by this multiple of the task's duration
 
-    def takes_s(self, effect: ev.Effect) -> float:
-        """How long a task takes, by the share of the model that it covers."""
+    def task_duration_s(self, effect: ev.Effect) -> float:
+        """Return the duration of a task, which grows with the fraction of the model that it covers."""
         share = 0.0
         match effect:
             case ev.PickBlocks():
@@ -49,14 +49,14 @@ class Timing:
 
 @dataclass(slots=True)
 class Disk:
-    """What survives a crash of one simulated node."""
+    """The state of a simulated node that survives a crash."""
 
     steps: int = 0
     samples: int = 0
     notes: dict[str, Any] = field(default_factory=dict)
-    state: Any = None  # the trainer's, where there is one
+    state: Any = None  # the trainer's state, if the node has a trainer
     is_founders: bool = False  # the node founded its swarm
-    earlier: list[Disk] | None = None  # its last checkpoints, oldest first; None: they are not kept
+    earlier: list[Disk] | None = None  # past checkpoints, oldest first; None if they are not kept
     saved_at: float = 0.0
 
     def save(self, steps: int, samples: int, notes: dict[str, Any], now: float) -> None:
@@ -77,7 +77,7 @@ class Disk:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What a node's workers are given. `deliver` takes their answers."""
+    """The environment of a simulated node's workers. They pass their results to `deliver`."""
 
     name: str
     pace: Timing
@@ -101,7 +101,7 @@ class IdleWorkers:
         self._initial_batch = self._batch = batch
         self._pace = machine.pace
         self._deliver = machine.deliver
-        self._generation = 0  # counts starts and stops: a period that began before the last one is ignored
+        self._generation = 0  # incremented on each start and stop, to cancel periods that are already scheduled
         self._steps, self._samples = self._disk.steps, self._disk.samples
         self._exchange_s = 0.0
         self._is_stepping = False
@@ -126,7 +126,7 @@ class IdleWorkers:
             case _:
                 answer = self._answer_to(effect)
                 if answer is not None:
-                    self._answer(answer, self._pace.takes_s(effect))
+                    self._answer(answer, self._pace.task_duration_s(effect))
 
     def _answer_to(self, effect: ev.Effect) -> ev.Input | None:
         match effect:
@@ -163,7 +163,7 @@ class IdleWorkers:
     def _answer(self, event: ev.Input, takes_s: float) -> None:
         wait_s = self._rest_of_step_s if self._is_stepping else 0.0
         self._exchange_s += takes_s
-        # Answers keep their order, as in a thread's mailbox. At equal times the seed would decide, hence the 1e-9.
+        # Results stay in order, as in a thread's queue. The 1e-9 avoids ties, which are broken at random.
         self._ready_at = max(self._world.now() + wait_s + takes_s, self._ready_at + 1e-9)
         self._world.after(self._ready_at - self._world.now(), self._deliver, event)
 

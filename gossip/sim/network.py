@@ -1,9 +1,9 @@
 """The simulated network: hosts with a bandwidth, links with a delay, and the faults of both.
 
-Has the same interface as the live transport, and counts bytes with the same ledger: messages, handshakes and
-heartbeats. TCP's guarantees hold: on one link frames arrive in order, what was sent before a link was closed arrives
-before its end does, and sending on a link that the other end has forgotten resets it. Only a cut is harsher: messages
-under way are lost, even if it is too short to break a link.
+It has the interface of the live transport, and counts messages, handshakes and heartbeats in the same ledger. TCP's
+guarantees hold: frames on one link arrive in order, data sent before a close arrives before the close, and sending on a
+link that the other end has forgotten resets it. Only a partition (`cut`) is harsher than in TCP: in-flight messages are
+lost even if it is too short to break the link.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from gossip.sim.access_link import AccessLink
 from gossip.sim.routers import Routers
 from gossip.sim.world import World
 
-SILENCE_S = 4.0  # until missing heartbeats end the link to a silent peer
+SILENCE_S = 4.0  # a link closes after this long without heartbeats
 STRAY_S = 2.0  # messages that outlive their connection arrive within this time, over the next one
 STRAY_TWICE_SHARE = 0.3  # share of these that arrive twice
 
@@ -62,7 +62,7 @@ class NetworkModel:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where one host differs from the network model."""
+    """Per-host settings that add to or override the network model."""
 
     delay_s: float = 0.0  # added to the model's delay, on every link of this host
     upload_bytes_per_s: float | None = None  # None: the model's
@@ -77,9 +77,9 @@ class _Link:
     """One connection; both ends hold the same object, so that an old end never closes a new link."""
 
     last_arrival_at: dict[bytes, float]  # by receiver, so that frames stay in order
-    delay_s: float  # what both hosts and the way between their regions add to the model's
+    delay_s: float  # delay added to the network model's by the two hosts and their regions
     is_between_regions: bool
-    is_broken: bool = False  # by the network: some messages under way may still arrive
+    is_broken: bool = False  # the network broke the link; some in-flight messages may still arrive
 
 
 @dataclass(slots=True, eq=False)
@@ -108,14 +108,14 @@ class _Host:
 
 
 class Network:
-    """Every host of a simulated swarm. Keys are 32 bytes, as they are live."""
+    """The simulated network that connects all hosts of a swarm. Hosts are identified by 32-byte public keys."""
 
     def __init__(self, world: World, model: NetworkModel) -> None:
         self.model = model  # may be replaced while the world runs
         self.places: dict[bytes, Place] = {}
         self.routers = Routers()
         self.malice: dict[bytes, Callable[[Sequence[bytes]], Sequence[bytes]]] = {}  # by host: changes what it sends
-        self.refusal: Callable[[bytes, bytes], str] = lambda key, peer: ""  # why `peer` does not let `key` in
+        self.refusal: Callable[[bytes, bytes], str] = lambda key, peer: ""  # why `peer` refuses `key`, or ""
         self._between_regions = Ledger()  # all that hosts send to other regions
         self._world = world
         self._hosts: dict[bytes, _Host] = {}
@@ -146,7 +146,7 @@ class Network:
             self._close(peer, key, link, "connection reset")
 
     def cut(self, a: bytes, b: bytes, *, one_way: bool = False) -> None:
-        """Lose all messages between two hosts until `heal`; one_way: only those that `a` sends.
+        """Drop all messages between two hosts until `heal`. With `one_way`, drop only those that `a` sends.
 
         Either way both ends miss each other's heartbeats, since a ping that does not arrive is not answered.
         """
@@ -178,7 +178,7 @@ class Network:
                 meter.settle(now)
 
     def bytes_sent(self, key: bytes) -> tuple[int, int]:
-        """(bytes in a host's ledger since `attach`, bytes given to its uplink). Both without heartbeats."""
+        """Return the bytes sent since `attach`, without heartbeats, as counted by (the ledger, the uplink)."""
         host = self._hosts[key]
         return _recorded_bytes(host.ledger) - host.recorded_before, host.uplink.carried
 
@@ -206,7 +206,7 @@ class Network:
         self._world.after(3 * self._delay_s(key, peer), arrive)  # TCP and CURVE: three one-way trips before the hello
 
     def punch(self, key: bytes, peer: bytes, address: str, dials: bool) -> None:
-        """A link opens if both ends punch within PUNCH_S, each at the port by which the other's connection leaves."""
+        """Start hole punching. A link opens if both ends target each other's source address within PUNCH_S."""
         host, punch = self._hosts[key], Punch(peer, address, dials)
         host.punches[peer] = punch
 
@@ -250,7 +250,7 @@ class Network:
             self._close(peer, key, link, "the peer hung up")
 
     def send(self, key: bytes, peer: bytes, frames: Sequence[bytes], kind: str) -> bool:
-        """False: there is no link, or its queue is full."""
+        """Queue a message for `peer`. Return False if there is no link or its queue is full."""
         sender = self._hosts.get(key)
         link = sender.links.get(peer) if sender is not None else None
         if sender is None or link is None or sender.uplink.waiting(link) >= QUEUE_MESSAGES:
@@ -285,7 +285,7 @@ class Network:
         return self._jittered(self._distance_s(a, b))
 
     def _distance_s(self, a: bytes, b: bytes) -> float:
-        """What both hosts and the way between their regions add to the model's delay."""
+        """Return the delay that the two hosts and their regions add to the network model's delay."""
         here, there = self.places.get(a, ORDINARY), self.places.get(b, ORDINARY)
         return here.delay_s + there.delay_s + (self.model.region_delay_s if here.region != there.region else 0.0)
 
@@ -301,7 +301,7 @@ class Network:
         return max(0.0, extra_s + model.delay_s + (2 * self._world.rng.random() - 1) * model.jitter_s)
 
     def _dial_failure_s(self, key: bytes, peer: bytes, address: str, patience_s: float) -> float | None:
-        """None where `peer` answers; else how long the dial takes to fail: `patience_s` if its packets are lost."""
+        """Return how long a dial takes to fail, or None if it succeeds. If packets are lost, it takes `timeout_s`."""
         if (key, peer) in self._cut or (peer, key) in self._cut or (peer, address) in self._shut:
             return patience_s
         if not self.routers.lets_in(key, peer):
@@ -310,7 +310,7 @@ class Network:
         return None if is_there else self._delay_s(key, peer)
 
     def _listens_at(self, key: bytes, address: str, viewer: bytes) -> bool:
-        """Does a connection from `viewer` to the numeric `address` reach the listening port of `key`?"""
+        """Return whether a connection from `dialer` to the numeric `address` reaches the listening port of `key`."""
         own = self._hosts[key].address.split(",")
         is_open = any(each and self._dial_failure_s(viewer, key, each, 0.0) is None for each in own)
         return is_open and address == self.routers.listening_address(key, viewer)
@@ -322,7 +322,7 @@ class Network:
         return all(own.address == self.routers.source_address(own.peer, far.peer) for own, far in ends)
 
     def _greet(self, key: bytes, peer: bytes, address: str, route: Route = Route.DIALED) -> None:
-        """`key` has a connection to `peer`, which lets it in or refuses it."""
+        """Open a link from `key` to `peer`, unless `peer` refuses it."""
         if why := self.refusal(key, peer):
             refused = LinkRefused(peer, address, "TICKET_REVOKED", why)
             self._world.after(self._delay_s(key, peer), lambda: self._deliver(key, refused))
@@ -361,7 +361,7 @@ class Network:
         self._end(there, here, link, "the connection was lost")
 
     def _deliver_late(self, sender: bytes, receiver: bytes, arrive: Callable[[], None]) -> None:
-        """A message whose connection broke is mostly lost; some arrive over the next one, out of order, maybe twice."""
+        """Drop a message whose connection broke or, at random, deliver it once or twice over the next connection."""
 
         def arrive_late() -> None:
             host = self._hosts.get(receiver)
@@ -370,7 +370,8 @@ class Network:
 
         rng = self._world.rng
         if rng.random() < self.model.strays:
-            for _ in range(1 + (rng.random() < STRAY_TWICE_SHARE)):
+            copies = 2 if rng.random() < STRAY_TWICE_SHARE else 1
+            for _ in range(copies):
                 self._world.after(STRAY_S * rng.random(), arrive_late)
 
     def _carry(
@@ -390,22 +391,22 @@ class Network:
             host.uplink.send(link, size, self._leave, transit)
 
     def _leave(self, part: float, is_last: bool, transit: _Transit) -> None:
-        """A part has passed its sender's upload."""
+        """Forward a segment that has left the sender, through the region's uplink if necessary."""
         if transit.link.is_between_regions:
             self._region_uplink(transit.sender).send(transit.link, part, self._travel, transit, is_last)
         else:
             self._travel(part, True, transit, is_last)
 
     def _travel(self, part: float, is_through: bool, transit: _Transit, is_last: bool) -> None:
-        """A part is on its way, which takes the link's delay."""
-        # Strictly after the message before it: at equal times the seed would decide which comes first.
+        """Schedule a segment's arrival after the link's delay."""
+        # Arrive strictly after the previous message, because ties are broken at random.
         link, now = transit.link, self._world.now()
         arrives_at = max(now + self._jittered(link.delay_s), link.last_arrival_at[transit.receiver] + 1e-9)
         link.last_arrival_at[transit.receiver] = arrives_at
         self._world.after(arrives_at - now, self._reach_receiver, part, transit, is_last and is_through)
 
     def _reach_receiver(self, part: float, transit: _Transit, is_last: bool) -> None:
-        """A part is at its receiver's download."""
+        """Queue a segment on the receiver's downlink."""
         host = self._hosts.get(transit.receiver)
         if host is not None:
             host.downlink.send(transit.link, part, self._received, transit, is_last)
@@ -413,7 +414,7 @@ class Network:
             self._received(part, True, transit, True)
 
     def _received(self, part: float, is_through: bool, transit: _Transit, is_last: bool) -> None:
-        """A part has passed the download: with the last one the message is there."""
+        """Deliver the message once its last segment has passed the receiver's downlink."""
         if not (is_last and is_through) or (transit.sender, transit.receiver) in self._cut:
             return
         host = self._hosts.get(transit.receiver)
@@ -423,7 +424,7 @@ class Network:
             transit.arrive()
 
     def _close(self, key: bytes, peer: bytes, link: _Link, reason: str) -> None:
-        """`peer` has closed its end: `key` notices after it has received everything sent before."""
+        """Notify `key` that `peer` has closed the link, after all data sent earlier has arrived."""
         self._carry(link, peer, key, lambda: self._end(key, peer, link, reason))
 
     def _end(self, key: bytes, peer: bytes, link: _Link, reason: str) -> None:
@@ -460,4 +461,4 @@ class SimTransport:
         self.is_up = partial(network.is_up, key)
 
     def wake(self) -> None:
-        """Nothing waits: a simulation has one thread."""
+        """Do nothing: a simulation has only one thread, so there is none to wake."""

@@ -1,7 +1,7 @@
 """The cheapest model that can be trained: a quadratic loss, whose minimum depends on the classes in the batch.
 
-Nodes with different classes have different minima, so that averaging pays, as with non-IID data. A step costs next to
-nothing. For simulations that are about everything but learning.
+Nodes with different classes have different minima, so averaging helps, as it does with non-IID data. A step costs
+almost nothing, which suits simulations that study the protocol rather than learning.
 
 Sums are written for einsum, which computes in this thread. The threads of a BLAS library wait for each other at every
 step, and took 30 times as long on a busy machine.
@@ -16,7 +16,7 @@ from gossip.data.store import Dataset
 from gossip.models.interface import Evaluation
 
 SAMPLES_OF_CLASS = 200
-APART = 0.3  # spread of the classes' targets around their common part, whose own spread is 1
+APART = 0.3  # each class's target is a shared standard normal vector plus an offset of this scale
 
 
 class Quadratic:
@@ -57,7 +57,7 @@ def _squared_norm(vector: NDArray[np.float32]) -> float:
 
 
 def quadratic_data(classes: int) -> Dataset:
-    """Labels with blank images; the held-out samples are the same ones."""
+    """Return a data set of labels with blank images. Its training and test sets are identical."""
     labels = np.repeat(np.arange(classes, dtype=np.uint16), SAMPLES_OF_CLASS)
     images = np.zeros((len(labels), 1, 1, 1), np.uint8)
     return Dataset(images, labels, images, labels)

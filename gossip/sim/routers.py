@@ -1,4 +1,4 @@
-"""Home routers in the simulated network: who can be dialed, where a host is seen, and whose punches meet."""
+"""Models home routers (NAT): which hosts can be dialed, and which addresses and ports their peers see."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _RANDOM_PORTS = range(20_000, 60_000)
 
 
 class Router(enum.StrEnum):
-    """What stands between a host and the internet. Nobody outside can dial a host behind a router."""
+    """The kind of NAT in front of a host. A host behind a router cannot be dialed from outside."""
 
     NONE = "none"
     KEEPS_PORTS = "keeps ports"  # connections from one source port leave by one outside port: punching works
@@ -21,7 +21,7 @@ class Router(enum.StrEnum):
 
 
 class Routers:
-    """The router of each host; none unless `put` says otherwise."""
+    """Tracks the router of each host. A host has no router until `put` assigns one."""
 
     def __init__(self) -> None:
         self._routers: dict[bytes, Router] = {}
@@ -43,11 +43,11 @@ class Routers:
         return self.of(listener) == Router.NONE or self._share_a_home(dialer, listener)
 
     def listening_address(self, key: bytes, viewer: bytes) -> str:
-        """The far end of a connection that `viewer` has dialed to `key`."""
+        """Return the remote address that `viewer` sees after it has dialed `key`."""
         return f"{self._ip(key, viewer)}:{LISTENING_PORT}"
 
     def source_address(self, key: bytes, viewer: bytes) -> str:
-        """Where `viewer` sees a new connection of `key` come from."""
+        """Return the source address that `viewer` sees on a new connection from `key`."""
         port = SOURCE_PORT + self._number(key)
         if self.of(key) == Router.RANDOM_PORTS and not self._share_a_home(key, viewer):
             self._connections += 1

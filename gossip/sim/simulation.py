@@ -50,28 +50,31 @@ from gossip.ui.summary import save
 
 # How long a step takes on the reference machine, one core of an AMD EPYC (analysis/bench/trainer.py). Computed, not
 # measured, so that a seed gives the same run on every machine. `--step` sets another duration.
-PRODUCTS_PER_S = 5.5e10  # of forward and backward pass together; the presets are within 40 % of what this gives
-STEP_FIRST_S = 3e-5  # of every step, whatever the model
+PRODUCTS_PER_S = 5.5e10  # forward and backward pass; predicts the presets' step times within 40 %
+STEP_FIRST_S = 3e-5  # fixed cost of every step
 PARAMETERS_PER_S = 1.25e9  # in the optimizer
-# Each of an exchange's three tasks in a live node: at least, and per parameter in it (analysis/bench/exchange_cost.py).
+# Fixed and per-parameter cost of each of an exchange's three tasks in a live node (analysis/bench/exchange_cost.py).
 EXCHANGE_FIRST_S, EXCHANGE_S = 4e-4, 5e-9
-# All CPU time of an exchange over that of its tasks: the rest is the network loop's and ZeroMQ's.
+# Total CPU time of an exchange divided by that of its tasks. The rest is spent in the network loop and in ZeroMQ.
 EXCHANGE_CHARGED = 2.3
 
 ARRIVE_WITHIN_S = 1.0  # the other nodes join within this time, while the first one trains
 ACQUAINTED_S = 2.0  # after this time, nodes that begin together are told each other's speed
-RETURN_S = (2.0, 20.0)  # from a node's crash to its restart or replacement: least and most
+RETURN_S = (2.0, 20.0)  # minimum and maximum time from a crash to the restart or replacement
 KEYS_POLL_S = 0.2  # between two checks of whether bad members should take new keys
 MEMBER_BYTES = 700  # memory that one node needs for each other node
 NODE_BYTES = 150_000  # memory of one node without its model: protocol state, queues and events
 FULLY_EVALUATED_MAX = 100  # with more nodes each is evaluated on a part of the held-out samples
-FEW_SAMPLES = 32  # held-out ones, where nodes are not evaluated
+FEW_SAMPLES = 32  # held-out samples per evaluation if `Plan.evaluates_nodes` is False
 OVERSHOOT_REPORTED = 1.2  # the user is told if the run took more than this many times the samples asked for
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What is simulated. step_s: of the median node, with the experiment's batch; None for the reference machine's."""
+    """The settings of one simulation.
+
+    `step_s` is the median node's step time at the experiment's batch size. None selects the reference machine's.
+    """
 
     nodes: int
     seed: int
@@ -86,7 +89,7 @@ class Plan:
     evaluates_nodes: bool = True  # False saves time where only the mean model counts: nodes test on a few samples
 
     def __post_init__(self) -> None:
-        """Raises SpecError where bad members are asked for that cannot be."""
+        """Raise SpecError if the bad members do not fit the workload or the number of nodes."""
         if self.bad is None:
             return
         if self.workload != "real":
@@ -96,7 +99,7 @@ class Plan:
 
 
 def modelled_step_s(experiment: Experiment, parameters: int) -> float:
-    """How long a step takes on the reference machine."""
+    """Return the estimated duration of a step on the reference machine, in seconds."""
     products = 3 * sum(layer.products for layer in experiment.layers) * experiment.train.batch_first
     return STEP_FIRST_S + products / PRODUCTS_PER_S + parameters / PARAMETERS_PER_S
 
@@ -125,7 +128,18 @@ class Simulation:
         console: SimulationConsole,
         loops: UserLoops | None = None,
     ) -> None:
-        """loops: what the nodes compute, in place of the plan's workload."""
+        """Prepare the run and create its folder.
+
+        Args:
+            experiment: The model, data and training settings.
+            plan: The number of nodes, the seed and the network conditions.
+            run_dir: The folder for the results, or None for the default.
+            console: Shows progress and messages.
+            loops: Users' training loops to run in place of the plan's workload.
+
+        Raises:
+            SpecError: If the nodes do not fit into memory, or the attack does not work with the codec.
+        """
         self.experiment, self.plan, self.console = experiment, plan, console
         codec = plan.tuning.policy.rule.codec
         if plan.bad is not None:
@@ -173,9 +187,13 @@ class Simulation:
     def run(
         self, guard: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
     ) -> dict[str, Any]:
-        """Run the simulation and return its summary. Raises GossipError where no node finished.
+        """Run the simulation and return its summary.
 
-        guard: a context around the processing of events, such as `interruptible`.
+        Args:
+            guard: Returns a context manager to process events in, such as `interruptible`.
+
+        Raises:
+            GossipError: If no node finished.
         """
         if not isinstance(self.workload, UserLoops):
             return self._run(guard)
@@ -200,8 +218,8 @@ class Simulation:
             world.after(partition.at_s, partial(self._cut, partition))
         self._schedule_death()
         self._change_keys(0)
-        if not isinstance(self.workload, UserLoops):  # users' code may need it
-            gc.disable()  # almost no object here is in a cycle, and it would scan millions of them again and again
+        if not isinstance(self.workload, UserLoops):  # users' code may need the garbage collector
+            gc.disable()  # the collector would repeatedly scan millions of objects, almost none of them in a cycle
         try:
             with guard():
                 world.run(plan.time_s, self._is_over)
@@ -246,7 +264,7 @@ class Simulation:
         return result | {"seconds_total": round(seconds, 2)}
 
     def _deviations(self, result: dict[str, Any]) -> Iterator[str]:
-        """What was not as asked for, as in a run of a few seconds, a sentence each."""
+        """Yield a sentence for each way in which the run deviated from the plan, as very short runs often do."""
         ended_at, asked, samples = self.swarm.world.now(), self.experiment.train.samples, result["samples"]
         unit = "steps" if self.experiment.model.torch else "samples"
         alone = sum(not node["exchanges"] for node in result["nodes"])
@@ -273,7 +291,7 @@ class Simulation:
 
     @contextlib.contextmanager
     def interruptible(self) -> Iterator[None]:
-        """Ctrl-C or SIGTERM ends the simulation, and what is done is summed up; a second one ends the process."""
+        """Make Ctrl-C or SIGTERM stop the simulation early, with a summary. A second signal ends the process."""
 
         def stop(number: int, frame: object) -> None:
             self._is_cut_short = True
@@ -314,7 +332,8 @@ class Simulation:
         self._logs[name] = EventLog(self._log, name, self.swarm.world.now, _EventConsole(self))
         key = self.swarm.key_of(name)
         self.swarm.network.places[key] = conditions.place(rng, number)
-        if (router := conditions.router(rng)) != Router.NONE and len(self.stories) > 1:
+        router = conditions.router(rng)
+        if router != Router.NONE and len(self.stories) > 1:
             self.put_behind(name, router)
         pace = replace(self.pace, step_s=self.pace.step_s * conditions.slowness(rng))
         self.swarm.add(name, seeds, pace, self._workers, offset_s=rng.uniform(0, 1e4))
@@ -340,7 +359,7 @@ class Simulation:
         return bad is not None and (name in self._returned or bad.includes(int(name[1:]), self.plan.nodes))
 
     def _change_keys(self, done: int) -> None:
-        """At even shares of the run, bad members leave and join as new ones. done: how often they have."""
+        """Make bad members rejoin under new keys at regular intervals. `key_changes` counts the changes so far."""
         if self.plan.bad is None or done == self.plan.bad.returns:
             return
         bad = [node for node in self.swarm.alive() if self._is_bad(node.name)]
@@ -360,7 +379,7 @@ class Simulation:
             self.swarm.world.after(self._rng.expovariate(rate), self._kill_one)
 
     def _kill_one(self) -> None:
-        """Crash a random node. Later it restarts from its disk, or as often a new node joins instead."""
+        """Crash a random node. Later it either restarts from its disk or is replaced, with equal probability."""
         alive = self.swarm.alive()
         if len(alive) > 2:
             victim = self._rng.choice(alive).name
@@ -372,7 +391,9 @@ class Simulation:
     def _restart(self, name: str) -> None:
         self.stories[name].end, self.stories[name].ended_at = "", None
         spent = self.swarm.nodes[name].ledger.notes()  # the disk lacks the bytes sent since the last checkpoint
-        self.swarm.restart(name, pace=self.swarm.nodes[name].machine.pace, make_workers=self._workers, spent=spent)
+        self.swarm.restart(
+            name, pace=self.swarm.nodes[name].machine.pace, make_workers=self._workers, ledger_state=spent
+        )
         self._join_partition(name)
 
     def _cut(self, partition: Partition) -> None:
@@ -410,10 +431,15 @@ class Simulation:
         has_failed = (
             learnt.steps > 0
             and learnt.x is None
-            and not learnt.looked_at
+            and not learnt.evaluated_samples
             and isinstance(self.workload, Training | UserLoops)
         )
-        outcome = "failed" if has_failed else "finished" if life.settling.has_begun else "left"
+        if has_failed:
+            outcome = "failed"
+        elif life.settling.has_begun:
+            outcome = "finished"
+        else:
+            outcome = "left"
         self.swarm.network.settle(node.key)
         steps, samples = max(learnt.steps, life.done.steps), max(learnt.samples, life.done.samples)
         result = node_result(
@@ -425,7 +451,7 @@ class Simulation:
             steps=steps,
             samples=samples,
             accuracy=learnt.accuracy,
-            looked_at=learnt.looked_at,
+            looked_at=learnt.evaluated_samples,
             longest_gap_s=0.0,
             failed_share=learnt.failed_share,
         )
@@ -440,7 +466,7 @@ class Simulation:
 
 
 class _HashedLog:
-    """events.jsonl, and the SHA-256 of all lines ever written to it."""
+    """Writes events.jsonl and computes the SHA-256 of all lines written."""
 
     def __init__(self, run: RunFolder) -> None:
         self.file = run.open_events()

@@ -1,6 +1,6 @@
 """Workers that train a small model in place of a large one. Their messages count as many bytes as the large one's.
 
-The trainer and the codecs are the shipped ones, on fewer blocks. Sizes, shares and fragment numbers are translated.
+The trainer and the codecs are the real ones, on fewer blocks. Sizes, shares and fragment numbers are translated.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from gossip.training.trainer import Trainer
 
 
 class WeightedBody(bytes):
-    """A body that counts as `size` bytes. Decoders, which read its buffer, see what it holds."""
+    """A message body whose `len` is `size`. Decoders read the underlying buffer, and so see the real content."""
 
     size: int
 
@@ -27,7 +27,7 @@ class WeightedBody(bytes):
 
 
 def weighted(body: bytes, weight: float) -> WeightedBody:
-    """`body`, counted as `weight` times its size, and at most as the largest body that a node may send."""
+    """Wrap `body` so that it counts as `weight` times its size, up to BODY_BYTES_MAX."""
     result = WeightedBody(body)
     result.size = min(BODY_BYTES_MAX, round(len(body) * weight))
     return result
@@ -37,13 +37,13 @@ class StandInWorkers(InlineWorkers):
     """Inline workers whose trainer has fewer blocks than the model that is simulated."""
 
     def __init__(self, world: World, machine: Machine, trainer: Trainer, every_steps: int, blocks: int) -> None:
-        """blocks: of the model that is simulated."""
+        """Make the small model of `trainer` stand in for a model of `blocks` blocks."""
         super().__init__(world, machine, trainer, every_steps)
         own_blocks, own_fragments = trainer.store.blocks, trainer.replica.fragments
         self._blocks, self._own_fragments = blocks, own_fragments
         self._weight = blocks / own_blocks
         self._fragment_weight = self._weight * own_fragments / fragment_count(blocks)
-        self._fragment = 0  # the one that is read or loaded now, by its number in the simulated model
+        self._fragment = 0  # index, in the large model, of the fragment being read or loaded
         self._ledger = machine.ledger
         self.stages = EffectStages(trainer, self._record_gain)
 

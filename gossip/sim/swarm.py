@@ -1,4 +1,4 @@
-"""A swarm in virtual time: the shipped Node and Engine, on simulated ports.
+"""A swarm in virtual time: the real Node and Engine, with a simulated clock, transport and workers.
 
 The code under test is real. Only its surroundings are simulated: clock, network, durations. Invariants are checked
 after every event.
@@ -58,7 +58,7 @@ class SimNode:
     wakes_at: float = math.inf
     paused: bool = False
     backlog: list[Callable[[], None]] = field(default_factory=list)  # to be called after the pause
-    takes: Callable[[WireEvent], bool] = lambda event: False  # True keeps an event of the transport from the engine
+    takes: Callable[[WireEvent], bool] = lambda event: False  # returns True to hide an event from the engine
 
     @property
     def node(self) -> Node:
@@ -73,7 +73,7 @@ class SimNode:
         return self.machine.ledger
 
     def said(self, name: str) -> list[dict[str, Any]]:
-        """The fields of every event of that name, in order."""
+        """Return the fields of every event called `name`, in order."""
         return [fields for _, event, fields in self.events if event == name]
 
 
@@ -90,7 +90,7 @@ class SwarmSettings(RunSettings):
 
 @dataclass(frozen=True, slots=True)
 class _NodeClock:
-    """A monotonic clock with a start of its own."""
+    """A node's monotonic clock, which is offset from the simulation's."""
 
     world: World
     offset_s: float
@@ -114,11 +114,11 @@ class SimSwarm:
         self.nodes: dict[str, SimNode] = {}
         self._by_key: dict[bytes, SimNode] = {}
         self.own_settings: dict[str, dict[str, Any]] = {}  # further fields of NodeSettings, by name
-        self.addresses: dict[str, str] = {}  # of those that advertise anything but NAME:7700
+        self.addresses: dict[str, str] = {}  # by node name; overrides the default address NAME:7700
         self.on_event: Callable[[str, str, dict[str, Any]], None] = lambda name, event, fields: None
         self.on_end: Callable[[SimNode], None] = lambda node: None  # called once a node has said goodbye
         self.chunks = NO_CHUNKS  # the data set of the nodes that are started from now on
-        self.events_kept: int | None = None  # of each node; None: all
+        self.events_kept: int | None = None  # number of events to keep for each node; None keeps all
         self.is_checked = True  # whether invariants are checked after every event
         self.owner = OwnerKey(hashlib.sha256(f"{seed} owner".encode()).digest())
 
@@ -132,9 +132,15 @@ class SimSwarm:
         offset_s: float = 0.0,
         swarm_key: bytes = b"",
     ) -> SimNode:
-        """Start a node. Without seeds it is the first of its swarm. offset_s: how far its clock is ahead.
+        """Start a new node and return it.
 
-        swarm_key: of its ticket; the first seed's latest one unless given.
+        Args:
+            name: The node's name, from which its key and address are derived.
+            seeds: Names of nodes to join through. Without any, the node founds a swarm.
+            pace: The durations of its work.
+            make_workers: Creates its workers. The default workers compute nothing.
+            offset_s: How far its clock is ahead of the simulation's.
+            swarm_key: The key in its ticket. Defaults to the current swarm key of the first seed.
         """
         known = tuple((self.nodes[seed].key, self.address_of(seed)) for seed in seeds)
         keys = KeptKeys(key=swarm_key or (self.nodes[seeds[0]].node.keys.key if seeds else FIRST_KEY))
@@ -142,7 +148,7 @@ class SimSwarm:
         return self._start(name, known, pace or Timing(), make_workers, disk, offset_s, keys)
 
     def acquaint(self) -> None:
-        """Tell every node of all others and of their progress, as they would know after some minutes."""
+        """Fill every node's member table with all other nodes and their progress, as minutes of gossip would."""
         known = [node.node.membership.own_update() for node in self.alive()]
         for node in self.alive():
             members, now = node.node.membership.members, self.world.now() + node.offset_s
@@ -163,9 +169,14 @@ class SimSwarm:
         make_workers: MakeWorkers | None = None,
         spent: Mapping[str, Any] | None = None,
     ) -> SimNode:
-        """Start a node again after a crash or a stop. It still knows its members and, if `has_disk`, its checkpoint.
+        """Restart a crashed or stopped node and return it. It remembers the members that it knew.
 
-        spent: the bytes that its ledger goes on from, instead of those in the checkpoint.
+        Args:
+            name: The node's name.
+            pace: The durations of its work.
+            has_disk: Whether its checkpoint has survived.
+            make_workers: Creates its workers. The default workers compute nothing.
+            ledger_state: Traffic counts to resume from, in place of those in the checkpoint.
         """
         before = self.nodes[name]
         self.network.crash(before.key)
@@ -197,7 +208,7 @@ class SimSwarm:
         node: SimNode
 
         def deliver(event: ev.Input) -> None:
-            """Answers to a node that has crashed go to that SimNode, which ignores them, and not to its successor."""
+            """Pass a result to this SimNode. If it has crashed, the result is dropped and never reaches its successor."""
             self._on(node, node.engine.handle, event)
 
         def observe(event: str, fields: dict[str, Any]) -> None:
@@ -205,7 +216,7 @@ class SimSwarm:
             self.on_event(name, event, fields)
 
         machine = Machine(name, pace, deliver, disk, ledger)
-        workers = make(machine)  # first: they may add to `own_settings`
+        workers = make(machine)  # created before the settings, because workers may add to `own_settings`
         # A node without a checkpoint has no state to resume from, unless it founded the swarm.
         is_back = incarnation > 0 and (bool(disk.notes) or disk.is_founders)
         settings = self.settings.of_node(
@@ -253,7 +264,7 @@ class SimSwarm:
         self._on(self.nodes[name], self.nodes[name].engine.handle, ev.StopRequested("asked to"))
 
     def tell(self, name: str, message: Message, sender: bytes = bytes(32)) -> None:
-        """Deliver a message from outside the swarm, such as an owner's command. sender: the key of no member."""
+        """Deliver a message from outside the swarm, such as an owner's command. `sender` is a non-member's key."""
         self._on_transport(self.nodes[name], FramesReceived(sender, (wire.encode_message(message),)))
 
     def pause(self, name: str, seconds: float) -> None:
@@ -285,9 +296,9 @@ class SimSwarm:
         return self.world.run(self.world.now() + seconds, stop)
 
     def views_agree(self) -> bool:
-        """Does every living node take exactly the other living ones to be alive?"""
+        """Return whether every running node lists exactly the other running nodes as alive."""
         views = {node.key: node.node.membership.members for node in self.alive()}
-        # Counts first: this is asked after every event, and they are known without a walk through the tables.
+        # This runs after every event, so compare the cached counts before scanning the tables.
         if any(view.living != len(views) - 1 for view in views.values()):
             return False
         return all(member.key in views for view in views.values() for member in view.alive())
@@ -302,9 +313,10 @@ class SimSwarm:
             self._on(node, node.engine.on_transport, event)
 
     def _on(self, node: SimNode, act: Callable[..., None], *given: Any) -> None:
-        """Call `act` with `given`, which runs a living node, and check the node's invariants.
+        """Run `callback(*args)` on behalf of a node, and check the node's invariants.
 
-        Then end the node, or schedule its next deadline.
+        Then shut the node down if it has finished, or else schedule its next deadline. The call is deferred while the
+        node is paused, and dropped if the node is dead.
         """
         if not node.alive:
             return
@@ -326,7 +338,7 @@ class SimSwarm:
             self.world.after(deadline - self.world.now() + ROUNDING_S, self._tick, node)
 
     def _refusal(self, dialer: bytes, listener: bytes) -> str:
-        """Why a node does not let another one in, by the rules of net/security.py; "" where it does."""
+        """Return why `listener` refuses `dialer` under the rules of net/security.py, or "" if it accepts."""
         if dialer not in self._by_key or listener not in self._by_key:
             return ""
         theirs, keys = self._by_key[listener].node.keys, self._by_key[dialer].node.keys.keys_for(listener)

@@ -37,26 +37,27 @@ from gossip.sim.workers import InlineWorkers
 from gossip.training.interface import NodeTrainer
 
 EVERY_STEPS = 2
-CAP_BYTES_PER_S = 3_000  # of the nodes with an upload cap and the smaller model: a third of what they would send
+CAP_BYTES_PER_S = 3_000  # upload cap for the smaller model: a third of what an uncapped node sends
 CAP_SLACK = 1.5  # allowed multiple of the cap: one body of a few kB takes seconds at this rate
 CAP_OVER_S = 10.0  # the rate is measured over this time
-RECOVERY_S = 90.0  # from the last fault to a swarm that has recovered, at most
-END_S = 300.0  # from the owner's command until all have left, at most; an upload cap slows the final mean
+RECOVERY_S = 90.0  # time allowed for the swarm to recover after the last fault
+END_S = 300.0  # time allowed for all nodes to leave after a stop; an upload cap slows the final averaging
 NEAR = 0.3  # largest distance from the mean model, relative to that model's norm
-STATE_BYTES, STATE_BYTES_PER_BLOCK = 12, 16  # at most. Per parameter: x, momentum, and x as last mixed
+# Memory bounds; each parameter needs its value, its momentum and its value when last mixed.
+STATE_BYTES, STATE_BYTES_PER_BLOCK = 12, 16
 ROUTERS = Conditions(unreachable=0.3, random_ports=0.3)
-STORY_EVENTS = 8  # of each node, in the report of a failure
+STORY_EVENTS = 8  # events of each node that a failure report shows
 EVENTS_LEFT_OUT = ("status", "checkpoint_saved", "exchange_skipped", "evaluated")
 KINDS = ("kill", "kill", "stop", "join", "return", "cut", "one way", "heal", "network", "pause", "echo")
 
 
 class TrialFailed(InvariantError):
-    """A rule was broken. The text tells what happened before, and which command repeats the trial."""
+    """An invariant was violated. The message lists the preceding events and the command that replays the trial."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """The figures of a trial in which no rule was broken."""
+    """The statistics of a trial in which all invariants held."""
 
     seed: int
     kind: Kind
@@ -70,16 +71,24 @@ class Report:
 
 
 def kind_of(seed: int) -> Kind:
-    """The kind of members that a seed draws."""
+    """Return the kind of members that the trial with this seed uses."""
     return random.Random(f"kind {seed}").choice(list(Kind))
 
 
 def play(seed: int, kind: Kind | None = None) -> Report:
-    """Run the trial of a seed. It also draws the kind of members, unless that is given. Raises TrialFailed."""
+    """Run one fault trial and return its statistics.
+
+    Args:
+        seed: Determines the nodes and the faults.
+        kind: The kind of members. By default it is drawn from the seed.
+
+    Raises:
+        TrialFailed: If an invariant is violated.
+    """
     trial = _Trial(seed, kind or kind_of(seed))
     try:
         with trial.loops_attached():
-            return trial.play()
+            return trial.run()
     except InvariantError as error:
         raise TrialFailed(f"{error}\n{trial.story()}\nto see it again: gossip simulate --seed {seed}") from error
 
@@ -92,7 +101,7 @@ class _Trial:
         self._names = self._audit.names
         self._momentum = rng.choice([0.0, 0.9])
         self._trainers: dict[str, NodeTrainer] = {}
-        self._models: dict[str, Vector] = {}  # as their owners see them
+        self._models: dict[str, Vector] = {}  # the parameters that each node trains, by node name
         self._loops = None if kind is Kind.BUILT_IN else UserLoops(self._new_loop)
         self._cap_bytes_per_s = CAP_BYTES_PER_S * kind.dim // Kind.BUILT_IN.dim
         self._calm_network = NetworkModel(delay_s=rng.choice([0.0005, 0.02, 0.1]), jitter_s=0.01)
@@ -117,7 +126,7 @@ class _Trial:
     def loops_attached(self) -> AbstractContextManager[None]:
         return self._loops.attached(self._swarm) if self._loops else nullcontext()
 
-    def play(self) -> Report:
+    def run(self) -> Report:
         rng, swarm = self._rng, self._swarm
         for number in range(rng.randint(3, 7)):
             self._add(f"n{number}")
@@ -160,8 +169,10 @@ class _Trial:
         key = swarm.key_of(name)
         self._names[key] = name
         swarm.network.places[key] = Place(delay_s=rng.choice([0.0, 0.03]))
-        if there and (router := ROUTERS.router(rng)) != Router.NONE:
-            swarm.network.routers.put(key, router)
+        if there:
+            router = ROUTERS.router(rng)
+            if router != Router.NONE:
+                swarm.network.routers.put(key, router)
         cap = {"upload_bytes_per_s": self._cap_bytes_per_s} if rng.random() < 0.25 else {}
         pace = Timing(step_s=0.05 * 10 ** rng.random(), offer_bytes=self._kind.dim // 2, **cap)
         seeds = tuple(rng.sample(there, min(2, len(there))))
@@ -171,7 +182,7 @@ class _Trial:
 
     @staticmethod
     def _align_exchange_ids(node: SimNode) -> None:
-        """Exchange ids begin at a random number. Here all nodes begin at the same one, so that their ids coincide."""
+        """Make all nodes start from the same exchange id instead of a random one, so that their ids collide."""
         node.node.exchanges._next_id = node.node.settings.incarnation << 20
 
     def _workers(self, machine: Machine) -> InlineWorkers | LoopWorkers:
@@ -206,7 +217,7 @@ class _Trial:
             victim = rng.choice(awake)
             others = [node for node in swarm.reachable() if node.name != victim]
             if any(node.node.phase == Phase.TRAINING for node in others):
-                getattr(swarm, kind)(victim)  # one that trains and can be dialed must be left, or nobody could join
+                getattr(swarm, kind)(victim)  # a reachable training node must remain, or nobody could join
         elif kind == "join" and awake:
             self._add(f"n{len(swarm.nodes)}")
         elif kind == "return" and dead:
@@ -286,7 +297,7 @@ class _Trial:
             require(share <= CAP_SLACK, f"{node.name} keeps its cap ({share:.0%} of it in {CAP_OVER_S:.0f} s)")
 
     def _check_the_end(self, loops: UserLoops) -> None:
-        """The owner stops the run, and all leave. A downloaded mean is the same for all, or they are warned."""
+        """Stop the run and check that all nodes leave. A downloaded mean must be identical for all, or warn."""
         swarm, members = self._swarm, self._swarm.alive()
         are_linked = all(len(node.node.links.up) == len(members) - 1 for node in members)
 
@@ -310,7 +321,7 @@ class _Trial:
         return node.ledger.total_bytes("sent") - self._swarm.network.queued_bytes(node.key)
 
     def _on_event(self, name: str, event: str, fields: dict[str, object]) -> None:
-        """Check that answers come from the node asked, and that the dead return only with a higher incarnation."""
+        """Check that each answer comes from the offer's recipient, and that dead members return with a new incarnation."""
         if event == "exchange_mixed":
             answered = self._swarm.key_of(self._audit.answered.pop((name, int(str(fields["id"]))))).hex()[:8]
             require(answered == fields["peer"], f"{name} mixes the answer of whom it asked, {fields}")
@@ -324,7 +335,10 @@ class _Trial:
                     self._dead_incarnations[where] = member.incarnation
                 elif where in self._dead_incarnations:
                     died_with = self._dead_incarnations.pop(where)
-                    require(member.incarnation > died_with, f"{self._names[key]} comes back to {name} as somebody new")
+                    require(
+                        member.incarnation > died_with,
+                        f"{self._names[key]} comes back to {name} with a higher incarnation",
+                    )
 
     def _recovers(self) -> bool:
         """Run until the swarm has recovered, for RECOVERY_S at most. Returns whether it has."""
@@ -357,7 +371,7 @@ class _Trial:
     # -- The report of a failure ---------------------------------------------------------------------
 
     def story(self) -> str:
-        """What each node takes the others to be, and its last events."""
+        """Describe each node's view of the membership and its most recent events."""
         lines = [f"seed {self._seed}, {self._kind.value}, {self._swarm.world.now():.2f} s, faults {dict(self._faults)}"]
         for node in self._swarm.nodes.values():
             lines += [self._state_of(node) if node.alive else f"{node.name} is gone"]
@@ -369,7 +383,7 @@ class _Trial:
         held = {self._names.get(key, "?"): m.state.name for key, m in node.node.membership.members.items()}
         odd = {name: state for name, state in held.items() if state != State.ALIVE.name}
         links = [self._names.get(peer, "?") for peer in node.node.links.up]
-        return f"{node.name} {node.node.phase.name}, links {links}, holds {len(held)}, of them {odd}"
+        return f"{node.name} {node.node.phase.name}, links {links}, knows {len(held)} members, not alive: {odd}"
 
 
 def _words(fields: dict[str, object]) -> str:

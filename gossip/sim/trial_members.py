@@ -21,21 +21,21 @@ CLASSES, BATCH, RATE = 4, 8, 0.002
 
 
 class Kind(enum.Enum):
-    """What all members of one trial run. The last three are the size classes of loop/limits.py."""
+    """The trainer that all members of a trial use. The last three are the model size classes of loop/limits.py."""
 
-    BUILT_IN = "built-in"  # ArrayStore; the model travels in 8 bits
-    SMALL = "small"  # a user's loop, and otherwise the same
-    MEDIUM = "medium"  # ArrayStore; differences
-    STREAMED = "streamed"  # DeviceStore; coarse differences
+    BUILT_IN = "built-in"  # the built-in trainer with an ArrayStore; models are downloaded in 8 bits
+    SMALL = "small"  # a user's loop with the same store and download format
+    MEDIUM = "medium"  # ArrayStore; models are downloaded as differences from the initial weights
+    STREAMED = "streamed"  # DeviceStore; models are downloaded as low-precision differences
 
     @property
     def dim(self) -> int:
-        """Parameters. Differences get two fragments, and a streamed model more than one slice."""
+        """The number of parameters. The larger size gives two download fragments, and several slices if streamed."""
         return BLOCK * (16 if self in (Kind.BUILT_IN, Kind.SMALL) else 48)
 
 
 def built_in_trainer(number: int, momentum: float) -> Trainer:
-    """The trainer of the member with this number, which has one of the classes."""
+    """Create the trainer of member `number`, whose shard holds a single class."""
     data = quadratic_data(CLASSES)
     spec = TrainSpec(batch=BATCH, learning_rate=RATE, warmup=0.0, momentum=momentum)
     own = np.flatnonzero(data.train_labels % CLASSES == number % CLASSES)
@@ -43,7 +43,7 @@ def built_in_trainer(number: int, momentum: float) -> Trainer:
 
 
 class ArrayLoop:
-    """The same member as a user's loop: gradient descent on `x`. It keeps second moments, for exchanges to average."""
+    """A user's training loop in NumPy: gradient descent on `x`, with second moments for exchanges to average."""
 
     def __init__(self, kind: Kind, number: int) -> None:
         self._model, self._labels = Quadratic(kind.dim, CLASSES), np.array([number % CLASSES], np.uint16)

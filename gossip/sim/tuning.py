@@ -1,4 +1,4 @@
-"""The thresholds with which simulated nodes run: those that ship, unless an analysis script varies them."""
+"""The thresholds of simulated nodes. They equal the production defaults unless an analysis script varies them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from gossip.protocol.exchanging.config import DEFAULTS, ExchangeConfig
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tuning:
-    """`util.overrides.with_overrides` changes a field by its name, such as "policy.trust.length_ratio_max"."""
+    """The configuration of the mixing policy and of the exchange protocol.
+
+    `util.overrides.with_overrides` changes a field by its name, such as "policy.trust.length_ratio_max".
+    """
 
     policy: PolicyConfig = DEFAULT_POLICY
     exchange: ExchangeConfig = DEFAULTS

@@ -1,7 +1,8 @@
-"""A workload of users' own training loops: the shipped `LoopTrainer` and the loops' hooks, in virtual time.
+"""Runs users' own training loops in virtual time, with the real `LoopTrainer` and optimizer hooks.
 
-A sync with the model's copy takes no virtual time, so one follows every step; a live loop whose steps are short makes
-fewer. A streamed model exchanges between steps, as a live one does. A node that restarts begins with a new model.
+Synchronising the user's model with the node's copy takes no virtual time, so it happens after every step. A live loop
+with short steps synchronises less often. A streamed model exchanges between steps, as it does live. A node that
+restarts begins with a new model.
 """
 
 from __future__ import annotations
@@ -32,11 +33,12 @@ from gossip.spec.sections import ExchangeSpec
 from gossip.training.effect_stages import Stage
 from gossip.training.interface import Where
 
-IDLE_CALLS_MAX = 100  # of a loop's step without one of its optimizer: gradients may be accumulated, or overflow
+# Consecutive calls of a loop's `step` that may skip optimizer.step(), because of gradient accumulation or overflow.
+IDLE_CALLS_MAX = 100
 
 
 class Score(NamedTuple):
-    """A model's figures on held-out samples; None for one that is not measured."""
+    """A model's metrics on held-out samples. A metric that is not measured is None."""
 
     loss: float | None = None
     accuracy: float | None = None
@@ -55,7 +57,7 @@ class UserLoops(Workload):
     """A `Workload` for `Simulation(loops=...)`, with an experiment from `gossip.loop.member.loop_experiment`.
 
     Args:
-        loop_of: Makes a new loop for the node with this number. All have the same model and kind of optimizer.
+        make_loop: Makes a new loop for the node with this number. All have the same model and kind of optimizer.
         policy: The update rule and the defence.
         draws_curves: Evaluate the models during the run, and not only at its end.
     """
@@ -67,7 +69,7 @@ class UserLoops(Workload):
         self._unused = {0: loop_of(0)}
         self.model = model = self._unused[0].model
         self.parameters, self.fragments = model.form.blocks * BLOCK, fragment_count(model.form.blocks)
-        # With Adam: four vectors of the user's, and unless it is streamed six of ours.
+        # With Adam, the user holds four model-sized vectors. The node adds six, or one if the model is streamed.
         self.node_bytes = 4 * self.parameters * (5 if model.is_streamed else 10)
         self.running: dict[str, LoopWorkers] = {}  # by node
 
@@ -80,9 +82,12 @@ class UserLoops(Workload):
 
     @contextmanager
     def attached(self, swarm: SimSwarm, beside: Path | None = None) -> Iterator[None]:
-        """The nodes of this swarm run within the context. Their files, such as starting weights, last as long.
+        """Attach the loops to `swarm`, whose nodes must run inside this context.
 
-        beside: the folder in which those are kept; the system's temporary one unless given.
+        Args:
+            swarm: The simulated swarm.
+            parent_folder: Where to keep temporary files, such as the initial weights, until the context exits. Defaults
+                to the system's temporary folder.
         """
         with TemporaryDirectory(dir=beside) as folder:
             self._swarm, self._folder = swarm, Path(folder)
@@ -102,7 +107,8 @@ class UserLoops(Workload):
                 f"member {number} has another model than member 0; expected the same tensors and frozen values"
             )
         trainer = LoopTrainer(loop.model, order_seed, policy=self._policy, clock=world.now)
-        (folder := self._folder / machine.name).mkdir(exist_ok=True)
+        folder = self._folder / machine.name
+        folder.mkdir(exist_ok=True)
         trainer.open(folder)
         self._swarm.own_settings[machine.name] = trainer.settings | {"has_own_optimizer": True}
         peers = SimPeers(self._swarm, machine.name)
@@ -114,7 +120,7 @@ class UserLoops(Workload):
 
 
 class LoopWorkers(StagedWorkers):
-    """Plays the user's thread and the trainer's on one core: the CPU time of exchanges delays the next step."""
+    """Simulates the user's and the trainer's threads on one core, so that exchanges delay the next step."""
 
     def __init__(
         self, world: World, machine: Machine, trainer: LoopTrainer, loop: UserLoop, peers: SimPeers, draws_curves: bool
@@ -138,7 +144,7 @@ class LoopWorkers(StagedWorkers):
         elif isinstance(effect, ev.StopTraining):
             self._generation += 1
             if sync.may_step.is_set():
-                sync.sync_now()  # else `pause` might wait for one
+                sync.sync_now()  # otherwise `pause` might block until the next sync
             self._answer(trainer.pause(), 0.0)
         elif isinstance(effect, ev.Evaluate) and self._draws_curves:
             loss, accuracy = self._loop.evaluate()
@@ -149,7 +155,7 @@ class LoopWorkers(StagedWorkers):
             self._run_stages(effect, delays_step=True)
 
     def _continue(self, stages: list[Stage], value: Any, takes_s: float) -> None:
-        """A stage for the user's thread waits for the end of its step."""
+        """Run the remaining stages. A stage for the user's thread is deferred until the current step ends."""
         if not stages or stages[0].where is not Where.LOOP:
             super()._continue(stages, value, takes_s)
             return
@@ -195,11 +201,12 @@ class LoopWorkers(StagedWorkers):
             self._world.after(wait_s, self._finish_if_over)
 
     def end(self) -> Learnt:
-        """The node has ended: leave the `with` block, and evaluate the model."""
+        """Finish the loop after its node has ended, as leaving the `with` block does, and evaluate the model."""
         self._generation += 1
         trainer, steps = self.trainer, self.trainer.steps
-        if is_finite := trainer.replica.store.is_finite():
-            for _ in self._finishing or ():  # with its node gone, nothing is waited for
+        is_finite = trainer.replica.store.is_finite()
+        if is_finite:
+            for _ in self._finishing or ():  # the node has ended, so these waits can be skipped
                 pass
             if self._finishing is None:
                 trainer.sync.sync_now(takes_x=True)

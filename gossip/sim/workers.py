@@ -26,36 +26,37 @@ class StagedWorkers:
         self._world, self._pace, self._deliver = world, machine.pace, machine.deliver
         self.stages, self._cpu = EffectStages(trainer, machine.ledger.record_gain), trainer.exchange_cpu
         trainer.period = first_period(every_steps)
-        self._generation = 0  # counts starts and stops: a step scheduled before the last one is ignored
+        self._generation = 0  # incremented on each start and stop, to cancel steps that are already scheduled
         self._owed_s = 0.0  # CPU time that exchanges have taken since the last step began
         self._ready_at = 0.0
 
     def _run_stages(self, effect: ev.Effect, *, delays_step: bool) -> None:
-        takes_s = self._pace.takes_s(effect)
+        takes_s = self._pace.task_duration_s(effect)
         if isinstance(effect, ev.PickBlocks | ev.Respond | ev.Apply):
             self._cpu.trainer_s += takes_s
             self._owed_s += self._pace.charged * takes_s if delays_step else 0.0
         self._continue(self.stages.chain(effect), None, takes_s)
 
     def _continue(self, stages: list[Stage], value: Any, takes_s: float) -> None:
-        """Run what is left of a chain. value: of the stage before."""
+        """Run the remaining stages of a chain. `value` is the output of the previous stage."""
         if not stages:
             return
-        if ends_here(value := stages[0].work(value)):
-            if isinstance(value, ev.CheckpointSaved):  # it has real times, with which a seed would not replay the run
+        value = stages[0].work(value)
+        if ends_here(value):
+            if isinstance(value, ev.CheckpointSaved):  # its wall-clock durations would make the run irreproducible
                 value = replace(value, copy_s=0.0, seconds=takes_s)
             self._answer(value, takes_s)
         else:
             self._continue(stages[1:], value, takes_s)
 
     def _answer(self, value: ev.Input, takes_s: float) -> None:
-        # Answers keep their order, as in a thread's mailbox. At equal times the seed would decide, hence the 1e-9.
+        # Results stay in order, as in a thread's queue. The 1e-9 avoids ties, which are broken at random.
         self._ready_at = max(self._world.now() + takes_s, self._ready_at + 1e-9)
         self._world.after(self._ready_at - self._world.now(), self._deliver, value)
 
 
 class InlineWorkers(StagedWorkers):
-    """Makes the steps of the built-in trainer."""
+    """Runs the built-in trainer's steps in virtual time."""
 
     def __init__(self, world: World, machine: Machine, trainer: Trainer, every_steps: int) -> None:
         """Restores the trainer from the machine's disk, if that holds a state."""
@@ -99,7 +100,7 @@ class InlineWorkers(StagedWorkers):
             self._run_stages(effect, delays_step=self._is_stepping)
 
     def _save(self, notes: dict[str, Any], takes_s: float) -> None:
-        """Put the trainer's present state on the simulated disk. takes_s: how long that takes in virtual time."""
+        """Save the trainer's state to the simulated disk, which takes `duration_s` of virtual time."""
         trainer, disk = self._trainer, self._disk
         if not trainer.store.is_finite():
             self._answer(ev.CheckpointFailed("NOT_FINITE", "the model holds a number that is not finite"), takes_s)
@@ -110,7 +111,7 @@ class InlineWorkers(StagedWorkers):
 
     @property
     def _step_s(self) -> float:
-        """A step's duration is modelled for the batch the trainer began with."""
+        """The modelled duration of a step, scaled from the initial batch size to the current one."""
         return self._pace.step_s * self._trainer.batch / self._initial_batch
 
     def _schedule_step(self, generation: int) -> None:

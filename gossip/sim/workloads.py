@@ -1,4 +1,4 @@
-"""What simulated nodes compute: real training, training on a quadratic loss, or nothing.
+"""The workloads of simulated nodes: real training, training on a quadratic loss, or no computation.
 
 A workload makes the workers of each node, and its result at the end. It knows nothing of the simulation.
 """
@@ -33,8 +33,8 @@ from gossip.training.trainer import PROBE_SAMPLES, NewReplica, Trainer
 # Body sizes in an exchange of the whole model, in bytes per parameter. Measured with mnist-mlp: 52,060 and 21,144 bytes
 # for 101,770 parameters.
 OFFER_BYTES, ANSWER_BYTES = 0.5115, 0.2078
-# Parameters of the quadratic loss, at most. With a quarter as many, ranges are estimated from so few blocks that peers
-# can't read an eighth of them, and nodes send a quarter more.
+# Maximum number of parameters of the quadratic model. With a quarter as many, ranges are estimated from so few blocks
+# that peers cannot decode an eighth of the blocks, and traffic rises by a quarter.
 STAND_IN = 256 * BLOCK
 
 
@@ -47,14 +47,17 @@ class Learnt:
     accuracy: float = -1.0  # a fraction, on `looked_at` held-out samples; -1 for none
     looked_at: int = 0
     x: NDArray[np.float32] | None = None  # [dim]; None where there is nothing to keep
-    failed_share: float = 0.0  # of blocks in recent exchanges
+    failed_share: float = 0.0  # fraction of blocks in recent exchanges that could not be decoded
     loss: float | None = None  # on held-out samples, where a user's loop measures it
 
 
 class Workload(Protocol):
-    """parameters: those of the model that are exchanged. fragments: pieces in which a newcomer gets the model.
+    """Creates the workers of each simulated node, and its result at the end.
 
-    node_bytes: memory that the model takes in one node, checkpoint included.
+    Attributes:
+        parameters: The number of model parameters that are exchanged.
+        fragments: The number of messages in which a newcomer downloads the model.
+        node_bytes: The memory that the model takes in one node, checkpoint included.
     """
 
     parameters: int
@@ -64,19 +67,21 @@ class Workload(Protocol):
     def workers(self, world: World, machine: Machine, shard: int, order_seed: int) -> Workers: ...
 
     def end(self, machine: Machine, *, is_given: bool, on_all_samples: bool) -> Learnt:
-        """The result of a node that has ended. Its trainer is dropped.
+        """Return the result of a node that has ended, and release its trainer.
 
-        is_given: the node has received the swarm's model, which counts even if it has made no step. on_all_samples: use
-        all held-out samples, not a part of them.
+        Args:
+            machine: The node's machine.
+            is_given: Whether the node has received the swarm's model. If so, it is evaluated even without a step.
+            on_all_samples: Whether to evaluate on all held-out samples rather than a subset.
         """
 
     def findings(self, name: str, event: str, fields: dict[str, Any]) -> Iterator[Finding]:
-        """What is wrong with this node's training, as far as that is new. event: what the node has just reported."""
+        """Yield new warnings about the training of node `name`, which has just emitted `event`."""
         return iter(())
 
 
 class Training(Workload):
-    """Training with the shipped trainer, on any model."""
+    """Trains any model with the built-in trainer."""
 
     def __init__(
         self, experiment: Experiment, model: FlatModel, dataset: Dataset, policy: PolicyConfig = DEFAULT_POLICY
@@ -85,8 +90,8 @@ class Training(Workload):
         self._experiment, self._policy = experiment, policy
         self._trainers: dict[str, Trainer] = {}
         self.evaluated_max = PROBE_SAMPLES  # held-out samples in a node's evaluations during the run
-        # Of the nodes that have ended: exchanges they completed as the offerer, and how often their defence dropped or
-        # reverted an update that the peer has kept. The latter change the sum of the two models.
+        # Totals over the nodes that have ended. `exchanges` counts those completed as the offerer. `one_sided` counts
+        # updates that the defence dropped or reverted but the peer kept, which changes the sum of the two models.
         self.exchanges = self.one_sided = 0
         probe = self._trainer(0, 0, dataset)
         self.parameters, self.fragments = probe.store.exchanged, probe.replica.fragments
@@ -100,7 +105,7 @@ class Training(Workload):
     def new_trainer(
         self, machine: Machine, shard: int, order_seed: int, dataset: Dataset, new_replica: NewReplica = Replica
     ) -> Trainer:
-        """The trainer of one node, whose result `end` returns. A bad member has its own dataset or replica."""
+        """Create and register the trainer of one node. A bad member passes its own data set or replica."""
         trainer = self._trainers[machine.name] = self._trainer(shard, order_seed, dataset, new_replica)
         trainer.evaluated_max = self.evaluated_max
         return trainer
@@ -142,9 +147,9 @@ class StandIn(Training):
     """Training on a quadratic loss of a few blocks, which stand for all parameters of the experiment's model."""
 
     def __init__(self, experiment: Experiment, policy: PolicyConfig = DEFAULT_POLICY) -> None:
-        """Takes the experiment's shards, rates and message sizes."""
+        """Use the shards, learning rates and message sizes of `experiment`."""
         train = msgspec.structs.replace(experiment.train, augment=())
-        data = msgspec.structs.replace(experiment.data, sample="")  # of a data set that is not loaded
+        data = msgspec.structs.replace(experiment.data, sample="")  # the real data set is not loaded
         experiment = msgspec.structs.replace(experiment, train=train, data=data)
         classes = len(experiment.recipe.classes)
         parameters = sum(layer.parameters for layer in experiment.layers)

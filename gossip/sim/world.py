@@ -25,7 +25,7 @@ class World:
         return self._now
 
     def after(self, delay_s: float, event: Callable[..., None], *given: Any) -> None:
-        """Call `event` in `delay_s` virtual seconds from now, with the arguments `given`."""
+        """Schedule the call `event(*args)` for `delay_s` virtual seconds from now."""
         self._sequence += 1
         at = self._now + delay_s if delay_s > 0.0 else self._now
         heapq.heappush(self._heap, (at, self.rng.random(), self._sequence, event, given))
